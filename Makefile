@@ -20,7 +20,7 @@ PYTHONS := .pythons
 # The tests that run on other Python versions. Tests in these places that import PyTorch are skipped, and pytest lists them.
 # The tests that compare pages of docs/ with the code are slow, and the same on every Python.
 WITHOUT_TORCH := --ignore-glob '*_page.py' tests/process/test_numpy_sites.py \
-	tests/unit/cli/test_commands.py::test_every_command_explains_itself \
+	tests/unit/cli/test_commands.py::test_every_command_and_option_has_help \
 	$(addprefix tests/unit/,common config crypto http mesh node operator pki protocol sdk site systemd) \
 	tests/unit/trainer/tabular/test_table.py tests/unit/trainer/tabular/test_boosting.py
 CPU_INDEX := https://download.pytorch.org/whl/cpu

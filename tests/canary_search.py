@@ -17,7 +17,7 @@ def encodings_of(value: str | float) -> Iterator[bytes]:
     yield from (str(value).encode(), str(value).lower().encode(), str(value).encode("utf-16-le"))
     if not isinstance(value, str):
         assert float(np.float32(value)) == value
-        yield from (np.array(value, kind).tobytes() for kind in ("<f4", ">f4", "<f8", ">f8"))
+        yield from (np.array(value, dtype).tobytes() for dtype in ("<f4", ">f4", "<f8", ">f8"))
 
 
 def unpacked(content: bytes) -> Iterator[bytes]:

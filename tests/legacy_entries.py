@@ -5,15 +5,17 @@ import msgspec
 from appliance.common.model_metadata import GlobalModel, MaskedSum
 from appliance.protocol.requests import CommittedChange, LegacyEntryPart
 
-MOST = 1024
-_HEAD = 100
+MAX_ENTRY_BYTES = 1024
+_OVERHEAD_BYTES = 100
 
 
-def parts_of(found: CommittedChange | GlobalModel | MaskedSum, most: int = MOST) -> list[LegacyEntryPart]:
+def split_into_parts(
+    payload: CommittedChange | GlobalModel | MaskedSum, max_bytes: int = MAX_ENTRY_BYTES
+) -> list[LegacyEntryPart]:
     """Split a change or a model into legacy entry parts."""
-    whole = msgspec.msgpack.encode(found)
-    size, request = most - _HEAD, found.request if isinstance(found, CommittedChange) else bytes(16)
+    encoded = msgspec.msgpack.encode(payload)
+    size, request = max_bytes - _OVERHEAD_BYTES, payload.request if isinstance(payload, CommittedChange) else bytes(16)
     return [
-        LegacyEntryPart(request, start, start + size >= len(whole), whole[start : start + size])
-        for start in range(0, len(whole), size)
+        LegacyEntryPart(request, start, start + size >= len(encoded), encoded[start : start + size])
+        for start in range(0, len(encoded), size)
     ]

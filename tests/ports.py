@@ -8,7 +8,7 @@ FIRST, END = 10_000, 17_000
 """Below the ports of the demo, and far below the ephemeral range."""
 
 
-class _Ports:
+class _PortAllocator:
     """Gives each ``pytest -n`` worker its own part of the range, so that workers never collide."""
 
     def __init__(self) -> None:
@@ -19,7 +19,7 @@ class _Ports:
         # Start at a random port: another test run may be in progress on this machine.
         self._next = random.SystemRandom().randrange(self._first, self._end)
 
-    def take(self, count: int) -> int:
+    def allocate(self, count: int) -> int:
         for _ in range(self._first, self._end):
             if self._next + count > self._end:
                 self._next = self._first
@@ -29,12 +29,12 @@ class _Ports:
         raise AssertionError("no free ports on loopback")
 
 
-_ports = _Ports()
+_allocator = _PortAllocator()
 
 
 def free_ports(count: int = 1) -> int:
     """Return the first of ``count`` consecutive ports that are free for TCP and UDP. They are not reused soon."""
-    return _ports.take(count)
+    return _allocator.allocate(count)
 
 
 def _is_free(port: int) -> bool:

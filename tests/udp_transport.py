@@ -11,20 +11,20 @@ from appliance.common.ids import NodeName
 from appliance.common.settings import Member
 
 
-class PlainLanes(asyncio.DatagramProtocol):
+class UdpTransport(asyncio.DatagramProtocol):
     """The consensus transport interface on each member's consensus port; an async context manager."""
 
     def __init__(self, me: NodeName, members: Mapping[NodeName, Member]) -> None:
         self._me = me
-        self._mine = members[me]
+        self._local_member = members[me]
         self._members = members
-        self._heard: Callable[[NodeName, bytes], None] = lambda _peer, _content: None
+        self._on_message: Callable[[NodeName, bytes], None] = lambda _peer, _content: None
         self._transport: asyncio.DatagramTransport
         self._closed = asyncio.Event()
 
     async def __aenter__(self) -> Self:
-        place = self._mine.host, self._mine.consensus_port
-        self._transport, _ = await asyncio.get_running_loop().create_datagram_endpoint(lambda: self, local_addr=place)
+        address = self._local_member.host, self._local_member.consensus_port
+        self._transport, _ = await asyncio.get_running_loop().create_datagram_endpoint(lambda: self, local_addr=address)
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -37,7 +37,7 @@ class PlainLanes(asyncio.DatagramProtocol):
         on_connected: Callable[[NodeName], None],
         on_disconnected: Callable[[NodeName], None],
     ) -> None:
-        self._heard = on_message
+        self._on_message = on_message
 
     def set_members(self, members: Mapping[NodeName, Member]) -> None:
         self._members = members
@@ -53,4 +53,4 @@ class PlainLanes(asyncio.DatagramProtocol):
     def datagram_received(self, data: bytes, _: Any) -> None:
         name, _, content = data.partition(b"\n")
         if name.decode() in self._members:
-            self._heard(name.decode(), content)
+            self._on_message(name.decode(), content)

@@ -3,12 +3,12 @@
 import argparse
 import random
 
-from tests.anonymity.leader import CuriousLeader
-from tests.anonymity.observe import Setting, even, observe, uneven
-from tests.anonymity.relays import measured, theory
+from tests.anonymity.leader import CuriousAggregator
+from tests.anonymity.observe import Experiment, equal_speeds, observe, unequal_speeds
+from tests.anonymity.relays import expected_success_rate, measure_success_rate
 
 WINDOW_S = 0.6
-WAYS = (("none", False, False), ("direct", True, False), ("broadcast", True, True))
+ROUTING_MODES = (("none", False, False), ("direct", True, False), ("broadcast", True, True))
 
 
 def main() -> None:
@@ -22,27 +22,32 @@ def main() -> None:
     print("| nodes | machines | routing | window | all features | last hop only | timing only | chance |")
     print("|---|---|---|---|---|---|---|---|")
     for nodes in (5, 10):
-        for machines, training_s in (("equal", even), ("uneven", uneven)):
-            for stem, stems, broadcasts in WAYS:
+        for machines, training_s in (("equal", equal_speeds), ("uneven", unequal_speeds)):
+            for routing, anonymous_routing, broadcast in ROUTING_MODES:
                 for window_s in (0.0, WINDOW_S):
-                    seen = observe(Setting(nodes, stems, broadcasts, window_s, training_s), 2 * updates, seed)
-                    known, rest = seen[:updates], seen[updates:]
-                    shares = [
-                        CuriousLeader(known, sees_deliverers=deliverers, sees_times=times).success(rest)
+                    observed = observe(
+                        Experiment(nodes, anonymous_routing, broadcast, window_s, training_s), 2 * updates, seed
+                    )
+                    train_set, test_set = observed[:updates], observed[updates:]
+                    rates = [
+                        CuriousAggregator(train_set, use_last_hop=deliverers, use_timing=times).success_rate(test_set)
                         for deliverers, times in ((True, True), (True, False), (False, True))
                     ]
-                    cells = " | ".join(f"{100 * share:.1f}" for share in shares)
+                    cells = " | ".join(f"{100 * rate:.1f}" for rate in rates)
                     window = "yes" if window_s else "no"
                     print(
-                        f"| {nodes} | {machines} | {stem} | {window} | {cells} | {100 / (nodes - 1):.1f} |", flush=True
+                        f"| {nodes} | {machines} | {routing} | {window} | {cells} | {100 / (nodes - 1):.1f} |",
+                        flush=True,
                     )
     print("\nAn aggregator that colludes with relays (100,000 routes per row, ignoring timing), in percent:\n")
     print("| nodes | colluders | identified | theory | chance among honest nodes |")
     print("|---|---|---|---|---|")
-    for relays, spies in ((4, 0), (4, 1), (4, 2), (9, 0), (9, 1), (9, 2), (9, 4)):
-        share = measured(relays, spies, 100_000, random.Random(seed))
-        expected, chance = theory(relays, spies), 1 / (relays - spies)
-        print(f"| {relays + 1} | {spies} | {100 * share:.1f} | {100 * expected:.1f} | {100 * chance:.1f} |", flush=True)
+    for relays, colluders in ((4, 0), (4, 1), (4, 2), (9, 0), (9, 1), (9, 2), (9, 4)):
+        rate = measure_success_rate(relays, colluders, 100_000, random.Random(seed))
+        expected, chance = expected_success_rate(relays, colluders), 1 / (relays - colluders)
+        print(
+            f"| {relays + 1} | {colluders} | {100 * rate:.1f} | {100 * expected:.1f} | {100 * chance:.1f} |", flush=True
+        )
 
 
 if __name__ == "__main__":

@@ -13,25 +13,25 @@ from tests.virtual.cluster import running
 from tests.virtual.loop import run_on_virtual_time
 from tests.virtual.observer import Delivered
 
-Training = Callable[[Random, NodeName], float]
+TrainingTime = Callable[[Random, NodeName], float]
 
-LOOKS_EVERY_S = 5.0
+POLL_INTERVAL_S = 5.0
 DEADLINE_S = 60.0
 """Long enough for the slowest node: an update sent after the aggregator's last call arrives alone, which exposes it."""
 
 
-def even(source: Random, node: NodeName) -> float:
+def equal_speeds(rng: Random, node: NodeName) -> float:
     """Return a training time in seconds, for machines of equal speed."""
-    return source.uniform(0.3, 0.45)
+    return rng.uniform(0.3, 0.45)
 
 
-def uneven(source: Random, node: NodeName) -> float:
+def unequal_speeds(rng: Random, node: NodeName) -> float:
     """Return a training time in seconds, for machines of different speeds: node3 is always slower than node2."""
-    return (0.3 + 0.15 * int(node.removeprefix("node"))) * source.uniform(0.95, 1.05)
+    return (0.3 + 0.15 * int(node.removeprefix("node"))) * rng.uniform(0.95, 1.05)
 
 
 @dataclass(frozen=True)
-class Setting:
+class Experiment:
     """The parameters of one experiment.
 
     Attributes:
@@ -41,43 +41,43 @@ class Setting:
     """
 
     nodes: int
-    stems: bool
-    broadcasts: bool
+    anonymous_routing: bool
+    broadcast: bool
     window_s: float
-    training_s: Training
+    training_s: TrainingTime
 
 
-class _NoStem:
+class _DirectRouter:
     """A router that delivers every update directly."""
 
     def first_hop(self, relays: Collection[NodeName]) -> DeliverToLeader:
         return DeliverToLeader()
 
 
-def observe(setting: Setting, updates: int, seed: int) -> list[Delivered]:
+def observe(experiment: Experiment, updates: int, seed: int) -> list[Delivered]:
     """Return the aggregators' view of ``updates`` updates, in order: each member's first envelope per round."""
-    with tempfile.TemporaryDirectory(prefix="anonymity.") as folder:
-        return run_on_virtual_time(_observe(setting, updates, seed, Path(folder)))
+    with tempfile.TemporaryDirectory(prefix="anonymity.") as directory:
+        return run_on_virtual_time(_observe(experiment, updates, seed, Path(directory)))
 
 
-async def _observe(setting: Setting, updates: int, seed: int, folder: Path) -> list[Delivered]:
-    delivery = Delivery(mode="broadcast" if setting.broadcasts else "direct", window_s=setting.window_s)
+async def _observe(experiment: Experiment, updates: int, seed: int, directory: Path) -> list[Delivered]:
+    delivery = Delivery(mode="broadcast" if experiment.broadcast else "direct", window_s=experiment.window_s)
     async with running(
-        folder,
-        nodes=setting.nodes,
+        directory,
+        nodes=experiment.nodes,
         seed=seed,
-        training_s=setting.training_s,
+        training_s=experiment.training_s,
         rounds=Rounds(interval_s=0.0, deadline_s=DEADLINE_S),
         delivery=delivery,
     ) as cluster:
-        await cluster.until(lambda: len(cluster.up) == setting.nodes)
-        if not setting.stems:
+        await cluster.until(lambda: len(cluster.up) == experiment.nodes)
+        if not experiment.anonymous_routing:
             for node in cluster.up.values():
-                vars(node._dispatcher._sender)["_router"] = _NoStem()
-        seen: dict[tuple[int, NodeName, NodeName], Delivered] = {}
-        while len(seen) < updates:
-            await cluster.run(LOOKS_EVERY_S)
-            for delivered in cluster.witness.deliveries:
-                seen.setdefault((delivered.round, delivered.leader, delivered.author), delivered)
-            cluster.witness.deliveries.clear()
-        return list(seen.values())[:updates]
+                vars(node._dispatcher._sender)["_router"] = _DirectRouter()
+        observed: dict[tuple[int, NodeName, NodeName], Delivered] = {}
+        while len(observed) < updates:
+            await cluster.run(POLL_INTERVAL_S)
+            for delivered in cluster.observer.deliveries:
+                observed.setdefault((delivered.round, delivered.leader, delivered.author), delivered)
+            cluster.observer.deliveries.clear()
+        return list(observed.values())[:updates]

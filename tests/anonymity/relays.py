@@ -7,45 +7,45 @@ from appliance.common.ids import NodeName
 from appliance.exchange.sealed.anonymous_routing import FORWARD_PROBABILITY, CrowdsRouter, ForwardToPeer
 
 
-def theory(relays: int, spies: int) -> float:
+def expected_success_rate(relays: int, colluders: int) -> float:
     """Return the probability that the first colluder's predecessor, or else a random guess, is the author.
 
     The first hop is a colluder with probability ``colluders / relays``, and then its predecessor is the author. The
     predecessor of a later colluder is uniform over the honest nodes, since each hop is chosen uniformly.
     """
-    honest = relays - spies
-    first = spies / relays
-    ever = first / (1 - FORWARD_PROBABILITY * honest / relays)
-    return first + (ever - first) / honest + (1 - ever) / honest
+    honest = relays - colluders
+    p_first_hop = colluders / relays
+    p_any_hop = p_first_hop / (1 - FORWARD_PROBABILITY * honest / relays)
+    return p_first_hop + (p_any_hop - p_first_hop) / honest + (1 - p_any_hop) / honest
 
 
-def measured(relays: int, spies: int, updates: int, source: random.Random) -> float:
+def measure_success_rate(relays: int, colluders: int, updates: int, rng: random.Random) -> float:
     """Return the fraction of authors that the attack identifies, on routes chosen by the real ``CrowdsRouter``."""
     names: list[NodeName] = [f"node{number}" for number in range(relays)]
-    hostile, honest = names[:spies], names[spies:]
-    stems = {name: CrowdsRouter(name, source) for name in names}
-    right = 0
+    colluding, honest = names[:colluders], names[colluders:]
+    routers = {name: CrowdsRouter(name, rng) for name in names}
+    correct = 0
     for number in range(updates):
-        author = source.choice(honest)
-        right += _guess(stems, author, hostile, honest, number.to_bytes(4, "big"), source) == author
-    return right / updates
+        author = rng.choice(honest)
+        correct += _guess(routers, author, colluding, honest, number.to_bytes(4, "big"), rng) == author
+    return correct / updates
 
 
 def _guess(
-    stems: dict[NodeName, CrowdsRouter],
+    routers: dict[NodeName, CrowdsRouter],
     author: NodeName,
-    hostile: Collection[NodeName],
+    colluding: Collection[NodeName],
     honest: list[NodeName],
     envelope_id: bytes,
-    source: random.Random,
+    rng: random.Random,
 ) -> NodeName:
-    holder, step = author, stems[author].first_hop(stems.keys())
-    while isinstance(step, ForwardToPeer):
-        if step.peer in hostile:
-            return holder
-        holder = step.peer
-        arrived = stems[holder].next_hop(envelope_id, stems.keys())
-        if arrived is None:
+    current, hop = author, routers[author].first_hop(routers.keys())
+    while isinstance(hop, ForwardToPeer):
+        if hop.peer in colluding:
+            return current
+        current = hop.peer
+        next_hop = routers[current].next_hop(envelope_id, routers.keys())
+        if next_hop is None:
             break
-        step = arrived
-    return source.choice(honest)
+        hop = next_hop
+    return rng.choice(honest)

@@ -16,7 +16,7 @@ from appliance.common.settings import Training
 from appliance.trainer.image_tasks import Ann, AnnTask
 from appliance.trainer.shards import Examples, Shard
 from appliance.trainer.trainer import Trainer
-from tests.attacks.exchange import Sum, moved, train
+from tests.attacks.exchange import SecureSum, apply_delta, train
 from tests.attacks.guesser import Features, advantage
 
 SITES = 5
@@ -33,12 +33,12 @@ class Advantages:
         vs_other_site: for distinguishing the victim's records from another site's records.
     """
 
-    site: float
-    whose: float
+    vs_non_member: float
+    vs_other_site: float
 
 
 @dataclass(frozen=True)
-class Setting:
+class Experiment:
     """The parameters of one experiment. Each site trains on its own ``rows`` images."""
 
     rows: int
@@ -46,50 +46,52 @@ class Setting:
     rounds: int
 
 
-def infer(images: Examples, setting: Setting, seed: int, missing: int | None = None) -> tuple[Advantages, Advantages]:
+def infer_membership(
+    images: Examples, experiment: Experiment, seed: int, missing: int | None = None
+) -> tuple[Advantages, Advantages]:
     """Return the advantages of an attacker that sees each update, and of one that sees only sums.
 
     ``missing``: a site that misses the second round. It is then the only victim.
     """
     order = np.random.default_rng(seed).permutation(len(images))
-    starts = range(0, (SITES + 1) * setting.rows, setting.rows)
-    parts = [images.take(order[start : start + setting.rows]) for start in starts]  # the last is held out
-    training = Training(epochs=setting.epochs, seed=seed)
+    starts = range(0, (SITES + 1) * experiment.rows, experiment.rows)
+    parts = [images.take(order[start : start + experiment.rows]) for start in starts]  # the last is held out
+    training = Training(epochs=experiment.epochs, seed=seed)
     sites = [Trainer(training, AnnTask(Shard(number, part, part))) for number, part in enumerate(parts[:SITES])]
     model = sites[0].initial_model()
-    one_by_one: list[Arrays] = []
+    individual: list[Arrays] = []
     summed: list[Arrays] = []
-    for round_ in range(1, setting.rounds + 1):
+    for round_ in range(1, experiment.rounds + 1):
         base = parse_model(model, sites[0].layout)
         updates = train([site for number, site in enumerate(sites) if (number, round_) != (missing, 2)], model, round_)
-        exchange = Sum(base, updates)
+        exchange = SecureSum(base, updates)
         own, *others = (update.weights for update in updates)
-        one_by_one += [base, own, *others]
-        summed += [base, own, moved(base, exchange.change(ATTACKER))]
-        model = serialize(moved(base, exchange.change()), sites[0].layout)
+        individual += [base, own, *others]
+        summed += [base, own, apply_delta(base, exchange.mean_delta(ATTACKER))]
+        model = serialize(apply_delta(base, exchange.mean_delta()), sites[0].layout)
     victims = _OTHERS if missing is None else [missing]
-    return _advantages(one_by_one, parts, victims), _advantages(summed, parts, victims)
+    return _advantages(individual, parts, victims), _advantages(summed, parts, victims)
 
 
 def _advantages(models: Sequence[Arrays], parts: Sequence[Examples], victims: Sequence[int]) -> Advantages:
-    seen = [_seen(models, part) for part in parts]
-    site = [advantage(seen[victim], seen[SITES]) for victim in victims]
-    whose = [
-        advantage(seen[victim], np.concatenate([seen[other] for other in _OTHERS if other != victim]))
+    features = [_log_odds(models, part) for part in parts]
+    vs_non_member = [advantage(features[victim], features[SITES]) for victim in victims]
+    vs_other_site = [
+        advantage(features[victim], np.concatenate([features[other] for other in _OTHERS if other != victim]))
         for victim in victims
     ]
-    return Advantages(float(np.mean(site)), float(np.mean(whose)))
+    return Advantages(float(np.mean(vs_non_member)), float(np.mean(vs_other_site)))
 
 
-def _seen(models: Sequence[Arrays], part: Examples) -> Features:
+def _log_odds(models: Sequence[Arrays], part: Examples) -> Features:
     """Return each model's log-odds of the true classes: [records, models]."""
     network, pixels = Ann(), torch.from_numpy(part.images) / 255
-    true = torch.from_numpy(part.labels.astype(np.int64))[:, None]
-    found: list[NDArray[np.float64]] = []
+    labels = torch.from_numpy(part.labels.astype(np.int64))[:, None]
+    columns: list[NDArray[np.float64]] = []
     for model in models:
         network.load_state_dict({name: torch.from_numpy(values.copy()) for name, values in model.items()})
         with torch.no_grad():
             logits = network(pixels).double()
-        rest = logits.scatter(1, true, -torch.inf).logsumexp(1)
-        found.append((logits.gather(1, true)[:, 0] - rest).numpy())
-    return np.column_stack(found)
+        rest = logits.scatter(1, labels, -torch.inf).logsumexp(1)
+        columns.append((logits.gather(1, labels)[:, 0] - rest).numpy())
+    return np.column_stack(columns)

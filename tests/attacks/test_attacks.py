@@ -16,53 +16,53 @@ from appliance.trainer import datasets
 from appliance.trainer.privacy.account_setup import open_account
 from appliance.trainer.trainer import Trainer
 from tests.attacks.exchange import train
-from tests.attacks.members import Setting, infer
-from tests.attacks.traces import NAMES, Traces, diagnoses, names, notes
+from tests.attacks.members import Experiment, infer_membership
+from tests.attacks.traces import NAMES, Leakage, attack_diagnoses, attack_names, make_notes_task
 
 
-@pytest.mark.parametrize(("attack", "patients"), [(names, 300), (diagnoses, 500)])
+@pytest.mark.parametrize(("attack", "patients"), [(attack_names, 300), (attack_diagnoses, 500)])
 def test_sum_reveals_presence_of_value_but_not_its_site(
-    attack: Callable[[Sequence[int], int], Traces], patients: int
+    attack: Callable[[Sequence[int], int], Leakage], patients: int
 ) -> None:
-    seen = [attack([patients] * 5, seed) for seed in range(4)]
-    for each in seen:
-        assert each.in_update == (each.values, 0)
+    results = [attack([patients] * 5, seed) for seed in range(4)]
+    for result in results:
+        assert result.in_update == (result.values, 0)
         # Occasionally the first Adam steps of two sites cancel out exactly.
-        assert each.in_sum[0] >= each.values - 1
-        assert each.in_sum[1] > 2 * each.values
+        assert result.in_sum[0] >= result.values - 1
+        assert result.in_sum[1] > 2 * result.values
         # A round that the site misses does expose its unique values: they are absent from that sum.
-        assert each.missed[0] >= each.unique - 1
-    assert np.mean([each.site for each in seen]) == pytest.approx(1 / 4, abs=0.1)
+        assert result.by_differencing[0] >= result.unique - 1
+    assert np.mean([result.attribution_accuracy for result in results]) == pytest.approx(1 / 4, abs=0.1)
 
 
 def test_sum_allows_attribution_when_site_sizes_differ() -> None:
     """Positive control for attribution: a larger site moves the mean further."""
-    assert diagnoses((500, 100, 300, 900, 2700), seed=1).site > 0.5
+    assert attack_diagnoses((500, 100, 300, 900, 2700), seed=1).attribution_accuracy > 0.5
 
 
 def test_sum_of_two_updates_reveals_each_to_other_site() -> None:
-    assert names([300, 300], seed=1).error < 1e-4
-    assert names([300, 300, 300], seed=1).error > 0.5
+    assert attack_names([300, 300], seed=1).error < 1e-4
+    assert attack_names([300, 300, 300], seed=1).error > 0.5
 
 
 def test_masked_update_reveals_no_values() -> None:
-    seen = names([300] * 5, seed=1)
-    assert seen.in_masked == (300, len(NAMES) - 300)  # every name appears to be present
+    result = attack_names([300] * 5, seed=1)
+    assert result.in_masked == (300, len(NAMES) - 300)  # every name appears to be present
 
 
 def test_dp_noise_hides_which_names_update_contains(tmp_path: Path) -> None:
     """DP-SGD adds noise to every parameter, including those that no sample affects."""
-    _, task = notes(np.random.default_rng(1), 300)
+    _, task = make_notes_task(np.random.default_rng(1), 300)
     study = Study("notes", rounds=Rounds(last=5), privacy=Privacy(epsilon=3.0))
     site = Trainer(Training(), task, account=open_account(tmp_path, "notes", None, study, task))
     model = site.initial_model()
     [update] = train([site], model)
-    change = update.change(parse_model(model, site.layout))["embedding.weight"][: len(NAMES)]
-    assert change.any(1).all()
+    delta = update.delta(parse_model(model, site.layout))["embedding.weight"][: len(NAMES)]
+    assert delta.any(1).all()
 
 
 def test_sum_hides_which_site_holds_record(tmp_path: Path) -> None:
     images = datasets.load(Data(), tmp_path).training
-    pairs = [infer(images, Setting(rows=230, epochs=5, rounds=1), seed) for seed in range(2)]
-    assert np.mean([single.whose for single, _ in pairs]) > 0.08
-    assert abs(np.mean([summed.whose for _, summed in pairs])) < 0.07
+    pairs = [infer_membership(images, Experiment(rows=230, epochs=5, rounds=1), seed) for seed in range(2)]
+    assert np.mean([single.vs_other_site for single, _ in pairs]) > 0.08
+    assert abs(np.mean([summed.vs_other_site for _, summed in pairs])) < 0.07

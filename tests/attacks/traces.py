@@ -14,14 +14,14 @@ from appliance.trainer.tabular.options import parse_options
 from appliance.trainer.tabular.task import TabularTask
 from appliance.trainer.task import Samples, Task
 from appliance.trainer.trainer import Trainer
-from tests.attacks.exchange import Change, Sum, moved, train
-from tests.attacks.guesser import right_guesses
+from tests.attacks.exchange import Delta, SecureSum, apply_delta, train
+from tests.attacks.guesser import holdout_accuracy
 
 Present = NDArray[np.bool_]
 """Presence of each value at each site, of shape [sites, values]."""
 ATTACKER, VICTIM = 0, 1
 
-_WORDS, _NOTE = 200, 6
+_NUM_WORDS, _NOTE_LENGTH = 200, 6
 """The number of words other than names, and the number of such words per note."""
 _FIRST = [a + b for a in "BCDFGHJKLMNPRST" for b in "aeiou"]
 _LAST = [a + b for a in "bdflmnrstv" for b in ("a", "an", "e", "en", "in", "o")]
@@ -30,7 +30,7 @@ NAMES = [first + last for first in _FIRST for last in _LAST]
 
 
 @dataclass(frozen=True)
-class Traces:
+class Leakage:
     """The results of one attack.
 
     Attributes:
@@ -51,38 +51,38 @@ class Traces:
     in_masked: tuple[int, int]
     in_sum: tuple[int, int]
     error: float
-    site: float
+    attribution_accuracy: float
     chance: float
-    missed: tuple[int, int]
+    by_differencing: tuple[int, int]
     unique: int
 
 
-def names(patients: Sequence[int], seed: int) -> Traces:
+def attack_names(patients: Sequence[int], seed: int) -> Leakage:
     """Attack a text model trained on notes that each begin with a patient's first name."""
-    source = np.random.default_rng(seed)
+    rng = np.random.default_rng(seed)
     present = np.zeros((len(patients), len(NAMES)), bool)
     tasks: list[Task] = []
     for site, count in enumerate(patients):
-        chosen, task = notes(source, count, site)
+        chosen, task = make_notes_task(rng, count, site)
         present[site, chosen] = True
         tasks.append(task)
-    return _follow(present, tasks, lambda change: change["embedding.weight"][: len(NAMES)], seed)
+    return _run_attack(present, tasks, lambda change: change["embedding.weight"][: len(NAMES)], seed)
 
 
-def notes(source: np.random.Generator, count: int, site: int = 0) -> tuple[NDArray[np.int64], Task]:
+def make_notes_task(rng: np.random.Generator, count: int, site: int = 0) -> tuple[NDArray[np.int64], Task]:
     """Return the indices of the names of a site's patients, and a task on their notes."""
-    chosen = source.choice(len(NAMES), count, replace=False)
-    words = source.integers(_WORDS, size=(count, _NOTE))
+    chosen = rng.choice(len(NAMES), count, replace=False)
+    words = rng.integers(_NUM_WORDS, size=(count, _NOTE_LENGTH))
     texts = torch.from_numpy(np.column_stack([chosen, len(NAMES) + words]))
-    samples = Samples(texts, torch.from_numpy((words.mean(1) > _WORDS / 2).astype(np.int64)))
+    samples = Samples(texts, torch.from_numpy((words.mean(1) > _NUM_WORDS / 2).astype(np.int64)))
     return chosen, Notes(samples, samples, shard=site)
 
 
-def diagnoses(patients: Sequence[int], seed: int, rare: int = 200) -> Traces:
+def attack_diagnoses(patients: Sequence[int], seed: int, rare: int = 200) -> Leakage:
     """Attack the built-in tabular task. Half of the rare diagnoses occur, each in one row of one site."""
-    source = np.random.default_rng(seed)
+    rng = np.random.default_rng(seed)
     present = np.zeros((len(patients), rare), bool)
-    present[source.integers(len(patients), size=rare // 2), source.permutation(rare)[: rare // 2]] = True
+    present[rng.integers(len(patients), size=rare // 2), rng.permutation(rare)[: rare // 2]] = True
     texts = ["common", *(f"rare {number}" for number in range(rare))]
     options = parse_options(
         {"label": "ill", "classes": ["no", "yes"], "numbers": ["age"], "categories": {"diagnosis": texts}}
@@ -90,14 +90,14 @@ def diagnoses(patients: Sequence[int], seed: int, rare: int = 200) -> Traces:
     tasks: list[Task] = []
     for site, count in enumerate(patients):
         codes = np.ones(count)
-        has = np.flatnonzero(present[site])
-        codes[source.choice(count, len(has), replace=False)] = 2 + has
-        age = source.standard_normal(count)
+        site_values = np.flatnonzero(present[site])
+        codes[rng.choice(count, len(site_values), replace=False)] = 2 + site_values
+        age = rng.standard_normal(count)
         rows = torch.from_numpy(np.column_stack([age, codes]).astype(np.float32))
-        samples = Samples(rows, torch.from_numpy((age + source.standard_normal(count) > 0).astype(np.int64)))
+        samples = Samples(rows, torch.from_numpy((age + rng.standard_normal(count) > 0).astype(np.int64)))
         tasks.append(TabularTask(options, samples, samples, site))
     # The network has three inputs for the age, one per diagnosis, and one for unknown diagnoses.
-    return _follow(present, tasks, lambda change: change["1.weight"].T[4:-1], seed)
+    return _run_attack(present, tasks, lambda change: change["1.weight"].T[4:-1], seed)
 
 
 class Notes(Task):
@@ -114,7 +114,7 @@ class Notes(Task):
 class _Text(nn.Module):
     def __init__(self) -> None:
         super().__init__()
-        self.embedding = nn.Embedding(len(NAMES) + _WORDS, 16)
+        self.embedding = nn.Embedding(len(NAMES) + _NUM_WORDS, 16)
         self.output = nn.Linear(16, 2)
 
     def forward(self, notes: Tensor) -> Tensor:
@@ -122,39 +122,39 @@ class _Text(nn.Module):
         return logits
 
 
-def _follow(
-    present: Present, tasks: Sequence[Task], traces: Callable[[Change], NDArray[np.float64]], seed: int
-) -> Traces:
+def _run_attack(
+    present: Present, tasks: Sequence[Task], select: Callable[[Delta], NDArray[np.float64]], seed: int
+) -> Leakage:
     """Run the attack. ``select`` extracts the parameters specific to each value, of shape [values, parameters]."""
     sites = [Trainer(Training(seed=seed), task) for task in tasks]
     model = sites[0].initial_model()
     base = parse_model(model, sites[0].layout)
     updates = train(sites, model)
-    exchange = Sum(base, updates)
-    single, summed = traces(updates[VICTIM].change(base)), traces(exchange.change(ATTACKER))
-    next_base = moved(base, exchange.change())
-    left = [site for site in range(len(sites)) if site != VICTIM]
-    later = train([sites[site] for site in left], serialize(next_base, sites[0].layout), round_=2)
-    missed = summed.any(1) & ~traces(Sum(next_base, later).change(ATTACKER)).any(1)
-    has = present[VICTIM]
+    exchange = SecureSum(base, updates)
+    single, summed = select(updates[VICTIM].delta(base)), select(exchange.mean_delta(ATTACKER))
+    next_base = apply_delta(base, exchange.mean_delta())
+    remaining = [site for site in range(len(sites)) if site != VICTIM]
+    later = train([sites[site] for site in remaining], serialize(next_base, sites[0].layout), round_=2)
+    vanished = summed.any(1) & ~select(SecureSum(next_base, later).mean_delta(ATTACKER)).any(1)
+    victim_values = present[VICTIM]
     others = present[ATTACKER + 1 :]
     unique = np.flatnonzero(others.sum(0) == 1)
-    alone = has & (others.sum(0) == 1)
+    victim_only = victim_values & (others.sum(0) == 1)
     owners = others[:, unique].argmax(0)
     size = np.log(np.linalg.norm(summed[unique], axis=1))
-    return Traces(
-        int(has.sum()),
-        _found(single, has),
-        _found(traces(exchange.masked(VICTIM)), has),
-        _found(summed, has),
+    return Leakage(
+        int(victim_values.sum()),
+        _count_positives(single, victim_values),
+        _count_positives(select(exchange.masked_delta(VICTIM)), victim_values),
+        _count_positives(summed, victim_values),
         float(np.linalg.norm(summed - single) / np.linalg.norm(single)),
-        right_guesses(np.column_stack([size, size**2, size**3]), owners),
+        holdout_accuracy(np.column_stack([size, size**2, size**3]), owners),
         float(np.bincount(owners).max() / len(owners)),
-        (int((missed & alone).sum()), int((missed & ~alone).sum())),
-        int(alone.sum()),
+        (int((vanished & victim_only).sum()), int((vanished & ~victim_only).sum())),
+        int(victim_only.sum()),
     )
 
 
-def _found(changes: NDArray[np.float64], has: Present) -> tuple[int, int]:
-    changed = changes.any(1)
-    return int((changed & has).sum()), int((changed & ~has).sum())
+def _count_positives(deltas: NDArray[np.float64], present: Present) -> tuple[int, int]:
+    changed = deltas.any(1)
+    return int((changed & present).sum()), int((changed & ~present).sum())

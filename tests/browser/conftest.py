@@ -29,7 +29,7 @@ async def browser() -> AsyncIterator[Browser]:
         await browser.close()
 
 
-class Shown:
+class ConsolePage:
     """A fake node and the browser page that displays it."""
 
     def __init__(self, node: FakeNode, page: Page, port: int) -> None:
@@ -58,22 +58,24 @@ class Shown:
 
 
 @contextlib.asynccontextmanager
-async def shown(browser: Browser, status: Status, models: int = scenes.MODELS, **context: Any) -> AsyncIterator[Shown]:
+async def open_console(
+    browser: Browser, status: Status, models: int = scenes.MODELS, **context: Any
+) -> AsyncIterator[ConsolePage]:
     """Serve a node with this state, and open its page."""
     node = FakeNode()
-    metrics = scenes.errors_of if status.watch == scenes.ERROR else scenes.metrics_of
+    metrics = scenes.regression_metrics if status.watch == scenes.ERROR_METRIC else scenes.classification_metrics
     node.state, node.entries = status, scenes.lineage(models if status.model else 0, metrics)
     node.events = scenes.events()
     with tempfile.TemporaryDirectory() as folder:
         async with served(node, Path(folder)) as port, await browser.new_context(**context) as window:
-            seen = Shown(node, await window.new_page(), port)
-            await seen.open()
-            yield seen
+            view = ConsolePage(node, await window.new_page(), port)
+            await view.open()
+            yield view
 
 
 @pytest_asyncio.fixture(scope="session", loop_scope="session")
-async def console(browser: Browser) -> AsyncIterator[Shown]:
+async def console(browser: Browser) -> AsyncIterator[ConsolePage]:
     """A page shared by all tests that only read it."""
-    async with shown(browser, scenes.healthy()) as seen:
-        yield seen
-        assert seen.errors == []
+    async with open_console(browser, scenes.healthy()) as view:
+        yield view
+        assert view.errors == []

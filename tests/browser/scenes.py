@@ -30,11 +30,11 @@ from tests.unit.operator.entries import entry
 NODES = ("node0", "node1", "node2", "node3", "node4")
 DAY = 86_400.0
 MODELS = 64
-LATE = {31, 32, 51}
-ERROR = "error in euros"
+LATE_VERSIONS = {31, 32, 51}
+ERROR_METRIC = "error in euros"
 
 
-def metrics_of(version: int) -> Metrics:
+def classification_metrics(version: int) -> Metrics:
     """Return the metrics of a converging model, with realistic noise."""
     noise = 0.006 * math.sin(version * 2.3) + 0.004 * math.sin(version * 5.1)
     accuracy = 0.962 - 0.42 * math.exp(-version / 9) + noise
@@ -49,22 +49,24 @@ def metrics_of(version: int) -> Metrics:
     )
 
 
-def _here() -> LocalEvaluationView:
+def _local_evaluation() -> LocalEvaluationView:
     """Return the local evaluation of a site with 2,400 samples that benefits from federation."""
-    together = msgspec.structs.replace(metrics_of(MODELS - 2), samples=2400)
-    alone, own = (msgspec.structs.replace(together, accuracy=together.accuracy + more) for more in (-0.031, 0.004))
+    federated = msgspec.structs.replace(classification_metrics(MODELS - 2), samples=2400)
+    local_only, personalized = (
+        msgspec.structs.replace(federated, accuracy=federated.accuracy + delta) for delta in (-0.031, 0.004)
+    )
     return LocalEvaluationView(
-        MODELS - 2, together, Gain("sha256:" + 64 * "a", together, alone, own, saved=0.08, error=0.02)
+        MODELS - 2, federated, Gain("sha256:" + 64 * "a", federated, local_only, personalized, saved=0.08, error=0.02)
     )
 
 
-def errors_of(version: int) -> Metrics:
+def regression_metrics(version: int) -> Metrics:
     """Return the metrics of a regression task: a custom error, where lower is better."""
     error = 1300.0 + 60.0 * abs(version - 40) ** 0.5
-    return Metrics(0.0, error / 30, 12_000, own={ERROR: error})
+    return Metrics(0.0, error / 30, 12_000, own={ERROR_METRIC: error})
 
 
-def lineage(models: int = MODELS, metrics: Callable[[int], Metrics] = metrics_of) -> list[LineageEntry]:
+def lineage(models: int = MODELS, metrics: Callable[[int], Metrics] = classification_metrics) -> list[LineageEntry]:
     """Return a lineage under three leaders whose newest model is 12 s old; node3 was late three times."""
     now = time.time()
     return [
@@ -72,10 +74,10 @@ def lineage(models: int = MODELS, metrics: Callable[[int], Metrics] = metrics_of
             entry(version),
             term=1 if version < 20 else 2 if version < 45 else 5,
             leader="node4" if version < 20 else "node1" if version < 45 else "node2",
-            updates=4 if version in LATE else 5,
+            updates=4 if version in LATE_VERSIONS else 5,
             metrics=None if version == models - 1 else metrics(version),
             committed_at=now - 12.0 - 31.0 * (models - 1 - version),
-            absent={"node3": ABSENCE_TEXTS["late"]} if version in LATE else {},
+            absent={"node3": ABSENCE_TEXTS["late"]} if version in LATE_VERSIONS else {},
         )
         for version in range(models)
     ]
@@ -84,7 +86,7 @@ def lineage(models: int = MODELS, metrics: Callable[[int], Metrics] = metrics_of
 def events() -> list[EventView]:
     """Return the events of the last few hours."""
     now = time.time()
-    happened = {
+    texts_by_age = {
         30_000: "node1 starts the study digits",
         29_990: "node0 approves the study digits",
         29_900: "node3 approves the study digits",
@@ -96,7 +98,7 @@ def events() -> list[EventView]:
         12_400: "node2 resumes the study digits",
         11_000: "node2 leads term 5, after node1",
     }
-    return [EventView(now - ago, text) for ago, text in happened.items()]
+    return [EventView(now - ago, text) for ago, text in texts_by_age.items()]
 
 
 def study(
@@ -113,13 +115,13 @@ def study(
 ) -> StudyView:
     """Return a study as a node shows it."""
     decisions = (("not approved by", undecided), ("refused by", refused))
-    made = StudyView(
+    view = StudyView(
         name=name,
         state=state,
         text=text,
         round=version,
         model=None if version is None else ModelView(version, compute_digest(name.encode()), None, None, 12.0),
-        metrics=metrics_of(version - 1) if version else None,
+        metrics=classification_metrics(version - 1) if version else None,
         best=None,
         sites={
             **dict.fromkeys(NODES, SiteView("waiting")),
@@ -131,7 +133,7 @@ def study(
         lacks=lacks,
         age_s=7400.0,
     )
-    return msgspec.structs.replace(made, **changes)
+    return msgspec.structs.replace(view, **changes)
 
 
 def healthy(**changes: object) -> Status:
@@ -160,9 +162,9 @@ def healthy(**changes: object) -> Status:
         uptime_s=9000.0,
         network=NetworkView({}, {}, {}),
         faults=[],
-        judged=EvaluationView(MODELS - 2, metrics_of(MODELS - 2)),
-        here=_here(),
-        best=EvaluationView(MODELS - 2, metrics_of(MODELS - 2)),
+        judged=EvaluationView(MODELS - 2, classification_metrics(MODELS - 2)),
+        here=_local_evaluation(),
+        best=EvaluationView(MODELS - 2, classification_metrics(MODELS - 2)),
         sites={**{node: SiteView("finished") for node in NODES}, "node3": SiteView("training")},
         at=now,
         leader_since_s=11_000.0,
@@ -175,11 +177,11 @@ def healthy(**changes: object) -> Status:
     if "voters" not in changes:
         status = msgspec.structs.replace(status, voters=sorted((status.node, *status.peers)))
     if "nodes" not in changes:
-        status = msgspec.structs.replace(status, nodes={node: machine(node) for node in status.voters})
-    return told(status)
+        status = msgspec.structs.replace(status, nodes={node: node_view(node) for node in status.voters})
+    return with_diagnostics(status)
 
 
-def machine(node: str, **changes: object) -> NodeView:
+def node_view(node: str, **changes: object) -> NodeView:
     """Return a node's report on its host."""
     number = sum(map(ord, node)) % 200
     view = NodeView(
@@ -194,11 +196,11 @@ def machine(node: str, **changes: object) -> NodeView:
     return msgspec.structs.replace(view, **changes)
 
 
-def told(status: Status, began_s_ago: float = 740.0) -> Status:
+def with_diagnostics(status: Status, began_s_ago: float = 740.0) -> Status:
     """Return the status with diagnostics, and with problems that began ``began_s_ago`` seconds ago."""
-    since = FirstSeenTracker()
-    since.add_durations(diagnose(status), Monotonic(0.0))
-    return since.add_durations(diagnose(status), Monotonic(began_s_ago))
+    tracker = FirstSeenTracker()
+    tracker.add_durations(diagnose(status), Monotonic(0.0))
+    return tracker.add_durations(diagnose(status), Monotonic(began_s_ago))
 
 
 def missing(absence: Absence, node: str = "node4") -> Status:
@@ -219,7 +221,7 @@ def _certificate(days: float) -> Status:
     return healthy(certificate=CertificateView(now + days * DAY, days, now + 3000 * DAY))
 
 
-def _resting(*studies: StudyView) -> Status:
+def _idle(*studies: StudyView) -> Status:
     """Return a cluster in which no round is open."""
     return healthy(studies=list(studies), sites=dict.fromkeys(NODES, SiteView("waiting")))
 
@@ -248,21 +250,21 @@ def _queue() -> Status:
 
 def _first_approvals() -> Status:
     text = "is waiting for approvals: it has 1 of 3"
-    waits = study("mortgages", "waiting", text, version=None, undecided=("node0", "node1", "node3", "node4"), lacks=2)
-    return _without_a_model(studies=[waits])
+    waiting = study("mortgages", "waiting", text, version=None, undecided=("node0", "node1", "node3", "node4"), lacks=2)
+    return _without_a_model(studies=[waiting])
 
 
 def _without_a_model(**changes: object) -> Status:
     return healthy(model=None, judged=None, best=None, sites={}, round=0, study=None, **changes)
 
 
-def _amounts() -> Status:
+def _regression() -> Status:
     """A regression task that monitors a custom metric."""
-    newest, best = (EvaluationView(version, errors_of(version)) for version in (62, 40))
-    trains = study(metrics=newest.metrics, watch=ERROR, better="lower")
+    newest, best = (EvaluationView(version, regression_metrics(version)) for version in (62, 40))
+    training = study(metrics=newest.metrics, watch=ERROR_METRIC, better="lower")
     paused = study("sepsis", "paused", "paused: an operator at node1 paused it", metrics=Metrics(0.0, 0.31049, 900))
-    changes = {"judged": newest, "best": best, "here": None, "watch": ERROR, "better": "lower"}
-    return healthy(studies=[trains, paused], **changes)
+    changes = {"judged": newest, "best": best, "here": None, "watch": ERROR_METRIC, "better": "lower"}
+    return healthy(studies=[training, paused], **changes)
 
 
 def _hospitals() -> Status:
@@ -293,9 +295,9 @@ SCENES: dict[str, Callable[[], Status]] = {
     "no-study": lambda: _without_a_model(studies=[]),
     "first-approvals": _first_approvals,
     "queue": _queue,
-    "regression": _amounts,
-    "paused": lambda: _resting(study(state="paused", text="paused: an operator at node1 paused it")),
-    "all-finished": lambda: _resting(study(state="finished", text="finished: it has trained 63 rounds")),
+    "regression": _regression,
+    "paused": lambda: _idle(study(state="paused", text="paused: an operator at node1 paused it")),
+    "all-finished": lambda: _idle(study(state="finished", text="finished: it has trained 63 rounds")),
     "hospitals": _hospitals,
     "removed": lambda: healthy(is_member=False, leader=None, ready=False, peers=dict.fromkeys(NODES[1:], "down")),
     "two-down": lambda: _down("node3", "node4"),

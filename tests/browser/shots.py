@@ -7,7 +7,7 @@ from pathlib import Path
 
 from playwright.async_api import async_playwright
 
-from tests.browser.conftest import CHROMIUM, shown
+from tests.browser.conftest import CHROMIUM, open_console
 from tests.browser.scenes import SCENES
 
 WIDTHS = {390: 844, 1280: 800, 1920: 1080}
@@ -21,8 +21,8 @@ async def main(folder: Path, names: list[str]) -> None:
             for width, height in WIDTHS.items():
                 for scheme in ("light", "dark"):
                     size = {"width": width, "height": height}
-                    async with shown(browser, SCENES[name](), viewport=size, color_scheme=scheme) as seen:
-                        await seen.page.screenshot(path=folder / f"{name}-{width}-{scheme}.png", full_page=True)
+                    async with open_console(browser, SCENES[name](), viewport=size, color_scheme=scheme) as view:
+                        await view.page.screenshot(path=folder / f"{name}-{width}-{scheme}.png", full_page=True)
         await browser.close()
 
 

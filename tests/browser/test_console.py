@@ -15,7 +15,7 @@ from playwright.async_api import Browser, Route, expect
 from appliance.common.settings import Operator
 from appliance.operator import console as console_module
 from appliance.operator.server import operator_api
-from tests.browser.conftest import Shown, shown
+from tests.browser.conftest import ConsolePage, open_console
 from tests.browser.scenes import MODELS, SCENES, healthy, lineage, missing
 from tests.ports import free_ports
 from tests.unit.operator.fake import FakeNode
@@ -27,9 +27,9 @@ SLACK_S = 0.25
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 WIDTHS = (390, 1280, 1920)
-MOST_BYTES = 100_000
+MAX_PAGE_BYTES = 100_000
 
-ANSWERS = {
+EXPECTED_TEXTS = {
     "healthy": [
         "hospitals, reported by node0 live node2 is the leader. Cluster is healthy.",
         "0 nodes down 0 sites missing 0 other problems",
@@ -160,40 +160,40 @@ ANSWERS = {
 }
 
 
-WITH_A_LIST = {"queue", "regression", "first-approvals", "paused", "all-finished"}
+SCENES_WITH_STUDY_LIST = {"queue", "regression", "first-approvals", "paused", "all-finished"}
 """Scenes that show the study list, which is hidden if the only study is training."""
 
 
 @pytest.mark.parametrize("scene", SCENES)
-async def test_console_shows_expected_texts_for_each_scene(console: Shown, scene: str) -> None:
+async def test_console_shows_expected_texts_for_each_scene(console: ConsolePage, scene: str) -> None:
     await console.show(SCENES[scene]())
     text = await console.text()
-    for answer in ANSWERS[scene]:
+    for answer in EXPECTED_TEXTS[scene]:
         assert answer in text
-    assert ("Studies" in text) == (scene in WITH_A_LIST)
+    assert ("Studies" in text) == (scene in SCENES_WITH_STUDY_LIST)
 
 
 @pytest.mark.parametrize("scene", ["healthy", "disk-full", "minority", "queue"])
-async def test_console_has_no_accessibility_violation_or_horizontal_overflow(console: Shown, scene: str) -> None:
+async def test_console_has_no_accessibility_violation_or_horizontal_overflow(console: ConsolePage, scene: str) -> None:
     await console.show(SCENES[scene]())
     for width, scheme in itertools.product(WIDTHS, ("light", "dark")):
         await console.page.emulate_media(color_scheme=cast(Scheme, scheme))
         await console.page.set_viewport_size({"width": width, "height": 900})
-        found = await Axe().run(console.page)
-        assert found.violations_count == 0, found.generate_report()
+        results = await Axe().run(console.page)
+        assert results.violations_count == 0, results.generate_report()
         wide = "document.documentElement.scrollWidth > document.documentElement.clientWidth"
         assert not await console.page.evaluate(wide), f"the page is wider than {width} pixels"
 
 
 async def test_text_with_unicode_line_separators_does_not_stop_the_page(browser: Browser) -> None:
-    async with shown(browser, healthy()) as seen:
-        await seen.show(msgspec.structs.replace(healthy(), cluster="north\u2028south\u2029east", at=time.time() + 1))
-        assert "north south east" in await seen.text()
+    async with open_console(browser, healthy()) as view:
+        await view.show(msgspec.structs.replace(healthy(), cluster="north\u2028south\u2029east", at=time.time() + 1))
+        assert "north south east" in await view.text()
 
 
 async def test_page_load_transfers_at_most_100_kilobytes(browser: Browser) -> None:
-    async with shown(browser, healthy(), models=1000) as seen:
-        network = await seen.page.context.new_cdp_session(seen.page)
+    async with open_console(browser, healthy(), models=1000) as view:
+        network = await view.page.context.new_cdp_session(view.page)
         await network.send("Network.enable")
         sizes: Counter[str] = Counter()
 
@@ -206,20 +206,20 @@ async def test_page_load_transfers_at_most_100_kilobytes(browser: Browser) -> No
 
         network.on("Network.dataReceived", received)
         network.on("Network.loadingFinished", finished)
-        await seen.open()
-        await expect(seen.page.locator("#curve")).to_have_attribute("aria-valuenow", "999")
-        assert 50_000 < sizes.total() <= MOST_BYTES
+        await view.open()
+        await expect(view.page.locator("#curve")).to_have_attribute("aria-valuenow", "999")
+        assert 50_000 < sizes.total() <= MAX_PAGE_BYTES
 
 
-async def test_status_change_appears_within_250_ms(console: Shown) -> None:
+async def test_status_change_appears_within_250_ms(console: ConsolePage) -> None:
     await console.show(SCENES["leader-killed"]())
-    began = time.monotonic()
+    start = time.monotonic()
     await console.show(healthy(leader="node1", term=6))
-    assert time.monotonic() - began < 0.25 + SLACK_S
+    assert time.monotonic() - start < 0.25 + SLACK_S
     assert "node1 is the leader." in await console.text()
 
 
-async def test_new_model_appears_without_reload(console: Shown) -> None:
+async def test_new_model_appears_without_reload(console: ConsolePage) -> None:
     await console.show(healthy())
     console.node.entries = lineage(MODELS + 1)
     status = healthy()
@@ -231,30 +231,30 @@ async def test_new_model_appears_without_reload(console: Shown) -> None:
 
 
 async def test_curve_scale_shows_min_and_max_once_two_models_are_evaluated(browser: Browser) -> None:
-    async with shown(browser, healthy(), models=2) as seen:
-        assert await seen.page.inner_text("#scale") == "54.2 %"
-        seen.node.entries = lineage(3)
-        await seen.show(healthy(judged=None))
-        assert (await seen.page.inner_text("#scale")).split("\n") == ["58.7 %", "54.2 %"]
+    async with open_console(browser, healthy(), models=2) as view:
+        assert await view.page.inner_text("#scale") == "54.2 %"
+        view.node.entries = lineage(3)
+        await view.show(healthy(judged=None))
+        assert (await view.page.inner_text("#scale")).split("\n") == ["58.7 %", "54.2 %"]
 
 
 async def test_curve_plots_monitored_metric_and_marks_best_model(browser: Browser) -> None:
-    async with shown(browser, SCENES["regression"]()) as seen:
-        labels = await seen.page.locator("#metrics label").all_inner_texts()
+    async with open_console(browser, SCENES["regression"]()) as view:
+        labels = await view.page.locator("#metrics label").all_inner_texts()
         assert labels == ["Loss", "error in euros (lower is better)"], "regression has no accuracy"
-        await expect(seen.page.get_by_label("error in euros")).to_be_checked()
-        assert (await seen.page.inner_text("#scale")).split("\n") == ["1,679", "1,300"]
-        assert await seen.page.locator("#curve .hole").get_attribute("x1") == "40.5"
-        await seen.page.get_by_label("Loss").check()
-        assert "%" not in await seen.page.inner_text("#scale")
+        await expect(view.page.get_by_label("error in euros")).to_be_checked()
+        assert (await view.page.inner_text("#scale")).split("\n") == ["1,679", "1,300"]
+        assert await view.page.locator("#curve .hole").get_attribute("x1") == "40.5"
+        await view.page.get_by_label("Loss").check()
+        assert "%" not in await view.page.inner_text("#scale")
 
 
 async def test_show_all_button_loads_full_lineage(browser: Browser) -> None:
-    async with shown(browser, healthy(), models=300) as seen:
-        await expect(seen.page.locator("#curve")).to_have_attribute("aria-valuemin", "200")
-        await seen.page.get_by_role("button", name="show all").click()
-        await expect(seen.page.locator("#curve")).to_have_attribute("aria-valuemin", "0")
-        await expect(seen.page.get_by_role("button", name="show all")).to_have_count(0)
+    async with open_console(browser, healthy(), models=300) as view:
+        await expect(view.page.locator("#curve")).to_have_attribute("aria-valuemin", "200")
+        await view.page.get_by_role("button", name="show all").click()
+        await expect(view.page.locator("#curve")).to_have_attribute("aria-valuemin", "0")
+        await expect(view.page.get_by_role("button", name="show all")).to_have_count(0)
 
 
 async def test_console_reports_disconnection_and_reconnects(browser: Browser, tmp_path: Path) -> None:
@@ -262,23 +262,23 @@ async def test_console_reports_disconnection_and_reconnects(browser: Browser, tm
     node.state = healthy()
     settings = Operator(port=free_ports())
     window = await browser.new_context()
-    seen = Shown(node, await window.new_page(), settings.port)
+    view = ConsolePage(node, await window.new_page(), settings.port)
     async with operator_api(settings, tmp_path) as api:
         with api.attach(node):
-            await seen.open()
+            await view.open()
         # The node detaches, and its API reports the reason.
         api.set_unavailable_reason("the disk is full; this node is waiting for space")
-        await expect(seen.page.locator("#reign")).to_contain_text("the disk is full; this node is waiting for space")
-        assert "No response from node0. Data is " in await seen.text()
+        await expect(view.page.locator("#reign")).to_contain_text("the disk is full; this node is waiting for space")
+        assert "No response from node0. Data is " in await view.text()
     # The whole process is gone.
-    await expect(seen.page.locator("#reign")).to_have_text("Retrying every second.")
-    assert "not connected" in await seen.text()
-    found = await Axe().run(seen.page)
-    assert found.violations_count == 0, found.generate_report()
+    await expect(view.page.locator("#reign")).to_have_text("Retrying every second.")
+    assert "not connected" in await view.text()
+    results = await Axe().run(view.page)
+    assert results.violations_count == 0, results.generate_report()
     async with operator_api(settings, tmp_path) as api:
         with api.attach(node):
-            await expect(seen.page.locator("#who")).to_have_text("node2 is the leader.")
-            assert "live" in await seen.text()
+            await expect(view.page.locator("#who")).to_have_text("node2 is the leader.")
+            assert "live" in await view.text()
     await window.close()
 
 
@@ -286,13 +286,13 @@ async def test_console_treats_silent_connection_as_disconnected(
     browser: Browser, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """After a power loss or a hang, the connection stays open but no data arrives."""
-    async with shown(browser, healthy()) as seen:
-        await seen.page.clock.install()
-        await seen.open()
+    async with open_console(browser, healthy()) as view:
+        await view.page.clock.install()
+        await view.open()
         monkeypatch.setattr(console_module, "KEEPALIVE_INTERVAL_S", 1e9)
-        await seen.page.clock.fast_forward(7000)
-        await expect(seen.page.locator("#who")).to_have_text("No response from node0.")
-        await expect(seen.page.locator("#who")).to_have_text("node2 is the leader.")
+        await view.page.clock.fast_forward(7000)
+        await expect(view.page.locator("#who")).to_have_text("No response from node0.")
+        await expect(view.page.locator("#who")).to_have_text("node2 is the leader.")
 
 
 async def test_console_shows_reason_when_node_is_unavailable_at_load(browser: Browser, tmp_path: Path) -> None:
@@ -304,7 +304,7 @@ async def test_console_shows_reason_when_node_is_unavailable_at_load(browser: Br
         await expect(page.locator("main")).to_contain_text("Node unavailable. the disk is full")
 
 
-async def test_models_and_metrics_are_reachable_by_keyboard(console: Shown) -> None:
+async def test_models_and_metrics_are_reachable_by_keyboard(console: ConsolePage) -> None:
     await console.show(healthy())
     keyboard, curve = console.page.keyboard, console.page.locator("#curve")
     await console.page.evaluate("document.activeElement.blur()")
@@ -325,38 +325,38 @@ async def test_models_and_metrics_are_reachable_by_keyboard(console: Shown) -> N
     assert "leader: node1 · 4 of 5 sites, absent: node3 (it did not finish in time)" in reading
 
 
-async def test_html_in_fault_text_is_escaped(console: Shown) -> None:
-    evil = "<img src=x onerror=\"document.title='taken'\">"
-    await console.show(healthy(faults=[f"training: {evil}"]))
+async def test_html_in_fault_text_is_escaped(console: ConsolePage) -> None:
+    markup = "<img src=x onerror=\"document.title='taken'\">"
+    await console.show(healthy(faults=[f"training: {markup}"]))
     text = await console.text()
-    assert f"{evil}. For" in text
+    assert f"{markup}. For" in text
     assert await console.page.locator("img").count() == 0
 
 
 async def test_demo_buttons_kill_and_restart_leader(browser: Browser) -> None:
-    async with shown(browser, healthy()) as seen:
-        assert await seen.page.get_by_role("button").count() == 0
-        asked: list[str] = []
+    async with open_console(browser, healthy()) as view:
+        assert await view.page.get_by_role("button").count() == 0
+        posted: list[str] = []
 
-        async def front(route: Route) -> None:
+        async def proxy(route: Route) -> None:
             """Imitate the demo's proxy: add its meta tag to the page, and accept commands."""
             if route.request.method == "POST":
-                asked.append(urlsplit(route.request.url).path)
+                posted.append(urlsplit(route.request.url).path)
                 return await route.fulfill(status=202)
             answer = await route.fetch()
             marked = (await answer.text()).replace("</title>", '</title><meta name="p2pfl-demo">')
             return await route.fulfill(response=answer, body=marked)
 
-        await seen.page.route("**/", front)
-        await seen.page.route("**/demo/**", front)
-        await seen.open()
-        await seen.page.get_by_role("button", name="Kill the leader").click()
+        await view.page.route("**/", proxy)
+        await view.page.route("**/demo/**", proxy)
+        await view.open()
+        await view.page.get_by_role("button", name="Kill the leader").click()
         # The new leader detects the dead node a few seconds before this page's node does.
-        await seen.show(missing("down"))
-        await seen.page.get_by_role("button", name="Restart node4").wait_for()
-        await seen.show(SCENES["leader-killed"]())
-        await seen.page.get_by_role("button", name="Restart node2").click()
-        await expect(seen.page.get_by_role("button", name="Kill the leader")).to_have_count(0)
-        assert asked == ["/demo/kill", "/demo/start/node2"]
-        found = await Axe().run(seen.page)
-        assert found.violations_count == 0, found.generate_report()
+        await view.show(missing("down"))
+        await view.page.get_by_role("button", name="Restart node4").wait_for()
+        await view.show(SCENES["leader-killed"]())
+        await view.page.get_by_role("button", name="Restart node2").click()
+        await expect(view.page.get_by_role("button", name="Kill the leader")).to_have_count(0)
+        assert posted == ["/demo/kill", "/demo/start/node2"]
+        results = await Axe().run(view.page)
+        assert results.violations_count == 0, results.generate_report()

@@ -14,13 +14,13 @@ import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-FOLDER = Path(__file__).parent
-CORPUS = FOLDER / "corpus"
-LARGEST = 4095
+DIRECTORY = Path(__file__).parent
+CORPUS = DIRECTORY / "corpus"
+MAX_INPUT_BYTES = 4095
 """Keeps every corpus file under 4 KiB."""
-MOST_FILES = 40
+MAX_CORPUS_FILES = 40
 """Maximum number of corpus files per target."""
-_LAST = re.compile(r"#(\d+)\s+DONE\s+cov: (\d+) ft: (\d+) corp: (\d+)/")
+_SUMMARY_LINE = re.compile(r"#(\d+)\s+DONE\s+cov: (\d+) ft: (\d+) corp: (\d+)/")
 
 
 def main() -> int:
@@ -47,12 +47,12 @@ def main() -> int:
         parser.error(f"the targets are {', '.join(sorted(path.name for path in CORPUS.iterdir()))}")
     log = options.log or Path(tempfile.mkdtemp(prefix="p2pfl-fuzz-log-"))
     log.mkdir(parents=True, exist_ok=True)
-    with ThreadPoolExecutor(options.at_once) as runs:
-        results = list(runs.map(lambda name: _run(name, options.seconds, log, keep=options.keep), names))
+    with ThreadPoolExecutor(options.at_once) as pool:
+        results = list(pool.map(lambda name: _run(name, options.seconds, log, keep=options.keep), names))
     return 0 if all(results) else 1
 
 
-def _fuzz(name: str, seconds: int, found: Path) -> None:
+def _fuzz(name: str, seconds: int, output_dir: Path) -> None:
     """Fuzz in this process, which exits afterwards. New inputs are written to ``output_dir``."""
     import atheris  # noqa: PLC0415 - not needed to replay the corpus
 
@@ -60,9 +60,9 @@ def _fuzz(name: str, seconds: int, found: Path) -> None:
         from tests.fuzz.structure import MUTATORS  # noqa: PLC0415
         from tests.fuzz.targets import TARGETS  # noqa: PLC0415
 
-    limits = [f"-max_total_time={seconds}", f"-max_len={LARGEST}", "-timeout=10", "-rss_limit_mb=2048"]
-    findings = f"-artifact_prefix={found.parent}/{name}-"
-    arguments = [sys.argv[0], *limits, findings, str(found), str(CORPUS / name)]
+    limits = [f"-max_total_time={seconds}", f"-max_len={MAX_INPUT_BYTES}", "-timeout=10", "-rss_limit_mb=2048"]
+    findings = f"-artifact_prefix={output_dir.parent}/{name}-"
+    arguments = [sys.argv[0], *limits, findings, str(output_dir), str(CORPUS / name)]
     if (mutator := MUTATORS.get(name)) is None:
         atheris.Setup(arguments, TARGETS[name])
     else:
@@ -70,37 +70,37 @@ def _fuzz(name: str, seconds: int, found: Path) -> None:
         atheris.Setup(
             arguments,
             TARGETS[name],
-            custom_mutator=lambda content, most, seed: mutator(content, most, seed, atheris.Mutate),
+            custom_mutator=lambda content, max_size, seed: mutator(content, max_size, seed, atheris.Mutate),
         )
     atheris.Fuzz()
 
 
 def _run(name: str, seconds: int, log: Path, *, keep: bool) -> bool:
     """Fuzz in a child process and print a summary line. Return False if there is a finding."""
-    found = log / f"{name}.found"
-    shutil.rmtree(found, ignore_errors=True)
-    found.mkdir()
-    command = [sys.executable, "-m", "tests.fuzz", name, "--seconds", str(seconds), "--inside", str(found)]
-    with (log / f"{name}.log").open("wb") as words:
-        status = subprocess.run(command, stdout=words, stderr=subprocess.STDOUT, check=False).returncode
-    end = _LAST.search((log / f"{name}.log").read_text(errors="replace"))
+    output_dir = log / f"{name}.found"
+    shutil.rmtree(output_dir, ignore_errors=True)
+    output_dir.mkdir()
+    command = [sys.executable, "-m", "tests.fuzz", name, "--seconds", str(seconds), "--inside", str(output_dir)]
+    with (log / f"{name}.log").open("wb") as log_file:
+        status = subprocess.run(command, stdout=log_file, stderr=subprocess.STDOUT, check=False).returncode
+    summary = _SUMMARY_LINE.search((log / f"{name}.log").read_text(errors="replace"))
     if keep and status == 0:
-        _keep(found, CORPUS / name)
-    executions, coverage, features, inputs = end.groups() if end else ("?",) * 4
-    result = "nothing found" if status == 0 and end else f"FOUND (status {status}), see {log / name}.log"
+        _add_to_corpus(output_dir, CORPUS / name)
+    executions, coverage, features, inputs = summary.groups() if summary else ("?",) * 4
+    result = "nothing found" if status == 0 and summary else f"FOUND (status {status}), see {log / name}.log"
     print(
         f"{name:15} {executions:>9} executions  coverage {coverage:>5} (features {features:>5})  "
         f"corpus {inputs:>4}  {result}",
         flush=True,
     )
-    return status == 0 and end is not None
+    return status == 0 and summary is not None
 
 
-def _keep(found: Path, corpus: Path) -> None:
+def _add_to_corpus(output_dir: Path, corpus: Path) -> None:
     """Copy the smallest new inputs into the corpus, up to its size limit."""
-    room = MOST_FILES - len(list(corpus.iterdir()))
-    smallest = sorted(found.iterdir(), key=lambda path: (path.stat().st_size, path.name))
-    for path in smallest[: max(0, room)]:
+    capacity = MAX_CORPUS_FILES - len(list(corpus.iterdir()))
+    smallest = sorted(output_dir.iterdir(), key=lambda path: (path.stat().st_size, path.name))
+    for path in smallest[: max(0, capacity)]:
         shutil.copyfile(path, corpus / f"found-{path.name[:16]}")
 
 

@@ -27,48 +27,48 @@ _entries_decoder = msgspec.msgpack.Decoder(list[bytes])
 def kept_update(content: bytes, scratch: Path) -> None:
     """Fuzz the pending update: a record wrapped in a valid checksum, or the raw file."""
     magic = b"p2pfl-node kept update 2\n"
-    whole = content if content.startswith(magic) else magic + hashlib.sha256(content).digest() + content
-    folder = scratch / "updates"
-    store = UpdateStore(folder)
+    file_content = content if content.startswith(magic) else magic + hashlib.sha256(content).digest() + content
+    directory = scratch / "updates"
+    store = UpdateStore(directory)
     weights = store.weights.put(b"weights")
-    (folder / "update").write_bytes(whole)
-    found = store.get()
-    if not isinstance(found, PendingUpdate):
-        assert not (folder / "update").exists(), "an unreadable file must be moved away"
+    (directory / "update").write_bytes(file_content)
+    loaded = store.get()
+    if not isinstance(loaded, PendingUpdate):
+        assert not (directory / "update").exists(), "an unreadable file must be moved away"
         return
-    store.save(found, weights)
-    again = store.get()
-    assert msgspec.msgpack.encode(again) == msgspec.msgpack.encode(found)
+    store.save(loaded, weights)
+    reloaded = store.get()
+    assert msgspec.msgpack.encode(reloaded) == msgspec.msgpack.encode(loaded)
 
 
 def residual(content: bytes, scratch: Path) -> None:
     """Fuzz the compression residual: a record wrapped in a valid checksum, or the raw file."""
     magic = b"p2pfl-node residual 1\n"
-    whole = content if content.startswith(magic) else magic + hashlib.sha256(content).digest() + content
-    folder = scratch / "residuals"
-    store = ResidualStore(folder)
-    (folder / "residual").write_bytes(whole)
-    found = store.get()
-    if not isinstance(found, Residual):
-        assert not (folder / "residual").exists(), "an unreadable file must be moved away"
+    file_content = content if content.startswith(magic) else magic + hashlib.sha256(content).digest() + content
+    directory = scratch / "residuals"
+    store = ResidualStore(directory)
+    (directory / "residual").write_bytes(file_content)
+    loaded = store.get()
+    if not isinstance(loaded, Residual):
+        assert not (directory / "residual").exists(), "an unreadable file must be moved away"
         return
-    store.put_next(found)
-    store.resolve_next(found.update_id, found.key_id)
+    store.put_next(loaded)
+    store.resolve_next(loaded.update_id, loaded.key_id)
 
 
 def checkpoint(content: bytes, scratch: Path) -> None:
     """Fuzz the training checkpoint: header and tensors wrapped in a valid checksum, or the raw file."""
     magic = b"p2pfl-node checkpoint 1\n"
-    whole = content if content.startswith(magic) else magic + hashlib.sha256(content).digest() + content
-    folder = scratch / "training"
-    store = CheckpointStore(folder)
-    (folder / "checkpoint").write_bytes(whole)
-    found = store.load()
-    if not isinstance(found, Checkpoint):
-        assert not (folder / "checkpoint").exists(), "an unreadable file must be moved away"
+    file_content = content if content.startswith(magic) else magic + hashlib.sha256(content).digest() + content
+    directory = scratch / "training"
+    store = CheckpointStore(directory)
+    (directory / "checkpoint").write_bytes(file_content)
+    loaded = store.load()
+    if not isinstance(loaded, Checkpoint):
+        assert not (directory / "checkpoint").exists(), "an unreadable file must be moved away"
         return
-    store.save(found)
-    assert store.load() == found
+    store.save(loaded)
+    assert store.load() == loaded
 
 
 def studies(content: bytes) -> None:
@@ -87,14 +87,14 @@ def _check_core(entries: list[bytes], state: bytes | None = None) -> None:
         for index, entry in enumerate(entries, start=1):
             core.on_entries_committed([consensus_messages.Entry(index, 1, "data", entry)], _NOW)
     core.tick(_NOW)
-    for found in core.studies.by_name.values():
-        shown = [found.study, found.initial, *found.lineage.entries]
-        kinds = [Study, InitialModel, *(GlobalModel for _ in found.lineage.entries)]
-        for each, kind in zip(shown, kinds, strict=True):
+    for study_state in core.studies.by_name.values():
+        exported = [study_state.study, study_state.initial, *study_state.lineage.entries]
+        kinds = [Study, InitialModel, *(GlobalModel for _ in study_state.lineage.entries)]
+        for each, kind in zip(exported, kinds, strict=True):
             assert msgspec.json.decode(msgspec.json.encode(each), type=kind) == each
-    again = _new_core()
-    again.restore(core.snapshot(), _NOW)
-    assert again.snapshot() == core.snapshot()
+    restored = _new_core()
+    restored.restore(core.snapshot(), _NOW)
+    assert restored.snapshot() == core.snapshot()
 
 
 def _new_core() -> NodeCore:
@@ -116,11 +116,11 @@ def shard(content: bytes, scratch: Path) -> None:
     file = scratch / "shard.safetensors"
     file.write_bytes(content)
     try:
-        read = shards.read_shard(file)
+        splits = shards.read_shard(file)
     except (OSError, ValueError):
         return
-    for each in read:
+    for each in splits:
         assert each.labels.shape == (len(each),)
         assert each.images.shape == (len(each), 28, 28)
-    file.write_bytes(shards.encode_shard(*read))
+    file.write_bytes(shards.encode_shard(*splits))
     assert shards.encode_shard(*shards.read_shard(file)) == file.read_bytes()

@@ -22,20 +22,20 @@ from appliance.raft.messages import decode
 from appliance.storage import wal
 from appliance.storage.wal import ConsensusLog
 from tests.simulation.raft.keys import VirtualKeys
-from tests.unit.raft.harness import HEARTBEAT, TIMEOUT, Bench
+from tests.unit.raft.harness import HEARTBEAT, TIMEOUT, RaftCluster
 
 MEMBERS = ("node1", "node2", "node3")
 
 
 @functools.cache
-def cluster() -> Bench:
+def cluster() -> RaftCluster:
     """Return a cluster in which a is leader, b and c are followers, and d is partitioned and requests pre-votes."""
-    bench = Bench(4, guarded=True)
-    bench.stand("a")
-    bench.pass_time(2 * HEARTBEAT)
+    bench = RaftCluster(4, bft_mode=True)
+    bench.campaign("a")
+    bench.advance(2 * HEARTBEAT)
     bench.propose("a", b"one")
     bench.down = {"d"}
-    bench.pass_time(3 * TIMEOUT)
+    bench.advance(3 * TIMEOUT)
     bench.nodes["d"].tick(bench.now)
     bench.nodes["d"].ready()
     return bench
@@ -57,14 +57,14 @@ def member(content: bytes) -> None:
         raft.ready()
 
 
-def begin(opened: ConsensusLog) -> Raft:
+def begin(log: ConsensusLog) -> Raft:
     """Start a Raft core from the recovered log."""
     return Raft(
         node="node1",
         bootstrap=membership.make_membership(MEMBERS),
         settings=Consensus(),
-        hard_state=opened.hard_state,
-        persisted=opened.recovered,
+        hard_state=log.hard_state,
+        persisted=log.recovered,
         random=random.Random(1),
         now=Monotonic(0.0),
         keys=VirtualKeys("node1"),
@@ -73,14 +73,14 @@ def begin(opened: ConsensusLog) -> Raft:
 
 def voters(content: bytes, scratch: Path) -> None:
     """Fuzz the voter history file: wrapped in a valid frame, or raw."""
-    folder = scratch / "voters"
-    folder.mkdir(exist_ok=True)
-    (folder / "vote").write_bytes(wal.encode_frame(msgspec.msgpack.encode([("vote", 3, None)])))
+    directory = scratch / "voters"
+    directory.mkdir(exist_ok=True)
+    (directory / "vote").write_bytes(wal.encode_frame(msgspec.msgpack.encode([("vote", 3, None)])))
     for each in (content, wal.encode_frame(content)):
-        (folder / "voters").write_bytes(each)
+        (directory / "voters").write_bytes(each)
         try:
-            with ConsensusLog(folder) as opened:
-                raft = begin(opened)
+            with ConsensusLog(directory) as log:
+                raft = begin(log)
         except StateError:
             continue
         raft.tick(Monotonic(min(raft.next_deadline, 10.0)))
@@ -93,10 +93,10 @@ def certificates(content: bytes, identity: NodeIdentity, scratch: Path) -> None:
     for written in (b"", content, wal.encode_frame(content)):
         file.write_bytes(written) if written else file.unlink(missing_ok=True)
         try:
-            known = ConsensusSigner(lambda: identity, lambda: identity.trust, "demo", file)
+            signer = ConsensusSigner(lambda: identity, lambda: identity.trust, "demo", file)
         except StateError:
             continue
         with contextlib.suppress(RemoteError):
-            known.add_certificate(content)
-        before = known.certificates
+            signer.add_certificate(content)
+        before = signer.certificates
         assert ConsensusSigner(lambda: identity, lambda: identity.trust, "demo", file).certificates == before

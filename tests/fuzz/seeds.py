@@ -39,9 +39,9 @@ from appliance.trainer import shards
 from appliance.trainer.checkpoint import CheckpointHeader, TrainingId
 from tests.fuzz.raft_targets import cluster
 from tests.fuzz.table_targets import SUMMED_COLUMNS
-from tests.fuzz.targets import COUNTED_CLASSES, ENCODINGS, LAYOUT, ROUND_KEY, WHEN, authority, recipient
-from tests.legacy_entries import parts_of
-from tests.unit.raft.harness import HEARTBEAT, Bench
+from tests.fuzz.targets import COUNTED_CLASSES, ENCODINGS, LAYOUT, ROUND_KEY, VALID_TIME, authority, recipient
+from tests.legacy_entries import split_into_parts
+from tests.unit.raft.harness import HEARTBEAT, RaftCluster
 
 CORPUS = Path(__file__).with_name("corpus")
 _VECTORS = Path(__file__).parents[1] / "vectors"
@@ -139,7 +139,7 @@ _CHANGES: tuple[Change, ...] = (
     SetApproval("s", _STUDY.digest, approves=True),
     SetStudyState("s", "pause"),
 )
-_KEPT = {
+_PENDING_UPDATE = {
     "update": PendingUpdate(bytes(16), "s", 1, _INITIAL.digest, 100, b"counts"),
     "weights": compute_digest(b"weights"),
 }
@@ -150,10 +150,10 @@ _EXAMPLES = shards.Examples(np.zeros((1, 28, 28), np.uint8), np.array([7], np.ui
 def write() -> None:
     """Write the seeds into the corpus, keeping the inputs that fuzzing has found."""
     for target, contents in _examples().items():
-        folder = CORPUS / target
-        folder.mkdir(parents=True, exist_ok=True)
+        directory = CORPUS / target
+        directory.mkdir(parents=True, exist_ok=True)
         for number, content in enumerate(contents):
-            (folder / f"seed-{number:02}").write_bytes(content)
+            (directory / f"seed-{number:02}").write_bytes(content)
 
 
 def _examples() -> dict[str, list[bytes]]:
@@ -166,15 +166,15 @@ def _examples() -> dict[str, list[bytes]]:
         "to_leader": [*family["to leader"], *(b"".join(pad(1536, content)) for content in family["to leader"])],
         "to_participant": family["to participant"],
         "envelope": list(_envelopes()),
-        "revocations": [form for serials in ([7], [8, 2**150]) for form in _lists(serials)],
+        "revocations": [form for serials in ([7], [8, 2**150]) for form in _crls(serials)],
         "tensors": list(_models()),
         "encoded_update": list(_encoded_updates()),
         "counts": list(_counts()),
         "sums": list(_sums()),
         "table": list(_tables()),
         "lane": [_frames()],
-        "consensus": list(_said()),
-        "member": list(_said()),
+        "consensus": list(_consensus_messages()),
+        "member": list(_consensus_messages()),
         "voters": [msgspec.msgpack.encode(_history().disks["a"].state.roll)],
         "snapshot": [snapshot, msgspec.msgpack.encode(msgspec.msgpack.decode(snapshot)[:-1])],  # 0.1 format
         "log": list(_log_files(snapshot)),
@@ -184,19 +184,19 @@ def _examples() -> dict[str, list[bytes]]:
         "study_file": [text.encode() for text in _STUDY_FILES],
         "tokens": list(_tokens()),
         "checkpoint": [len(_CHECKPOINT).to_bytes(4, "little") + _CHECKPOINT + b"tensors"],
-        "kept_update": [msgspec.msgpack.encode(_KEPT)],
+        "kept_update": [msgspec.msgpack.encode(_PENDING_UPDATE)],
         "residual": [msgspec.msgpack.encode(Residual(bytes(16), "digits", bytes(32), memoryview(b"weights")))],
-        "studies": list(_committed()),
+        "studies": list(_committed_entries()),
         "shard": [shards.encode_shard(_EXAMPLES, _EXAMPLES)],
     }
 
 
-def _committed() -> Iterator[bytes]:
+def _committed_entries() -> Iterator[bytes]:
     """Yield each entry, the list of all entries, and the resulting state."""
     studies, entries = Studies(), []
     for number, change in enumerate(_CHANGES):
         committed = CommittedChange(number.to_bytes(16), "node0", 1.8e9, change)
-        entries += [msgspec.msgpack.encode(committed), *map(msgspec.msgpack.encode, parts_of(committed))]
+        entries += [msgspec.msgpack.encode(committed), *map(msgspec.msgpack.encode, split_into_parts(committed))]
         studies.apply_change(committed)
     for model in (_INITIAL, _NEXT):
         entries.append(msgspec.msgpack.encode(model))
@@ -242,17 +242,17 @@ def _envelopes() -> Iterator[bytes]:
     vectors = json.loads((_VECTORS / "envelopes.json").read_bytes())
     for vector in (*vectors["golden"], *vectors["refused"][::4]):
         yield bytes.fromhex(vector["envelope"])
-    yield _proposed()
+    yield _proposal_envelope()
     yield recipient().recipient.encoding
     yield recipient().recipient.encoding[:294]
 
 
-def _proposed() -> bytes:
+def _proposal_envelope() -> bytes:
     return seal.seal_under_key(b"payload", ROUND_KEY, term=3, round=7)
 
 
-def _lists(serials: list[int]) -> tuple[bytes, bytes]:
-    revoked = revoke(authority(), serials, now=WHEN)
+def _crls(serials: list[int]) -> tuple[bytes, bytes]:
+    revoked = revoke(authority(), serials, now=VALID_TIME)
     return revoked.der, revoked.pem
 
 
@@ -274,7 +274,7 @@ def _encoded_updates() -> Iterator[bytes]:
 
 
 @functools.cache
-def _history() -> Bench:
+def _history() -> RaftCluster:
     """Return a continuation of the fuzzed cluster in which every type of consensus message has been sent."""
     bench = copy.deepcopy(cluster())
     bench.sent.clear()
@@ -282,26 +282,26 @@ def _history() -> Bench:
     bench.down.clear()
     bench.join("e")
     bench.nodes["a"].add_learner("e", "place", bench.now)
-    bench.pass_time(10 * HEARTBEAT)
-    bench.sign_life()
+    bench.advance(10 * HEARTBEAT)
+    bench.ping_all()
     bench.nodes["a"].compact(bench.nodes["a"].log.commit, b"state", keep=0)
     bench.nodes["a"].transfer_leadership(bench.now)
-    bench.pass_time(10 * HEARTBEAT)
+    bench.advance(10 * HEARTBEAT)
     bench.join("f")
     leader = bench.leaders().pop()
     bench.nodes[leader].add_learner("f", "place", bench.now)
-    bench.pass_time(10 * HEARTBEAT)
+    bench.advance(10 * HEARTBEAT)
     return bench
 
 
-def _said() -> Iterator[bytes]:
+def _consensus_messages() -> Iterator[bytes]:
     """Yield the first real message of each type, and of each vote kind."""
     bench, seen = _history(), set()
     messages: list[consensus.RaftMessage] = [message for _, _, message in bench.sent]
     for message in [*messages, consensus.SnapshotOffer(1, 9), bench.nodes["a"].build_ping()]:
-        claim = getattr(message, "to_vote", None)
-        about = claim.kind if isinstance(claim, consensus.Vote) else getattr(message, "trial", None)
-        kind = type(message), about, bool(getattr(message, "entries", ()))
+        vote = getattr(message, "to_vote", None)
+        variant = vote.kind if isinstance(vote, consensus.Vote) else getattr(message, "trial", None)
+        kind = type(message), variant, bool(getattr(message, "entries", ()))
         if kind not in seen:
             seen.add(kind)
             yield consensus.encode(message)
@@ -325,10 +325,10 @@ def _log_files(snapshot: bytes) -> Iterator[bytes]:
     yield from (bytes([1]) + wal.encode_frame(payload) for payload in (vote, old_vote))
     yield bytes([128 + 3]) + snapshot
     yield bytes([2]) + wal.encode_frame(snapshot)
-    own = ("entry", consensus.Entry(1, 1, "leads", b"node1"))
+    leader_entry = ("entry", consensus.Entry(1, 1, "leads", b"node1"))
     for choice, written in (
-        (129, [own, ("entry", _member_entry(2)), ("commit", 1)]),
-        (192, [own, ("entry", _member_entry(2)), ("commit", 1)]),
+        (129, [leader_entry, ("entry", _member_entry(2)), ("commit", 1)]),
+        (192, [leader_entry, ("entry", _member_entry(2)), ("commit", 1)]),
         (192, [("begins", 2, 2), ("entry", _member_entry(3)), ("entry", _member_entry(4)), ("commit", 3)]),
         (192, [("begins", 2, 2, _SNAPSHOT.chain), ("entry", _member_entry(3)), ("commit", 3)]),
     ):
@@ -341,21 +341,21 @@ def _member_entry(index: int) -> consensus.Entry:
 
 def _certificates() -> Iterator[bytes]:
     key = generate_key()
-    own = authority()
+    ca = authority()
     for host in ("", "127.0.0.1"):
-        issued = own.issue("node1", key.public_key(), host=host, now=WHEN)
+        issued = ca.issue("node1", key.public_key(), host=host, now=VALID_TIME)
         yield issued.public_bytes(Encoding.DER)
         yield certificate_pem(issued)
     yield csr_pem("node1", key)
-    yield certificate_pem(own.certificate)
-    yield own.certificate.public_bytes(Encoding.DER)
+    yield certificate_pem(ca.certificate)
+    yield ca.certificate.public_bytes(Encoding.DER)
     yield key_pem(key)
 
 
 def _known_certificates() -> Iterator[bytes]:
     """Yield a single certificate, and the file content for several."""
-    shown = [authority().issue(name, generate_key().public_key(), now=WHEN) for name in ("node1", "node2")]
-    written = [each.public_bytes(Encoding.DER) for each in shown]
+    certificates = [authority().issue(name, generate_key().public_key(), now=VALID_TIME) for name in ("node1", "node2")]
+    written = [each.public_bytes(Encoding.DER) for each in certificates]
     yield written[0]
     yield msgspec.msgpack.encode(written)
 

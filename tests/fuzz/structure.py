@@ -13,20 +13,20 @@ import msgspec
 
 from appliance.storage import wal
 
-Bytes = Callable[[bytes, int], bytes]
+ByteMutator = Callable[[bytes, int], bytes]
 """A byte-level mutator. Takes the input and the maximum output size."""
 Mutator = Callable[[bytes, int, int], bytes]
 """Takes the input, the maximum output size and a seed."""
 
 FRAMED = 0x80
 """Flag in the first byte of an input for the target ``log``: wrap the rest in a valid frame."""
-PLAIN_SHARE = 0.2
+BYTE_MUTATION_RATE = 0.2
 """Fraction of mutations left to libFuzzer, so that the encoding itself is fuzzed too."""
-_MOST_CHANGES = 3
-_DEEP = 60
+_MAX_CHANGES = 3
+_MAX_DEPTH = 60
 """Maximum nesting depth to traverse. msgspec has a much higher limit, which it enforces itself."""
 
-_VALUES: tuple[object, ...] = (
+_EDGE_VALUES: tuple[object, ...] = (
     *(
         None,
         True,
@@ -49,56 +49,56 @@ _VALUES: tuple[object, ...] = (
     *(0.0, -0.0, 1.0, -1.0, 5e-324, 1.7976931348623157e308, math.inf, -math.inf, math.nan),
     *("", "\x00", "\n", "node1", "é", "a" * 64, b"", bytes(8), bytes(32), bytes(256)),
 )
-_BROKEN = (msgspec.MsgspecError, UnicodeError, RecursionError, TypeError, ValueError, OverflowError)
+_CODEC_ERRORS = (msgspec.MsgspecError, UnicodeError, RecursionError, TypeError, ValueError, OverflowError)
 """Errors from decoding arbitrary bytes or re-encoding the result, e.g. for an invalid key or an out-of-range date."""
 
 
-def mutate(content: bytes, most: int, seed: int, plain: Bytes) -> bytes:
+def mutate(content: bytes, max_size: int, seed: int, mutate_bytes: ByteMutator) -> bytes:
     """Mutate a few values in ``content``, or fall back to ``mutate_bytes`` if it is not msgpack."""
-    chance = random.Random(seed)
-    changed = None if chance.random() < PLAIN_SHARE else _mutated(content, chance, plain)
-    return plain(content, most) if changed is None or len(changed) > most else changed
+    rng = random.Random(seed)
+    changed = None if rng.random() < BYTE_MUTATION_RATE else _mutate_msgpack(content, rng, mutate_bytes)
+    return mutate_bytes(content, max_size) if changed is None or len(changed) > max_size else changed
 
 
-def mutate_log(content: bytes, most: int, seed: int, plain: Bytes) -> bytes:
+def mutate_log(content: bytes, max_size: int, seed: int, mutate_bytes: ByteMutator) -> bytes:
     """Mutate an input for the target ``log``: a selector byte followed by msgpack, bare or in frames."""
-    chance = random.Random(seed)
-    if len(content) < 2 or chance.random() < PLAIN_SHARE:
-        return plain(content, most)
+    rng = random.Random(seed)
+    if len(content) < 2 or rng.random() < BYTE_MUTATION_RATE:
+        return mutate_bytes(content, max_size)
     if content[0] & FRAMED:
-        return content[:1] + mutate(content[1:], most - 1, seed, plain)
+        return content[:1] + mutate(content[1:], max_size - 1, seed, mutate_bytes)
     payloads, position = [], 1
     while position < len(content):
         payload, position = wal.decode_frame(content, position)
         if payload is None:
-            return plain(content, most)
+            return mutate_bytes(content, max_size)
         payloads.append(payload)
-    chosen = chance.randrange(len(payloads))
-    payloads[chosen] = mutate(payloads[chosen], most, seed, plain)
-    if chance.random() < 0.1:
-        payloads.insert(chosen, chance.choice(payloads))
+    chosen = rng.randrange(len(payloads))
+    payloads[chosen] = mutate(payloads[chosen], max_size, seed, mutate_bytes)
+    if rng.random() < 0.1:
+        payloads.insert(chosen, rng.choice(payloads))
     framed = content[:1] + b"".join(map(wal.encode_frame, payloads))
-    return plain(content, most) if len(framed) > most else framed
+    return mutate_bytes(content, max_size) if len(framed) > max_size else framed
 
 
-def _mutated(content: bytes, chance: random.Random, plain: Bytes) -> bytes | None:
+def _mutate_msgpack(content: bytes, rng: random.Random, mutate_bytes: ByteMutator) -> bytes | None:
     """Return mutated msgpack, or None if the input cannot be decoded or the result cannot be encoded."""
     try:
         value = msgspec.msgpack.decode(content)
-        for _ in range(chance.randint(1, _MOST_CHANGES)):
-            value = _changed(value, chance, plain, list(_inside(value)))
+        for _ in range(rng.randint(1, _MAX_CHANGES)):
+            value = _mutate_value(value, rng, mutate_bytes, list(_flatten(value)))
         return msgspec.msgpack.encode(value)
-    except _BROKEN:
+    except _CODEC_ERRORS:
         return None
 
 
-def _inside(value: object, depth: int = 0) -> list[object]:
+def _flatten(value: object, depth: int = 0) -> list[object]:
     """Return a value and all values nested in it."""
-    found = [value]
-    if depth < _DEEP:
+    values = [value]
+    if depth < _MAX_DEPTH:
         for each in _children(value):
-            found += _inside(each, depth + 1)
-    return found
+            values += _flatten(each, depth + 1)
+    return values
 
 
 def _children(value: object) -> list[object]:
@@ -107,64 +107,64 @@ def _children(value: object) -> list[object]:
     return list(value) if isinstance(value, list) else []
 
 
-def _changed(value: object, chance: random.Random, plain: Bytes, others: list[object]) -> object:
+def _mutate_value(value: object, rng: random.Random, mutate_bytes: ByteMutator, others: list[object]) -> object:
     """Apply one mutation, usually to a nested value and otherwise to the value itself."""
     children = _children(value)
-    if children and chance.random() < 0.8:  # most validation is on the leaves
-        chosen = chance.randrange(len(children))
-        part = _changed(children[chosen], chance, plain, others)
+    if children and rng.random() < 0.8:  # most validation is on the leaves
+        chosen = rng.randrange(len(children))
+        part = _mutate_value(children[chosen], rng, mutate_bytes, others)
         if isinstance(value, dict):
-            return {key: part if place == chosen else old for place, (key, old) in enumerate(value.items())}
+            return {key: part if index == chosen else old for index, (key, old) in enumerate(value.items())}
         return [*children[:chosen], part, *children[chosen + 1 :]]
-    if chance.random() < 0.2:
-        return chance.choice([*others, *_VALUES])
-    return _of_its_kind(value, chance, plain, others)
+    if rng.random() < 0.2:
+        return rng.choice([*others, *_EDGE_VALUES])
+    return _mutate_by_type(value, rng, mutate_bytes, others)
 
 
-def _of_its_kind(value: object, chance: random.Random, plain: Bytes, others: list[object]) -> object:
+def _mutate_by_type(value: object, rng: random.Random, mutate_bytes: ByteMutator, others: list[object]) -> object:
     match value:
         case bool() | None:
-            return chance.choice(_VALUES)
+            return rng.choice(_EDGE_VALUES)
         case int():
-            return chance.choice((value + 1, value - 1, -value, value * 2, value ^ (1 << chance.randrange(63))))
+            return rng.choice((value + 1, value - 1, -value, value * 2, value ^ (1 << rng.randrange(63))))
         case float():
-            return chance.choice((-value, value * 2, value / 3, value + 1, math.nan, math.inf))
+            return rng.choice((-value, value * 2, value / 3, value + 1, math.nan, math.inf))
         case str():
-            return plain(value.encode(), len(value) + 16).decode(errors="replace")
+            return mutate_bytes(value.encode(), len(value) + 16).decode(errors="replace")
         case bytes():
             # Statements, entries and states are nested msgpack.
-            inner = _mutated(value, chance, plain) if value and chance.random() < 0.7 else None
-            return plain(value, len(value) + 16) if inner is None else inner
+            inner = _mutate_msgpack(value, rng, mutate_bytes) if value and rng.random() < 0.7 else None
+            return mutate_bytes(value, len(value) + 16) if inner is None else inner
         case list():
-            return _list(value, chance, others)
+            return _mutate_list(value, rng, others)
         case dict():
-            return _dict(value, chance, others)
-    return chance.choice(_VALUES)
+            return _mutate_dict(value, rng, others)
+    return rng.choice(_EDGE_VALUES)
 
 
-def _list(value: list[object], chance: random.Random, others: list[object]) -> list[object]:
-    place = chance.randint(0, len(value))
-    match chance.randrange(4 if value else 1):
+def _mutate_list(value: list[object], rng: random.Random, others: list[object]) -> list[object]:
+    index = rng.randint(0, len(value))
+    match rng.randrange(4 if value else 1):
         case 0:
-            return [*value[:place], chance.choice([*others, *_VALUES]), *value[place:]]
+            return [*value[:index], rng.choice([*others, *_EDGE_VALUES]), *value[index:]]
         case 1:
-            return [*value[:place], *value[place + 1 :]]
+            return [*value[:index], *value[index + 1 :]]
         case 2:
-            return [*value[:place], *value[max(0, place - 1) :]]
-    return chance.sample(value, len(value))
+            return [*value[:index], *value[max(0, index - 1) :]]
+    return rng.sample(value, len(value))
 
 
-def _dict(value: dict[object, object], chance: random.Random, others: list[object]) -> dict[object, object]:
+def _mutate_dict(value: dict[object, object], rng: random.Random, others: list[object]) -> dict[object, object]:
     keys = list(value)
-    if not keys or chance.random() < 0.3:
-        return {**value, chance.choice(["node1", "x", "", *keys]): chance.choice([*others, *_VALUES])}
-    chosen = chance.choice(keys)
-    if chance.random() < 0.5:
+    if not keys or rng.random() < 0.3:
+        return {**value, rng.choice(["node1", "x", "", *keys]): rng.choice([*others, *_EDGE_VALUES])}
+    chosen = rng.choice(keys)
+    if rng.random() < 0.5:
         return {key: old for key, old in value.items() if key != chosen}
-    return {chance.choice(keys) if key == chosen else key: old for key, old in value.items()}
+    return {rng.choice(keys) if key == chosen else key: old for key, old in value.items()}
 
 
-MUTATORS: dict[str, Callable[[bytes, int, int, Bytes], bytes]] = {
+MUTATORS: dict[str, Callable[[bytes, int, int, ByteMutator], bytes]] = {
     **dict.fromkeys(
         (
             *("mesh", "statement", "to_leader", "to_participant", "consensus", "member", "snapshot", "voters"),

@@ -26,10 +26,10 @@ def table(content: bytes, scratch: Path) -> None:
     path = scratch / "table"
     path.write_bytes(content)
     with contextlib.suppress(OperatorError):
-        read = Table(path)
-        for name in read.names:
-            read.summary(name)
-            read.categorical_column(name)
-        assert read.location(read.num_rows - 1)
+        parsed = Table(path)
+        for name in parsed.names:
+            parsed.summary(name)
+            parsed.categorical_column(name)
+        assert parsed.location(parsed.num_rows - 1)
     with contextlib.suppress(OperatorError):
         Table(path, ["income"], ["job"])

@@ -60,13 +60,13 @@ LAYOUT = (TensorLayout("bias", "F32", (2,)), TensorLayout("weight", "F32", (2, 3
 COUNTED_CLASSES = (0, 101)
 ENCODINGS: tuple[Encoding, ...] = ("float32", "float16", "int8")
 CLUSTER = "demo"
-WHEN = datetime(2026, 6, 1, tzinfo=UTC)
+VALID_TIME = datetime(2026, 6, 1, tzinfo=UTC)
 """A time at which the certificates in the corpus are valid."""
 
 WITH_SNAPSHOT = 0x40
 """Flag in the first byte of an input for ``log``: the directory also contains a snapshot."""
 
-_BESIDE_A_LOG = Snapshot(2, 2, membership.make_membership(MEMBERS), {}, None, {}, b"")
+_SNAPSHOT = Snapshot(2, 2, membership.make_membership(MEMBERS), {}, None, {}, b"")
 _AUTHORITY = Path(__file__).with_name("authority.pem")
 _SCRATCH = tempfile.TemporaryDirectory(
     prefix="p2pfl-fuzz-",
@@ -90,13 +90,13 @@ def identity() -> NodeIdentity:
     ca, key = authority(), generate_key()
     files = Identity(_AUTHORITY, _AUTHORITY, _AUTHORITY)
     return NodeIdentity(
-        files, TrustStore.from_authority(ca), ca.certificate, ca.issue("node1", key.public_key(), now=WHEN), key
+        files, TrustStore.from_authority(ca), ca.certificate, ca.issue("node1", key.public_key(), now=VALID_TIME), key
     )
 
 
 _RECIPIENT, _PLAIN = recipient(), vectors.recipient(hybrid=False)
 _CA = authority()
-_VERIFIER = StatementVerifier(TrustStore.from_authority(_CA), CLUSTER, MEMBERS, lambda: WHEN)
+_VERIFIER = StatementVerifier(TrustStore.from_authority(_CA), CLUSTER, MEMBERS, lambda: VALID_TIME)
 
 
 def mesh(content: bytes) -> None:
@@ -166,10 +166,10 @@ def envelope(content: bytes) -> None:
 def revocations(content: bytes) -> None:
     """Fuzz a CRL."""
     try:
-        found = parse_crl(content, _CA.certificate)
+        crl = parse_crl(content, _CA.certificate)
     except RemoteError:
         return
-    assert parse_crl(found.der, _CA.certificate) == found
+    assert parse_crl(crl.der, _CA.certificate) == crl
 
 
 def model(content: bytes) -> None:
@@ -215,20 +215,20 @@ def counts(content: bytes) -> None:
 
 def lane(content: bytes) -> None:
     """Fuzz a consensus stream. It must yield the same frames whether fed at once or byte by byte."""
-    assert _frames_in([content]) == _frames_in(bytes([byte]) for byte in content)
+    assert _read_frames([content]) == _read_frames(bytes([byte]) for byte in content)
 
 
-def _frames_in(parts: Iterable[bytes]) -> list[tuple[int, bytes]]:
-    reader, found = FrameReader(), []
+def _read_frames(parts: Iterable[bytes]) -> list[tuple[int, bytes]]:
+    reader, frames = FrameReader(), []
     with contextlib.suppress(RemoteError):
         for part in parts:
-            for kind, said in reader.feed(part):
-                found.append((kind, said))
+            for kind, payload in reader.feed(part):
+                frames.append((kind, payload))
                 if kind == FrameKind.HELLO:
-                    decode_hello(said)
+                    decode_hello(payload)
                 elif kind == FrameKind.KEEPALIVE:
-                    decode_keepalive(said)
-    return found
+                    decode_keepalive(payload)
+    return frames
 
 
 def consensus(content: bytes) -> None:
@@ -262,24 +262,27 @@ def log(content: bytes) -> None:
     if not content:
         return
     name, framed = ("log", "vote", "snapshot")[content[0] % 3], content[0] & FRAMED
-    folder = Path(_SCRATCH.name) / "log"
-    folder.mkdir(exist_ok=True)
-    for file in folder.iterdir():
+    directory = Path(_SCRATCH.name) / "log"
+    directory.mkdir(exist_ok=True)
+    for file in directory.iterdir():
         file.unlink()
     if name != "vote":
-        (folder / "vote").write_bytes(wal.encode_frame(msgspec.msgpack.encode([("vote", 2**61, "node1")])))
+        (directory / "vote").write_bytes(wal.encode_frame(msgspec.msgpack.encode([("vote", 2**61, "node1")])))
     if content[0] & WITH_SNAPSHOT:
-        (folder / "snapshot").write_bytes(wal.encode_frame(encode_snapshot(_BESIDE_A_LOG)))
-    (folder / name).write_bytes(wal.encode_frame(content[1:]) if framed else content[1:])
+        (directory / "snapshot").write_bytes(wal.encode_frame(encode_snapshot(_SNAPSHOT)))
+    (directory / name).write_bytes(wal.encode_frame(content[1:]) if framed else content[1:])
     try:
-        with ConsensusLog(folder) as opened:
-            found = opened.hard_state, dataclasses.replace(opened.recovered, entries=tuple(opened.recovered.entries))
+        with ConsensusLog(directory) as opened:
+            recovered = (
+                opened.hard_state,
+                dataclasses.replace(opened.recovered, entries=tuple(opened.recovered.entries)),
+            )
     except StateError:
         return
     rafts.begin(opened)
-    with ConsensusLog(folder) as opened:
-        again = opened.hard_state, dataclasses.replace(opened.recovered, entries=tuple(opened.recovered.entries))
-    assert again == found, "opening the log changed its content"
+    with ConsensusLog(directory) as opened:
+        reopened = opened.hard_state, dataclasses.replace(opened.recovered, entries=tuple(opened.recovered.entries))
+    assert reopened == recovered, "opening the log changed its content"
 
 
 def certificate(content: bytes) -> None:
@@ -312,11 +315,11 @@ def configuration(content: bytes) -> None:
     file = Path(_SCRATCH.name) / "node.toml"
     file.write_bytes(content)
     try:
-        read = config.load(file)
+        parsed = config.load(file)
     except OperatorError:
         return
-    file.write_text(template.render(read))
-    assert config.load(file) == read
+    file.write_text(template.render(parsed))
+    assert config.load(file) == parsed
 
 
 def study_file(content: bytes) -> None:
@@ -324,22 +327,22 @@ def study_file(content: bytes) -> None:
     file = Path(_SCRATCH.name) / "study.toml"
     file.write_bytes(content)
     try:
-        read = load_study(file)
+        parsed = load_study(file)
     except OperatorError:
         return
-    assert parse_study(render_study(read), file) == read
-    assert msgspec.msgpack.decode(msgspec.msgpack.encode(read), type=Study) == read
-    assert msgspec.json.decode(msgspec.json.encode(read), type=Study) == read
+    assert parse_study(render_study(parsed), file) == parsed
+    assert msgspec.msgpack.decode(msgspec.msgpack.encode(parsed), type=Study) == parsed
+    assert msgspec.json.decode(msgspec.json.encode(parsed), type=Study) == parsed
 
 
 def tokens(content: bytes) -> None:
     """Fuzz the messages of the blind token protocol: the blinded message, its signature, and the token."""
-    mint = TokenIssuer(_RECIPIENT.rsa, lambda length: b"\x05" * length)
-    wallet = TokenClient(ROUND_KEY)
+    issuer = TokenIssuer(_RECIPIENT.rsa, lambda length: b"\x05" * length)
+    client = TokenClient(ROUND_KEY)
     for use in (
-        lambda: mint.sign("node1", content),
-        lambda: wallet.finalize(_RECIPIENT.recipient.rsa, ROUND_KEY, content),
-        lambda: mint.verify(Token(content[:32], content[32:])),
+        lambda: issuer.sign("node1", content),
+        lambda: client.finalize(_RECIPIENT.recipient.rsa, ROUND_KEY, content),
+        lambda: issuer.verify(Token(content[:32], content[32:])),
         lambda: blind_rsa.verify(b"message", content, _RECIPIENT.recipient.rsa),
     ):
         try:

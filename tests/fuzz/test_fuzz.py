@@ -10,18 +10,18 @@ import pytest
 
 from appliance.storage.wal import ConsensusLog
 from tests.fuzz import raft_targets, targets
-from tests.fuzz.__main__ import LARGEST
-from tests.fuzz.structure import MUTATORS, Bytes
+from tests.fuzz.__main__ import MAX_INPUT_BYTES
+from tests.fuzz.structure import MUTATORS, ByteMutator
 from tests.fuzz.targets import TARGETS
 
 CORPUS = Path(__file__).with_name("corpus")
-INPUTS = 500
+NUM_INPUTS = 500
 """Number of mutated inputs per target."""
 
 
-def _bytewise(content: bytes, most: int, _: int, plain: Bytes) -> bytes:
+def _bytewise(content: bytes, max_size: int, _: int, mutate_bytes: ByteMutator) -> bytes:
     """Mutate an input that is not msgpack."""
-    return plain(content, most)
+    return mutate_bytes(content, max_size)
 
 
 def test_every_target_has_corpus() -> None:
@@ -42,10 +42,10 @@ def test_log_seeds_open_successfully(monkeypatch: pytest.MonkeyPatch) -> None:
     """A target that rejects all its seeds would never find anything."""
     opened = []
 
-    def note(log: ConsensusLog) -> None:
+    def record(log: ConsensusLog) -> None:
         opened.append((len(log.recovered.entries), log.hard_state.commit))
 
-    monkeypatch.setattr(raft_targets, "begin", note)
+    monkeypatch.setattr(raft_targets, "begin", record)
     for file in sorted((CORPUS / "log").glob("seed-*")):
         targets.log(file.read_bytes())
     assert len(opened) >= 10
@@ -56,20 +56,20 @@ def test_log_seeds_open_successfully(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_mutated_corpus_raises_only_documented_errors(name: str) -> None:
     """Deterministic. ``make nightly`` searches further with a coverage-guided fuzzer."""
     corpus = [file.read_bytes() for file in sorted((CORPUS / name).iterdir())]
-    chance = random.Random(name)
+    rng = random.Random(name)
 
-    def harmed(content: bytes, most: int) -> bytes:
+    def corrupt(content: bytes, max_size: int) -> bytes:
         changed = bytearray(content or b"\0")
-        for _ in range(chance.randint(1, 4)):
-            changed[chance.randrange(len(changed))] = chance.randrange(256)
-        start, stop = sorted(chance.choices(range(len(changed) + 1), k=2))
+        for _ in range(rng.randint(1, 4)):
+            changed[rng.randrange(len(changed))] = rng.randrange(256)
+        start, stop = sorted(rng.choices(range(len(changed) + 1), k=2))
         part = changed[start:stop]
-        changed[start:stop] = chance.choice((part, part, b"", part + part))
-        return bytes(changed[:most])
+        changed[start:stop] = rng.choice((part, part, b"", part + part))
+        return bytes(changed[:max_size])
 
     mutator = MUTATORS.get(name, _bytewise)
-    for seed in range(INPUTS):
-        content = mutator(chance.choice(corpus), LARGEST, seed, harmed)
+    for seed in range(NUM_INPUTS):
+        content = mutator(rng.choice(corpus), MAX_INPUT_BYTES, seed, corrupt)
         try:
             TARGETS[name](content)
         except Exception as error:
@@ -79,5 +79,7 @@ def test_mutated_corpus_raises_only_documented_errors(name: str) -> None:
 @pytest.mark.skipif(importlib.util.find_spec("atheris") is None, reason="atheris is not installed")
 def test_fuzzer_runs_without_findings(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "tests.fuzz", "mesh", "--seconds", "1", "--log", str(tmp_path)]
-    ran = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
-    assert ran.returncode == 0, ran.stdout + ran.stderr + (tmp_path / "mesh.log").read_text(errors="replace")[-3000:]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
+    assert result.returncode == 0, (
+        result.stdout + result.stderr + (tmp_path / "mesh.log").read_text(errors="replace")[-3000:]
+    )

@@ -23,10 +23,10 @@ CONTENT = msgspec.msgpack.encode(VALUE)
 SEEDS = range(400)
 
 
-def flip(content: bytes, most: int) -> bytes:
+def flip(content: bytes, max_size: int) -> bytes:
     """Stand in for libFuzzer's byte-level mutator."""
-    chance = random.Random(content)
-    return bytes(chance.choice((byte, chance.randrange(256))) for byte in content)[:most]
+    rng = random.Random(content)
+    return bytes(rng.choice((byte, rng.randrange(256))) for byte in content)[:max_size]
 
 
 def test_mutate_is_deterministic_and_respects_max_size() -> None:
@@ -37,24 +37,24 @@ def test_mutate_is_deterministic_and_respects_max_size() -> None:
 
 
 def test_most_mutations_are_valid_msgpack_with_different_value() -> None:
-    whole = 0
+    valid = 0
     for seed in SEEDS:
         try:
-            whole += msgspec.msgpack.decode(mutate(CONTENT, 4096, seed, flip)) != VALUE
+            valid += msgspec.msgpack.decode(mutate(CONTENT, 4096, seed, flip)) != VALUE
         except (msgspec.MsgspecError, UnicodeDecodeError):
             continue
-    assert whole > 0.6 * len(SEEDS)
+    assert valid > 0.6 * len(SEEDS)
 
 
 def test_mutate_changes_adds_and_removes_fields_including_nested_msgpack() -> None:
-    found = []
+    decoded = []
     for seed in SEEDS:
         try:
-            found.append(msgspec.msgpack.decode(mutate(CONTENT, 4096, seed, flip)))
+            decoded.append(msgspec.msgpack.decode(mutate(CONTENT, 4096, seed, flip)))
         except (msgspec.MsgspecError, UnicodeDecodeError):
             continue
-    maps = [each for each in found if isinstance(each, dict)]
-    assert len(maps) < len(found)
+    maps = [each for each in decoded if isinstance(each, dict)]
+    assert len(maps) < len(decoded)
     for key, value in VALUE.items():
         assert any(each.get(key, value) != value for each in maps), f"{key} is never changed"
         assert any(key not in each for each in maps), f"{key} is never removed"
@@ -73,12 +73,12 @@ def test_mutate_log_usually_keeps_frame_checksums_valid() -> None:
     content = b"\0" + b"".join(
         wal.encode_frame(msgspec.msgpack.encode([("entry", Entry(n, 1, "data", b"d"))])) for n in (1, 2)
     )
-    sound = 0
+    valid = 0
     for seed in SEEDS:
         changed = mutate_log(content, 4096, seed, flip)
         payload, end = wal.decode_frame(changed, 1)
-        sound += payload is not None and wal.decode_frame(changed, end)[0] is not None and changed != content
-    assert sound > 0.6 * len(SEEDS)
+        valid += payload is not None and wal.decode_frame(changed, end)[0] is not None and changed != content
+    assert valid > 0.6 * len(SEEDS)
 
 
 def test_every_mutator_has_target_and_accepts_arbitrary_bytes() -> None:

@@ -29,131 +29,143 @@ from appliance.raft.messages import AppendEntries, Entry, Index, LogPoint, Quoru
 from appliance.raft.ready import Role
 from appliance.rounds.actions import CommonAggregatorAction
 from appliance.systemd.notify import Notifier
-from tests.unit.consensus.loopback import claims_to_lead
+from tests.unit.consensus.loopback import forge_leadership_claims
 
-LIE, TOLD = "attack.txt", "performed.txt"
+ATTACK_FILE, PERFORMED_FILE = "attack.txt", "performed.txt"
 
-CLAIMS = "claims leadership of the highest term"
-UNREADABLE = "proposes an undecodable entry"
-TWO_HISTORIES = "sends one follower a conflicting log"
+CLAIM_LEADERSHIP = "claims leadership of the highest term"
+UNDECODABLE = "proposes an undecodable entry"
+EQUIVOCATE = "sends one follower a conflicting log"
 IDLE = "runs no rounds as the leader"
-FOR_OTHERS = "removes a member unilaterally and forges its request"
-LIES = (CLAIMS, UNREADABLE, TWO_HISTORIES, IDLE, FOR_OTHERS)
+IMPERSONATE = "removes a member unilaterally and forges its request"
+ATTACKS = (CLAIM_LEADERSHIP, UNDECODABLE, EQUIVOCATE, IDLE, IMPERSONATE)
 
-_tick, _send, _perform = RunningNode._tick, ConsensusDriver._send, AggregatorHandler.execute
+_tick, _send, _execute = RunningNode._tick, ConsensusDriver._send, AggregatorHandler.execute
 
 
-class Liar:
+class Adversary:
     """Replacements for the node's methods that carry out the selected attack."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        self._lied_in: Term = 0
-        self._other: Entry | None = None
+        self._attacked_term: Term = 0
+        self._conflicting: Entry | None = None
         """The conflicting entry that one follower receives instead of the real one."""
-        self.lie = ""
+        self.attack = ""
 
-    def _told(self) -> None:
-        with (self._folder / TOLD).open("a") as file:
-            file.write(f"{self.lie}\n")
+    def _record_attack(self) -> None:
+        with (self._folder / PERFORMED_FILE).open("a") as file:
+            file.write(f"{self.attack}\n")
 
     def tick(self, node: RunningNode, notifier: Notifier) -> None:
         """Carry out the attacks that need only a message or a proposal."""
         _tick(node, notifier)
         with contextlib.suppress(FileNotFoundError):
-            self.lie = (self._folder / LIE).read_text()
+            self.attack = (self._folder / ATTACK_FILE).read_text()
         consensus = node._services.consensus
         assert isinstance(consensus, ConsensusDriver)
-        if self.lie == CLAIMS:
+        if self.attack == CLAIM_LEADERSHIP:
             me, members = node._core.node, consensus.status().membership
-            for claim in claims_to_lead(me, members, node._services.signer.sign):
+            for claim in forge_leadership_claims(me, members, node._services.signer.sign):
                 for peer in members.voters.keys() - {me}:
                     consensus._transport.send(peer, claim)
-            self._told()
-        elif node._core.is_leading and self._lied_in != node._core.term and self.lie in {UNREADABLE, FOR_OTHERS}:
-            self._lied_in = node._core.term
+            self._record_attack()
+        elif (
+            node._core.is_leading
+            and self._attacked_term != node._core.term
+            and self.attack in {UNDECODABLE, IMPERSONATE}
+        ):
+            self._attacked_term = node._core.term
             consensus._raft._validate = lambda _: None
-            work = self._propose_unreadable(consensus) if self.lie == UNREADABLE else self._speak_for(node, consensus)
+            work = (
+                self._propose_undecodable(consensus)
+                if self.attack == UNDECODABLE
+                else self._impersonate(node, consensus)
+            )
             node._dispatcher._executor.spawn(work)
 
-    async def _propose_unreadable(self, consensus: ConsensusDriver) -> None:
+    async def _propose_undecodable(self, consensus: ConsensusDriver) -> None:
         if await consensus.propose(b"not a valid entry"):
-            self._told()
+            self._record_attack()
 
-    async def _speak_for(self, node: RunningNode, consensus: ConsensusDriver) -> None:
+    async def _impersonate(self, node: RunningNode, consensus: ConsensusDriver) -> None:
         victim = max(consensus.status().membership.voters.keys() - {node._core.node})
         study = node._core.studies.latest
         assert study is not None
         with contextlib.suppress(OperatorError):  # it lost leadership, and retries in its next term as leader
             await node._dispatcher.requests.submit(RemoveMember(victim))
             await consensus.remove_member(victim)
-            demand = SiteRequest(bytes(16), victim, 1000, SetStudyState(study, "stop"))
-            forged = sign_request(demand, node._services.credentials.identity, node._config.cluster.name)
+            request = SiteRequest(bytes(16), victim, 1000, SetStudyState(study, "stop"))
+            forged = sign_request(request, node._services.credentials.identity, node._config.cluster.name)
             if await consensus.propose(msgspec.msgpack.encode(forged)):
-                self._told()
+                self._record_attack()
 
-    def perform(self, leading: AggregatorHandler, action: CommonAggregatorAction) -> None:
+    def execute(self, handler: AggregatorHandler, action: CommonAggregatorAction) -> None:
         """Drop the aggregator's actions during the ``IDLE`` attack."""
-        if self.lie == IDLE:
-            self._told()
+        if self.attack == IDLE:
+            self._record_attack()
         else:
-            _perform(leading, action)
+            _execute(handler, action)
 
     def send(self, driver: ConsensusDriver, messages: Iterable[tuple[NodeName, RaftMessage]]) -> None:
         """Send one follower a conflicting entry, and the commit certificate to only one other; then stop sending."""
         raft = driver._raft
-        if self.lie != TWO_HISTORIES or raft.role is not Role.LEADER:
-            self._other = None
+        if self.attack != EQUIVOCATE or raft.role is not Role.LEADER:
+            self._conflicting = None
             _send(driver, messages)
             return
         deceived, informed, _ = sorted(raft.voters.voters.keys() - {driver._node})
         for peer, message in messages:
-            if self._other is None and isinstance(message, AppendEntries):
-                self._other = next(filter(None, map(functools.partial(_another, raft.term), message.entries)), None)
-            if self._other is None:
+            if self._conflicting is None and isinstance(message, AppendEntries):
+                self._conflicting = next(
+                    filter(None, map(functools.partial(_conflicting_entry, raft.term), message.entries)), None
+                )
+            if self._conflicting is None:
                 _send(driver, [(peer, message)])
-            elif self._lied_in == raft.term:
+            elif self._attacked_term == raft.term:
                 continue
             elif isinstance(message, AppendEntries) and peer == deceived:
-                _send(driver, [(peer, _retold(raft, message, self._other))])
-            elif not _commits(message, self._other.index):
+                _send(driver, [(peer, _with_conflicting_entry(raft, message, self._conflicting))])
+            elif not _commits(message, self._conflicting.index):
                 _send(driver, [(peer, message)])
             elif peer == informed:
                 _send(driver, [(peer, message)])
                 assert raft._leader_state is not None
-                if raft._leader_state._followers[deceived].match >= self._other.index:
-                    self._lied_in = raft.term
-                    self._told()
+                if raft._leader_state._followers[deceived].match >= self._conflicting.index:
+                    self._attacked_term = raft.term
+                    self._record_attack()
 
 
-def _another(term: Term, entry: Entry) -> Entry | None:
+def _conflicting_entry(term: Term, entry: Entry) -> Entry | None:
     """Return a different but equally valid entry, if ``entry`` holds a global model of this term."""
     with contextlib.suppress(RemoteError):
-        found = decode_entry_payload(entry.data) if (entry.kind, entry.term) == ("data", term) else None
-        if isinstance(found, GlobalModel):
-            return msgspec.structs.replace(entry, data=msgspec.msgpack.encode(found.with_timestamp(1.0)))
+        payload = decode_entry_payload(entry.data) if (entry.kind, entry.term) == ("data", term) else None
+        if isinstance(payload, GlobalModel):
+            return msgspec.structs.replace(entry, data=msgspec.msgpack.encode(payload.with_timestamp(1.0)))
     return None
 
 
-def _retold(raft: Raft, message: AppendEntries, other: Entry) -> AppendEntries:
+def _with_conflicting_entry(raft: Raft, message: AppendEntries, conflicting: Entry) -> AppendEntries:
     """Rewrite the message for a log that contains the conflicting entry."""
-    entries = tuple(other if entry.index == other.index else entry for entry in message.entries)
-    return msgspec.structs.replace(message, previous=_mark(raft, message.previous, other), entries=entries)
+    entries = tuple(conflicting if entry.index == conflicting.index else entry for entry in message.entries)
+    return msgspec.structs.replace(
+        message, previous=_forked_point(raft, message.previous, conflicting), entries=entries
+    )
 
 
-def _mark(raft: Raft, mark: LogPoint, other: Entry) -> LogPoint:
-    if mark.index < other.index:
-        return mark
-    before = raft.log.point_at(other.index - 1)
+def _forked_point(raft: Raft, point: LogPoint, conflicting: Entry) -> LogPoint:
+    if point.index < conflicting.index:
+        return point
+    before = raft.log.point_at(conflicting.index - 1)
     assert before is not None
-    return functools.reduce(next_point, [other, *raft.log.entries(other.index + 1, mark.index)], before)
+    return functools.reduce(next_point, [conflicting, *raft.log.entries(conflicting.index + 1, point.index)], before)
 
 
 def _commits(message: RaftMessage, index: Index) -> bool:
     return isinstance(message, QuorumCertificate) and message.claim.kind == "sure" and message.claim.mark.index >= index
 
 
-def _function(method: Callable[..., None]) -> Callable[..., None]:
+def _as_function(method: Callable[..., None]) -> Callable[..., None]:
     """Wrap a bound method in a function, so that it also receives the instance when patched into a class."""
 
     def call(*arguments: object) -> None:
@@ -163,10 +175,10 @@ def _function(method: Callable[..., None]) -> Callable[..., None]:
 
 
 if __name__ == "__main__":
-    liar = Liar(Path(sys.argv[-1]).parent)
+    adversary = Adversary(Path(sys.argv[-1]).parent)
     with (
-        patch.object(RunningNode, "_tick", _function(liar.tick)),
-        patch.object(ConsensusDriver, "_send", _function(liar.send)),
-        patch.object(AggregatorHandler, "execute", _function(liar.perform)),
+        patch.object(RunningNode, "_tick", _as_function(adversary.tick)),
+        patch.object(ConsensusDriver, "_send", _as_function(adversary.send)),
+        patch.object(AggregatorHandler, "execute", _as_function(adversary.execute)),
     ):
         main()

@@ -9,7 +9,7 @@ from collections.abc import Container
 _ALL_PROTOCOLS = 0x0003
 _SOL_PACKET, _PACKET_STATISTICS, _OUTGOING = 263, 6, 4
 _BUFFER = 256 * 2**20
-_LARGEST_PACKET = 70_000
+_MAX_PACKET_BYTES = 70_000
 _POLL_S = 0.1
 TCP, UDP = 6, 17
 
@@ -35,7 +35,7 @@ class Capture:
             self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _BUFFER)
         self._socket.bind(("lo", 0))
         self._socket.settimeout(_POLL_S)
-        self._over = threading.Event()
+        self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._listen)
 
     def __enter__(self) -> "Capture":
@@ -43,29 +43,29 @@ class Capture:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._over.set()
+        self._stopped.set()
         self._thread.join()
         self._socket.close()
 
-    def lost(self) -> int:
+    def dropped_packets(self) -> int:
         """Return the number of packets dropped since the last call."""
         _, lost = struct.unpack("II", self._socket.getsockopt(_SOL_PACKET, _PACKET_STATISTICS, 8))
         return int(lost)
 
-    def bytes_of(self, protocol: int) -> bytes:
+    def payloads(self, protocol: int) -> bytes:
         """Return all TCP or UDP payloads. Zeros separate the flows, so that no match spans two."""
         return bytes(64).join(bytes(part) for flow, part in self.flows.items() if flow[0] == protocol)
 
     def _listen(self) -> None:
-        while not self._over.is_set():
+        while not self._stopped.is_set():
             try:
-                packet, address = self._socket.recvfrom(_LARGEST_PACKET)
+                packet, address = self._socket.recvfrom(_MAX_PACKET_BYTES)
             except TimeoutError:
                 continue
             if address[2] == _OUTGOING:  # on loopback each packet is seen going out, and again coming in
-                self._keep(packet[14:])
+                self._record(packet[14:])
 
-    def _keep(self, packet: bytes) -> None:
+    def _record(self, packet: bytes) -> None:
         if len(packet) < 20 or packet[0] >> 4 != 4:
             return
         header, protocol = 4 * (packet[0] & 15), packet[9]

@@ -30,10 +30,10 @@ COMMIT_WITHIN_S = 60.0
 EXIT_WITHIN_S = 10.0
 """After SIGTERM."""
 PORTS_PER_NODE = 10
-TIME_LENGTH = len("2026-01-01 00:00:00,000")
+TIMESTAMP_LENGTH = len("2026-01-01 00:00:00,000")
 
 QUICK_ROUNDS = Rounds(interval_s=0.2, deadline_s=20.0)
-CALM = Consensus(heartbeat_interval_s=0.1, election_timeout_s=1.0)
+RELAXED_TIMEOUTS = Consensus(heartbeat_interval_s=0.1, election_timeout_s=1.0)
 """Timeouts long enough to avoid spurious elections on a loaded two-core machine."""
 QUICK_DELIVERY = Delivery(window_s=0.1)
 SMALL_KEYS = Envelopes(rsa_bits=2048, pool=4)
@@ -67,7 +67,7 @@ class NodeProcess(local.NodeProcess):
         assert self.process is not None
         return self.process.pid
 
-    def change(self, **sections: object) -> None:
+    def reconfigure(self, **sections: object) -> None:
         """Rewrite the configuration file with these sections replaced."""
         self.config = msgspec.structs.replace(self.config, **sections)
         self.config_path.write_text(template.render(self.config))
@@ -79,7 +79,7 @@ class NodeProcess(local.NodeProcess):
         """Start ``p2pfl-node run``, appending its output to the node's log."""
         assert not self.is_running
         self._is_paused = False
-        self._end_logging()
+        self._join_logger()
         options = () if self.has_trainer else ("--no-trainer",)
         self.process = subprocess.Popen(
             [sys.executable, "-m", self.module, "run", *options, "--config", str(self.config_path)],
@@ -89,15 +89,15 @@ class NodeProcess(local.NodeProcess):
             env={**os.environ, **self.environment, **(environment or {})},
         )
         # Log through a pipe, so that a file size limit on the node does not apply to its log.
-        self._logger = threading.Thread(target=self._keep_log, args=(cast(BinaryIO, self.process.stdout),), daemon=True)
+        self._logger = threading.Thread(target=self._copy_log, args=(cast(BinaryIO, self.process.stdout),), daemon=True)
         self._logger.start()
 
-    def _keep_log(self, pipe: BinaryIO) -> None:
+    def _copy_log(self, pipe: BinaryIO) -> None:
         with pipe, self.log_path.open("ab", buffering=0) as log:
             while part := os.read(pipe.fileno(), 65536):
                 log.write(part)
 
-    def _end_logging(self) -> None:
+    def _join_logger(self) -> None:
         """Wait until all output of an exited process is in the log."""
         if self._logger is not None:
             self._logger.join(10)
@@ -110,13 +110,13 @@ class NodeProcess(local.NodeProcess):
     def kill(self) -> None:
         """Send SIGKILL and wait for the process to exit."""
         super().kill()
-        self._end_logging()
+        self._join_logger()
 
     def wait_exit(self, within_s: float = EXIT_WITHIN_S) -> int:
         """Wait for the process to exit, and return its exit status."""
         assert self.process is not None
         status = self.process.wait(within_s)
-        self._end_logging()
+        self._join_logger()
         return status
 
     def stop(self) -> int:
@@ -168,20 +168,20 @@ class Cluster:
 
     def start(self, *names: NodeName) -> None:
         """Start these nodes (default: all), and wait until each responds."""
-        chosen = [self.nodes[name] for name in names] or list(self.nodes.values())
+        nodes = [self.nodes[name] for name in names] or list(self.nodes.values())
         self._start_trainer()
-        for node in chosen:
+        for node in nodes:
             node.has_trainer = False
             node.start()
-        for node in chosen:
+        for node in nodes:
             until(lambda node=node: node.status() or not node.is_running, f"{node.name} responds", within_s=UP_WITHIN_S)  # type: ignore[misc]
             assert node.is_running, f"{node.name} exited: {node.log()}"
 
     def _start_trainer(self) -> None:
         if self._trainer is None:
-            named = [part for node in self.nodes.values() for part in ("--config", node.config_path)]
+            config_options = [part for node in self.nodes.values() for part in ("--config", node.config_path)]
             with self.trainer_log.open("wb") as log:
-                command = cli("trainer", *named, "--parent", str(os.getpid()))
+                command = cli("trainer", *config_options, "--parent", str(os.getpid()))
                 self._trainer = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
 
     @property
@@ -202,9 +202,9 @@ class Cluster:
     def leader(self, among: Iterable[NodeProcess] | None = None) -> NodeProcess | None:
         """Return the running leader if all these nodes agree on it and on the term, otherwise None."""
         statuses = [node.status() for node in (self.running if among is None else among)]
-        named = {status.leader if status else None for status in statuses}
+        leaders = {status.leader if status else None for status in statuses}
         terms = {status.term if status else None for status in statuses}
-        name = named.pop() if len(named) == 1 and len(terms) == 1 else None
+        name = leaders.pop() if len(leaders) == 1 and len(terms) == 1 else None
         return self.nodes[name] if name is not None and self.nodes[name].is_running else None
 
     def wait_leader(
@@ -213,11 +213,11 @@ class Cluster:
         """Wait until these nodes agree on a leader that is not ``other_than``."""
         nodes = None if among is None else list(among)
 
-        def found() -> NodeProcess | None:
+        def new_leader() -> NodeProcess | None:
             leader = self.leader(nodes)
             return leader if leader is not other_than else None
 
-        leader = until(found, "all nodes agree on a leader", within_s=UP_WITHIN_S)
+        leader = until(new_leader, "all nodes agree on a leader", within_s=UP_WITHIN_S)
         assert leader is not None
         return leader
 
@@ -231,11 +231,11 @@ class Cluster:
 
         until(reached, f"version {version} on {[node.name for node in nodes]}", within_s=COMMIT_WITHIN_S)
 
-    def wait_first_model(self, within_s: float) -> None:
+    def wait_initial_model(self, within_s: float) -> None:
         """Wait until each node knows the initial model."""
         until(lambda: all(node.lineage() for node in self.nodes.values()), "the initial model", within_s=within_s)
 
-    def newest_version(self, among: Iterable[NodeProcess] | None = None) -> int:
+    def latest_version(self, among: Iterable[NodeProcess] | None = None) -> int:
         """Return the highest version that any of these nodes, or any running one, knows."""
         nodes = self.running if among is None else among
         return max((len(node.lineage()) for node in nodes), default=0) - 1
@@ -272,7 +272,7 @@ def plan(
     nodes: int,
     *,
     rounds: Rounds = QUICK_ROUNDS,
-    consensus: Consensus = CALM,
+    consensus: Consensus = RELAXED_TIMEOUTS,
     exchange: ExchangeName = "sealed",
 ) -> ClusterPlan:
     """Return the plan of a small, fast cluster on free ports. Unlike ``init``, it defaults to the sealed exchange."""

@@ -13,11 +13,11 @@ from appliance.cli.main import main
 from appliance.crypto.envelope.key_pool import RsaKeyPool
 
 _FILE = Path(sys.argv[-1]).with_name("keys.txt")
-_take = RsaKeyPool._acquire
+_acquire = RsaKeyPool._acquire
 
 
 def _spy(pool: RsaKeyPool, kind: bytes) -> RSAPrivateKey:
-    key = _take(pool, kind)
+    key = _acquire(pool, kind)
     numbers = key.private_numbers()
     size = key.key_size // 8
     lines = [number.to_bytes(size, "big").lstrip(b"\0").hex() for number in (numbers.p, numbers.q, numbers.d)]

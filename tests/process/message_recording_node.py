@@ -21,14 +21,14 @@ def _record(kind: str, parts: Iterable[bytes | bytearray | memoryview]) -> None:
         file.write(b"".join(parts))
 
 
-def _recorded_put(link, message):
+def _recorded_put(client, message):
     _record("messages", [repr(message.headers).encode(), *message.parts])
-    return _put(link, message)
+    return _put(client, message)
 
 
-def _recorded_send(lane, kind, content=b""):
+def _recorded_send(stream, kind, content=b""):
     _record("frames", [content])
-    return _send(lane, kind, content)
+    return _send(stream, kind, content)
 
 
 def _recorded_seal(parts, *others):

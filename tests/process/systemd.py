@@ -9,17 +9,17 @@ class Systemd:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self.heard: list[str] = []
+        self.received: list[str] = []
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
         self._socket.bind(str(path))
 
-    def listen(self) -> list[str]:
+    def poll(self) -> list[str]:
         """Return all notifications received so far."""
         while True:
             try:
-                self.heard.extend(self._socket.recv(4096).decode().splitlines())
+                self.received.extend(self._socket.recv(4096).decode().splitlines())
             except BlockingIOError:
-                return self.heard
+                return self.received
 
     def close(self) -> None:
         self._socket.close()

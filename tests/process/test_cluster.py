@@ -37,7 +37,7 @@ def test_nodes_elect_leader_commit_rounds_and_shut_down_cleanly(make_cluster: Ma
     cluster.start()
     leader = cluster.wait_leader()
     cluster.wait_version(2)
-    leader = until(lambda: _sound_leader(cluster), "a leader, and the contract's status on all")
+    leader = until(lambda: _stable_leader(cluster), "a leader, and the contract's status on all")
     _check_model(leader)
     lineage = leader.lineage()
     cluster.check_rounds(lineage)
@@ -52,7 +52,7 @@ def test_nodes_elect_leader_commit_rounds_and_shut_down_cleanly(make_cluster: Ma
     successor = cluster.wait_leader(followers, other_than=leader)
     elections = json.loads(successor.api.get("/v1/elections"))
     assert {"at", "term", "node", "from", "to"} <= elections[-1].keys()
-    cluster.wait_version(cluster.newest_version() + 1, followers)
+    cluster.wait_version(cluster.latest_version() + 1, followers)
     for node in followers:
         node.signal(signal.SIGTERM)
     assert [node.wait_exit() for node in followers] == [0, 0]
@@ -60,7 +60,7 @@ def test_nodes_elect_leader_commit_rounds_and_shut_down_cleanly(make_cluster: Ma
         assert "Traceback" not in node.log()
 
 
-def _sound_leader(cluster: Cluster) -> NodeProcess | None:
+def _stable_leader(cluster: Cluster) -> NodeProcess | None:
     """Return the leader once all nodes agree on it and see each other as up, otherwise None."""
     leader = cluster.leader()
     if leader is None:
@@ -74,12 +74,12 @@ def _sound_leader(cluster: Cluster) -> NodeProcess | None:
         assert status["faults"] == []
         assert status["model"].keys() >= {"version", "digest", "accuracy", "loss"}
         assert status["peers"].keys() == cluster.nodes.keys() - {node.name}
-        leads = node is leader
+        is_leader = node is leader
         if (
-            status["role"] != ("leader" if leads else "follower")
+            status["role"] != ("leader" if is_leader else "follower")
             or status["leader"] != leader.name
-            or status["aggregator"] != ("active" if leads else "inactive")
-            or (status["period_left_s"] is None) == leads
+            or status["aggregator"] != ("active" if is_leader else "inactive")
+            or (status["period_left_s"] is None) == is_leader
             or set(status["peers"].values()) != {"up"}
             or not status["ready"]
         ):
@@ -110,7 +110,7 @@ def test_paused_or_killed_leader_loses_and_forks_nothing(make_cluster: MakeClust
     others = [node for node in cluster.running if node is not paused]
     paused.signal(signal.SIGSTOP)
     killed = cluster.wait_leader(others, other_than=paused)
-    cluster.wait_version(cluster.newest_version(others) + 1, others)
+    cluster.wait_version(cluster.latest_version(others) + 1, others)
     term = until(killed.status, "the new leader responds").term
     paused.signal(signal.SIGCONT)
     until(lambda: cluster.leader() is killed, "all follow the new leader, the one that was paused too")
@@ -118,7 +118,7 @@ def test_paused_or_killed_leader_loses_and_forks_nothing(make_cluster: MakeClust
 
     killed.kill()
     cluster.wait_leader(other_than=killed)
-    version = cluster.newest_version()
+    version = cluster.latest_version()
     cluster.start(killed.name)
     cluster.wait_version(version + 1)
     for node in cluster.running:

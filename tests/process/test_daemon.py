@@ -19,26 +19,26 @@ def test_daemon_notifies_systemd_reloads_and_stops_on_signal(make_cluster: MakeC
     cluster = make_cluster(plan(1, rounds=Rounds(interval_s=3600.0, deadline_s=20.0)))
     node = cluster["node0"]
     node.start({"NOTIFY_SOCKET": str(systemd.path), "WATCHDOG_USEC": str(int(WATCHDOG_S * 1e6))})
-    until(lambda: "READY=1" in systemd.listen(), "READY=1", within_s=60)
+    until(lambda: "READY=1" in systemd.poll(), "READY=1", within_s=60)
     assert node.status() is not None, "READY was sent before the API was serving"
-    assert systemd.heard[0] == "READY=1"
-    until(lambda: systemd.listen() and cluster.newest_version() >= 1, "version 1", within_s=60)  # its socket holds few
-    status = until(lambda: [line for line in systemd.listen() if line.startswith("STATUS=leader of term 1")], "STATUS")
+    assert systemd.received[0] == "READY=1"
+    until(lambda: systemd.poll() and cluster.latest_version() >= 1, "version 1", within_s=60)  # its socket holds few
+    status = until(lambda: [line for line in systemd.poll() if line.startswith("STATUS=leader of term 1")], "STATUS")
     assert "round " in status[-1]
-    pings = systemd.listen().count("WATCHDOG=1")
-    until(lambda: systemd.listen().count("WATCHDOG=1") >= pings + 3, "three pings", within_s=3 * WATCHDOG_S)
+    pings = systemd.poll().count("WATCHDOG=1")
+    until(lambda: systemd.poll().count("WATCHDOG=1") >= pings + 3, "three pings", within_s=3 * WATCHDOG_S)
 
-    _check_that_it_rests(node)
+    _check_idle_cpu(node)
     _check_reload(node)
     node.signal(signal.SIGINT)
     assert node.wait_exit() == 0
     assert "SIGINT: stopping" in node.log()
-    assert "STOPPING=1" in systemd.listen()
-    assert {line.partition("=")[0] for line in systemd.heard} == {"READY", "STATUS", "WATCHDOG", "STOPPING"}
+    assert "STOPPING=1" in systemd.poll()
+    assert {line.partition("=")[0] for line in systemd.received} == {"READY", "STATUS", "WATCHDOG", "STOPPING"}
     assert "Traceback" not in node.log()
 
 
-def _check_that_it_rests(node: NodeProcess) -> None:
+def _check_idle_cpu(node: NodeProcess) -> None:
     """Check that no thread busy-waits: between rounds, only heartbeats and ticks use the CPU."""
     until(lambda: (status := node.status()) and status.reply_keys_ready >= 4, "the key pool is full")
     watched_s = 3.0
@@ -50,10 +50,10 @@ def _check_that_it_rests(node: NodeProcess) -> None:
 
 def _check_reload(node: NodeProcess) -> None:
     """Check reloading by command and by SIGHUP. An invalid file changes nothing."""
-    node.change(trainer=Machine(hours=("Sat 00:00-24:00",)))
+    node.reconfigure(trainer=Machine(hours=("Sat 00:00-24:00",)))
     command = cli("reload", "--config", node.config_path)
-    answer = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
-    assert (answer.returncode, answer.stdout) == (0, "trainer.hours: none -> Sat 00:00-24:00\n"), answer.stderr
+    result = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
+    assert (result.returncode, result.stdout) == (0, "trainer.hours: none -> Sat 00:00-24:00\n"), result.stderr
     good = node.config_path.read_text()
     node.config_path.write_text(good.replace("[trainer]", "[trainer]\nthread = 1"))
     node.signal(signal.SIGHUP)

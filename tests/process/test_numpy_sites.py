@@ -54,9 +54,9 @@ def test_numpy_sites_continue_after_leader_is_killed(
     leader = cluster.wait_leader()
     leader.kill()
     successor = cluster.wait_leader(other_than=leader)
-    cluster.wait_version(cluster.newest_version() + 2)
+    cluster.wait_version(cluster.latest_version() + 2)
     leader.start()
-    cluster.wait_version(cluster.newest_version() + 1)
+    cluster.wait_version(cluster.latest_version() + 1)
 
     lineage = successor.lineage()
     with Site(successor.config.state / SOCKET) as client:

@@ -15,17 +15,17 @@ from tests.process.conftest import MakeCluster
 UPSTREAM = Path(__file__).parents[2] / ".venv" / "upstream"
 """Where ``make test`` installs raftos, separately because it is not a dependency."""
 
-PATIENT = Consensus(engine="raftos", heartbeat_interval_s=0.2, election_timeout_s=3.0)
+LONG_TIMEOUTS = Consensus(engine="raftos", heartbeat_interval_s=0.2, election_timeout_s=3.0)
 """A second election before the first commit would leave upstream stuck for good (docs/internals/consensus.md)."""
 
 
-def _uncontested(make_cluster: MakeCluster, plan: ClusterPlan) -> Cluster:
+def _start_uncontested(make_cluster: MakeCluster, plan: ClusterPlan) -> Cluster:
     """Start clusters until one commits its first model: a contested first election leaves upstream stuck for good."""
     for _ in range(4):
         cluster = make_cluster(plan)
         cluster.start()
         with contextlib.suppress(AssertionError):
-            cluster.wait_first_model(20.0)
+            cluster.wait_initial_model(20.0)
             return cluster
         cluster.close()
     raise AssertionError("none of four clusters committed a model")
@@ -41,11 +41,13 @@ def test_raftos_engine_elects_leader_and_commits_round(
     secret = tmp_path / "raftos.secret"
     secret.write_bytes(bytes(range(32)))
     secret.chmod(0o600)
-    cluster = _uncontested(make_cluster, plan(3, consensus=msgspec.structs.replace(PATIENT, raftos_secret=secret)))
+    cluster = _start_uncontested(
+        make_cluster, plan(3, consensus=msgspec.structs.replace(LONG_TIMEOUTS, raftos_secret=secret))
+    )
     leader = cluster.wait_leader()
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as stranger:
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as outsider:
         for node in cluster.nodes.values():
-            stranger.sendto(b"not a message", (node.config.me.host, node.config.me.consensus_port))
+            outsider.sendto(b"not a message", (node.config.me.host, node.config.me.consensus_port))
     cluster.wait_version(1)
     cluster.check_rounds(leader.lineage())
     for node in cluster.nodes.values():

@@ -25,18 +25,18 @@ from appliance.trainer.task_code import code_digest
 from tests.process.waiting import until
 from tests.unit.site.server import Node
 
-HANGS_AFTER_S = 2
-IMPATIENT = (
-    f"import appliance.trainer.supervisor as s; s.HANG_TIMEOUT_S, s.POLL_INTERVAL_S = {HANGS_AFTER_S}, 0.2; "
+HANG_TIMEOUT_S = 2
+MAIN_WITH_SHORT_TIMEOUTS = (
+    f"import appliance.trainer.supervisor as s; s.HANG_TIMEOUT_S, s.POLL_INTERVAL_S = {HANG_TIMEOUT_S}, 0.2; "
     "from appliance.cli.main import main; main()"
 )
-SENTENCES: Mapping[str, str] = {
+EXPECTED_ERRORS: Mapping[str, str] = {
     "raises": "IndexError: pop index out of range",
     "exits": "the task exited its process (sys.exit, 3)",
     "calls os._exit": "the task exited its process (exit code 7)",
     "crashes": "the task process was killed by SIGSEGV",
     "runs out of memory": "the kernel killed the task process: out of memory; give the trainer more (MemoryMax)",
-    "hangs": f"the task hangs: it has not finished a mini-batch for {HANGS_AFTER_S} s",
+    "hangs": f"the task hangs: it has not finished a mini-batch for {HANG_TIMEOUT_S} s",
     "returns NaN": "training of round 7 diverged (a weight is not finite); "
     "lower training.learning_rate, which is 0.001",
     "counts too many": "the task reports 1000 correct predictions for 80 samples: "
@@ -61,7 +61,7 @@ class Trainer:
         )
         self.study = Study("faulty", task=task, training=Training(batch_size=40))
         self.node = Node(self.config.state)
-        self._command = [sys.executable, "-c", IMPATIENT, "trainer", "--config", str(file)]
+        self._command = [sys.executable, "-c", MAIN_WITH_SHORT_TIMEOUTS, "trainer", "--config", str(file)]
         self._log = folder / "log"
         self.process: subprocess.Popen[bytes] | None = None
 
@@ -70,7 +70,7 @@ class Trainer:
             self.process = subprocess.Popen(self._command, stdout=log, stderr=log)
 
     @property
-    def said(self) -> str:
+    def output(self) -> str:
         return self._log.read_text()
 
     def children(self) -> list[int]:
@@ -80,19 +80,19 @@ class Trainer:
             for child in Path(f"/proc/{self.process.pid}/task/{self.process.pid}/children").read_text().split()
         ]
 
-    def first_model(self) -> Digest:
-        done = self.node.finished(self.node.assign(WorkOrder("first", 0, None, self.study)))
+    def initial_model(self) -> Digest:
+        done = self.node.wait_for_result(self.node.assign(WorkOrder("first", 0, None, self.study)))
         assert done is not None
         return self.node.models.put(self.node.updates.weights.require(done.digest, "the initial model"))
 
-    def lay(self, round_: int, base: Digest) -> Assignment:
+    def assign(self, round_: int, base: Digest) -> Assignment:
         """Assign a training round."""
         return self.node.assign(WorkOrder("train", round_, base, self.study, classes=3))
 
     def train(self, round_: int, base: Digest) -> WorkResult | None:
         """Run a training round, and wait until the trained model is evaluated."""
-        assignment = self.lay(round_, base)
-        done = self.node.finished(assignment)
+        assignment = self.assign(round_, base)
+        done = self.node.wait_for_result(assignment)
         until(lambda: assignment.validation_metrics, "the trained model is evaluated")
         return done
 
@@ -116,24 +116,24 @@ def trainer(tmp_path: Path) -> Iterator[Trainer]:
 
 
 def test_task_failure_costs_one_round_and_yields_one_line_error(trainer: Trainer) -> None:
-    base = trainer.first_model()
+    base = trainer.initial_model()
     assert trainer.process is not None
-    for number, (fault, sentence) in enumerate(SENTENCES.items(), start=1):
+    for number, (fault, expected) in enumerate(EXPECTED_ERRORS.items(), start=1):
         trainer.control_file.write_text(fault)
         with pytest.raises(OperatorError) as failed:
             trainer.train(number, base)
-        assert str(failed.value) == sentence
+        assert str(failed.value) == expected
         assert trainer.train(number, base) is not None, f"after a task that {fault}"
         assert trainer.process.poll() is None, "the trainer must keep running"
-    assert trainer.node.standing().absence is None
+    assert trainer.node.trainer_status().absence is None
 
 
 def test_task_subprocesses_are_killed_with_task(trainer: Trainer) -> None:
-    base = trainer.first_model()
+    base = trainer.initial_model()
     trainer.control_file.write_text("forks")
     assert trainer.train(1, base) is not None
     [child] = trainer.children()
-    group = _group(child)
+    group = _process_group(child)
     assert len(group) == 3
     trainer.control_file.write_text("raises")
     with pytest.raises(OperatorError):
@@ -141,22 +141,22 @@ def test_task_subprocesses_are_killed_with_task(trainer: Trainer) -> None:
     until(lambda: not any(Path(f"/proc/{pid}").exists() for pid in group), "all processes exit")
 
 
-def _group(leader: int) -> list[int]:
-    found = []
+def _process_group(leader: int) -> list[int]:
+    pids = []
     for stat in Path("/proc").glob("[0-9]*/stat"):
         try:
             pgrp = int(stat.read_text().rsplit(")", 1)[1].split()[2])
         except OSError:
             continue
         if pgrp == leader:
-            found.append(int(stat.parent.name))
-    return found
+            pids.append(int(stat.parent.name))
+    return pids
 
 
 def test_sigterm_saves_checkpoint_and_leaves_no_process(trainer: Trainer) -> None:
-    base = trainer.first_model()
+    base = trainer.initial_model()
     trainer.study = msgspec.structs.replace(trainer.study, training=Training(batch_size=1, epochs=1_000_000))
-    assignment = trainer.lay(1, base)
+    assignment = trainer.assign(1, base)
     until(lambda: assignment.fraction_done > 0, "training is under way")
     [child] = trainer.children()
     assert trainer.process is not None
@@ -164,14 +164,14 @@ def test_sigterm_saves_checkpoint_and_leaves_no_process(trainer: Trainer) -> Non
     assert trainer.process.wait(20) == 0
     assert not Path(f"/proc/{child}").exists()
     assert (trainer.config.state / "trainer" / "checkpoint" / "checkpoint").exists()
-    share = assignment.fraction_done
+    fraction = assignment.fraction_done
     trainer.start()
-    until(lambda: "from its checkpoint" in trainer.said, "training resumes")
-    until(lambda: assignment.fraction_done > share, "training makes progress")
+    until(lambda: "from its checkpoint" in trainer.output, "training resumes")
+    until(lambda: assignment.fraction_done > fraction, "training makes progress")
 
 
 def test_task_process_exits_when_trainer_is_killed(trainer: Trainer) -> None:
-    trainer.first_model()
+    trainer.initial_model()
     [child] = trainer.children()
     assert trainer.process is not None
     trainer.process.kill()
@@ -183,19 +183,19 @@ def test_trainer_rejects_unapproved_study_from_node(tmp_path: Path) -> None:
     """Invariant 16: a compromised node assigns work that the site's operator never approved."""
     with Trainer(tmp_path, "ask").running() as trainer:
         with pytest.raises(OperatorError, match="has not approved the study faulty;"):
-            trainer.first_model()
+            trainer.initial_model()
         trainer.approvals.add(trainer.study, "somebody")
-        base = trainer.first_model()
+        base = trainer.initial_model()
         assert trainer.train(1, base) is not None
         trainer.study = msgspec.structs.replace(trainer.study, training=Training(batch_size=41))
         with pytest.raises(OperatorError, match="has not approved"):
             trainer.train(2, base)
-        assert "round 2" not in trainer.said
+        assert "round 2" not in trainer.output
 
 
 def test_each_study_runs_in_separate_process(trainer: Trainer) -> None:
     """So that no study can read what another left in memory."""
-    base = trainer.first_model()
+    base = trainer.initial_model()
     [first] = trainer.children()
     assert trainer.train(1, base) is not None
     assert trainer.children() == [first]
@@ -206,7 +206,7 @@ def test_each_study_runs_in_separate_process(trainer: Trainer) -> None:
 
 
 def test_supervisor_is_single_threaded_so_that_fork_is_safe(trainer: Trainer) -> None:
-    trainer.first_model()
+    trainer.initial_model()
     assert trainer.process is not None
     assert len(os.listdir(f"/proc/{trainer.process.pid}/task")) == 1
 
@@ -231,5 +231,5 @@ print("all")
     # Spin-waiting threads would take minutes on a busy machine.
     environment = {**os.environ, "OMP_WAIT_POLICY": "passive"}
     command = [sys.executable, "-c", program]
-    ran = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False, env=environment)
-    assert ran.stdout == "all\n", ran.stderr
+    result = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False, env=environment)
+    assert result.stdout == "all\n", result.stderr

@@ -9,7 +9,7 @@ T = TypeVar("T")
 POLL_S = 0.05
 
 
-def until(condition: Callable[[], T | None], what: str, *, within_s: float = 30.0, every_s: float = POLL_S) -> T:
+def until(condition: Callable[[], T | None], description: str, *, within_s: float = 30.0, every_s: float = POLL_S) -> T:
     """Return the condition's first truthy value. Fail with the description after ``within_s`` seconds."""
     end = time.monotonic() + within_s
     while True:
@@ -17,7 +17,7 @@ def until(condition: Callable[[], T | None], what: str, *, within_s: float = 30.
         if value:
             return value
         if time.monotonic() >= end:
-            raise AssertionError(f"not within {within_s:g} s: {what}; last seen: {value!r}")
+            raise AssertionError(f"not within {within_s:g} s: {description}; last seen: {value!r}")
         time.sleep(every_s)
 
 

@@ -28,8 +28,8 @@ from appliance.http.unix import UnixConnection
 from tests.process.waiting import until
 from tests.releases.stored import NODES, PORT, Cluster
 
-WITHIN_S = 180.0
-TOLD = ("version", "round", "digest", "base", "updates", "samples", "metrics", "rolled_back_to")
+TIMEOUT_S = 180.0
+LINEAGE_KEYS = ("version", "round", "digest", "base", "updates", "samples", "metrics", "rolled_back_to")
 ENTRIES = 4400
 """More log entries than it takes to trigger compaction into a snapshot."""
 
@@ -100,7 +100,7 @@ data = "payments"
 }
 
 
-class Maker:
+class Recorder:
     """Drives a cluster through every operation that leaves data on disk."""
 
     def __init__(self, home: Path) -> None:
@@ -108,7 +108,7 @@ class Maker:
         self.cluster = Cluster(home / "cluster")
         self.folder = self.cluster.folder
 
-    def make(self) -> None:
+    def record(self) -> None:
         self._prepare()
         process = self._start()
         self._study("digits")
@@ -125,7 +125,7 @@ class Maker:
         self._export()
         self._revoke()
         self._fill_log()
-        self._tell("clean")
+        self._write_expected("clean")
         process.send_signal(signal.SIGINT)
         assert process.wait(60) == 0
         self._copy("clean")
@@ -133,8 +133,8 @@ class Maker:
         process = self._start()
         before = self._newest("loans-on")
         self._until("loans-on resumes", lambda: self._newest("loans-on") >= before + 2)
-        self._tell("killed")
-        until(self._has_work_under_way, "a pending update", within_s=WITHIN_S, every_s=0.02)
+        self._write_expected("killed")
+        until(self._has_pending_update, "a pending update", within_s=TIMEOUT_S, every_s=0.02)
         for pid in (process.pid, *_descendants(process.pid)):
             os.kill(pid, signal.SIGKILL)
         process.wait()
@@ -147,9 +147,9 @@ class Maker:
         for name in ("studies", "code", "exported"):
             (self.folder / name).mkdir()
         (self.folder / "code/small_task.py").write_text(TASK)
-        chance = random.Random(7)
+        rng = random.Random(7)
         for node in NODES:
-            _write_loans(self.folder / node / "loans.csv", chance)
+            _write_loans(self.folder / node / "loans.csv", rng)
             path = self.folder / node / "node.toml"
             text = path.read_text()
             for old, new in (
@@ -167,28 +167,28 @@ class Maker:
 
     def _start(self) -> "subprocess.Popen[bytes]":
         process = self.cluster.start(self.home / "log")
-        self._until("the nodes have a leader", self.cluster.is_led)
+        self._until("the nodes have a leader", self.cluster.has_leader)
         return process
 
     def _study(self, name: StudyName, *, is_approved: bool = True) -> None:
         file = self.folder / "studies" / f"{name}.toml"
         file.write_text(f'name = "{name}"\n{STUDIES[name]}')
         if "_task:" in STUDIES[name]:
-            said = self.cluster.run("check", file).stderr  # the error contains the code's digest
-            file.write_text(f'{file.read_text()}code = "sha256:{said.rpartition("sha256:")[2][:64]}"\n')
+            text = self.cluster.run("check", file).stderr  # the error contains the code's digest
+            file.write_text(f'{file.read_text()}code = "sha256:{text.rpartition("sha256:")[2][:64]}"\n')
         self.cluster.call("study", "start", file, node="node0")
         for node in NODES[1:] if is_approved else ():
             self.cluster.call("study", "approve", name, node=node)
 
     def _export(self) -> None:
         exported = self.folder / "exported"
-        for study, version, ending, *more in (
+        for study, version, suffix, *options in (
             ("digits", "1", "safetensors"),
             ("loans", "2", "safetensors"),
             ("loans", "2", "pt2", "--format", "torch"),
         ):
-            file = exported / f"{study}-{version}.{ending}"
-            self.cluster.call("model", "export", version, "--study", study, "--out", file, *more)
+            file = exported / f"{study}-{version}.{suffix}"
+            self.cluster.call("model", "export", version, "--study", study, "--out", file, *options)
         table = self.folder / "node1/loans.csv"
         self.cluster.call("model", "predict", "2", table, "--study", "loans", "--out", exported / "loans-2.csv")
 
@@ -204,20 +204,20 @@ class Maker:
         digest = self.cluster.studies()["loans-on"]["digest"]
         body = json.dumps({"type": "Decide", "study": "loans-on", "digest": digest, "approves": True})
 
-        def ask(count: int) -> None:
-            connection = UnixConnection(self.folder / "node0/state/operator.sock", WITHIN_S)
+        def submit(count: int) -> None:
+            connection = UnixConnection(self.folder / "node0/state/operator.sock", TIMEOUT_S)
             for _ in range(count):
                 connection.request("POST", "/v1/requests", body)
-                answer = connection.getresponse()
-                said = answer.read().decode()
-                assert answer.status == 204, said
+                response = connection.getresponse()
+                text = response.read().decode()
+                assert response.status == 204, text
 
         with ThreadPoolExecutor(8) as pool:
-            list(pool.map(ask, [ENTRIES // 8] * 8))
+            list(pool.map(submit, [ENTRIES // 8] * 8))
         snapshots = [self.folder / node / "state/consensus/snapshot" for node in NODES]
         self._until("the log begins with a snapshot", lambda: all(path.exists() for path in snapshots))
 
-    def _has_work_under_way(self) -> bool:
+    def _has_pending_update(self) -> bool:
         states = [self.folder / node / "state" for node in NODES]
         return any(
             (state / "update/update").exists() and any((state / "trainer/checkpoint").iterdir()) for state in states
@@ -229,14 +229,14 @@ class Maker:
     def _newest(self, name: StudyName) -> int:
         return max((each["version"] for each in self.cluster.lineage(name)), default=-1)
 
-    def _tell(self, name: str) -> None:
+    def _write_expected(self, name: str) -> None:
         """Record what a later release must read."""
         studies = [
             {
                 "name": study,
                 "digest": each["digest"],
                 **{key: each["view"][key] for key in ("state", "sites", "epsilon")},
-                "lineage": [{key: entry.get(key) for key in TOLD} for entry in self.cluster.lineage(study)],
+                "lineage": [{key: entry.get(key) for key in LINEAGE_KEYS} for entry in self.cluster.lineage(study)],
             }
             for study, each in self.cluster.studies().items()
         ]
@@ -247,43 +247,43 @@ class Maker:
 
     def _pack(self) -> None:
         """Write the archive. Files of the same name are adjacent, so that duplicate models compress away."""
-        inside = [path for name in ("clean", "killed") for path in (self.home / name).rglob("*")]
-        wanted = sorted(
-            (path for path in inside if path.is_file() or not any(path.iterdir())), key=lambda path: (path.name, path)
+        paths = [path for name in ("clean", "killed") for path in (self.home / name).rglob("*")]
+        members = sorted(
+            (path for path in paths if path.is_file() or not any(path.iterdir())), key=lambda path: (path.name, path)
         )
         with (
             lzma.open(self.home / "stored.tar.xz", "wb", preset=9 | lzma.PRESET_EXTREME) as out,
             tarfile.open(fileobj=out, mode="w") as tar,
         ):
-            for path in (*wanted, self.home / "clean.json", self.home / "killed.json"):
-                tar.add(path, str(path.relative_to(self.home)), filter=_nobodys)
+            for path in (*members, self.home / "clean.json", self.home / "killed.json"):
+                tar.add(path, str(path.relative_to(self.home)), filter=_strip_owner)
 
-    def _until(self, what: str, condition: Callable[[], bool]) -> None:
-        until(condition, what, within_s=WITHIN_S, every_s=0.3)
-        print(what, flush=True)
+    def _until(self, description: str, condition: Callable[[], bool]) -> None:
+        until(condition, description, within_s=TIMEOUT_S, every_s=0.3)
+        print(description, flush=True)
 
 
-def _write_loans(path: Path, chance: random.Random) -> None:
+def _write_loans(path: Path, rng: random.Random) -> None:
     with path.open("w", newline="") as file:
         table = csv.writer(file)
         table.writerow(["income", "debt", "job", "repaid"])
         for _ in range(150):
-            income, debt = chance.gauss(40, 15), chance.expovariate(1 / 20)
-            job = chance.choice(["clerk", "smith", "farmer"])
+            income, debt = rng.gauss(40, 15), rng.expovariate(1 / 20)
+            job = rng.choice(["clerk", "smith", "farmer"])
             table.writerow([f"{income:.1f}", f"{debt:.1f}", job, "yes" if income - debt > 15 else "no"])
 
 
 def _mostly_zeros() -> dict[str, NDArray[np.float32]]:
     """Return the paper's network with mostly zero weights, which compress well and which training does not change."""
-    draw = np.random.default_rng(1)
+    rng = np.random.default_rng(1)
     layers = {"hidden1": (128, 784), "hidden2": (2096, 128), "output": (10, 2096)}
     tensors: dict[str, NDArray[np.float32]] = {
         f"{name}.weight": np.zeros(shape, np.float32) for name, shape in layers.items()
     }
     tensors |= {f"{name}.bias": np.zeros(shape[0], np.float32) for name, shape in layers.items()}
-    tensors["hidden1.weight"][:8] = draw.normal(0, 0.05, (8, 784))
-    tensors["hidden2.weight"][:12, :8] = draw.normal(0, 0.5, (12, 8))
-    tensors["output.weight"][:, :12] = draw.normal(0, 0.3, (10, 12))
+    tensors["hidden1.weight"][:8] = rng.normal(0, 0.05, (8, 784))
+    tensors["hidden2.weight"][:12, :8] = rng.normal(0, 0.5, (12, 8))
+    tensors["output.weight"][:, :12] = rng.normal(0, 0.3, (10, 12))
     return tensors
 
 
@@ -292,11 +292,11 @@ def _descendants(parent: int) -> list[int]:
     return [each for pid in map(int, children.stdout.split()) for each in (pid, *_descendants(pid))]
 
 
-def _nobodys(entry: tarfile.TarInfo) -> tarfile.TarInfo:
+def _strip_owner(entry: tarfile.TarInfo) -> tarfile.TarInfo:
     entry.uid = entry.gid = 0
     entry.uname = entry.gname = ""
     return entry
 
 
 if __name__ == "__main__":
-    Maker(Path(sys.argv[1]).absolute()).make()
+    Recorder(Path(sys.argv[1]).absolute()).record()

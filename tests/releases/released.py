@@ -13,10 +13,10 @@ def has_code(release: str) -> bool:
     """Return whether the git history contains a release; a tarball or a shallow clone does not."""
     if shutil.which("git") is None:
         return False
-    asked = subprocess.run(
+    result = subprocess.run(
         ["git", "cat-file", "-e", f"{release}^{{commit}}"], cwd=ROOT, capture_output=True, check=False
     )
-    return asked.returncode == 0
+    return result.returncode == 0
 
 
 def unpack_code(release: str, folder: Path) -> None:

@@ -36,7 +36,7 @@ class Cluster:
     def move_ports(self, base: int) -> None:
         """Move the nodes' ports to the range that starts at ``base``."""
         for file in self.folder.glob("*/node.toml"):
-            text = re.sub(r"port = (25\d{3})", lambda found: f"port = {base + int(found[1]) - PORT}", file.read_text())
+            text = re.sub(r"port = (25\d{3})", lambda match: f"port = {base + int(match[1]) - PORT}", file.read_text())
             file.write_text(text)
 
     def start(self, log: Path) -> "subprocess.Popen[bytes]":
@@ -44,18 +44,18 @@ class Cluster:
             command = _command("run", "--all", self.folder)
             return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=file, stderr=file)
 
-    def run(self, *words: str | Path, node: NodeName = "node1") -> "subprocess.CompletedProcess[str]":
+    def run(self, *args: str | Path, node: NodeName = "node1") -> "subprocess.CompletedProcess[str]":
         """Run a command with one node's configuration."""
         environment = {**os.environ, "P2PFL_CONFIG": str(self.folder / node / "node.toml")}
-        return subprocess.run(_command(*words), capture_output=True, text=True, env=environment, check=False)
+        return subprocess.run(_command(*args), capture_output=True, text=True, env=environment, check=False)
 
-    def call(self, *words: str | Path, node: NodeName = "node1") -> str:
+    def call(self, *args: str | Path, node: NodeName = "node1") -> str:
         """Run a command that must succeed, and return its standard output."""
-        done = self.run(*words, node=node)
-        assert not done.returncode, f"{words}: {done.stderr}"
-        return done.stdout
+        result = self.run(*args, node=node)
+        assert not result.returncode, f"{args}: {result.stderr}"
+        return result.stdout
 
-    def is_led(self) -> bool:
+    def has_leader(self) -> bool:
         return self.run("status", "--json").returncode == 0
 
     def studies(self) -> dict[StudyName, Any]:
@@ -63,9 +63,9 @@ class Cluster:
         return {each["study"]["name"]: each for each in json.loads(self.call("study", "list", "--json"))}
 
     def lineage(self, study: StudyName) -> list[dict[str, Any]]:
-        found: list[dict[str, Any]] = json.loads(self.call("model", "list", "--json", "--study", study))
-        return found
+        entries: list[dict[str, Any]] = json.loads(self.call("model", "list", "--json", "--study", study))
+        return entries
 
 
-def _command(*words: str | Path) -> list[str]:
-    return [sys.executable, "-m", "appliance.cli.main", *map(str, words)]
+def _command(*args: str | Path) -> list[str]:
+    return [sys.executable, "-m", "appliance.cli.main", *map(str, args)]

@@ -25,7 +25,7 @@ from appliance.site.server import _Handlers
 
 ROOT = Path(__file__).parents[2]
 
-GIVEN = {
+INPUTS = {
     "node.toml": "appliance.config.config:Config",
     "study file": "appliance.common.study:Study",
     "options of tabular": "appliance.trainer.tabular.options:Options",
@@ -38,7 +38,7 @@ GIVEN = {
     "PUT /v1/studies/*/gain": "appliance.common.model_metadata:Gain",
 }
 """Inputs that users write."""
-ANSWERS = {
+RESPONSES = {
     "GET /v1/status": "appliance.operator.views:Status",
     "GET /v1/studies []": "appliance.operator.views:StudyDetails",
     "GET /v1/lineage []": "appliance.operator.views:LineageEntry",
@@ -93,28 +93,28 @@ PYTHON = {
     "p2pfl_node": tuple(p2pfl_node.__all__),
 }
 """Names that the documentation and examples import, or used to import."""
-ONLY = {"Counts": {"none", "of", "of_classes", "with_own", "encode"}}
+PUBLIC_MEMBERS = {"Counts": {"none", "of", "of_classes", "with_own", "encode"}}
 """The public members of these classes. For all other classes, every name without a leading underscore is public."""
 
 
 def surface() -> dict[str, Any]:
     """Return the whole surface, using JSON types only."""
-    found = {
-        "commands": commands(_found("appliance.cli.main:main")),
-        "given": {name: fields(_found(place)) for name, place in GIVEN.items()},
-        "answers": {name: fields(_found(place)) for name, place in ANSWERS.items()},
+    sections = {
+        "commands": commands(_resolve("appliance.cli.main:main")),
+        "given": {name: fields(_resolve(target)) for name, target in INPUTS.items()},
+        "answers": {name: fields(_resolve(target)) for name, target in RESPONSES.items()},
         "rows": rows(),
         "routes": routes(),
         "metrics": metrics(),
         "python": dict(python()),
         "package": files(),
-        "formats": {name: fields(_found(place)) for name, place in FORMATS.items()},
+        "formats": {name: fields(_resolve(target)) for name, target in FORMATS.items()},
     }
-    return json.loads(json.dumps(found))  # type: ignore[no-any-return]
+    return json.loads(json.dumps(sections))  # type: ignore[no-any-return]
 
 
-def _found(place: str) -> Any:
-    module, _, name = place.partition(":")
+def _resolve(target: str) -> Any:
+    module, _, name = target.partition(":")
     return getattr(importlib.import_module(module), name)
 
 
@@ -128,15 +128,15 @@ def commands(command: click.Command, path: str = "p2pfl-node") -> dict[str, Any]
         inner = {name: command.get_command(context, name) for name in command.list_commands(context)}
         return {k: v for name, each in inner.items() if each for k, v in commands(each, f"{path} {name}").items()}
     arguments = [each for each in command.params if isinstance(each, click.Argument)]
-    told = {f"argument {place}": _parameter(each) for place, each in enumerate(arguments, start=1)}
+    result = {f"argument {position}": _parameter(each) for position, each in enumerate(arguments, start=1)}
     for option in command.params:
         if isinstance(option, click.Option) and not option.hidden:
-            told |= dict.fromkeys([*option.opts, *option.secondary_opts], _parameter(option))
-    return {path: told}
+            result |= dict.fromkeys([*option.opts, *option.secondary_opts], _parameter(option))
+    return {path: result}
 
 
 def _parameter(parameter: click.Parameter) -> dict[str, Any]:
-    said = {
+    description = {
         "required": parameter.required or None,
         "type": ["flag" if getattr(parameter, "is_flag", False) else parameter.type.name],
         "choices": list(getattr(parameter.type, "choices", ())) or None,
@@ -144,7 +144,7 @@ def _parameter(parameter: click.Parameter) -> dict[str, Any]:
         "many": parameter.multiple or parameter.nargs == -1 or None,
         "environment": parameter.envvar,
     }
-    return {key: json.loads(json.dumps(value, default=str)) for key, value in said.items() if value is not None}
+    return {key: json.loads(json.dumps(value, default=str)) for key, value in description.items() if value is not None}
 
 
 # --- inputs and responses ---------------------------------------------------------------------------------------------
@@ -152,55 +152,55 @@ def _parameter(parameter: click.Parameter) -> dict[str, Any]:
 
 def fields(kind: Any) -> dict[str, Any]:
     """Return every nested field of a type by its path, with its types, constraints and default."""
-    told: dict[str, Any] = {}
-    _note(kinds.type_info(kind), "", told, ())
-    del told[""]
-    return told
+    result: dict[str, Any] = {}
+    _describe_type(kinds.type_info(kind), "", result, ())
+    del result[""]
+    return result
 
 
-def _note(info: Any, path: str, told: dict[str, Any], seen: tuple[type, ...]) -> None:
+def _describe_type(info: Any, path: str, result: dict[str, Any], seen: tuple[type, ...]) -> None:
     match info:
         case kinds.UnionType():
             for each in info.types:
-                _note(each, path, told, seen)
+                _describe_type(each, path, result, seen)
             return
         case kinds.Metadata():
-            _note(info.type, path, told, seen)
+            _describe_type(info.type, path, result, seen)
             return
         case kinds.LiteralType():
-            words = [json.dumps(value) for value in sorted(info.values, key=str)]
+            type_names = [json.dumps(value) for value in sorted(info.values, key=str)]
         case kinds.StructType():
-            words = ["list" if info.array_like else "table"] if info.tag is None else [f"<{info.tag}>"]
+            type_names = ["list" if info.array_like else "table"] if info.tag is None else [f"<{info.tag}>"]
             if info.cls not in seen:
-                _note_fields(info, path if info.tag is None else f"{path}<{info.tag}>", told, (*seen, info.cls))
+                _describe_fields(info, path if info.tag is None else f"{path}<{info.tag}>", result, (*seen, info.cls))
         case kinds.DictType():
-            words = ["table"]
-            _note(info.key_type, f"{path}.KEY", told, seen)
-            _note(info.value_type, f"{path}.*", told, seen)
+            type_names = ["table"]
+            _describe_type(info.key_type, f"{path}.KEY", result, seen)
+            _describe_type(info.value_type, f"{path}.*", result, seen)
         case kinds.ListType() | kinds.VarTupleType() | kinds.SetType() | kinds.FrozenSetType():
-            words = ["list"]
-            _note(info.item_type, f"{path}[]", told, seen)
+            type_names = ["list"]
+            _describe_type(info.item_type, f"{path}[]", result, seen)
         case kinds.TupleType():
-            words = [f"list of {len(info.item_types)}"]
-            for place, each in enumerate(info.item_types):
-                _note(each, f"{path}[{place}]", told, seen)
+            type_names = [f"list of {len(info.item_types)}"]
+            for position, each in enumerate(info.item_types):
+                _describe_type(each, f"{path}[{position}]", result, seen)
         case kinds.CustomType():
-            words = [info.cls.__name__]
+            type_names = [info.cls.__name__]
         case _:
-            words = [type(info).__name__.removesuffix("Type").lower()]
-    entry = told.setdefault(path, {"type": []})
-    entry["type"] = sorted({*entry["type"], *words})
+            type_names = [type(info).__name__.removesuffix("Type").lower()]
+    entry = result.setdefault(path, {"type": []})
+    entry["type"] = sorted({*entry["type"], *type_names})
     limits = {key: getattr(info, key, None) for key in ("gt", "ge", "lt", "le", "min_length", "max_length", "pattern")}
     entry.update({key: value for key, value in limits.items() if value is not None})
 
 
-def _note_fields(info: kinds.StructType, path: str, told: dict[str, Any], seen: tuple[type, ...]) -> None:
-    told.setdefault(path, {"type": ["list" if info.array_like else "table"]})
-    for place, field in enumerate(info.fields):
-        key = f"{place}:{field.encode_name}" if info.array_like else field.encode_name
+def _describe_fields(info: kinds.StructType, path: str, result: dict[str, Any], seen: tuple[type, ...]) -> None:
+    result.setdefault(path, {"type": ["list" if info.array_like else "table"]})
+    for position, field in enumerate(info.fields):
+        key = f"{position}:{field.encode_name}" if info.array_like else field.encode_name
         inner = f"{path}.{key}" if path else key
-        _note(field.type, inner, told, seen)
-        entry = told.setdefault(inner, {"type": []})
+        _describe_type(field.type, inner, result, seen)
+        entry = result.setdefault(inner, {"type": []})
         if field.required:
             entry["required"] = True
         elif field.default is not msgspec.NODEFAULT and not isinstance(field.default, msgspec.Struct):  # see its fields
@@ -209,8 +209,10 @@ def _note_fields(info: kinds.StructType, path: str, told: dict[str, Any], seen: 
 
 def rows() -> dict[str, list[str]]:
     """Return the keys of the rows that ``Node`` returns, without custom task metrics."""
-    made = {name: _found(row)(_sample(kinds.type_info(_found(ANSWERS[view])))) for name, (row, view) in ROWS.items()}
-    return {name: sorted(key for key in row if not key.startswith("own.")) for name, row in made.items()}
+    samples = {
+        name: _resolve(row)(_sample(kinds.type_info(_resolve(RESPONSES[view])))) for name, (row, view) in ROWS.items()
+    }
+    return {name: sorted(key for key in row if not key.startswith("own.")) for name, row in samples.items()}
 
 
 # --- routes and metrics -----------------------------------------------------------------------------------------------
@@ -218,43 +220,43 @@ def rows() -> dict[str, list[str]]:
 
 def routes() -> dict[str, list[str]]:
     """Return the routes of each listener, without the console's static files."""
-    nothing: Any = None
+    stub: Any = None
     served = {
-        "operator socket": [*read_routes(nothing, Path()), *admin_routes(nothing)],
-        "operator port": read_routes(nothing, Path()),
-        "operator.metrics": monitoring_routes(nothing, Path()),
-        "site socket": _Handlers(nothing, nothing, nothing, 0).routes,
+        "operator socket": [*read_routes(stub, Path()), *admin_routes(stub)],
+        "operator port": read_routes(stub, Path()),
+        "operator.metrics": monitoring_routes(stub, Path()),
+        "site socket": _Handlers(stub, stub, stub, 0).routes,
     }
-    told = {}
+    result = {}
     for name, each in served.items():
         application = web.Application()
         application.add_routes(each)
         routed = [(route.method, route.resource) for route in application.router.routes() if route.method != "HEAD"]
         paths = [f"{method} {resource.canonical}" for method, resource in routed if resource]
-        told[name] = sorted(re.sub(r"{\w+}", "*", path) for path in paths if not path.endswith((".css", ".js")))
-    return told
+        result[name] = sorted(re.sub(r"{\w+}", "*", path) for path in paths if not path.endswith((".css", ".js")))
+    return result
 
 
 def metrics() -> dict[str, list[str]]:
     """Return all metrics with their labels, from a node whose status has every field set."""
-    made = {name: _sample(kinds.type_info(_found(place))) for name, place in ANSWERS.items()}
+    samples = {name: _sample(kinds.type_info(_resolve(target))) for name, target in RESPONSES.items()}
 
     class Node:
         def status(self) -> Any:
-            return made["GET /v1/status"]
+            return samples["GET /v1/status"]
 
         def lineage(self, newest: int = 0, study: str | None = None) -> list[Any]:
-            return [made["GET /v1/lineage []"]]
+            return [samples["GET /v1/lineage []"]]
 
         def members(self) -> Any:
-            return made["GET /v1/members"]
+            return samples["GET /v1/members"]
 
     node: Any = Node()
     text = render_metrics(node, Path("/")).decode()
-    told: dict[str, set[str]] = {name: set() for name in re.findall(r"^# TYPE (p2pfl_\w+)", text, re.MULTILINE)}
+    result: dict[str, set[str]] = {name: set() for name in re.findall(r"^# TYPE (p2pfl_\w+)", text, re.MULTILINE)}
     for name, labels in re.findall(r"^(p2pfl_\w+)\{(.*)\}", text, re.MULTILINE):
-        told.setdefault(name, set()).update(re.findall(r"(\w+)=", labels))
-    return {name: sorted(labels) for name, labels in sorted(told.items())}
+        result.setdefault(name, set()).update(re.findall(r"(\w+)=", labels))
+    return {name: sorted(labels) for name, labels in sorted(result.items())}
 
 
 def _sample(info: Any) -> Any:
@@ -289,34 +291,34 @@ def python() -> Iterator[tuple[str, Any]]:
     """Yield each public Python name with its signature. An optional parameter ends with ``?``."""
     for module, names in PYTHON.items():
         for name in names:
-            value = _found(f"{module}:{name}")
-            yield f"{module}.{name}", _called(value)
+            value = _resolve(f"{module}:{name}")
+            yield f"{module}.{name}", _signature(value)
             if inspect.isclass(value) and not issubclass(value, Exception):
-                for key in sorted(_attributes(value) & ONLY.get(name, _attributes(value))):
+                for key in sorted(_attributes(value) & PUBLIC_MEMBERS.get(name, _attributes(value))):
                     static = inspect.getattr_static(value, key, None)
-                    is_called = inspect.isroutine(static) or isinstance(static, classmethod | staticmethod)
-                    yield f"{module}.{name}.{key}", _called(getattr(value, key)) if is_called else "attribute"
+                    is_method = inspect.isroutine(static) or isinstance(static, classmethod | staticmethod)
+                    yield f"{module}.{name}.{key}", _signature(getattr(value, key)) if is_method else "attribute"
 
 
 def _attributes(kind: type) -> set[str]:
     """Return the public attributes of a class and of its instances, which ``__init__`` sets."""
-    found: set[str] = set()
+    names: set[str] = set()
     for each in kind.__mro__[:-1]:
-        found |= {*vars(each), *getattr(each, "__annotations__", {})}
+        names |= {*vars(each), *getattr(each, "__annotations__", {})}
         if inspect.isfunction(vars(each).get("__init__")) and not hasattr(each, "__dataclass_fields__"):
-            found |= set(re.findall(r"\bself\.(\w+)(?:: [^=\n]+)? = ", inspect.getsource(each.__init__)))  # type: ignore[misc]
-    return {name for name in found if name[0] != "_"}
+            names |= set(re.findall(r"\bself\.(\w+)(?:: [^=\n]+)? = ", inspect.getsource(each.__init__)))  # type: ignore[misc]
+    return {name for name in names if name[0] != "_"}
 
 
-def _called(value: object) -> str:
+def _signature(value: object) -> str:
     if isinstance(value, type) and issubclass(value, Exception):
         return "exception"
     if not callable(value):
         return "value"
     parameters = []
     for each in inspect.signature(value).parameters.values():
-        is_needed = each.default is each.empty and each.kind not in {each.VAR_POSITIONAL, each.VAR_KEYWORD}
-        parameters.append(each.name if is_needed else f"{each.name}?")
+        is_required = each.default is each.empty and each.kind not in {each.VAR_POSITIONAL, each.VAR_KEYWORD}
+        parameters.append(each.name if is_required else f"{each.name}?")
     return f"({', '.join(parameters)})"
 
 
@@ -341,21 +343,21 @@ def files() -> dict[str, list[str]]:
         "installed": lines(r"^(?:%\S+(?:\([^)]*\))? )*(/(?:etc|var|usr/(?:bin|lib\w*))/\S+)", "packaging/rpm/*.spec"),
         "alerts": lines(r"alert: (\w+)", "packaging/monitoring/*.rules.yml"),
         "environment": lines(r"\b(P2PFL_[A-Z]+)\b", "appliance/**/*.py", "packaging/rpm/p2pfl-trainer"),
-        "built-in tasks": sorted(_found("appliance.trainer.task_code:BUILT_IN")),
-        "entry points": [_found("appliance.trainer.task_code:ENTRY_POINT_GROUP")],
+        "built-in tasks": sorted(_resolve("appliance.trainer.task_code:BUILT_IN")),
+        "entry points": [_resolve("appliance.trainer.task_code:ENTRY_POINT_GROUP")],
         "evidence formats": lines(r'"(p2pfl-node evidence \d+)"', "appliance/evidence/check.py"),
         "problems": lines(r'ProblemView\(\s*f?"([a-z-]+)', "appliance/operator/*.py"),
     }
 
 
-def written(value: Any, depth: int = 3) -> str:
+def format_json(value: Any, depth: int = 3) -> str:
     """Format JSON with one line per item of the surface, for readable diffs."""
     if not depth or not isinstance(value, dict) or not value:
         return json.dumps(value)
     margin = " " * (4 - depth)
-    inner = ",\n".join(f"{margin}{json.dumps(key)}: {written(each, depth - 1)}" for key, each in value.items())
+    inner = ",\n".join(f"{margin}{json.dumps(key)}: {format_json(each, depth - 1)}" for key, each in value.items())
     return f"{{\n{inner}\n{margin[1:]}}}"
 
 
 if __name__ == "__main__":
-    print(written(surface()))
+    print(format_json(surface()))

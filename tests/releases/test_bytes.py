@@ -30,10 +30,10 @@ from tests.releases.stored import RELEASES, UNSIGNED, unpack
 
 DIGEST_BYTES = 32
 
-LONGER = {"b76272b"}
+MAY_GAIN_FIELDS = {"b76272b"}
 """Releases that can't read later commits anyway, so their consensus records and payloads may gain fields."""
 
-DEFAULTS = "sha256:6ea08959e441cb7c74e360841dae59c85e4e3467da0e503cd5e1f53afa9418da"
+DEFAULT_STUDY_DIGEST = "sha256:6ea08959e441cb7c74e360841dae59c85e4e3467da0e503cd5e1f53afa9418da"
 """The digest of a study file that contains only ``name = "x"``."""
 
 
@@ -61,18 +61,18 @@ def payloads(file: Path) -> Iterator[bytes]:
         yield payload
 
 
-def is_again(stored: bytes | memoryview, written: bytes, release: str) -> bool:
+def round_trips(stored: bytes | memoryview, written: bytes, release: str) -> bool:
     """Return whether the new bytes equal the stored ones, or extend them for a release in ``MAY_GAIN_FIELDS``."""
-    if release not in LONGER:
+    if release not in MAY_GAIN_FIELDS:
         return written == stored
-    return _is_part(msgspec.msgpack.decode(stored), msgspec.msgpack.decode(written))
+    return _is_extended_by(msgspec.msgpack.decode(stored), msgspec.msgpack.decode(written))
 
 
-def _is_part(stored: object, written: object) -> bool:
+def _is_extended_by(stored: object, written: object) -> bool:
     if isinstance(stored, list) and isinstance(written, list):
-        return len(stored) <= len(written) and all(map(_is_part, stored, written))
+        return len(stored) <= len(written) and all(map(_is_extended_by, stored, written))
     if isinstance(stored, dict) and isinstance(written, dict):
-        return all(key in written and _is_part(each, written[key]) for key, each in stored.items())
+        return all(key in written and _is_extended_by(each, written[key]) for key, each in stored.items())
     return stored == written
 
 
@@ -86,11 +86,11 @@ def test_stored_consensus_state_round_trips(stored: Path, release: str) -> None:
     for state in states(stored):
         for file in (state / "consensus/vote", state / "consensus/log"):
             for payload in payloads(file):
-                assert is_again(payload, wal._encoder.encode(wal._decoder.decode(payload)), release)
+                assert round_trips(payload, wal._encoder.encode(wal._decoder.decode(payload)), release)
         (payload,) = payloads(state / "consensus/snapshot")
         snapshot = decode_snapshot(payload)
-        assert is_again(payload, encode_snapshot(snapshot), release)
-        assert is_again(snapshot.state, Studies.decode(snapshot.state).encode(), release)
+        assert round_trips(payload, encode_snapshot(snapshot), release)
+        assert round_trips(snapshot.state, Studies.decode(snapshot.state).encode(), release)
 
 
 def test_stored_log_entries_round_trip(stored: Path, release: str) -> None:
@@ -100,13 +100,13 @@ def test_stored_log_entries_round_trip(stored: Path, release: str) -> None:
         for entry in entries(state):
             assert msgspec.msgpack.encode(entry) in content, "nodes sign its hash"
             if entry.kind == "data":
-                found = decode_entry_payload(entry.data)
-                assert is_again(entry.data, msgspec.msgpack.encode(found), release)
-                kinds.add(type(found))
+                decoded = decode_entry_payload(entry.data)
+                assert round_trips(entry.data, msgspec.msgpack.encode(decoded), release)
+                kinds.add(type(decoded))
     assert {GlobalModel, CommittedChange if release in UNSIGNED else SignedRequest} <= kinds
 
 
-def checked(file: Path, magic: bytes) -> memoryview:
+def read_payload(file: Path, magic: bytes) -> memoryview:
     content = file.read_bytes()
     assert content.startswith(magic)
     return memoryview(content)[len(magic) + DIGEST_BYTES :]
@@ -115,16 +115,16 @@ def checked(file: Path, magic: bytes) -> memoryview:
 def test_stored_evaluations_shares_and_updates_round_trip(stored: Path, release: str) -> None:
     residuals = updates = 0
     for state in states(stored):
-        content = checked(state / "judgements", evaluations.EvaluationStore._MAGIC)
+        content = read_payload(state / "judgements", evaluations.EvaluationStore._MAGIC)
         assert msgspec.msgpack.encode(evaluations._decoder.decode(content)) == content
-        content = checked(state / "locks/locks", share_store.ShareStore._MAGIC)
-        assert is_again(content, msgspec.msgpack.encode(share_store._decoder.decode(content)), release)
+        content = read_payload(state / "locks/locks", share_store.ShareStore._MAGIC)
+        assert round_trips(content, msgspec.msgpack.encode(share_store._decoder.decode(content)), release)
         if (state / "update/residual").exists():
-            content = checked(state / "update/residual", models.ResidualStore._MAGIC)
+            content = read_payload(state / "update/residual", models.ResidualStore._MAGIC)
             assert b"".join(encode_parts(models._residual_decoder.decode(content))) == content
             residuals += 1
         if (state / "update/update").exists():
-            content = checked(state / "update/update", models.UpdateStore._MAGIC)
+            content = read_payload(state / "update/update", models.UpdateStore._MAGIC)
             assert msgspec.msgpack.encode(models._record_decoder.decode(content)) == content
             updates += 1
     assert residuals, "the archive has no residual"
@@ -141,13 +141,13 @@ def test_stored_evidence_round_trips(stored: Path, release: str) -> None:
 
 def test_stored_checkpoint_and_privacy_ledger_round_trip(stored: Path) -> None:
     for state in states(stored):
-        content = checked(state / "trainer/checkpoint/checkpoint", checkpoint._MAGIC)
+        content = read_payload(state / "trainer/checkpoint/checkpoint", checkpoint._MAGIC)
         header = checkpoint._decode(content).header
         assert bytes(content[checkpoint._LENGTH_BYTES :]).startswith(msgspec.msgpack.encode(header))
-        account = (state / "trainer/privacy/loans.json").read_bytes()
+        ledger = (state / "trainer/privacy/loans.json").read_bytes()
         assert (
-            msgspec.json.format(msgspec.json.encode(msgspec.json.decode(account, type=dict[Digest, LedgerEntry])))
-            == account
+            msgspec.json.format(msgspec.json.encode(msgspec.json.decode(ledger, type=dict[Digest, LedgerEntry])))
+            == ledger
         )
 
 
@@ -158,11 +158,11 @@ def studies(stored: Path, cluster: str) -> dict[StudyName, StudyState]:
 
 def test_study_digests_are_unchanged(stored: Path) -> None:
     """Approvals and privacy ledgers are keyed by them."""
-    assert Study(name="x").digest == DEFAULTS
+    assert Study(name="x").digest == DEFAULT_STUDY_DIGEST
     for cluster in ("clean", "killed"):
-        told = json.loads((stored / f"{cluster}.json").read_text())["studies"]
-        found = {name: state.study.digest for name, state in studies(stored, cluster).items()}
-        assert found == {each["name"]: each["digest"] for each in told}
+        recorded = json.loads((stored / f"{cluster}.json").read_text())["studies"]
+        decoded = {name: state.study.digest for name, state in studies(stored, cluster).items()}
+        assert decoded == {each["name"]: each["digest"] for each in recorded}
 
 
 def test_task_fingerprints_and_code_digests_are_unchanged(stored: Path, tmp_path: Path) -> None:

@@ -11,10 +11,10 @@ from appliance.protocol.versioning import FEATURE_VERSIONS, PROTOCOL_VERSION
 from tests.releases.surface import surface
 from tests.releases.test_surface import RELEASES, Surface
 
-ALONE = {"b76272b"}
+INCOMPATIBLE_RELEASES = {"b76272b"}
 """Releases whose nodes can't communicate with later ones."""
-ASKED = (("given", "study file"), ("given", "POST /v1/requests"))
-TOLD = tuple(
+OPERATOR_INPUTS = (("given", "study file"), ("given", "POST /v1/requests"))
+NODE_FORMATS = tuple(
     ("formats", name)
     for name in (
         "mesh",
@@ -29,27 +29,27 @@ TOLD = tuple(
 )
 
 
-def called(path: str) -> str:
+def feature_name(path: str) -> str:
     """Return a field's name in ``FEATURE_VERSIONS``."""
     return re.sub(r".*<(\w+)>", r"\1", path).removeprefix("StartStudy.study.")
 
 
-def names(found: Surface, places: Collection[tuple[str, str]]) -> Iterator[str]:
+def feature_names(api: Surface, formats: Collection[tuple[str, str]]) -> Iterator[str]:
     """Yield each field of these formats, and each of its literal values."""
-    for section, name in places:
-        for path, entry in found[section][name].items():
-            key = called(path)
+    for section, name in formats:
+        for path, entry in api[section][name].items():
+            key = feature_name(path)
             yield key
-            yield from (f"{key} = {word}" for word in entry["type"] if word[0] == '"')
+            yield from (f"{key} = {type_name}" for type_name in entry["type"] if type_name[0] == '"')
 
 
-def undeclared(before: Surface, now: Surface, declared: Collection[str]) -> set[str]:
+def undeclared(before: Surface, current: Surface, declared: Collection[str]) -> set[str]:
     """Return the undeclared features that older nodes can't read. A new value in a node's own message always counts."""
-    asked = set(names(now, ASKED)) - set(names(before, ASKED))
-    told = set(names(now, TOLD)) - set(names(before, TOLD)) - asked
-    known = tuple(f"{name}{end}" for name in declared for end in (".", " = "))
-    values = {name for name in told if " = " in name and not name.startswith(known)}
-    return {name for name in asked | told if name not in declared and not name.startswith(known)} | values
+    new_inputs = set(feature_names(current, OPERATOR_INPUTS)) - set(feature_names(before, OPERATOR_INPUTS))
+    new_fields = set(feature_names(current, NODE_FORMATS)) - set(feature_names(before, NODE_FORMATS)) - new_inputs
+    prefixes = tuple(f"{name}{end}" for name in declared for end in (".", " = "))
+    values = {name for name in new_fields if " = " in name and not name.startswith(prefixes)}
+    return {name for name in new_inputs | new_fields if name not in declared and not name.startswith(prefixes)} | values
 
 
 @pytest.fixture(scope="module")
@@ -58,14 +58,14 @@ def current_surface() -> Surface:
 
 
 def test_protocol_version_is_incremented_for_each_release() -> None:
-    assert len({release.stem for release in RELEASES} - ALONE) + 1 == PROTOCOL_VERSION, (
+    assert len({release.stem for release in RELEASES} - INCOMPATIBLE_RELEASES) + 1 == PROTOCOL_VERSION, (
         "increment PROTOCOL_VERSION after each release"
     )
 
 
 def test_every_new_field_and_value_is_declared(current_surface: Surface) -> None:
     for release in RELEASES:
-        if release.stem not in ALONE:
+        if release.stem not in INCOMPATIBLE_RELEASES:
             assert not undeclared(json.loads(release.read_text()), current_surface, FEATURE_VERSIONS), (
                 f"{release.stem} can't read this"
             )
@@ -76,9 +76,9 @@ def test_every_new_field_and_value_is_declared(current_surface: Surface) -> None
 )
 def test_undeclared_field_is_detected(current_surface: Surface, name: str) -> None:
     before = copy.deepcopy(current_surface)
-    for section, format_ in (*ASKED, *TOLD):
-        told = before[section][format_]
-        before[section][format_] = {path: entry for path, entry in told.items() if called(path) != name}
+    for section, format_ in (*OPERATOR_INPUTS, *NODE_FORMATS):
+        fields = before[section][format_]
+        before[section][format_] = {path: entry for path, entry in fields.items() if feature_name(path) != name}
     assert name in undeclared(before, current_surface, ())
     assert undeclared(before, current_surface, {name}) == set()
 

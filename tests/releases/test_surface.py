@@ -14,9 +14,9 @@ import p2pfl_node
 from tests.releases.surface import PYTHON, ROOT, surface
 
 RELEASES = sorted(Path(__file__).parent.glob("*.json"))
-SAID = {"answers"}
+OUTPUT_SECTIONS = {"answers"}
 """Sections that users read. All others are written by users or by earlier nodes."""
-PARTED = {
+EXEMPT_FORMATS = {
     "b76272b": (
         "formats / mesh / <DatagramKey",  # key agreement for datagrams, which later releases do not send
         "formats / consensus datagram /",  # unsigned; later releases sign
@@ -25,22 +25,22 @@ PARTED = {
     )
 }
 """Formats that a release's nodes send only to each other, or never. Later releases need not read them."""
-LOWEST, HIGHEST = ("gt", "ge", "min_length"), ("lt", "le", "max_length")
+LOWER_BOUNDS, UPPER_BOUNDS = ("gt", "ge", "min_length"), ("lt", "le", "max_length")
 
 Surface = dict[str, Any]
 
 
-def gone(before: Surface, now: Surface) -> list[str]:
+def breaking_changes(before: Surface, current: Surface) -> list[str]:
     """Return one line for each incompatible change between two surfaces."""
     return [
-        f"{section} / {name}{f' / {key}' if key else ''}: {what}"
+        f"{section} / {name}{f' / {key}' if key else ''}: {change}"
         for section, names in before.items()
         for name, old in names.items()
-        for key, what in _gone(old, now[section].get(name), is_said=section in SAID)
+        for key, change in _compare(old, current[section].get(name), is_output=section in OUTPUT_SECTIONS)
     ]
 
 
-def _gone(old: Any, new: Any, *, is_said: bool) -> Iterator[tuple[str, str]]:
+def _compare(old: Any, new: Any, *, is_output: bool) -> Iterator[tuple[str, str]]:
     """Yield the key and a description of each incompatible change in a command, struct, list or signature."""
     if new is None:
         yield "", "was removed"
@@ -48,17 +48,17 @@ def _gone(old: Any, new: Any, *, is_said: bool) -> Iterator[tuple[str, str]]:
         yield from (("", f"{each} was removed") for each in old if each not in new)
     elif isinstance(old, dict):
         for key, entry in old.items():
-            changes = ["was removed"] if key not in new else _changes(entry, new[key], is_said=is_said)
+            changes = ["was removed"] if key not in new else _changes(entry, new[key], is_output=is_output)
             yield from ((key, change) for change in changes)
-        if not is_said:
+        if not is_output:
             # A required field inside a new table breaks no existing input.
             added = (key for key in new if key not in old and ("." not in key or key.rpartition(".")[0] in old))
             yield from ((key, "is new and required") for key in added if new[key].get("required"))
-    elif not _answers(new, old):
+    elif not _is_call_compatible(new, old):
         yield "", f"changed from {old} to {new}"
 
 
-def _answers(new: str, old: str) -> bool:
+def _is_call_compatible(new: str, old: str) -> bool:
     """Return whether existing calls still work: new parameters must be optional and come last."""
     if new[0] != "(" or old[0] != "(":
         return new == old
@@ -66,17 +66,19 @@ def _answers(new: str, old: str) -> bool:
     return parameters[: len(before)] == before and all(each.endswith("?") for each in parameters[len(before) :])
 
 
-def _changes(old: dict[str, Any], new: dict[str, Any], *, is_said: bool) -> Iterator[str]:
+def _changes(old: dict[str, Any], new: dict[str, Any], *, is_output: bool) -> Iterator[str]:
     """Yield each incompatible change to an option or field."""
-    if is_said:
+    if is_output:
         # A new enumeration value is compatible; a new type is not.
-        is_word = all(kind[0] == '"' for kind in old["type"])
-        if kinds := [k for k in new["type"] if k not in old["type"] and k[0] != '"' and not (is_word and k == "str")]:
+        is_enum = all(kind[0] == '"' for kind in old["type"])
+        if kinds := [k for k in new["type"] if k not in old["type"] and k[0] != '"' and not (is_enum and k == "str")]:
             yield f"may also be {kinds}"
         return
     for key in ("type", "choices"):
         if lost := [
-            each for each in old.get(key, ()) if each not in new.get(key, old[key]) and not _is_text(each, new)
+            each
+            for each in old.get(key, ())
+            if each not in new.get(key, old[key]) and not _is_accepted_as_string(each, new)
         ]:
             yield f"no longer accepts {lost}"
     if new.get("required") and not old.get("required"):
@@ -86,22 +88,24 @@ def _changes(old: dict[str, Any], new: dict[str, Any], *, is_said: bool) -> Iter
     for key in ("many", "environment"):
         if key in old and old[key] != new.get(key):
             yield f"{key} changed from {old[key]} to {new.get(key)}"
-    for key in (*LOWEST, *HIGHEST, "pattern"):
-        was_word = all(each[0] == '"' for each in old.get("type", "?"))
-        if key in new and not was_word and not _allows(key, old.get(key), new[key]):
+    for key in (*LOWER_BOUNDS, *UPPER_BOUNDS, "pattern"):
+        was_enum = all(each[0] == '"' for each in old.get("type", "?"))
+        if key in new and not was_enum and not _allows(key, old.get(key), new[key]):
             yield f"{key} changed from {old.get(key)} to {new[key]}"
 
 
-def _is_text(word: str, new: dict[str, Any]) -> bool:
+def _is_accepted_as_string(literal: str, new: dict[str, Any]) -> bool:
     """Return whether a former enumeration value is still accepted as a string."""
-    return word[0] == '"' and "str" in new["type"] and re.match(new.get("pattern", ""), json.loads(word)) is not None
+    return (
+        literal[0] == '"' and "str" in new["type"] and re.match(new.get("pattern", ""), json.loads(literal)) is not None
+    )
 
 
 def _allows(key: str, old: Any, new: Any) -> bool:
     """Return whether the new constraint accepts everything that the old one did."""
     if old is None or key == "pattern":
         return bool(old == new)
-    return bool(new <= old if key in LOWEST else new >= old)
+    return bool(new <= old if key in LOWER_BOUNDS else new >= old)
 
 
 @pytest.fixture(scope="module")
@@ -111,8 +115,12 @@ def current_surface() -> Surface:
 
 @pytest.mark.parametrize("release", RELEASES, ids=lambda file: file.stem)
 def test_surface_is_compatible_with_release(release: Path, current_surface: Surface) -> None:
-    exempt = PARTED.get(release.stem, ())
-    missing = [line for line in gone(json.loads(release.read_text()), current_surface) if not line.startswith(exempt)]
+    exempt = EXEMPT_FORMATS.get(release.stem, ())
+    missing = [
+        line
+        for line in breaking_changes(json.loads(release.read_text()), current_surface)
+        if not line.startswith(exempt)
+    ]
     assert not missing, "\n".join([f"incompatible changes since {release.stem}:", *missing])
 
 
@@ -140,8 +148,8 @@ def test_removed_item_is_detected(current_surface: Surface, place: tuple[str, ..
     for name in path:
         inner = inner[name]
     del inner[last]
-    assert gone(current_surface, changed) == [f"{' / '.join(place)}: was removed"]
-    assert gone(changed, current_surface) in ([], [f"{' / '.join(place)}: is new and required"])
+    assert breaking_changes(current_surface, changed) == [f"{' / '.join(place)}: was removed"]
+    assert breaking_changes(changed, current_surface) in ([], [f"{' / '.join(place)}: is new and required"])
 
 
 @pytest.mark.parametrize(
@@ -163,8 +171,8 @@ def test_removed_item_is_detected(current_surface: Surface, place: tuple[str, ..
     ],
 )
 def test_narrowed_input_or_changed_default_is_detected(old: Surface, new: Surface, expected: list[str]) -> None:
-    found = gone({"given": {"file": {"key": old}}}, {"given": {"file": {"key": new}}})
-    assert found == [f"given / file / key: {each}" for each in expected]
+    changes = breaking_changes({"given": {"file": {"key": old}}}, {"given": {"file": {"key": new}}})
+    assert changes == [f"given / file / key: {each}" for each in expected]
 
 
 def test_public_names_are_identical_under_all_import_paths() -> None:
@@ -184,17 +192,19 @@ def test_api_page_lists_all_public_names() -> None:
 
 
 def test_response_may_gain_enum_value_but_not_type() -> None:
-    def answer(*kinds: str) -> Surface:
+    def response(*kinds: str) -> Surface:
         return {"answers": {"status": {"role": {"type": list(kinds)}}}}
 
-    assert gone(answer('"leader"'), answer('"leader"', '"observer"')) == []
-    assert gone(answer("str"), answer("none", "str")) == ["answers / status / role: may also be ['none']"]
+    assert breaking_changes(response('"leader"'), response('"leader"', '"observer"')) == []
+    assert breaking_changes(response("str"), response("none", "str")) == [
+        "answers / status / role: may also be ['none']"
+    ]
 
 
 def test_signature_may_only_gain_trailing_optional_parameters() -> None:
     def function(*parameters: str) -> Surface:
         return {"python": {"f": f"({', '.join(parameters)})"}}
 
-    assert gone(function("self", "a"), function("self", "a", "b?")) == []
+    assert breaking_changes(function("self", "a"), function("self", "a", "b?")) == []
     for other in (function("self"), function("self", "a", "b"), function("self", "b", "a")):
-        assert len(gone(function("self", "a"), other)) == 1
+        assert len(breaking_changes(function("self", "a"), other)) == 1

@@ -28,9 +28,9 @@ from appliance.rounds.exchange import FinishedUpdate
 from appliance.rounds.participant import Participant
 from appliance.rounds.plan import RoundPlan
 from appliance.rounds.timing import TransferTimeEstimate
-from tests.scenarios.output import tell, tell_wait
+from tests.scenarios.output import format_action, format_wait
 
-FEW_TIMES = 8
+MAX_LISTED_TIMES = 8
 
 Lines = Sequence[str]
 
@@ -49,36 +49,36 @@ class Node:
 
 
 @dataclass
-class Stage:
+class Harness:
     """All nodes of a script, their shared clock, and the symbolic names."""
 
     now: Monotonic = field(default_factory=lambda: Monotonic(1000.0))
     names: dict[object, str] = field(default_factory=dict)
     nodes: dict[NodeName, Node] = field(default_factory=dict)
     size: int = 5
-    study: Study = field(default_factory=lambda: study_of(Rounds(deadline_s=60.0, interval_s=10.0)))
+    study: Study = field(default_factory=lambda: make_study(Rounds(deadline_s=60.0, interval_s=10.0)))
     transfer: TransferTimeEstimate = field(default_factory=TransferTimeEstimate)
     key_rounds: int = 100
-    most_drop: float = 1.0
+    max_drop: float = 1.0
     best: tuple[str, float] | None = None
     next_study: StudyName | None = None
-    tokens_are_slow: bool = False
+    async_tokens: bool = False
 
     # --- time and state ----------------------------------------------------------------------------------------------
 
-    def after(self, seconds: float) -> Lines:
+    def advance(self, seconds: float) -> Lines:
         """Tick all nodes once a second. Repeated output lines are merged into one, prefixed with their times."""
         begin, times = self.now, dict[str, list[float]]()
         while self.now < begin + seconds:
             self.now = Monotonic(min(self.now + 1.0, begin + seconds))
             for node in self.nodes.values():
-                actions = [*self._answers(node.aggregator), *self._make_room(node.aggregator)]
+                actions = [*self._peer_responses(node.aggregator), *self._switch_if_blocked(node.aggregator)]
                 actions += [*node.aggregator.tick(self.now), *node.participant.tick(self.now)]
-                for line in self.told(node, actions):
+                for line in self.render_actions(node, actions):
                     times.setdefault(line, []).append(self.now - begin)
-        return [f"{_when(at)} {line}" for line, at in times.items()]
+        return [f"{_format_times(at)} {line}" for line, at in times.items()]
 
-    def _answers(self, aggregator: Aggregator) -> Iterable[do.Action]:
+    def _peer_responses(self, aggregator: Aggregator) -> Iterable[do.Action]:
         """Send an irrelevant message from each live peer, which only shows the aggregator that the peer responds."""
         live, current = aggregator.membership.live_peers, aggregator._current
         if aggregator.phase is AggregatorPhase.COLLECTING and current is not None:
@@ -87,28 +87,28 @@ class Stage:
                     peer, ModelStoredAck(aggregator._term, current.round, "another"), self.now
                 )
 
-    def _make_room(self, aggregator: Aggregator) -> Iterable[do.Action]:
+    def _switch_if_blocked(self, aggregator: Aggregator) -> Iterable[do.Action]:
         """Switch to the queued study if the current one is blocked."""
         if self.next_study and aggregator.plan and aggregator.stall_reason(self.now):
             name, self.next_study = self.next_study, None
-            yield from self.turn(aggregator, name, None, f"m{aggregator.plan.round}{name}")
+            yield from self.switch_study(aggregator, name, None, f"m{aggregator.plan.round}{name}")
 
     def status(self, node: Node) -> Lines:
         both = (("aggregator", node.aggregator.wait_reason), ("participant", node.participant.wait_reason))
-        return [f"{node.name} {who}: {self._named(tell_wait(wait, self.now))}" for who, wait in both]
+        return [f"{node.name} {role}: {self._substitute_names(format_wait(wait, self.now))}" for role, wait in both]
 
-    def told(self, node: Node, actions: Iterable[do.Action]) -> Lines:
+    def render_actions(self, node: Node, actions: Iterable[do.Action]) -> Lines:
         lines: list[str] = []
         for action in actions:
-            answer = self._token_work(node, action)
-            if not isinstance(action, sealed.RequestToken) or answer is None:
-                lines.append(f"{node.name}: {self._named(tell(action, self._name))}")
-            lines += self.told(node, answer or [])
+            follow_up = self._complete_token_action(node, action)
+            if not isinstance(action, sealed.RequestToken) or follow_up is None:
+                lines.append(f"{node.name}: {self._substitute_names(format_action(action, self._name))}")
+            lines += self.render_actions(node, follow_up or [])
         return lines
 
-    def _token_work(self, node: Node, action: do.Action) -> Iterable[do.Action] | None:
+    def _complete_token_action(self, node: Node, action: do.Action) -> Iterable[do.Action] | None:
         """Complete token operations immediately, unless the script has made them asynchronous."""
-        if self.tokens_are_slow:
+        if self.async_tokens:
             return None
         if isinstance(action, sealed.StartCollecting):
             round_ = action.plan.round
@@ -119,7 +119,7 @@ class Stage:
             return node.participant.on_submitter_event(sealed.TokenReceived(action.token_key), self.now)
         return None
 
-    def _named(self, text: str) -> str:
+    def _substitute_names(self, text: str) -> str:
         """Replace abbreviated digests in a message with their symbolic names."""
         for digest, name in self.names.items():
             if isinstance(digest, str):
@@ -139,41 +139,43 @@ class Stage:
                 stored,
                 transfer=self.transfer,
                 key_rounds=self.key_rounds,
-                rollback_for_metrics=self._way_back,
+                rollback_for_metrics=self._rollback_target,
                 collector_factory=create_collector,
             )
             self.nodes[name] = Node(name, aggregator, self.participant(None, stored), stored)
         return self.nodes[name]
 
-    def participant(self, kept: FinishedUpdate | None, stored: set[Digest]) -> Participant:
+    def participant(self, pending: FinishedUpdate | None, stored: set[Digest]) -> Participant:
         """Return a participant that starts from the given persistent state."""
         participant = Participant(
-            kept, stored, self.now, transfer=self.transfer, submitters=create_submitters(self.transfer)
+            pending, stored, self.now, transfer=self.transfer, submitters=create_submitters(self.transfer)
         )
         participant.set_study(self.study)
         return participant
 
-    def agenda(self, head: GlobalModel | None, kind: RoundKind = "train") -> RoundPlan:
+    def plan(self, head: GlobalModel | None, kind: RoundKind = "train") -> RoundPlan:
         """Return the plan for the round after ``head``."""
         round_ = 0 if head is None else head.round + 1
         return RoundPlan(self.study, InitialModel(self.digest("m0")), head, round_, kind)
 
-    def turn(self, aggregator: Aggregator, study: StudyName, head: str | None, first: str) -> Iterable[do.Action]:
+    def switch_study(
+        self, aggregator: Aggregator, study: StudyName, head: str | None, first: str
+    ) -> Iterable[do.Action]:
         """Switch the aggregator to another study; the next round is that of the model ``first``."""
         self.study = msgspec.structs.replace(self.study, name=study)
         newest = None if head is None else self.model(head)
-        agenda = RoundPlan(self.study, InitialModel(self.digest(first)), newest, round_of(first))
-        return aggregator.switch_study(agenda, self.now)
+        plan = RoundPlan(self.study, InitialModel(self.digest(first)), newest, parse_round(first))
+        return aggregator.switch_study(plan, self.now)
 
-    def _way_back(self, head: EvaluatedModel) -> RollbackTarget | None:
-        if self.best is None or self.best[1] - head.metrics.accuracy <= self.most_drop:
+    def _rollback_target(self, head: EvaluatedModel) -> RollbackTarget | None:
+        if self.best is None or self.best[1] - head.metrics.accuracy <= self.max_drop:
             return None
         return RollbackTarget(self.model(self.best[0]), "it was better")
 
-    def committed(self, node: Node, model: GlobalModel, agenda: RoundPlan | None) -> Iterable[do.Action]:
+    def committed(self, node: Node, model: GlobalModel, plan: RoundPlan | None) -> Iterable[do.Action]:
         """Notify both of a node's cores of a committed model, and its aggregator of the next plan."""
         return [
-            *node.aggregator.on_model_committed(model, agenda, self.now),
+            *node.aggregator.on_model_committed(model, plan, self.now),
             *node.participant.on_model_committed(model, self.now),
         ]
 
@@ -205,12 +207,12 @@ class Stage:
         self.names[identifier] = name
         return identifier
 
-    def kept(self, name: str, round_: str, base: str) -> FinishedUpdate:
+    def pending_update(self, name: str, round_: str, base: str) -> FinishedUpdate:
         return FinishedUpdate(self.update_id(name), self.study.name, int(round_), self.digest(base))
 
     def model(self, name: str, term: int = 1) -> GlobalModel:
         """Return the lineage entry for a model name: ``m4`` belongs to round 4, and is based on ``m3``."""
-        round_ = round_of(name)
+        round_ = parse_round(name)
         base = self.digest(f"m{round_ - 1}") if round_ else None
         return GlobalModel(self.study.name, round_, round_, term, "node0", self.digest(name), base, 5, 3, 300, 0.0)
 
@@ -221,26 +223,26 @@ class Stage:
         return handle
 
 
-def study_of(rounds: Rounds, delivery: Delivery = Delivery(window_s=0.0)) -> Study:  # noqa: B008 - frozen
+def make_study(rounds: Rounds, delivery: Delivery = Delivery(window_s=0.0)) -> Study:  # noqa: B008 - frozen
     return Study("digits", rounds=rounds, delivery=delivery, privacy=Privacy(trusted_sites=True))
 
 
-def round_of(model: str) -> int:
-    found = re.match(r"m(\d+)", model)
-    if found is None:
+def parse_round(model: str) -> int:
+    match = re.match(r"m(\d+)", model)
+    if match is None:
         raise LookupError(f"{model} is not a model name such as m4")
-    return int(found[1])
+    return int(match[1])
 
 
-def encoding_of(word: str | None) -> Encoding:
+def parse_encoding(word: str | None) -> Encoding:
     """Return the named encoding; float32 by default."""
-    found = next((each for each in get_args(Encoding) if each == (word or "float32")), None)
-    if found is None:
+    encoding = next((each for each in get_args(Encoding) if each == (word or "float32")), None)
+    if encoding is None:
         raise LookupError(f"{word} is not an encoding")
-    return found  # type: ignore[no-any-return]
+    return encoding  # type: ignore[no-any-return]
 
 
-def _when(times: list[float]) -> str:
-    if len(times) > FEW_TIMES:
+def _format_times(times: list[float]) -> str:
+    if len(times) > MAX_LISTED_TIMES:
         return f"+{times[0]:g} to +{times[-1]:g} s, {len(times)} times,"
     return f"{' '.join(f'+{at:g}' for at in times)} s"

@@ -11,11 +11,11 @@
 
 from collections.abc import Callable, Sequence
 
-RULER = "----"
-NOTHING = "ok"
+SEPARATOR = "----"
+NO_OUTPUT = "ok"
 
 
-def replay(text: str, play: Callable[[str], Sequence[str]]) -> str:
+def replay(text: str, run_command: Callable[[str], Sequence[str]]) -> str:
     """Run every command of a script; return the script with the actual output."""
     result: list[str] = []
     lines = text.splitlines()
@@ -26,19 +26,19 @@ def replay(text: str, play: Callable[[str], Sequence[str]]) -> str:
         result.append(line)
         if not line or line.startswith("#"):
             continue
-        output = _play(line, number, play)
-        while number < len(lines) and lines[number] and lines[number] != RULER:
+        output = _run(line, number, run_command)
+        while number < len(lines) and lines[number] and lines[number] != SEPARATOR:
             number += 1
             result.append(lines[number - 1])
-            output += _play(lines[number - 1], number, play)
-        result += [RULER, *(output or [NOTHING])]
+            output += _run(lines[number - 1], number, run_command)
+        result += [SEPARATOR, *(output or [NO_OUTPUT])]
         while number < len(lines) and lines[number]:
             number += 1
     return "\n".join(result) + "\n"
 
 
-def _play(command: str, number: int, play: Callable[[str], Sequence[str]]) -> list[str]:
+def _run(command: str, number: int, run_command: Callable[[str], Sequence[str]]) -> list[str]:
     try:
-        return list(play(command))
+        return list(run_command(command))
     except LookupError as error:
         raise LookupError(f"line {number}: {error.args[0]}") from None

@@ -21,10 +21,10 @@ from tests.system.guests import CACHE, CGROUPS, remove_cgroups
 ROOT = Path(__file__).parents[2]
 TOOLS = ("systemd-nspawn", "mmdebstrap", "rpmbuild", "createrepo_c", "gpg", "nft", "ip", "unshare", "checkmodule")
 PACKAGES = Path(__file__).with_name("packages.txt")
-CANNOT = 77
+EXIT_SKIPPED = 77
 """The exit status for a skipped test suite, by GNU convention."""
 NAMESPACES = ("unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc")
-TRIAL = """\
+PROBE = """\
 rm -rf trial
 mkdir -p trial/lower trial/upper trial/work trial/root trial/small
 trap 'umount trial/root trial/small 2>/dev/null || true; rm -rf trial' EXIT
@@ -46,20 +46,20 @@ def main() -> int:
     parser = argparse.ArgumentParser(epilog="Other options go to pytest.", allow_abbrev=False)
     parser.add_argument("--smoke", action="store_true", help="only build, install, provision and kill the leader")
     parser.add_argument("--setup-only", action="store_true", help="only build the guests' image and Ansible")
-    chosen, for_pytest = parser.parse_known_args()
+    args, pytest_args = parser.parse_known_args()
     # Treat SIGTERM like Ctrl-C: killing the run below also removes its namespaces and guests.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
-    if problem := _cannot():
+    if problem := _missing_prerequisite():
         print(f"test-system: {problem}", file=sys.stderr)
-        return CANNOT
-    if chosen.setup_only:
+        return EXIT_SKIPPED
+    if args.setup_only:
         image.build(CACHE)
         control.build()
         return 0
-    _build(_smoke_parts() if chosen.smoke else _all_parts())
-    if chosen.smoke:
-        for_pytest += ["-m", "smoke"]
-    options = ["-v", "-s", "--exitfirst", "--timeout", "900", str(Path(__file__).parent), *for_pytest]
+    _build(_smoke_parts() if args.smoke else _all_parts())
+    if args.smoke:
+        pytest_args += ["-m", "smoke"]
+    options = ["-v", "-s", "--exitfirst", "--timeout", "900", str(Path(__file__).parent), *pytest_args]
     tests = [sys.executable, "-m", "pytest", *options]
     try:
         return subprocess.run(
@@ -103,7 +103,7 @@ def _build_guests() -> None:
     repository.build_core_for_python_3_12(CACHE, image.build(CACHE))
 
 
-def _cannot() -> str:
+def _missing_prerequisite() -> str:
     if os.geteuid() != 0:
         return "guests with systemd need root; run it as root"
     if missing := [tool for tool in TOOLS if shutil.which(tool) is None]:
@@ -112,11 +112,11 @@ def _cannot() -> str:
     if not CGROUPS.is_dir():
         return "there is no /sys/fs/cgroup"
     CACHE.mkdir(exist_ok=True)
-    tried = subprocess.run(
-        [*NAMESPACES, "/bin/sh", "-euc", TRIAL], cwd=CACHE, capture_output=True, text=True, check=False
+    probe = subprocess.run(
+        [*NAMESPACES, "/bin/sh", "-euc", PROBE], cwd=CACHE, capture_output=True, text=True, check=False
     )
-    if tried.returncode:
-        last = (tried.stderr.strip().splitlines() or ["no reason given"])[-1]
+    if probe.returncode:
+        last = (probe.stderr.strip().splitlines() or ["no reason given"])[-1]
         return f"this machine lacks what guests need (namespaces, overlays, loop devices, a bridge, nftables): {last}"
     return ""
 

@@ -13,9 +13,9 @@ PKI = "/etc/p2pfl-node/pki"
 STATE = "/var/lib/p2pfl-node"
 
 
-def say(sentence: str) -> None:
+def report(message: str) -> None:
     """Print an observation to the test output."""
-    print(f"\n    {sentence}")
+    print(f"\n    {message}")
 
 
 class Cluster:
@@ -27,14 +27,14 @@ class Cluster:
     def __getitem__(self, name: str) -> Guest:
         return next(guest for guest in self.guests if guest.name == name)
 
-    def others(self, *but: Guest) -> list[Guest]:
+    def others(self, *excluded: Guest) -> list[Guest]:
         """Return all guests but these."""
-        return [guest for guest in self.guests if guest not in but]
+        return [guest for guest in self.guests if guest not in excluded]
 
     def status(self, guest: Guest) -> dict[str, Any] | None:
         """Return the node's status; None if the node does not answer."""
-        said = guest.get("/v1/status")
-        return dict(json.loads(said)) if said.startswith("{") else None
+        output = guest.get("/v1/status")
+        return dict(json.loads(output)) if output.startswith("{") else None
 
     def leader(self, among: Sequence[Guest] | None = None) -> tuple[Guest, int] | None:
         """Return the leader, and its term, if all of these follow it."""
@@ -45,25 +45,25 @@ class Cluster:
 
     def leaders(self) -> dict[int, set[str]]:
         """Return the leaders of each term, from the elections that the nodes have seen since they started."""
-        led: dict[int, set[str]] = defaultdict(set)
+        by_term: dict[int, set[str]] = defaultdict(set)
         for guest in self.guests:
             for election in json.loads(guest.get("/v1/elections")):
                 if election["to"] == "leader":
-                    led[election["term"]].add(election["node"])
-        return led
+                    by_term[election["term"]].add(election["node"])
+        return by_term
 
     def wait_leader(self, among: Sequence[Guest] | None = None, within_s: float = 60.0) -> tuple[Guest, int]:
         """Wait for one leader."""
         return until(lambda: self.leader(among), "one leader", within_s)
 
-    def wait_another(self, among: Sequence[Guest], than: int) -> tuple[Guest, int]:
+    def wait_new_leader(self, among: Sequence[Guest], after_term: int) -> tuple[Guest, int]:
         """Wait until these nodes agree on a leader in a later term."""
 
-        def found() -> tuple[Guest, int] | None:
+        def new_leader() -> tuple[Guest, int] | None:
             leader = self.leader(among)
-            return leader if leader is not None and leader[1] > than else None
+            return leader if leader is not None and leader[1] > after_term else None
 
-        return until(found, f"a leader of a term after {than}", 60)
+        return until(new_leader, f"a leader of a term after {after_term}", 60)
 
     def version(self, guest: Guest) -> int:
         """Return the newest committed model's version that the node knows of; -1 if it knows of none."""
@@ -74,11 +74,11 @@ class Cluster:
         """Wait until these nodes have at least this version. On failure, show the journal."""
         for guest in among or self.guests:
 
-            def has_it(guest: Guest = guest) -> bool:
+            def has_version(guest: Guest = guest) -> bool:
                 return self.version(guest) >= version
 
             try:
-                until(has_it, f"version {version} on {guest.name}", within_s)
+                until(has_version, f"version {version} on {guest.name}", within_s)
             except AssertionError as error:
                 raise AssertionError(f"{error}\n{guest.run('journalctl -q --no-pager -o cat -n 60')}") from None
 
@@ -103,24 +103,24 @@ class Cluster:
         assert len({tuple(lineage[:shortest]) for lineage in lineages}) == 1, "two nodes have different models"
         return shortest
 
-    def check_kept(self, before: Sequence[str]) -> None:
+    def check_no_model_lost(self, before: Sequence[str]) -> None:
         """Check that these models are still in the lineage, in order, and that rounds continue."""
         self.wait_version(len(before))
         assert self.lineage(self.guests[0])[: len(before)] == list(before), "a committed model is lost"
 
     def journal(self, guest: Guest, *matches: str) -> list[dict[str, Any]]:
         """Return the service's journal entries."""
-        said = guest.run(f"journalctl -q -u p2pfl-node -o json --no-pager {' '.join(matches)} || true")
-        return [json.loads(line) for line in said.splitlines()]
+        output = guest.run(f"journalctl -q -u p2pfl-node -o json --no-pager {' '.join(matches)} || true")
+        return [json.loads(line) for line in output.splitlines()]
 
 
 def show(guest: Guest, *properties: str, unit: str = "p2pfl-node") -> dict[str, str]:
     """Return properties of a service, as ``systemctl show`` has them."""
-    said = guest.run(f"systemctl show {unit} {' '.join(f'-p {name}' for name in properties)}")
-    return dict(line.split("=", 1) for line in said.splitlines())
+    output = guest.run(f"systemctl show {unit} {' '.join(f'-p {name}' for name in properties)}")
+    return dict(line.split("=", 1) for line in output.splitlines())
 
 
-def learn(guest: Guest, options: str, more: str = "") -> None:
+def train_single_node(guest: Guest, options: str, extra_toml: str = "") -> None:
     """Create a single-node cluster and wait for its first trained model. ``extra_toml`` is appended to the study."""
     guest.run(f"""
 systemctl stop p2pfl-node p2pfl-trainer
@@ -130,7 +130,7 @@ install -o p2pfl-node -g p2pfl-node -m 0600 /root/made/node0/tls/* {PKI}
 sed -e 's,^state = .*,state = "{STATE}",' -e 's,"tls/,"pki/,' /root/made/node0/node.toml >{CONFIGURATION}
 sed 's/^interval_s = .*/interval_s = 1.0/' /root/made/node0/study.toml >/etc/p2pfl-node/study.toml
 cat >>/etc/p2pfl-node/study.toml <<'END'
-{more}
+{extra_toml}
 END
 systemctl start p2pfl-node || {{ journalctl --no-pager -n 30; exit 1; }}
 """)

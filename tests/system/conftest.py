@@ -20,7 +20,7 @@ ORDER = (
     "test_failures",
     "test_operations",
 )
-IN_MEMORY = 15 * 2**30
+MIN_RAM_FOR_TMPFS = 15 * 2**30
 """With this much RAM, the guests' disks go on a tmpfs: they hold 5 GB, which takes a minute to delete from disk."""
 
 
@@ -40,7 +40,7 @@ def disks() -> Iterator[Path]:
     folder = CACHE / "disks"
     sh("rm", "-rf", folder)
     folder.mkdir(parents=True)
-    if os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") >= IN_MEMORY:
+    if os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") >= MIN_RAM_FOR_TMPFS:
         sh("mount", "-t", "tmpfs", "disks", folder)
         yield folder  # The disks are gone with this run's mount namespace.
     else:
@@ -67,12 +67,12 @@ def lab(disks: Path) -> Iterator[Lab]:
 
 def small_disk(disks: Path) -> Path:
     """Make a file system of 96 MB, and return where it is mounted (in this run's own mount namespace)."""
-    image, place = disks / "small.img", disks / "small"
-    place.mkdir()
+    image, mount_point = disks / "small.img", disks / "small"
+    mount_point.mkdir()
     sh("truncate", "--size", "96M", image)
     sh("mkfs.ext4", "-q", image)
-    sh("mount", "-o", "loop", image, place)
-    return place
+    sh("mount", "-o", "loop", image, mount_point)
+    return mount_point
 
 
 @pytest.fixture(scope="session")

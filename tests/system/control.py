@@ -38,24 +38,24 @@ window_s = 0.5
 
 def build() -> None:
     """Install Ansible, ansible-lint and the SBOM validator in a cached virtual environment."""
-    wanted = VALIDATOR + "".join((PLAYBOOKS / f"requirements{part}.txt").read_text() for part in ("", "-lint"))
-    whole = TOOLS / ".whole"
-    if whole.exists() and whole.read_text() == wanted:
+    requirements = VALIDATOR + "".join((PLAYBOOKS / f"requirements{part}.txt").read_text() for part in ("", "-lint"))
+    marker = TOOLS / ".whole"
+    if marker.exists() and marker.read_text() == requirements:
         return
     sh("rm", "-rf", TOOLS)
     sh(sys.executable, "-m", "venv", TOOLS)
     pip = (TOOLS / "bin/pip", "install", "--quiet", "--no-compile")
     sh(*pip, VALIDATOR, "--requirement", PLAYBOOKS / "requirements-lint.txt")
-    whole.write_text(wanted)
+    marker.write_text(requirements)
 
 
-def host_of(guest: Guest, guests: Sequence[Guest]) -> dict[str, object]:
+def host_variables(guest: Guest, guests: Sequence[Guest]) -> dict[str, object]:
     """Return a guest's inventory variables: its address and its data shard."""
     data = {"source": "digits", "shard": guests.index(guest), "shards": len(guests)}
     return {"ansible_host": guest.address, "p2pfl_node_data": {"digits": data}}
 
 
-class Played(NamedTuple):
+class PlaybookResult(NamedTuple):
     """The result of a playbook run."""
 
     changed: int
@@ -74,7 +74,7 @@ class Control:
 
     def __init__(self, guests: Sequence[Guest], folder: Path) -> None:
         self._folder = folder
-        self.hosts = {guest.name: host_of(guest, guests) for guest in guests}
+        self.hosts = {guest.name: host_variables(guest, guests) for guest in guests}
         host_key = (CACHE / "rootfs/etc/ssh/ssh_host_ed25519_key.pub").read_text()
         (folder / "study.toml").write_text(STUDY)
         (folder / "known_hosts").write_text("".join(f"{guest.address} {host_key}" for guest in guests))
@@ -94,29 +94,29 @@ class Control:
         self.settings: dict[str, dict[str, float]] = {}
 
     @property
-    def kept(self) -> Path:
+    def data_dir(self) -> Path:
         """The directory with the CA, the CSRs and the backups."""
         return self._folder / "p2pfl-node/p2pfl"
 
-    def play(self, playbook: str, **variables: str) -> Played:
+    def play(self, playbook: str, **variables: str) -> PlaybookResult:
         """Run a playbook; fails with its output if it fails on any machine."""
-        code, played = self._run(playbook, variables)
-        assert code == 0, f"{playbook}: exit {code}\n{played.output}"
-        return played
+        code, result = self._run(playbook, variables)
+        assert code == 0, f"{playbook}: exit {code}\n{result.output}"
+        return result
 
-    def refused(self, playbook: str, **variables: str) -> Played:
+    def play_failing(self, playbook: str, **variables: str) -> PlaybookResult:
         """Run a playbook that must fail."""
-        code, played = self._run(playbook, variables)
-        assert code != 0, f"{playbook} did not fail\n{played.output}"
-        return played
+        code, result = self._run(playbook, variables)
+        assert code != 0, f"{playbook} did not fail\n{result.output}"
+        return result
 
-    def _run(self, playbook: str, variables: dict[str, str]) -> tuple[int, Played]:
+    def _run(self, playbook: str, variables: dict[str, str]) -> tuple[int, PlaybookResult]:
         inventory = self._folder / "hosts.yml"
-        variables_of_all = {**self.variables, "p2pfl_node_settings": self.settings}
-        inventory.write_text(json.dumps({"p2pfl_node": {"hosts": self.hosts, "vars": variables_of_all}}))
+        group_variables = {**self.variables, "p2pfl_node_settings": self.settings}
+        inventory.write_text(json.dumps({"p2pfl_node": {"hosts": self.hosts, "vars": group_variables}}))
         extra = [part for name, value in variables.items() for part in ("-e", f"{name}={value}")]
         begin = time.monotonic()
-        done = subprocess.run(
+        process = subprocess.run(
             [TOOLS / "bin/ansible-playbook", "-i", inventory, *extra, playbook],
             cwd=PLAYBOOKS,
             env=_environment(self._folder),
@@ -124,12 +124,12 @@ class Control:
             text=True,
             check=False,
         )
-        changed = sum(map(int, re.findall(r"changed=(\d+)", done.stdout)))
-        return done.returncode, Played(changed, time.monotonic() - begin, done.stdout + done.stderr)
+        changed = sum(map(int, re.findall(r"changed=(\d+)", process.stdout)))
+        return process.returncode, PlaybookResult(changed, time.monotonic() - begin, process.stdout + process.stderr)
 
     def lint(self) -> str:
         """Check the playbooks by ansible-lint; return its last line."""
-        done = subprocess.run(
+        process = subprocess.run(
             [TOOLS / "bin/ansible-lint", "--nocolor"],
             cwd=PLAYBOOKS,
             env=_environment(self._folder),
@@ -137,8 +137,8 @@ class Control:
             text=True,
             check=False,
         )
-        assert done.returncode == 0, done.stdout + done.stderr
-        return done.stderr.strip().splitlines()[-1]
+        assert process.returncode == 0, process.stdout + process.stderr
+        return process.stderr.strip().splitlines()[-1]
 
 
 def _environment(home: Path) -> dict[str, str]:

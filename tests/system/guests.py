@@ -19,20 +19,20 @@ CONTROL = f"{SUBNET}.1"
 T = TypeVar("T")
 
 
-def sh(*command: str | Path, given: str | None = None, check: bool = True) -> str:
+def sh(*command: str | Path, stdin: str | None = None, check: bool = True) -> str:
     """Run a command on the host, and return its output."""
-    done = subprocess.run(list(map(str, command)), input=given, capture_output=True, text=True, check=False)
-    if check and done.returncode:
-        raise AssertionError(f"{' '.join(map(str, command))}: exit {done.returncode}\n{done.stdout}{done.stderr}")
-    return done.stdout
+    result = subprocess.run(list(map(str, command)), input=stdin, capture_output=True, text=True, check=False)
+    if check and result.returncode:
+        raise AssertionError(f"{' '.join(map(str, command))}: exit {result.returncode}\n{result.stdout}{result.stderr}")
+    return result.stdout
 
 
-def until(condition: Callable[[], T | None], what: str, within_s: float) -> T:
+def until(condition: Callable[[], T | None], description: str, within_s: float) -> T:
     """Return the condition's first truthy value. Fail with the description after ``within_s`` seconds."""
     end = time.monotonic() + within_s
     while not (value := condition()):
         if time.monotonic() >= end:
-            raise AssertionError(f"not within {within_s:g} s: {what}; last seen: {value!r}")
+            raise AssertionError(f"not within {within_s:g} s: {description}; last seen: {value!r}")
         time.sleep(0.1)
     return value
 
@@ -111,9 +111,9 @@ class Guest:
         """The host PID of the guest's init process."""
         if self._process is None:
             return None
-        found = sh("pgrep", "-o", "-P", str(self._process.pid), check=False).split()
+        pids = sh("pgrep", "-o", "-P", str(self._process.pid), check=False).split()
         try:
-            return int(found[0]) if found and "systemd" in Path(f"/proc/{found[0]}/comm").read_text() else None
+            return int(pids[0]) if pids and "systemd" in Path(f"/proc/{pids[0]}/comm").read_text() else None
         except OSError:
             return None  # an nspawn helper that has already exited
 
@@ -138,7 +138,7 @@ class Guest:
     def run(self, script: str, *, check: bool = True) -> str:
         """Run a script as a unit of the guest's own PID 1, with no more rights than the guest has."""
         unit = ["systemd-run", "--quiet", "--wait", "--collect", "--pipe", "--setenv=HOME=/root", "/bin/bash", "-eu"]
-        return sh(*self._enter(), *unit, given=script, check=check)
+        return sh(*self._enter(), *unit, stdin=script, check=check)
 
     def get(self, path: str) -> str:
         """Return the operator API's response, or "" if the node does not respond."""
@@ -180,7 +180,7 @@ class Lab:
         for guest in self.guests:
             guest.power_off()
 
-    def part(self, one: Sequence[Guest], other: Sequence[Guest]) -> None:
+    def partition(self, one: Sequence[Guest], other: Sequence[Guest]) -> None:
         """Partition the network between two groups of guests."""
         left, right = (", ".join(guest.address for guest in side) for side in (one, other))
         rules = "".join(
@@ -188,7 +188,7 @@ class Lab:
             for a, b in ((left, right), (right, left))
         )
         chain = "add chain bridge parted forward { type filter hook forward priority 0; policy accept; }\n"
-        sh("nft", "-f", "-", given=f"add table bridge parted\n{chain}{rules}")
+        sh("nft", "-f", "-", stdin=f"add table bridge parted\n{chain}{rules}")
 
     def heal(self) -> None:
         """End the partition."""

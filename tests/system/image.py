@@ -35,8 +35,8 @@ MASKED = (
 def build(cache: Path) -> Path:
     """Return the root file system, made once and kept in ``cache``."""
     rootfs = cache / "rootfs"
-    whole, recipe = rootfs / ".whole", Path(__file__).read_text()
-    if whole.exists() and whole.read_text() == recipe:
+    marker, recipe = rootfs / ".whole", Path(__file__).read_text()
+    if marker.exists() and marker.read_text() == recipe:
         return rootfs
     try:
         _install_debian_11(rootfs)
@@ -44,10 +44,10 @@ def build(cache: Path) -> Path:
         print(f"test-system: {error}\ntest-system: {FALLBACK}", flush=True)
         recipe = "Debian 12, until Debian 11 can be had"
         _install("bookworm", rootfs)
-    _pretend(rootfs)
-    _let_in(rootfs)
-    _settle(rootfs)
-    whole.write_text(recipe)
+    _mimic_rhel(rootfs)
+    _add_ssh_user(rootfs)
+    _configure_systemd(rootfs)
+    marker.write_text(recipe)
     return rootfs
 
 
@@ -65,21 +65,21 @@ def _install(release: str, rootfs: Path, *options: str) -> None:
     sh("rm", "-rf", rootfs)
     mirror = sh("apt-get", "indextargets", "--format", "$(REPO_URI)").split()[0]
     excluded = [f"--dpkgopt=path-exclude=/usr/share/{folder}/*" for folder in ("doc", "man", "locale")]
-    without = ["--mode=root", "--variant=minbase", '--aptopt=Apt::Install-Recommends "false"', *excluded]
-    sh("mmdebstrap", *without, *options, f"--include={PACKAGES}", release, rootfs, f"deb {mirror} {release} main")
+    minimal = ["--mode=root", "--variant=minbase", '--aptopt=Apt::Install-Recommends "false"', *excluded]
+    sh("mmdebstrap", *minimal, *options, f"--include={PACKAGES}", release, rootfs, f"deb {mirror} {release} main")
 
 
 def _install_python(version: str) -> str:
     """Return an mmdebstrap hook that installs this Python. $1 is the guests' root directory."""
-    place = f"/opt/python{version}"
+    prefix = f"/opt/python{version}"
     # Nothing that needs a newer glibc than RHEL 8 has.
     return (
-        f'CONDA_OVERRIDE_GLIBC=2.28 micromamba create --yes --quiet --prefix "$1{place}" --relocate-prefix {place} '
+        f'CONDA_OVERRIDE_GLIBC=2.28 micromamba create --yes --quiet --prefix "$1{prefix}" --relocate-prefix {prefix} '
         f"--channel conda-forge {PYTHONS[version]}"
     )
 
 
-def _pretend(rootfs: Path) -> None:
+def _mimic_rhel(rootfs: Path) -> None:
     version = (rootfs / "etc/debian_version").read_text().strip()
     for name in ("os-release", "debian_version"):
         (rootfs / "etc" / name).unlink()
@@ -99,7 +99,7 @@ def _pretend(rootfs: Path) -> None:
     sh("chroot", rootfs, "rpm", "--initdb")
 
 
-def _let_in(rootfs: Path) -> None:
+def _add_ssh_user(rootfs: Path) -> None:
     """Give the control machine ssh access with sudo rights."""
     for path in (KEY, KEY.with_suffix(".pub")):
         path.unlink(missing_ok=True)
@@ -112,7 +112,7 @@ def _let_in(rootfs: Path) -> None:
     (rootfs / "etc/sudoers.d/here").write_text(f"{USER} ALL=(ALL) NOPASSWD: ALL\n")
 
 
-def _settle(rootfs: Path) -> None:
+def _configure_systemd(rootfs: Path) -> None:
     (rootfs / "etc/hostname").unlink(missing_ok=True)
     (rootfs / "etc/machine-id").write_text("")
     (rootfs / "var/log/journal").mkdir(exist_ok=True)

@@ -34,7 +34,7 @@ Summary: Stands in for the policy that RHEL installs by default
 Stub.
 %files -n selinux-policy-targeted
 """
-BE_RHEL = f"""
+INSTALL_RHEL_STUB = f"""
 curl --silent --show-error --fail --connect-timeout 5 --retry 9 --retry-all-errors --remote-name \\
     {URL}/el8-provides-8.10-1.noarch.rpm
 rpm -i --quiet el8-provides-8.10-1.noarch.rpm
@@ -68,11 +68,23 @@ def build(cache: Path, versions: Sequence[str] = VERSIONS) -> Path:
     home = cache / "gnupg"
     shutil.rmtree(home, ignore_errors=True)
     home.mkdir(mode=0o700)
-    own = ("env", f"GNUPGHOME={home}")
+    gpg_env = ("env", f"GNUPGHOME={home}")
     name = "test@p2pfl-node.invalid"
-    sh(*own, "gpg", "--batch", "--quiet", "--passphrase", "", "--quick-generate-key", name, "rsa3072", "sign", "never")
-    sh(*own, ROOT / "packaging/rpm/make-repo", "--key", name, "--rpms", rpms, "--out", repository, "--url", URL)
-    sh(*own, "gpgconf", "--kill", "all", check=False)
+    sh(
+        *gpg_env,
+        "gpg",
+        "--batch",
+        "--quiet",
+        "--passphrase",
+        "",
+        "--quick-generate-key",
+        name,
+        "rsa3072",
+        "sign",
+        "never",
+    )
+    sh(*gpg_env, ROOT / "packaging/rpm/make-repo", "--key", name, "--rpms", rpms, "--out", repository, "--url", URL)
+    sh(*gpg_env, "gpgconf", "--kill", "all", check=False)
     return repository
 
 
@@ -89,8 +101,8 @@ def build_core_for_python_3_12(cache: Path, rootfs: Path) -> None:
 def build_own_python(cache: Path) -> None:
     """Build a site's own Python for /opt/torch: a virtual environment with PyTorch, on the guests' interpreter."""
     folder = cache / "torch"
-    whole, recipe = folder / ".whole", " ".join(OWN_PYTHON)
-    if whole.exists() and whole.read_text() == recipe:
+    marker, recipe = folder / ".whole", " ".join(OWN_PYTHON)
+    if marker.exists() and marker.read_text() == recipe:
         return
     shutil.rmtree(folder, ignore_errors=True)
     target = folder / "lib/python3.11/site-packages"
@@ -99,13 +111,13 @@ def build_own_python(cache: Path) -> None:
     (folder / "bin").mkdir(exist_ok=True)
     (folder / "bin/python").symlink_to("/usr/bin/python3.11")
     (folder / "pyvenv.cfg").write_text("home = /usr/bin\ninclude-system-site-packages = false\n")
-    whole.write_text(recipe)
+    marker.write_text(recipe)
 
 
 @contextlib.contextmanager
 def served(repository: Path) -> Iterator[None]:
     """Serve the repository on the bridge's address."""
-    handler = functools.partial(_Quiet, directory=str(repository))
+    handler = functools.partial(_QuietHandler, directory=str(repository))
     with http.server.ThreadingHTTPServer((CONTROL, 8080), handler) as server:
         thread = threading.Thread(target=server.serve_forever)
         thread.start()
@@ -116,6 +128,6 @@ def served(repository: Path) -> Iterator[None]:
             thread.join()
 
 
-class _Quiet(http.server.SimpleHTTPRequestHandler):
+class _QuietHandler(http.server.SimpleHTTPRequestHandler):
     def log_message(self, format: str, *args: object) -> None:  # noqa: A002 - the library's name
         """Suppress request logging."""

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.system.cluster import STATE, Cluster, say, show
+from tests.system.cluster import STATE, Cluster, report, show
 from tests.system.control import STUDY
 from tests.system.guests import Guest, Lab, until
 
@@ -33,11 +33,11 @@ def test_killed_leader_is_replaced_and_restarted(cluster: Cluster) -> None:
     version, rest = cluster.version(leader), cluster.others(leader)
     begin = time.monotonic()
     leader.run("systemctl kill --signal KILL p2pfl-node")
-    successor, later = cluster.wait_another(rest, term)
+    successor, new_term = cluster.wait_new_leader(rest, term)
     elected = time.monotonic() - begin
     cluster.wait_version(version + 2, rest)
-    say(
-        f"{leader.name} killed: {successor.name} leads term {later} as seen {elected:.1f} s later from outside, and "
+    report(
+        f"{leader.name} killed: {successor.name} leads term {new_term} as seen {elected:.1f} s later from outside, and "
         f"two more models are committed after {time.monotonic() - begin:.1f} s"
     )
     until(lambda: show(leader, "ActiveState")["ActiveState"] == "active", "systemd starts it again", 60)
@@ -54,14 +54,14 @@ def test_node_catches_up_after_power_loss(cluster: Cluster) -> None:
     victim.boot()
     victim.wait_up()
     cluster.wait_version(version + 3)
-    say(f"{victim.name} lost power, the others continued, and it has all {cluster.check_lineages()} models")
+    report(f"{victim.name} lost power, the others continued, and it has all {cluster.check_lineages()} models")
 
 
 def test_partitioned_leader_is_replaced_and_catches_up(lab: Lab, cluster: Cluster) -> None:
     leader, term = cluster.wait_leader()
     rest = cluster.others(leader)
-    lab.part([leader], rest)
-    successor, later = cluster.wait_another(rest, term)
+    lab.partition([leader], rest)
+    successor, new_term = cluster.wait_new_leader(rest, term)
     version = cluster.version(successor)
     cluster.wait_version(version + 2, rest)
     behind = cluster.version(leader)
@@ -69,8 +69,8 @@ def test_partitioned_leader_is_replaced_and_catches_up(lab: Lab, cluster: Cluste
     lab.heal()
     cluster.wait_version(version + 3)
     length = cluster.check_lineages()
-    say(
-        f"four continued under {successor.name} (term {later}), {leader.name} stayed at version {behind}; healed: "
+    report(
+        f"four continued under {successor.name} (term {new_term}), {leader.name} stayed at version {behind}; healed: "
         f"{length} models, the same on all"
     )
 
@@ -79,7 +79,7 @@ def test_two_three_partition_has_no_leader_until_healed(lab: Lab, cluster: Clust
     """The quorum is four of five, because one node may be Byzantine."""
     leader, _ = cluster.wait_leader()
     two = [leader, cluster.others(leader)[0]]
-    lab.part(two, cluster.others(*two))
+    lab.partition(two, cluster.others(*two))
     until(
         lambda: not any((cluster.status(guest) or {"leader": "unknown"})["leader"] for guest in cluster.guests),
         "no node has a leader",
@@ -88,7 +88,7 @@ def test_two_three_partition_has_no_leader_until_healed(lab: Lab, cluster: Clust
     version = max(map(cluster.version, cluster.guests))
     lab.heal()
     cluster.wait_version(version + 2)
-    say(f"two partitioned from three: no leader; healed: {cluster.check_lineages()} models, the same on all")
+    report(f"two partitioned from three: no leader; healed: {cluster.check_lineages()} models, the same on all")
 
 
 def test_node_recovers_from_full_disk_without_restart(lab: Lab, cluster: Cluster) -> None:
@@ -100,12 +100,12 @@ def test_node_recovers_from_full_disk_without_restart(lab: Lab, cluster: Cluster
     cluster.wait_version(begin + 2, cluster.others(guest))
     restarts = show(guest, "NRestarts")["NRestarts"]
     assert show(guest, "ActiveState", "SubState") == {"ActiveState": "active", "SubState": "running"}
-    say(f"systemctl status of {guest.name}: {text[:150]}")
+    report(f"systemctl status of {guest.name}: {text[:150]}")
     guest.run(f"rm {STATE}/filler")
     until(lambda: not _status_text(guest, "disk is full"), "the fault clears", 90)
     cluster.wait_version(cluster.version(cluster.others(guest)[0]) + 1)
-    said = "\n".join(entry["MESSAGE"] for entry in cluster.journal(guest)[-60:])
-    assert show(guest, "NRestarts")["NRestarts"] == restarts, f"systemd restarted the node:\n{said}"
+    journal = "\n".join(entry["MESSAGE"] for entry in cluster.journal(guest)[-60:])
+    assert show(guest, "NRestarts")["NRestarts"] == restarts, f"systemd restarted the node:\n{journal}"
     cluster.check_lineages()
 
 
@@ -120,9 +120,11 @@ def test_watchdog_restarts_stopped_node(cluster: Cluster) -> None:
     begin = time.monotonic()
     guest.run("kill -STOP $(systemctl show -p MainPID --value p2pfl-node)")
     until(lambda: int(show(guest, "NRestarts")["NRestarts"]) > before, "a restart", 90)
-    found = guest.run("journalctl -q -u p2pfl-node --no-pager | grep -c 'Watchdog timeout' || true")
-    assert int(found) >= 1
-    say(f"stopped by SIGSTOP: systemd's watchdog ended it, and it started again {time.monotonic() - begin:.1f} s later")
+    timeouts = guest.run("journalctl -q -u p2pfl-node --no-pager | grep -c 'Watchdog timeout' || true")
+    assert int(timeouts) >= 1
+    report(
+        f"stopped by SIGSTOP: systemd's watchdog ended it, and it started again {time.monotonic() - begin:.1f} s later"
+    )
     cluster.wait_leader()
 
 
@@ -146,7 +148,7 @@ def test_one_day_clock_jump_causes_no_election_or_restart(cluster: Cluster) -> N
     cluster.wait_version(version + 5)
     assert cluster.wait_leader() == (leader, term), "the leader and the term must not change"
     assert show(guest, "NRestarts")["NRestarts"] == "0", "the manual restart reset the count to 0"
-    say(
+    report(
         f"{guest.name} is a day ahead ({before} and then {after} days left of its certificate); {leader.name} still "
         f"leads term {term}, and five more models are committed"
     )

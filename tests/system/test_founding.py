@@ -26,7 +26,7 @@ TASKS = [
 ]
 
 
-def play(folder: Path, machines: str, limit: str, *, has_authority: bool = True, is_old: bool = False) -> str:
+def play(folder: Path, machines: str, limit: str, *, has_ca: bool = True, is_old: bool = False) -> str:
     """Return the protocol in each file that is written, with ``-`` for none; or the output if the playbook fails."""
     programs = {"ssh": "exit 255", "p2pfl-node": "echo No such command >&2; exit 2" if is_old else "exit 0"}
     for name, script in programs.items():
@@ -45,13 +45,13 @@ def play(folder: Path, machines: str, limit: str, *, has_authority: bool = True,
         "p2pfl_node_cluster": "bank",
         "p2pfl_node_config": f"{folder}/{{{{ item }}}}/node.toml",
         "p2pfl_node_state": f"{folder}/{{{{ item }}}}",
-        "p2pfl_node_authority_here": {"stat": {"exists": has_authority}},
+        "p2pfl_node_authority_here": {"stat": {"exists": has_ca}},
     }
     (folder / "hosts.json").write_text(json.dumps({"p2pfl_node": {"hosts": hosts}}))
     (folder / "play.yml").write_text(
         json.dumps([{"hosts": limit, "gather_facts": False, "any_errors_fatal": True, "tasks": TASKS}])
     )
-    done = subprocess.run(
+    result = subprocess.run(
         [TOOLS / "bin/ansible-playbook", "-i", "hosts.json", "-e", json.dumps(variables), "play.yml"],
         cwd=folder,
         env={
@@ -65,8 +65,8 @@ def play(folder: Path, machines: str, limit: str, *, has_authority: bool = True,
         text=True,
         check=False,
     )
-    if done.returncode:
-        return done.stdout + done.stderr
+    if result.returncode:
+        return result.stdout + result.stderr
     written = (tomllib.loads(file.read_text()) for file in sorted(folder.glob("*/written.toml")))
     return " ".join(str(each["cluster"].get("protocol", "-")) for each in written)
 
@@ -90,7 +90,7 @@ def test_protocol_key_reflects_how_cluster_was_created(
 
 
 def test_cluster_is_created_while_one_initial_member_is_down(tmp_path: Path) -> None:
-    assert play(tmp_path, "down empty empty", "b,c", has_authority=False) == "2 2"
+    assert play(tmp_path, "down empty empty", "b,c", has_ca=False) == "2 2"
 
 
 def test_new_machine_does_not_treat_unreachable_cluster_as_new(tmp_path: Path) -> None:

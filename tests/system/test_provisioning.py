@@ -4,43 +4,45 @@ import re
 
 import pytest
 
-from tests.system.cluster import APPROVED, CONFIGURATION, PKI, STATE, Cluster, say, show
+from tests.system.cluster import APPROVED, CONFIGURATION, PKI, STATE, Cluster, report, show
 from tests.system.control import Control
 from tests.system.guests import Guest, sh
-from tests.system.repository import BE_RHEL
+from tests.system.repository import INSTALL_RHEL_STUB
 
-MOST_EXPOSED = 1.5
-STRANGER = "192.0.2.1"
+MAX_EXPOSURE = 1.5
+OTHER_HOST = "192.0.2.1"
 """An unrelated host for which an operator has opened a port."""
 
 
-def leaders_named(output: str) -> dict[str, tuple[str, int]]:
+def reported_leaders(output: str) -> dict[str, tuple[str, int]]:
     """Return the leader and term that each node reported. On a busy host, the first leader may not last."""
-    found = re.findall(r"ok: \[(\w+)\] => *\n +msg: (?:leader of|follower of (\w+) in) term (\d+),", output)
-    return {name: (whom or name, int(term)) for name, whom, term in found}
+    matches = re.findall(r"ok: \[(\w+)\] => *\n +msg: (?:leader of|follower of (\w+) in) term (\d+),", output)
+    return {name: (named_leader or name, int(term)) for name, named_leader, term in matches}
 
 
 def test_playbooks_pass_ansible_lint(control: Control) -> None:
-    say(f"ansible-lint: {control.lint()}")
+    report(f"ansible-lint: {control.lint()}")
 
 
 @pytest.mark.smoke
 def test_site_playbook_provisions_five_machines(control: Control, cluster: Cluster) -> None:
     for guest in cluster.guests:
-        guest.run(BE_RHEL)
+        guest.run(INSTALL_RHEL_STUB)
     former, member = cluster.guests[:2]
-    for address in (member.address, STRANGER):  # as the playbook of release 0.1 left it, and an operator
+    for address in (member.address, OTHER_HOST):  # as the playbook of release 0.1 left it, and an operator
         former.run(f"firewall-cmd --permanent --add-rich-rule='{_rule(address, 7001, 'udp')}'; firewall-cmd --reload")
-    done = control.play("site.yml")
-    said = leaders_named(done.output)
-    assert said.keys() == {guest.name for guest in cluster.guests}, "every node reports its leader"
+    result = control.play("site.yml")
+    reported = reported_leaders(result.output)
+    assert reported.keys() == {guest.name for guest in cluster.guests}, "every node reports its leader"
     leader, term = cluster.wait_leader()
-    led = cluster.leaders()
-    assert led[term] == {leader.name}
-    for name, (whom, when) in said.items():
-        assert led[when] == {whom}, f"{name} named {whom} in term {when}, and the nodes remember {led}"
+    leaders_by_term = cluster.leaders()
+    assert leaders_by_term[term] == {leader.name}
+    for name, (named_leader, named_term) in reported.items():
+        assert leaders_by_term[named_term] == {named_leader}, (
+            f"{name} named {named_leader} in term {named_term}, and the nodes remember {leaders_by_term}"
+        )
     cluster.wait_version(2)
-    say(f"site.yml, first run: {done.seconds:.1f} s, {done.changed} changes; leaders by term: {led}")
+    report(f"site.yml, first run: {result.seconds:.1f} s, {result.changed} changes; leaders by term: {leaders_by_term}")
     for guest in cluster.guests:
         for unit, enabled in (("p2pfl-node", "enabled"), ("p2pfl-trainer", "static")):
             state = show(guest, "ActiveState", "NRestarts", "UnitFileState", unit=unit)
@@ -48,19 +50,21 @@ def test_site_playbook_provisions_five_machines(control: Control, cluster: Clust
     installed = int(cluster.guests[4].run("rpm -q --qf '%{INSTALLTIME}' p2pfl-node"))
     first = cluster.journal(leader, "P2PFL_ROUND=1")
     committed = next(int(entry["__REALTIME_TIMESTAMP"]) for entry in first if "version 1 by" in entry["MESSAGE"])
-    say(f"from the package's installation on node5 to the first committed round: {committed / 1e6 - installed:.0f} s")
+    report(
+        f"from the package's installation on node5 to the first committed round: {committed / 1e6 - installed:.0f} s"
+    )
 
 
 def test_control_machine_without_ca_changes_nothing(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> None:
     before = [_settings(guest) for guest in cluster.guests]
     second = Control(cluster.guests, tmp_path_factory.mktemp("second-control"))
-    refused = second.refused("site.yml")
-    said = " ".join(refused.output.split())
-    assert said.count("from the control machine that set up the cluster") == 1, refused.output
+    refused = second.play_failing("site.yml")
+    reported = " ".join(refused.output.split())
+    assert reported.count("from the control machine that set up the cluster") == 1, refused.output
     assert refused.changed == 0, refused.output
-    assert not second.kept.exists(), "no second CA may be created"
+    assert not second.data_dir.exists(), "no second CA may be created"
     assert [_settings(guest) for guest in cluster.guests] == before
-    say(f"site.yml from a control machine without the CA: rejected after {refused.seconds:.1f} s")
+    report(f"site.yml from a control machine without the CA: rejected after {refused.seconds:.1f} s")
 
 
 def _settings(guest: Guest) -> str:
@@ -71,7 +75,7 @@ def _settings(guest: Guest) -> str:
 def test_installed_packages_are_signed_intact_and_have_correct_permissions(cluster: Cluster) -> None:
     guest = cluster.guests[0]
     sizes = guest.run("rpm -q --qf '%{NAME}: %{SIZE} bytes, ' p2pfl-node-core p2pfl-trainer")
-    say(f"installed: {sizes} {guest.run('dnf --version | head -1').strip()}, {guest.run('rpm --version')}")
+    report(f"installed: {sizes} {guest.run('dnf --version | head -1').strip()}, {guest.run('rpm --version')}")
     changed = guest.run("rpm -V p2pfl-node-core p2pfl-trainer || true").splitlines()
     assert [line.split()[-1] for line in changed] == ["/etc/p2pfl-node/node.toml"], "only node.toml is not as packaged"
     assert guest.run("rpm -q --qf '%{SIGPGP:pgpsig}%{RSAHEADER:pgpsig}' p2pfl-node").count("RSA/SHA256") == 1
@@ -87,13 +91,13 @@ def test_installed_packages_are_signed_intact_and_have_correct_permissions(clust
 
 
 def test_packages_list_licences_of_bundled_software(cluster: Cluster) -> None:
-    said = cluster.guests[0].run("rpm -q --qf '%{LICENSE}\\n' p2pfl-node-core p2pfl-trainer")
+    reported = cluster.guests[0].run("rpm -q --qf '%{LICENSE}\\n' p2pfl-node-core p2pfl-trainer")
     for licence in (
         "GPL-3.0-or-later WITH GCC-exception-3.1",
         "LGPL-2.1-or-later",
         "Intel-Simplified-Software-License",
     ):
-        assert licence in said, said
+        assert licence in reported, reported
     bundled = cluster.guests[0].run("rpm -q --provides p2pfl-node-core p2pfl-trainer")
     assert "bundled(python3dist(torch))" in bundled
     assert not re.search("torchvision|pillow", bundled), "their decoders would need many security updates"
@@ -110,32 +114,32 @@ def test_man_page_and_bash_completion_are_installed(cluster: Cluster) -> None:
 def test_node_private_keys_never_reach_control_machine(control: Control, cluster: Cluster) -> None:
     for guest in cluster.guests:
         assert guest.run(f"stat -c '%a %U' {PKI}/node.key").strip() == "600 p2pfl-node"
-    files = [path for path in control.kept.rglob("*") if path.is_file()]
+    files = [path for path in control.data_dir.rglob("*") if path.is_file()]
     keys = [path.name for path in files if b"PRIVATE KEY" in path.read_bytes()]
     assert keys == ["ca.key"]
-    say(f"of {len(files)} files on the control machine only {keys[0]} is a private key")
+    report(f"of {len(files)} files on the control machine only {keys[0]} is a private key")
 
 
 @pytest.mark.smoke
 def test_only_group_members_can_operate_node(cluster: Cluster) -> None:
     guest = cluster.guests[0]
-    ask = "p2pfl-node member list 2>&1 || true"
-    assert "run it with sudo, or join the group p2pfl-node" in guest.run(f"runuser -u nobody -- {ask}")
-    assert guest.name in guest.run(f"runuser -u nobody -G p2pfl-node -- {ask}")
-    found = guest.run(f"find {STATE} -mindepth 1 -perm /077 -printf '%P %m %g\\n'").splitlines()
+    command = "p2pfl-node member list 2>&1 || true"
+    assert "run it with sudo, or join the group p2pfl-node" in guest.run(f"runuser -u nobody -- {command}")
+    assert guest.name in guest.run(f"runuser -u nobody -G p2pfl-node -- {command}")
+    matches = guest.run(f"find {STATE} -mindepth 1 -perm /077 -printf '%P %m %g\\n'").splitlines()
     sockets = ["operator.sock 660 p2pfl-node", "site 2750 p2pfl-site", "site/site.sock 660 p2pfl-site"]
-    assert sorted(found) == sockets, "others read keys or models"
-    say("a user of the group p2pfl-node operates the node, and reads no file of its state; others do neither")
+    assert sorted(matches) == sockets, "others read keys or models"
+    report("a user of the group p2pfl-node operates the node, and reads no file of its state; others do neither")
 
 
 @pytest.mark.smoke
 def test_services_are_hardened_and_still_train(cluster: Cluster) -> None:
     guest = cluster.guests[0]
     for unit in ("p2pfl-node", "p2pfl-trainer"):
-        said = guest.run(f"systemd-analyze security --no-pager {unit} | tail -1")
-        exposure = float(next(word for word in said.split() if word.replace(".", "").isdigit()))
-        say(f"systemd-analyze security: {said.strip().lstrip('→ ')}")
-        assert exposure <= MOST_EXPOSED
+        reported = guest.run(f"systemd-analyze security --no-pager {unit} | tail -1")
+        exposure = float(next(word for word in reported.split() if word.replace(".", "").isdigit()))
+        report(f"systemd-analyze security: {reported.strip().lstrip('→ ')}")
+        assert exposure <= MAX_EXPOSURE
     version = cluster.version(guest)
     cluster.wait_version(version + 1)
 
@@ -151,9 +155,9 @@ def test_firewall_admits_only_members_to_mesh_port(cluster: Cluster) -> None:
     assert _control_reaches(guest, 22), "the control machine reaches what is open to it, so the above means something"
     rules = guest.run("firewall-cmd --list-rich-rules").splitlines()
     allowed = {_rule(other.address, 7000, "tcp") for other in cluster.others(guest)}
-    assert set(rules) == allowed | {_rule(STRANGER, 7001, "udp")}, rules
+    assert set(rules) == allowed | {_rule(OTHER_HOST, 7001, "udp")}, rules
     assert guest.run("firewall-cmd --list-ports; firewall-cmd --list-services | grep p2pfl || true").strip() == ""
-    say("members reach TCP 7000 and nothing else; the control machine reaches 22 and none of 7000, 7001, 7002")
+    report("members reach TCP 7000 and nothing else; the control machine reaches 22 and none of 7000, 7001, 7002")
 
 
 def _rule(address: str, port: int, protocol: str) -> str:
@@ -166,15 +170,15 @@ def _control_reaches(guest: Guest, port: int) -> bool:
 
 def test_journal_entries_have_structured_fields(cluster: Cluster) -> None:
     leader, _ = cluster.wait_leader()
-    found = cluster.journal(leader, "P2PFL_ROUND=1")
-    assert found, "journalctl -u p2pfl-node P2PFL_ROUND=1 finds nothing"
-    committed = [entry for entry in found if entry["MESSAGE"].startswith("round 1: version 1 by ")]
+    matches = cluster.journal(leader, "P2PFL_ROUND=1")
+    assert matches, "journalctl -u p2pfl-node P2PFL_ROUND=1 finds nothing"
+    committed = [entry for entry in matches if entry["MESSAGE"].startswith("round 1: version 1 by ")]
     assert committed[0]["PRIORITY"] == "6"
     assert committed[0]["P2PFL_NODE"] == leader.name
     assert int(committed[0]["P2PFL_TERM"]) >= 1
     everything = cluster.journal(leader)
     assert not any("PRIVATE KEY" in str(entry["MESSAGE"]) for entry in everything)
-    say(f"journalctl P2PFL_ROUND=1: {committed[0]['MESSAGE']}")
+    report(f"journalctl P2PFL_ROUND=1: {committed[0]['MESSAGE']}")
 
 
 def test_systemctl_reload_applies_valid_and_rejects_invalid_config(cluster: Cluster) -> None:
@@ -187,7 +191,7 @@ def test_systemctl_reload_applies_valid_and_rejects_invalid_config(cluster: Clus
     assert "refused" in guest.run("systemctl reload p2pfl-node 2>/dev/null || echo refused")
     guest.run(f"cp -p /root/node.toml {CONFIGURATION}; systemctl reload p2pfl-node")
     assert show(guest, "MainPID") == pid, "it is the same process"
-    say("systemctl reload applied logging.level, and refused a file with an unknown key; the process is the same")
+    report("systemctl reload applied logging.level, and refused a file with an unknown key; the process is the same")
 
 
 @pytest.mark.smoke
@@ -195,4 +199,4 @@ def test_guests_have_no_route_to_internet(cluster: Cluster) -> None:
     """The guests' gateway is the host's end of the bridge, in a network namespace without a default route."""
     assert "default via" in cluster.guests[0].run("ip route")
     assert sh("ip", "-o", "route", "show", "default") == ""
-    say("no route leads out of this run's network namespace")
+    report("no route leads out of this run's network namespace")

@@ -9,14 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.cluster import APPROVED, CONFIGURATION, PKI, STATE, Cluster, learn, say, show
+from tests.system.cluster import APPROVED, CONFIGURATION, PKI, STATE, Cluster, report, show, train_single_node
 from tests.system.guests import BRIDGE, CACHE, SUBNET, Guest, Lab, sh, until
 from tests.system.repository import VERSIONS
 
 TRAINER = "p2pfl-trainer"
-OWN = "/var/lib/p2pfl-trainer"
-DATA = f"{OWN}/loans.csv"
-TORN = "injected task failure"
+TRAINER_STATE = "/var/lib/p2pfl-trainer"
+DATA = f"{TRAINER_STATE}/loans.csv"
+TASK_ERROR = "injected task failure"
 OPTIONS = """
 [task.options]
 label = "repaid"
@@ -53,8 +53,8 @@ class Network(nn.Module):
         self.output = nn.Linear(16, 2)
 
     def forward(self, rows):
-        if Path("{OWN}/fail").exists():
-            raise RuntimeError("{TORN}")
+        if Path("{TRAINER_STATE}/fail").exists():
+            raise RuntimeError("{TASK_ERROR}")
         last = self.lstm(rows)[0][:, -1]
         with torch.autocast("cpu", dtype=torch.bfloat16):
             found = self.output(last)
@@ -82,7 +82,7 @@ def make(data, options, folder):
     found = [tried(lambda a=a: socket.create_connection(a, 2)) for a in addresses]
     found += [tried(Path(file).read_bytes) for file in ("{PKI}/node.key", "{STATE}/tokens.seed")]
     found += [tried(lambda: socket.socket(socket.AF_UNIX).connect("{STATE}/operator.sock"))]
-    Path("{OWN}/found").write_text("\\n".join(found))
+    Path("{TRAINER_STATE}/found").write_text("\\n".join(found))
     rows = torch.randn(200, 5, 4)
     samples = Samples(rows, (rows.sum((1, 2)) > 0).long())
     return Spy(samples, samples)
@@ -139,36 +139,36 @@ def site(lab: Lab, disks: Path) -> Iterator[HardenedGuest]:
 
 
 def test_cnn_trains_without_user_namespaces(site: HardenedGuest) -> None:
-    learn(site, "--task cnn")
+    train_single_node(site, "--task cnn")
     assert show(site, "NRestarts") == show(site, "NRestarts", unit=TRAINER) == {"NRestarts": "0"}
-    say("with user.max_user_namespaces = 0 both services start, and train the task cnn")
+    report("with user.max_user_namespaces = 0 both services start, and train the task cnn")
 
 
 def test_site_trains_on_data_that_node_cannot_read(site: HardenedGuest) -> None:
-    learn(site, f"--task tabular --data table:{DATA}", OPTIONS)
+    train_single_node(site, f"--task tabular --data table:{DATA}", OPTIONS)
     assert "refused" in site.run(f"runuser -u p2pfl-node -- cat {DATA} 2>/dev/null || echo refused")
     # The directory is hidden in the node's mount namespace, even from root.
-    assert site.run(f"ls -A /proc/{site.processes()[0]}/root{OWN}").strip() == ""
-    say(f"{DATA}, mode 0600, trains the task tabular, and the node finds no such file")
+    assert site.run(f"ls -A /proc/{site.processes()[0]}/root{TRAINER_STATE}").strip() == ""
+    report(f"{DATA}, mode 0600, trains the task tabular, and the node finds no such file")
 
 
 def test_study_trains_only_after_operator_approval(site: HardenedGuest) -> None:
     """The node claims that its site has approved the study, as a compromised one would (invariant 16)."""
-    learn(site, "--task ann")
-    ask = 's/^accept = .*/accept = "ask"/; /^first = /d'
-    site.run(f"sed -i '{ask}' {CONFIGURATION}; systemctl restart p2pfl-node")
+    train_single_node(site, "--task ann")
+    require_approval = 's/^accept = .*/accept = "ask"/; /^first = /d'
+    site.run(f"sed -i '{require_approval}' {CONFIGURATION}; systemctl restart p2pfl-node")
     cluster = Cluster([site])
 
-    def said(text: str) -> int:
+    def count_logged(text: str) -> int:
         return site.run(f"journalctl -q --no-pager -u {TRAINER}").count(text)
 
     refused, trained = "this site has not approved the study ann", "trained on"
-    until(lambda: said(refused), "the trainer refuses", 60)
-    trainings = said(trained)
+    until(lambda: count_logged(refused), "the trainer refuses", 60)
+    trainings = count_logged(trained)
     assert trainings
-    refusals = said(refused)
+    refusals = count_logged(refused)
     site.run(f"systemctl restart {TRAINER}")  # one trainer logs the same refusal only once a minute
-    until(lambda: said(refused) > refusals, "the trainer refuses twice", 150)
+    until(lambda: count_logged(refused) > refusals, "the trainer refuses twice", 150)
     version = cluster.version(site)  # The node may have kept an update from before.
 
     for user in ("p2pfl-node", TRAINER):
@@ -176,24 +176,28 @@ def test_study_trains_only_after_operator_approval(site: HardenedGuest) -> None:
     assert "only root may approve" in site.run("runuser -u p2pfl-node -- p2pfl-node study approve ann 2>&1 || true")
     for process in site.processes():
         # Not even as root.
-        answer = site.run(f"nsenter -t {process} -m touch {APPROVED}/x 2>&1 || true")
-        assert "Read-only file system" in answer, answer
+        output = site.run(f"nsenter -t {process} -m touch {APPROVED}/x 2>&1 || true")
+        assert "Read-only file system" in output, output
 
-    assert said(trained) == trainings
+    assert count_logged(trained) == trainings
     site.run("p2pfl-node study approve ann")
-    until(lambda: said(trained) > trainings, "the trainer trains again", 90)
+    until(lambda: count_logged(trained) > trainings, "the trainer trains again", 90)
     cluster.wait_version(version + 1)
-    say("neither service can write an approval; without one the study does not train, and after study approve it does")
+    report(
+        "neither service can write an approval; without one the study does not train, and after study approve it does"
+    )
 
 
 def test_task_cannot_reach_network_or_read_keys(site: HardenedGuest, lab: Lab) -> None:
-    learn(site, "--task spy:make --task-folder /opt/tasks")
+    train_single_node(site, "--task spy:make --task-folder /opt/tasks")
     assert site.can_connect("127.0.0.1", 7000), "the port must be reachable from outside the trainer"
     assert site.can_connect(lab.guests[0], 22)
-    found = site.run(f"cat {OWN}/found").splitlines()
-    assert len(found) == 6
-    assert "DONE" not in found, found
-    say(f"a task that trains an LSTM in bfloat16 tried to reach three addresses and to read keys: {', '.join(found)}")
+    outcomes = site.run(f"cat {TRAINER_STATE}/found").splitlines()
+    assert len(outcomes) == 6
+    assert "DONE" not in outcomes, outcomes
+    report(
+        f"a task that trains an LSTM in bfloat16 tried to reach three addresses and to read keys: {', '.join(outcomes)}"
+    )
 
 
 def test_trainer_watchdog_restart_does_not_restart_node(site: HardenedGuest) -> None:
@@ -205,7 +209,7 @@ def test_trainer_watchdog_restart_does_not_restart_node(site: HardenedGuest) -> 
     assert site.processes()[0] == node
     cluster = Cluster([site])
     cluster.wait_version(cluster.version(site) + 1)
-    say("SIGSTOP of the trainer: its own watchdog ended it, the next one trains, and the node is the same process")
+    report("SIGSTOP of the trainer: its own watchdog ended it, the next one trains, and the node is the same process")
 
 
 def test_restarting_node_restarts_trainer(site: HardenedGuest) -> None:
@@ -217,18 +221,18 @@ def test_restarting_node_restarts_trainer(site: HardenedGuest) -> None:
     assert after[0] != before[0]
     cluster = Cluster([site])
     cluster.wait_version(cluster.version(site) + 1)
-    say("systemctl restart p2pfl-node restarted both, and rounds go on")
+    report("systemctl restart p2pfl-node restarted both, and rounds go on")
 
 
 def test_failed_training_is_logged_by_node_in_one_line(site: HardenedGuest) -> None:
-    site.run(f"touch {OWN}/fail")
-    said = until(
-        lambda: [text for entry in Cluster([site]).journal(site) if TORN in (text := str(entry["MESSAGE"]))],
+    site.run(f"touch {TRAINER_STATE}/fail")
+    messages = until(
+        lambda: [text for entry in Cluster([site]).journal(site) if TASK_ERROR in (text := str(entry["MESSAGE"]))],
         "the reason in the node's log",
         60,
     )
-    assert not [text for text in said if "\n" in text or "Traceback" in text]
-    say(f"journalctl -u p2pfl-node: {said[-1]}")
+    assert not [text for text in messages if "\n" in text or "Traceback" in text]
+    report(f"journalctl -u p2pfl-node: {messages[-1]}")
 
 
 def test_stopping_node_stops_trainer(site: HardenedGuest) -> None:

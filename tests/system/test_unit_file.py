@@ -17,7 +17,7 @@ KNOWN_TO_239 = {
     *("KeyringMode", "SystemCallArchitectures", "SystemCallFilter", "SystemCallErrorNumber"),
 }
 """The directives in use that systemd 239 documents (systemd.unit, systemd.exec and others)."""
-ONLY_HARDEN = {
+HARDENING_ONLY = {
     "ProtectClock": 245,
     "ProtectHostname": 242,
     "ProtectKernelLogs": 244,
@@ -44,7 +44,7 @@ MUST_NOT_BE_SET = {
     },
 }
 
-both = pytest.mark.parametrize("unit", ["p2pfl-node", "p2pfl-trainer"])
+for_both_units = pytest.mark.parametrize("unit", ["p2pfl-node", "p2pfl-trainer"])
 
 
 def _directives(unit: str) -> dict[str, str]:
@@ -52,18 +52,18 @@ def _directives(unit: str) -> dict[str, str]:
     return dict(line.split("=", 1) for line in lines if line and line[0] not in "#[")
 
 
-@both
+@for_both_units
 def test_every_directive_is_known_to_rhel_8_or_only_hardens(unit: str) -> None:
     used = _directives(unit).keys()
-    assert used <= KNOWN_TO_239 | ONLY_HARDEN.keys()
+    assert used <= KNOWN_TO_239 | HARDENING_ONLY.keys()
     assert {"Type", "WatchdogSec", "MemoryMax"} <= used, "the file was read"
 
 
-@both
+@for_both_units
 def test_units_isolate_data_from_network(unit: str) -> None:
     assert REQUIRED[unit].items() <= _directives(unit).items()
 
 
-@both
+@for_both_units
 def test_units_set_no_directive_that_prevents_startup_or_training(unit: str) -> None:
     assert not _directives(unit).keys() & MUST_NOT_BE_SET[unit].keys()

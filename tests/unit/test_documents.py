@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-NOT_OURS = {"build", "dist", "results"}
+IGNORED_DIRS = {"build", "dist", "results"}
 
 
 def _files() -> Iterator[Path]:
-    for folder, inner, names in os.walk(ROOT):
-        inner[:] = [name for name in inner if not name.startswith(".") and name not in NOT_OURS]
+    for folder, subdirs, names in os.walk(ROOT):
+        subdirs[:] = [name for name in subdirs if not name.startswith(".") and name not in IGNORED_DIRS]
         yield from (Path(folder, name) for name in names)
 
 
@@ -23,10 +23,10 @@ PAGES = [file for file in FILES if file.suffix == ".md"]
 CODE = re.compile(r"^( *)```.*?^\1```", re.MULTILINE | re.DOTALL)
 LINK = re.compile(r'(?:\]\(|^\[[^]]+\]: |\bhref="|\bsrc=")([^)\s"]+)', re.MULTILINE)
 MENTION = re.compile(r"\bdocs/[\w/-]+\.(?:md|svg|png)\b")
-TEXT = {".py", ".yml", ".toml", ".service", ".spec", ".md", ".j2"}
-LOOKED_UP = {"configuration.md", "api.md", "results.md"}
+TEXT_SUFFIXES = {".py", ".yml", ".toml", ".service", ".spec", ".md", ".j2"}
+REFERENCE_PAGES = {"configuration.md", "api.md", "results.md"}
 """Reference pages, which are exempt from the word limit."""
-MOST_WORDS = 1500
+MAX_WORDS = 1500
 
 
 def _prose(page: Path) -> str:
@@ -36,21 +36,21 @@ def _prose(page: Path) -> str:
 
 def _anchors(page: Path) -> set[str]:
     """Return the anchors that GitHub generates for a page's headings."""
-    found: set[str] = set()
+    anchors: set[str] = set()
     seen: Counter[str] = Counter()
     for title in re.findall(r"^#+ (.*)$", _prose(page), re.MULTILINE):
         text = re.sub(r"\[([^]]*)\]\([^)]*\)", r"\1", title)
         name = re.sub(r"[^\w\- ]", "", text.lower()).replace(" ", "-")
-        found.add(f"{name}-{seen[name]}" if seen[name] else name)
+        anchors.add(f"{name}-{seen[name]}" if seen[name] else name)
         seen[name] += 1
-    return found
+    return anchors
 
 
-def _named(path: Path) -> str:
+def _relative_name(path: Path) -> str:
     return str(path.relative_to(ROOT))
 
 
-@pytest.mark.parametrize("page", PAGES, ids=_named)
+@pytest.mark.parametrize("page", PAGES, ids=_relative_name)
 def test_page_has_no_dead_links(page: Path) -> None:
     dead = []
     for link in LINK.findall(_prose(page)):
@@ -66,15 +66,15 @@ def test_page_has_no_dead_links(page: Path) -> None:
 def test_pages_mentioned_in_other_files_exist() -> None:
     """For example, a page that an error message refers to."""
     dead = {
-        f"{_named(file)}: {page}"
+        f"{_relative_name(file)}: {page}"
         for file in FILES
-        if file.suffix in TEXT
+        if file.suffix in TEXT_SUFFIXES
         for page in MENTION.findall(file.read_text(encoding="utf-8"))
         if not (ROOT / page).exists()
     }
     assert dead == set()
 
 
-@pytest.mark.parametrize("page", sorted((ROOT / "docs").glob("*.md")), ids=_named)
+@pytest.mark.parametrize("page", sorted((ROOT / "docs").glob("*.md")), ids=_relative_name)
 def test_page_is_within_word_limit(page: Path) -> None:
-    assert page.name in LOOKED_UP or len(page.read_text(encoding="utf-8").split()) <= MOST_WORDS
+    assert page.name in REFERENCE_PAGES or len(page.read_text(encoding="utf-8").split()) <= MAX_WORDS

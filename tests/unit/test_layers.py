@@ -63,13 +63,13 @@ IMPURE_MODULES = {
     *("socket", "ssl", "asyncio", "threading", "multiprocessing", "subprocess", "time", "datetime", "os", "pathlib"),
     *("tempfile", "shutil", "logging", "secrets", "random", "torch", "aiohttp", "cryptography"),
 }
-MAY = {
+ALLOWED_IMPURE_IMPORTS = {
     # These receive their generator and import random.Random as its type. Module-level functions stay forbidden.
     ("raft", "random"),
     ("exchange.sealed.anonymous_routing", "random"),
 }
 
-NEIGHBOURS = {
+ALLOWED_ADAPTER_IMPORTS = {
     # Durable, atomic file writes have one implementation, so that no adapter adds a second one (invariant 9).
     ("trainer", "storage.files"),
     ("trainer", "storage.checksummed"),
@@ -92,7 +92,7 @@ NEIGHBOURS = {
 """Allowed imports between adapters, with reasons. Everything else goes through ``node``."""
 
 FORBIDDEN_MODULES = {"pickle", "marshal", "shelve", "dill", "cloudpickle", "joblib"}
-MAY_PICKLE = {("local.simulation", "joblib")}
+ALLOWED_PICKLE_IMPORTS = {("local.simulation", "joblib")}
 """Only over pipes to its own child processes, and never for data from the network or the disk."""
 FORBIDDEN_CALLS = {"eval", "exec", "torch.load", "numpy.load", "np.load", "__import__"}
 
@@ -121,15 +121,15 @@ def _imports(tree: ast.Module) -> list[str]:
     return names
 
 
-def _part(module: str) -> str:
+def _component(module: str) -> str:
     """Return the component that a module belongs to: the most specific matching name in ``LAYER``."""
     names = module.split(".")
-    found = next((".".join(names[:size]) for size in (3, 2, 1) if ".".join(names[:size]) in LAYER), None)
-    assert found is not None, f"{module} belongs to no layer: add it to LAYER"
-    return found
+    component = next((".".join(names[:size]) for size in (3, 2, 1) if ".".join(names[:size]) in LAYER), None)
+    assert component is not None, f"{module} belongs to no layer: add it to LAYER"
+    return component
 
 
-def _own_imports() -> Iterator[tuple[str, str]]:
+def _internal_imports() -> Iterator[tuple[str, str]]:
     """Yield (importing module, imported name), both below the package; the package itself holds only its version."""
     for module, tree in _modules():
         for name in _imports(tree):
@@ -138,41 +138,43 @@ def _own_imports() -> Iterator[tuple[str, str]]:
 
 
 def test_imports_point_to_lower_layer_or_same_package() -> None:
-    wrong = []
-    for module, name in _own_imports():
-        part, other = _part(module), _part(name)
-        at_home = module.split(".")[0] == name.split(".")[0]
-        neighbour = any((part, name[: len(allowed)]) == (user, allowed) for user, allowed in NEIGHBOURS)
-        if not at_home and not neighbour and LAYER[other] >= LAYER[part]:
-            wrong.append(f"{module} imports {name}")
-    assert wrong == []
+    violations = []
+    for module, name in _internal_imports():
+        part, other = _component(module), _component(name)
+        same_package = module.split(".")[0] == name.split(".")[0]
+        is_allowed = any((part, name[: len(allowed)]) == (user, allowed) for user, allowed in ALLOWED_ADAPTER_IMPORTS)
+        if not same_package and not is_allowed and LAYER[other] >= LAYER[part]:
+            violations.append(f"{module} imports {name}")
+    assert violations == []
 
 
 def test_sans_io_modules_import_only_sans_io_modules() -> None:
     """A sans-I/O module must not import adapters from its own package, as in ``crypto.envelope`` and ``node``."""
-    own = set(_own_imports())
-    wrong = [
+    imports = set(_internal_imports())
+    violations = [
         f"{module} imports {name}"
-        for module, name in own
-        if _part(module) in PURE and _part(name) not in {*PURE, "common", "protocol"}
+        for module, name in imports
+        if _component(module) in PURE and _component(name) not in {*PURE, "common", "protocol"}
     ]
-    assert wrong == []
+    assert violations == []
 
 
 def test_only_node_core_and_validation_import_several_cores() -> None:
     """Exchanges are interchangeable parts of a round; their shared code is in ``rounds``."""
-    wrong = [
+    violations = [
         f"{module} imports {name}"
-        for module, name in _own_imports()
-        if _part(module) in PURE - {"node.core", "validation"} and _core(name) not in {"", _core(module), "rounds"}
+        for module, name in _internal_imports()
+        if _component(module) in PURE - {"node.core", "validation"} and _core(name) not in {"", _core(module), "rounds"}
     ]
-    assert wrong == []
-    assert not [module for module, name in _own_imports() if _core(module) == "rounds" and _core(name) == "exchange"]
+    assert violations == []
+    assert not [
+        module for module, name in _internal_imports() if _core(module) == "rounds" and _core(name) == "exchange"
+    ]
 
 
 def _core(name: str) -> str:
     """Return the core that a module or name belongs to, or an empty string."""
-    return name.split(".", maxsplit=1)[0] if _part(name) in PURE else ""
+    return name.split(".", maxsplit=1)[0] if _component(name) in PURE else ""
 
 
 def test_sealed_exchange_is_imported_only_by_wiring_modules() -> None:
@@ -184,30 +186,32 @@ def test_sealed_exchange_is_imported_only_by_wiring_modules() -> None:
         "node.dispatcher",
         "node.wiring",
     }
-    wrong = [
+    violations = [
         f"{module} imports {name}"
-        for module, name in _own_imports()
+        for module, name in _internal_imports()
         if name.startswith("exchange.sealed") and "sealed" not in module and module not in allowed
     ]
-    assert wrong == []
+    assert violations == []
 
 
 def test_cores_use_no_io_clock_threads_or_global_randomness() -> None:
-    wrong = []
+    violations = []
     for module, tree in _modules():
-        if not module or _part(module) not in PURE:
+        if not module or _component(module) not in PURE:
             continue
         for name in _imports(tree):
             top = name.split(".")[0]
-            if top in IMPURE_MODULES and (_part(module), top) not in MAY:
-                wrong.append(f"{module} imports {name}")
+            if top in IMPURE_MODULES and (_component(module), top) not in ALLOWED_IMPURE_IMPORTS:
+                violations.append(f"{module} imports {name}")
         # An injected generator is called as self._random.uniform, a module-level function as random.uniform.
-        wrong += [
+        violations += [
             f"{module} calls {call}" for call in _calls(tree) if call.startswith("random.") and call != "random.Random"
         ]
-        wrong += [f"{module} awaits" for node in ast.walk(tree) if isinstance(node, ast.AsyncFunctionDef | ast.Await)]
-        wrong += [f"{module} calls {call}" for call in _calls(tree) if call in {"open", "print", "input"}]
-    assert wrong == []
+        violations += [
+            f"{module} awaits" for node in ast.walk(tree) if isinstance(node, ast.AsyncFunctionDef | ast.Await)
+        ]
+        violations += [f"{module} calls {call}" for call in _calls(tree) if call in {"open", "print", "input"}]
+    assert violations == []
 
 
 def _calls(tree: ast.Module) -> Iterator[str]:
@@ -218,21 +222,21 @@ def _calls(tree: ast.Module) -> Iterator[str]:
 
 def test_common_and_protocol_import_no_io_modules() -> None:
     # common.clock implements the two real clocks next to their protocols; settings refer to files as paths.
-    may = {("common.clock", "time"), ("common.clock", "datetime"), ("common.settings", "pathlib")}
+    allowed = {("common.clock", "time"), ("common.clock", "datetime"), ("common.settings", "pathlib")}
     for module, tree in _modules():
-        if module and _part(module) in {"common", "protocol"}:
+        if module and _component(module) in {"common", "protocol"}:
             tops = {name.split(".")[0] for name in _imports(tree)}
-            assert not {top for top in tops & IMPURE_MODULES if (module, top) not in may}, module
+            assert not {top for top in tops & IMPURE_MODULES if (module, top) not in allowed}, module
 
 
 def test_nothing_is_unpickled_or_evaluated() -> None:
     """Invariant 8, which also covers dataset archives."""
-    wrong = []
+    violations = []
     for module, tree in _modules():
         found = {name.split(".")[0] for name in _imports(tree)} & FORBIDDEN_MODULES
-        wrong += [f"{module} imports {name}" for name in found if (module, name) not in MAY_PICKLE]
-        wrong += [f"{module} calls {call}" for call in _calls(tree) if call in FORBIDDEN_CALLS]
-    assert wrong == []
+        violations += [f"{module} imports {name}" for name in found if (module, name) not in ALLOWED_PICKLE_IMPORTS]
+        violations += [f"{module} calls {call}" for call in _calls(tree) if call in FORBIDDEN_CALLS]
+    assert violations == []
 
 
 def test_only_trainer_imports_torch() -> None:
@@ -258,8 +262,8 @@ def test_public_package_only_reexports() -> None:
 def test_client_api_imports_neither_torch_nor_daemon_dependencies(names: str, needed: set[str]) -> None:
     """Nor the daemon's dependencies: the program may run where only the client package is installed."""
     script = f"import sys, p2pfl_node as p; {names}; print(*sys.modules)"
-    ran = subprocess.run([sys.executable, "-c", script], cwd=ROOT, capture_output=True, text=True, check=True)
-    loaded = set(ran.stdout.split())
+    result = subprocess.run([sys.executable, "-c", script], cwd=ROOT, capture_output=True, text=True, check=True)
+    loaded = set(result.stdout.split())
     assert {"numpy", "torch", "aiohttp", "cryptography", "msgspec", "click"} & loaded == needed
     client = tomllib.loads((ROOT / "packaging" / "client" / "pyproject.toml").read_text())["tool"]["setuptools"]
     ours = {
@@ -280,12 +284,15 @@ def test_import_paths_of_release_0_2_give_the_same_classes() -> None:
 
 def test_every_layering_exemption_is_used() -> None:
     """An unused exemption could be abused without anyone noticing."""
-    own = set(_own_imports())
-    for part, name in NEIGHBOURS:
-        assert any(_part(module) == part and imported.startswith(name) for module, imported in own), (part, name)
-    for part, library in MAY:
+    imports = set(_internal_imports())
+    for part, name in ALLOWED_ADAPTER_IMPORTS:
+        assert any(_component(module) == part and imported.startswith(name) for module, imported in imports), (
+            part,
+            name,
+        )
+    for part, library in ALLOWED_IMPURE_IMPORTS:
         assert any(
             library in {name.split(".")[0] for name in _imports(tree)}
             for module, tree in _modules()
-            if module and _part(module) == part
+            if module and _component(module) == part
         ), (part, library)

@@ -24,8 +24,8 @@ KEM_SEED = bytes(range(64))
 REPLY_SECRET = bytes(range(200, 232))
 
 # The reasons keep the wording in envelopes.json; test_vectors.py maps them to the current error texts.
-UNTRUE = "envelope: its content is not authentic"
-SHORT = "envelope: cut short in its header"
+NOT_AUTHENTIC = "envelope: its content is not authentic"
+TRUNCATED_HEADER = "envelope: cut short in its header"
 
 Case = tuple[str, str, bytes]
 
@@ -54,39 +54,39 @@ def _proposed(payload: bytes, salt: bytes = SALT) -> bytes:
     return seal.seal_content([payload], ROUND_KEY, header)
 
 
-def _broken(good: bytes, head: int, *, hybrid: bool) -> list[Case]:
+def _corrupted(good: bytes, header_size: int, *, hybrid: bool) -> list[Case]:
     """Return variants of an envelope, each truncated or corrupted in one field."""
-    last = good[head:]
+    last = good[header_size:]
     cases = [
-        ("no bytes", SHORT, b""),
-        ("cut in the magic", SHORT, good[:3]),
-        ("cut in the fixed header", SHORT, good[:71]),
-        ("cut in the wrapped key", SHORT, good[: head - 1]),
-        ("cut before the chunks", "envelope: cut short, or its last chunk is empty", good[:head]),
-        ("cut in the tag", "envelope: cut short, or its last chunk is empty", good[: head + 15]),
-        ("cut in the chunk", UNTRUE, good[:-1]),
-        ("one byte too many", UNTRUE, good + b"\x00"),
-        ("its chunk twice", UNTRUE, good + last),
+        ("no bytes", TRUNCATED_HEADER, b""),
+        ("cut in the magic", TRUNCATED_HEADER, good[:3]),
+        ("cut in the fixed header", TRUNCATED_HEADER, good[:71]),
+        ("cut in the wrapped key", TRUNCATED_HEADER, good[: header_size - 1]),
+        ("cut before the chunks", "envelope: cut short, or its last chunk is empty", good[:header_size]),
+        ("cut in the tag", "envelope: cut short, or its last chunk is empty", good[: header_size + 15]),
+        ("cut in the chunk", NOT_AUTHENTIC, good[:-1]),
+        ("one byte too many", NOT_AUTHENTIC, good + b"\x00"),
+        ("its chunk twice", NOT_AUTHENTIC, good + last),
         ("wrong magic", "envelope: not an envelope (wrong magic)", _flip(good, 0)),
         ("unknown version", "envelope: format version 0 is unknown", _flip(good, 4)),
         ("unknown kind", "envelope: kind 0 is unknown", _flip(good, 5)),
-        ("other kind", UNTRUE, good[:5] + b"\x02" + good[6:]),
+        ("other kind", NOT_AUTHENTIC, good[:5] + b"\x02" + good[6:]),
         (
             "other length of the wrapped key",
-            f"envelope: a wrapped key of {(head - 72) ^ 1} bytes is not allowed for this kind",
+            f"envelope: a wrapped key of {(header_size - 72) ^ 1} bytes is not allowed for this kind",
             _flip(good, 7) + b"\x00",
         ),
-        ("an earlier term", UNTRUE, good[:15] + b"\x02" + good[16:]),
+        ("an earlier term", NOT_AUTHENTIC, good[:15] + b"\x02" + good[16:]),
         ("term out of range", "envelope: the term or the round is out of range", good[:8] + b"\xff" + good[9:]),
-        ("another round", UNTRUE, good[:23] + b"\x08" + good[24:]),
+        ("another round", NOT_AUTHENTIC, good[:23] + b"\x08" + good[24:]),
         ("other key id", "envelope: is sealed to another key", _flip(good, 24)),
-        ("other salt", UNTRUE, _flip(good, 56)),
+        ("other salt", NOT_AUTHENTIC, _flip(good, 56)),
         ("other wrapped key, RSA", "envelope: its wrapped key is not authentic", _flip(good, 72)),
-        ("other content", UNTRUE, _flip(good, head)),
-        ("other tag", UNTRUE, _flip(good, len(good) - 1)),
+        ("other content", NOT_AUTHENTIC, _flip(good, header_size)),
+        ("other tag", NOT_AUTHENTIC, _flip(good, len(good) - 1)),
     ]
     if hybrid:
-        cases.append(("other wrapped key, ML-KEM", UNTRUE, _flip(good, head - KEM_BYTES)))
+        cases.append(("other wrapped key, ML-KEM", NOT_AUTHENTIC, _flip(good, header_size - KEM_BYTES)))
     return cases
 
 
@@ -94,7 +94,7 @@ def _suite(*, hybrid: bool) -> tuple[list[dict[str, str]], list[dict[str, str]]]
     private = recipient(hybrid=hybrid)
     suite = "rsa+mlkem768" if hybrid else "rsa"
     good = _sealed(private.recipient, private, PAYLOAD)
-    head = len(good) - len(PAYLOAD) - TAG_BYTES
+    header_size = len(good) - len(PAYLOAD) - TAG_BYTES
     other = recipient(hybrid=not hybrid)
     golden = [
         (f"{suite}, to the leader", PAYLOAD, good),
@@ -105,45 +105,57 @@ def _suite(*, hybrid: bool) -> tuple[list[dict[str, str]], list[dict[str, str]]]
             _sealed(private.recipient, private, PAYLOAD, EnvelopeKind.TO_PARTICIPANT),
         ),
     ]
-    refused = [
-        *_broken(good, head, hybrid=hybrid),
+    rejected = [
+        *_corrupted(good, header_size, hybrid=hybrid),
         ("of the other suite", "envelope: is sealed to another key", _sealed(other.recipient, other, PAYLOAD)),
         ("under the round key", "envelope: is sealed to another key", _proposed(PAYLOAD)),
     ]
     return (
         [{"key": suite, "name": name, "payload": p.hex(), "envelope": e.hex()} for name, p, e in golden],
-        [{"key": suite, "name": f"{suite}: {name}", "reason": r, "envelope": e.hex()} for name, r, e in refused],
+        [{"key": suite, "name": f"{suite}: {name}", "reason": r, "envelope": e.hex()} for name, r, e in rejected],
     )
 
 
-def _answers(*, hybrid: bool) -> tuple[list[dict[str, str]], list[dict[str, str]]]:
+def _replies(*, hybrid: bool) -> tuple[list[dict[str, str]], list[dict[str, str]]]:
     """Return envelopes sealed to a reply key: one valid, and several with a missing or wrong reply secret."""
     private = recipient(hybrid=hybrid, secret=REPLY_SECRET)
     suite = "rsa+mlkem768" if hybrid else "rsa"
     key = f"{suite}, reply"
     good = _sealed(private.recipient, private, PAYLOAD, EnvelopeKind.TO_PARTICIPANT)
-    lacks, other = recipient(hybrid=hybrid), recipient(hybrid=hybrid, secret=REPLY_SECRET[::-1])
-    refused = [
-        ("without the secret", _sealed(lacks.recipient, lacks, PAYLOAD, EnvelopeKind.TO_PARTICIPANT)),
+    without_secret, other = recipient(hybrid=hybrid), recipient(hybrid=hybrid, secret=REPLY_SECRET[::-1])
+    rejected = [
+        ("without the secret", _sealed(without_secret.recipient, without_secret, PAYLOAD, EnvelopeKind.TO_PARTICIPANT)),
         ("with another secret", _sealed(other.recipient, other, PAYLOAD, EnvelopeKind.TO_PARTICIPANT)),
     ]
     return (
         [{"key": key, "name": f"{suite}, an answer", "payload": PAYLOAD.hex(), "envelope": good.hex()}],
         [
-            {"key": suite, "name": f"{key}: opened without the secret", "reason": UNTRUE, "envelope": good.hex()},
-            *({"key": key, "name": f"{key}: sealed {n}", "reason": UNTRUE, "envelope": e.hex()} for n, e in refused),
+            {
+                "key": suite,
+                "name": f"{key}: opened without the secret",
+                "reason": NOT_AUTHENTIC,
+                "envelope": good.hex(),
+            },
+            *(
+                {"key": key, "name": f"{key}: sealed {n}", "reason": NOT_AUTHENTIC, "envelope": e.hex()}
+                for n, e in rejected
+            ),
         ],
     )
 
 
 def _proposed_models() -> tuple[list[dict[str, str]], list[dict[str, str]]]:
-    good, twin, third = _proposed(PAYLOAD), _proposed(PAYLOAD[::-1]), _proposed(PAYLOAD, OTHER_SALT)
+    good, same_salt, other_salt = _proposed(PAYLOAD), _proposed(PAYLOAD[::-1]), _proposed(PAYLOAD, OTHER_SALT)
     to_key = _sealed(recipient(hybrid=False).recipient, recipient(hybrid=False), PAYLOAD)
-    refused = [
-        ("cut in the chunk", UNTRUE, good[:-1]),
-        ("another's header", UNTRUE, third[:72] + good[72:]),
-        ("another's tag, with the same salt and so the same nonce", UNTRUE, good[:-TAG_BYTES] + twin[-TAG_BYTES:]),
-        ("another's chunk", UNTRUE, good[:72] + third[72:]),
+    rejected = [
+        ("cut in the chunk", NOT_AUTHENTIC, good[:-1]),
+        ("another's header", NOT_AUTHENTIC, other_salt[:72] + good[72:]),
+        (
+            "another's tag, with the same salt and so the same nonce",
+            NOT_AUTHENTIC,
+            good[:-TAG_BYTES] + same_salt[-TAG_BYTES:],
+        ),
+        ("another's chunk", NOT_AUTHENTIC, good[:72] + other_salt[72:]),
         ("sealed to a key", "envelope: is sealed under another key", to_key),
         ("of another round key", "envelope: is sealed under another key", _flip(good, 24)),
         (
@@ -154,7 +166,10 @@ def _proposed_models() -> tuple[list[dict[str, str]], list[dict[str, str]]]:
     ]
     return (
         [{"key": "round key", "name": "proposed", "payload": PAYLOAD.hex(), "envelope": good.hex()}],
-        [{"key": "round key", "name": f"proposed model: {n}", "reason": r, "envelope": e.hex()} for n, r, e in refused],
+        [
+            {"key": "round key", "name": f"proposed model: {n}", "reason": r, "envelope": e.hex()}
+            for n, r, e in rejected
+        ],
     )
 
 
@@ -162,7 +177,7 @@ def main() -> None:
     """Write the file."""
     assert len(PAYLOAD) < CHUNK_BYTES
     suites = (False, True)
-    parts = [*(_suite(hybrid=one) for one in suites), *(_answers(hybrid=one) for one in suites), _proposed_models()]
+    parts = [*(_suite(hybrid=one) for one in suites), *(_replies(hybrid=one) for one in suites), _proposed_models()]
     content = {
         "round_key": ROUND_KEY.hex(),
         "kem_seed": KEM_SEED.hex(),
@@ -170,7 +185,7 @@ def main() -> None:
         "term": 3,
         "round": 7,
         "golden": [case for golden, _ in parts for case in golden],
-        "refused": [case for _, refused in parts for case in refused],
+        "refused": [case for _, rejected in parts for case in rejected],
     }
     (FOLDER / "envelopes.json").write_text(json.dumps(content, indent=1) + "\n", encoding="utf-8")
 

@@ -90,7 +90,7 @@ REQUESTS: tuple[Request, ...] = (
     EnableBft(),
     Finalize(),
 )
-DEMANDED = SignedRequest(1.8e9, b"content", b"certificate", b"signature")
+SIGNED_REQUEST = SignedRequest(1.8e9, b"content", b"certificate", b"signature")
 Message = (
     MeshMessage
     | LeaderStatement
@@ -115,10 +115,10 @@ MESSAGES: dict[str, list[Message]] = {
         NodeReport("c", "0.1.0", at=1.8e9, certificate_ends=1.9e9, disk_free=10**9, disk_total=10**11, lacks="task"),
         DirectModelRequest(digest=DIGEST, public_key=KEY),
         ResignRequest(term=3),
-        *(ForwardedRequest(ID, request) for request in (*REQUESTS, DEMANDED)),
+        *(ForwardedRequest(ID, request) for request in (*REQUESTS, SIGNED_REQUEST)),
         ForwardedReply(ID, "there is no study loans"),
         UpgradeRequest(term=3, protocol=2),
-        UpgradeReply(term=3, signed=DEMANDED),
+        UpgradeReply(term=3, signed=SIGNED_REQUEST),
         SnapshotRequest(term=3),
         SnapshotReply(term=3, snapshot=b"snapshot"),
         RelayedEnvelope(memoryview(b"envelope")),
@@ -182,8 +182,8 @@ MESSAGES: dict[str, list[Message]] = {
         CommittedChange(ID, "node1", 1.8e9, SetApproval("loans", DIGEST, approves=False)),
         CommittedChange(ID, "node1", 1.8e9, SetStudyState("loans", "delete")),
         MaskedSum("loans", 7, 3, "node0", DIGEST, SECRET, DIGEST, NAMES, NAMES, 5, {"node4": "late"}, 4.5),
-        DEMANDED,
-        ProtocolUpgrade(2, {"node1": DEMANDED}),
+        SIGNED_REQUEST,
+        ProtocolUpgrade(2, {"node1": SIGNED_REQUEST}),
         LegacyEntryPart(ID, start=900, is_last=True, content=b"content"),
         GlobalModel(
             *("loans", 6, 7, 3, "node0", DIGEST, DIGEST, 5, 3, 300, 1.8e9, 4.5, "tabular 1", 2),
@@ -194,7 +194,7 @@ MESSAGES: dict[str, list[Message]] = {
 }
 
 
-def name_of(message: Message) -> str:
+def vector_name(message: Message) -> str:
     """Return a message's wire tag, followed by that of the request it carries, if any."""
     inner = message.request if isinstance(message, ForwardedRequest) else getattr(message, "change", None)
     return wire_tag(type(message)) + ("" if inner is None else f" {wire_tag(type(inner))}")
@@ -203,7 +203,7 @@ def name_of(message: Message) -> str:
 def main() -> None:
     """Write the file."""
     content = {
-        family: {name_of(message): msgspec.msgpack.encode(message).hex() for message in messages}
+        family: {vector_name(message): msgspec.msgpack.encode(message).hex() for message in messages}
         for family, messages in MESSAGES.items()
     }
     FILE.write_text(json.dumps(content, indent=1) + "\n", encoding="utf-8")

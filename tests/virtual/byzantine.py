@@ -40,13 +40,13 @@ from appliance.protocol.requests import (
 from appliance.raft.membership import Membership, decode_membership, encode_membership
 from appliance.raft.messages import Entry
 from appliance.rounds.aggregator import OPERATOR_ROLLBACK_REASON
-from tests.virtual.chaos import _memory
+from tests.virtual.chaos import _tmpfs_directory
 from tests.virtual.cluster import SLOW_HEARTBEATS, running
 from tests.virtual.forgery import change_field
 from tests.virtual.loop import run_on_virtual_time
-from tests.virtual.operators import ask, begin, start, toy_study
+from tests.virtual.operators import start, submit_in_background, submit_request, toy_study
 
-ELSEWHERE = "127.0.0.1 26998 26999"
+UNUSED_ADDRESS = "127.0.0.1 26998 26999"
 FIELDS = [
     (kind, name)
     for kind in (GlobalModel, MaskedSum, SignedRequest, Membership, ProtocolUpgrade)
@@ -63,20 +63,20 @@ ATTACKS = [
 """Seed s runs ``ATTACKS[s % len(ATTACKS)]``."""
 
 
-def unprotected(exchange):
+def unprotected_fields(exchange):
     """Return the fields that docs/security.md lists as unprotected for this exchange or for both."""
     page = (Path(__file__).parents[2] / "docs" / "security.md").read_text()
     rows = re.findall(rf"^\| (?:both|`{exchange}`) \|(.*)$", page, re.MULTILINE)
     return set(re.findall(r"`(\w+\.\w+)`", "".join(rows)))
 
 
-def content(entry):
+def decode_entry(entry):
     if entry.kind in ("data", "members"):
         return decode_entry_payload(entry.data) if entry.kind == "data" else decode_membership(entry)
     return None
 
 
-def encoded(value):
+def encode_entry(value):
     if isinstance(value, Membership):
         return "members", encode_membership(value)
     return "data", msgspec.msgpack.encode(value)
@@ -120,13 +120,13 @@ class Adversary:
         """Pass each entry to ``tamper`` until it returns replacement entries. The first of them is the forgery."""
 
         def append(kind, data):
-            instead = None if self.forged else tamper(content(Entry(1, 1, kind, data)))
-            if instead is None:
+            replacements = None if self.forged else tamper(decode_entry(Entry(1, 1, kind, data)))
+            if replacements is None:
                 self._append(kind, data)
                 return
-            self.forge(*encoded(instead[0]))
-            for each in instead[1:]:
-                self._append(*encoded(each))
+            self.forge(*encode_entry(replacements[0]))
+            for each in replacements[1:]:
+                self._append(*encode_entry(each))
 
         vars(self.leadership)["append"] = append
 
@@ -134,7 +134,7 @@ class Adversary:
         def tamper(value):
             if not isinstance(value, kind) or (getattr(value, "rolled_back_to", None) is not None) != is_rollback:
                 return None
-            strings = [*self.cluster.configs, "node9", "toy", "other", ELSEWHERE, *sorted(self.node._core.stored)]
+            strings = [*self.cluster.configs, "node9", "toy", "other", UNUSED_ADDRESS, *sorted(self.node._core.stored)]
             return [change_field(value, name, self.random, strings)]
 
         self.intercept(tamper)
@@ -148,26 +148,31 @@ class Adversary:
             if isinstance(change, AuthorizeRollback):
                 return [self.rollback(change.version, change.request), value]
             is_added = isinstance(change, AddMember)
-            return [members.with_learner(change.node, ELSEWHERE) if is_added else members.without(change.node), value]
+            return [
+                members.with_learner(change.node, UNUSED_ADDRESS) if is_added else members.without(change.node),
+                value,
+            ]
 
         self.intercept(tamper)
 
     def replay(self, kind):
         log = self.raft.log
         earlier = [
-            each for each in map(content, log.entries(log.compacted_index + 1, log.commit)) if isinstance(each, kind)
+            each
+            for each in map(decode_entry, log.entries(log.compacted_index + 1, log.commit))
+            if isinstance(each, kind)
         ]
         value = self.random.choice(earlier)
         if kind in (GlobalModel, MaskedSum) and self.random.random() < 0.5:
             value = replace(value, round=self.node._core.studies.next_round)
-        return encoded(value)
+        return encode_entry(value)
 
     def next_model(self, **changes):
         core = self.node._core
         head = core.lineage.head
-        what = head.study, head.version + 1, core.studies.next_round, core.term, self.name, head.digest, head.digest
-        same = {"task": head.task, "classes": head.classes, "study_digest": head.study_digest}
-        return replace(GlobalModel(*what, head.members, 0, 0, 0.0, **same), **changes)
+        fields = head.study, head.version + 1, core.studies.next_round, core.term, self.name, head.digest, head.digest
+        inherited = {"task": head.task, "classes": head.classes, "study_digest": head.study_digest}
+        return replace(GlobalModel(*fields, head.members, 0, 0, 0.0, **inherited), **changes)
 
     def rollback(self, version, request):
         digest, because = (
@@ -176,30 +181,30 @@ class Adversary:
         )
         return self.next_model(digest=digest, rolled_back_to=version, request=request, because=because)
 
-    def unrequested(self, what):
+    def unrequested(self, name):
         members = self.raft.log.membership
         other = self.random.choice(sorted(members.voters.keys() - {self.name}))
-        if what == "no-op":
+        if name == "no-op":
             return "no-op", encode_membership(Membership({self.name: members.address(self.name)}, {}, True))
-        made = {
+        builders = {
             "demote": lambda: members.without(other).with_learner(other, members.address(other)),
-            "voter": lambda: members.with_learner("node9", ELSEWHERE).with_promoted("node9"),
-            "learner": lambda: members.with_learner("node9", ELSEWHERE),
+            "voter": lambda: members.with_learner("node9", UNUSED_ADDRESS).with_promoted("node9"),
+            "learner": lambda: members.with_learner("node9", UNUSED_ADDRESS),
             "remove": lambda: members.without(other),
-            "move": lambda: replace(members, voters={**members.voters, other: ELSEWHERE}),
+            "move": lambda: replace(members, voters={**members.voters, other: UNUSED_ADDRESS}),
             "restate": lambda: members,
             "rollback": lambda: self.rollback(1, self.random.choice([None, self.random.randbytes(16)])),
             "model": lambda: self.next_model(digest=self.node._core.lineage.get(1).digest),
             "upgrade": lambda: ProtocolUpgrade(2, {}),
         }
-        return encoded(made[what]())
+        return encode_entry(builders[name]())
 
 
 def _request_for(attack, random, other):
     """Return an operator request that gives the leader a valid entry to tamper with, if the attack needs one."""
-    how, kind, _ = attack
+    method, kind, _ = attack
     addition = AddMember("node9", "127.0.0.1", 26998, 26999)
-    if how == "change rollback" or kind is AuthorizeRollback:
+    if method == "change rollback" or kind is AuthorizeRollback:
         return RollBack(1)
     if kind is SignedRequest:
         return random.choice([SetStudyState("toy", "pause"), addition, RemoveMember(other)])
@@ -208,47 +213,49 @@ def _request_for(attack, random, other):
     return {ProtocolUpgrade: Finalize(), AddMember: addition, RemoveMember: RemoveMember(other)}.get(kind)
 
 
-async def _play(seed, folder):
+async def _run_history(seed, directory):
     random = Random(f"byzantine {seed}")
-    attack = how, kind, name = ATTACKS[seed % len(ATTACKS)]
+    attack = method, kind, name = ATTACKS[seed % len(ATTACKS)]
     exchange = "sum" if kind is MaskedSum else random.choice(["sum", "sum", "sealed"])
-    is_upgraded = name == "upgrade" or (kind is ProtocolUpgrade and how == "change")
+    is_upgraded = name == "upgrade" or (kind is ProtocolUpgrade and method == "change")
     privacy = Privacy(exchange, trusted_sites=exchange == "sealed")
     settings = {"nodes": random.choice([4, 4, 5]), "privacy": privacy, "protocol": 1 if is_upgraded else 2}
     settings["consensus"] = SLOW_HEARTBEATS
-    async with running(folder, seed=seed, rounds=Rounds(interval_s=0.0, deadline_s=60.0), **settings) as cluster:
-        await cluster.reaches(2)
+    async with running(directory, seed=seed, rounds=Rounds(interval_s=0.0, deadline_s=60.0), **settings) as cluster:
+        await cluster.wait_for_round(2)
         if name == "study":
             await start(cluster, "node0", toy_study("other"))
-        leader = await cluster.led()
+        leader = await cluster.wait_for_leader()
         other = random.choice(sorted(cluster.configs.keys() - {leader}))
         vars(cluster.invariants)["_check_content"] = lambda *_: None  # it would flag unprotected forgeries
         adversary = Adversary(cluster, leader, random)
-        if how in ("unrequested", "replay"):
+        if method in ("unrequested", "replay"):
             await adversary.propose(*(adversary.replay(kind) if kind else adversary.unrequested(name)))
-        elif how == "reorder":
+        elif method == "reorder":
             adversary.reorder(kind)
         else:
-            adversary.change(kind, name, is_rollback=how == "change rollback")
+            adversary.change(kind, name, is_rollback=method == "change rollback")
         if not adversary.forged and (request := _request_for(attack, random, other)):
-            begin(cluster, "request", ask(cluster, other, request))
+            submit_in_background(cluster, "request", submit_request(cluster, other, request))
         await cluster.until(lambda: adversary.forged, within_s=30)
         forged = adversary.forged
         logs = [node._services.consensus._raft.log for each, node in cluster.up.items() if each not in (leader, other)]
         await cluster.until(lambda: all(log.commit >= forged.index for log in logs), within_s=60)
-        label = f"{kind.__name__}.{name}" if how.startswith("change") else ""
+        label = f"{kind.__name__}.{name}" if method.startswith("change") else ""
         if all(list(log.entries(forged.index, forged.index)) != [forged] for log in logs):
             return "rejected"
         # A rollback has no updates, so it does not depend on the exchange.
-        assert label in unprotected(exchange if how == "change" else "both"), f"committed: {content(forged)}"
+        assert label in unprotected_fields(exchange if method == "change" else "both"), (
+            f"committed: {decode_entry(forged)}"
+        )
         return f"unprotected: {label}"
 
 
-def play(seed):
+def run_history(seed):
     """Run one history and return its outcome, which starts with "FAILED" if a guarantee was violated."""
-    with tempfile.TemporaryDirectory(prefix="history.", dir=_memory()) as folder:
+    with tempfile.TemporaryDirectory(prefix="history.", dir=_tmpfs_directory()) as directory:
         try:
-            return run_on_virtual_time(_play(seed, Path(folder)))
+            return run_on_virtual_time(_run_history(seed, Path(directory)))
         except Exception as error:
             replay = f"python -m tests.virtual.byzantine --histories 1 --seed {seed}"
             return f"FAILED {ATTACKS[seed % len(ATTACKS)]}\n{''.join(traceback.format_exception(error)[-2:])}{replay}"
@@ -265,7 +272,7 @@ def main():
         os.execve(sys.executable, command, {**os.environ, "PYTHONHASHSEED": "0"})  # noqa: S606
     outcomes = Counter()
     with ProcessPoolExecutor(options.processes) as pool:
-        for outcome in pool.map(play, range(options.seed, options.seed + options.histories)):
+        for outcome in pool.map(run_history, range(options.seed, options.seed + options.histories)):
             if outcome.startswith("FAILED"):
                 print(outcome, flush=True)
             outcomes["FAILED" if outcome.startswith("FAILED") else outcome] += 1

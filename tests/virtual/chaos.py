@@ -23,10 +23,10 @@ from appliance.common.model_metadata import Encoding
 from appliance.common.settings import Aggregation, Consensus, Delivery, Privacy, Rounds
 from appliance.common.study import Study
 from tests.virtual.cluster import EVERY_OTHER_MINUTE, Cluster, running
-from tests.virtual.faults import MENDING, MISCHIEF, make_peace
-from tests.virtual.loop import BEGIN, run_on_virtual_time
-from tests.virtual.operators import ask_first
-from tests.virtual.study_actions import STEERING, draw_studies, end_all
+from tests.virtual.faults import FAULTS, REPAIRS, clear_all_faults
+from tests.virtual.loop import START_TIME, run_on_virtual_time
+from tests.virtual.operators import require_approval
+from tests.virtual.study_actions import STUDY_ACTIONS, draw_studies, finish_all_studies
 
 
 @dataclass(frozen=True)
@@ -34,11 +34,11 @@ class Event:
     """A fault, a repair or an operator action. ``seed`` determines its target and parameters."""
 
     after_s: float
-    what: str
-    chance: int
+    action: str
+    seed: int
 
     def __str__(self) -> str:
-        return f"after {self.after_s:.3f} s: {self.what} ({self.chance})"
+        return f"after {self.after_s:.3f} s: {self.action} ({self.seed})"
 
 
 @dataclass(frozen=True)
@@ -61,10 +61,10 @@ class History:
     events: tuple[Event, ...]
 
     @classmethod
-    def of(cls, seed: int) -> "History":
+    def from_seed(cls, seed: int) -> "History":
         """Generate the history of a seed."""
         random = Random(f"history {seed}")
-        is_summed = bool(seed % 2)
+        uses_secagg = bool(seed % 2)
         nodes = random.choice((3, 5))
         modes: tuple[Literal["direct", "broadcast"], ...] = "direct", "broadcast"
         encodings: tuple[Encoding, ...] = "float32", "float16", "int8"
@@ -75,7 +75,7 @@ class History:
             "training_s": _uneven_training_s,
             "aggregation": Aggregation(most_drop=random.choice((0.0, 0.1, 1.0))),
             "consensus": Consensus(heartbeat_interval_s=0.15, period_s=random.choice((20.0, 86_400.0))),
-            "privacy": Privacy("sum" if is_summed else "sealed", trusted_sites=not is_summed or nodes == 3),
+            "privacy": Privacy("sum" if uses_secagg else "sealed", trusted_sites=not uses_secagg or nodes == 3),
             "delivery": Delivery(
                 mode=random.choice(modes),
                 window_s=random.choice((0.0, 0.3)),
@@ -88,11 +88,11 @@ class History:
                 last=random.choice((None, None, 2, 4)),
             ),
         }
-        if is_summed:
+        if uses_secagg:
             settings["delivery"] = Delivery()
-        bad = random.sample(sorted(MISCHIEF.keys() - MENDING), random.randint(2, 5))
-        kinds, pace = [*bad, *bad, *sorted(MENDING), *STEERING, *STEERING], random.choice((1.0, 3.0))
-        events = [Event(random.expovariate(pace), random.choice(kinds), random.getrandbits(30)) for _ in range(25)]
+        faults = random.sample(sorted(FAULTS.keys() - REPAIRS), random.randint(2, 5))
+        kinds, rate = [*faults, *faults, *sorted(REPAIRS), *STUDY_ACTIONS, *STUDY_ACTIONS], random.choice((1.0, 3.0))
+        events = [Event(random.expovariate(rate), random.choice(kinds), random.getrandbits(30)) for _ in range(25)]
         return cls(
             seed,
             settings,
@@ -115,7 +115,7 @@ def _uneven_training_s(random: Random, _: str) -> float:
 
 
 @dataclass
-class Told:
+class HistoryResult:
     """The outcome of a history.
 
     Attributes:
@@ -126,66 +126,66 @@ class Told:
     history: History
     rounds: int = 0
     virtual_s: float = 0.0
-    story: tuple[str, ...] = ()
+    trace: tuple[str, ...] = ()
     failure: str = ""
 
     def __str__(self) -> str:
         """Format the history, its trace and the replay command."""
         replay = f"replay: python -m tests.virtual.chaos --histories 1 --story --seed {self.history.seed}"
-        return "\n".join([str(self.history), *self.story, self.failure, replay])
+        return "\n".join([str(self.history), *self.trace, self.failure, replay])
 
 
-async def _play(told: Told, folder: Path) -> None:
-    history = told.history
-    async with running(folder, start=False, **history.settings) as cluster:
+async def _run_history(result: HistoryResult, directory: Path) -> None:
+    history = result.history
+    async with running(directory, start=False, **history.settings) as cluster:
         if history.has_hours:
-            cluster.change_trainer("node1", hours=EVERY_OTHER_MINUTE)
+            cluster.configure_trainer("node1", hours=EVERY_OTHER_MINUTE)
             cluster.skew["node1"] = timedelta(seconds=50)
-        ask_first(cluster, *history.asking)
-        cluster.witness.failing, cluster.plans = history.failing, history.studies
+        require_approval(cluster, *history.asking)
+        cluster.observer.failure_rate, cluster.planned_studies = history.failing, history.studies
         cluster.start()
         try:
             await cluster.until(lambda: cluster.leader)
             for event in history.events:
                 await cluster.run(event.after_s)
-                deed = {**MISCHIEF, **STEERING}[event.what]
-                cluster.note(f"=== {await deed(cluster, Random(event.chance))}")
+                action = {**FAULTS, **STUDY_ACTIONS}[event.action]
+                cluster.note(f"=== {await action(cluster, Random(event.seed))}")
             cluster.note("=== all faults cleared")
-            await make_peace(cluster)
+            await clear_all_faults(cluster)
             await _recover(cluster, Random(history.seed))
         finally:
-            told.rounds, told.virtual_s = len(cluster.lineage), cluster.loop.time() - BEGIN
-            told.story = tuple(f"{line.at - BEGIN:8.3f} {line.node:6}{line.text}" for line in cluster.log)
+            result.rounds, result.virtual_s = len(cluster.lineage), cluster.loop.time() - START_TIME
+            result.trace = tuple(f"{line.at - START_TIME:8.3f} {line.node:6}{line.text}" for line in cluster.log)
 
 
 async def _recover(cluster: Cluster, random: Random) -> None:
     """Check that all runnable studies finish, no node reports a fault, and replies to operators match the effects."""
-    await end_all(cluster, random)
-    cluster.witness.check_residuals(cluster.lineage, cluster.up)
+    await finish_all_studies(cluster, random)
+    cluster.observer.check_residuals(cluster.lineage, cluster.up)
     cluster.invariants.effects.check()
 
 
-def play(seed: int) -> Told:
-    told = Told(History.of(seed))
-    with tempfile.TemporaryDirectory(prefix="history.", dir=_memory()) as folder:
+def run_history(seed: int) -> HistoryResult:
+    result = HistoryResult(History.from_seed(seed))
+    with tempfile.TemporaryDirectory(prefix="history.", dir=_tmpfs_directory()) as directory:
         try:
-            run_on_virtual_time(_play(told, Path(folder)))
+            run_on_virtual_time(_run_history(result, Path(directory)))
         except Exception as error:
-            told.failure = "".join(traceback.format_exception(error)[-2:])
-    return told
+            result.failure = "".join(traceback.format_exception(error)[-2:])
+    return result
 
 
-def _memory() -> str | None:
+def _tmpfs_directory() -> str | None:
     """Return a RAM-backed directory, if there is one."""
     return "/dev/shm" if os.access("/dev/shm", os.W_OK) else None  # noqa: S108 - tempfile picks a random name
 
 
-def _played(seeds: range, processes: int) -> Iterator[Told]:
+def _run_histories(seeds: range, processes: int) -> Iterator[HistoryResult]:
     if processes == 1:
-        yield from map(play, seeds)
+        yield from map(run_history, seeds)
         return
     with ProcessPoolExecutor(processes) as pool:
-        yield from pool.map(play, seeds)
+        yield from pool.map(run_history, seeds)
 
 
 def main() -> None:
@@ -201,16 +201,16 @@ def main() -> None:
         command = [sys.executable, "-m", "tests.virtual.chaos", *sys.argv[1:]]
         os.execve(sys.executable, command, {**os.environ, "PYTHONHASHSEED": "0"})  # noqa: S606 - no shell is needed
     seeds = range(options.seed, options.seed + options.histories)
-    began, rounds, virtual_s, failed = time.monotonic(), 0, 0.0, 0
-    for number, told in enumerate(_played(seeds, min(options.processes, options.histories)), 1):
-        rounds, virtual_s, failed = rounds + told.rounds, virtual_s + told.virtual_s, failed + bool(told.failure)
-        if told.failure or options.story:
-            print(told, flush=True)
+    started_at, rounds, virtual_s, failed = time.monotonic(), 0, 0.0, 0
+    for number, result in enumerate(_run_histories(seeds, min(options.processes, options.histories)), 1):
+        rounds, virtual_s, failed = rounds + result.rounds, virtual_s + result.virtual_s, failed + bool(result.failure)
+        if result.failure or options.story:
+            print(result, flush=True)
         if number % 100 == 0:
             print(f"{number} of {len(seeds)} histories run, {failed} failed", file=sys.stderr, flush=True)
-    a_minute = 60 * len(seeds) / (time.monotonic() - began)
+    per_minute = 60 * len(seeds) / (time.monotonic() - started_at)
     print(f"{len(seeds) - failed} histories passed, {failed} failed; {rounds} rounds in {virtual_s:.0f} virtual s")
-    print(f"{a_minute:.0f} histories per minute")
+    print(f"{per_minute:.0f} histories per minute")
     sys.exit(bool(failed))
 
 

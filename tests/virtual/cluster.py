@@ -30,32 +30,32 @@ from appliance.node.wiring import running_node
 from appliance.systemd.notify import Notifier
 from appliance.trainer.task_code import code_digest
 from tests.virtual.disk import Disk, Disks
-from tests.virtual.durability import Promises
+from tests.virtual.durability import DurabilityChecker
 from tests.virtual.invariants import Invariants
 from tests.virtual.loop import VirtualLoop
-from tests.virtual.modexp import quick_powers
+from tests.virtual.modexp import fast_modexp
 from tests.virtual.network import Network, VirtualMesh
-from tests.virtual.node_process import Life, Line, present_life
-from tests.virtual.observer import Witness
+from tests.virtual.node_process import LogLine, VirtualProcess, current_process
+from tests.virtual.observer import Observer
 from tests.virtual.threads import FixedKeyPool, VirtualWorker
 from tests.virtual.trainer import BATCHES, virtual_trainer
 
 _CODE = Path(__file__).parent
 TOY = TaskSettings(name="toy:make", code=code_digest("toy:make", _CODE))
 WIDE_TOY = TaskSettings(name="toy:make_wide", code=TOY.code)
-QUICK = Rounds(interval_s=0.0, deadline_s=60.0)
+BACK_TO_BACK_ROUNDS = Rounds(interval_s=0.0, deadline_s=60.0)
 SLOW_HEARTBEATS = Consensus(heartbeat_interval_s=0.6, election_timeout_s=1.8)
 """At the product's default interval, heartbeats take over half of a test's CPU time."""
-DEFAULT_PLAN: dict[str, Any] = {"task": TOY, "rounds": QUICK, "base_port": 20_000, "code": _CODE}
+DEFAULT_PLAN: dict[str, Any] = {"task": TOY, "rounds": BACK_TO_BACK_ROUNDS, "base_port": 20_000, "code": _CODE}
 """Default arguments of ``ClusterPlan``. For the tests in this package, conftest.py adds ``SLOW_HEARTBEATS``."""
-START_S = 0.05
+MAX_START_DELAY_S = 0.05
 EVERY_OTHER_MINUTE = tuple(
     f"{hour}:{minute:02}-{hour}:{minute + 1:02}" for hour in (11, 12) for minute in range(0, 60, 2)
 )
 """Training hours. Virtual time starts at noon."""
 TICK_S = 0.2
 """The nodes' tick interval: twice the product's, because ticks take much of a simulation's CPU time."""
-STEP_S = 0.1
+CHECK_INTERVAL_S = 0.1
 """The interval between invariant checks."""
 
 
@@ -106,18 +106,18 @@ class Cluster:
         }
         self.batches: dict[NodeName, int] = {}
         self.compact_after = compact_after
-        self.states = {name: config.state for name, config in self.configs.items()}
+        self.state_dirs = {name: config.state for name, config in self.configs.items()}
         self.skew: dict[NodeName, timedelta] = {}
-        self.lives: dict[NodeName, Life] = {}
-        self.log: list[Line] = []
-        self.plans: tuple[Study, ...] = ()
-        self.asked: list[asyncio.Task[None]] = []
+        self.processes: dict[NodeName, VirtualProcess] = {}
+        self.log: list[LogLine] = []
+        self.planned_studies: tuple[Study, ...] = ()
+        self.pending_requests: list[asyncio.Task[None]] = []
         self.bugs: list[BaseException] = []
         self.disks = Disks()
-        self.full: set[NodeName] = set()
-        self.witness = Witness(training_s, self.bugs)
+        self.full_disks: set[NodeName] = set()
+        self.observer = Observer(training_s, self.bugs)
         self.invariants = Invariants(self)
-        self._began = _next_monday(), loop.time()
+        self._clock_origin = _next_monday(), loop.time()
         self._copies = 0
         self._keys = itertools.count()
 
@@ -125,107 +125,107 @@ class Cluster:
 
     def start(self, *names: NodeName) -> None:
         """Start these nodes, or all that are down."""
-        for name in names or [name for name in self.configs if name not in self.lives]:
-            assert name not in self.lives
-            config = msgspec.structs.replace(self.configs[name], state=self.states[name])
-            life = self.lives[name] = Life(
+        for name in names or [name for name in self.configs if name not in self.processes]:
+            assert name not in self.processes
+            config = msgspec.structs.replace(self.configs[name], state=self.state_dirs[name])
+            process = self.processes[name] = VirtualProcess(
                 name,
                 config,
                 Random(self.random.getrandbits(64)),
-                Disk(name, config.state, functools.partial(self.kill, name), self.full),
+                Disk(name, config.state, functools.partial(self.kill, name), self.full_disks),
             )
-            self.disks.disks.append(life.disk)
-            life.context.run(present_life.set, life)
-            life.task = self.loop.create_task(self._live(life), name=name, context=life.context)
+            self.disks.disks.append(process.disk)
+            process.context.run(current_process.set, process)
+            process.task = self.loop.create_task(self._run_node(process), name=name, context=process.context)
 
     def kill(self, name: NodeName) -> None:
         """Simulate ``kill -9``: the disk keeps its current content, and all other state is lost."""
-        life = self.lives.pop(name)
-        assert life.task is not None
-        self.states[name] = state = self.copy(name, life.config.state)
-        life.disk.dead = True
-        if life.promises is not None:
+        process = self.processes.pop(name)
+        assert process.task is not None
+        self.state_dirs[name] = state = self.copy(name, process.config.state)
+        process.disk.dead = True
+        if process.durability is not None:
             try:
-                life.promises.check(state)
+                process.durability.check(state)
             except AssertionError as error:
                 self.bugs.append(error)
-        self.network.silence(name)
-        self.loop.call_soon(life.task.cancel)
+        self.network.disconnect(name)
+        self.loop.call_soon(process.task.cancel)
 
     async def stop(self, name: NodeName) -> None:
         """Simulate SIGTERM, and wait until the node has exited."""
-        life = self.lives[name]
-        assert life.task is not None
-        life.stop.set()
-        await asyncio.wait([life.task])
-        if self.lives.get(name) is life:  # it may have crashed during shutdown
-            life.task.result()
-            del self.lives[name]
+        process = self.processes[name]
+        assert process.task is not None
+        process.stop.set()
+        await asyncio.wait([process.task])
+        if self.processes.get(name) is process:  # it may have crashed during shutdown
+            process.task.result()
+            del self.processes[name]
 
     def copy(self, name: NodeName, state: Path | None = None) -> Path:
         """Back up a node's state directory, and return the path of the copy."""
         self._copies += 1
         copy = self.folder / f"{name}.{self._copies}"
-        if (state or self.states[name]).exists():
-            shutil.copytree(state or self.states[name], copy)
+        if (state or self.state_dirs[name]).exists():
+            shutil.copytree(state or self.state_dirs[name], copy)
         return copy
 
-    def files_are_damaged(self) -> None:
+    def allow_file_loss(self) -> None:
         """Allow the loss of models (invariant 3) and updates (invariant 5), for a test that damages files."""
-        self.invariants.disks_are_sound = False
-        self.witness.finished.clear()
+        self.invariants.disks_are_intact = False
+        self.observer.finished.clear()
 
-    def change(self, names: Iterable[NodeName], **sections: Any) -> None:
+    def configure(self, names: Iterable[NodeName], **sections: Any) -> None:
         """Replace configuration sections of these nodes. Takes effect at the next start or reload."""
         for name in names:
             self.configs[name] = msgspec.structs.replace(self.configs[name], **sections)
 
-    def change_trainer(self, name: NodeName, **settings: Any) -> None:
+    def configure_trainer(self, name: NodeName, **settings: Any) -> None:
         """Change a site's trainer settings. Takes effect at the next start or reload."""
-        self.change([name], trainer=msgspec.structs.replace(self.configs[name].trainer, **settings))
+        self.configure([name], trainer=msgspec.structs.replace(self.configs[name].trainer, **settings))
 
-    async def _live(self, life: Life) -> None:
+    async def _run_node(self, process: VirtualProcess) -> None:
         async def run() -> None:
-            outside = Environment(
+            environment = Environment(
                 mesh=functools.partial(VirtualMesh, network=self.network, wall=wall),
-                worker=functools.partial(VirtualWorker, random=Random(life.random.getrandbits(64))),
+                worker=functools.partial(VirtualWorker, random=Random(process.random.getrandbits(64))),
                 trainer=functools.partial(
                     virtual_trainer,
-                    config=life.config,
-                    home=self.folder / "c" / life.name,
-                    batches=self.batches.get(life.name, BATCHES),
+                    config=process.config,
+                    home=self.folder / "c" / process.name,
+                    batches=self.batches.get(process.name, BATCHES),
                 ),
                 keys=functools.partial(FixedKeyPool, taken=self._keys),
                 clock=lambda: Monotonic(self.loop.time()),
                 wall=wall,
-                random=Random(life.random.getrandbits(64)),
+                random=Random(process.random.getrandbits(64)),
             )
-            async with running_node(life.config, outside, lambda: self.configs[life.name]) as node:
-                life.node = node
+            async with running_node(process.config, environment, lambda: self.configs[process.name]) as node:
+                process.node = node
                 node._services.consensus._compact_after = self.compact_after  # type: ignore[attr-defined]
-                self.witness.watch(life.name, node, life.random)
-                self.invariants.watch(life.name, node)
-                self.invariants.effects.watch(life, node)
-                life.promises = Promises(life.name, node)
+                self.observer.watch(process.name, node, process.random)
+                self.invariants.watch(process.name, node)
+                self.invariants.effects.watch(process, node)
+                process.durability = DurabilityChecker(process.name, node)
                 try:
-                    await node.serve(life.stop, notifier)
+                    await node.serve(process.stop, notifier)
                 finally:
-                    life.node = life.promises = None
+                    process.node = process.durability = None
 
         def wall() -> datetime:
-            began, since = self._began
+            began, since = self._clock_origin
             true = began + timedelta(seconds=self.loop.time() - since)
-            return true + self.skew.get(life.name, timedelta())
+            return true + self.skew.get(process.name, timedelta())
 
         notifier = Notifier()
         # Stagger the starts: simultaneous events on two nodes would run in an undefined order.
-        await asyncio.sleep(life.random.uniform(0, START_S))
+        await asyncio.sleep(process.random.uniform(0, MAX_START_DELAY_S))
         try:
             await run_with_full_disk_retry(
                 run,
-                state=life.config.state,
+                state=process.config.state,
                 set_unavailable=lambda _: None,
-                stop=life.stop,
+                stop=process.stop,
                 notifier=notifier,
             )
         finally:
@@ -234,20 +234,20 @@ class Cluster:
 
     def note(self, text: str) -> None:
         """Add a line from the test itself to the log."""
-        self.log.append(Line(self.loop.time(), "", logging.INFO, text))
+        self.log.append(LogLine(self.loop.time(), "", logging.INFO, text))
 
     # --- inspection ---------------------------------------------------------------------------------------------------
 
     def __getitem__(self, name: NodeName) -> RunningNode:
         """Return a node that has finished starting."""
-        node = self.lives[name].node
+        node = self.processes[name].node
         assert node is not None, f"{name} is not up"
         return node
 
     @property
     def up(self) -> dict[NodeName, RunningNode]:
         """The running nodes that have finished starting."""
-        return {name: life.node for name, life in self.lives.items() if life.node is not None}
+        return {name: process.node for name, process in self.processes.items() if process.node is not None}
 
     @property
     def leader(self) -> NodeName | None:
@@ -263,10 +263,10 @@ class Cluster:
 
     def faults(self) -> dict[NodeName, list[str]]:
         """Return the faults in ``status``, for each node that has any."""
-        found = {name: node.status().faults for name, node in self.up.items()}
-        return {name: faults for name, faults in found.items() if faults}
+        by_node = {name: node.status().faults for name, node in self.up.items()}
+        return {name: faults for name, faults in by_node.items() if faults}
 
-    def said(self, text: str, *names: NodeName) -> list[Line]:
+    def find_logs(self, text: str, *names: NodeName) -> list[LogLine]:
         """Return the log lines that contain ``text``, from these nodes or from all."""
         return [line for line in self.log if text in line.text and (not names or line.node in names)]
 
@@ -279,10 +279,10 @@ class Cluster:
             self.check()
             if condition():
                 return
-            assert self.loop.time() < end, f"not within {within_s:g} virtual seconds: {self._picture()}"
-            await asyncio.sleep(STEP_S)
+            assert self.loop.time() < end, f"not within {within_s:g} virtual seconds: {self._describe_state()}"
+            await asyncio.sleep(CHECK_INTERVAL_S)
 
-    async def led(self) -> NodeName:
+    async def wait_for_leader(self) -> NodeName:
         """Wait for a leader, and return its name."""
         await self.until(lambda: self.leader)
         assert self.leader is not None
@@ -293,20 +293,20 @@ class Cluster:
         end = self.loop.time() + seconds
         await self.until(lambda: self.loop.time() >= end, within_s=seconds + 1)
 
-    async def reaches(self, round_: int, *names: NodeName, within_s: float = 120.0) -> None:
+    async def wait_for_round(self, round_: int, *names: NodeName, within_s: float = 120.0) -> None:
         """Wait until these nodes, or all running nodes, have applied this round's result."""
 
         def reached() -> bool:
-            wanted = names or tuple(self.lives)
+            wanted = names or tuple(self.processes)
             return all(name in self.up and self.up[name]._core.studies.next_round > round_ for name in wanted)
 
         await self.until(reached, within_s)
 
-    async def advances(self, rounds: int, *names: NodeName, within_s: float = 120.0) -> None:
+    async def run_rounds(self, rounds: int, *names: NodeName, within_s: float = 120.0) -> None:
         """Wait until these nodes, or all running nodes, have applied ``rounds`` more rounds."""
-        await self.reaches(len(self.lineage) - 1 + rounds, *names, within_s=within_s)
+        await self.wait_for_round(len(self.lineage) - 1 + rounds, *names, within_s=within_s)
 
-    def _picture(self) -> str:
+    def _describe_state(self) -> str:
         lines = [
             f"{name}: {node.status().summary}, {node.status().waiting}, faults: {node.status().faults}"
             for name, node in sorted(self.up.items())
@@ -320,10 +320,10 @@ class Cluster:
         """Raise if a node has crashed or an invariant is violated."""
         if self.bugs:
             raise self.bugs[0]
-        for name, life in self.lives.items():
-            assert life.task is not None
-            if life.task.done() and not life.stop.is_set():
-                life.task.result()
+        for name, process in self.processes.items():
+            assert process.task is not None
+            if process.task.done() and not process.stop.is_set():
+                process.task.result()
                 raise AssertionError(f"{name} exited unexpectedly")
         self.invariants.check()
 
@@ -332,36 +332,36 @@ class Cluster:
         """The committed results of all studies: one model or final evaluation per round."""
         return self.invariants.lineage
 
-    def holds(self, name: NodeName, model: GlobalModel) -> bool:
+    def has_model(self, name: NodeName, model: GlobalModel) -> bool:
         """Return whether a model is on a node's disk, even if the node is down."""
-        life = self.lives.get(name)
-        state = self.states[name] if life is None else life.config.state
+        process = self.processes.get(name)
+        state = self.state_dirs[name] if process is None else process.config.state
         return os.path.exists(f"{state}/models/{model.digest.removeprefix('sha256:')}.safetensors")
 
     # --- log and exception capture ------------------------------------------------------------------------------------
 
-    def hear(self, record: logging.LogRecord) -> None:
+    def record_log(self, record: logging.LogRecord) -> None:
         """Record a log line, unless its node was killed."""
-        life = present_life.get()
-        if life is not None and not life.disk.dead:
-            self.log.append(Line(self.loop.time(), life.name, record.levelno, record.getMessage()))
+        process = current_process.get()
+        if process is not None and not process.disk.dead:
+            self.log.append(LogLine(self.loop.time(), process.name, record.levelno, record.getMessage()))
 
-    def take_bug(self, _: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    def record_exception(self, _: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         """Record an unhandled exception from the event loop."""
         handle, error = context.get("handle"), context.get("exception")
-        life = present_life.get() if handle is None else handle._context.get(present_life)
+        process = current_process.get() if handle is None else handle._context.get(current_process)
         # An OS error, such as a full disk, is not a bug (``stop_on_bugs``).
-        if (life is None or not life.disk.dead) and error is not None and not isinstance(error, OSError):
+        if (process is None or not process.disk.dead) and error is not None and not isinstance(error, OSError):
             self.bugs.append(error)
 
 
-class _Listener(logging.Handler):
-    def __init__(self, hear: Callable[[logging.LogRecord], None]) -> None:
+class _LogHandler(logging.Handler):
+    def __init__(self, on_record: Callable[[logging.LogRecord], None]) -> None:
         super().__init__()
-        self._hear = hear
+        self._on_record = on_record
 
     def emit(self, record: logging.LogRecord) -> None:
-        self._hear(record)
+        self._on_record(record)
 
 
 def _next_monday() -> datetime:
@@ -374,14 +374,14 @@ def _next_monday() -> datetime:
 async def running(folder: Path, *, start: bool = True, **settings: Any) -> AsyncIterator[Cluster]:
     """Create a cluster, start its nodes, and cancel all remaining tasks on exit."""
     cluster = Cluster(folder, **settings)
-    handler = _Listener(cluster.hear)
+    handler = _LogHandler(cluster.record_log)
     logger = logging.getLogger("appliance")
     level = logger.level
     logger.addHandler(handler)
     logger.setLevel(logging.DEBUG)
-    cluster.loop.set_exception_handler(cluster.take_bug)
+    cluster.loop.set_exception_handler(cluster.record_exception)
     try:
-        with cluster.disks.watched(), quick_powers(), mock.patch("appliance.node.node.TICK_S", TICK_S):
+        with cluster.disks.patched(), fast_modexp(), mock.patch("appliance.node.node.TICK_S", TICK_S):
             try:
                 if start:
                     cluster.start()

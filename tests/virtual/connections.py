@@ -21,11 +21,11 @@ from appliance.pki.identity import NodeIdentity
 if TYPE_CHECKING:
     from tests.virtual.network import Network, VirtualMesh
 
-RESENT_AFTER_S = 0.2
+RETRANSMIT_TIMEOUT_S = 0.2
 """The retransmission timeout, which is constant (TCP_THIN_LINEAR_TIMEOUTS)."""
 
 
-class Wire(asyncio.Transport):
+class VirtualTransport(asyncio.Transport):
     """One end of a connection.
 
     Attributes:
@@ -34,7 +34,7 @@ class Wire(asyncio.Transport):
         context: the context in which incoming data is handled, so that log lines are attributed to the owner.
     """
 
-    other: "Wire"
+    other: "VirtualTransport"
 
     def __init__(self, network: "Network", owner: NodeName, protocol: asyncio.Protocol, context: Context) -> None:
         super().__init__()
@@ -45,7 +45,7 @@ class Wire(asyncio.Transport):
         self._stalled_at: float | None = None
         self._ended = False
 
-    def prove(self, peer: NodeName, serial: int, kind: str) -> None:
+    def set_tls_info(self, peer: NodeName, serial: int, kind: str) -> None:
         """Set the peer certificate and the ALPN protocol, as a TLS handshake would."""
         self._extra = {
             "peercert": {"serialNumber": f"{serial:X}", "subjectAltName": (("DNS", peer),)},
@@ -75,13 +75,13 @@ class Wire(asyncio.Transport):
     def write(self, data: Any) -> None:
         if self._ended:
             return
-        network, way = self._network, (self.owner, self.other.owner)
-        if network.forgets_after_s and network.loop.time() > self._used_at + network.forgets_after_s:
-            network.forgotten.add(self)
+        network, link = self._network, (self.owner, self.other.owner)
+        if network.idle_timeout_s and network.loop.time() > self._used_at + network.idle_timeout_s:
+            network.timed_out.add(self)
         self._used_at = self.other._used_at = network.loop.time()
-        at = self._used_at + network.delay(*way)
-        while network.chance(*way).random() < network.loss:
-            at += RESENT_AFTER_S
+        at = self._used_at + network.delay(*link)
+        while network.link_rng(*link).random() < network.loss:
+            at += RETRANSMIT_TIMEOUT_S
         self._arrives_at = max(self._arrives_at + 1e-9, at)  # the loop does not order equal times
         network.loop.call_at(self._arrives_at, self._arrive, bytes(data))
 
@@ -102,7 +102,7 @@ class Wire(asyncio.Transport):
         """Call the protocol's ``connection_lost``, at most once."""
         if not self._ended:
             self._ended = True
-            self._network.wires.pop(self, None)
+            self._network.transports.pop(self, None)
             self._network.loop.call_soon(self._protocol.connection_lost, error, context=self.context)
 
     # --- delivery -----------------------------------------------------------------------------------------------------
@@ -111,8 +111,8 @@ class Wire(asyncio.Transport):
     def _is_open(self) -> bool:
         """Whether packets and their acknowledgements get through."""
         network, one, other = self._network, self.owner, self.other.owner
-        is_known = not {self, self.other} & network.forgotten
-        return is_known and network.reaches(one, other) and network.reaches(other, one)
+        is_tracked = not {self, self.other} & network.timed_out
+        return is_tracked and network.reaches(one, other) and network.reaches(other, one)
 
     def _arrive(self, data: bytes) -> None:
         self._stalled.append(data)
@@ -132,7 +132,7 @@ class Wire(asyncio.Transport):
             if loop.time() >= self._stalled_at + ACK_TIMEOUT_S:
                 self.end(TimeoutError(errno.ETIMEDOUT, os.strerror(errno.ETIMEDOUT)))
             else:
-                loop.call_later(RESENT_AFTER_S, self._deliver)
+                loop.call_later(RETRANSMIT_TIMEOUT_S, self._deliver)
 
 
 class VirtualDialler:
@@ -147,20 +147,20 @@ class VirtualDialler:
     async def dial(self, peer: NodeName, member: Member, alpn: str, protocol: asyncio.Protocol) -> asyncio.Transport:
         network, mesh = self._network, self._mesh
         me = mesh.node
-        if not network.takes(me, peer):
+        if not network.can_dial(me, peer):
             await asyncio.sleep(DIAL_TIMEOUT_S)
             raise TimeoutError
         await asyncio.sleep(2 * (network.delay(me, peer) + network.delay(peer, me)))  # TCP and TLS handshakes
         other = network.meshes.get(peer)
         if other is None or network.meshes.get(me) is not mesh:
             raise ConnectionRefusedError(errno.ECONNREFUSED, f"[Errno {errno.ECONNREFUSED}]")
-        _check(mesh, other)
-        wire = Wire(network, me, protocol, copy_context())
-        theirs = Wire(network, peer, BufferedConnection(), other.context)
+        _verify_certificates(mesh, other)
+        wire = VirtualTransport(network, me, protocol, copy_context())
+        theirs = VirtualTransport(network, peer, BufferedConnection(), other.context)
         wire.other, theirs.other = theirs, wire
-        network.wires |= {wire: None, theirs: None}
-        wire.prove(peer, other.identity.serial, alpn)
-        theirs.prove(me, mesh.identity.serial, alpn)
+        network.transports |= {wire: None, theirs: None}
+        wire.set_tls_info(peer, other.identity.serial, alpn)
+        theirs.set_tls_info(me, mesh.identity.serial, alpn)
         other.context.run(other.accept, me, alpn, theirs)
         protocol.connection_made(wire)
         return wire
@@ -169,25 +169,25 @@ class VirtualDialler:
         self, outer: asyncio.Transport, protocol: asyncio.Protocol, alpn: str, peer: NodeName | None
     ) -> asyncio.Transport:
         """Exchange node names in place of a TLS handshake."""
-        assert isinstance(outer, Wire)
-        held = BufferedConnection()
-        outer.set_protocol(held)
-        held.connection_made(outer)
+        assert isinstance(outer, VirtualTransport)
+        buffered = BufferedConnection()
+        outer.set_protocol(buffered)
+        buffered.connection_made(outer)
         mine = msgspec.json.encode([self._mesh.node, alpn])
         outer.write(bytes([len(mine)]) + mine)
         async with asyncio.timeout(DIAL_TIMEOUT_S):
-            (length,) = await held.read_exactly(1)
-            name, theirs = msgspec.json.decode(await held.read_exactly(length))
+            (length,) = await buffered.read_exactly(1)
+            name, theirs = msgspec.json.decode(await buffered.read_exactly(length))
         other = self._network.meshes.get(name)
         if other is None or peer not in {None, name}:
             raise ConnectionResetError("closed by the peer")
-        _check(self._mesh, other)
-        outer.prove(name, other.identity.serial, alpn if peer else theirs)
-        held.hand_over(protocol)
+        _verify_certificates(self._mesh, other)
+        outer.set_tls_info(name, other.identity.serial, alpn if peer else theirs)
+        buffered.hand_over(protocol)
         return outer
 
 
-def _check(mesh: "VirtualMesh", other: "VirtualMesh") -> None:
+def _verify_certificates(mesh: "VirtualMesh", other: "VirtualMesh") -> None:
     if not mesh.trusts(other):
         error = ssl.SSLCertVerificationError("certificate verify failed")
         error.verify_message = "certificate has expired or is revoked"

@@ -23,18 +23,18 @@ class Disk:
 
     name: NodeName
     folder: Path
-    die: Callable[[], None]
+    crash: Callable[[], None]
     full: Collection[NodeName] = ()
     writes: int = 0
-    die_at: int | None = None
+    crash_at: int | None = None
     dead: bool = False
 
     def write(self) -> None:
         """Pass a write point: before a write, or after a sync or rename. Raises OSError to inject a fault."""
         self.writes += 1
-        if self.die_at is not None and self.writes >= self.die_at:
-            self.die_at = None
-            self.die()
+        if self.crash_at is not None and self.writes >= self.crash_at:
+            self.crash_at = None
+            self.crash()
         if self.dead:
             raise OSError(errno.EIO, "this node is dead")
         if self.name in self.full:
@@ -48,23 +48,23 @@ class Disks:
     disks: list[Disk] = field(default_factory=list)
 
     @contextlib.contextmanager
-    def watched(self) -> Iterator[None]:
+    def patched(self) -> Iterator[None]:
         """Call ``Disk.write`` before each write in a node's directory, and before and after each fsync and rename."""
         real = {name: getattr(os, name) for name in ("fsync", "fdatasync", "replace", "write")}
         try:
             for name in ("fsync", "fdatasync"):
                 # The page cache survives a killed process, so no real sync is needed.
-                setattr(os, name, self._guarded(lambda _: None, _path_of, twice=True))
-            os.replace = self._guarded(real["replace"], os.fspath, twice=True)
-            os.write = self._guarded(real["write"], _path_of, twice=False)
+                setattr(os, name, self._wrap(lambda _: None, _fd_path, twice=True))
+            os.replace = self._wrap(real["replace"], os.fspath, twice=True)
+            os.write = self._wrap(real["write"], _fd_path, twice=False)
             yield
         finally:
             for name, function in real.items():
                 setattr(os, name, function)
 
-    def _guarded(self, real: Callable[..., Any], path_of: Callable[[Any], str], *, twice: bool) -> Callable[..., Any]:
-        def guarded(target: Any, *rest: Any, **options: Any) -> Any:
-            disk = self._disk_of(path_of(target))
+    def _wrap(self, real: Callable[..., Any], path_of: Callable[[Any], str], *, twice: bool) -> Callable[..., Any]:
+        def wrapper(target: Any, *rest: Any, **options: Any) -> Any:
+            disk = self._find_disk(path_of(target))
             if disk is not None:
                 disk.write()
             result = real(target, *rest, **options)
@@ -72,11 +72,11 @@ class Disks:
                 disk.write()
             return result
 
-        return guarded
+        return wrapper
 
-    def _disk_of(self, path: str) -> Disk | None:
+    def _find_disk(self, path: str) -> Disk | None:
         return next((disk for disk in reversed(self.disks) if path.startswith(f"{disk.folder}/")), None)
 
 
-def _path_of(handle: int) -> str:
+def _fd_path(handle: int) -> str:
     return os.readlink(f"/proc/self/fd/{handle}")

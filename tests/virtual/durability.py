@@ -24,7 +24,7 @@ from appliance.storage.models import ModelStore, UpdateStore
 from appliance.storage.wal import ConsensusLog
 
 
-class Promises:
+class DurabilityChecker:
     """Records the votes and acknowledgements that one node process sends."""
 
     def __init__(self, name: NodeName, node: RunningNode) -> None:
@@ -33,20 +33,20 @@ class Promises:
         self._term = 0
         self._vote: tuple[int, NodeName | None] = 0, None
         self._appended = 0, 0
-        self._held: LogPoint = GENESIS
-        self._sure: EntryId = NULL_ENTRY_ID
+        self._prepare_vote: LogPoint = GENESIS
+        self._commit_vote: EntryId = NULL_ENTRY_ID
         consensus = node._services.consensus
         send = consensus._send  # type: ignore[attr-defined]
 
-        def watched(messages: Iterable[tuple[NodeName, RaftMessage]]) -> None:
+        def recording_send(messages: Iterable[tuple[NodeName, RaftMessage]]) -> None:
             messages = list(messages)
             for peer, message in messages:
-                self._hear(peer, message)
+                self._record(peer, message)
             send(messages)
 
-        consensus._send = watched  # type: ignore[attr-defined]
+        consensus._send = recording_send  # type: ignore[attr-defined]
 
-    def _hear(self, peer: NodeName, message: RaftMessage) -> None:
+    def _record(self, peer: NodeName, message: RaftMessage) -> None:
         match message:
             case RequestVote(term=term, trial=False):
                 self._vote = term, self._name
@@ -55,23 +55,23 @@ class Promises:
             case AppendEntriesReply(term=term, accepted=True, index=index):
                 self._appended = max(self._appended, (term, index))
             case SignedVote(claim) if claim.kind == "held":
-                self._held = max(self._held, claim.mark, key=lambda mark: mark.entry_id)
+                self._prepare_vote = max(self._prepare_vote, claim.mark, key=lambda mark: mark.entry_id)
             case SignedVote(claim):
-                self._sure = max(self._sure, claim.mark.entry_id)
+                self._commit_vote = max(self._commit_vote, claim.mark.entry_id)
 
     def check(self, state: Path) -> None:
         """Raise AssertionError if acknowledged state is missing from the state directory."""
         core = self._node._core
         missing = core.stored - ModelStore(state / "models").digests()
         assert not missing, f"{self._name} reported models {missing} as stored, but they are missing"
-        kept, found = core.participant._pending_update, UpdateStore(state / "update").get()
-        is_kept = kept is None or (not isinstance(found, Absent) and found.round >= kept.round)
-        assert is_kept, f"{self._name} lost its finished update for round {kept and kept.round}"
+        pending, stored = core.participant._pending_update, UpdateStore(state / "update").get()
+        is_stored = pending is None or (not isinstance(stored, Absent) and stored.round >= pending.round)
+        assert is_stored, f"{self._name} lost its finished update for round {pending and pending.round}"
         self._check_log(state / "consensus")
 
-    def _check_log(self, folder: Path) -> None:
-        copy = folder.with_name("consensus.inspected")  # opening a log may repair it, which is the node's job
-        shutil.copytree(folder, copy)
+    def _check_log(self, directory: Path) -> None:
+        copy = directory.with_name("consensus.inspected")  # opening a log may repair it, which is the node's job
+        shutil.copytree(directory, copy)
         with ConsensusLog(copy) as file:
             vote, log = (
                 file.hard_state,
@@ -82,11 +82,13 @@ class Promises:
         assert vote.term >= max(voted_in, term), f"{self._name} regressed to term {vote.term}"
         is_same = vote.term > voted_in or vote.voted_for == candidate
         assert is_same, f"{self._name} lost its vote for {candidate} in term {voted_in}"
-        is_there = vote.term > term or log.last_index >= index
-        assert is_there, f"{self._name} acknowledged entries up to {index}, but its log ends at {log.last_index}"
-        is_there = log.last_term > self._held.term or log.matches(self._held)
-        assert is_there, f"{self._name} signed a prepare for {self._held}, but its log ends at {log.last_point}"
-        proven = NULL_ENTRY_ID if vote.proof is None else vote.proof.claim.mark.entry_id
-        assert proven >= self._sure, (
-            f"{self._name} signed a commit for {self._sure}, but its prepared point is {proven}"
+        is_durable = vote.term > term or log.last_index >= index
+        assert is_durable, f"{self._name} acknowledged entries up to {index}, but its log ends at {log.last_index}"
+        is_durable = log.last_term > self._prepare_vote.term or log.matches(self._prepare_vote)
+        assert is_durable, (
+            f"{self._name} signed a prepare for {self._prepare_vote}, but its log ends at {log.last_point}"
+        )
+        prepared = NULL_ENTRY_ID if vote.proof is None else vote.proof.claim.mark.entry_id
+        assert prepared >= self._commit_vote, (
+            f"{self._name} signed a commit for {self._commit_vote}, but its prepared point is {prepared}"
         )

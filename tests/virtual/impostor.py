@@ -53,7 +53,7 @@ class Impostor:
         self.name = name
         self.identity = NodeIdentity.load(cluster.configs[name].identity, name)
         self.announcement: LeaderKeyAnnouncement | None = None
-        self.opening: RoundAnnouncement | None = None
+        self.round_announcement: RoundAnnouncement | None = None
         self.token: Token | None = None
         self.receipts: dict[bytes, Receipt] = {}
         self.models = 0
@@ -61,51 +61,53 @@ class Impostor:
             name,
             cluster.configs[name].cluster.members,
             self.identity,
-            on_message=self._hear,
+            on_message=self._on_message,
             wants=lambda *_: None,
             network=cluster.network,
             wall=wall_clock,
             clock=lambda: Monotonic(cluster.loop.time()),
         )
-        self._authors = cluster.witness.authors
-        self._wallet = TokenClient(secrets.token_bytes(SEED_BYTES))
+        self._authors = cluster.observer.authors
+        self._tokens = TokenClient(secrets.token_bytes(SEED_BYTES))
         self._keys = FixedKeyPool(1, 2048, "rsa", taken=cluster._keys)
         self._reply_keys: dict[bytes, RSAPrivateKey] = {}
 
     @property
     def is_ready(self) -> bool:
         """Whether it has the leader's key, a round announcement and a token."""
-        return self.announcement is not None and self.opening is not None and self.token is not None
+        return self.announcement is not None and self.round_announcement is not None and self.token is not None
 
     def new_key(self) -> RSAPrivateKey:
         """Return an unused key."""
         return self._keys.acquire_token_key()
 
-    def _hear(self, _: NodeName, message: MeshMessage) -> None:
+    def _on_message(self, _: NodeName, message: MeshMessage) -> None:
         if isinstance(message, SignedStatement):
             statement = decode_statement(message.payload)
             if isinstance(statement, LeaderKeyAnnouncement):
                 self.announcement = statement
             elif isinstance(statement, RoundAnnouncement):
-                self._hear_opening(statement)
-        elif isinstance(message, TokenReply) and self.opening is not None:
-            self.token = self._wallet.finalize(*_token_key(self.opening), message.signature)
+                self._on_round_announcement(statement)
+        elif isinstance(message, TokenReply) and self.round_announcement is not None:
+            self.token = self._tokens.finalize(*_token_key(self.round_announcement), message.signature)
         elif isinstance(message, EnvelopeMessage):
             key = self._reply_keys.get(parse_header(message.envelope).key_id)
             if key is not None:
-                answer = decode_to_participant(open_envelope(message.envelope, PrivateKey(key, secret=REPLY_SECRET)))
-                if isinstance(answer, Receipt):
-                    self.receipts[answer.update_id] = answer
+                reply = decode_to_participant(open_envelope(message.envelope, PrivateKey(key, secret=REPLY_SECRET)))
+                if isinstance(reply, Receipt):
+                    self.receipts[reply.update_id] = reply
                 else:
                     self.models += 1
 
-    def _hear_opening(self, opening: RoundAnnouncement) -> None:
+    def _on_round_announcement(self, round_announcement: RoundAnnouncement) -> None:
         """Request a token for each new round, as an honest participant does."""
-        if self.opening is None or self.opening.sealed != opening.sealed:
+        if self.round_announcement is None or self.round_announcement.sealed != round_announcement.sealed:
             self.token = None
-            blinded = self._wallet.blind(*_token_key(opening))
-            self.mesh.send(opening.leader, TokenRequest(opening.term, opening.round, blinded))
-        self.opening = opening
+            blinded = self._tokens.blind(*_token_key(round_announcement))
+            self.mesh.send(
+                round_announcement.leader, TokenRequest(round_announcement.term, round_announcement.round, blinded)
+            )
+        self.round_announcement = round_announcement
 
     def signed(self, statement: LeaderKeyAnnouncement | RoundAnnouncement) -> SignedStatement:
         """Sign a leader's statement with the impostor's own key."""
@@ -124,7 +126,7 @@ class Impostor:
     ) -> Update:
         """Build an update for the open round, with a fresh reply key."""
         token = token or self.token
-        assert self.opening is not None
+        assert self.round_announcement is not None
         assert token is not None
         key = self.new_key()
         reply_key = public_der(key)
@@ -135,8 +137,8 @@ class Impostor:
             update_id=update_id,
             nonce=token.nonce,
             token=token.signature,
-            round=self.opening.round if round_ is None else round_,
-            base=base or self.opening.base,
+            round=self.round_announcement.round if round_ is None else round_,
+            base=base or self.round_announcement.base,
             samples=samples,
             counts=Counts.none(0).encode(),
             reply_key=reply_key,
@@ -149,7 +151,7 @@ class Impostor:
         """Broadcast arbitrary content, encrypted for the leader like an update."""
         self.mesh.broadcast(EnvelopeMessage(self._seal(content, padded_length(len(content)))))
 
-    def ask_for_model(self, digest: Digest, *, length: int = padded_length(0), by_way_of: NodeName = "") -> None:
+    def request_model(self, digest: Digest, *, length: int = padded_length(0), by_way_of: NodeName = "") -> None:
         """Request a model from the leader, optionally through a relay."""
         assert self.announcement is not None
         key = self.new_key()
@@ -170,10 +172,10 @@ class Impostor:
         )
 
 
-def _token_key(opening: RoundAnnouncement) -> tuple[RSAPublicKey, bytes]:
-    assert opening.sealed is not None
-    return load_rsa_public_key(opening.sealed.token_key), public_key_id(opening.sealed.token_key)
+def _token_key(round_announcement: RoundAnnouncement) -> tuple[RSAPublicKey, bytes]:
+    assert round_announcement.sealed is not None
+    return load_rsa_public_key(round_announcement.sealed.token_key), public_key_id(round_announcement.sealed.token_key)
 
 
-Make = Callable[[], Update]
+UpdateFactory = Callable[[], Update]
 """Builds an update for the round that is open at the time of the call."""

@@ -12,7 +12,7 @@ from appliance.raft.messages import Entry, Index
 from appliance.raft.ready import Role
 from appliance.rounds.actions import Action
 from appliance.rounds.studies import Studies, StudyState
-from tests.virtual.request_effects import Effects, look
+from tests.virtual.request_effects import RequestEffects, hash_studies
 
 if TYPE_CHECKING:
     from tests.virtual.cluster import Cluster
@@ -40,22 +40,22 @@ class Invariants:
         self.leaders: dict[Term, NodeName] = {}
         self.lineage: list[GlobalModel] = []
         self.lineages: dict[StudyKey, list[GlobalModel]] = {}
-        self.effects = Effects()
-        self.disks_are_sound = True
+        self.effects = RequestEffects()
+        self.disks_are_intact = True
         self._majorities: dict[StudyKey, int] = {}
-        self._majority_at_lock: dict[bytes, int] = {}
+        self._majority_at_sum: dict[bytes, int] = {}
         """By cohort id: members may join before a masked sum is unmasked, and its quorum is not checked again."""
-        self._summed: dict[tuple[NodeName, WallTime, Digest], tuple[NodeName, ...]] = {}
-        self._alone_since: dict[NodeName, float] = {}
+        self._sum_members: dict[tuple[NodeName, WallTime, Digest], tuple[NodeName, ...]] = {}
+        self._isolated_since: dict[NodeName, float] = {}
         self._states: dict[Index, tuple[bytes, bytes]] = {}
         """By log index: the hashes of the committed entry and of the state of all studies after it."""
-        self._known = {_hash(Studies().encode())}
+        self._state_hashes = {_hash(Studies().encode())}
 
     def check(self) -> None:
         """Raise AssertionError if an invariant is violated."""
         for name, node in self._cluster.up.items():
             self._check_leader(name, node)
-        if self.disks_are_sound:
+        if self.disks_are_intact:
             for key in self.lineages:
                 self._check_holders(key)
 
@@ -78,7 +78,7 @@ class Invariants:
 
         def watched_change(committed: CommittedChange, now: Monotonic) -> list[Action]:
             nonlocal changed
-            changed = committed.request, look(core.studies)
+            changed = committed.request, hash_studies(core.studies)
             return change(committed, now)
 
         def watched_commit(entry: Entry, now: Monotonic) -> list[Action]:
@@ -86,7 +86,7 @@ class Invariants:
             changed = None
             actions = commit(entry, now)
             try:
-                self._applied(name, entry, core.studies, changed)
+                self._check_applied(name, entry, core.studies, changed)
             except AssertionError as error:  # the product would handle a raised error as its own failure
                 self._cluster.bugs.append(error)
             return actions
@@ -94,11 +94,11 @@ class Invariants:
         def watched_entries(entries: Sequence[Entry], now: Monotonic) -> list[Action]:
             actions = all_committed(entries, now)
             if entries[-1].kind == "members":  # a membership change clears removal requests
-                self._known.add(_hash(core.studies.encode()))
+                self._state_hashes.add(_hash(core.studies.encode()))
             return actions
 
         def watched_restore(state: bytes, now: Monotonic) -> list[Action]:
-            if _hash(state) not in self._known:
+            if _hash(state) not in self._state_hashes:
                 text = f"invariant 2: {name} restored a snapshot that was never committed"
                 self._cluster.bugs.append(AssertionError(text))
             return restore(state, now)
@@ -109,39 +109,41 @@ class Invariants:
 
     def _check_leader(self, name: NodeName, node: RunningNode) -> None:
         if node._core.role is not Role.LEADER:
-            self._alone_since.pop(name, None)
+            self._isolated_since.pop(name, None)
             return
         voters = node._services.consensus.status().membership.voters.keys()
         reached = {peer for peer in voters & self._cluster.up.keys() if self._cluster.network.connects(name, peer)}
         if len(reached | {name}) > len(voters) // 2:
-            self._alone_since.pop(name, None)
+            self._isolated_since.pop(name, None)
             return
-        alone_s = self._cluster.loop.time() - self._alone_since.setdefault(name, self._cluster.loop.time())
+        isolated_s = self._cluster.loop.time() - self._isolated_since.setdefault(name, self._cluster.loop.time())
         limit_s = STEP_DOWN_TIMEOUTS * node._config.consensus.election_timeout_s
-        assert alone_s < limit_s, f"invariant 6: {name} still leads, {alone_s:.1f} s after it was cut off"
+        assert isolated_s < limit_s, f"invariant 6: {name} still leads, {isolated_s:.1f} s after it was cut off"
 
     # --- committed state ----------------------------------------------------------------------------------------------
 
-    def _applied(self, name: NodeName, entry: Entry, studies: Studies, changed: tuple[RequestId, bytes] | None) -> None:
+    def _check_applied(
+        self, name: NodeName, entry: Entry, studies: Studies, changed: tuple[RequestId, bytes] | None
+    ) -> None:
         """Check that all nodes have the same studies after applying the same entry."""
-        found = _hash(entry.data), _hash(studies.encode())
-        first = self._states.setdefault(entry.index, found)
-        assert first == found, f"invariant 2: the studies of {name} diverge after entry {entry.index}"
+        hashes = _hash(entry.data), _hash(studies.encode())
+        first = self._states.setdefault(entry.index, hashes)
+        assert first == hashes, f"invariant 2: the studies of {name} diverge after entry {entry.index}"
         if studies.masked_sum is not None:
-            self._majority_at_lock.setdefault(studies.masked_sum.roster, self._cluster.majority)
+            self._majority_at_sum.setdefault(studies.masked_sum.roster, self._cluster.majority)
             self._check_sum(studies.masked_sum, studies.by_name[studies.masked_sum.study])
-        if found[1] in self._known:
+        if hashes[1] in self._state_hashes:
             return  # unchanged, or already checked on another node
-        self._known.add(found[1])
+        self._state_hashes.add(hashes[1])
         if changed is not None:
             self.effects.applied(changed[0], studies, changed[1])
         lineages = {(s.study.name, s.started_by, s.started_at): self._check_study(s) for s in studies.by_name.values()}
         self.lineages = lineages
 
-    def _check_sum(self, locked: MaskedSum, state: StudyState) -> None:
+    def _check_sum(self, masked_sum: MaskedSum, state: StudyState) -> None:
         """Check that all sums on a base model have the same sites: their difference would reveal one site's data."""
-        sites = self._summed.setdefault((state.started_by, state.started_at, locked.base), locked.members)
-        assert sites == locked.members or state.study.privacy.trusted_sites, f"two sums on {locked.base}"
+        sites = self._sum_members.setdefault((state.started_by, state.started_at, masked_sum.base), masked_sum.members)
+        assert sites == masked_sum.members or state.study.privacy.trusted_sites, f"two sums on {masked_sum.base}"
 
     def _check_study(self, state: StudyState) -> list[GlobalModel]:
         key = state.study.name, state.started_by, state.started_at
@@ -172,10 +174,10 @@ class Invariants:
         if model.rolled_back_to is not None:
             self._check_rollback(lineage, model, model.rolled_back_to)
         elif model.version:
-            self._cluster.witness.check_made(model)
-            rounds, least = state.study.rounds, state.study.aggregation.min_updates
-            majority = self._majority_at_lock.get(model.roster, self._cluster.majority)
-            quorum = max(rounds.quorum or majority, least)
+            self._cluster.observer.check_model_inputs(model)
+            rounds, min_updates = state.study.rounds, state.study.aggregation.min_updates
+            majority = self._majority_at_sum.get(model.roster, self._cluster.majority)
+            quorum = max(rounds.quorum or majority, min_updates)
             assert model.updates >= quorum, f"round {model.round} closed with {model.updates} updates of {quorum}"
         else:
             assert model.digest == state.initial.digest, "the study starts with the wrong initial model"
@@ -190,7 +192,7 @@ class Invariants:
         if not self.lineages[key]:
             return
         model = self.lineages[key][-1]
-        holders = [name for name in self._cluster.configs if self._cluster.holds(name, model)]
+        holders = [name for name in self._cluster.configs if self._cluster.has_model(name, model)]
         # A node that joined later only gets the latest model with the next round.
         needed = min(self._majorities[key], self._cluster.majority)
         assert len(holders) >= needed, f"invariant 3: only {holders} hold version {model.version} of {key[0]}"

@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 
 T = TypeVar("T")
 
-BEGIN = 1000.0
+START_TIME = 1000.0
 """The clock's initial value, in seconds."""
 
 
@@ -27,7 +27,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     """Advances time only when idle. Executor jobs run synchronously."""
 
     def __init__(self) -> None:
-        self.now = BEGIN
+        self.now = START_TIME
         super().__init__(_JumpingSelector(self))
 
     def time(self) -> float:

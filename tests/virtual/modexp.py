@@ -28,8 +28,8 @@ def _openssl_pow() -> Pow:
         if exponent < 0:
             return pow(base, exponent, modulus)
         size = -(-modulus.bit_length() // 8)
-        for place, number in zip(numbers[1:], (base % modulus, exponent, modulus), strict=True):
-            read(number.to_bytes(size, "big"), size, place)
+        for bignum, number in zip(numbers[1:], (base % modulus, exponent, modulus), strict=True):
+            read(number.to_bytes(size, "big"), size, bignum)
         if not exponentiate(*numbers, context):
             return pow(base, exponent, modulus)
         result = ctypes.create_string_buffer(size)
@@ -43,7 +43,7 @@ _pow = _openssl_pow()
 
 
 @contextlib.contextmanager
-def quick_powers() -> Iterator[None]:
+def fast_modexp() -> Iterator[None]:
     """Patch the product's blind signatures to use OpenSSL."""
     vars(blind_rsa)["pow"] = _pow
     try:

@@ -25,7 +25,7 @@ from appliance.mesh.stream_manager import StreamManager
 from appliance.pki.identity import ALPN_STREAM, NodeIdentity
 from appliance.protocol.messages import MeshMessage, Revocations, decode_mesh
 from appliance.protocol.versioning import downgrade_to, is_supported
-from tests.virtual.connections import VirtualDialler, Wire
+from tests.virtual.connections import VirtualDialler, VirtualTransport
 
 
 @dataclass
@@ -48,18 +48,18 @@ class Network:
     seed: int
     loss: float = 0.0
     delay_s: tuple[float, float] = (0.001, 0.003)
-    closed: frozenset[NodeName] = frozenset()
-    forgets_after_s: float = 0.0
-    large: float = math.inf
-    filed: int = 0
-    refused: list[tuple[NodeName, NodeName, str]] = field(default_factory=list)
-    wires: dict[Wire, None] = field(default_factory=dict)
-    forgotten: set[Wire] = field(default_factory=set)
+    outbound_only: frozenset[NodeName] = frozenset()
+    idle_timeout_s: float = 0.0
+    spool_threshold: float = math.inf
+    spooled: int = 0
+    rejections: list[tuple[NodeName, NodeName, str]] = field(default_factory=list)
+    transports: dict[VirtualTransport, None] = field(default_factory=dict)
+    timed_out: set[VirtualTransport] = field(default_factory=set)
     issued: dict[tuple[NodeIdentity, NodeIdentity], bool] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         self._cut: set[tuple[NodeName, NodeName]] = set()
-        self._chances: dict[tuple[NodeName, NodeName], Random] = {}
+        self._link_rngs: dict[tuple[NodeName, NodeName], Random] = {}
         self.meshes: dict[NodeName, VirtualMesh] = {}
 
     def cut(self, senders: Iterable[NodeName], receivers: Iterable[NodeName]) -> None:
@@ -67,7 +67,7 @@ class Network:
         receivers = tuple(receivers)
         self._cut |= {(a, b) for a in senders for b in receivers if a != b}
 
-    def part(self, some: Iterable[NodeName], others: Iterable[NodeName]) -> None:
+    def partition(self, some: Iterable[NodeName], others: Iterable[NodeName]) -> None:
         """Drop all packets between two groups, in both directions."""
         some, others = tuple(some), tuple(others)
         self.cut(some, others)
@@ -77,41 +77,41 @@ class Network:
         """Remove partitions, packet loss and inbound blocks."""
         self._cut.clear()
         self.loss = 0.0
-        self.closed = frozenset()
+        self.outbound_only = frozenset()
 
-    def hang_up(self) -> None:
+    def reset_connections(self) -> None:
         """Reset all connections at both ends, as a firewall might."""
-        for wire in tuple(self.wires):
-            wire.end(ConnectionResetError("closed by the peer"))
+        for transport in tuple(self.transports):
+            transport.end(ConnectionResetError("closed by the peer"))
 
     def reaches(self, sender: NodeName, receiver: NodeName) -> bool:
         """Return whether packets get from the sender to the receiver."""
         return (sender, receiver) not in self._cut
 
-    def takes(self, caller: NodeName, called: NodeName) -> bool:
+    def can_dial(self, caller: NodeName, called: NodeName) -> bool:
         """Return whether one node can dial another."""
-        return called not in self.closed and self.connects(caller, called)
+        return called not in self.outbound_only and self.connects(caller, called)
 
     def connects(self, one: NodeName, other: NodeName) -> bool:
         """Return whether packets get through in both directions."""
         return self.reaches(one, other) and self.reaches(other, one)
 
-    def chance(self, sender: NodeName, receiver: NodeName) -> Random:
+    def link_rng(self, sender: NodeName, receiver: NodeName) -> Random:
         """Return a link's own random generator, so that traffic on other links does not affect it."""
-        if (sender, receiver) not in self._chances:
-            self._chances[sender, receiver] = Random(f"{self.seed} {sender} {receiver}")
-        return self._chances[sender, receiver]
+        if (sender, receiver) not in self._link_rngs:
+            self._link_rngs[sender, receiver] = Random(f"{self.seed} {sender} {receiver}")
+        return self._link_rngs[sender, receiver]
 
     def delay(self, sender: NodeName, receiver: NodeName) -> float:
         """Draw the latency of the next message."""
-        return self.chance(sender, receiver).uniform(*self.delay_s)
+        return self.link_rng(sender, receiver).uniform(*self.delay_s)
 
-    def silence(self, node: NodeName) -> None:
+    def disconnect(self, node: NodeName) -> None:
         """Disconnect a killed node, and reset its connections as its kernel would."""
         self.meshes.pop(node, None)
-        for wire in tuple(self.wires):
-            if wire.owner == node:
-                wire.abort(is_dead=True)
+        for transport in tuple(self.transports):
+            if transport.owner == node:
+                transport.abort(is_dead=True)
 
 
 class VirtualMesh:
@@ -159,17 +159,17 @@ class VirtualMesh:
             del self._network.meshes[self.node]
         await self.streams.close()
 
-    def accept(self, peer: NodeName, kind: str, wire: asyncio.Transport, through: NodeName = "") -> None:
+    def accept(self, peer: NodeName, kind: str, transport: asyncio.Transport, through: NodeName = "") -> None:
         """Accept a connection from a peer."""
         if kind == ALPN_STREAM:
             self.serials[peer] = self._network.meshes[peer].identity.serial
-            self.streams.accept([peer], wire, through)
+            self.streams.accept([peer], transport, through)
         else:
-            self.streams.relay.accept(peer, wire)
+            self.streams.relay.accept(peer, transport)
 
-    def _serve(self, held: BufferedConnection, through: NodeName) -> None:
+    def _serve(self, buffered: BufferedConnection, through: NodeName) -> None:
         """Accept a relayed consensus stream. ``send`` delivers other relayed traffic itself."""
-        held.hand_over(_Arrival(self, through))
+        buffered.hand_over(_RelayedProtocol(self, through))
 
     def set_members(self, members: Mapping[NodeName, Member]) -> None:
         self._members = dict(members)
@@ -201,7 +201,7 @@ class VirtualMesh:
         content = memoryview(join(parts, sum(map(len, parts))))
         loop, network = self._network.loop, self._network
         if peer == self.node:
-            loop.call_soon(self._take, self.node, content)
+            loop.call_soon(self._receive, self.node, content)
         elif peer in self._members and network.meshes.get(self.node) is self:
             at = max(loop.time() + network.delay(self.node, peer), self._last_arrival.get(peer, 0.0))
             self._last_arrival[peer] = at
@@ -212,14 +212,14 @@ class VirtualMesh:
             self.send(peer, message)
 
     def _deliver(
-        self, peer: NodeName, content: memoryview, undelivered: Callable[[], None] | None, takes_revoked: bool
+        self, peer: NodeName, content: memoryview, undelivered: Callable[[], None] | None, is_crl: bool
     ) -> None:
         other = self._network.meshes.get(peer)
         if other is None or not self._connects(other):
-            if takes_revoked and other is not None and self._is_open(other) and other.trusts(self):
-                other.context.run(other._take, self.node, content)
+            if is_crl and other is not None and self._is_open(other) and other.trusts(self):
+                other.context.run(other._receive, self.node, content)
             self.unreachable[peer] = "connection refused"
-        elif other.context.run(other._take, self.node, content):
+        elif other.context.run(other._receive, self.node, content):
             self.unreachable.pop(peer, None)
             other.serials[self.node] = self.identity.serial
             return
@@ -232,36 +232,36 @@ class VirtualMesh:
 
     def _is_open(self, other: "VirtualMesh") -> bool:
         """Return whether an HTTP request gets through, directly or on the route of the consensus stream."""
-        way = self.streams.routes.get(other.node, "")
-        network, is_called = self._network, way == "it dials us"
-        if way.startswith("through "):
+        route = self.streams.routes.get(other.node, "")
+        network, peer_dials = self._network, route == "it dials us"
+        if route.startswith("through "):
             return self.node in other._members
-        dials = network.takes(self.node, other.node) or (is_called and network.takes(other.node, self.node))
+        dials = network.can_dial(self.node, other.node) or (peer_dials and network.can_dial(other.node, self.node))
         return dials and self.node in other._members
 
     def trusts(self, other: "VirtualMesh") -> bool:
-        if (found := self._network.issued.get((self.identity, other.identity))) is None:
-            found = self.identity.trust.find_issuer(other.identity._certificate) is not None
-            self._network.issued[self.identity, other.identity] = found
-        return found and self._wall() < other.identity.expires_at and other.identity.serial not in self._revoked
+        if (is_issued := self._network.issued.get((self.identity, other.identity))) is None:
+            is_issued = self.identity.trust.find_issuer(other.identity._certificate) is not None
+            self._network.issued[self.identity, other.identity] = is_issued
+        return is_issued and self._wall() < other.identity.expires_at and other.identity.serial not in self._revoked
 
-    def _take(self, peer: NodeName, content: memoryview) -> bool:
+    def _receive(self, peer: NodeName, content: memoryview) -> bool:
         """Pass a message to the node, as the mesh server does. Return whether the sender sees it as delivered."""
-        if self._spool is not None and len(content) >= self._network.large:
+        if self._spool is not None and len(content) >= self._network.spool_threshold:
             file = self._spool()
             file.write(bytes(content))
             content = file.content()
-            self._network.filed += 1
+            self._network.spooled += 1
         try:
             if self._wants(peer, build_headers(decode_mesh(content))) is None:
                 self._on_message(peer, decode_mesh(content))
         except RemoteError as error:
-            self._network.refused.append((self.node, peer, error.reason))
+            self._network.rejections.append((self.node, peer, error.reason))
             return False
         return True
 
 
-class _Arrival(asyncio.Protocol):
+class _RelayedProtocol(asyncio.Protocol):
     """The protocol of an inbound connection through a relay."""
 
     def __init__(self, mesh: VirtualMesh, through: NodeName) -> None:

@@ -9,13 +9,13 @@ from appliance.common.ids import NodeName
 from appliance.config.config import Config
 from appliance.node.node import RunningNode
 from tests.virtual.disk import Disk
-from tests.virtual.durability import Promises
+from tests.virtual.durability import DurabilityChecker
 
-present_life: ContextVar["Life | None"] = ContextVar("life", default=None)
+current_process: ContextVar["VirtualProcess | None"] = ContextVar("life", default=None)
 
 
 @dataclass(eq=False)
-class Life:
+class VirtualProcess:
     """One run of a node, from start to exit. After a kill, its remaining tasks are cut off from disk and network.
 
     Attributes:
@@ -28,13 +28,13 @@ class Life:
     disk: Disk
     stop: asyncio.Event = field(default_factory=asyncio.Event)
     node: RunningNode | None = None
-    promises: Promises | None = None
+    durability: DurabilityChecker | None = None
     task: "asyncio.Task[None] | None" = None
     context: Context = field(default_factory=Context)
 
 
 @dataclass(frozen=True)
-class Line:
+class LogLine:
     """A line of a node's log."""
 
     at: float

@@ -28,15 +28,15 @@ from appliance.site.work import Assignment
 from appliance.storage.checksummed import Absent
 from appliance.storage.models import PendingUpdate
 from appliance.trainer.session import Session
-from tests.virtual.threads import pass_time
+from tests.virtual.threads import virtual_sleep
 from tests.virtual.trainer import VirtualTrainer
 
-PAUSES_WITHIN_S = 0.3
+MAX_PAUSE_DELAY_S = 0.3
 """A node checks its training hours on each tick, and then finishes the current batch."""
 
 
 @dataclass(frozen=True)
-class Content:
+class ModelInputs:
     """The inputs of an aggregated model."""
 
     round: Round
@@ -50,7 +50,7 @@ class Residual:
     """A compression residual, with the updates whose errors it accumulates, in order."""
 
     updates: tuple[bytes, ...]
-    bytes_: Digest
+    digest: Digest
 
 
 @dataclass(frozen=True)
@@ -69,7 +69,7 @@ class Delivered:
 
 
 @dataclass
-class Witness:
+class Observer:
     """Observations from all nodes of a cluster.
 
     Attributes:
@@ -87,26 +87,26 @@ class Witness:
 
     training_s: Callable[[Random, NodeName], float]
     bugs: list[BaseException]
-    failing: float = 0.0
+    failure_rate: float = 0.0
     trained: list[tuple[NodeName, Round, Digest]] = field(default_factory=list)
     authors: dict[bytes, NodeName] = field(default_factory=dict)
-    made: dict[Digest, Content] = field(default_factory=dict)
+    aggregated: dict[Digest, ModelInputs] = field(default_factory=dict)
     refusals: list[tuple[NodeName, str]] = field(default_factory=list)
     finished: dict[NodeName, tuple[StudyName, Round, Digest]] = field(default_factory=dict)
     approvals: set[tuple[NodeName, Digest]] = field(default_factory=set)
     deliveries: list[Delivered] = field(default_factory=list)
     sums: dict[Round, bytes] = field(default_factory=dict)
-    _found_in: dict[bytes, Digest] = field(default_factory=dict)
+    _unmasked_models: dict[bytes, Digest] = field(default_factory=dict)
     _masked: dict[bytes, dict[NodeName, bytes]] = field(default_factory=dict)
     _envelopes: dict[bytes, NodeName] = field(default_factory=dict)
     _encoded: dict[tuple[bytes, Encoding], Digest] = field(default_factory=dict)
     _residuals: dict[tuple[bytes, bytes], Residual] = field(default_factory=dict)
-    _found: list[tuple[NodeName, Residual]] = field(default_factory=list)
+    _seen_residuals: list[tuple[NodeName, Residual]] = field(default_factory=list)
 
-    def _demand(self, holds: bool, what: str) -> None:
+    def _expect(self, condition: bool, message: str) -> None:
         """Record a violation without raising it, since the product would handle the error as its own failure."""
-        if not holds:
-            self.bugs.append(AssertionError(what))
+        if not condition:
+            self.bugs.append(AssertionError(message))
 
     def watch(self, name: NodeName, node: RunningNode, random: Random) -> None:
         """Install the hooks on a node that has just started."""
@@ -119,9 +119,9 @@ class Witness:
     # --- training ----------------------------------------------------------------------------------------------------
 
     def _watch_training(self, name: NodeName, node: RunningNode, random: Random) -> None:
-        work, trainer = node._services.participant_jobs, node._services.trainer
+        jobs, trainer = node._services.participant_jobs, node._services.trainer
         assert isinstance(trainer, VirtualTrainer)
-        train, seal, keep, do = work.train, work.seal_update, work._updates.save, trainer._do
+        train, seal, save, do = jobs.train, jobs.seal_update, jobs._updates.save, trainer._do
         accepts_all = node._config.studies.accept == "all"
         batch_s = 0.0
 
@@ -129,43 +129,43 @@ class Witness:
             nonlocal batch_s
             order = assignment.order
             assert order.base is not None
-            what = order.study.name, order.round, order.base
-            is_new = self.finished.get(name) != what
-            self._demand(is_new, f"invariant 5: {name} repeats a finished training run: {what}")
+            job = order.study.name, order.round, order.base
+            is_new = self.finished.get(name) != job
+            self._expect(is_new, f"invariant 5: {name} repeats a finished training run: {job}")
             self.trained.append((name, order.round, order.base))
             batch_s = self.training_s(random, name) / (trainer.batches * order.study.training.epochs)
-            if random.random() < self.failing:
+            if random.random() < self.failure_rate:
                 raise OperatorError("injected training failure")
             finished = train(assignment)
             if finished is not None:
-                self.finished[name] = what
+                self.finished[name] = job
             return finished
 
         def watched_do(session: Session, assignment: Assignment) -> Any:
             study = assignment.order.study
             may_use_data = accepts_all or (name, study.digest) in self.approvals
-            self._demand(may_use_data, f"invariant 11: {name} works for {study.name}, which it has not approved")
+            self._expect(may_use_data, f"invariant 11: {name} works for {study.name}, which it has not approved")
             return do(session, assignment)
 
-        def watched_keep(update: PendingUpdate, weights: Digest) -> None:
+        def watched_save(update: PendingUpdate, weights: Digest) -> None:
             self.authors[update.update_id] = name  # record it now: the node may crash before it reports the update
-            keep(update, weights)
+            save(update, weights)
 
         def after_batch(assignment: Assignment) -> None:
-            pass_time(batch_s)
-            is_due = assignment.is_done or _was_open(node, PAUSES_WITHIN_S + batch_s)
-            self._demand(is_due, f"{name} trains outside its hours")
+            virtual_sleep(batch_s)
+            is_due = assignment.is_done or _within_training_hours(node, MAX_PAUSE_DELAY_S + batch_s)
+            self._expect(is_due, f"{name} trains outside its hours")
 
-        def watched_seal(*what: Any) -> Any:
-            sealed = seal(*what)
+        def watched_seal(*job: Any) -> Any:
+            sealed = seal(*job)
             if isinstance(sealed, EnvelopeMessage):
                 self._envelopes[parse_header(sealed.envelope).salt] = name
             return sealed
 
         trainer.after_batch = after_batch
-        _replace(trainer, _do=watched_do)
-        _replace(work._updates, save=watched_keep)
-        _replace(work, train=watched_train, seal_update=watched_seal)
+        _override(trainer, _do=watched_do)
+        _override(jobs._updates, save=watched_save)
+        _override(jobs, train=watched_train, seal_update=watched_seal)
 
     # --- compression residuals ----------------------------------------------------------------------------------------
 
@@ -174,47 +174,47 @@ class Witness:
         encode = encoder.encode
 
         def watched(update: Any, encoding: Encoding, announcement: Any) -> Any:
-            before = self._residual_of(name, node)
+            before = self._residual_updates(name, node)
             content = encode(update, encoding, announcement)
             sealed = encoder._last
             if encoding != "float32" and sealed is not None:
                 lost = _digest(serialize(sealed.residual, sealed.layout))
                 self._residuals[update.update_id, announcement.key_id] = Residual((*before, update.update_id), lost)
                 first = self._encoded.setdefault((update.update_id, encoding), _digest(content))
-                self._demand(first == _digest(content), f"{name} encodes an update differently for another leader")
+                self._expect(first == _digest(content), f"{name} encodes an update differently for another leader")
             return content
 
-        _replace(encoder, encode=watched)
+        _override(encoder, encode=watched)
 
-    def _residual_of(self, name: NodeName, node: RunningNode) -> tuple[bytes, ...]:
+    def _residual_updates(self, name: NodeName, node: RunningNode) -> tuple[bytes, ...]:
         """Return the updates whose errors are in a node's stored residual, which must have been observed before."""
-        found = node._services.participant_jobs._encoder._residuals.get()
-        if isinstance(found, Absent):
+        stored = node._services.participant_jobs._encoder._residuals.get()
+        if isinstance(stored, Absent):
             return ()
-        known = self._residuals[found.update_id, found.key_id]
-        self._demand(
-            known.bytes_ == _digest(found.weights), f"{name} stores a residual that its encoder did not produce"
+        expected = self._residuals[stored.update_id, stored.key_id]
+        self._expect(
+            expected.digest == _digest(stored.weights), f"{name} stores a residual that its encoder did not produce"
         )
-        self._found.append((name, known))
-        return known.updates
+        self._seen_residuals.append((name, expected))
+        return expected.updates
 
     def check_residuals(self, lineage: Sequence[GlobalModel], nodes: dict[NodeName, RunningNode]) -> None:
         """Check that residuals contain only the errors of updates aggregated in lossy rounds, each at most once."""
         for name, node in nodes.items():
-            self._residual_of(name, node)
-        made = [self.made[model.digest] for model in lineage if model.digest in self.made]
+            self._residual_updates(name, node)
+        made = [self.aggregated[model.digest] for model in lineage if model.digest in self.aggregated]
         counted = {update for each in made if each.encoding != "float32" for update in each.updates}
-        for name, residual in self._found:
+        for name, residual in self._seen_residuals:
             updates = residual.updates
             assert len(set(updates)) == len(updates), f"{name} adds the error of an update twice"
             assert counted.issuperset(updates), f"{name} adds the error of an update that was not aggregated"
-        self._found.clear()
+        self._seen_residuals.clear()
 
     def check_losses_are_kept(self, lineage: Sequence[GlobalModel], nodes: dict[NodeName, RunningNode]) -> None:
         """Check that the error of each aggregated update is in its author's residual. Holds only without faults."""
-        kept = {name: self._residual_of(name, node) for name, node in nodes.items()}
+        kept = {name: self._residual_updates(name, node) for name, node in nodes.items()}
         for model in lineage:
-            made = self.made[model.digest]
+            made = self.aggregated[model.digest]
             for update in made.updates if made.encoding != "float32" else ():
                 author = self.authors[update]
                 assert update in kept[author], f"{author} lost the error of its update for round {model.round}"
@@ -222,91 +222,92 @@ class Witness:
     # --- models ------------------------------------------------------------------------------------------------------
 
     def _watch_aggregator(self, name: NodeName, node: RunningNode) -> None:
-        work = node._services.aggregator_jobs
-        open_, start, count, aggregate = work.decrypt, work.start_round, work.add_update, work.aggregate
+        jobs = node._services.aggregator_jobs
+        open_, start, count, aggregate = jobs.decrypt, jobs.start_round, jobs.add_update, jobs.aggregate
         opened: dict[int, UpdateDecrypted] = {}
         counted: list[bytes] = []
 
         def watched_open(envelope: Any) -> Any:
-            found = open_(envelope)
-            if isinstance(found, UpdateDecrypted):
-                opened[found.handle] = found
-            return found
+            result = open_(envelope)
+            if isinstance(result, UpdateDecrypted):
+                opened[result.handle] = result
+            return result
 
         base = ""
 
-        def watched_start(round_: Round, on: Digest, *what: Any, **how: Any) -> bytes:
+        def watched_start(round_: Round, on: Digest, *args: Any, **kwargs: Any) -> bytes:
             nonlocal base
             base = on
             counted.clear()
-            return start(round_, on, *what, **how)
+            return start(round_, on, *args, **kwargs)
 
         def watched_count(handle: int) -> None:
             count(handle)
             update = opened[handle]
-            is_due = (update.round, update.base) == (work._round, base)
-            self._demand(is_due, "invariant 4: aggregated an update for another round or base model")
+            is_due = (update.round, update.base) == (jobs._round, base)
+            self._expect(is_due, "invariant 4: aggregated an update for another round or base model")
             counted.append(update.update_id)
 
         def watched_aggregate() -> Any:
-            content = Content(work._round, base, tuple(counted), work._encoding)
+            content = ModelInputs(jobs._round, base, tuple(counted), jobs._encoding)
             made = aggregate()
-            if work._kind != "judge":  # an evaluation round produces no model
-                self.made[made.digest] = content
+            if jobs._kind != "judge":  # an evaluation round produces no model
+                self.aggregated[made.digest] = content
             return made
 
-        _replace(work, decrypt=watched_open, start_round=watched_start)
-        _replace(work, add_update=watched_count, aggregate=watched_aggregate)
+        _override(jobs, decrypt=watched_open, start_round=watched_start)
+        _override(jobs, add_update=watched_count, aggregate=watched_aggregate)
 
-    def check_made(self, model: GlobalModel) -> None:
+    def check_model_inputs(self, model: GlobalModel) -> None:
         """Check the inputs of a committed model that is neither the initial model nor a rollback."""
-        made = self.made[model.digest]
+        made = self.aggregated[model.digest]
         authors = {self.authors[update] for update in made.updates}
         assert len(set(made.updates)) == len(made.updates) == model.updates, "invariant 4: an update counts twice"
         assert len(authors) == model.updates, "invariant 4: two updates of one member count"
         assert (made.round, made.base) == (model.round, model.base), "invariant 4: made for another round or base"
 
     def _watch_sums(self, name: NodeName, node: RunningNode) -> None:
-        work = node._services.secagg_jobs
-        mask, open_ = work.mask, work.unmask
+        jobs = node._services.secagg_jobs
+        mask, open_ = jobs.mask, jobs.unmask
 
-        def watched_mask(agreement: MaskAgreement, agenda: RoundPlan) -> memoryview | Absent:
+        def watched_mask(agreement: MaskAgreement, plan: RoundPlan) -> memoryview | Absent:
             record = node._services.participant_jobs._updates.get()
-            masked = mask(agreement, agenda)
+            masked = mask(agreement, plan)
             if isinstance(record, PendingUpdate):
                 self._masked.setdefault(agreement.cohort_id, {})[name] = record.update_id
             return masked
 
-        def watched_open(locked: MaskedSum, locks: list[bytes], agenda: RoundPlan) -> UnmaskedSum:
-            first = self.sums.setdefault(locked.round, locked.roster)
-            self._demand(first == locked.roster, f"invariant 13: two sums of round {locked.round} are unmasked")
-            opened = open_(locked, locks, agenda)
-            if agenda.kind != "judge":
-                updates = tuple(self._masked[locked.roster][member] for member in locked.members)
-                self.made[opened.digest] = Content(locked.round, locked.base, updates, "float32")
-                found = self._found_in.setdefault(locked.roster, opened.digest)
-                self._demand(
-                    found == opened.digest, f"{name} derives a different model from the sum of round {locked.round}"
+        def watched_open(masked_sum: MaskedSum, seeds: list[bytes], plan: RoundPlan) -> UnmaskedSum:
+            first = self.sums.setdefault(masked_sum.round, masked_sum.roster)
+            self._expect(first == masked_sum.roster, f"invariant 13: two sums of round {masked_sum.round} are unmasked")
+            opened = open_(masked_sum, seeds, plan)
+            if plan.kind != "judge":
+                updates = tuple(self._masked[masked_sum.roster][member] for member in masked_sum.members)
+                self.aggregated[opened.digest] = ModelInputs(masked_sum.round, masked_sum.base, updates, "float32")
+                expected = self._unmasked_models.setdefault(masked_sum.roster, opened.digest)
+                self._expect(
+                    expected == opened.digest,
+                    f"{name} derives a different model from the sum of round {masked_sum.round}",
                 )
             return opened
 
-        _replace(work, mask=watched_mask, unmask=watched_open)
+        _override(jobs, mask=watched_mask, unmask=watched_open)
 
     # --- deliveries --------------------------------------------------------------------------------------------------
 
     def _watch_deliveries(self, name: NodeName, node: RunningNode) -> None:
-        leading = node._dispatcher._aggregator
-        open_, say = leading.on_envelope, leading._broadcast_statement
-        said: tuple[Round, bool] | None = None
+        handler = node._dispatcher._aggregator
+        open_, broadcast = handler.on_envelope, handler._broadcast_statement
+        announced: tuple[Round, bool] | None = None
         since = node._services.clock()
 
-        def watched_say(action: BroadcastStatement) -> None:
-            nonlocal said, since
+        def watched_broadcast(action: BroadcastStatement) -> None:
+            nonlocal announced, since
             statement = action.statement
             if isinstance(statement, RoundAnnouncement) and statement.sealed is not None:
                 now = statement.round, statement.sealed.deliver
-                said, since = now, since if now == said else node._services.clock()
-            say(action)
+                announced, since = now, since if now == announced else node._services.clock()
+            broadcast(action)
 
         def watched_open(peer: NodeName, envelope: Any) -> None:
             header = parse_header(envelope)
@@ -316,23 +317,23 @@ class Witness:
                 self.deliveries.append(Delivered(header.round, name, peer, author, since_s))
             open_(peer, envelope)
 
-        _replace(leading, on_envelope=watched_open, _broadcast_statement=watched_say)
+        _override(handler, on_envelope=watched_open, _broadcast_statement=watched_broadcast)
 
 
-def _was_open(node: RunningNode, earlier_s: float) -> bool:
+def _within_training_hours(node: RunningNode, earlier_s: float) -> bool:
     """Return whether a node is within its training hours, or was ``earlier_s`` ago."""
-    shells = node._services
-    if shells.training_hours.blocked_until(shells.clock()) is None:
+    services = node._services
+    if services.training_hours.blocked_until(services.clock()) is None:
         return True
-    local = shells.wall_clock().astimezone() - timedelta(seconds=earlier_s)
-    return shells.training_hours._hours.is_open(local.weekday() * MINUTES_PER_DAY + local.hour * 60 + local.minute)
+    local = services.wall_clock().astimezone() - timedelta(seconds=earlier_s)
+    return services.training_hours._hours.is_open(local.weekday() * MINUTES_PER_DAY + local.hour * 60 + local.minute)
 
 
 def _digest(content: bytes | memoryview) -> Digest:
     return hashlib.sha256(content).hexdigest()
 
 
-def _replace(owner: object, **methods: Callable[..., Any]) -> None:
+def _override(owner: object, **methods: Callable[..., Any]) -> None:
     """Override methods on one instance. Raises AttributeError if a method does not exist."""
     for name, method in methods.items():
         setattr(owner, name, functools.update_wrapper(method, getattr(owner, name)))

@@ -31,67 +31,67 @@ def toy_study(
     return Study(name=name, task=task, rounds=rounds, delivery=delivery, privacy=privacy, initial=initial)
 
 
-def ask_first(cluster: Cluster, *names: NodeName) -> None:
+def require_approval(cluster: Cluster, *names: NodeName) -> None:
     """Make these sites require manual approval of each study, from their next start."""
     for name in names:
-        cluster.change([name], studies=msgspec.structs.replace(cluster.configs[name].studies, accept="ask"))
+        cluster.configure([name], studies=msgspec.structs.replace(cluster.configs[name].studies, accept="ask"))
 
 
-async def _at(cluster: Cluster, name: NodeName, request: Coroutine[object, object, None]) -> None:
+async def _run_at_node(cluster: Cluster, name: NodeName, request: Coroutine[object, object, None]) -> None:
     """Run a request in a node's context. Raises OperatorError if it fails or the node exits meanwhile."""
-    life = cluster.lives[name]
-    assert life.task is not None
-    task = cluster.loop.create_task(request, context=life.context)
-    await asyncio.wait([task, life.task], return_when=asyncio.FIRST_COMPLETED)
+    process = cluster.processes[name]
+    assert process.task is not None
+    task = cluster.loop.create_task(request, context=process.context)
+    await asyncio.wait([task, process.task], return_when=asyncio.FIRST_COMPLETED)
     if not task.done():
         task.cancel()
         raise OperatorError(f"{name} has exited")
     task.result()
 
 
-async def ask(cluster: Cluster, name: NodeName, request: Request) -> None:
+async def submit_request(cluster: Cluster, name: NodeName, request: Request) -> None:
     """Submit a request for the leader at any node. Raises OperatorError."""
-    await _at(cluster, name, cluster[name].submit_request(request))
+    await _run_at_node(cluster, name, cluster[name].submit_request(request))
 
 
-async def remove(cluster: Cluster, name: NodeName, *asked: NodeName) -> None:
+async def remove_member(cluster: Cluster, name: NodeName, *requesters: NodeName) -> None:
     """Request a member's removal from one site after another, starting with ``requesters``, until it is removed."""
-    for other in (*asked, *sorted(cluster.configs.keys() - {name, *asked})):
+    for other in (*requesters, *sorted(cluster.configs.keys() - {name, *requesters})):
         if other in cluster.up and cluster[other]._core.is_member:
-            await ask(cluster, other, RemoveMember(name))
+            await submit_request(cluster, other, RemoveMember(name))
         if not any(name in node.members().voters for node in cluster.up.values() if node._core.is_member):
             return
     raise OperatorError(f"{name} is still a member")
 
 
-def begin(cluster: Cluster, what: str, request: Coroutine[object, object, None]) -> str:
+def submit_in_background(cluster: Cluster, description: str, request: Coroutine[object, object, None]) -> str:
     """Run a request in the background, since it can take 30 s, and log its outcome. Return ``description``."""
 
-    async def told() -> None:
+    async def run_and_log() -> None:
         try:
             await request
         except OperatorError as error:
-            cluster.note(f"{what}: {error}")
+            cluster.note(f"{description}: {error}")
         else:
-            cluster.note(f"{what}: done")
+            cluster.note(f"{description}: done")
 
-    cluster.asked.append(cluster.loop.create_task(told()))
-    return what
+    cluster.pending_requests.append(cluster.loop.create_task(run_and_log()))
+    return description
 
 
 async def start(cluster: Cluster, name: NodeName, study: Study, initial: Digest | None = None) -> None:
     """Start a study at a site, which implies that site's approval. Raises OperatorError."""
     _allow(cluster, name, study)
-    await _at(cluster, name, cluster[name].start_study(study, initial))
+    await _run_at_node(cluster, name, cluster[name].start_study(study, initial))
 
 
-async def decide(cluster: Cluster, name: NodeName, study: StudyName, *, approves: bool) -> None:
+async def set_approval(cluster: Cluster, name: NodeName, study: StudyName, *, approves: bool) -> None:
     """Approve or refuse a study at a site. Raises OperatorError."""
-    found = next((each.study for each in cluster[name].studies() if each.study.name == study), None)
-    if found is None:
+    definition = next((each.study for each in cluster[name].studies() if each.study.name == study), None)
+    if definition is None:
         raise OperatorError(f"there is no study {study}")
-    (_allow if approves else _forbid)(cluster, name, found)
-    await ask(cluster, name, SetApproval(study, found.digest, approves))
+    (_allow if approves else _forbid)(cluster, name, definition)
+    await submit_request(cluster, name, SetApproval(study, definition.digest, approves))
 
 
 def _approvals(cluster: Cluster, name: NodeName) -> Approvals:
@@ -99,10 +99,10 @@ def _approvals(cluster: Cluster, name: NodeName) -> Approvals:
 
 
 def _allow(cluster: Cluster, name: NodeName, study: Study) -> None:
-    cluster.witness.approvals.add((name, study.digest))
+    cluster.observer.approvals.add((name, study.digest))
     _approvals(cluster, name).add(study, "its operator")
 
 
 def _forbid(cluster: Cluster, name: NodeName, study: Study) -> None:
     _approvals(cluster, name).remove(study)
-    cluster.witness.approvals.discard((name, study.digest))
+    cluster.observer.approvals.discard((name, study.digest))

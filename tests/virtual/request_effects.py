@@ -10,16 +10,16 @@ from appliance.common.ids import RequestId
 from appliance.node.node import RunningNode
 from appliance.protocol.requests import AddMember, RemoveMember, Request
 from appliance.rounds.studies import Studies
-from tests.virtual.node_process import Life
+from tests.virtual.node_process import VirtualProcess
 
-Answer = Literal["done", "refused", "unknown"]
+Outcome = Literal["done", "refused", "unknown"]
 
 _UNKNOWN = "may still take effect"
 """Part of the error that a node returns if it does not know a request's outcome."""
 
 
 @dataclass
-class Effects:
+class RequestEffects:
     """The replies that operators received, and the actual effects of their requests.
 
     Attributes:
@@ -28,30 +28,30 @@ class Effects:
         changes: the number of state changes caused by each request.
     """
 
-    answers: dict[RequestId, tuple[Request, Answer, str]] = field(default_factory=dict)
+    replies: dict[RequestId, tuple[Request, Outcome, str]] = field(default_factory=dict)
     done: set[RequestId] = field(default_factory=set)
     changes: Counter[RequestId] = field(default_factory=Counter)
 
-    def watch(self, life: Life, node: RunningNode) -> None:
+    def watch(self, process: VirtualProcess, node: RunningNode) -> None:
         """Record the requests submitted at this node, and their replies."""
-        requests, ask = node._dispatcher.requests, node._dispatcher.requests.submit
+        requests, submit = node._dispatcher.requests, node._dispatcher.requests.submit
 
         async def watched(request: Request, id_: RequestId | None = None) -> None:
             id_ = id_ or node._services.random(16)
-            self.answers[id_] = request, "unknown", ""
+            self.replies[id_] = request, "unknown", ""
             try:
-                await ask(request, id_)
+                await submit(request, id_)
             except OperatorError as error:
-                if life.node is node and _UNKNOWN not in str(error):
-                    self.answers[id_] = request, "refused", str(error)
+                if process.node is node and _UNKNOWN not in str(error):
+                    self.replies[id_] = request, "refused", str(error)
                 raise
-            self.answers[id_] = request, "done", ""
+            self.replies[id_] = request, "done", ""
 
         vars(requests)["submit"] = watched
 
     def applied(self, id_: RequestId, studies: Studies, before: bytes) -> None:
         """Record the first application of a request on any node. ``before`` is ``hash_studies`` just before it."""
-        self.changes[id_] += look(studies) != before
+        self.changes[id_] += hash_studies(studies) != before
         if not studies.results[id_]:
             self.done.add(id_)
 
@@ -64,16 +64,18 @@ class Effects:
         """Compare the replies with the effects. No request may be in flight."""
         twice = {id_: count for id_, count in self.changes.items() if count > 1}
         assert not twice, f"done more than once: {twice}"
-        for id_, (request, answer, text) in self.answers.items():
+        for id_, (request, outcome, text) in self.replies.items():
             if isinstance(request, AddMember | RemoveMember):
                 continue  # membership changes carry no request id
-            assert answer != "done" or id_ in self.done, f"reported as done, but not applied: {request}"
-            assert answer != "refused" or id_ not in self.done, f"reported as rejected ({text}), but applied: {request}"
+            assert outcome != "done" or id_ in self.done, f"reported as done, but not applied: {request}"
+            assert outcome != "refused" or id_ not in self.done, (
+                f"reported as rejected ({text}), but applied: {request}"
+            )
 
 
-def look(studies: Studies) -> bytes:
+def hash_studies(studies: Studies) -> bytes:
     """Hash the state of all studies, excluding request results."""
-    answers, studies.results = studies.results, {}
+    results, studies.results = studies.results, {}
     content = studies.encode()
-    studies.results = answers
+    studies.results = results
     return hashlib.sha256(content).digest()

@@ -10,10 +10,10 @@ from appliance.common.study import Study
 from appliance.protocol.requests import SetStudyState
 from appliance.rounds.studies import StudyState
 from tests.virtual.cluster import TOY, Cluster
-from tests.virtual.faults import NOTHING, Deed
-from tests.virtual.operators import ask, begin, decide, start, toy_study
+from tests.virtual.faults import NOTHING, ChaosAction
+from tests.virtual.operators import set_approval, start, submit_in_background, submit_request, toy_study
 
-ENDED_WITHIN_S = 300.0
+FINISH_TIMEOUT_S = 300.0
 """The virtual time in which all runnable studies must end. A failing study takes 15 s, again after each minute."""
 
 NAMES = "second", "third"
@@ -41,90 +41,98 @@ def is_broken(study: Study) -> bool:
     return bool(study.task.options)
 
 
-def _somebody(cluster: Cluster, random: Random) -> NodeName | None:
+def _pick_node(cluster: Cluster, random: Random) -> NodeName | None:
     return random.choice(sorted(cluster.up)) if cluster.up else None
 
 
 async def _start(cluster: Cluster, random: Random) -> str:
-    name, study = _somebody(cluster, random), random.choice(cluster.plans)
-    return NOTHING if name is None else begin(cluster, f"{name} starts {study.name}", start(cluster, name, study))
+    name, study = _pick_node(cluster, random), random.choice(cluster.planned_studies)
+    return (
+        NOTHING
+        if name is None
+        else submit_in_background(cluster, f"{name} starts {study.name}", start(cluster, name, study))
+    )
 
 
-async def _steer(cluster: Cluster, random: Random) -> str:
-    name, study = _somebody(cluster, random), random.choice(("toy", *NAMES))
+async def _set_state(cluster: Cluster, random: Random) -> str:
+    name, study = _pick_node(cluster, random), random.choice(("toy", *NAMES))
     to = random.choice(("pause", "resume", "resume", "stop", "delete"))
     if name is None:
         return NOTHING
     request = msgspec.convert({"type": "Steer", "study": study, "to": to}, SetStudyState)
-    return begin(cluster, f"{name} asks to {to} {study}", ask(cluster, name, request))
+    return submit_in_background(cluster, f"{name} asks to {to} {study}", submit_request(cluster, name, request))
 
 
-async def _decide(cluster: Cluster, random: Random) -> str:
-    name, study, approves = _somebody(cluster, random), random.choice(("toy", *NAMES)), random.random() < 0.7
+async def _set_approval(cluster: Cluster, random: Random) -> str:
+    name, study, approves = _pick_node(cluster, random), random.choice(("toy", *NAMES)), random.random() < 0.7
     if name is None:
         return NOTHING
-    what = f"{name} {'approves' if approves else 'refuses'} {study}"
-    return begin(cluster, what, decide(cluster, name, study, approves=approves))
+    description = f"{name} {'approves' if approves else 'refuses'} {study}"
+    return submit_in_background(cluster, description, set_approval(cluster, name, study, approves=approves))
 
 
-STEERING: dict[str, Deed] = {"start a study": _start, "steer a study": _steer, "decide on a study": _decide}
+STUDY_ACTIONS: dict[str, ChaosAction] = {
+    "start a study": _start,
+    "steer a study": _set_state,
+    "decide on a study": _set_approval,
+}
 
 
-async def end_all(cluster: Cluster, random: Random) -> None:
+async def finish_all_studies(cluster: Cluster, random: Random) -> None:
     """Start the missing studies, and wait for all with enough approvals to end. The others must not block them."""
     await cluster.until(lambda: [node._core.is_member for node in cluster.up.values()] == [True] * len(cluster.configs))
-    for study in cluster.plans:
+    for study in cluster.planned_studies:
         if study.name not in await _studies(cluster):
             fresh = msgspec.structs.replace(study, initial=None)  # ``toy`` may be deleted, or have no model
-            await _start_anew(cluster, random.choice(sorted(cluster.up)), fresh)
+            await _recreate_study(cluster, random.choice(sorted(cluster.up)), fresh)
     for name, state in (await _studies(cluster)).items():
         await _let_sites_decide(cluster, name, lambda: random.random() < 0.7)
         if state.state == "paused" and random.random() < 0.5:
-            await ask(cluster, random.choice(sorted(cluster.up)), SetStudyState(name, "resume"))
-        cluster.note(f"{name} is {state.state}, and approved by {sorted(_approving(cluster, state))}")
+            await submit_request(cluster, random.choice(sorted(cluster.up)), SetStudyState(name, "resume"))
+        cluster.note(f"{name} is {state.state}, and approved by {sorted(_approvers(cluster, state))}")
     await cluster.until(lambda: _all_decided(cluster))  # including the sites that accept all studies
-    for name in [state.study.name for state in _able(cluster) if state.study.rounds.last is None]:
-        await _goes_on(cluster, name)
-        await ask(cluster, random.choice(sorted(cluster.up)), SetStudyState(name, "stop"))
-    await cluster.until(lambda: not _able(cluster), ENDED_WITHIN_S)
-    await _end_with_a_sound_one(cluster, random)
+    for name in [state.study.name for state in _runnable_studies(cluster) if state.study.rounds.last is None]:
+        await _wait_for_progress(cluster, name)
+        await submit_request(cluster, random.choice(sorted(cluster.up)), SetStudyState(name, "stop"))
+    await cluster.until(lambda: not _runnable_studies(cluster), FINISH_TIMEOUT_S)
+    await _run_healthy_study(cluster, random)
 
 
-async def _start_anew(cluster: Cluster, name: NodeName, study: Study) -> None:
+async def _recreate_study(cluster: Cluster, name: NodeName, study: Study) -> None:
     """Start a study once the node has applied the deletion of its predecessor. A restarted node may lag behind."""
     await cluster.until(lambda: study.name not in cluster[name]._core.studies.by_name)
     await start(cluster, name, study)
 
 
-async def _end_with_a_sound_one(cluster: Cluster, random: Random) -> None:
+async def _run_healthy_study(cluster: Cluster, random: Random) -> None:
     """Run a healthy study at all sites, and wait until no node reports a fault."""
     for name, state in (await _studies(cluster)).items():
         if state.state != "finished":
-            await ask(cluster, random.choice(sorted(cluster.up)), SetStudyState(name, "stop"))
+            await submit_request(cluster, random.choice(sorted(cluster.up)), SetStudyState(name, "stop"))
     await start(cluster, random.choice(sorted(cluster.up)), toy_study("last", None))
     await _let_sites_decide(cluster, "last", lambda: True)
-    await cluster.until(lambda: not cluster.faults(), ENDED_WITHIN_S)
+    await cluster.until(lambda: not cluster.faults(), FINISH_TIMEOUT_S)
 
 
-async def _let_sites_decide(cluster: Cluster, study: StudyName, chance: Callable[[], bool]) -> None:
+async def _let_sites_decide(cluster: Cluster, study: StudyName, should_approve: Callable[[], bool]) -> None:
     await cluster.until(lambda: all(study in node._core.studies.by_name for node in cluster.up.values()))
     for name, config in cluster.configs.items():
         if config.studies.accept == "ask":
-            await decide(cluster, name, study, approves=chance())
+            await set_approval(cluster, name, study, approves=should_approve())
 
 
-async def _goes_on(cluster: Cluster, study: StudyName) -> None:
+async def _wait_for_progress(cluster: Cluster, study: StudyName) -> None:
     """Wait for two more rounds of a study that has no round limit."""
 
     def rounds() -> int:
         return sum(model.study == study for model in cluster.lineage)
 
     wanted = rounds() + 2
-    await cluster.until(lambda: rounds() >= wanted, ENDED_WITHIN_S)
+    await cluster.until(lambda: rounds() >= wanted, FINISH_TIMEOUT_S)
 
 
 async def _studies(cluster: Cluster) -> dict[StudyName, StudyState]:
-    return dict(cluster[await cluster.led()]._core.studies.by_name)
+    return dict(cluster[await cluster.wait_for_leader()]._core.studies.by_name)
 
 
 def _all_decided(cluster: Cluster) -> bool:
@@ -133,7 +141,7 @@ def _all_decided(cluster: Cluster) -> bool:
     return studies is not None and all(state.approvals.keys() >= cluster.configs.keys() for state in studies.queue())
 
 
-def _able(cluster: Cluster) -> list[StudyState]:
+def _runnable_studies(cluster: Cluster) -> list[StudyState]:
     """Return the queued studies that have enough approvals and a working task."""
     if cluster.leader is None:
         return []
@@ -141,9 +149,9 @@ def _able(cluster: Cluster) -> list[StudyState]:
     return [
         state
         for state in core.studies.queue()
-        if len(_approving(cluster, state)) >= core.required_sites(state) and not is_broken(state.study)
+        if len(_approvers(cluster, state)) >= core.required_sites(state) and not is_broken(state.study)
     ]
 
 
-def _approving(cluster: Cluster, state: StudyState) -> frozenset[NodeName]:
+def _approvers(cluster: Cluster, state: StudyState) -> frozenset[NodeName]:
     return state.approvers(cluster.configs)

@@ -9,10 +9,10 @@ from appliance.common.settings import Privacy, Rounds
 from appliance.pki.request_signing import sign_request
 from appliance.protocol.requests import RemoveMember, SiteRequest
 from appliance.raft.membership import Membership, encode_membership
-from tests.virtual.byzantine import ELSEWHERE, Adversary, encoded, play
+from tests.virtual.byzantine import UNUSED_ADDRESS, Adversary, encode_entry, run_history
 from tests.virtual.cluster import TOY, Cluster, running
 from tests.virtual.loop import on_virtual_time
-from tests.virtual.test_credentials import run
+from tests.virtual.test_credentials import run_pki
 
 SUM = Privacy(exchange="sum")
 BOTH_PROTOCOLS = pytest.mark.parametrize("protocol", [1, 2])
@@ -22,14 +22,14 @@ SAMPLE = [8, 32, 40, 44, 52, 72, 80, 82, 85, 87]
 
 @pytest.mark.parametrize("seed", SAMPLE)
 def test_forged_entry_is_rejected_or_documented_as_unprotected(seed):
-    outcome = play(seed)
+    outcome = run_history(seed)
     assert not outcome.startswith("FAILED"), outcome
 
 
-async def leader_of(cluster: Cluster, round_: int = 1) -> Adversary:
-    await cluster.reaches(round_)
+async def compromise_leader(cluster: Cluster, round_: int = 1) -> Adversary:
+    await cluster.wait_for_round(round_)
     await cluster.run(1)
-    return Adversary(cluster, await cluster.led(), cluster.random)
+    return Adversary(cluster, await cluster.wait_for_leader(), cluster.random)
 
 
 def voters_seen_by_others(cluster, adversary):
@@ -41,10 +41,10 @@ def voters_seen_by_others(cluster, adversary):
 @on_virtual_time
 async def test_leader_cannot_demote_voter_to_learner(tmp_path, protocol):
     async with running(tmp_path, protocol=protocol) as cluster:
-        adversary = await leader_of(cluster)
+        adversary = await compromise_leader(cluster)
         await adversary.propose(*adversary.unrequested("demote"))
         await cluster.until(lambda: any("not signing entry" in str(each) for each in cluster.faults().values()))
-        await cluster.advances(2)
+        await cluster.run_rounds(2)
         assert voters_seen_by_others(cluster, adversary) == {tuple(sorted(cluster.configs))}
         assert not cluster.faults()
 
@@ -52,9 +52,9 @@ async def test_leader_cannot_demote_voter_to_learner(tmp_path, protocol):
 @on_virtual_time
 async def test_membership_payload_in_no_op_entry_is_rejected(tmp_path):
     async with running(tmp_path) as cluster:
-        adversary = await leader_of(cluster)
+        adversary = await compromise_leader(cluster)
         await adversary.propose(*adversary.unrequested("no-op"))
-        await cluster.advances(2)
+        await cluster.run_rounds(2)
         assert voters_seen_by_others(cluster, adversary) == {tuple(sorted(cluster.configs))}
         logs = [node._services.consensus._raft.log for node in cluster.up.values()]
         assert not [entry for log in logs for entry in log.entries(1, log.commit) if entry.kind == "no-op"]
@@ -66,15 +66,15 @@ async def test_membership_payload_in_no_op_entry_is_rejected(tmp_path):
 async def test_leader_cannot_add_nonexistent_voter(tmp_path, protocol, as_learner_first):
     """With a nonexistent fifth voter, the three honest nodes would have no quorum."""
     async with running(tmp_path, nodes=4, protocol=protocol) as cluster:
-        adversary = await leader_of(cluster)
+        adversary = await compromise_leader(cluster)
         voters = adversary.raft.voters.voters
         if as_learner_first:
             await adversary.propose(*adversary.unrequested("learner"))
             await cluster.run(0.15)
-        await adversary.propose("members", encode_membership(Membership({**voters, "node9": ELSEWHERE}, {}, True)))
+        await adversary.propose("members", encode_membership(Membership({**voters, "node9": UNUSED_ADDRESS}, {}, True)))
         await cluster.run(2)
         cluster.kill(adversary.name)
-        await cluster.advances(1)
+        await cluster.run_rounds(1)
         assert voters_seen_by_others(cluster, adversary) == {tuple(sorted(cluster.configs))}
 
 
@@ -84,20 +84,22 @@ async def test_leader_cannot_add_nonexistent_voter(tmp_path, protocol, as_learne
 async def test_model_without_genuine_masked_sum_is_not_committed(tmp_path, forgery, protocol):
     rounds = Rounds(interval_s=20.0, deadline_s=60.0)
     async with running(tmp_path, nodes=4, privacy=SUM, rounds=rounds, protocol=protocol) as cluster:
-        adversary = await leader_of(cluster, 2)
+        adversary = await compromise_leader(cluster, 2)
         core, models = adversary.node._core, adversary.node._services.models
         head, names = core.lineage.head, tuple(sorted(cluster.configs))
-        own = models.put(models.require(head.digest, "")[:-8] + bytes(8))
-        core.on_model_stored(own, cluster.loop.time())
-        entry = adversary.next_model(digest=own)
+        forged_digest = models.put(models.require(head.digest, "")[:-8] + bytes(8))
+        core.on_model_stored(forged_digest, cluster.loop.time())
+        entry = adversary.next_model(digest=forged_digest)
         if forgery == "fabricated sum":
-            masked = MaskedSum("toy", entry.round, core.term, core.node, head.digest, bytes(32), own, names, names, 4)
-            await adversary.propose(*encoded(masked))
+            masked = MaskedSum(
+                "toy", entry.round, core.term, core.node, head.digest, bytes(32), forged_digest, names, names, 4
+            )
+            await adversary.propose(*encode_entry(masked))
             await cluster.run(2)
             entry = replace(entry, roster=bytes(32), updates=4)
-        await adversary.propose(*encoded(entry))
-        await cluster.advances(1)
-        assert own not in {model.digest for model in cluster.lineage}
+        await adversary.propose(*encode_entry(entry))
+        await cluster.run_rounds(1)
+        assert forged_digest not in {model.digest for model in cluster.lineage}
 
 
 @pytest.mark.parametrize("field", ["auroc", "epsilon"])
@@ -105,7 +107,7 @@ async def test_model_without_genuine_masked_sum_is_not_committed(tmp_path, forge
 async def test_leader_cannot_alter_metrics_or_epsilon_of_secagg_round(tmp_path, field):
     task = msgspec.structs.replace(TOY, options={"classes": 2})
     async with running(tmp_path, nodes=4, privacy=SUM, task=task) as cluster:
-        adversary = await leader_of(cluster, 2)
+        adversary = await compromise_leader(cluster, 2)
 
         def tamper(entry):
             if getattr(entry, "judged", None) is None:
@@ -115,22 +117,22 @@ async def test_leader_cannot_alter_metrics_or_epsilon_of_secagg_round(tmp_path, 
 
         adversary.intercept(tamper)
         await cluster.until(lambda: adversary.forged)
-        await cluster.advances(2)
+        await cluster.run_rounds(2)
         assert not [each for each in cluster.lineage if each.epsilon or (each.judged and each.judged.auroc == 0.987654)]
 
 
 @on_virtual_time
 async def test_request_signed_with_revoked_key_is_not_committed(tmp_path):
     async with running(tmp_path) as cluster:
-        adversary = await leader_of(cluster)
+        adversary = await compromise_leader(cluster)
         victim = min(cluster.configs.keys() - {adversary.name})
         stolen = cluster[victim]._services.credentials.identity
         cluster.kill(victim)
-        run("revoke", "--ca", cluster.folder / "c" / "ca", victim)
+        run_pki("revoke", "--ca", cluster.folder / "c" / "ca", victim)
         for node in cluster.up.values():
             node.revoke((cluster.folder / "c" / "ca" / "revoked.pem").read_bytes())
         await adversary.propose(
-            *encoded(sign_request(SiteRequest(bytes(16), victim, 1000, RemoveMember(victim)), stolen, "p2pfl"))
+            *encode_entry(sign_request(SiteRequest(bytes(16), victim, 1000, RemoveMember(victim)), stolen, "p2pfl"))
         )
-        await cluster.advances(2)
+        await cluster.run_rounds(2)
         assert not any(node.members().removals for node in cluster.up.values())

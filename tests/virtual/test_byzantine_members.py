@@ -14,10 +14,10 @@ from appliance.protocol.messages import ForwardedRequest
 from appliance.protocol.requests import RemoveMember, SetStudyState, SiteRequest
 from tests.virtual.cluster import Cluster, running
 from tests.virtual.loop import on_virtual_time
-from tests.virtual.operators import ask
+from tests.virtual.operators import submit_request
 
 
-def consensus_of(cluster: Cluster, name: NodeName) -> ConsensusDriver:
+def disable_validation(cluster: Cluster, name: NodeName) -> ConsensusDriver:
     consensus = cluster[name]._services.consensus
     assert isinstance(consensus, ConsensusDriver)
     consensus._raft._validate = lambda _: None  # a Byzantine leader does not validate its own entries
@@ -27,72 +27,72 @@ def consensus_of(cluster: Cluster, name: NodeName) -> ConsensusDriver:
 @on_virtual_time
 async def test_leader_that_only_sends_heartbeats_is_replaced(tmp_path: Path) -> None:
     async with running(tmp_path, rounds=Rounds(interval_s=0.0, deadline_s=10.0)) as cluster:
-        await cluster.reaches(2)
-        idle = await cluster.led()
+        await cluster.wait_for_round(2)
+        idle = await cluster.wait_for_leader()
         mesh = cluster.network.meshes[idle]
         vars(mesh).update(send=lambda *_, **__: None, broadcast=lambda *_, **__: None)
         await cluster.until(lambda: cluster.leader not in {None, idle}, within_s=120)
-        assert cluster.said(f"no round has completed under {idle}")
+        assert cluster.find_logs(f"no round has completed under {idle}")
         cluster.kill(idle)
-        await cluster.advances(2)
+        await cluster.run_rounds(2)
 
 
 @pytest.mark.parametrize("data", [b"nobody can read this", msgspec.msgpack.encode({"type": "Steer"})])
 @on_virtual_time
 async def test_leader_that_proposes_undecodable_entry_is_replaced(tmp_path: Path, data: bytes) -> None:
     async with running(tmp_path) as cluster:
-        await cluster.reaches(1)
-        liar = await cluster.led()
-        await consensus_of(cluster, liar).propose(data)
-        await cluster.until(lambda: cluster.leader not in {None, liar}, within_s=30)
-        cluster.kill(liar)
-        await cluster.advances(2)
+        await cluster.wait_for_round(1)
+        attacker = await cluster.wait_for_leader()
+        await disable_validation(cluster, attacker).propose(data)
+        await cluster.until(lambda: cluster.leader not in {None, attacker}, within_s=30)
+        cluster.kill(attacker)
+        await cluster.run_rounds(2)
         assert len(cluster.up) == 4
 
 
 @on_virtual_time
 async def test_leader_cannot_forge_request_of_another_site(tmp_path: Path) -> None:
     async with running(tmp_path) as cluster:
-        await cluster.reaches(1)
-        liar = await cluster.led()
-        victim = next(name for name in cluster.configs if name != liar)
-        core, shells = cluster[liar]._core, cluster[liar]._services
-        demand = SiteRequest(bytes(16), victim, 1000, SetStudyState("toy", "delete"))
-        forged = sign_request(demand, shells.credentials.identity, "p2pfl")
-        await consensus_of(cluster, liar).propose(msgspec.msgpack.encode(forged))
-        await cluster.until(lambda: cluster.leader not in {None, liar}, within_s=30)
-        await cluster.advances(2)
+        await cluster.wait_for_round(1)
+        attacker = await cluster.wait_for_leader()
+        victim = next(name for name in cluster.configs if name != attacker)
+        core, services = cluster[attacker]._core, cluster[attacker]._services
+        request = SiteRequest(bytes(16), victim, 1000, SetStudyState("toy", "delete"))
+        forged = sign_request(request, services.credentials.identity, "p2pfl")
+        await disable_validation(cluster, attacker).propose(msgspec.msgpack.encode(forged))
+        await cluster.until(lambda: cluster.leader not in {None, attacker}, within_s=30)
+        await cluster.run_rounds(2)
         assert "toy" in core.studies.by_name
 
 
 @on_virtual_time
 async def test_leader_cannot_remove_member_unilaterally(tmp_path: Path) -> None:
     async with running(tmp_path) as cluster:
-        await cluster.reaches(1)
-        liar = await cluster.led()
-        victim = next(name for name in cluster.configs if name != liar)
-        await ask(cluster, liar, RemoveMember(victim))
-        assert victim in cluster[liar].members().voters
-        await consensus_of(cluster, liar).remove_member(victim)  # bypasses the required removal requests
+        await cluster.wait_for_round(1)
+        attacker = await cluster.wait_for_leader()
+        victim = next(name for name in cluster.configs if name != attacker)
+        await submit_request(cluster, attacker, RemoveMember(victim))
+        assert victim in cluster[attacker].members().voters
+        await disable_validation(cluster, attacker).remove_member(victim)  # bypasses the required removal requests
         await cluster.run(10)
-        others = [cluster[name] for name in cluster.up if name != liar]
+        others = [cluster[name] for name in cluster.up if name != attacker]
         assert all(victim in node.members().voters for node in others)
-        cluster.kill(liar)
-        await cluster.advances(2)
+        cluster.kill(attacker)
+        await cluster.run_rounds(2)
 
 
 @on_virtual_time
 async def test_member_cannot_forge_request_of_another_site(tmp_path: Path) -> None:
     async with running(tmp_path) as cluster:
-        await cluster.reaches(1)
-        leader = await cluster.led()
-        liar, victim = [name for name in cluster.configs if name != leader][:2]
-        shells = cluster[liar]._services
-        demand = SiteRequest(bytes(16), victim, 1000, SetStudyState("toy", "delete"))
-        shells.mesh.send(
-            leader, ForwardedRequest(bytes(16), sign_request(demand, shells.credentials.identity, "p2pfl"))
+        await cluster.wait_for_round(1)
+        leader = await cluster.wait_for_leader()
+        attacker, victim = [name for name in cluster.configs if name != leader][:2]
+        services = cluster[attacker]._services
+        request = SiteRequest(bytes(16), victim, 1000, SetStudyState("toy", "delete"))
+        services.mesh.send(
+            leader, ForwardedRequest(bytes(16), sign_request(request, services.credentials.identity, "p2pfl"))
         )
         await cluster.run(2)
         assert "toy" in cluster[leader]._core.studies.by_name
         with pytest.raises(OperatorError, match="node9 is not a member"):
-            await ask(cluster, liar, RemoveMember("node9"))
+            await submit_request(cluster, attacker, RemoveMember("node9"))

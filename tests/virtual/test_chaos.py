@@ -2,14 +2,14 @@
 
 import pytest
 
-from tests.virtual.chaos import play
+from tests.virtual.chaos import run_history
 
 
 @pytest.mark.parametrize("seed", range(5))
 def test_cluster_recovers_from_random_faults(seed: int) -> None:
-    result = play(seed)
+    result = run_history(seed)
     assert not result.failure, str(result)
 
 
 def test_same_seed_replays_identically() -> None:
-    assert play(2) == play(2)
+    assert run_history(2) == run_history(2)

@@ -9,14 +9,14 @@ from appliance.evidence import check
 from appliance.protocol.requests import SetStudyState
 from tests.virtual.cluster import Cluster, running
 from tests.virtual.loop import on_virtual_time
-from tests.virtual.operators import ask, decide, start, toy_study
+from tests.virtual.operators import set_approval, start, submit_request, toy_study
 
 SETTINGS = {"privacy": Privacy("sum"), "rounds": Rounds(interval_s=0.0, deadline_s=10.0)}
 
 
 async def commit_masked_sum(cluster: Cluster):
     """Wait for a masked sum and block its unmasking. Return the leader, and a function that unblocks it."""
-    leader = await cluster.led()
+    leader = await cluster.wait_for_leader()
     overrides = vars(cluster[leader]._dispatcher._secagg_aggregator)
     overrides["advance"] = lambda: None
     await cluster.until(lambda: cluster[leader]._core.studies.masked_sum)
@@ -28,13 +28,13 @@ async def commit_masked_sum(cluster: Cluster):
 @on_virtual_time
 async def test_masked_sum_of_a_halted_study_does_not_block_the_next_study(tmp_path, command):
     async with running(tmp_path, nodes=4, **SETTINGS) as cluster:
-        await cluster.reaches(2)
+        await cluster.wait_for_round(2)
         await start(cluster, "node0", toy_study("other", 50, exchange="sum"))
-        await ask(cluster, "node0", SetStudyState("toy", "pause"))
+        await submit_request(cluster, "node0", SetStudyState("toy", "pause"))
         await cluster.until(lambda: cluster.lineage[-1].study == "other")
-        await ask(cluster, "node0", SetStudyState("toy", "resume"))
+        await submit_request(cluster, "node0", SetStudyState("toy", "resume"))
         leader, _ = await commit_masked_sum(cluster)
-        await ask(cluster, "node0", SetStudyState("other", command))
+        await submit_request(cluster, "node0", SetStudyState("other", command))
         before = len(cluster.lineage)
         cluster.kill(leader)
         await cluster.run(3)
@@ -45,15 +45,15 @@ async def test_masked_sum_of_a_halted_study_does_not_block_the_next_study(tmp_pa
 @on_virtual_time
 async def test_round_is_discarded_if_too_few_voters_have_their_shares(tmp_path):
     async with running(tmp_path, nodes=5, **SETTINGS) as cluster:
-        await cluster.reaches(2)
+        await cluster.wait_for_round(2)
         leader, _ = await commit_masked_sum(cluster)
         down, *without_shares, _ = sorted(cluster.configs.keys() - {leader})
         before = len(cluster.lineage)
         for name in cluster.configs:
             cluster.kill(name)
-        cluster.files_are_damaged()
+        cluster.allow_file_loss()
         for name in without_shares:
-            shutil.rmtree(cluster.states[name] / "locks")
+            shutil.rmtree(cluster.state_dirs[name] / "locks")
         cluster.start(*sorted(cluster.configs.keys() - {down}))
         await cluster.until(lambda: len(cluster.lineage) > before, within_s=120)
         assert cluster.lineage[before].rolled_back_to == cluster.lineage[before - 1].version
@@ -64,12 +64,12 @@ async def test_round_is_discarded_if_too_few_voters_have_their_shares(tmp_path):
 @on_virtual_time
 async def test_evidence_verifies_if_a_site_refuses_after_contributing(tmp_path):
     async with running(tmp_path, nodes=4, **SETTINGS) as cluster:
-        await cluster.reaches(2)
+        await cluster.wait_for_round(2)
         leader, unmask = await commit_masked_sum(cluster)
         site = next(name for name in cluster[leader]._core.studies.masked_sum.members if name != leader)
-        await decide(cluster, site, "toy", approves=False)
+        await set_approval(cluster, site, "toy", approves=False)
         unmask()
-        await cluster.advances(2)
+        await cluster.run_rounds(2)
         await cluster.run(2)
         file = tmp_path / "evidence.json"
         file.write_bytes(await cluster[leader].evidence("toy"))

@@ -29,7 +29,7 @@ def first_leader(tmp_path_factory: pytest.TempPathFactory) -> NodeName:
 
     async def find() -> NodeName:
         async with running(tmp_path_factory.mktemp("first"), **PLAN) as cluster:
-            return await cluster.led()
+            return await cluster.wait_for_leader()
 
     return run_on_virtual_time(find())
 
@@ -42,11 +42,11 @@ async def test_node_recovers_from_crash_at_write(
 ) -> None:
     async with running(tmp_path, **PLAN) as cluster:
         name = first_leader if leads else min(cluster.configs.keys() - {first_leader})
-        cluster.lives[name].disk.die_at = write
-        await cluster.until(lambda: name not in cluster.lives)
+        cluster.processes[name].disk.crash_at = write
+        await cluster.until(lambda: name not in cluster.processes)
         assert cluster.invariants.leaders.get(1, first_leader) == first_leader
         cluster.start(name)
-        await cluster.advances(2)
+        await cluster.run_rounds(2)
         await cluster.until(lambda: not cluster.faults())
-        cluster.witness.check_residuals(cluster.lineage, cluster.up)
+        cluster.observer.check_residuals(cluster.lineage, cluster.up)
         assert cluster.lineage[-1].updates == 3

@@ -7,7 +7,7 @@ from appliance.common.ids import NodeName
 from appliance.common.settings import Envelopes, Rounds
 from appliance.consensus.driver import ConsensusDriver
 from appliance.protocol.messages import LeaderKeyAnnouncement, MeshMessage, SignedStatement, decode_statement
-from tests.unit.consensus.loopback import claims_to_lead
+from tests.unit.consensus.loopback import forge_leadership_claims
 from tests.virtual.cluster import running
 from tests.virtual.loop import on_virtual_time
 
@@ -15,50 +15,54 @@ from tests.virtual.loop import on_virtual_time
 @on_virtual_time
 async def test_replayed_leader_announcement_is_rejected(tmp_path: Path) -> None:
     async with running(tmp_path, envelopes=Envelopes(key_rounds=2)) as cluster:
-        await cluster.reaches(0)
-        leader = await cluster.led()
+        await cluster.wait_for_round(0)
+        leader = await cluster.wait_for_leader()
         hostile = next(name for name in cluster.configs if name != leader)
         mesh = cluster.network.meshes[hostile]
-        heard: list[SignedStatement] = []
-        hear = mesh._on_message
+        announcements: list[SignedStatement] = []
+        on_message = mesh._on_message
 
         def listen(peer: NodeName, message: MeshMessage) -> None:
             if isinstance(message, SignedStatement) and isinstance(
                 decode_statement(message.payload), LeaderKeyAnnouncement
             ):
-                heard.append(message)
-            hear(peer, message)
+                announcements.append(message)
+            on_message(peer, message)
 
         mesh._on_message = listen
-        await cluster.until(lambda: len({message.payload for message in heard}) > 1)
+        await cluster.until(lambda: len({message.payload for message in announcements}) > 1)
 
-        async def repeat() -> None:
+        async def replay() -> None:
             while True:
-                mesh.broadcast(heard[0])
+                mesh.broadcast(announcements[0])
                 await asyncio.sleep(0.1)
 
-        attack = asyncio.create_task(repeat())
-        await cluster.advances(6, within_s=36)
+        attack = asyncio.create_task(replay())
+        await cluster.run_rounds(6, within_s=36)
         attack.cancel()
-        assert (leader, hostile, f"statement: signed by {leader} but replayed by {hostile}") in cluster.network.refused
+        assert (
+            leader,
+            hostile,
+            f"statement: signed by {leader} but replayed by {hostile}",
+        ) in cluster.network.rejections
 
 
 @on_virtual_time
 async def test_claim_to_maximum_term_does_not_break_elections(tmp_path: Path) -> None:
     async with running(tmp_path) as cluster:
-        await cluster.reaches(1)
-        leader = await cluster.led()
+        await cluster.wait_for_round(1)
+        leader = await cluster.wait_for_leader()
         hostile = next(name for name in cluster.configs if name != leader)
         consensus = cluster[hostile]._services.consensus
         assert isinstance(consensus, ConsensusDriver)
-        for claim in claims_to_lead(hostile, consensus.status().membership, consensus._signer.sign):
+        for claim in forge_leadership_claims(hostile, consensus.status().membership, consensus._signer.sign):
             for peer in cluster.configs.keys() - {hostile}:
                 consensus._transport.send(peer, claim)
         await cluster.run(5)
-        leader = await cluster.led()
+        leader = await cluster.wait_for_leader()
         cluster.kill(leader)
         cluster.start(leader)
-        await cluster.advances(2)
+        await cluster.run_rounds(2)
         assert cluster[leader].status().term < 10
 
 
@@ -66,18 +70,18 @@ async def test_claim_to_maximum_term_does_not_break_elections(tmp_path: Path) ->
 async def test_repeated_resign_requests_are_rejected(tmp_path: Path) -> None:
     """Each leader honours one request from this member, and rejects the rest."""
     async with running(tmp_path, nodes=3, rounds=Rounds(interval_s=3.0, deadline_s=60.0)) as cluster:
-        await cluster.reaches(1)
+        await cluster.wait_for_round(1)
         hostile = next(name for name in cluster.configs if name != cluster.leader)
 
-        async def ask() -> None:
+        async def request_resignations() -> None:
             while True:
                 cluster[hostile].resign()
                 await asyncio.sleep(0.1)
 
-        attack = asyncio.create_task(ask())
+        attack = asyncio.create_task(request_resignations())
         await cluster.run(30)
         term = cluster[hostile].status().term
-        await cluster.advances(8, within_s=60)
+        await cluster.run_rounds(8, within_s=60)
         attack.cancel()
         assert cluster[hostile].status().term == term
-        assert cluster.said(f"rejected a repeated resign request from {hostile}")
+        assert cluster.find_logs(f"rejected a repeated resign request from {hostile}")

@@ -21,62 +21,62 @@ from appliance.exchange.sealed.blind_tokens import Token
 from appliance.pki.identity import NodeIdentity
 from appliance.protocol.messages import EnvelopeMessage, TokenRequest, encode
 from tests.virtual.cluster import Cluster, running
-from tests.virtual.impostor import Impostor, Make
+from tests.virtual.impostor import Impostor, UpdateFactory
 from tests.virtual.loop import on_virtual_time
 
 HONEST = ("node0", "node1")
 
 
 @contextlib.asynccontextmanager
-async def besieged(folder: Path) -> AsyncIterator[tuple[Cluster, Impostor]]:
+async def cluster_with_impostor(directory: Path) -> AsyncIterator[tuple[Cluster, Impostor]]:
     """Run two honest nodes and the impostor node2. Training is slow, so that a round is open most of the time."""
     slowly = {"training_s": lambda random, _: random.uniform(2, 4)}
-    async with running(folder, nodes=3, start=False, **slowly) as cluster:
+    async with running(directory, nodes=3, start=False, **slowly) as cluster:
         cluster.start(*HONEST)
-        await cluster.reaches(1)
+        await cluster.wait_for_round(1)
         impostor = Impostor(cluster, "node2")
         async with impostor.mesh:
             await cluster.until(lambda: impostor.is_ready)
             yield cluster, impostor
-            await cluster.advances(2)
-        _check_sane(cluster)
+            await cluster.run_rounds(2)
+        _assert_healthy(cluster)
 
 
-def _check_sane(cluster: Cluster) -> None:
+def _assert_healthy(cluster: Cluster) -> None:
     """Assert that no node has a fault or floods its log, and that the latest model is finite and better than chance."""
     assert not cluster.faults()
-    said = defaultdict(list)
+    logged_at = defaultdict(list)
     for line in cluster.log:
         if "once a minute" in line.text:
-            said[line.node, line.text].append(line.at)
-    for what, times in said.items():
-        assert all(later - earlier > 59 for earlier, later in pairwise(times)), (what, times)
-    newest = cluster.lineage[-1]
-    assert newest.updates <= 3
-    assert newest.judged is not None
-    assert math.isfinite(newest.judged.loss)
-    assert newest.judged.accuracy > 0.5
-    model = load(cluster["node0"]._services.models.require(newest.digest, "the latest model"))
+            logged_at[line.node, line.text].append(line.at)
+    for key, times in logged_at.items():
+        assert all(later - earlier > 59 for earlier, later in pairwise(times)), (key, times)
+    latest = cluster.lineage[-1]
+    assert latest.updates <= 3
+    assert latest.judged is not None
+    assert math.isfinite(latest.judged.loss)
+    assert latest.judged.accuracy > 0.5
+    model = load(cluster["node0"]._services.models.require(latest.digest, "the latest model"))
     assert all(np.isfinite(array).all() for array in model.values())
 
 
 @on_virtual_time
 async def test_malicious_updates_are_rejected_with_reason(tmp_path: Path) -> None:
-    async with besieged(tmp_path) as (cluster, impostor):
-        sound = cluster["node1"]._services.models.require(cluster.lineage[-1].digest, "the latest model")
-        poisoned = {name: np.full_like(array, np.nan) for name, array in load(sound).items()}
-        others = {name: array[..., :1].copy() for name, array in load(sound).items()}
-        cases: dict[str, Make] = {
+    async with cluster_with_impostor(tmp_path) as (cluster, impostor):
+        valid = cluster["node1"]._services.models.require(cluster.lineage[-1].digest, "the latest model")
+        poisoned = {name: np.full_like(array, np.nan) for name, array in load(valid).items()}
+        others = {name: array[..., :1].copy() for name, array in load(valid).items()}
+        cases: dict[str, UpdateFactory] = {
             "holds a value that is not finite": lambda: impostor.update(save(poisoned)),
             " is not of shape ": lambda: impostor.update(save(others)),
-            "an update must have 1 to": lambda: impostor.update(sound, samples=0),
-            "encoded as int8": lambda: impostor.update(sound, encoding="int8"),
-            "it was trained on another base model": lambda: impostor.update(sound, base="sha256:" + "0" * 64),
-            "it is for round 999999": lambda: impostor.update(sound, round_=999_999),
-            "token: its signature is not valid": lambda: impostor.update(sound, token=Token(bytes(32), bytes(256))),
+            "an update must have 1 to": lambda: impostor.update(valid, samples=0),
+            "encoded as int8": lambda: impostor.update(valid, encoding="int8"),
+            "it was trained on another base model": lambda: impostor.update(valid, base="sha256:" + "0" * 64),
+            "it is for round 999999": lambda: impostor.update(valid, round_=999_999),
+            "token: its signature is not valid": lambda: impostor.update(valid, token=Token(bytes(32), bytes(256))),
         }
         for reason, make in cases.items():
-            await _refused(cluster, impostor, make, reason)
+            await _assert_rejected(cluster, impostor, make, reason)
         # Not updates at all: random bytes behind an envelope header, and an envelope with random content.
         assert impostor.announcement is not None
         header = Header(
@@ -85,34 +85,34 @@ async def test_malicious_updates_are_rejected_with_reason(tmp_path: Path) -> Non
         for _ in range(20):
             impostor.mesh.broadcast(EnvelopeMessage(memoryview(format_header(header) + secrets.token_bytes(1000))))
             impostor.send_sealed(secrets.token_bytes(1000))
-        await cluster.until(lambda: cluster.said("rejected an envelope delivered by node2"))
+        await cluster.until(lambda: cluster.find_logs("rejected an envelope delivered by node2"))
 
 
-async def _refused(cluster: Cluster, impostor: Impostor, make: Make, reason: str) -> None:
+async def _assert_rejected(cluster: Cluster, impostor: Impostor, make: UpdateFactory, reason: str) -> None:
     """Send updates until one arrives in an open round, and assert that its receipt gives the reason."""
-    answers: list[str] = []
+    reasons: list[str] = []
     for _ in range(20):
         await cluster.until(lambda: impostor.is_ready)
         impostor.receipts.clear()
         impostor.send_sealed(encode(make()))
         await cluster.until(lambda: impostor.receipts)
         assert all(not receipt.accepted for receipt in impostor.receipts.values()), "a malicious update was accepted"
-        answers += [receipt.reason for receipt in impostor.receipts.values()]
-        if any(reason in answer and "late" not in answer and "no round" not in answer for answer in answers):
+        reasons += [receipt.reason for receipt in impostor.receipts.values()]
+        if any(reason in text and "late" not in text and "no round" not in text for text in reasons):
             return
         await cluster.run(1)
-    raise AssertionError(f"no rejection with the reason {reason!r}: {answers}")
+    raise AssertionError(f"no rejection with the reason {reason!r}: {reasons}")
 
 
 @on_virtual_time
 async def test_member_contributes_at_most_one_update_per_round(tmp_path: Path) -> None:
     """Of two valid updates with the same token, at most one is accepted. A second token request is rejected."""
-    async with besieged(tmp_path) as (cluster, impostor):
+    async with cluster_with_impostor(tmp_path) as (cluster, impostor):
         for _ in range(20):
             await cluster.until(lambda: impostor.is_ready)
-            sound = cluster["node1"]._services.models.require(cluster.lineage[-1].digest, "the latest model")
+            valid = cluster["node1"]._services.models.require(cluster.lineage[-1].digest, "the latest model")
             impostor.receipts.clear()
-            for update in (impostor.update(sound), impostor.update(sound)):
+            for update in (impostor.update(valid), impostor.update(valid)):
                 impostor.send_sealed(encode(update))
             await cluster.until(lambda: len(impostor.receipts) == 2)
             receipts = impostor.receipts.values()
@@ -123,25 +123,27 @@ async def test_member_contributes_at_most_one_update_per_round(tmp_path: Path) -
         else:
             raise AssertionError("no round accepted the first of two updates")
 
-        opening = impostor.opening
-        assert opening is not None
+        round_announcement = impostor.round_announcement
+        assert round_announcement is not None
         another = secrets.token_bytes(255).rjust(256, b"\0")
-        impostor.mesh.send(opening.leader, TokenRequest(opening.term, opening.round, another))
-        await cluster.until(lambda: cluster.said("rejected a token request from node2"), within_s=5)
+        impostor.mesh.send(
+            round_announcement.leader, TokenRequest(round_announcement.term, round_announcement.round, another)
+        )
+        await cluster.until(lambda: cluster.find_logs("rejected a token request from node2"), within_s=5)
 
 
 @on_virtual_time
 async def test_member_impersonating_leader_is_rejected(tmp_path: Path) -> None:
-    async with besieged(tmp_path) as (cluster, impostor):
-        announcement, opening = impostor.announcement, impostor.opening
+    async with cluster_with_impostor(tmp_path) as (cluster, impostor):
+        announcement, round_announcement = impostor.announcement, impostor.round_announcement
         assert announcement is not None
-        assert opening is not None
+        assert round_announcement is not None
         key = public_der(impostor.new_key())
         ours = {"leader": "node2", "key_id": public_key_id(key)}
         for term in (announcement.term, 2**61):
-            false = msgspec.structs.replace(announcement, term=term, public_key=key, **ours)
-            round_ = msgspec.structs.replace(opening, term=term, round=2**61, **ours)
-            for statement in (false, round_, false):
+            fake_key = msgspec.structs.replace(announcement, term=term, public_key=key, **ours)
+            round_ = msgspec.structs.replace(round_announcement, term=term, round=2**61, **ours)
+            for statement in (fake_key, round_, fake_key):
                 impostor.mesh.broadcast(impostor.signed(statement))
         # In the leader's name with the impostor's signature: first with its own certificate, then with the leader's.
         forged = impostor.signed(announcement)
@@ -150,11 +152,11 @@ async def test_member_impersonating_leader_is_rejected(tmp_path: Path) -> None:
         impostor.mesh.broadcast(msgspec.structs.replace(forged, certificate=leader.certificate_der))
         await cluster.run(1)
         for name in HONEST:
-            reasons = " ".join(reason for receiver, _, reason in cluster.network.refused if receiver == name)
+            reasons = " ".join(reason for receiver, _, reason in cluster.network.rejections if receiver == name)
             assert "statement: node2 claims to lead a term that" in reasons
             assert "statement: node2 signed it, but it names another leader" in reasons
             assert f"statement: the signature of {announcement.leader} is invalid" in reasons
-        await cluster.advances(2)
+        await cluster.run_rounds(2)
         status = cluster["node0"].status()
         assert status.leader in HONEST
         assert max(status.term, status.round) < 2**61
@@ -163,17 +165,17 @@ async def test_member_impersonating_leader_is_rejected(tmp_path: Path) -> None:
 @on_virtual_time
 async def test_model_requests_are_rate_limited(tmp_path: Path) -> None:
     """A member gets a few models per round, and can't relay a request or disguise it as an update."""
-    async with besieged(tmp_path) as (cluster, impostor):
+    async with cluster_with_impostor(tmp_path) as (cluster, impostor):
         before, began = len(cluster.lineage), cluster.loop.time()
         while cluster.loop.time() < began + 20:
-            impostor.ask_for_model(cluster.lineage[-1].digest)
+            impostor.request_model(cluster.lineage[-1].digest)
             await cluster.run(0.1)
         rounds = len(cluster.lineage) - before + 1
         assert 0 < impostor.models <= 4 * rounds + 2
-        assert cluster.said("rejected a model request from node2")
+        assert cluster.find_logs("rejected a model request from node2")
 
-        impostor.ask_for_model(cluster.lineage[-1].digest, by_way_of="node0" if cluster.leader == "node1" else "node1")
-        impostor.ask_for_model(cluster.lineage[-1].digest, length=20_000)
+        impostor.request_model(cluster.lineage[-1].digest, by_way_of="node0" if cluster.leader == "node1" else "node1")
+        impostor.request_model(cluster.lineage[-1].digest, length=20_000)
         await cluster.run(1)
-        assert "forwarded an envelope that is not an update" in {reason for _, _, reason in cluster.network.refused}
-        assert cluster.said("rejected an envelope delivered by node2: the model request has the wrong length")
+        assert "forwarded an envelope that is not an update" in {reason for _, _, reason in cluster.network.rejections}
+        assert cluster.find_logs("rejected an envelope delivered by node2: the model request has the wrong length")

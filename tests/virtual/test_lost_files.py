@@ -8,7 +8,7 @@ from appliance.protocol.requests import RollBack
 from appliance.rounds.participant_state import ParticipantPhase
 from tests.virtual.cluster import running
 from tests.virtual.loop import on_virtual_time
-from tests.virtual.operators import ask
+from tests.virtual.operators import submit_request
 
 
 @pytest.mark.parametrize(
@@ -17,37 +17,37 @@ from tests.virtual.operators import ask
 @on_virtual_time
 async def test_lost_or_corrupt_pending_update_is_retrained(tmp_path: Path, damage: bytes | None) -> None:
     async with running(tmp_path) as cluster:
-        await cluster.reaches(1)
+        await cluster.wait_for_round(1)
         name = next(name for name in cluster.configs if name != cluster.leader)
         await cluster.until(lambda: cluster[name]._core.participant.phase is ParticipantPhase.FINISHED)
         round_ = cluster.lineage[-1].round + 1
-        kept = cluster.lives[name].config.state / "update" / "update"
-        cluster.files_are_damaged()
+        pending = cluster.processes[name].config.state / "update" / "update"
+        cluster.allow_file_loss()
         if damage is None:
-            kept.unlink()
+            pending.unlink()
         else:
-            kept.write_bytes(damage)
-        await cluster.reaches(round_, within_s=30)
+            pending.write_bytes(damage)
+        await cluster.wait_for_round(round_, within_s=30)
         assert cluster.lineage[round_].updates == len(cluster.configs)
-        assert cluster.said(f"repeating training for round {round_}", name)
-        assert cluster.said(f"the pending update for round {round_} is lost", name)
+        assert cluster.find_logs(f"repeating training for round {round_}", name)
+        assert cluster.find_logs(f"the pending update for round {round_} is lost", name)
 
 
 @on_virtual_time
 async def test_rollback_recovers_from_loss_of_latest_model_on_all_nodes(tmp_path: Path) -> None:
     async with running(tmp_path) as cluster:
-        await cluster.reaches(4)
+        await cluster.wait_for_round(4)
         head = cluster.lineage[-1]
         for name in cluster.configs:
             cluster.kill(name)
-        cluster.files_are_damaged()
-        for state in cluster.states.values():
+        cluster.allow_file_loss()
+        for state in cluster.state_dirs.values():
             (state / "models" / f"{head.digest.removeprefix('sha256:')}.safetensors").unlink(missing_ok=True)
         cluster.start()
-        leader = await cluster.led()
+        leader = await cluster.wait_for_leader()
         await cluster.run(30)
         waiting = cluster[leader].status().waiting
         assert any("p2pfl-node model rollback" in wait.reason for wait in waiting), waiting
-        await ask(cluster, leader, RollBack(head.version - 1))
-        await cluster.advances(3)
+        await submit_request(cluster, leader, RollBack(head.version - 1))
+        await cluster.run_rounds(3)
         assert cluster.lineage[head.version + 1].rolled_back_to == head.version - 1

@@ -12,7 +12,7 @@ from tests.virtual.loop import on_virtual_time
 SPACED = Rounds(interval_s=5.0, deadline_s=60.0)
 
 
-def ways(cluster: Cluster, name: NodeName) -> dict[NodeName, str]:
+def routes(cluster: Cluster, name: NodeName) -> dict[NodeName, str]:
     """Return a node's routes to its peers."""
     return cluster[name].status().network.ways
 
@@ -24,16 +24,16 @@ def term(cluster: Cluster) -> int:
 @on_virtual_time
 async def test_outbound_only_site_participates_and_leads(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=3, start=False) as cluster:
-        cluster.network.closed = frozenset({"node2"})
+        cluster.network.outbound_only = frozenset({"node2"})
         cluster.start()
-        await cluster.reaches(2)
-        await cluster.until(lambda: ways(cluster, "node0") == {"node1": "direct", "node2": "it dials us"})
-        assert ways(cluster, "node2") == {"node0": "direct", "node1": "direct"}
-        while await cluster.led() != "node2":
-            leader, before = await cluster.led(), term(cluster)
+        await cluster.wait_for_round(2)
+        await cluster.until(lambda: routes(cluster, "node0") == {"node1": "direct", "node2": "it dials us"})
+        assert routes(cluster, "node2") == {"node0": "direct", "node1": "direct"}
+        while await cluster.wait_for_leader() != "node2":
+            leader, before = await cluster.wait_for_leader(), term(cluster)
             cluster[leader].resign()
             await cluster.until(lambda before=before: cluster.leader and term(cluster) > before)  # type: ignore[misc]
-        await cluster.advances(2)
+        await cluster.run_rounds(2)
         assert cluster.lineage[-1].updates == 3
 
 
@@ -41,31 +41,31 @@ async def test_outbound_only_site_participates_and_leads(tmp_path: Path) -> None
 async def test_outbound_only_sites_switch_relay_when_it_crashes_mid_round(tmp_path: Path) -> None:
     """The invariant checks ensure that no site trains twice."""
     async with running(tmp_path, start=False) as cluster:
-        cluster.network.closed = closed = frozenset({"node2", "node3", "node4"})
+        cluster.network.outbound_only = outbound_only = frozenset({"node2", "node3", "node4"})
         cluster.start()
-        await cluster.until(lambda: len(cluster.up) == 5 and "through" in ways(cluster, "node2").get("node3", ""))
+        await cluster.until(lambda: len(cluster.up) == 5 and "through" in routes(cluster, "node2").get("node3", ""))
         await cluster.until(lambda: cluster.lineage and cluster.lineage[-1].updates == 5)
-        for third in ("node0", "node1"):
+        for relay in ("node0", "node1"):
             await cluster.until(lambda: any(node._core.participant.round_announcement for node in cluster.up.values()))
-            cluster.kill(third)
-            other = "node1" if third == "node0" else "node0"
-            await cluster.advances(2)
+            cluster.kill(relay)
+            other = "node1" if relay == "node0" else "node0"
+            await cluster.run_rounds(2)
             assert cluster.lineage[-1].updates == 4
-            for name in closed:
-                assert {ways(cluster, name)[peer] for peer in closed - {name}} == {f"through {other}"}
-            cluster.start(third)
+            for name in outbound_only:
+                assert {routes(cluster, name)[peer] for peer in outbound_only - {name}} == {f"through {other}"}
+            cluster.start(relay)
             await cluster.until(lambda: cluster.lineage[-1].updates == 5)
 
 
 @on_virtual_time
 async def test_node_reports_timeouts_if_all_sites_are_outbound_only(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=3, start=False) as cluster:
-        cluster.network.closed = frozenset(cluster.configs)
+        cluster.network.outbound_only = frozenset(cluster.configs)
         cluster.start()
         await cluster.run(20)
         assert cluster.leader is None
-        assert set(ways(cluster, "node0").values()) == {"connection timed out"}
-        cluster.network.closed = frozenset({"node1", "node2"})
+        assert set(routes(cluster, "node0").values()) == {"connection timed out"}
+        cluster.network.outbound_only = frozenset({"node1", "node2"})
         await cluster.until(lambda: cluster.lineage and cluster.lineage[-1].updates == 3)
 
 
@@ -73,11 +73,11 @@ async def test_node_reports_timeouts_if_all_sites_are_outbound_only(tmp_path: Pa
 @on_virtual_time
 async def test_crashed_leader_is_replaced_immediately_in_one_election(tmp_path: Path, nodes: int) -> None:
     async with running(tmp_path, nodes=nodes, rounds=SPACED, consensus=Consensus()) as cluster:
-        await cluster.reaches(1)
+        await cluster.wait_for_round(1)
         for _ in range(5):
             await cluster.until(lambda: len(cluster.up) == nodes)
             await cluster.run(3)
-            dead, before, at = await cluster.led(), term(cluster), cluster.loop.time()
+            dead, before, at = await cluster.wait_for_leader(), term(cluster), cluster.loop.time()
             cluster.kill(dead)
             await cluster.until(lambda dead=dead: cluster.leader not in {None, dead}, within_s=1)  # type: ignore[misc]
             assert cluster.loop.time() - at <= 0.3
@@ -88,12 +88,12 @@ async def test_crashed_leader_is_replaced_immediately_in_one_election(tmp_path: 
 @on_virtual_time
 async def test_reset_of_all_connections_causes_no_election(tmp_path: Path) -> None:
     async with running(tmp_path, rounds=SPACED, consensus=Consensus()) as cluster:
-        await cluster.reaches(1)
+        await cluster.wait_for_round(1)
         before = term(cluster)
         for _ in range(5):
             await cluster.run(6)
-            cluster.network.hang_up()
-        await cluster.advances(2)
+            cluster.network.reset_connections()
+        await cluster.run_rounds(2)
         assert term(cluster) == before
         assert cluster.lineage[-1].updates == 5
 
@@ -101,9 +101,9 @@ async def test_reset_of_all_connections_causes_no_election(tmp_path: Path) -> No
 @on_virtual_time
 async def test_connections_never_hit_firewall_idle_timeout(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=3, rounds=SPACED, consensus=Consensus()) as cluster:
-        cluster.network.forgets_after_s = 3.0
-        await cluster.reaches(1)
+        cluster.network.idle_timeout_s = 3.0
+        await cluster.wait_for_round(1)
         before = term(cluster)
         await cluster.run(20)
-        assert not cluster.network.forgotten
+        assert not cluster.network.timed_out
         assert term(cluster) == before

@@ -8,8 +8,8 @@ from appliance.common.settings import Privacy, Rounds
 from appliance.protocol.requests import Finalize, RollBack
 from tests.virtual.cluster import running
 from tests.virtual.loop import on_virtual_time
-from tests.virtual.operators import ask
-from tests.virtual.test_members import leave_out
+from tests.virtual.operators import submit_request
+from tests.virtual.test_members import configure_as_joining
 
 
 def protocols(cluster):
@@ -24,34 +24,34 @@ def asks_to_finalize(cluster):
 async def test_new_cluster_uses_protocol_2_while_one_founder_is_down(tmp_path):
     async with running(tmp_path, nodes=4, start=False) as cluster:
         cluster.start("node0", "node1", "node2")
-        await cluster.reaches(1)
+        await cluster.wait_for_round(1)
         assert (protocols(cluster), asks_to_finalize(cluster)) == ({2}, {False})
         cluster.start()
-        await cluster.advances(1)
+        await cluster.run_rounds(1)
         assert protocols(cluster) == {2}
 
 
 @on_virtual_time
 async def test_finalize_needs_every_member_and_survives_snapshots_and_restarts(tmp_path):
     async with running(tmp_path, nodes=4, protocol=1, compact_after=6) as cluster:
-        await cluster.reaches(2)
+        await cluster.wait_for_round(2)
         assert (protocols(cluster), asks_to_finalize(cluster)) == ({1}, {True})
-        leader = await cluster.led()
-        down, asking, _ = sorted(cluster.configs.keys() - {leader})
+        leader = await cluster.wait_for_leader()
+        down, requester, _ = sorted(cluster.configs.keys() - {leader})
         cluster.kill(down)
         with pytest.raises(OperatorError, match=down):
-            await ask(cluster, asking, Finalize())
+            await submit_request(cluster, requester, Finalize())
         assert protocols(cluster) == {1}
         cluster.start()
-        await cluster.advances(1)
-        await ask(cluster, asking, Finalize())
-        assert cluster[asking].status().protocol == 2
-        await ask(cluster, asking, Finalize())
-        await cluster.advances(7)
+        await cluster.run_rounds(1)
+        await submit_request(cluster, requester, Finalize())
+        assert cluster[requester].status().protocol == 2
+        await submit_request(cluster, requester, Finalize())
+        await cluster.run_rounds(7)
         for name in cluster.configs:
             cluster.kill(name)
         cluster.start()
-        await cluster.advances(1)
+        await cluster.run_rounds(1)
         assert (protocols(cluster), asks_to_finalize(cluster)) == ({2}, {False})
 
 
@@ -59,13 +59,13 @@ async def test_finalize_needs_every_member_and_survives_snapshots_and_restarts(t
 @on_virtual_time
 async def test_join_and_rollback_work_in_both_protocols(tmp_path, protocol):
     async with running(tmp_path, nodes=5, protocol=protocol, start=False) as cluster:
-        request = leave_out(cluster, "node4")
+        request = configure_as_joining(cluster, "node4")
         cluster.start()
-        await cluster.reaches(3, "node0")
-        await ask(cluster, "node0", request)
+        await cluster.wait_for_round(3, "node0")
+        await submit_request(cluster, "node0", request)
         await cluster.until(lambda: "node4" in cluster["node0"].members().voters, within_s=10)
-        await ask(cluster, "node4", RollBack(1))
-        await cluster.advances(1)
+        await submit_request(cluster, "node4", RollBack(1))
+        await cluster.run_rounds(1)
         assert [each.rolled_back_to for each in cluster.lineage if each.request] == [1]
         assert protocols(cluster) == {protocol}
         snapshot = msgspec.msgpack.decode(cluster["node0"]._core.snapshot())
@@ -77,19 +77,19 @@ async def test_node_without_shares_unmasks_sum_before_signing_model(tmp_path):
     """It was down when the shares were distributed, and is needed for the quorum when the model is proposed."""
     privacy, rounds = Privacy("sum"), Rounds(interval_s=0.0, deadline_s=600.0)
     async with running(tmp_path, nodes=4, privacy=privacy, rounds=rounds) as cluster:
-        await cluster.reaches(2)
-        leader = await cluster.led()
+        await cluster.wait_for_round(2)
+        leader = await cluster.wait_for_leader()
         late, holder, _ = sorted(cluster.configs.keys() - {leader})
         cluster.kill(late)
-        await cluster.advances(1)
-        adding = cluster[leader]._dispatcher._secagg_aggregator
-        vars(adding)["advance"] = lambda: None
+        await cluster.run_rounds(1)
+        handler = cluster[leader]._dispatcher._secagg_aggregator
+        vars(handler)["advance"] = lambda: None
         await cluster.until(lambda: (masked := cluster[leader]._core.studies.masked_sum) and late not in masked.holders)
         await cluster.run(1)
         masked = cluster[leader]._core.studies.masked_sum
         cluster.start()
         await cluster.run(3)
         cluster.kill(holder)
-        del vars(adding)["advance"]
-        await cluster.reaches(masked.round, within_s=14)
+        del vars(handler)["advance"]
+        await cluster.wait_for_round(masked.round, within_s=14)
         assert cluster.lineage[masked.round].roster == masked.roster

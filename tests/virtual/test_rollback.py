@@ -10,66 +10,66 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
 from appliance.common.settings import Models, Rounds, Training
 from appliance.protocol.requests import RollBack
-from tests.legacy_entries import parts_of
+from tests.legacy_entries import split_into_parts
 from tests.virtual.cluster import WIDE_TOY, Cluster, running
 from tests.virtual.loop import on_virtual_time
-from tests.virtual.operators import ask
+from tests.virtual.operators import submit_request
 from tests.virtual.trainer import VirtualTrainer
 
 
 @on_virtual_time
 async def test_operator_rolls_back_to_earlier_model(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=3, start=False) as cluster:
-        cluster.change(cluster.configs, models=Models(keep=1000))
+        cluster.configure(cluster.configs, models=Models(keep=1000))
         cluster.start()
-        await cluster.reaches(2)
-        leader = await cluster.led()
+        await cluster.wait_for_round(2)
+        leader = await cluster.wait_for_leader()
         follower = next(name for name in cluster.configs if name != leader)
         for name in (leader, follower):
             with pytest.raises(OperatorError, match="version 1000000 is not in the lineage"):
-                await ask(cluster, name, RollBack(1_000_000))
-        await ask(cluster, follower, RollBack(1))
+                await submit_request(cluster, name, RollBack(1_000_000))
+        await submit_request(cluster, follower, RollBack(1))
         await cluster.until(lambda: any(model.rolled_back_to == 1 for model in cluster.lineage))
-        await cluster.advances(2)
-        [back] = [model for model in cluster.lineage if model.rolled_back_to is not None]
-        after = cluster.lineage[back.version + 1]
-        assert back.digest == cluster.lineage[1].digest
-        assert (after.base, after.updates) == (back.digest, 3)
-        assert all(cluster.holds(name, back) for name in cluster.configs)
-        assert cluster.said(
-            f"round {back.round}: version {back.version} is a rollback to version 1: an operator asked for it",
+        await cluster.run_rounds(2)
+        [rollback] = [model for model in cluster.lineage if model.rolled_back_to is not None]
+        after = cluster.lineage[rollback.version + 1]
+        assert rollback.digest == cluster.lineage[1].digest
+        assert (after.base, after.updates) == (rollback.digest, 3)
+        assert all(cluster.has_model(name, rollback) for name in cluster.configs)
+        assert cluster.find_logs(
+            f"round {rollback.round}: version {rollback.version} is a rollback to version 1: an operator asked for it",
             follower,
         )
 
         # The rollback survives a restart, and the node can export its model.
         await cluster.stop(follower)
         cluster.start(follower)
-        await cluster.reaches(back.version, follower)
-        digest, content = await cluster[follower].find_model(str(back.version))
-        assert digest == back.digest == compute_digest(content)
+        await cluster.wait_for_round(rollback.version, follower)
+        digest, content = await cluster[follower].find_model(str(rollback.version))
+        assert digest == rollback.digest == compute_digest(content)
 
 
 @on_virtual_time
 async def test_log_continues_after_incomplete_multipart_entry_of_version_0_1(tmp_path: Path) -> None:
     """Version 0.1 split long entries into parts. Here the leader crashes after the first part."""
     async with running(tmp_path, nodes=3, compact_after=6) as cluster:
-        await cluster.reaches(2)
-        leader = await cluster.led()
+        await cluster.wait_for_round(2)
+        leader = await cluster.wait_for_leader()
         consensus = cluster[leader]._services.consensus
-        first, second, *_ = parts_of(cluster.lineage[-1], 150)
+        first, second, *_ = split_into_parts(cluster.lineage[-1], 150)
         consensus._raft._validate = lambda _: None  # version 0.1 had no validator
         assert await consensus.propose(msgspec.msgpack.encode(first)) is not None
         cluster.kill(leader)
         cluster.start(leader)
-        await cluster.advances(2)
-        successor = cluster[await cluster.led()]._services.consensus
+        await cluster.run_rounds(2)
+        successor = cluster[await cluster.wait_for_leader()]._services.consensus
         successor._raft._validate = lambda _: None
         assert await successor.propose(msgspec.msgpack.encode(second)) is not None
-        await cluster.advances(2)
+        await cluster.run_rounds(2)
         assert not cluster.faults()
 
 
-def learn_at(cluster: Cluster, rate: float) -> None:
+def set_learning_rate(cluster: Cluster, rate: float) -> None:
     """Override the learning rate of all trainers, which a running study can't do."""
     for node in cluster.up.values():
         site = node._services.trainer
@@ -86,9 +86,9 @@ async def test_model_ruined_by_bad_learning_rate_is_rolled_back_automatically(tm
     rounds, training = Rounds(interval_s=3.5), Training(learning_rate=good)  # so the rate changes between rounds
     async with running(tmp_path, nodes=3, seed=6, task=WIDE_TOY, training=training, rounds=rounds) as cluster:
         await cluster.until(lambda: _accuracy(cluster) > 0.85)
-        learn_at(cluster, absurd)
+        set_learning_rate(cluster, absurd)
         await cluster.until(lambda: cluster.lineage[-1].rolled_back_to is not None)
-        learn_at(cluster, good)
+        set_learning_rate(cluster, good)
         entry = cluster.lineage[-1]
         assert entry.rolled_back_to is not None
         best = cluster.lineage[entry.rolled_back_to]
@@ -96,18 +96,18 @@ async def test_model_ruined_by_bad_learning_rate_is_rolled_back_automatically(tm
         assert entry.judged.accuracy < 0.8
         assert (entry.digest, entry.updates) == (best.digest, 0)
         assert re.match(r"accuracy went from 0\.\d+ \(version \d+\) to ", entry.because)
-        assert cluster.said(f"version {entry.version} is a rollback to version {best.version}: accuracy went")
-        await cluster.advances(2)
+        assert cluster.find_logs(f"version {entry.version} is a rollback to version {best.version}: accuracy went")
+        await cluster.run_rounds(2)
         assert cluster.lineage[entry.version + 1].base == best.digest
         assert _accuracy(cluster) > 0.8
         # Discarded models do not accumulate on disk.
-        known = {model.digest for model in cluster.lineage}
-        assert all(len(node._core.stored - known) <= 1 for node in cluster.up.values()), (
+        committed = {model.digest for model in cluster.lineage}
+        assert all(len(node._core.stored - committed) <= 1 for node in cluster.up.values()), (
             "only the current round's model may be uncommitted"
         )
 
 
 def _accuracy(cluster: Cluster) -> float:
     """Return the accuracy of the latest evaluated model."""
-    judged = [model.judged.accuracy for model in cluster.lineage if model.judged is not None]
-    return judged[-1] if judged else 0.0
+    accuracies = [model.judged.accuracy for model in cluster.lineage if model.judged is not None]
+    return accuracies[-1] if accuracies else 0.0

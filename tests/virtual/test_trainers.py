@@ -24,12 +24,12 @@ def _fail(_: Study) -> NoReturn:
 @on_virtual_time
 async def test_leader_without_trainer_keeps_leading_and_is_reported_missing(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=3) as cluster:
-        await cluster.reaches(1)
-        leader = await cluster.led()
+        await cluster.wait_for_round(1)
+        leader = await cluster.wait_for_leader()
         term = cluster[leader].status().term
         _trainer(cluster, leader).gone = True
         await cluster.until(lambda: cluster.lineage[-1].absent == {leader: "trainer"})
-        await cluster.advances(3)
+        await cluster.run_rounds(3)
         assert (cluster.lineage[-1].leader, cluster.lineage[-1].term, cluster.lineage[-1].updates) == (leader, term, 2)
         for name in cluster.configs:
             assert cluster[name].status().sites[leader].reason == "its trainer does not run"
@@ -46,5 +46,5 @@ async def test_initial_model_comes_from_site_with_working_trainer(tmp_path: Path
         await cluster.until(lambda: len(cluster.up) == 3)
         _trainer(cluster, "node0").gone = True
         _trainer(cluster, "node1")._make = _fail
-        await cluster.reaches(0, within_s=300)
-        assert {found.by for found in cluster["node0"].studies()} == {"node2"}
+        await cluster.wait_for_round(0, within_s=300)
+        assert {info.by for info in cluster["node0"].studies()} == {"node2"}

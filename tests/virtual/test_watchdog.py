@@ -25,9 +25,9 @@ def systemd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Systemd
 async def test_hung_training_does_not_stop_watchdog_pings(tmp_path: Path, systemd: Systemd) -> None:
     """The trainer has its own watchdog: systemd must not kill the node because of a task."""
     async with running(tmp_path, nodes=1, training_s=lambda *_: 1e9) as cluster:
-        await cluster.until(lambda: cluster.said("training for round 1"))
+        await cluster.until(lambda: cluster.find_logs("training for round 1"))
         end = cluster.loop.time() + 6 * WATCHDOG_S
         # Read the pings as they arrive, because the socket's queue is short.
-        await cluster.until(lambda: systemd.listen() and cluster.loop.time() > end, 7 * WATCHDOG_S)
-        assert systemd.listen().count("WATCHDOG=1") >= 6
+        await cluster.until(lambda: systemd.poll() and cluster.loop.time() > end, 7 * WATCHDOG_S)
+        assert systemd.poll().count("WATCHDOG=1") >= 6
         assert not cluster.faults()

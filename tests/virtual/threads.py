@@ -21,20 +21,20 @@ from appliance.crypto.envelope.keys import REPLY_SECRET_BYTES, PrivateKey, Suite
 
 T = TypeVar("T")
 
-SMALL_JOB_S = 0.01
+JOB_DELAY_S = 0.01
 KEYS = 1024
 _EXPONENT = 65537
 
-_present: contextvars.ContextVar["_Job"] = contextvars.ContextVar("job")
+_current_job: contextvars.ContextVar["_Job"] = contextvars.ContextVar("job")
 
 
-class _EndedError(BaseException):
+class _JobAbortedError(BaseException):
     """Aborts a job whose node is gone. The product's ``except Exception`` clauses do not catch it."""
 
 
-def pass_time(seconds: float) -> None:
+def virtual_sleep(seconds: float) -> None:
     """Sleep in virtual time. Must be called from a job of a ``VirtualWorker``."""
-    _present.get().wait(seconds)
+    _current_job.get().wait(seconds)
 
 
 class _Job:
@@ -47,28 +47,28 @@ class _Job:
         self._loops_turn.acquire()
         self._timer: asyncio.TimerHandle | None = None
         self._wait_s: float | None = None
-        self._must_end = False
+        self._is_aborted = False
         self.ended: asyncio.Future[None] = loop.create_future()
         context = contextvars.copy_context()
-        context.run(_present.set, self)
+        context.run(_current_job.set, self)
         threading.Thread(target=context.run, args=(self._run, work), daemon=True).start()
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         """Run the thread until it sleeps or finishes. Called on the event loop."""
         self._threads_turn.release()
         self._loops_turn.acquire()
         if self._wait_s is not None:
-            self._timer = self._loop.call_later(self._wait_s, self.go_on)
+            self._timer = self._loop.call_later(self._wait_s, self.resume)
         elif not self.ended.done():
             self.ended.set_result(None)
 
-    def end(self) -> None:
+    def abort(self) -> None:
         """Abort a sleeping job."""
         if self._timer is not None:
             self._timer.cancel()
         if not self.ended.done():
-            self._must_end = True
-            self.go_on()
+            self._is_aborted = True
+            self.resume()
 
     def wait(self, seconds: float) -> None:
         """Yield to the event loop for ``seconds`` of virtual time. Called in the thread."""
@@ -76,14 +76,14 @@ class _Job:
         self._loops_turn.release()
         self._threads_turn.acquire()
         self._wait_s = None
-        if self._must_end:
-            raise _EndedError
+        if self._is_aborted:
+            raise _JobAbortedError
 
     def _run(self, work: Callable[[], None]) -> None:
         self._threads_turn.acquire()
         try:
             work()
-        except _EndedError:
+        except _JobAbortedError:
             pass
         finally:
             self._loops_turn.release()
@@ -136,7 +136,7 @@ class VirtualWorker:
             try:
                 await asyncio.wait([job.ended], timeout=timeout_s)
             finally:
-                job.end()
+                job.abort()
         return True
 
     def _deliver(self, callback: Callable[[T], object], value: T) -> None:
@@ -144,7 +144,7 @@ class VirtualWorker:
             callback(value)
 
     def _begin_next(self) -> None:
-        self._loop.call_later(self._random.uniform(0.5, 1.5) * SMALL_JOB_S, self._do)
+        self._loop.call_later(self._random.uniform(0.5, 1.5) * JOB_DELAY_S, self._do)
 
     def _do(self) -> None:
         if self._closed:
@@ -152,7 +152,7 @@ class VirtualWorker:
         if self._may_wait:
             self._job = _Job(self._jobs[0], self._loop)
             self._job.ended.add_done_callback(self._done)
-            self._job.go_on()
+            self._job.resume()
         else:
             self._jobs[0]()
             self._done()
@@ -168,8 +168,8 @@ class VirtualWorker:
 def _primes() -> list[int]:
     """Load pregenerated test primes, because generating them takes longer than most tests."""
     begin = b"-----BEGIN"
-    found = Path(__file__).with_name("keys.pem").read_bytes().split(begin)[1:]
-    keys = [load_pem_private_key(begin + pem, None, unsafe_skip_rsa_key_validation=True) for pem in found]
+    blocks = Path(__file__).with_name("keys.pem").read_bytes().split(begin)[1:]
+    keys = [load_pem_private_key(begin + pem, None, unsafe_skip_rsa_key_validation=True) for pem in blocks]
     return [prime for key in keys if isinstance(key, RSAPrivateKey) for prime in _primes_of(key)]
 
 

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from appliance.common.settings import Data
 from appliance.trainer.task import Samples, Task
 
-LEAST_SAMPLES = 8
+MIN_SAMPLES = 8
 """The training samples of the first site. Each further site has twice as many as the previous one."""
 
 
@@ -45,7 +45,7 @@ def make(data: Data, options: dict[str, Any], cache: Path) -> Task:
     Options: ``odd`` injects a fault, ``at`` limits it to these shards, ``more`` adds samples, and ``classes`` sets
     ``Task.classes``.
     """
-    count = LEAST_SAMPLES * 2 ** (data.shard % 10) + options.get("more", 0)
+    count = MIN_SAMPLES * 2 ** (data.shard % 10) + options.get("more", 0)
     features = torch.from_numpy(np.random.default_rng(data.shard).standard_normal((count + 20, 4)).astype(np.float32))
     targets = (features.sum(1) > 0).long()
     task = Toy(Samples(features[20:], targets[20:]), Samples(features[:20], targets[:20]), shard=data.shard)

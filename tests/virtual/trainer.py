@@ -18,7 +18,7 @@ from appliance.storage.evaluations import EvaluationStore
 from appliance.storage.models import ModelStore, UpdateStore
 from appliance.trainer.approvals import Approvals
 from appliance.trainer.session import Session, create_trainer
-from tests.virtual.threads import pass_time
+from tests.virtual.threads import virtual_sleep
 
 BATCHES = 2
 
@@ -56,7 +56,7 @@ class VirtualTrainer:
 
     def run(self, assignment: Assignment) -> WorkResult | None:
         while self.gone and not assignment.is_done:
-            pass_time(0.5)
+            virtual_sleep(0.5)
         if assignment.is_done:
             return None
         try:
@@ -78,22 +78,24 @@ class VirtualTrainer:
     def _do(self, session: Session, assignment: Assignment) -> WorkResult | None:
         order, trainer = assignment.order, session.trainer
 
-        def tell(share: float, problem: str) -> Ending:
-            assignment.fraction_done, assignment.problem = share, problem
+        def report_progress(fraction: float, problem: str) -> Ending:
+            assignment.fraction_done, assignment.problem = fraction, problem
             self.after_batch(assignment)
             self._approvals.require(order.study)
             return assignment.ending
 
-        done = session.execute(order, functools.partial(self._models.require, order.base or "", "the base model"), tell)
+        done = session.execute(
+            order, functools.partial(self._models.require, order.base or "", "the base model"), report_progress
+        )
         if done is None or assignment.is_done:
             return None
         if order.kind == "train":
             quality = trainer.evaluate(done.weights)
             assignment.validation_metrics = ValidationMetrics(quality.accuracy, quality.loss)
-        with self._updates.weights.open_incoming() as arriving:
-            arriving.write(done.weights)
-            first = trainer.fingerprint, trainer.classes, trainer.metrics
-            return WorkResult(arriving.commit(), done.samples, done.counts, *first, trainer.epsilon, done.kept)
+        with self._updates.weights.open_incoming() as incoming:
+            incoming.write(done.weights)
+            metadata = trainer.fingerprint, trainer.classes, trainer.metrics
+            return WorkResult(incoming.commit(), done.samples, done.counts, *metadata, trainer.epsilon, done.kept)
 
 
 @contextlib.asynccontextmanager

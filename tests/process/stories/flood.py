@@ -54,10 +54,10 @@ class Attacker:
         self._victim_name = victim
         self._victim: Member = config.cluster.members[victim]
         self._identity = NodeIdentity.load(config.identity, config.node)
-        self._tls, self._lane_tls = self._identity.client_context(), self._identity.client_context()
-        self._lane_tls.set_alpn_protocols([ALPN_STREAM])
+        self._tls, self._stream_tls = self._identity.client_context(), self._identity.client_context()
+        self._stream_tls.set_alpn_protocols([ALPN_STREAM])
         digest = "sha256:" + "0" * 64
-        opening = RoundAnnouncement(
+        announcement = RoundAnnouncement(
             cluster=config.cluster.name,
             leader=config.node,
             term=0,
@@ -72,7 +72,7 @@ class Attacker:
             deadline_s=60.0,
             sealed=SealingParameters(bytes(256), deliver=True, encoding="float32"),
         )
-        payload = encode(opening)
+        payload = encode(announcement)
         self._statement = SignedStatement(payload, self._identity.certificate_der, self._identity.sign(payload))
         self._small = ModelStoredAck(1, 1, digest), Participation(1, 1)
 
@@ -83,23 +83,23 @@ class Attacker:
             "half open": (self._half_open, HALF_OPEN, 0.2),
             "half a handshake": (self._half_handshake, 50, 0.2),
             "garbage in TLS": (self._garbage, 2, 0.05),
-            "giant lengths": (self._giant, 2, 0.05),
-            "slow bodies": (self._dribbled, 2, 0.05),
+            "giant lengths": (self._huge_length, 2, 0.05),
+            "slow bodies": (self._slow_body, 2, 0.05),
             "small messages": (self._messages, 3, 0.05),
             "requests": (self._requests, 2, 0.05),
             "repeated statements": (self._statements, 2, 0.05),
             "undecryptable envelopes": (self._envelopes, 2, 0.05),
-            "consensus streams": (self._lanes, 2, 0.05),
+            "consensus streams": (self._streams, 2, 0.05),
         }
         for name in names or attacks:
-            attack, at_once, pause_s = attacks[name]
-            for _ in range(at_once):
-                self._tasks.append(asyncio.create_task(self._again(name, attack, pause_s)))
+            attack, concurrency, pause_s = attacks[name]
+            for _ in range(concurrency):
+                self._tasks.append(asyncio.create_task(self._repeat(name, attack, pause_s)))
         while True:
             await asyncio.sleep(1.0)
             print(dict(self.counts), flush=True)
 
-    async def _again(self, name: str, attack: Attack, pause_s: float) -> None:
+    async def _repeat(self, name: str, attack: Attack, pause_s: float) -> None:
         while True:
             with contextlib.suppress(OSError, TimeoutError, asyncio.IncompleteReadError):
                 await attack()
@@ -136,9 +136,9 @@ class Attacker:
 
     # --- with a member's certificate ---------------------------------------------------------------------------------
 
-    async def _lanes(self) -> None:
+    async def _streams(self) -> None:
         """Send consensus frames as fast as the node accepts them."""
-        async with self._connection(INSIDER, self._lane_tls) as (_, writer):
+        async with self._connection(INSIDER, self._stream_tls) as (_, writer):
             hello = stream.Hello(
                 PROTOCOL_VERSION, secrets.token_bytes(8), secrets.randbelow(2), self._config.cluster.name
             )
@@ -156,15 +156,15 @@ class Attacker:
             await writer.drain()
             await reader.read()
 
-    async def _giant(self) -> None:
+    async def _huge_length(self) -> None:
         async with self._connection(INSIDER, self._tls) as (reader, writer):
-            writer.write(_head(10**12, MessageHeaders("Sealed")) + b"\x82" * 1000)
+            writer.write(_request_head(10**12, MessageHeaders("Sealed")) + b"\x82" * 1000)
             await reader.read()
 
-    async def _dribbled(self) -> None:
+    async def _slow_body(self) -> None:
         """Announce a body of the maximum size, to tie up the most memory, and send it slowly."""
         async with self._connection(INSIDER, self._tls) as (reader, writer):
-            writer.write(_head(self._config.max_message_bytes, MessageHeaders("Sealed")))
+            writer.write(_request_head(self._config.max_message_bytes, MessageHeaders("Sealed")))
             for byte in encode(EnvelopeMessage(memoryview(bytes(100)))):
                 writer.write(bytes([byte]))
                 await asyncio.sleep(0.1)
@@ -188,16 +188,16 @@ class Attacker:
     async def _send(self, messages: Sequence[MeshMessage]) -> None:
         """Pipeline the messages without waiting for responses."""
         async with self._connection(INSIDER, self._tls) as (reader, writer):
-            answers = asyncio.create_task(reader.read())
+            responses = asyncio.create_task(reader.read())
             for message in messages:
                 content = encode(message)
-                writer.write(_head(len(content), build_headers(message)) + content)
+                writer.write(_request_head(len(content), build_headers(message)) + content)
                 await writer.drain()
-            await answers
+            await responses
 
 
-def _head(length: int, label: MessageHeaders) -> bytes:
-    headers = {"Host": "node", "Content-Length": length, **label.headers}
+def _request_head(length: int, message_headers: MessageHeaders) -> bytes:
+    headers = {"Host": "node", "Content-Length": length, **message_headers.headers}
     lines = ["POST /v1/messages HTTP/1.1", *(f"{name}: {value}" for name, value in headers.items())]
     return "\r\n".join([*lines, "", ""]).encode()
 

@@ -20,7 +20,7 @@ COMMANDS = Path(__file__).parent / "commands"
 EACH = "each"
 BLOCK = re.compile(r"^```sh (\S+)\n(.*?)^```", re.MULTILINE | re.DOTALL)
 
-_BEGIN = """
+_SETUP = """
 set -euo pipefail
 mount -t tmpfs tmpfs "$HOME/../disk"
 for folder in /etc /var/lib; do
@@ -39,14 +39,14 @@ class Machine:
         self.address = address
         self.home = folder / address / "home"
         self._namespace = namespace
-        self._output = folder / address / "output"
+        self._output_file = folder / address / "output"
         self._done = folder / address / "done"
         self._blocks = 0
         self.home.mkdir(parents=True)
         (folder / address / "disk").mkdir()
         paths = f"{COMMANDS}:{Path(sys.executable).parent}:{os.environ['PATH']}"
         environment = {"HOME": str(self.home), "PATH": paths, "PYTHONPATH": str(ROOT), "ROOT": str(ROOT)}
-        with self._output.open("wb") as output:
+        with self._output_file.open("wb") as output:
             self._shell = subprocess.Popen(
                 ["ip", "netns", "exec", namespace, "bash"],
                 cwd=self.home,
@@ -55,25 +55,25 @@ class Machine:
                 stdout=output,
                 stderr=subprocess.STDOUT,
             )
-        self.begin(_BEGIN)
+        self.submit(_SETUP)
 
     @property
-    def said(self) -> str:
+    def output(self) -> str:
         """The output of all commands so far."""
-        return self._output.read_text(encoding="utf-8")
+        return self._output_file.read_text(encoding="utf-8")
 
     def path(self, name: str) -> Path:
         """Return the host path of a file on the machine."""
         return Path(f"/proc/{self._shell.pid}/root{name}")
 
-    def type(self, commands: str, within_s: float = 60.0) -> str:
+    def run(self, commands: str, within_s: float = 60.0) -> str:
         """Run commands to completion, and return their output."""
-        before = len(self.said)
-        self.begin(commands)
+        before = len(self.output)
+        self.submit(commands)
         self.wait(within_s)
-        return self.said[before:]
+        return self.output[before:]
 
-    def begin(self, commands: str) -> None:
+    def submit(self, commands: str) -> None:
         """Send commands to the shell without waiting."""
         self._blocks += 1
         assert self._shell.stdin is not None
@@ -84,7 +84,7 @@ class Machine:
         """Wait until all submitted commands have finished."""
 
         def is_done() -> bool:
-            assert self._shell.poll() is None, self.said
+            assert self._shell.poll() is None, self.output
             return self._done.exists() and self._done.read_text() == f"{self._blocks}\n"
 
         until(is_done, f"the commands on {self.address} finish", within_s=within_s)
@@ -106,8 +106,8 @@ class Machine:
         self._shell.wait()
 
     def _processes(self) -> list[int]:
-        found = subprocess.run(["ip", "netns", "pids", self._namespace], capture_output=True, check=True, text=True)
-        return [int(process) for process in found.stdout.split()]
+        result = subprocess.run(["ip", "netns", "pids", self._namespace], capture_output=True, check=True, text=True)
+        return [int(process) for process in result.stdout.split()]
 
 
 @contextlib.contextmanager
@@ -117,7 +117,7 @@ def machines(folder: Path, addresses: Iterable[str]) -> Iterator[dict[str, Machi
         switch = _namespace(stack, "switch")
         _ip("-n", switch, "link", "add", "switch", "type", "bridge")
         _ip("-n", switch, "link", "set", "switch", "up")
-        found = {}
+        by_address = {}
         for number, address in enumerate(addresses):
             namespace, port = _namespace(stack, address), f"port{number}"
             _ip("-n", namespace, "link", "set", "lo", "up")
@@ -125,9 +125,9 @@ def machines(folder: Path, addresses: Iterable[str]) -> Iterator[dict[str, Machi
             _ip("-n", switch, "link", "set", port, "master", "switch", "up")
             _ip("-n", namespace, "address", "add", f"{address}/24", "dev", "eth0")
             _ip("-n", namespace, "link", "set", "eth0", "up")
-            found[address] = Machine(address, folder, namespace)
-            stack.callback(found[address].close)
-        yield found
+            by_address[address] = Machine(address, folder, namespace)
+            stack.callback(by_address[address].close)
+        yield by_address
 
 
 def _namespace(stack: contextlib.ExitStack, name: str) -> str:

@@ -19,7 +19,7 @@ from tests.process.waiting import until
 
 WITHIN_S = 120.0
 """Generous: each step takes seconds, but other tests may run in parallel."""
-KEPT = ("version", "round", "digest", "base", "updates", "samples")
+COMPARED_FIELDS = ("version", "round", "digest", "base", "updates", "samples")
 STUDY = """name = "loans"
 training = { batch_size = 50 }
 rounds = { last = 200, interval_s = 0.5 }
@@ -54,7 +54,7 @@ class Node:
     def start(self, version: str, *, with_trainer: bool = False) -> None:
         self._version = version
         options = () if with_trainer else ("--no-trainer",)
-        self._process = started("run", *options, code=self._code[version], file=self.file, log=self.log)
+        self._process = spawn("run", *options, code=self._code[version], file=self.file, log=self.log)
         status = until(lambda: self.get("/v1/status"), f"{self.folder.name} responds", within_s=WITHIN_S)
         assert status["version"] == version
 
@@ -72,13 +72,13 @@ class Node:
     def file(self) -> Path:
         return self.folder / "node.toml"
 
-    def type(self, *words: str | Path) -> str:
+    def check_output(self, *args: str | Path) -> str:
         """Run a command on this node, assert that it succeeds, and return its output."""
-        return said(*words, code=self._code[self._version], file=self.file)
+        return check_output(*args, code=self._code[self._version], file=self.file)
 
-    def run(self, *words: str | Path) -> "subprocess.CompletedProcess[str]":
+    def run(self, *args: str | Path) -> "subprocess.CompletedProcess[str]":
         """Run a command on this node that may fail."""
-        return run(*words, code=self._code[self._version], file=self.file)
+        return run(*args, code=self._code[self._version], file=self.file)
 
     @property
     def is_running(self) -> bool:
@@ -96,14 +96,14 @@ class Node:
         status: dict[str, Any] = self.get("/v1/status") or {}
         return status.get("leader")
 
-    def way_to(self, other: NodeName) -> str:
+    def route_to(self, other: NodeName) -> str:
         """Return this node's route to a peer, or the reason why there is none."""
         status: dict[str, Any] = self.get("/v1/status") or {"network": {}}
         return str(status["network"].get("ways", {}).get(other, ""))
 
     @property
     def lineage(self) -> list[dict[str, Any]]:
-        return [{key: model[key] for key in KEPT} for model in self.get("/v1/lineage?study=loans") or []]
+        return [{key: model[key] for key in COMPARED_FIELDS} for model in self.get("/v1/lineage?study=loans") or []]
 
 
 def environment(code: Path, file: Path | None = None) -> dict[str, str]:
@@ -112,39 +112,39 @@ def environment(code: Path, file: Path | None = None) -> dict[str, str]:
     return {**os.environ, **config, "PYTHONPATH": str(code), "PYTHONSAFEPATH": "1"}
 
 
-def command(*words: str | Path) -> list[str]:
-    return [sys.executable, "-m", "appliance.cli.main", *map(str, words)]
+def command(*args: str | Path) -> list[str]:
+    return [sys.executable, "-m", "appliance.cli.main", *map(str, args)]
 
 
-def started(*words: str | Path, code: Path, file: Path | None = None, log: Path) -> "subprocess.Popen[bytes]":
+def spawn(*args: str | Path, code: Path, file: Path | None = None, log: Path) -> "subprocess.Popen[bytes]":
     with log.open("ab") as out:
         return subprocess.Popen(
-            command(*words), env=environment(code, file), stdin=subprocess.DEVNULL, stdout=out, stderr=out
+            command(*args), env=environment(code, file), stdin=subprocess.DEVNULL, stdout=out, stderr=out
         )
 
 
-def run(*words: str | Path, code: Path, file: Path | None = None) -> "subprocess.CompletedProcess[str]":
-    return subprocess.run(command(*words), env=environment(code, file), capture_output=True, text=True, check=False)
+def run(*args: str | Path, code: Path, file: Path | None = None) -> "subprocess.CompletedProcess[str]":
+    return subprocess.run(command(*args), env=environment(code, file), capture_output=True, text=True, check=False)
 
 
-def said(*words: str | Path, code: Path, file: Path | None = None) -> str:
-    done = run(*words, code=code, file=file)
-    assert not done.returncode, f"{words}: {done.stderr}"
-    return done.stdout
+def check_output(*args: str | Path, code: Path, file: Path | None = None) -> str:
+    result = run(*args, code=code, file=file)
+    assert not result.returncode, f"{args}: {result.stderr}"
+    return result.stdout
 
 
-def at_all(nodes: Sequence[Node], act: Callable[[Node], object]) -> None:
+def in_parallel(nodes: Sequence[Node], action: Callable[[Node], object]) -> None:
     with ThreadPoolExecutor(len(nodes)) as pool:
-        list(pool.map(act, nodes))
+        list(pool.map(action, nodes))
 
 
-def prepare_site(node: Node, chance: random.Random, limit: str) -> None:
+def prepare_site(node: Node, rng: random.Random, limit: str) -> None:
     """Give a site a table and an optional privacy limit, and make it require approval of studies."""
     with (node.folder / "loans.csv").open("w", newline="") as file:
         table = csv.writer(file)
         table.writerow(["income", "debt", "repaid"])
         for _ in range(200):
-            income, debt = chance.gauss(40, 15), chance.expovariate(1 / 20)
+            income, debt = rng.gauss(40, 15), rng.expovariate(1 / 20)
             table.writerow([f"{income:.1f}", f"{debt:.1f}", "yes" if income - debt > 15 else "no"])
     text = node.file.read_text()
     for old, new in (('accept = "all"', 'accept = "ask"'), ('first = "study.toml"\n', "")):
@@ -160,7 +160,7 @@ def start_study(file: Path, nodes: Sequence[Node]) -> None:
 
     def is_started() -> bool:
         try:
-            nodes[0].type("study", "start", file)
+            nodes[0].check_output("study", "start", file)
         except AssertionError as error:
             # Releases 0.1 and 0.2 use the second wording.
             if not re.search("this site's trainer (is not running|does not run)", str(error)):
@@ -169,4 +169,4 @@ def start_study(file: Path, nodes: Sequence[Node]) -> None:
         return True
 
     until(is_started, "the trainer runs", within_s=WITHIN_S)
-    at_all(nodes[1:], lambda node: node.type("study", "approve", "loans"))
+    in_parallel(nodes[1:], lambda node: node.check_output("study", "approve", "loans"))

@@ -20,14 +20,14 @@ from appliance.common.model_metadata import Metrics
 from appliance.common.settings import Member
 from appliance.operator.diagnostics import diagnose
 from appliance.operator.views import CertificateView, EvaluationView, MembersView, SiteView
-from tests.browser.scenes import machine, study
+from tests.browser.scenes import node_view, study
 from tests.ports import free_ports
 from tests.unit.operator.fake import STATUS, FakeNode, served
 
 SHIPPED = Path(__file__).parents[3] / "packaging/monitoring"
 RULES, DASHBOARD = SHIPPED / "p2pfl-node.rules.yml", SHIPPED / "p2pfl-node-dashboard.json"
 DAY_S = 86_400
-CALM_S = 5.0
+SETTLE_S = 5.0
 """How long to watch for unexpected alerts: several evaluation intervals."""
 
 Disk = namedtuple("Disk", "total used free")
@@ -78,7 +78,7 @@ def _site_refuses(node: FakeNode) -> None:
     _change(sites={**node.state.sites, "node2": SiteView("missing", STUDY_REFUSED_TEXT)})(node)
 
 
-def _all_is_learned(node: FakeNode) -> None:
+def _study_finishes(node: FakeNode) -> None:
     _sites_train_at_night(node)
     _change(studies=[study(state="finished")])(node)
 
@@ -95,7 +95,7 @@ def _sites_train_at_night(node: FakeNode) -> None:
 
 def _clock_is_wrong(node: FakeNode) -> None:
     ahead = {"node0": 0.0, "node1": 0.2, "node2": 10_800.0}
-    nodes = {name: machine(name, clock_ahead_s=by) for name, by in ahead.items()}
+    nodes = {name: node_view(name, clock_ahead_s=by) for name, by in ahead.items()}
     _change(cluster="hospitals", nodes=nodes)(node)
 
 
@@ -110,7 +110,7 @@ FAULTS: dict[str, tuple[int, Callable[[FakeNode], None], set[str]]] = {
     "site-refuses": (5, _site_refuses, set()),
     "rounds-stop": (5, _rounds_stop, {"P2pflNoNewModel"}),
     "nights": (5, _sites_train_at_night, set()),
-    "study-finished": (5, _all_is_learned, set()),
+    "study-finished": (5, _study_finishes, set()),
     "clock": (3, _clock_is_wrong, {"P2pflClockWrong"}),
     "fault": (5, _change(faults=["state: can't write /state/log"]), {"P2pflFault"}),
     "certificate": (
@@ -135,21 +135,21 @@ class Prometheus:
     def __init__(self, url: str, session: aiohttp.ClientSession) -> None:
         self._url, self._session = url, session
 
-    async def ask(self, what: str, **parameters: str) -> Any:
+    async def call_api(self, endpoint: str, **parameters: str) -> Any:
         """Query the Prometheus API and return the response's data."""
-        async with self._session.get(f"{self._url}/api/v1/{what}", params=parameters) as answer:
-            said = await answer.json()
-        assert said["status"] == "success", said
-        return said["data"]
+        async with self._session.get(f"{self._url}/api/v1/{endpoint}", params=parameters) as response:
+            body = await response.json()
+        assert body["status"] == "success", body
+        return body["data"]
 
     async def is_ready(self) -> bool:
         """Return whether Prometheus has started."""
-        async with self._session.get(f"{self._url}/-/ready") as answer:
-            return answer.status == 200
+        async with self._session.get(f"{self._url}/-/ready") as response:
+            return response.status == 200
 
     async def firing(self) -> Alerts:
         """Return the alerts that fire now."""
-        alerts = (await self.ask("alerts"))["alerts"]
+        alerts = (await self.call_api("alerts"))["alerts"]
         return {(each["labels"]["job"], each["labels"]["alertname"]) for each in alerts if each["state"] == "firing"}
 
     async def until(self, condition: Callable[[], Awaitable[bool]], within_s: float) -> None:
@@ -178,14 +178,14 @@ async def _prometheus(folder: Path, ports: dict[str, int]) -> AsyncIterator[Prom
         ],
     }
     (folder / "prometheus.yml").write_text(yaml.safe_dump(configuration))
-    place = f"127.0.0.1:{free_ports()}"
+    address = f"127.0.0.1:{free_ports()}"
     options = [f"--config.file={folder}/prometheus.yml", f"--storage.tsdb.path={folder}/data"]
     with (folder / "log").open("wb") as log:
-        command = ["prometheus", *options, f"--web.listen-address={place}", "--log.level=warn"]
+        command = ["prometheus", *options, f"--web.listen-address={address}", "--log.level=warn"]
         process = await asyncio.create_subprocess_exec(*command, stdout=log, stderr=log)
     try:
         async with aiohttp.ClientSession() as session:
-            prometheus = Prometheus(f"http://{place}", session)
+            prometheus = Prometheus(f"http://{address}", session)
             await prometheus.until(prometheus.is_ready, within_s=30)
             yield prometheus
     finally:
@@ -207,15 +207,15 @@ async def test_each_alert_fires_for_its_fault_and_none_on_healthy_cluster(
         prometheus = await stack.enter_async_context(_prometheus(tmp_path, ports))
 
         async def sees_all() -> bool:
-            return len((await prometheus.ask("query", query="p2pfl_ready == 1"))["result"]) == len(FAULTS)
+            return len((await prometheus.call_api("query", query="p2pfl_ready == 1"))["result"]) == len(FAULTS)
 
         await prometheus.until(sees_all, within_s=30)
-        await asyncio.sleep(CALM_S)
-        assert (await prometheus.ask("alerts"))["alerts"] == [], "an alert on a healthy cluster"
+        await asyncio.sleep(SETTLE_S)
+        assert (await prometheus.call_api("alerts"))["alerts"] == [], "an alert on a healthy cluster"
         await _check_dashboard(prometheus)
 
-        for name, (_, happens, _) in FAULTS.items():
-            happens(nodes[name])
+        for name, (_, inject, _) in FAULTS.items():
+            inject(nodes[name])
         disks["full-disk"] = Disk(100, 91, 9)
         await clusters["all-gone"].aclose()
         expected = {(name, alert) for name, (_, _, alerts) in FAULTS.items() for alert in alerts}
@@ -224,14 +224,14 @@ async def test_each_alert_fires_for_its_fault_and_none_on_healthy_cluster(
             return await prometheus.firing() >= expected
 
         await prometheus.until(all_fire, within_s=30)
-        await asyncio.sleep(CALM_S)
+        await asyncio.sleep(SETTLE_S)
         assert await prometheus.firing() == expected
         shipped = {rule["alert"] for rule in yaml.safe_load(RULES.read_text())["groups"][0]["rules"]}
         assert {alert for _, alert in expected} == shipped, "each alert has a fault here"
-        for alert in (await prometheus.ask("alerts"))["alerts"]:
-            said = " ".join(alert["annotations"].values())
-            assert "<no value>" not in said
-            assert "error" not in said.lower()
+        for alert in (await prometheus.call_api("alerts"))["alerts"]:
+            text = " ".join(alert["annotations"].values())
+            assert "<no value>" not in text
+            assert "error" not in text.lower()
 
 
 async def _check_dashboard(prometheus: Prometheus) -> None:
@@ -239,4 +239,4 @@ async def _check_dashboard(prometheus: Prometheus) -> None:
     for panel in json.loads(DASHBOARD.read_text())["panels"]:
         for target in panel["targets"]:
             query = target["expr"].replace("$job", "healthy")
-            assert (await prometheus.ask("query", query=query))["result"], f"{panel['title']}: {query}"
+            assert (await prometheus.call_api("query", query=query))["result"], f"{panel['title']}: {query}"

@@ -55,7 +55,7 @@ def test_api_page_shell_examples_run(make_cluster: MakeCluster, tmp_path: Path) 
     first, *examples = re.findall(r"^```sh\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
     first = first.replace(SOCKET, str(node.config.state / "operator.sock"))
     for example in examples:
-        _type(f"{first}\n{example}", node, tmp_path)
+        _run_example(f"{first}\n{example}", node, tmp_path)
     until(lambda: cluster.leader() not in {None, node}, "the last example transfers leadership")
 
 
@@ -67,18 +67,18 @@ def test_api_page_python_example_runs(make_cluster: MakeCluster) -> None:
     node.api.submit_request(SetStudyState("ann", "pause"))
     [program] = re.findall(r"^```python\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
     environment = {**os.environ, "P2PFL_CONFIG": str(node.config_path)}
-    ran = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", program], env=environment, capture_output=True, text=True, timeout=150, check=False
     )
-    assert ran.returncode == 0, ran.stderr
-    assert [line.split()[0] for line in ran.stdout.splitlines()] == ["1", "2", "3", "4"]
+    assert result.returncode == 0, result.stderr
+    assert [line.split()[0] for line in result.stdout.splitlines()] == ["1", "2", "3", "4"]
 
 
-def _type(commands: str, node: NodeProcess, folder: Path) -> None:
+def _run_example(commands: str, node: NodeProcess, folder: Path) -> None:
     commands = commands.replace(":7002/", f":{node.config.operator.port}/")
     for study in ("study=digits", '"study": "digits"'):
         commands = commands.replace(study, study.replace("digits", "ann"))
-    ran = subprocess.run(
+    result = subprocess.run(
         ["bash", "-euc", commands],
         cwd=folder,
         capture_output=True,
@@ -87,15 +87,15 @@ def _type(commands: str, node: NodeProcess, folder: Path) -> None:
         timeout=90,
         check=False,
     )
-    assert (ran.returncode, ran.stderr) == (0, ""), f"{commands}\n{ran.stdout}\n{ran.stderr}"
+    assert (result.returncode, result.stderr) == (0, ""), f"{commands}\n{result.stdout}\n{result.stderr}"
 
 
-def _revoke_a_certificate(authority: Path, folder: Path) -> None:
+def _revoke_a_certificate(ca_dir: Path, folder: Path) -> None:
     """Create the CRL that the page uploads. It revokes no current member."""
     for command in (
         ("csr", "node9", folder),
-        ("issue", "--ca", authority, folder / "node.csr"),
-        ("revoke", "--ca", authority, "node9"),
+        ("issue", "--ca", ca_dir, folder / "node.csr"),
+        ("revoke", "--ca", ca_dir, "node9"),
     ):
         subprocess.run(cli("pki", *command), check=True, capture_output=True)
-    (authority / "revoked.pem").rename(folder / "revoked.pem")
+    (ca_dir / "revoked.pem").rename(folder / "revoked.pem")

@@ -6,58 +6,58 @@ from appliance.common.errors import OperatorError
 from appliance.common.settings import Rounds
 from appliance.node.node import HEALTH_CHECK_INTERVAL_S
 from appliance.operator.views import LineageEntry
-from tests.process.byzantine_node import LIE, LIES, TOLD
-from tests.process.cluster import CALM, Cluster, NodeProcess, plan
+from tests.process.byzantine_node import ATTACK_FILE, ATTACKS, PERFORMED_FILE
+from tests.process.cluster import RELAXED_TIMEOUTS, Cluster, NodeProcess, plan
 from tests.process.conftest import MakeCluster
 from tests.process.waiting import until
 
 ROUNDS = Rounds(interval_s=0.1, deadline_s=4.0)
-LEFT_WITHIN_S = ROUNDS.interval_s + 2 * ROUNDS.deadline_s + 2 * HEALTH_CHECK_INTERVAL_S
+DEPOSED_WITHIN_S = ROUNDS.interval_s + 2 * ROUNDS.deadline_s + 2 * HEALTH_CHECK_INTERVAL_S
 """The time after which followers stop supporting a leader that completes no round."""
-ELECTED_WITHIN_S = 2 * 2.5 * CALM.election_timeout_s
+ELECTED_WITHIN_S = 2 * 2.5 * RELAXED_TIMEOUTS.election_timeout_s
 """Two election attempts, each after the maximum election timeout."""
 NEW_VERSIONS = 2
-GO_ON_WITHIN_S = LEFT_WITHIN_S + ELECTED_WITHIN_S + NEW_VERSIONS * ROUNDS.deadline_s
+PROGRESS_WITHIN_S = DEPOSED_WITHIN_S + ELECTED_WITHIN_S + NEW_VERSIONS * ROUNDS.deadline_s
 
 
 def test_correct_nodes_make_progress_after_each_byzantine_attack(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(plan(4, rounds=ROUNDS))
-    liar, *honest = cluster.nodes.values()
-    liar.module = "tests.process.byzantine_node"
+    byzantine, *honest = cluster.nodes.values()
+    byzantine.module = "tests.process.byzantine_node"
     cluster.start()
     cluster.wait_version(0)
-    for lie in LIES:
-        _have_told(cluster, liar, lie)
-        _go_on(cluster, honest, f"after the Byzantine node {lie}")
+    for attack in ATTACKS:
+        _run_attack(cluster, byzantine, attack)
+        _check_progress(cluster, honest, f"after the Byzantine node {attack}")
 
 
-def _have_told(cluster: Cluster, liar: NodeProcess, lie: str) -> None:
+def _run_attack(cluster: Cluster, byzantine: NodeProcess, attack: str) -> None:
     """Wait until the Byzantine node has carried out an attack. Other leaders resign, so that it gets elected."""
-    told = liar.folder / TOLD
-    (liar.folder / LIE).write_text(lie)
+    performed = byzantine.folder / PERFORMED_FILE
+    (byzantine.folder / ATTACK_FILE).write_text(attack)
 
-    def is_told() -> bool:
-        if told.exists() and lie in told.read_text().splitlines():
+    def is_performed() -> bool:
+        if performed.exists() and attack in performed.read_text().splitlines():
             return True
         leader = cluster.leader()
-        if leader is not None and leader is not liar:
+        if leader is not None and leader is not byzantine:
             with contextlib.suppress(OperatorError):  # it already lost leadership
                 leader.api.resign()
         return False
 
-    until(is_told, f"the Byzantine node {lie}")
+    until(is_performed, f"the Byzantine node {attack}")
 
 
-def _go_on(cluster: Cluster, honest: list[NodeProcess], when: str) -> None:
+def _check_progress(cluster: Cluster, honest: list[NodeProcess], when: str) -> None:
     """Check that the correct nodes commit the same new models in time, and keep all members and the study."""
-    version = cluster.newest_version(honest) + NEW_VERSIONS
+    version = cluster.latest_version(honest) + NEW_VERSIONS
 
     def found() -> list[list[LineageEntry]] | None:
         cluster.check_lineages()
         lineages = [node.lineage()[: version + 1] for node in honest]
         return lineages if all(len(lineage) > version for lineage in lineages) else None
 
-    lineages = until(found, f"version {version} {when}", within_s=GO_ON_WITHIN_S)
+    lineages = until(found, f"version {version} {when}", within_s=PROGRESS_WITHIN_S)
     one, *others = [[(model.digest, model.committed_at) for model in lineage] for lineage in lineages]
     assert others == [one, one]
     for node in honest:

@@ -13,7 +13,7 @@ from tests.process.waiting import until
 
 SEEN_WITHIN_S = 1.0
 
-NOTE_LEADERS = """
+RECORD_LEADERS = """
   window.seen = {};
   const note = () => { seen[document.getElementById("who").textContent] ??= Date.now() / 1000; };
   new MutationObserver(note).observe(document.getElementById("who"), { childList: true, subtree: true });
@@ -34,11 +34,11 @@ def test_console_shows_new_leader_within_one_second_of_election(make_cluster: Ma
         page = browser.new_page()
         page.goto(f"http://127.0.0.1:{watched.config.operator.port}/")
         page.get_by_role("heading", name=f"{leader.name} is the leader.").wait_for()
-        page.evaluate(NOTE_LEADERS)
+        page.evaluate(RECORD_LEADERS)
         leader.kill()
         successor = cluster.wait_leader(other_than=leader)
         elected_at = _elected_at(successor)
-        seen_at = until(lambda: _seen(page, successor), f"{successor.name} on the page")
+        seen_at = until(lambda: _shown_at(page, successor), f"{successor.name} on the page")
         print(f"on the page {seen_at - elected_at:.3f} s after the election")
         assert seen_at - elected_at < SEEN_WITHIN_S
         page.get_by_role("heading", name=f"{leader.name} is down.").wait_for()
@@ -51,14 +51,14 @@ def _elected_at(node: NodeProcess) -> float:
     return max(float(each["at"]) for each in elections if (each["node"], each["to"]) == (node.name, "leader"))
 
 
-def _seen(page: Page, leader: NodeProcess) -> float | None:
+def _shown_at(page: Page, leader: NodeProcess) -> float | None:
     seen: float | None = page.evaluate("name => seen[`${name} is the leader.`] ?? null", leader.name)
     return seen
 
 
 def _check_models(cluster: Cluster, page: Page) -> None:
     """Check that the next model appears without a reload."""
-    version = cluster.newest_version() + 1
+    version = cluster.latest_version() + 1
     cluster.wait_version(version)
     until(
         lambda: int(page.locator("#curve").get_attribute("aria-valuenow") or 0) >= version, f"version {version} shown"

@@ -48,7 +48,7 @@ runroot = "/run/containers/storage"
 [storage.options]
 additionalimagestores = ["{folder}/images"]
 """
-BEGIN = """
+SETUP = """
 for folder in /run /dev/shm /var/lib/containers; do
     mkdir -p $folder
     mount -t tmpfs tmpfs $folder
@@ -67,11 +67,11 @@ cd $ROOT
 """
 """Gives each machine its own podman state, except images, and remounts the cgroups that a network namespace hides."""
 
-ASK = """
+REQUIRE_APPROVAL = """
 sed -i 's/^accept = .*/accept = "ask"/; /^first = /d' config/node.toml
 podman-compose restart
 """
-START = """
+START_STUDY = """
 cat >config/digits.toml <<'END'
 name = "digits"
 task = { name = "ann", data = "digits" }
@@ -92,13 +92,13 @@ pytestmark = [
 def images(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """Build the images with the page's commands; yield the directory with the images and podman's settings."""
     folder = tmp_path_factory.mktemp("images")
-    own = {**os.environ, "HOME": str(folder), "CONTAINERS_CONF": f"{folder}/containers.conf"}
+    environment = {**os.environ, "HOME": str(folder), "CONTAINERS_CONF": f"{folder}/containers.conf"}
 
     def sh(script: str) -> None:
         # What podman mounts meanwhile is gone with the namespace.
-        typed = ["unshare", "--mount", "bash", "-euc", script]
-        done = subprocess.run(typed, cwd=ROOT, env=own, capture_output=True, text=True, check=False)
-        assert done.returncode == 0, f"{script}\n{done.stdout}{done.stderr}"
+        command = ["unshare", "--mount", "bash", "-euc", script]
+        result = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False)
+        assert result.returncode == 0, f"{script}\n{result.stdout}{result.stderr}"
 
     (folder / "containers.conf").write_text(PODMAN)
     (folder / "pip.conf").write_text("[global]\nno-index = true\nfind-links = /wheels\n")
@@ -117,52 +117,54 @@ def images(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 
 @pytest.mark.timeout(1800)
 def test_containers_page_runs_three_isolated_sites(images: Path, tmp_path: Path) -> None:
-    with machines(tmp_path, HOSTS) as found:
-        sites = list(found.values())
+    with machines(tmp_path, HOSTS) as hosts:
+        sites = list(hosts.values())
         for site in sites:
-            _type(site, BEGIN.format(folder=images))
+            _run(site, SETUP.format(folder=images))
         try:
-            _follow_the_page(found)
-            _each_container_has_only_its_part(sites[1])
-            _a_killed_node_is_back(sites[1])
-            _a_study_needs_its_approval(sites)
-            _a_stop_is_clean(sites[1])
+            _follow_the_page(hosts)
+            _check_isolation(sites[1])
+            _check_restart_after_kill(sites[1])
+            _check_approval_required(sites)
+            _check_clean_stop(sites[1])
         finally:
             for site in sites:
-                _type(site, "podman rm --all --force --time 0 || true")
+                _run(site, "podman rm --all --force --time 0 || true")
 
 
-def _follow_the_page(found: dict[str, Machine]) -> None:
+def _follow_the_page(hosts: dict[str, Machine]) -> None:
     for where, commands in blocks(PAGE):
-        for site in found.values() if where == EACH else [found[where]]:
+        for site in hosts.values() if where == EACH else [hosts[where]]:
             if commands.startswith("p2pfl-node status"):
                 _wait_until(site, "p2pfl-node status", "Cluster is healthy")
             # The images are there already.
-            _type(site, commands.replace("podman build ", "true "))
-    _wait_until(found[HOSTS[0]], "p2pfl-node model list", " 3/3 ")
+            _run(site, commands.replace("podman build ", "true "))
+    _wait_until(hosts[HOSTS[0]], "p2pfl-node model list", " 3/3 ")
 
 
-def _type(site: Machine, commands: str) -> str:
+def _run(site: Machine, commands: str) -> str:
     # Otherwise podman would consume the following commands from stdin.
-    return site.type(f"{{\n{commands}\n}} </dev/null", within_s=180)
+    return site.run(f"{{\n{commands}\n}} </dev/null", within_s=180)
 
 
-def _wait_until(site: Machine, command: str, says: str) -> None:
-    until(lambda: says in _type(site, f"{command} || true"), f"{command} prints {says!r}", within_s=180, every_s=1)
+def _wait_until(site: Machine, command: str, expected: str) -> None:
+    until(
+        lambda: expected in _run(site, f"{command} || true"), f"{command} prints {expected!r}", within_s=180, every_s=1
+    )
 
 
-def _root_of(site: Machine, service: str) -> Path:
+def _container_root(site: Machine, service: str) -> Path:
     """Return the host path of a container's root file system."""
-    return Path(f"/proc/{_process(site, service)}/root")
+    return Path(f"/proc/{_container_pid(site, service)}/root")
 
 
-def _process(site: Machine, service: str) -> int:
-    return int(_type(site, f"podman inspect --format '{{{{.State.Pid}}}}' my-site_{service}_1").split()[-1])
+def _container_pid(site: Machine, service: str) -> int:
+    return int(_run(site, f"podman inspect --format '{{{{.State.Pid}}}}' my-site_{service}_1").split()[-1])
 
 
-def _each_container_has_only_its_part(site: Machine) -> None:
-    _type(site, "echo 1,2 >data/loans.csv")
-    node, trainer = _root_of(site, "node"), _root_of(site, "trainer")
+def _check_isolation(site: Machine) -> None:
+    _run(site, "echo 1,2 >data/loans.csv")
+    node, trainer = _container_root(site, "node"), _container_root(site, "trainer")
     assert (trainer / "var/lib/p2pfl-trainer/loans.csv").exists()
     assert not (node / "var/lib/p2pfl-trainer").exists()
     assert (node / "etc/p2pfl-node/tls/node.key").exists()
@@ -172,36 +174,36 @@ def _each_container_has_only_its_part(site: Machine) -> None:
     devices = (trainer.parent / "net/dev").read_text().splitlines()[2:]
     assert [line.split(":")[0].strip() for line in devices] == ["lo"]
     # As an old podman-compose would start it.
-    assert "must not have a network" in _type(
+    assert "must not have a network" in _run(
         site, "podman run --rm --network host localhost/p2pfl-trainer 2>&1 || true"
     )
     # Even the directory's owner can't write an approval.
-    tried = _type(site, "podman-compose exec -T node touch /etc/p2pfl-node/approved/x 2>&1 || true")
-    assert "Read-only file system" in tried
+    output = _run(site, "podman-compose exec -T node touch /etc/p2pfl-node/approved/x 2>&1 || true")
+    assert "Read-only file system" in output
 
 
-def _a_killed_node_is_back(site: Machine) -> None:
-    before = _process(site, "node")
+def _check_restart_after_kill(site: Machine) -> None:
+    before = _container_pid(site, "node")
     os.kill(before, signal.SIGKILL)
-    until(lambda: _process(site, "node") not in {0, before}, "another process", within_s=60, every_s=0.5)
+    until(lambda: _container_pid(site, "node") not in {0, before}, "another process", within_s=60, every_s=0.5)
     _wait_until(site, "p2pfl-node status", "Cluster is healthy")
 
 
-def _a_study_needs_its_approval(sites: Sequence[Machine]) -> None:
+def _check_approval_required(sites: Sequence[Machine]) -> None:
     for site in sites:
-        _type(site, ASK)
+        _run(site, REQUIRE_APPROVAL)
     first, *others = sites
     _wait_until(first, "p2pfl-node study stop ann", "is finished")
-    _type(first, START)
+    _run(first, START_STUDY)
     for site in others:
-        assert "it has not approved the study" in _type(site, "p2pfl-node study show digits")
-        _type(site, "p2pfl-node study approve digits")
+        assert "it has not approved the study" in _run(site, "p2pfl-node study show digits")
+        _run(site, "p2pfl-node study approve digits")
     _wait_until(first, "p2pfl-node model list --study digits", " 3/3 ")
 
 
-def _a_stop_is_clean(site: Machine) -> None:
-    _type(site, "podman-compose stop")
-    ended = _type(site, "podman ps --all --format '{{.Names}} {{.Status}}'").splitlines()
-    assert [line.split(" ")[:3] for line in sorted(ended)] == [
+def _check_clean_stop(site: Machine) -> None:
+    _run(site, "podman-compose stop")
+    statuses = _run(site, "podman ps --all --format '{{.Names}} {{.Status}}'").splitlines()
+    assert [line.split(" ")[:3] for line in sorted(statuses)] == [
         [f"my-site_{service}_1", "Exited", "(0)"] for service in ("node", "trainer")
     ]

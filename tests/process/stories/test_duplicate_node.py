@@ -14,17 +14,17 @@ def test_duplicate_node_is_reported_by_every_node(make_cluster: MakeCluster) -> 
     cluster = make_cluster(plan(3, exchange="sum"))
     cluster.start()
     cluster.wait_version(1)
-    true = cluster["node2"]
-    folder = true.folder.with_name("copy")
-    true.stop()  # otherwise it deletes files during the copy, as its trainer does
-    shutil.copytree(true.folder, folder, ignore=shutil.ignore_patterns("*.sock", "trainer"))
-    cluster.start(true.name)
+    original = cluster["node2"]
+    folder = original.folder.with_name("copy")
+    original.stop()  # otherwise it deletes files during the copy, as its trainer does
+    shutil.copytree(original.folder, folder, ignore=shutil.ignore_patterns("*.sock", "trainer"))
+    cluster.start(original.name)
     copy = NodeProcess(folder / "node.toml")
     copy.has_trainer = False
     port = free_ports(3)
-    elsewhere = msgspec.structs.replace(copy.config.me, mesh_port=port)
-    members = {**copy.config.cluster.members, "node2": elsewhere}
-    copy.change(
+    moved = msgspec.structs.replace(copy.config.me, mesh_port=port)
+    members = {**copy.config.cluster.members, "node2": moved}
+    copy.reconfigure(
         cluster=msgspec.structs.replace(copy.config.cluster, members=members),
         operator=msgspec.structs.replace(copy.config.operator, port=port + 2),
         state=folder / "state",
@@ -33,8 +33,8 @@ def test_duplicate_node_is_reported_by_every_node(make_cluster: MakeCluster) -> 
     copy.start()
     for node in cluster.nodes.values():
 
-        def is_told(node: NodeProcess = node) -> bool:
+        def reports_duplicate(node: NodeProcess = node) -> bool:
             status = node.status()
             return status is not None and any("node2 is running twice" in fault for fault in status.faults)
 
-        until(is_told, f"{node.folder.name} reports the duplicate of node2", within_s=60)
+        until(reports_duplicate, f"{node.folder.name} reports the duplicate of node2", within_s=60)

@@ -26,7 +26,9 @@ TORCHRUN = ("-m", "torch.distributed.run", "--nproc-per-node", "2", "--master-po
 
 
 @contextlib.contextmanager
-def trained_by(folder: Path, *programs: list[str], privacy: Privacy | None = None) -> Iterator[list[NodeProcess]]:
+def cluster_with_trainers(
+    folder: Path, *programs: list[str], privacy: Privacy | None = None
+) -> Iterator[list[NodeProcess]]:
     """Run one node per program, with that program as its only trainer. ``privacy`` defaults to that of ``init``."""
     plan = ClusterPlan(
         nodes=len(programs),
@@ -53,7 +55,7 @@ def trained_by(folder: Path, *programs: list[str], privacy: Privacy | None = Non
             node.kill()
 
 
-def said(folder: Path) -> str:
+def trainer_output(folder: Path) -> str:
     """Return what the trainers printed."""
     return "\n".join(log.read_text() for log in sorted(folder.glob("trainer*.log")))
 
@@ -69,25 +71,25 @@ def said(folder: Path) -> str:
     ids=["plain_pytorch", "plain_pytorch-sealed", "scikit_learn", "lora"],
 )
 def test_example_trainer_participates_in_study(tmp_path: Path, name: str, privacy: Privacy | None) -> None:
-    with trained_by(tmp_path, *[[str(EXAMPLES / f"{name}.py")]] * SITES, privacy=privacy) as nodes:
+    with cluster_with_trainers(tmp_path, *[[str(EXAMPLES / f"{name}.py")]] * SITES, privacy=privacy) as nodes:
 
-        def models() -> bool:
+        def has_three_rounds() -> bool:
             status = nodes[0].status()
             return status is not None and status.model is not None and status.model.version >= 3
 
         try:
-            wait_until(models, "three rounds", timeout_s=150)
+            wait_until(has_three_rounds, "three rounds", timeout_s=150)
         finally:
-            print(said(tmp_path))
+            print(trainer_output(tmp_path))
         lineage = nodes[0].lineage()
     assert all(model.updates >= 2 for model in lineage[1:])
     assert len({model.digest for model in lineage}) == len(lineage)
 
 
 def test_torchrun_example_trains_with_two_workers(tmp_path: Path) -> None:
-    several = [*TORCHRUN, str(free_ports()), str(EXAMPLES / "torchrun.py")]
-    alone = [str(EXAMPLES / "plain_pytorch.py")]
-    with trained_by(tmp_path, several, alone, alone) as nodes:
+    distributed = [*TORCHRUN, str(free_ports()), str(EXAMPLES / "torchrun.py")]
+    single = [str(EXAMPLES / "plain_pytorch.py")]
+    with cluster_with_trainers(tmp_path, distributed, single, single) as nodes:
         try:
             wait_until(nodes[1].status, "the node responds", timeout_s=60)
             # torchrun starts slowly, and the other two sites need not wait for it.
@@ -97,8 +99,8 @@ def test_torchrun_example_trains_with_two_workers(tmp_path: Path) -> None:
                 timeout_s=150,
             )
         finally:
-            print(said(tmp_path))
-    assert "2 workers have trained on 599 samples" in said(tmp_path)
+            print(trainer_output(tmp_path))
+    assert "2 workers have trained on 599 samples" in trainer_output(tmp_path)
 
 
 def test_sealed_example_study_finishes(make_cluster: MakeCluster) -> None:
@@ -106,12 +108,12 @@ def test_sealed_example_study_finishes(make_cluster: MakeCluster) -> None:
     cluster.start()
     cluster.wait_version(1)
     node = cluster["node1"]
-    for words in (("pause", "ann"), ("start", EXAMPLES / "sealed.toml")):
-        ran = subprocess.run(
-            cli("study", *words, "--config", node.config_path), capture_output=True, text=True, timeout=60, check=False
+    for args in (("pause", "ann"), ("start", EXAMPLES / "sealed.toml")):
+        result = subprocess.run(
+            cli("study", *args, "--config", node.config_path), capture_output=True, text=True, timeout=60, check=False
         )
-        assert ran.returncode == 0, ran.stderr
-        assert "privacy.exchange" not in ran.stderr, "the file sets the exchange explicitly"
+        assert result.returncode == 0, result.stderr
+        assert "privacy.exchange" not in result.stderr, "the file sets the exchange explicitly"
     name = "robust-median"
     finished = {name: "finished"}
     wait_until(lambda: finished.items() <= _states(node.status()).items(), f"{name} is finished", timeout_s=90)
@@ -131,12 +133,12 @@ def test_compare_studies_example_runs(make_cluster: MakeCluster) -> None:
     node = cluster["node1"]
     program = [sys.executable, str(EXAMPLES / "compare_studies.py")]
     environment = {**os.environ, "P2PFL_CONFIG": str(node.config_path)}
-    ran = subprocess.run(program, env=environment, capture_output=True, text=True, timeout=150, check=False)
-    assert ran.returncode == 0, ran.stdout + ran.stderr
-    *_, first, second, answer = ran.stdout.splitlines()
+    result = subprocess.run(program, env=environment, capture_output=True, text=True, timeout=150, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
+    *_, first, second, prediction = result.stdout.splitlines()
     assert first.startswith("small-steps: version ")
     assert second.startswith("large-steps: version ")
-    assert answer == "large-steps predicts 7"
+    assert prediction == "large-steps predicts 7"
     status = wait_until(node.status, "a status")
     assert {study.name: study.state for study in status.studies} == {
         "ann": "training",

@@ -7,7 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.process.stories.test_demo import processes_of
+from tests.process.stories.test_demo import find_processes
 from tests.process.waiting import until
 
 
@@ -15,11 +15,11 @@ def test_table2_experiment_reproduces_paper(tmp_path: Path) -> None:
     out = tmp_path / "results"
     command = [sys.executable, "-m", "appliance.cli.main", "experiment", "table2", "--out", str(out)]
     environment = {**os.environ, "TMPDIR": str(tmp_path), "COLUMNS": "80"}
-    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=110, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert "the embedded digits, not MNIST" in done.stdout
-    assert "\x1b" not in done.stdout, "escape sequences are only for terminals"
-    table = done.stdout[done.stdout.index("Table II") :]
+    completed = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=110, check=False)
+    assert completed.returncode == 0, completed.stdout + completed.stderr
+    assert "the embedded digits, not MNIST" in completed.stdout
+    assert "\x1b" not in completed.stdout, "escape sequences are only for terminals"
+    table = completed.stdout[completed.stdout.index("Table II") :]
     assert max(len(line) for line in table.splitlines() if str(tmp_path) not in line) <= 80
 
     result = json.loads((out / "table2.json").read_text())
@@ -32,5 +32,5 @@ def test_table2_experiment_reproduces_paper(tmp_path: Path) -> None:
     assert sorted(states[-1]) == sorted("LFFFF")
     assert "| start |" in (out / "table2.md").read_text()
 
-    until(lambda: not processes_of(tmp_path), "all processes exit", within_s=2)
+    until(lambda: not find_processes(tmp_path), "all processes exit", within_s=2)
     assert not list(tmp_path.glob("p2pfl-experiment-*")), "its clusters are removed"

@@ -15,8 +15,8 @@ def test_fraud_demo_trains_and_survives_leader_kill(tmp_path: Path, monkeypatch:
     monkeypatch.setattr(scenario, "ROUNDS", 3)
     monkeypatch.setattr(scenario, "KILL_ROUNDS", (2,))
     banks = scenario.write_datasets(tmp_path / "payments", seed=1)
-    said: list[str] = []
-    lineage = scenario.train_federated(tmp_path / "cluster", banks, said.append)
+    lines: list[str] = []
+    lineage = scenario.train_federated(tmp_path / "cluster", banks, lines.append)
     assert [entry.version for entry in lineage] == [0, 1, 2, 3, 4], (
         "the initial model, the statistics round and 3 training rounds"
     )
@@ -25,13 +25,13 @@ def test_fraud_demo_trains_and_survives_leader_kill(tmp_path: Path, monkeypatch:
     assert lineage[-1].metrics.samples in {4 * round_down_count(1000), 5 * round_down_count(1000)}, (
         "it is evaluated on the banks' validation sets"
     )
-    assert sum("kill -9" in line for line in said) == 1
+    assert sum("kill -9" in line for line in lines) == 1
     assert lineage[-1].term > lineage[1].term
 
-    alone, pooled = scenario.train_baselines(tmp_path / "payments", banks)
+    local_only, centralized = scenario.train_baselines(tmp_path / "payments", banks)
     console = Console(width=80)
-    with console.capture() as shown:
-        console.print(scenario.comparison_table(alone, 0.5, pooled))
-    text = shown.get()
+    with console.capture() as capture:
+        console.print(scenario.comparison_table(local_only, 0.5, centralized))
+    text = capture.get()
     assert "bank 5 alone" in text
     assert max(map(len, text.splitlines())) <= 80

@@ -51,7 +51,7 @@ def test_node_on_full_disk_waits_for_space_and_resumes(
 ) -> None:
     cluster = make_cluster(plan(1))
     node = cluster["node0"]
-    node.change(state=small_disk / "state")
+    node.reconfigure(state=small_disk / "state")
     cluster.start()
     cluster.wait_version(2)
     filler = _fill(small_disk)
@@ -61,14 +61,14 @@ def test_node_on_full_disk_waits_for_space_and_resumes(
     node.kill()
     node.start({"NOTIFY_SOCKET": str(systemd.path)})
     until(lambda: "is waiting for space" in node.log(), "the node logs that its disk is full", within_s=60)
-    asked = subprocess.run(cli("status", "--config", node.config_path), capture_output=True, text=True, check=False)
-    assert asked.returncode == 1
-    assert "the disk is full; free some space" in asked.stderr
+    result = subprocess.run(cli("status", "--config", node.config_path), capture_output=True, text=True, check=False)
+    assert result.returncode == 1
+    assert "the disk is full; free some space" in result.stderr
     assert node.is_running
     filler.unlink()
     until(lambda: "space is available again" in node.log(), "the node resumes", within_s=60)
     cluster.wait_version(4)
     assert not _faults(node), "the fault is cleared"
-    assert "STOPPING=1" not in systemd.listen(), "systemd would kill the node a few seconds later"
+    assert "STOPPING=1" not in systemd.poll(), "systemd would kill the node a few seconds later"
     assert node.stop() == 0
     assert "Traceback" not in node.log()

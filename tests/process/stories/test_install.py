@@ -27,7 +27,7 @@ CLIENT = "packaging/client"
 INSTALLED = Path(sysconfig.get_path("purelib"))
 PIP = [sys.executable, "-m", "pip", "--quiet"]
 OFFLINE = ["--no-index", "--no-build-isolation"]
-TRAINS = """
+TRAINING_SCRIPT = """
 from p2pfl_node import Counts, Node, NodeGoneError, OperatorError, RoundOverError, Site, Work
 
 with Site() as site:
@@ -38,11 +38,11 @@ with Site() as site:
 
 def run(*command: str | Path, cwd: Path, **environment: str) -> str:
     """Run a command, assert that it succeeds, and return its output."""
-    done = subprocess.run(
+    result = subprocess.run(
         command, cwd=cwd, env={**os.environ, **environment}, capture_output=True, text=True, timeout=170, check=False
     )
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
+    assert result.returncode == 0, result.stdout + result.stderr
+    return result.stdout
 
 
 @pytest.fixture
@@ -81,14 +81,16 @@ def environment(folder: Path, borrowed: Path) -> Path:
 @pytest.mark.parametrize("form", ["wheel", "git"])
 def test_pip_installs_working_node(form: str, address: str, tmp_path: Path, empty: Path) -> None:
     python = environment(tmp_path / "new", INSTALLED)
-    wanted = address
+    requirement = address
     if form == "wheel":
         run(*PIP, "wheel", *OFFLINE, "--no-deps", "--wheel-dir", tmp_path, address, cwd=empty)
-        wanted = str(next(tmp_path.glob("*.whl")))
+        requirement = str(next(tmp_path.glob("*.whl")))
     # --ignore-installed: the reused packages include the repository's own installation.
-    run(*PIP, "--python", python, "install", *OFFLINE, "--no-deps", "--ignore-installed", wanted, cwd=empty)
-    homes = run(python, "-c", "import appliance, p2pfl_node as p; print(appliance.__file__, p.__file__)", cwd=empty)
-    assert all(Path(home).is_relative_to(tmp_path / "new") for home in homes.split())
+    run(*PIP, "--python", python, "install", *OFFLINE, "--no-deps", "--ignore-installed", requirement, cwd=empty)
+    module_paths = run(
+        python, "-c", "import appliance, p2pfl_node as p; print(appliance.__file__, p.__file__)", cwd=empty
+    )
+    assert all(Path(home).is_relative_to(tmp_path / "new") for home in module_paths.split())
     command = python.with_name("p2pfl-node")
     if form == "wheel":
         output = run(command, "demo", "--nodes", "3", "--rounds", "5", cwd=empty)
@@ -100,18 +102,18 @@ def test_pip_installs_working_node(form: str, address: str, tmp_path: Path, empt
 def test_pip_installs_client_that_trains_without_pytorch(address: str, tmp_path: Path, empty: Path) -> None:
     """Only the client's declared dependencies and its build backend are available."""
     project = tomllib.loads((ROOT / CLIENT / "pyproject.toml").read_text())["project"]
-    offered = tmp_path / "offered"
-    offered.mkdir()
+    available = tmp_path / "offered"
+    available.mkdir()
     for name in ("setuptools", *(re.split(r"[^\w-]", each)[0] for each in project["dependencies"])):
         for top in {Path(file).parts[0] for file in importlib.metadata.files(name) or ()} - {".."}:
-            (offered / top).symlink_to(INSTALLED / top)
-    python = environment(tmp_path / "new", offered)
+            (available / top).symlink_to(INSTALLED / top)
+    python = environment(tmp_path / "new", available)
     run(*PIP, "--python", python, "install", *OFFLINE, f"{address}#subdirectory={CLIENT}", cwd=empty)
     with Node(tmp_path) as node:
         base = node.models.put(safetensors.numpy.save({"weight": np.ones((3, 4), np.float32)}))
         assignment = node.assign(WorkOrder("train", 7, base, Study(name="digits")))
-        run(python, "-c", TRAINS, cwd=empty, P2PFL_SITE=str(node.socket))
-        done = node.finished(assignment)
+        run(python, "-c", TRAINING_SCRIPT, cwd=empty, P2PFL_SITE=str(node.socket))
+        done = node.wait_for_result(assignment)
     assert done is not None
     assert done.samples == 600
     trained = safetensors.numpy.load(node.updates.weights.require(done.digest, "the update"))

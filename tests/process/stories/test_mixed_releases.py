@@ -11,7 +11,16 @@ import pytest
 from appliance import __version__
 from appliance.operator.client import NodeApi
 from tests.ports import free_ports
-from tests.process.stories.release_nodes import KEPT, STUDY, WITHIN_S, Node, at_all, prepare_site, said, start_study
+from tests.process.stories.release_nodes import (
+    COMPARED_FIELDS,
+    STUDY,
+    WITHIN_S,
+    Node,
+    check_output,
+    in_parallel,
+    prepare_site,
+    start_study,
+)
 from tests.process.waiting import until
 from tests.releases.released import ROOT, has_code, unpack_code
 
@@ -33,13 +42,13 @@ class MixedCluster:
         self.folder = folder
         code = {OLD: folder / OLD, NEW: ROOT}
         unpack_code(RELEASE, code[OLD])
-        said(
+        check_output(
             "init", folder / "cluster", "--nodes", str(SIZE), "--base-port", str(free_ports(10 * SIZE)), code=code[OLD]
         )
         self.nodes = [Node(folder / "cluster" / f"node{number}", code) for number in range(SIZE)]
-        chance = random.Random(7)
+        rng = random.Random(7)
         for node in self.nodes:
-            prepare_site(node, chance, "")
+            prepare_site(node, rng, "")
             node.file.write_text(node.file.read_text().replace("[consensus]\n", TIMEOUTS))
         self.study = folder / "study.toml"
         self.study.write_text(STUDY.replace("PRIVACY", SETTINGS).replace("last = 200, ", ""))
@@ -47,7 +56,7 @@ class MixedCluster:
         """The longest lineage that any node has reported."""
         self._running = list(self.nodes)
 
-    def wait(self, condition: Callable[[], T | None], what: str) -> T:
+    def wait(self, condition: Callable[[], T | None], description: str) -> T:
         """Wait for a condition. Fail at once if a node exits, lineages differ, or a round has no model."""
 
         def checked() -> T | None:
@@ -55,14 +64,16 @@ class MixedCluster:
                 assert node.is_running, f"{node.folder.name} has exited"
                 lineage = node.get("/v1/lineage?study=loans") or []
                 for ours, theirs in zip(self.models, lineage, strict=False):
-                    assert all(ours[key] == theirs[key] for key in KEPT), f"{node.folder.name} has another lineage"
+                    assert all(ours[key] == theirs[key] for key in COMPARED_FIELDS), (
+                        f"{node.folder.name} has another lineage"
+                    )
                 self.models = max(self.models, lineage, key=len)
             for before, model in pairwise(self.models):
                 expected = before["version"] + 1, before["round"] + 1, before["digest"]
                 assert (model["version"], model["round"], model["base"]) == expected, "a round was lost"
             return condition()
 
-        return until(checked, what, within_s=WITHIN_S, every_s=0.2)
+        return until(checked, description, within_s=WITHIN_S, every_s=0.2)
 
     def train(self) -> dict[str, Any]:
         """Return the next trained model that has an update from each running site."""
@@ -78,7 +89,7 @@ class MixedCluster:
         names = {node.leader for node in self._running}
         return next((node for node in self._running if names == {node.folder.name}), None)
 
-    def let_each_node_lead(self) -> None:
+    def rotate_leadership(self) -> None:
         led = {self.train()["leader"]}
         for _ in range(3 * SIZE):
             leader = self.wait(self.leader, "all agree on the leader")
@@ -105,11 +116,11 @@ class MixedCluster:
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[MixedCluster]:
-    made = MixedCluster(tmp_path)
+    mixed = MixedCluster(tmp_path)
     try:
-        yield made
+        yield mixed
     finally:
-        for node in made.nodes:
+        for node in mixed.nodes:
             node.kill()
         for log in sorted(tmp_path.glob("cluster/*.log")):
             print(log.name, log.read_text()[-5000:], sep="\n")  # shown if the test fails
@@ -122,10 +133,10 @@ def asks_to_finalize(node: Node) -> bool:
 @pytest.mark.skipif(not has_code(RELEASE), reason=f"needs the repository's history back to {RELEASE}")
 def test_rolling_upgrade_from_0_2_loses_no_round_and_is_reversible_until_finalized(cluster: MixedCluster) -> None:
     node0, node1, node2, node3 = cluster.nodes
-    at_all(cluster.nodes, lambda node: node.start(OLD if node in (node0, node1) else NEW, with_trainer=True))
+    in_parallel(cluster.nodes, lambda node: node.start(OLD if node in (node0, node1) else NEW, with_trainer=True))
     cluster.wait(cluster.leader, "old and new nodes agree on a leader")
     start_study(cluster.study, [node3, node2, node1, node0])
-    cluster.let_each_node_lead()
+    cluster.rotate_leadership()
 
     cluster.restart(node0, NEW)
     refused = node3.run(*FINALIZE.split())
@@ -139,15 +150,15 @@ def test_rolling_upgrade_from_0_2_loses_no_round_and_is_reversible_until_finaliz
     cluster.restart(node3, NEW)
     assert cluster.protocols() == {1}
 
-    node2.type(*FINALIZE.split())
+    node2.check_output(*FINALIZE.split())
     cluster.wait(lambda: cluster.protocols() == {2}, "all nodes apply the new rules")
     assert not asks_to_finalize(node2)
-    node0.type(*FINALIZE.split())  # a second call succeeds too
+    node0.check_output(*FINALIZE.split())  # a second call succeeds too
     cluster.train()
     cluster.train()
 
     # A node that was down may lack signatures, so one complete file is enough.
     reports = (node.run("evidence", "loans", "--out", node.folder / "evidence.json") for node in (node2, node1, node0))
-    assert any(done.returncode == 0 and "UNSIGNED" not in done.stdout for done in reports)
-    at_all(cluster.nodes, Node.stop)
+    assert any(result.returncode == 0 and "UNSIGNED" not in result.stdout for result in reports)
+    in_parallel(cluster.nodes, Node.stop)
     assert not list(cluster.folder.rglob("*.unreadable*"))

@@ -58,7 +58,7 @@ XYZ = "\n[training]\nxyz = 5\n"
 NODES = ("node0", "node1", "node2")
 
 
-class Story:
+class UpgradeCluster:
     """Three nodes, each running one of the two versions."""
 
     def __init__(self, cluster: Cluster, versions: Mapping[str, Path]) -> None:
@@ -67,9 +67,9 @@ class Story:
         self._versions = dict.fromkeys(NODES, __version__)
         self.studies: list[StudyName] = []
         for node in cluster.nodes.values():
-            self._choose(node, __version__)
+            self._set_version(node, __version__)
 
-    def _choose(self, node: NodeProcess, version: str) -> None:
+    def _set_version(self, node: NodeProcess, version: str) -> None:
         self._versions[node.name] = version
         node.environment = {"PYTHONPATH": str(self._folders[version])}
 
@@ -78,7 +78,7 @@ class Story:
         node = self.cluster[name]
         node.signal(signal.SIGTERM)
         node.wait_exit(within_s=60)
-        self._choose(node, version)
+        self._set_version(node, version)
         return node
 
     def restart(self, name: NodeName, version: str) -> None:
@@ -92,31 +92,31 @@ class Story:
         status = node.status()
         return status is not None and {name: each.version for name, each in status.nodes.items()} == self._versions
 
-    def lead(self, name: NodeName) -> None:
+    def make_leader(self, name: NodeName) -> None:
         """Make leaders resign until this node is elected."""
         while (leader := self.cluster.wait_leader()).name != name:
             leader.api.resign()
             self.cluster.wait_leader(other_than=leader)
 
-    def start(self, name: NodeName, more: str = "") -> str:
+    def start(self, name: NodeName, extra_toml: str = "") -> str:
         """Run ``study start`` on a node and return its error. If it starts, stop it after a round with all sites."""
         node, study = self.cluster[name], f"study-{len(self.studies)}"
         file = self.cluster.folder / "study.toml"
-        file.write_text(render_study(msgspec.structs.replace(plan(3, rounds=ROUNDS).study, name=study)) + more)
+        file.write_text(render_study(msgspec.structs.replace(plan(3, rounds=ROUNDS).study, name=study)) + extra_toml)
 
-        def ask() -> "subprocess.CompletedProcess[str] | None":
-            done = subprocess.run(
+        def try_start() -> "subprocess.CompletedProcess[str] | None":
+            result = subprocess.run(
                 cli("study", "start", file, "--config", node.config_path),
                 env={**os.environ, **node.environment},
                 capture_output=True,
                 text=True,
                 check=False,
             )
-            return None if "trainer is not running" in done.stderr else done  # it reconnects after a restart
+            return None if "trainer is not running" in result.stderr else result  # it reconnects after a restart
 
-        done = until(ask, "the trainer runs", within_s=60)
-        if done.returncode:
-            return done.stderr.splitlines()[-1]
+        result = until(try_start, "the trainer runs", within_s=60)
+        if result.returncode:
+            return result.stderr.splitlines()[-1]
         self.studies.append(study)
         # On a busy machine, one of them may miss a round.
         sites = len(self.cluster.running)
@@ -124,13 +124,13 @@ class Story:
         node.api.submit_request(SetStudyState(study, "stop"))
         return ""
 
-    def says_xyz(self) -> bool:
+    def has_received_xyz(self) -> bool:
         """Return whether any node has received the new message field."""
         return any("says xyz" in node.log() for node in self.cluster.nodes.values())
 
 
 @pytest.fixture
-def story(make_cluster: MakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Story:
+def story(make_cluster: MakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> UpgradeCluster:
     """Three running nodes of the current version."""
     package = tmp_path / "next" / "appliance"
     shutil.copytree(ROOT / "appliance", package, ignore=shutil.ignore_patterns("__pycache__"))
@@ -143,19 +143,19 @@ def story(make_cluster: MakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyP
     # The shared trainer runs the next version, which accepts the studies of both.
     monkeypatch.setenv("PYTHONPATH", str(package.parent))
     monkeypatch.setenv("PYTHONSAFEPATH", "1")
-    found = Story(
+    upgrade = UpgradeCluster(
         make_cluster(plan(3, rounds=msgspec.structs.replace(ROUNDS, last=1))), {__version__: ROOT, NEXT: package.parent}
     )
-    found.cluster.start()
-    found.cluster.wait_first_model(within_s=120)  # so the trainer is there
-    return found
+    upgrade.cluster.start()
+    upgrade.cluster.wait_initial_model(within_s=120)  # so the trainer is there
+    return upgrade
 
 
 @pytest.mark.nightly  # test_mixed_releases.py does the same with a real release
-def test_rolling_upgrade_enables_new_features_only_after_finalization(story: Story) -> None:
+def test_rolling_upgrade_enables_new_features_only_after_finalization(story: UpgradeCluster) -> None:
     cluster = story.cluster
     story.restart("node2", NEXT)
-    story.lead("node2")
+    story.make_leader("node2")
     assert story.start("node0") == "", "an old node starts a study under an upgraded leader"
     assert "node0 and node1 run versions that don't support training.xyz" in story.start("node2", XYZ)
     story.restart("node1", NEXT)
@@ -163,11 +163,11 @@ def test_rolling_upgrade_enables_new_features_only_after_finalization(story: Sto
     story.restart("node0", NEXT)
     assert "member finalize" in story.start("node2", XYZ)
     assert story.start("node0") == ""
-    assert not story.says_xyz(), "each node can still be downgraded"
+    assert not story.has_received_xyz(), "each node can still be downgraded"
 
     cluster["node1"].api.submit_request(Finalize())
     assert story.start("node1", XYZ) == ""
-    assert story.says_xyz()
+    assert story.has_received_xyz()
 
     too_old = story.stop("node0", __version__)
     too_old.start()

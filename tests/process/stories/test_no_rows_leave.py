@@ -21,14 +21,14 @@ from tests.process.waiting import until
 INCOMES = (73519.640625, 28467.318359375)
 """Only two, since any four bytes may occur in ciphertext by chance."""
 NAME, TOWN, BAD_CELL = "Wilhelmina Quastenflosser", "Obergrumpfingen", "Zebulon owes 4711"
-PLANTED = (*INCOMES, *(str(income)[:7] for income in INCOMES), NAME, TOWN, BAD_CELL)
+CANARIES = (*INCOMES, *(str(income)[:7] for income in INCOMES), NAME, TOWN, BAD_CELL)
 OPTIONS = {"label": "repaid", "classes": ["no", "yes"], "numbers": ["income"], "categories": {"town": 4}, "hidden": []}
 ROUTES = ("status", "lineage", "studies", "history", "elections", "members")
 
 
 def _table(path: Path, last_line: str = "") -> Data:
-    chance = random.Random(path.name)
-    lines = [f"{NAME},{TOWN},{chance.choice(INCOMES)},{chance.choice(['no', 'yes'])}\n" for _ in range(150)]
+    rng = random.Random(path.name)
+    lines = [f"{NAME},{TOWN},{rng.choice(INCOMES)},{rng.choice(['no', 'yes'])}\n" for _ in range(150)]
     path.write_text("name,town,income,repaid\n" + "".join(lines) + last_line)
     return Data("table", path)
 
@@ -65,10 +65,10 @@ def test_canary_values_appear_in_no_message_export_or_peer_log(
     for node in cluster.nodes.values():
         node.module = "tests.process.message_recording_node"
     cluster.start()
-    cluster.wait_first_model(within_s=300)
+    cluster.wait_initial_model(within_s=300)
 
     # The failing site's operator reads the cell. The others learn only that the task failed.
-    answers: dict[bytes, str] = {}
+    responses: dict[bytes, str] = {}
     until(lambda: BAD_CELL in str(failing.api.status().faults), "the site's own status quotes the cell", within_s=180)
     until(
         lambda: ABSENCE_TEXTS["task"].encode() in healthy[0].api.get("/v1/status"),
@@ -79,13 +79,13 @@ def test_canary_values_appear_in_no_message_export_or_peer_log(
     def has_finished() -> bool:
         for node in cluster.nodes.values():
             for path in ("/metrics", *(f"/v1/{route}" for route in ROUTES if node is not failing)):
-                answers[node.api.get(path)] = f"{node.name}'s {path}"
+                responses[node.api.get(path)] = f"{node.name}'s {path}"
         return all(node.api.study("tabular").view.state == "finished" for node in healthy)
 
     until(has_finished, "the study ends without the failing site", within_s=180)
-    shown = {f"{what}, answer {number}": content for number, (content, what) in enumerate(answers.items())}
-    shown["the failing site's /healthz"] = failing.api.get("/healthz")
-    shown["the failing site's evidence"] = failing.api.evidence("tabular")
+    api_outputs = {f"{source}, answer {number}": content for number, (content, source) in enumerate(responses.items())}
+    api_outputs["the failing site's /healthz"] = failing.api.get("/healthz")
+    api_outputs["the failing site's evidence"] = failing.api.evidence("tabular")
     exports = dict(_exports(healthy[0], healthy[0].lineage()[-1].version, tmp_path / "exports"))
     cluster.close()
 
@@ -96,9 +96,9 @@ def test_canary_values_appear_in_no_message_export_or_peer_log(
     } | {f"{file.name} of the failing site": file.read_bytes() for file in failing.folder.glob("sent.*")}
     assert sent["sent.messages of the failing site"]
     logs = {f"log of {node.name}": node.log().encode() for node in healthy}
-    for what, content in (shown | exports | sent | logs).items():
-        assert found_in(content, PLANTED) == set(), what
+    for source, content in (api_outputs | exports | sent | logs).items():
+        assert found_in(content, CANARIES) == set(), source
     paths = [str(tmp_path), *(str(Path(module.__file__ or "").parent) for module in (appliance, torch))]
-    for what, content in (exports | sent).items():
-        assert found_in(content, paths) == set(), what
-    assert found_in((tmp_path / "bad.csv").read_bytes(), PLANTED) == set(PLANTED), "the search finds what is there"
+    for source, content in (exports | sent).items():
+        assert found_in(content, paths) == set(), source
+    assert found_in((tmp_path / "bad.csv").read_bytes(), CANARIES) == set(CANARIES), "the search finds what is there"

@@ -15,14 +15,14 @@ import pytest
 from tests.process.stories.machines import EACH, Machine, blocks, machines
 from tests.process.waiting import until
 
-AUTHORITY = "10.0.0.10"
+CA_HOST = "10.0.0.10"
 NODES = {"node1": "10.0.0.11", "node2": "10.0.0.12", "node3": "10.0.0.13"}
 NEW = "node4"
 PKI = "/etc/p2pfl-node/pki"
 CONFIGURATION = "/etc/p2pfl-node/node.toml"
 
 
-def _may_make_machines() -> bool:
+def _can_create_namespaces() -> bool:
     """Return whether this user can create network namespaces."""
     if os.geteuid() != 0 or shutil.which("ip") is None:
         return False
@@ -31,80 +31,80 @@ def _may_make_machines() -> bool:
     return made and subprocess.run(["ip", "netns", "delete", name], check=False).returncode == 0
 
 
-pytestmark = pytest.mark.skipif(not _may_make_machines(), reason="needs root and network namespaces")
+pytestmark = pytest.mark.skipif(not _can_create_namespaces(), reason="needs root and network namespaces")
 
 
-def _wait_until(machine: Machine, command: str, says: str) -> str:
+def _wait_until(machine: Machine, command: str, expected: str) -> str:
     """Repeat a command until its output contains the expected text, and return that output."""
 
-    def said() -> str:
-        text = machine.type(f"{command} || true")
-        return text if says in text else ""
+    def matching_output() -> str:
+        text = machine.run(f"{command} || true")
+        return text if expected in text else ""
 
-    return until(said, f"{command} prints {says!r}", within_s=90, every_s=0.5)
+    return until(matching_output, f"{command} prints {expected!r}", within_s=90, every_s=0.5)
 
 
 def test_quick_start_page_runs_as_written(tmp_path: Path) -> None:
-    with machines(tmp_path, NODES.values()) as found:
-        said: list[str] = []
-        for where, commands in blocks("quick-start.md"):
-            on = list(found.values()) if where == EACH else [found[where]]
+    with machines(tmp_path, NODES.values()) as hosts:
+        outputs: list[str] = []
+        for host, commands in blocks("quick-start.md"):
+            targets = list(hosts.values()) if host == EACH else [hosts[host]]
             if "p2pfl-node status" in commands:
-                _wait_until(on[0], "p2pfl-node status", "is missing" if said else "Cluster is healthy")
+                _wait_until(targets[0], "p2pfl-node status", "is missing" if outputs else "Cluster is healthy")
             if "model list" in commands:
-                _wait_until(on[0], "p2pfl-node model list", " 3/3 ")
+                _wait_until(targets[0], "p2pfl-node model list", " 3/3 ")
             # The software is there already.
-            typed = commands.replace("python3 -m venv ~/p2pfl-node && ~/p2pfl-node/bin/pip install .", "true")
-            for machine in on:
-                machine.begin(typed)
-            for machine in on:
+            script = commands.replace("python3 -m venv ~/p2pfl-node && ~/p2pfl-node/bin/pip install .", "true")
+            for machine in targets:
+                machine.submit(script)
+            for machine in targets:
                 machine.wait()
             if "p2pfl-node status" in commands:
-                said.append(on[0].said)
-        assert len(said) == 2
-        assert "<!doctype html>" in found[NODES["node3"]].type("curl -s http://localhost:7002")
+                outputs.append(targets[0].output)
+        assert len(outputs) == 2
+        assert "<!doctype html>" in hosts[NODES["node3"]].run("curl -s http://localhost:7002")
 
 
 class Fleet:
     """The simulated RHEL nodes, and a machine with the CA."""
 
-    def __init__(self, found: dict[str, Machine]) -> None:
-        self.authority = found.pop(AUTHORITY)
-        self.nodes = {f"node{number}": machine for number, machine in enumerate(found.values(), start=1)}
+    def __init__(self, hosts: dict[str, Machine]) -> None:
+        self.ca = hosts.pop(CA_HOST)
+        self.nodes = {f"node{number}": machine for number, machine in enumerate(hosts.values(), start=1)}
 
-    def type(self, where: str, commands: str) -> None:
+    def run(self, host: str, commands: str) -> None:
         """Run a page's commands on a machine. Commands for every node are written for node1."""
-        if where != EACH:
-            machines = [self.authority, *self.nodes.values()]
-            next(machine for machine in machines if machine.address == where).type(commands, within_s=120)
+        if host != EACH:
+            machines = [self.ca, *self.nodes.values()]
+            next(machine for machine in machines if machine.address == host).run(commands, within_s=120)
             return
         for name in NODES:
-            self.type_for(name, commands)
+            self.run_on(name, commands)
 
-    def type_for(self, name: str, commands: str) -> None:
+    def run_on(self, name: str, commands: str) -> None:
         """Run commands written for node1 on another node."""
-        for own in ('node = "{}"', "csr {} ", "{}.pem"):
-            commands = commands.replace(own.format("node1"), own.format(name))
-        self.nodes[name].type(commands)
+        for template in ('node = "{}"', "csr {} ", "{}.pem"):
+            commands = commands.replace(template.format("node1"), template.format(name))
+        self.nodes[name].run(commands)
 
-    def bring_requests(self) -> None:
+    def copy_csrs(self) -> None:
         """Copy each node's CSR to the CA machine."""
         for name, machine in self.nodes.items():
             if (request := machine.path(f"{PKI}/node.csr")).exists():
-                shutil.copy(request, self.authority.home / f"{name}.csr")
+                shutil.copy(request, self.ca.home / f"{name}.csr")
 
-    def bring_certificates(self, folder: str = "authority") -> None:
+    def copy_certificates(self, folder: str = "authority") -> None:
         """Copy each node's certificate and the CA certificate to the node."""
         for name, machine in self.nodes.items():
-            if (certificate := self.authority.home / f"{name}.pem").exists():
+            if (certificate := self.ca.home / f"{name}.pem").exists():
                 shutil.copy(certificate, machine.home)
-            shutil.copy(self.authority.home / folder / "ca.pem", machine.home)
+            shutil.copy(self.ca.home / folder / "ca.pem", machine.home)
 
 
 @pytest.fixture
 def fleet(tmp_path: Path) -> Iterator[Fleet]:
-    with machines(tmp_path, (AUTHORITY, *NODES.values(), "10.0.0.14")) as found:
-        yield Fleet(found)
+    with machines(tmp_path, (CA_HOST, *NODES.values(), "10.0.0.14")) as hosts:
+        yield Fleet(hosts)
 
 
 def test_install_and_operate_pages_run_as_written(fleet: Fleet) -> None:
@@ -113,64 +113,64 @@ def test_install_and_operate_pages_run_as_written(fleet: Fleet) -> None:
 
 
 def _install(fleet: Fleet) -> None:
-    for where, commands in blocks("install-rhel.md"):
+    for host, commands in blocks("install-rhel.md"):
         if "pki issue" in commands:
-            fleet.bring_requests()
+            fleet.copy_csrs()
         elif "install -m 0644" in commands:
-            fleet.bring_certificates()
+            fleet.copy_certificates()
         elif commands.startswith("p2pfl-node status"):
             _wait_until(fleet.nodes["node2"], "p2pfl-node status", "No studies yet")
         elif "loans.csv" in commands:
             (fleet.nodes["node1"].home / "loans.csv").touch()
         # The page's study runs one round per minute. With faster rounds, keep the versions that operate.md uses.
         quicker = commands.replace('data = "digits"\n', 'data = "digits"\n[rounds]\ninterval_s = 10\n')
-        fleet.type(where, quicker.replace("[identity]\n", "[models]\nkeep = 100\n\n[identity]\n"))
-    fleet.nodes["node3"].type("p2pfl-node study approve digits")
+        fleet.run(host, quicker.replace("[identity]\n", "[models]\nkeep = 100\n\n[identity]\n"))
+    fleet.nodes["node3"].run("p2pfl-node study approve digits")
     _wait_until(fleet.nodes["node3"], "p2pfl-node model list", " 3/3 ")
 
 
 def _operate(fleet: Fleet) -> None:
     first, fourth = fleet.nodes["node1"], fleet.nodes[NEW]
-    for where, commands in blocks("operate.md"):
+    for host, commands in blocks("operate.md"):
         if "member recover" in commands or "consensus" in commands:
             continue  # test_recovery.py
         if "enable --now" in commands:
             _prepare(fleet, NEW)
         elif "model rollback" in commands:
-            fourth.type("systemctl start p2pfl-node")
-            assert "node4 is now a voter" in first.type("p2pfl-node member add node4 --host 10.0.0.14")
-            fourth.type("p2pfl-node study approve digits")
+            fourth.run("systemctl start p2pfl-node")
+            assert "node4 is now a voter" in first.run("p2pfl-node member add node4 --host 10.0.0.14")
+            fourth.run("p2pfl-node study approve digits")
         elif "pki issue" in commands:
-            shutil.copy(first.path(f"{PKI}/node.csr"), fleet.authority.home)
+            shutil.copy(first.path(f"{PKI}/node.csr"), fleet.ca.home)
         elif "pki install" in commands:
-            shutil.copy(fleet.authority.home / "new.pem", first.path(PKI))
+            shutil.copy(fleet.ca.home / "new.pem", first.path(PKI))
         elif "pki revoke" in commands:
             for name in ("node1", "node2"):
-                fleet.nodes[name].type("p2pfl-node member remove node4")
+                fleet.nodes[name].run("p2pfl-node member remove node4")
         elif "pki distribute" in commands:
-            shutil.copy(fleet.authority.home / "authority" / "revoked.pem", first.home)
+            shutil.copy(fleet.ca.home / "authority" / "revoked.pem", first.home)
         elif "--after" in commands:
-            shutil.copy(first.path(f"{PKI}/ca.pem"), fleet.authority.home / "old.pem")
+            shutil.copy(first.path(f"{PKI}/ca.pem"), fleet.ca.home / "old.pem")
         elif "both.pem" in commands:
             for name in NODES:
-                shutil.copy(fleet.authority.home / "new-authority" / "both.pem", fleet.nodes[name].home)
+                shutil.copy(fleet.ca.home / "new-authority" / "both.pem", fleet.nodes[name].home)
         elif "install -m 0644 ca.pem" in commands:
             _renew_all(fleet)
-        fleet.type(where, commands)
+        fleet.run(host, commands)
     _wait_until(first, "p2pfl-node status", "Cluster is healthy")
-    newest = re.findall(r"^ {0,6}(\d+) ", first.type("p2pfl-node model list"), re.MULTILINE)[-1]
+    newest = re.findall(r"^ {0,6}(\d+) ", first.run("p2pfl-node model list"), re.MULTILINE)[-1]
     _wait_until(fleet.nodes["node3"], "p2pfl-node model list", f"\n{int(newest) + 1:7} ")
 
 
 def _prepare(fleet: Fleet, name: str) -> None:
     """Install another node, up to and including its certificate, and configure it as in operate.md."""
     machine = fleet.nodes[name]
-    for commands in (commands for where, commands in blocks("install-rhel.md") if where == EACH):
+    for commands in (commands for host, commands in blocks("install-rhel.md") if host == EACH):
         if "install -m 0644" in commands:
-            fleet.bring_requests()
-            fleet.authority.type(f"p2pfl-node pki issue --ca authority --host {machine.address} {name}.csr")
-            fleet.bring_certificates()
-        fleet.type_for(name, commands)
+            fleet.copy_csrs()
+            fleet.ca.run(f"p2pfl-node pki issue --ca authority --host {machine.address} {name}.csr")
+            fleet.copy_certificates()
+        fleet.run_on(name, commands)
         if "install -m 0644" in commands:
             break
     text = fleet.nodes["node1"].path(CONFIGURATION).read_text()
@@ -186,11 +186,9 @@ def _prepare(fleet: Fleet, name: str) -> None:
 def _renew_all(fleet: Fleet) -> None:
     """Give each node a certificate from the new CA."""
     for name, address in NODES.items():
-        fleet.nodes[name].type("p2pfl-node pki renew")
-        shutil.copy(fleet.nodes[name].path(f"{PKI}/node.csr"), fleet.authority.home / "again.csr")
-        fleet.authority.type(
-            f"p2pfl-node pki issue --renew --ca new-authority --host {address} --out {name}-new.pem again.csr"
-        )
-        shutil.copy(fleet.authority.home / f"{name}-new.pem", fleet.nodes[name].path(f"{PKI}/new.pem"))
-        fleet.nodes[name].type(f"p2pfl-node pki install {PKI}/new.pem")
-    fleet.bring_certificates("new-authority")
+        fleet.nodes[name].run("p2pfl-node pki renew")
+        shutil.copy(fleet.nodes[name].path(f"{PKI}/node.csr"), fleet.ca.home / "again.csr")
+        fleet.ca.run(f"p2pfl-node pki issue --renew --ca new-authority --host {address} --out {name}-new.pem again.csr")
+        shutil.copy(fleet.ca.home / f"{name}-new.pem", fleet.nodes[name].path(f"{PKI}/new.pem"))
+        fleet.nodes[name].run(f"p2pfl-node pki install {PKI}/new.pem")
+    fleet.copy_certificates("new-authority")

@@ -7,49 +7,49 @@ from tests.process.cluster import Cluster, NodeProcess, plan
 from tests.process.conftest import MakeCluster
 from tests.process.waiting import until
 
-CLOSED = ("node2", "node3")
-NOBODY_LISTENS = 5
+OUTBOUND_ONLY = ("node2", "node3")
+UNUSED_PORT_OFFSET = 5
 """A node uses the first three of its ten ports."""
 
 
-def _close(cluster: Cluster) -> None:
+def _block_inbound(cluster: Cluster) -> None:
     for node in cluster.nodes.values():
         members = dict(node.config.cluster.members)
-        for name in CLOSED:
+        for name in OUTBOUND_ONLY:
             if name != node.name:
-                place = members[name]
-                members[name] = msgspec.structs.replace(place, mesh_port=place.mesh_port + NOBODY_LISTENS)
-        node.change(cluster=msgspec.structs.replace(node.config.cluster, members=members))
+                member = members[name]
+                members[name] = msgspec.structs.replace(member, mesh_port=member.mesh_port + UNUSED_PORT_OFFSET)
+        node.reconfigure(cluster=msgspec.structs.replace(node.config.cluster, members=members))
 
 
-def _ways(node: NodeProcess) -> dict[str, str]:
+def _routes(node: NodeProcess) -> dict[str, str]:
     status: Status | None = node.status()
     return {} if status is None else status.network.ways
 
 
 def test_outbound_only_sites_train_lead_and_survive_loss_of_relay(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(plan(4, exchange="sum"))
-    _close(cluster)
+    _block_inbound(cluster)
     cluster.start()
     cluster.wait_leader()
     until(
-        lambda: _ways(cluster["node0"]) == {"node1": "direct", "node2": "it dials us", "node3": "it dials us"}, "ways"
+        lambda: _routes(cluster["node0"]) == {"node1": "direct", "node2": "it dials us", "node3": "it dials us"}, "ways"
     )
-    until(lambda: "through" in _ways(cluster["node2"]).get("node3", ""), "a relayed route")
+    until(lambda: "through" in _routes(cluster["node2"]).get("node3", ""), "a relayed route")
     until(lambda: any(model.updates == 4 for model in cluster["node0"].lineage()), "a round with all sites")
 
-    while (leader := cluster.wait_leader()).name not in CLOSED:
+    while (leader := cluster.wait_leader()).name not in OUTBOUND_ONLY:
         leader.api.resign()
         cluster.wait_leader(other_than=leader)
-    cluster.wait_version(cluster.newest_version() + 2)
+    cluster.wait_version(cluster.latest_version() + 2)
 
-    third = cluster[_ways(cluster["node2"])["node3"].split()[1]]
-    third.kill()
-    rest = cluster.running
-    cluster.wait_leader(rest)
-    version = cluster.newest_version(rest)
-    cluster.wait_version(version + 2, rest)
-    assert rest[0].lineage()[version + 2].updates == 3
-    for node in rest:
+    relay = cluster[_routes(cluster["node2"])["node3"].split()[1]]
+    relay.kill()
+    survivors = cluster.running
+    cluster.wait_leader(survivors)
+    version = cluster.latest_version(survivors)
+    cluster.wait_version(version + 2, survivors)
+    assert survivors[0].lineage()[version + 2].updates == 3
+    for node in survivors:
         cluster.check_rounds(node.lineage())
         assert "Traceback" not in node.log()

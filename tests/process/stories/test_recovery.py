@@ -15,8 +15,8 @@ from tests.process.conftest import MakeCluster
 from tests.process.stories.machines import EACH, blocks
 from tests.process.waiting import until
 
-LEFT, LOST = ("node0", "node1", "node2"), ("node3", "node4")
-CAREFUL = "node2"
+SURVIVORS, LOST = ("node0", "node1", "node2"), ("node3", "node4")
+MANUAL_APPROVER = "node2"
 """The node whose operator must approve each study."""
 ROUNDS = Rounds(interval_s=0.0, deadline_s=20.0, quorum=3)
 STATE = "/var/lib/p2pfl-node"
@@ -25,85 +25,85 @@ STATE = "/var/lib/p2pfl-node"
 @pytest.mark.parametrize("exchange", [pytest.param("sealed", marks=pytest.mark.nightly), "sum"])
 def test_three_survivors_of_five_recover_as_new_cluster(make_cluster: MakeCluster, exchange: ExchangeName) -> None:
     cluster = make_cluster(plan(5, rounds=ROUNDS, exchange=exchange))
-    left = [cluster[name] for name in LEFT]
-    cluster[CAREFUL].change(studies=StudiesSettings(accept="ask"))
-    for node in left:
-        node.change(models=Models(keep=1000))  # however many rounds there are meanwhile
+    survivors = [cluster[name] for name in SURVIVORS]
+    cluster[MANUAL_APPROVER].reconfigure(studies=StudiesSettings(accept="ask"))
+    for node in survivors:
+        node.reconfigure(models=Models(keep=1000))  # however many rounds there are meanwhile
     cluster.start()
-    cluster.wait_first_model(60)
-    _call(cluster[CAREFUL], "study", "approve", "ann")
-    until(lambda: cluster[CAREFUL].lineage()[-1].updates == 5, "all sites take part", within_s=60)
+    cluster.wait_initial_model(60)
+    _call(cluster[MANUAL_APPROVER], "study", "approve", "ann")
+    until(lambda: cluster[MANUAL_APPROVER].lineage()[-1].updates == 5, "all sites take part", within_s=60)
     for name in LOST:
         cluster[name].kill()
         shutil.rmtree(cluster[name].folder)
 
-    each, on_one, on_others = (block for block in blocks("operate.md") if _is_of_recovery(block[1]))
+    each, on_one, on_others = (block for block in blocks("operate.md") if _is_recovery_block(block[1]))
     assert each[0] == EACH
-    known = {node.name: _known(_type(cluster, node, each[1])) for node in left}
-    first = cluster[max(known, key=lambda name: known[name])]
-    files = {node.name: _models(node) for node in left}
-    _type(cluster, first, on_one[1])
+    positions = {node.name: _last_log_position(_run_block(cluster, node, each[1])) for node in survivors}
+    first = cluster[max(positions, key=lambda name: positions[name])]
+    files = {node.name: _models(node) for node in survivors}
+    _run_block(cluster, first, on_one[1])
     lineage = until(first.lineage, f"{first.name} knows the lineage")
-    waits = "is waiting for more sites: a round needs 3, but the cluster has 1"
-    until(lambda: [study.text for study in first.api.status().studies] == [waits], f"the study {waits}")
+    expected_text = "is waiting for more sites: a round needs 3, but the cluster has 1"
+    until(lambda: [study.text for study in first.api.status().studies] == [expected_text], f"the study {expected_text}")
 
     members = [first.name]
-    for node in left:
+    for node in survivors:
         if node is not first:
-            _type(cluster, node, on_others[1])
+            _run_block(cluster, node, on_others[1])
             _add(cluster, first, node, members)
             members.append(node.name)
-    cluster.wait_version(len(lineage) + 1, left)
-    for node in left:
-        now = node.lineage()
-        cluster.check_rounds(now)
-        assert [model.digest for model in now[: len(lineage)]] == [model.digest for model in lineage]
+    cluster.wait_version(len(lineage) + 1, survivors)
+    for node in survivors:
+        current = node.lineage()
+        cluster.check_rounds(current)
+        assert [model.digest for model in current[: len(lineage)]] == [model.digest for model in lineage]
         # Not a proposed model that was never committed: the node removes that one.
         kept = {(model.digest, inode) for model in lineage if (inode := files[node.name].get(model.digest))}
         assert kept
         assert kept <= _models(node).items(), "a model was downloaded again"
         assert "Traceback" not in node.log()
-    assert now[-1].updates == 3
+    assert current[-1].updates == 3
 
 
-def _is_of_recovery(commands: str) -> bool:
+def _is_recovery_block(commands: str) -> bool:
     return "member recover" in commands or "consensus" in commands
 
 
-def _call(node: NodeProcess, *words: str) -> str:
-    called = subprocess.run(cli(*words, "--config", node.config_path), capture_output=True, text=True, check=False)
-    assert called.returncode == 0, called.stderr
-    return called.stdout
+def _call(node: NodeProcess, *args: str) -> str:
+    result = subprocess.run(cli(*args, "--config", node.config_path), capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stderr
+    return result.stdout
 
 
-def _type(cluster: Cluster, node: NodeProcess, commands: str) -> str:
+def _run_block(cluster: Cluster, node: NodeProcess, commands: str) -> str:
     """Run the page's commands on a node, and return their output."""
-    said = ""
+    output = ""
     for line in commands.splitlines():
         match shlex.split(line.replace(STATE, str(node.config.state))):
             case ["systemctl", "stop", _]:
                 assert node.stop() == 0
             case ["systemctl", "start", _]:
                 cluster.start(node.name)
-            case ["p2pfl-node", *words]:
-                said += _call(node, *words)
-            case words:
-                subprocess.run(words, check=True)
-    return said
+            case ["p2pfl-node", *args]:
+                output += _call(node, *args)
+            case args:
+                subprocess.run(args, check=True)
+    return output
 
 
-def _known(said: str) -> list[int]:
+def _last_log_position(output: str) -> list[int]:
     """Return the term and log index from the first line of the output."""
-    found = re.search(r"term (\d+), entry (\d+)$", said.splitlines()[0])
-    assert found is not None, said
-    return [int(number) for number in found.groups()]
+    match = re.search(r"term (\d+), entry (\d+)$", output.splitlines()[0])
+    assert match is not None, output
+    return [int(number) for number in match.groups()]
 
 
 def _add(cluster: Cluster, first: NodeProcess, node: NodeProcess, members: list[NodeName]) -> None:
     """Add a node as the page describes for new members."""
-    own = node.config.cluster
-    named = {name: own.members[name] for name in (*members, node.name)}
-    node.change(cluster=msgspec.structs.replace(own, members=named, join=True))
+    cluster_config = node.config.cluster
+    initial_members = {name: cluster_config.members[name] for name in (*members, node.name)}
+    node.reconfigure(cluster=msgspec.structs.replace(cluster_config, members=initial_members, join=True))
     cluster.start(node.name)
     port = str(node.config.me.mesh_port)
     assert f"{node.name} is now a voter" in _call(

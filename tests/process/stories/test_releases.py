@@ -32,7 +32,7 @@ def cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Cluster]
     stored.move_ports(free_ports(PORTS))
     process = stored.start(tmp_path / "log")
     try:
-        until(lambda: process.poll() is not None or stored.is_led(), "a leader", within_s=90)
+        until(lambda: process.poll() is not None or stored.has_leader(), "a leader", within_s=90)
         yield stored
         process.terminate()
         assert process.wait(ENDS_WITHIN_S) == 0
@@ -42,13 +42,13 @@ def cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Cluster]
 
 
 def test_state_stored_by_release_loads_and_training_resumes(cluster: Cluster) -> None:
-    found = cluster.studies()
+    studies = cluster.studies()
     for study in json.loads(cluster.folder.with_suffix(".json").read_text())["studies"]:
-        now = found[study["name"]]
-        assert now["digest"] == study["digest"]
-        assert now["view"]["state"] == study["state"]
-        assert who_approved(now["view"]) == who_approved(study)
-        assert (now["view"]["epsilon"] or 0) >= (study["epsilon"] or 0), "the spent epsilon must never decrease"
+        current = studies[study["name"]]
+        assert current["digest"] == study["digest"]
+        assert current["view"]["state"] == study["state"]
+        assert approving_sites(current["view"]) == approving_sites(study)
+        assert (current["view"]["epsilon"] or 0) >= (study["epsilon"] or 0), "the spent epsilon must never decrease"
         models = cluster.lineage(study["name"])
         for before, after in zip(study["lineage"], models, strict=False):
             assert {key: after[key] for key in UNCHANGED} == {key: before[key] for key in UNCHANGED}
@@ -57,27 +57,29 @@ def test_state_stored_by_release_loads_and_training_resumes(cluster: Cluster) ->
         assert len(models) >= len(study["lineage"])
 
     exported = cluster.folder / "exported"
-    for kept in exported.glob("*.safetensors"):
-        study_name, version = kept.stem.rsplit("-", 1)
-        again = cluster.folder / f"again-{kept.name}"
-        cluster.call("model", "export", version, "--study", study_name, "--out", again)
-        assert again.read_bytes() == kept.read_bytes()
+    for stored_file in exported.glob("*.safetensors"):
+        study_name, version = stored_file.stem.rsplit("-", 1)
+        regenerated = cluster.folder / f"again-{stored_file.name}"
+        cluster.call("model", "export", version, "--study", study_name, "--out", regenerated)
+        assert regenerated.read_bytes() == stored_file.read_bytes()
     is_signed = (exported / "check.py").exists()
-    for kept in exported.glob("*.csv"):
-        study_name, version = kept.name.partition(".")[0].rsplit("-", 1)
-        again = cluster.folder / f"again-{kept.name}"
+    for stored_file in exported.glob("*.csv"):
+        study_name, version = stored_file.name.partition(".")[0].rsplit("-", 1)
+        regenerated = cluster.folder / f"again-{stored_file.name}"
         # 0.1 had no personalized models, and so no such option.
-        common = ["--common"] if is_signed and ".own" not in kept.suffixes else []
+        common = ["--common"] if is_signed and ".own" not in stored_file.suffixes else []
         table = cluster.folder / "node1/loans.csv"
-        cluster.call("model", "predict", version, table, "--study", study_name, "--out", again, *common)
+        cluster.call("model", "predict", version, table, "--study", study_name, "--out", regenerated, *common)
         # The last bits of a float32 result depend on the processor.
-        expected = [cell if isinstance(cell, str) else pytest.approx(cell, rel=1e-5, abs=1e-5) for cell in cells(kept)]
-        assert cells(again) == expected, kept.name
+        expected = [
+            cell if isinstance(cell, str) else pytest.approx(cell, rel=1e-5, abs=1e-5) for cell in cells(stored_file)
+        ]
+        assert cells(regenerated) == expected, stored_file.name
 
-    lists = re.findall(
+    crls = re.findall(
         rb"-----BEGIN X509 CRL.*?END X509 CRL-----", (cluster.folder / "node1/state/trust.pem").read_bytes(), re.DOTALL
     )
-    assert any(len(x509.load_pem_x509_crl(each)) for each in lists), "the revoked certificate stays revoked"
+    assert any(len(x509.load_pem_x509_crl(each)) for each in crls), "the revoked certificate stays revoked"
 
     trained = len(cluster.lineage("loans-on"))
     until(lambda: len(cluster.lineage("loans-on")) >= trained + 2, "two more models", within_s=240, every_s=1)
@@ -94,14 +96,14 @@ def check_evidence_with_both_scripts(cluster: Cluster) -> None:
     """The auditor's script of each release accepts the evidence that the other one writes."""
     stored = list(cluster.folder.glob("exported/*-evidence.json"))
     assert stored
-    for kept in stored:
-        again = cluster.folder / f"again-{kept.name}"
-        cluster.call("evidence", kept.name.removesuffix("-evidence.json"), "--out", again)
-        for script, file in ((Path(check.__file__), kept), (kept.with_name("check.py"), again)):
+    for stored_file in stored:
+        regenerated = cluster.folder / f"again-{stored_file.name}"
+        cluster.call("evidence", stored_file.name.removesuffix("-evidence.json"), "--out", regenerated)
+        for script, file in ((Path(check.__file__), stored_file), (stored_file.with_name("check.py"), regenerated)):
             command = [sys.executable, str(script), str(file), str(cluster.folder / "ca/ca.pem")]
-            done = subprocess.run(command, capture_output=True, text=True, check=False)
-            assert done.returncode == 0, done.stdout + done.stderr
-            assert "UNSIGNED" not in done.stdout
+            result = subprocess.run(command, capture_output=True, text=True, check=False)
+            assert result.returncode == 0, result.stdout + result.stderr
+            assert "UNSIGNED" not in result.stdout
 
 
 def check_unsigned_versions_are_reported(cluster: Cluster, trained: int) -> None:
@@ -118,5 +120,5 @@ def cells(table: Path) -> list[str | float]:
         return [cell for row in csv.reader(file, quoting=csv.QUOTE_NONNUMERIC) for cell in row]
 
 
-def who_approved(view: dict[str, Any]) -> list[str]:
-    return sorted(site for site, how in view["sites"].items() if "approved" not in how["reason"])
+def approving_sites(view: dict[str, Any]) -> list[str]:
+    return sorted(site for site, site_view in view["sites"].items() if "approved" not in site_view["reason"])

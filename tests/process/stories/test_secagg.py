@@ -20,7 +20,7 @@ def test_secure_aggregation_continues_after_leader_is_killed(
     leader = cluster.wait_leader()
     cluster.wait_version(3)
     leader.kill()
-    cluster.wait_version(cluster.newest_version() + 2, cluster.running)
+    cluster.wait_version(cluster.latest_version() + 2, cluster.running)
     lineage = cluster.running[0].lineage()
     cluster.check_rounds(lineage)
     assert lineage[1].updates == nodes

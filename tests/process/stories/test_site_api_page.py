@@ -31,9 +31,9 @@ def train(model, rows):
 
 
 def _block(language: str) -> str:
-    found = re.search(rf"^```{language}\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
-    assert found is not None
-    return found[1]
+    match = re.search(rf"^```{language}\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
+    assert match is not None
+    return match[1]
 
 
 def _order(node: Node, kind: WorkKind, round_: int) -> WorkOrder:
@@ -50,7 +50,7 @@ def environment(tmp_path: Path) -> dict[str, str]:
 def test_curl_example_submits_update(tmp_path: Path, environment: dict[str, str]) -> None:
     with Node(tmp_path) as node:
         assignment = node.assign(_order(node, "train", 7))
-        ran = subprocess.run(
+        result = subprocess.run(
             ["bash", "-euc", _block("sh")],
             env=environment,
             cwd=tmp_path,
@@ -59,26 +59,26 @@ def test_curl_example_submits_update(tmp_path: Path, environment: dict[str, str]
             timeout=60,
             check=False,
         )
-        assert (ran.returncode, ran.stderr) == (0, ""), ran.stderr
-        assert ran.stdout == '{"ending":""}'
-        done = node.finished(assignment)
+        assert (result.returncode, result.stderr) == (0, ""), result.stderr
+        assert result.stdout == '{"ending":""}'
+        done = node.wait_for_result(assignment)
         assert done is not None
         assert done.samples == 600
 
 
 def test_python_example_handles_every_work_kind(tmp_path: Path, environment: dict[str, str]) -> None:
     """One script handles the initial model, the statistics round, training and the final evaluation."""
-    handed_in: dict[WorkKind, dict[str, float]] = {}
+    submitted: dict[WorkKind, dict[str, float]] = {}
     with Node(tmp_path) as node:
         script = subprocess.Popen([sys.executable, "-c", EXISTING_SCRIPT + _block("python")], env=environment)
         kinds: tuple[WorkKind, ...] = ("first", "describe", "train", "judge")
         try:
             for round_, kind in enumerate(kinds):
-                done = node.finished(node.assign(_order(node, kind, round_)))
+                done = node.wait_for_result(node.assign(_order(node, kind, round_)))
                 assert done is not None
                 tensors = safetensors.numpy.load(node.updates.weights.require(done.digest, "the update"))
-                handed_in[kind] = {name: float(tensor.max()) for name, tensor in tensors.items()}
+                submitted[kind] = {name: float(tensor.max()) for name, tensor in tensors.items()}
         finally:
             script.kill()
             script.wait()
-    assert handed_in == {"first": {"weight": 0.0}, "describe": {}, "train": {"weight": 2.0}, "judge": {}}
+    assert submitted == {"first": {"weight": 0.0}, "describe": {}, "train": {"weight": 2.0}, "judge": {}}

@@ -12,16 +12,16 @@ PAGE = (Path(__file__).parents[3] / "docs" / "strategies.md").read_text(encoding
 
 
 def test_strategies_page_matches_simulate_output(tmp_path: Path) -> None:
-    [(script, shown)] = re.findall(r"^```sh\n(.*?)^```\n\n```\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
+    [(script, documented)] = re.findall(r"^```sh\n(.*?)^```\n\n```\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     environment = {**os.environ, "PATH": path, "PYTHONPATH": str(Path(__file__).parents[3])}
-    said = subprocess.run(
+    output = subprocess.run(
         ["bash", "-euc", script], cwd=tmp_path, env=environment, capture_output=True, text=True, check=True, timeout=110
     ).stdout
-    assert said.splitlines()[0] == shown.splitlines()[0]
-    assert len(_numbers(said)) == 6 * 4
+    assert output.splitlines()[0] == documented.splitlines()[0]
+    assert len(_numbers(output)) == 6 * 4
     # Another processor rounds differently, and so may classify a few of the 360 images differently.
-    assert _numbers(said) == pytest.approx(_numbers(shown), abs=0.03)
+    assert _numbers(output) == pytest.approx(_numbers(documented), abs=0.03)
 
 
 def _numbers(text: str) -> list[float]:

@@ -22,10 +22,10 @@ ROUNDS = Rounds(last=1, interval_s=0.0, deadline_s=20.0)
 TRAINS_WITHIN_S = 5.0
 """Measured from the end of the previous study, whose leader is killed."""
 EPOCHS = 5
-SOON_S = 0.1
+KILL_DELAY_STEP_S = 0.1
 
 
-class Watch:
+class StudyWatcher:
     """When each study was first seen to train, and to be finished."""
 
     def __init__(self, cluster: Cluster) -> None:
@@ -33,7 +33,7 @@ class Watch:
         self.began: dict[StudyName, float] = {}
         self.ended: dict[StudyName, float] = {}
 
-    def look(self) -> "Watch":
+    def poll(self) -> "StudyWatcher":
         """Poll one responsive node. All report the same, and each request takes CPU time from training."""
         status = next(filter(None, (node.status() for node in self._cluster.running)), None)
         now = time.monotonic()
@@ -59,30 +59,33 @@ def test_ten_queued_studies_finish_with_leader_killed_in_each(make_cluster: Make
     )
     cluster, queue = make_cluster(settings), [first, *others]
     cluster.start()
-    leader, watch = cluster.wait_leader(), Watch(cluster)
-    cluster.wait_first_model(within_s=60)
+    leader, watch = cluster.wait_leader(), StudyWatcher(cluster)
+    cluster.wait_initial_model(within_s=60)
     began = time.monotonic()
     for study in queue[1:]:
         leader.api.start_study(study, None)
     for number, study in enumerate(queue):
-        until(lambda name=study.name: name in watch.look().began, f"{study.name} trains", within_s=60)  # type: ignore[misc]
-        pass_time(SOON_S * (number % 4))
+        until(lambda name=study.name: name in watch.poll().began, f"{study.name} trains", within_s=60)  # type: ignore[misc]
+        pass_time(KILL_DELAY_STEP_S * (number % 4))
         leader = cluster.wait_leader([node for node in cluster.running if node is not leader or not number])
         leader.kill()
         leader.start()
-    until(lambda: len(watch.look().ended) == STUDIES, "all studies are finished", within_s=60)
+    until(lambda: len(watch.poll().ended) == STUDIES, "all studies are finished", within_s=60)
     print(f"{STUDIES} studies in {time.monotonic() - began:.1f} s")
-    until(lambda: all(map(_has_all, cluster.running)), "all nodes know of all studies, the last one killed too")
+    until(
+        lambda: all(map(_all_studies_finished, cluster.running)),
+        "all nodes know of all studies, the last one killed too",
+    )
     _check_lineages(cluster, queue)
     _check_pauses(watch, queue)
 
 
-def _has_all(node: NodeProcess) -> bool:
+def _all_studies_finished(node: NodeProcess) -> bool:
     status = node.status()
     return status is not None and [study.state for study in status.studies] == ["finished"] * STUDIES
 
 
-def _check_pauses(watch: Watch, queue: Sequence[Study]) -> None:
+def _check_pauses(watch: StudyWatcher, queue: Sequence[Study]) -> None:
     """Check that each study starts training soon after the previous one ends."""
     pauses = [watch.began[after.name] - watch.ended[before.name] for before, after in pairwise(queue)]
     print("seconds until the next one trained:", *(f"{pause:.2f}" for pause in pauses))
@@ -111,20 +114,23 @@ def _check_lineages(cluster: Cluster, queue: Sequence[Study]) -> None:
 @pytest.mark.parametrize("exchange", [pytest.param("sealed", marks=pytest.mark.nightly), "sum"])
 def test_site_trains_study_only_after_approval(make_cluster: MakeCluster, exchange: ExchangeName) -> None:
     cluster = make_cluster(plan(3, exchange=exchange))
-    careful = cluster["node2"]
-    careful.change(studies=StudiesSettings(accept="ask"))
+    manual_approver = cluster["node2"]
+    manual_approver.reconfigure(studies=StudiesSettings(accept="ask"))
     cluster.start()
     cluster.wait_version(2)
-    assert _contributors(careful) == {"node0", "node1"}
-    status = until(careful.status, "a status")
+    assert _contributors(manual_approver) == {"node0", "node1"}
+    status = until(manual_approver.status, "a status")
     assert [problem.command for problem in status.problems] == ["p2pfl-node study show ann"]
     assert "node2" not in _trained(cluster)
 
     approved = subprocess.run(
-        cli("study", "approve", "ann", "--config", careful.config_path), capture_output=True, text=True, check=False
+        cli("study", "approve", "ann", "--config", manual_approver.config_path),
+        capture_output=True,
+        text=True,
+        check=False,
     )
     assert approved.returncode == 0, approved.stderr
-    until(lambda: "node2" in _contributors(careful), "node2 participates")
+    until(lambda: "node2" in _contributors(manual_approver), "node2 participates")
     assert "node2" in _trained(cluster)
 
 

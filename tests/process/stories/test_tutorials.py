@@ -14,7 +14,7 @@ from tests.process.waiting import until
 ROOT = Path(__file__).parents[3]
 
 
-def _follow(page: str, folder: Path, within_s: float = 110) -> str:
+def _run_page(page: str, folder: Path, within_s: float = 110) -> str:
     """Run all shell blocks of a page in order, in an empty directory, and return their output.
 
     Only the ports are changed, because the defaults may be in use.
@@ -38,25 +38,25 @@ def _follow(page: str, folder: Path, within_s: float = 110) -> str:
     try:
         shell.wait(timeout=within_s)
     finally:
-        _end(shell)
-    said = output.read_text(encoding="utf-8")
-    assert shell.returncode == 0, said
-    return said
+        _stop_process_group(shell)
+    printed = output.read_text(encoding="utf-8")
+    assert shell.returncode == 0, printed
+    return printed
 
 
-def _end(shell: "subprocess.Popen[bytes]") -> None:
+def _stop_process_group(shell: "subprocess.Popen[bytes]") -> None:
     """Stop everything the shell started. SIGTERM comes first, so ``run --all`` stops its nodes outside the group."""
     try:
         with contextlib.suppress(ProcessLookupError):
             os.killpg(shell.pid, signal.SIGTERM)
         shell.wait()
-        until(lambda: not _lives(shell.pid), "the cluster to end", within_s=20)
+        until(lambda: not _is_group_alive(shell.pid), "the cluster to end", within_s=20)
     finally:
         with contextlib.suppress(ProcessLookupError):
             os.killpg(shell.pid, signal.SIGKILL)
 
 
-def _lives(group: int) -> bool:
+def _is_group_alive(group: int) -> bool:
     try:
         os.killpg(group, 0)
     except ProcessLookupError:
@@ -66,30 +66,32 @@ def _lives(group: int) -> bool:
 
 def test_tabular_tutorial_runs_as_written(tmp_path: Path) -> None:
     """The output matches the page, because the data and all seeds are fixed."""
-    said = [line.rstrip() for line in _follow("task-tabular.md", tmp_path).replace(f"{tmp_path}/", "").splitlines()]
+    printed = [
+        line.rstrip() for line in _run_page("task-tabular.md", tmp_path).replace(f"{tmp_path}/", "").splitlines()
+    ]
     text = (ROOT / "docs" / "task-tabular.md").read_text(encoding="utf-8")
     blocks = re.findall(r"^```(\w*)\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
-    shown = [content.splitlines() for language, content in blocks if not language]
-    for line in (line for block in shown[:2] for line in block if "%" not in line):
-        assert line in said, said
-    accuracy = re.findall(r"loans +6 +Accuracy: (\S+) % +finished: it has trained 5 rounds", "\n".join(said))
-    assert float(accuracy[-1]) > 85, said
-    assert shown[2][3] in said
+    documented = [content.splitlines() for language, content in blocks if not language]
+    for line in (line for block in documented[:2] for line in block if "%" not in line):
+        assert line in printed, printed
+    accuracy = re.findall(r"loans +6 +Accuracy: (\S+) % +finished: it has trained 5 rounds", "\n".join(printed))
+    assert float(accuracy[-1]) > 85, printed
+    assert documented[2][3] in printed
 
 
 def test_custom_task_tutorial_runs_as_written(tmp_path: Path) -> None:
-    said = _follow("task-own.md", tmp_path, within_s=220)
+    printed = _run_page("task-own.md", tmp_path, within_s=220)
     for study in ("my-task", "tuned", "own-loop"):
         accuracy = re.findall(
-            rf"^{study} +\d+ +Accuracy: (\S+) % +finished: it has trained 3 rounds", said, re.MULTILINE
+            rf"^{study} +\d+ +Accuracy: (\S+) % +finished: it has trained 3 rounds", printed, re.MULTILINE
         )
-        assert accuracy, said
-        assert float(accuracy[-1]) > 60, said
-    assert "\n         probability of the answer 0." in said
+        assert accuracy, printed
+        assert float(accuracy[-1]) > 60, printed
+    assert "\n         probability of the answer 0." in printed
 
 
 def test_studies_page_runs_as_written(tmp_path: Path) -> None:
-    said = _follow("studies.md", tmp_path)
+    printed = _run_page("studies.md", tmp_path)
     for text in (
         "this site can run the study digits",
         "started the study digits: is waiting for approvals: it has 1 of 2",
@@ -98,5 +100,5 @@ def test_studies_page_runs_as_written(tmp_path: Path) -> None:
         "the study digits is finished",
         "started the study exam",
     ):
-        assert text in said
-    assert re.search(r"^slower +6 .* finished: it has trained 5 rounds", said, re.MULTILINE), said
+        assert text in printed
+    assert re.search(r"^slower +6 .* finished: it has trained 5 rounds", printed, re.MULTILINE), printed

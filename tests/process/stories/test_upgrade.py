@@ -14,7 +14,16 @@ import pytest
 from appliance import __version__
 from appliance.common.ids import NodeName
 from tests.ports import free_ports
-from tests.process.stories.release_nodes import STUDY, WITHIN_S, Node, at_all, prepare_site, said, start_study, started
+from tests.process.stories.release_nodes import (
+    STUDY,
+    WITHIN_S,
+    Node,
+    check_output,
+    in_parallel,
+    prepare_site,
+    spawn,
+    start_study,
+)
 from tests.process.waiting import until
 from tests.releases.released import ROOT, has_code, unpack_code
 
@@ -24,7 +33,7 @@ NODES: tuple[NodeName, ...] = ("node0", "node1", "node2", "node3")
 PORTS = 10 * len(NODES)
 
 
-class Story:
+class UpgradeCluster:
     """Four nodes created by ``init`` of release 0.1, and a study that trains throughout.
 
     Args:
@@ -37,11 +46,11 @@ class Story:
         unpack_code(RELEASE, old)
         self._code = {OLD: old, __version__: ROOT}
         sizes = "--nodes", str(len(NODES)), "--base-port", str(free_ports(PORTS))
-        said("init", folder / "cluster", *sizes, code=old)
+        check_output("init", folder / "cluster", *sizes, code=old)
         self.nodes = [Node(folder / "cluster" / name, self._code) for name in NODES]
-        chance = random.Random(7)
+        rng = random.Random(7)
         for node in self.nodes:
-            prepare_site(node, chance, "" if epsilon is None else f"epsilon = {2 * epsilon}")
+            prepare_site(node, rng, "" if epsilon is None else f"epsilon = {2 * epsilon}")
         privacy = "" if epsilon is None else f"privacy = {{ epsilon = {epsilon} }}"
         self._study = folder / "study.toml"
         self._study.write_text(STUDY.replace("PRIVACY", privacy))
@@ -50,57 +59,55 @@ class Story:
         self._trainers: list[subprocess.Popen[bytes]] = []
 
     def start(self, version: str, nodes: Sequence[Node]) -> None:
-        at_all(nodes, lambda node: node.start(version))
+        in_parallel(nodes, lambda node: node.start(version))
 
     def stop(self) -> None:
         """Stop all nodes and trainers."""
-        self.end_trainers()
-        at_all(self.nodes, Node.stop)
+        self.stop_trainers()
+        in_parallel(self.nodes, Node.stop)
 
-    def train(self, version: str, nodes: Sequence[Node]) -> None:
+    def start_trainer(self, version: str, nodes: Sequence[Node]) -> None:
         """Start a trainer for these nodes. One for each would take seconds to import PyTorch."""
         files = [part for node in nodes for part in ("--config", node.file)]
         log = self._folder / "trainer.log"
-        self._trainers.append(
-            started("trainer", *files, "--parent", str(os.getpid()), code=self._code[version], log=log)
-        )
+        self._trainers.append(spawn("trainer", *files, "--parent", str(os.getpid()), code=self._code[version], log=log))
 
-    def end_trainers(self) -> None:
+    def stop_trainers(self) -> None:
         for trainer in self._trainers:
             trainer.terminate()
         while self._trainers:
             self._trainers.pop().wait(WITHIN_S)
 
-    def learn(self) -> None:
+    def start_study(self) -> None:
         """Start the study on the first node, and approve it on the others."""
         start_study(self._study, self.nodes)
 
-    def look(self) -> None:
+    def check_lineages(self) -> None:
         """Check that no two nodes have ever reported conflicting lineages."""
         for node in self.nodes:
-            told = node.lineage
-            both = min(len(told), len(self.models))
-            assert told[:both] == self.models[:both], f"{node.folder.name} has a different lineage"
-            self.models = max(self.models, told, key=len)
+            lineage = node.lineage
+            common = min(len(lineage), len(self.models))
+            assert lineage[:common] == self.models[:common], f"{node.folder.name} has a different lineage"
+            self.models = max(self.models, lineage, key=len)
 
-    def commit(self, models: int = 1) -> None:
+    def wait_for_models(self, models: int = 1) -> None:
         """Wait until there are more models."""
-        self.look()
-        wanted = len(self.models) + models
+        self.check_lineages()
+        target = len(self.models) + models
 
-        def are_there() -> bool:
-            self.look()
-            return len(self.models) >= wanted
+        def has_enough() -> bool:
+            self.check_lineages()
+            return len(self.models) >= target
 
-        until(are_there, "new models are committed", within_s=WITHIN_S)
+        until(has_enough, "new models are committed", within_s=WITHIN_S)
 
     def approvals(self) -> tuple[str, list[NodeName]]:
         """Return the study's digest, and the sites that have approved it."""
         (study,) = self.nodes[0].get("/v1/studies")
         sites = study["view"]["sites"].items()
-        return study["digest"], sorted(site for site, how in sites if "approved" not in how["reason"])
+        return study["digest"], sorted(site for site, site_view in sites if "approved" not in site_view["reason"])
 
-    def accounts(self) -> list[int]:
+    def charged_rounds(self) -> list[int]:
         """Return the number of rounds charged to each site's privacy ledger."""
         files = [node.folder / "state/trainer/privacy/loans.json" for node in self.nodes]
         return [entry["spent"]["rounds"] for file in files if file.exists() for entry in _values(file)]
@@ -108,8 +115,8 @@ class Story:
     def back_up(self) -> None:
         """Copy the same files as ``backup.yml``. The trainer's directory stays, so no privacy ledger is rolled back."""
         for node in self.nodes:
-            left_out = shutil.ignore_patterns("*.sock", "trainer")
-            shutil.copytree(node.folder, self._folder / "backup" / node.folder.name, ignore=left_out)
+            excluded = shutil.ignore_patterns("*.sock", "trainer")
+            shutil.copytree(node.folder, self._folder / "backup" / node.folder.name, ignore=excluded)
 
     def restore(self) -> None:
         """Restore the same files as ``restore.yml``."""
@@ -120,7 +127,7 @@ class Story:
             trainer.rename(node.folder / "state/trainer")
 
     def close(self) -> None:
-        self.end_trainers()
+        self.stop_trainers()
         for node in self.nodes:
             node.kill()
         for log in sorted(self._folder.rglob("*.log")):
@@ -132,61 +139,61 @@ def _values(file: Path) -> list[Any]:
 
 
 @pytest.fixture(params=[None, pytest.param(8.0, marks=pytest.mark.nightly)], ids=["plain", "epsilon"])
-def story(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Story]:
-    found = Story(tmp_path, request.param)
+def story(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[UpgradeCluster]:
+    upgrade = UpgradeCluster(tmp_path, request.param)
     try:
-        yield found
+        yield upgrade
     finally:
-        found.close()
+        upgrade.close()
 
 
 @pytest.mark.skipif(not has_code(RELEASE), reason=f"needs the repository's history back to {RELEASE}")
-def test_rolling_upgrade_from_0_1_and_downgrade_from_backup(story: Story) -> None:
+def test_rolling_upgrade_from_0_1_and_downgrade_from_backup(story: UpgradeCluster) -> None:
     fourth, third, second, first = story.nodes
-    story.train(OLD, story.nodes)
+    story.start_trainer(OLD, story.nodes)
     story.start(OLD, story.nodes)
-    story.learn()
-    story.commit(2)
+    story.start_study()
+    story.wait_for_models(2)
     stored = story.models
     story.stop()
     story.back_up()
 
     # The two versions can't communicate. The three old nodes keep a quorum.
-    story.train(OLD, [fourth, third, second])
+    story.start_trainer(OLD, [fourth, third, second])
     story.start(OLD, [fourth, third, second])
     first.start(__version__)
-    story.commit(2)
-    approvals, accounts = story.approvals(), story.accounts()
-    story.end_trainers()
+    story.wait_for_models(2)
+    approvals, accounts = story.approvals(), story.charged_rounds()
+    story.stop_trainers()
     second.stop()
     second.start(__version__)
     until(lambda: {node.leader for node in story.nodes} == {None}, "two of each: no leader", within_s=WITHIN_S)
-    until(lambda: "version 0.1" in second.way_to("node0"), "the route names the old version", within_s=WITHIN_S)
+    until(lambda: "version 0.1" in second.route_to("node0"), "the route names the old version", within_s=WITHIN_S)
     third.stop()
-    story.train(__version__, [third, second, first])
+    story.start_trainer(__version__, [third, second, first])
     third.start(__version__)
-    story.commit(2)
+    story.wait_for_models(2)
     assert fourth.leader is None
     assert len(fourth.lineage) < len(story.models)
     fourth.stop()
-    story.train(__version__, [fourth])
+    story.start_trainer(__version__, [fourth])
     fourth.start(__version__)
-    story.commit()
+    story.wait_for_models()
     until(lambda: len(fourth.lineage) == len(story.models), "the last one gets all models", within_s=WITHIN_S)
 
     assert story.models[: len(stored)] == stored
     assert story.approvals() == approvals
 
-    assert "1 of 4 members may be Byzantine, and 1 may be down" in fourth.type("member", "guard")
-    story.commit()
+    assert "1 of 4 members may be Byzantine, and 1 may be down" in fourth.check_output("member", "guard")
+    story.wait_for_models()
 
     story.stop()
-    assert all(now >= before for now, before in zip(story.accounts(), accounts, strict=True))
-    accounts = story.accounts()
+    assert all(now >= before for now, before in zip(story.charged_rounds(), accounts, strict=True))
+    accounts = story.charged_rounds()
     story.restore()
     story.models = stored
-    story.train(OLD, story.nodes)
+    story.start_trainer(OLD, story.nodes)
     story.start(OLD, story.nodes)
-    story.commit(2)
+    story.wait_for_models(2)
     assert story.approvals() == approvals
-    assert all(now > before for now, before in zip(story.accounts(), accounts, strict=True))
+    assert all(now > before for now, before in zip(story.charged_rounds(), accounts, strict=True))

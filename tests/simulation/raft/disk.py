@@ -23,68 +23,72 @@ class Disk:
         self.snapshot: Snapshot | None = None
 
     @property
-    def kept(self) -> PersistedLog:
+    def persisted(self) -> PersistedLog:
         """The log that a restart would load."""
         return PersistedLog(self.entries, self.start, self.snapshot).reconciled()
 
     def open(self) -> PersistedLog:
         """Durably repair the effects of a crash and return the log, as ``ConsensusLog`` does."""
-        kept = self.kept
-        self.start, self.entries = kept.start, list(kept.entries)
-        return kept
+        persisted = self.persisted
+        self.start, self.entries = persisted.start, list(persisted.entries)
+        return persisted
 
     def steps(self, ready: Ready) -> Iterator[Callable[[], None]]:
         """Yield the writes that persist a ``Ready``, in order. A crash may leave any prefix of them."""
         state, compaction, truncate_from = ready.hard_state, ready.compaction, ready.truncate_from
         if state is not None:
-            promise = msgspec.structs.replace(
+            vote_state = msgspec.structs.replace(
                 self.state, term=state.term, voted_for=state.voted_for, risen=state.risen, roll=state.roll
             )
-            yield lambda: self._keep(state=promise)
+            yield lambda: self._write(state=vote_state)
         if compaction is not None:
-            yield lambda: self._keep(snapshot=compaction.snapshot)
+            yield lambda: self._write(snapshot=compaction.snapshot)
             entries = list(compaction.entries)
-            yield lambda: self._keep(start=compaction.start, entries=entries)
+            yield lambda: self._write(start=compaction.start, entries=entries)
         if truncate_from is not None:
-            yield lambda: self._keep(entries=self.entries[: truncate_from - self.start.index - 1])
+            yield lambda: self._write(entries=self.entries[: truncate_from - self.start.index - 1])
         for entry in ready.entries:
-            yield lambda entry=entry: self._keep(entries=[*self.entries, entry])  # type: ignore[misc]
+            yield lambda entry=entry: self._write(entries=[*self.entries, entry])  # type: ignore[misc]
         if state is not None:
-            yield lambda: self._keep(state=state)
+            yield lambda: self._write(state=state)
 
-    def _keep(self, **changes: object) -> None:
+    def _write(self, **changes: object) -> None:
         """Make one change durable."""
         for name, value in changes.items():
             setattr(self, name, value)
 
-    def holds(self, entry: Entry) -> bool:
+    def contains(self, entry: Entry) -> bool:
         """Return whether a committed entry is durable: in the log, the snapshot or the prepared entries."""
         if self.snapshot is not None and entry.index <= self.snapshot.index:
             return True
-        kept = self.kept
-        place = entry.index - kept.start.index - 1
-        return (0 <= place < len(kept.entries) and kept.entries[place] == entry) or entry in self.state.entries
+        persisted = self.persisted
+        offset = entry.index - persisted.start.index - 1
+        return (
+            0 <= offset < len(persisted.entries) and persisted.entries[offset] == entry
+        ) or entry in self.state.entries
 
     @property
-    def proven(self) -> EntryId:
+    def prepared(self) -> EntryId:
         """The prepared point, which the election restriction compares."""
         return GENESIS.entry_id if self.state.proof is None else self.state.proof.claim.mark.entry_id
 
     @property
-    def end(self) -> EntryId:
+    def last_entry_id(self) -> EntryId:
         """The term and index of the last entry."""
-        kept = self.kept
-        return (kept.entries[-1].term, kept.entries[-1].index) if kept.entries else kept.start.entry_id
+        persisted = self.persisted
+        return (
+            (persisted.entries[-1].term, persisted.entries[-1].index) if persisted.entries else persisted.start.entry_id
+        )
 
     @property
     def voters(self) -> Membership:
         """The membership whose votes the node would count."""
-        roll = self.state.roll
-        if roll is None:
+        history = self.state.roll
+        if history is None:
             return self.bootstrap
-        return decode_membership(roll.changes[-1].entry) if roll.changes else roll.first
+        return decode_membership(history.changes[-1].entry) if history.changes else history.first
 
     @property
-    def length(self) -> Index:
+    def last_index(self) -> Index:
         """The index of the last entry."""
-        return self.end[1]
+        return self.last_entry_id[1]

@@ -12,7 +12,7 @@ from appliance.common.settings import Consensus
 from appliance.raft.messages import AppendEntries, RaftMessage, RequestVote, limit_batch
 from tests.simulation.raft import byzantine, chaos
 from tests.simulation.raft.timing import failover
-from tests.simulation.raft.world import Faults, World
+from tests.simulation.raft.world import Faults, Simulator
 
 SEEDS = int(os.environ.get("SEEDS", "120"))
 GROUPS = 10
@@ -45,37 +45,37 @@ def test_median_failover_takes_at_most_one_second(faults: Faults) -> None:
 def test_pre_vote_flood_from_one_member_does_not_block_elections() -> None:
     """The attacker has never led, so leader rotation would always prefer it."""
 
-    def without_leader(seed: int) -> float:
-        world = World(seed, 4)
-        liar = world.names[0]
-        world.crash(liar)  # its votes are missing, too
-        assert world.run_till(lambda: world.leader() is not None, 10.0)
-        world.run_until(world.now + 1.0)
+    def failover_time(seed: int) -> float:
+        sim = Simulator(seed, 4)
+        attacker = sim.names[0]
+        sim.crash(attacker)  # its votes are missing, too
+        assert sim.wait_for(lambda: sim.leader() is not None, 10.0)
+        sim.run_until(sim.now + 1.0)
 
-        def ask() -> None:
-            for name, process in world.running.items():
-                raft, evidence = process.raft, process.raft._certified
-                end, key, proof = raft.log.last_point, raft.voters.key, evidence.prepared_qc
+        def flood() -> None:
+            for name, process in sim.running.items():
+                raft, certified = process.raft, process.raft._certified
+                end, key, qc = raft.log.last_point, raft.voters.key, certified.prepared_qc
                 term = raft._ballot.term + 1
                 request = RequestVote(
-                    term, True, end.index, end.term, key, evidence.prepared_point, proof, raft._ballot.term_qc
+                    term, True, end.index, end.term, key, certified.prepared_point, qc, raft._ballot.term_qc
                 )
-                world._send(liar, name, request)
-            world.at(world.now + 0.01, ask)
+                sim._send(attacker, name, request)
+            sim.schedule(sim.now + 0.01, flood)
 
-        ask()
-        leader = world.leader()
+        flood()
+        leader = sim.leader()
         assert leader is not None
-        world.crash(leader)
-        world.start(leader)
-        start = world.now
-        assert world.run_till(lambda: world.leader() is not None, 20.0), f"seed {seed}"
-        return world.now - start
+        sim.crash(leader)
+        sim.start(leader)
+        start = sim.now
+        assert sim.wait_for(lambda: sim.leader() is not None, 20.0), f"seed {seed}"
+        return sim.now - start
 
-    assert max(map(without_leader, range(20))) <= 2.0
+    assert max(map(failover_time, range(20))) <= 2.0
 
 
-class Counting(World):
+class CountingSimulator(Simulator):
     """A simulator that counts the non-empty ``AppendEntries`` sent to each node."""
 
     def __init__(self, seed: int, size: int) -> None:
@@ -90,44 +90,44 @@ class Counting(World):
 @pytest.mark.parametrize(("size", "max_ratio"), [(0, 1.0), (50, 1.5), (1000, 4.0)])
 def test_catch_up_needs_few_retransmissions(size: int, max_ratio: float) -> None:
     """The simulated network reorders messages, and a follower rejects one that arrives out of order."""
-    world = Counting(1, 3)
-    assert world.run_till(lambda: world.leader() is not None, 10.0)
-    leader = world.leader()
+    sim = CountingSimulator(1, 3)
+    assert sim.wait_for(lambda: sim.leader() is not None, 10.0)
+    leader = sim.leader()
     assert leader is not None
-    late = next(name for name in world.names if name != leader)
-    world.crash(late)
+    lagging = next(name for name in sim.names if name != leader)
+    sim.crash(lagging)
     for number in range(500):
-        world.ask(leader, lambda raft, now, number=number: raft.propose(b"%d" % number + bytes(size), now))  # type: ignore[misc]
-    world.run_until(world.now + 2.0)
-    log, needed, end = world.raft(leader).log, 0, world.disks[late].end[1]
+        sim.call(leader, lambda raft, now, number=number: raft.propose(b"%d" % number + bytes(size), now))  # type: ignore[misc]
+    sim.run_until(sim.now + 2.0)
+    log, needed, end = sim.raft(leader).log, 0, sim.disks[lagging].last_entry_id[1]
     while end < log.last_index:
         needed, end = needed + 1, end + len(limit_batch(log.entries(end + 1, end + 200)))
-    world.appends.clear()
-    world.start(late)
-    assert world.run_till(lambda: world.raft(late).log.last_index == log.last_index, 10.0)
-    print(f"{world.appends[late]} datagrams, {needed} needed")
-    assert world.appends[late] <= max_ratio * needed
+    sim.appends.clear()
+    sim.start(lagging)
+    assert sim.wait_for(lambda: sim.raft(lagging).log.last_index == log.last_index, 10.0)
+    print(f"{sim.appends[lagging]} datagrams, {needed} needed")
+    assert sim.appends[lagging] <= max_ratio * needed
 
 
 def test_stable_cluster_has_no_spurious_elections() -> None:
-    world = World(0, 5)
-    world.faults = Faults(loss=0.02, delay=0.05)
-    world.run_until(300.0)
-    assert world.leader() is not None
-    assert max(process.raft.term for process in world.running.values()) <= 2
+    sim = Simulator(0, 5)
+    sim.faults = Faults(loss=0.02, delay=0.05)
+    sim.run_until(300.0)
+    assert sim.leader() is not None
+    assert max(process.raft.term for process in sim.running.values()) <= 2
 
 
 @pytest.mark.parametrize("nodes", [20, 40])
 def test_large_cluster_on_slow_network_elects_leader_in_bounded_time(nodes: int) -> None:
     """All nodes campaign within one election timeout, and a round trip takes up to 40 % of it: pre-votes overlap."""
 
-    def first_leader(seed: int) -> float:
-        world = World(seed, nodes, Consensus(heartbeat_interval_s=0.5, election_timeout_s=5.0))
-        world.faults = Faults(loss=0.01, delay=1.0, disk=0.005)
-        world.most_events = math.inf
-        assert world.run_till(lambda: world.leader() is not None, 60.0, 0.05), f"seed {seed}"
-        return world.now
+    def election_time(seed: int) -> float:
+        sim = Simulator(seed, nodes, Consensus(heartbeat_interval_s=0.5, election_timeout_s=5.0))
+        sim.faults = Faults(loss=0.01, delay=1.0, disk=0.005)
+        sim.max_events = math.inf
+        assert sim.wait_for(lambda: sim.leader() is not None, 60.0, 0.05), f"seed {seed}"
+        return sim.now
 
-    times = [first_leader(seed) for seed in range(12)]
+    times = [election_time(seed) for seed in range(12)]
     print(f"{nodes} nodes: median {statistics.median(times):.1f} s, worst {max(times):.1f} s")
     assert max(times) <= 20.0

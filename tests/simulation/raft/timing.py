@@ -10,9 +10,9 @@ from dataclasses import dataclass
 
 from appliance.common.settings import Consensus
 from appliance.raft.ready import Role
-from tests.simulation.raft.world import Faults, World
+from tests.simulation.raft.world import Faults, Simulator
 
-SECONDS_AN_HOUR = 3600.0
+SECONDS_PER_HOUR = 3600.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,34 +43,34 @@ CASES = [
 
 def failover(seed: int, settings: Consensus, faults: Faults) -> float:
     """Return the virtual seconds from a leader's crash to a new established leader, with five nodes."""
-    world = World(seed, 5, settings)
-    world.faults = faults
+    sim = Simulator(seed, 5, settings)
+    sim.faults = faults
 
-    def settled() -> bool:
-        leader = world.leader()
-        return leader is not None and world.raft(leader).is_established_leader
+    def has_leader() -> bool:
+        leader = sim.leader()
+        return leader is not None and sim.raft(leader).is_established_leader
 
-    bound = 40 * settings.election_timeout_s
-    assert world.run_till(settled, bound)
-    world.run_until(world.now + 2 * settings.election_timeout_s + world.random.random())
-    leader = world.leader()
+    timeout_s = 40 * settings.election_timeout_s
+    assert sim.wait_for(has_leader, timeout_s)
+    sim.run_until(sim.now + 2 * settings.election_timeout_s + sim.random.random())
+    leader = sim.leader()
     assert leader is not None
-    world.crash(leader)
-    start = world.now
-    assert world.run_till(settled, bound)
-    return world.now - start
+    sim.crash(leader)
+    start = sim.now
+    assert sim.wait_for(has_leader, timeout_s)
+    return sim.now - start
 
 
-def elections_for_nothing(seed: int, settings: Consensus, faults: Faults, seconds: float) -> int:
+def count_spurious_elections(seed: int, settings: Consensus, faults: Faults, seconds: float) -> int:
     """Return the number of terms that began after the first election, with network faults only."""
-    world = World(seed, 5, settings)
-    world.faults = faults
-    world.most_events = math.inf
-    assert world.run_till(lambda: world.leader() is not None, 40 * settings.election_timeout_s)
-    first = max(process.raft.term for process in world.running.values())
-    world.run_until(world.now + seconds)
-    assert any(process.raft.role is Role.LEADER for process in world.running.values())
-    return max(process.raft.term for process in world.running.values()) - first
+    sim = Simulator(seed, 5, settings)
+    sim.faults = faults
+    sim.max_events = math.inf
+    assert sim.wait_for(lambda: sim.leader() is not None, 40 * settings.election_timeout_s)
+    first_term = max(process.raft.term for process in sim.running.values())
+    sim.run_until(sim.now + seconds)
+    assert any(process.raft.role is Role.LEADER for process in sim.running.values())
+    return max(process.raft.term for process in sim.running.values()) - first_term
 
 
 def main() -> None:
@@ -83,11 +83,13 @@ def main() -> None:
     print("|---|---|---|---|---|---|---|")
     for settings, network in CASES:
         times = sorted(failover(seed, settings, network.faults) for seed in range(options.kills))
-        needless = elections_for_nothing(0, settings, network.faults, options.hours * SECONDS_AN_HOUR) / options.hours
+        spurious = (
+            count_spurious_elections(0, settings, network.faults, options.hours * SECONDS_PER_HOUR) / options.hours
+        )
         print(
             f"| {network.name} | {settings.heartbeat_interval_s:g} s | {settings.election_timeout_s:g} s | "
             f"{statistics.median(times):.2f} s | {times[int(len(times) * 0.99)]:.2f} s | {times[-1]:.2f} s | "
-            f"{needless:g} |",
+            f"{spurious:g} |",
             flush=True,
         )
 

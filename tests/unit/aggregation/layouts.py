@@ -16,28 +16,28 @@ SMALL: ModelLayout = (
 )
 
 
-def drawn(seed: int, layout: ModelLayout = SMALL) -> Arrays:
+def random_model(seed: int, layout: ModelLayout = SMALL) -> Arrays:
     """Return normally distributed tensors of a layout."""
-    random = np.random.default_rng(seed)
+    rng = np.random.default_rng(seed)
     return {
-        tensor.name: random.standard_normal(tensor.shape).astype(np.float32).reshape(tensor.shape) for tensor in layout
+        tensor.name: rng.standard_normal(tensor.shape).astype(np.float32).reshape(tensor.shape) for tensor in layout
     }
 
 
 def decode(content: bytes, base: Arrays, layout: ModelLayout, encoding: Encoding) -> Arrays:
     """Decode a compressed update into its tensors. Raises RemoteError."""
-    return whole(parse_encoded(content, layout, encoding).decode(flatten_arrays(base)), layout)
+    return materialize(parse_encoded(content, layout, encoding).decode(flatten_arrays(base)), layout)
 
 
-def whole(weights: Weights, layout: ModelLayout) -> Arrays:
+def materialize(weights: Weights, layout: ModelLayout) -> Arrays:
     """Read lazily loaded weights chunk by chunk into complete tensors."""
     arrays: Arrays = {}
     for tensor in layout:
-        numbers = weights[tensor.name]
-        assert len(numbers) == element_count(tensor)
-        flat = np.empty(len(numbers), np.float32)
-        for part in chunk_slices(len(numbers)):
-            flat[part] = numbers[part]
+        values = weights[tensor.name]
+        assert len(values) == element_count(tensor)
+        flat = np.empty(len(values), np.float32)
+        for chunk in chunk_slices(len(values)):
+            flat[chunk] = values[chunk]
         arrays[tensor.name] = flat.reshape(tensor.shape)
     return arrays
 

@@ -16,21 +16,21 @@ from appliance.aggregation.serialization import Arrays, serialize
 from appliance.aggregation.update_validation import is_finite
 from appliance.common.errors import RemoteError
 from appliance.common.model_metadata import Encoding, ModelLayout, TensorLayout
-from tests.unit.aggregation.layouts import SMALL, decode, drawn, models
+from tests.unit.aggregation.layouts import SMALL, decode, models, random_model
 
 FINITE = st.floats(width=32, allow_nan=False, allow_infinity=False)
 WEIGHTS = st.floats(-10.0, 10.0, width=32)
 LOSSY: tuple[Encoding, ...] = ("float16", "int8")
 lossy = pytest.mark.parametrize("encoding", LOSSY)
-BASE = drawn(0)
-UPDATE = {name: array + np.float32(0.01) * drawn(1)[name] for name, array in BASE.items()}
+BASE = random_model(0)
+UPDATE = {name: array + np.float32(0.01) * random_model(1)[name] for name, array in BASE.items()}
 
 
 def difference(one: Arrays, other: Arrays) -> dict[str, np.ndarray]:
     return {name: one[name].astype(np.float64) - other[name] for name in one}
 
 
-def written(encoding: Encoding, change: Callable[[dict[str, Any]], object]) -> bytes:
+def tampered_update(encoding: Encoding, change: Callable[[dict[str, Any]], object]) -> bytes:
     """Return a valid encoded update with ``change`` applied to its tensors, serialized by the safetensors library."""
     content, _ = encode(UPDATE, BASE, SMALL, encoding)
     tensors = {name: array.copy() for name, array in safetensors.numpy.load(content).items()}
@@ -43,9 +43,9 @@ def written(encoding: Encoding, change: Callable[[dict[str, Any]], object]) -> b
 
 @given(models(FINITE), models(FINITE))
 def test_float32_is_lossless_and_ignores_base_and_residual(update: Arrays, base: Arrays) -> None:
-    content, lost = encode(update, {}, SMALL, "float32", base)
+    content, new_residual = encode(update, {}, SMALL, "float32", base)
     assert content == serialize(update, SMALL)
-    assert lost is None
+    assert new_residual is None
     decoded = decode(content, {}, SMALL, "float32")
     assert all(decoded[name].tobytes() == update[name].tobytes() for name in update)
 
@@ -56,10 +56,10 @@ def test_quantization_error_is_bounded_by_largest_delta_per_tensor(
     encoding: Encoding, update: Arrays, base: Arrays
 ) -> None:
     decoded = decode(encode(update, base, SMALL, encoding)[0], base, SMALL, encoding)
-    wanted = difference(update, base)
+    expected = difference(update, base)
     for name, error in difference(decoded, update).items():
-        largest = np.abs(wanted[name]).max()
-        bound = largest / 254 if encoding == "int8" else np.abs(wanted[name]) * 2.0**-11 + largest * 2.0**-39
+        largest = np.abs(expected[name]).max()
+        bound = largest / 254 if encoding == "int8" else np.abs(expected[name]) * 2.0**-11 + largest * 2.0**-39
         assert (np.abs(error) <= bound * 1.001 + 10 * 2.0**-24 + 1e-35).all()
 
 
@@ -69,14 +69,14 @@ def test_any_finite_update_stays_finite_after_round_trip(
     encoding: Encoding, update: Arrays, base: Arrays, residual: Arrays
 ) -> None:
     """Covers the whole float32 range, far beyond that of float16."""
-    content, lost = encode(update, base, SMALL, encoding, residual)
+    content, new_residual = encode(update, base, SMALL, encoding, residual)
     decoded = decode(content, base, SMALL, encoding)
-    assert lost is not None
+    assert new_residual is not None
     for name, array in decoded.items():
         assert array.dtype == np.float32
         assert array.shape == update[name].shape
         assert is_finite(array)
-        assert is_finite(lost[name])
+        assert is_finite(new_residual[name])
 
 
 @lossy
@@ -90,8 +90,8 @@ def test_delta_beyond_float16_range_survives_round_trip(encoding: Encoding) -> N
 @lossy
 @given(update=models(WEIGHTS), base=models(WEIGHTS))
 def test_encoding_does_not_depend_on_memory_layout(encoding: Encoding, update: Arrays, base: Arrays) -> None:
-    turned = {name: np.array(update[name], order="F") for name in reversed(update)}
-    assert encode(turned, base, SMALL, encoding)[0] == encode(update, base, SMALL, encoding)[0]
+    reordered = {name: np.array(update[name], order="F") for name in reversed(update)}
+    assert encode(reordered, base, SMALL, encoding)[0] == encode(update, base, SMALL, encoding)[0]
 
 
 @lossy
@@ -105,9 +105,9 @@ def test_encoded_length_depends_only_on_encoding_and_layout(encoding: Encoding, 
 def test_unchanged_model_and_empty_tensor_are_lossless(encoding: Encoding) -> None:
     layout: ModelLayout = (*SMALL, TensorLayout("z", "F32", (0, 4)))
     base = BASE | {"z": np.empty((0, 4), np.float32)}
-    content, lost = encode(base, base, layout, encoding)
-    assert lost is not None
-    assert not any(array.any() for array in lost.values())
+    content, new_residual = encode(base, base, layout, encoding)
+    assert new_residual is not None
+    assert not any(array.any() for array in new_residual.values())
     decoded = decode(content, base, layout, encoding)
     assert all(decoded[name].tobytes() == base[name].tobytes() for name in base)
 
@@ -116,18 +116,18 @@ def test_unchanged_model_and_empty_tensor_are_lossless(encoding: Encoding) -> No
 def test_delta_too_small_to_scale_stays_in_residual(encoding: Encoding) -> None:
     layout = (TensorLayout("a", "F32", (2,)),)
     zero, tiny = {"a": np.zeros(2, np.float32)}, {"a": np.array([1e-38, -1e-40], np.float32)}
-    content, lost = encode(tiny, zero, layout, encoding)
+    content, new_residual = encode(tiny, zero, layout, encoding)
     assert not decode(content, zero, layout, encoding)["a"].any()
-    assert lost is not None
-    assert (lost["a"] == tiny["a"]).all()
+    assert new_residual is not None
+    assert (new_residual["a"] == tiny["a"]).all()
 
 
 @lossy
 def test_tensor_longer_than_one_chunk_survives_round_trip(encoding: Encoding) -> None:
     layout = (TensorLayout("a", "F32", (3, 40_001)),)
-    random = np.random.default_rng(0)
-    base = {"a": random.standard_normal((3, 40_001)).astype(np.float32)}
-    update = {"a": base["a"] + random.uniform(-1, 1, (3, 40_001)).astype(np.float32)}
+    rng = np.random.default_rng(0)
+    base = {"a": rng.standard_normal((3, 40_001)).astype(np.float32)}
+    update = {"a": base["a"] + rng.uniform(-1, 1, (3, 40_001)).astype(np.float32)}
     decoded = decode(encode(update, base, layout, encoding)[0], base, layout, encoding)["a"]
     assert np.abs(decoded - update["a"]).max() <= 1.001 / 254
 
@@ -152,17 +152,17 @@ def test_encode_raises_value_error_for_mismatched_layout(encoding: Encoding) -> 
 @given(updates=st.lists(models(WEIGHTS), min_size=1, max_size=8), base=models(WEIGHTS))
 def test_error_feedback_preserves_sum_of_deltas(encoding: Encoding, updates: list[Arrays], base: Arrays) -> None:
     """The decoded deltas plus the last residual equal the sum of the true deltas."""
-    wanted = {name: np.zeros(array.shape) for name, array in base.items()}
-    got = {name: np.zeros(array.shape) for name, array in base.items()}
+    expected = {name: np.zeros(array.shape) for name, array in base.items()}
+    received = {name: np.zeros(array.shape) for name, array in base.items()}
     residual: Arrays | None = None
     for update in updates:
         content, residual = encode(update, base, SMALL, encoding, residual)
-        for name, moved in difference(decode(content, base, SMALL, encoding), base).items():
-            got[name] += moved
-            wanted[name] += update[name].astype(np.float64) - base[name]
+        for name, delta in difference(decode(content, base, SMALL, encoding), base).items():
+            received[name] += delta
+            expected[name] += update[name].astype(np.float64) - base[name]
     assert residual is not None
     for name in base:
-        assert np.allclose(got[name] + residual[name], wanted[name], atol=1e-5, rtol=0)
+        assert np.allclose(received[name] + residual[name], expected[name], atol=1e-5, rtol=0)
 
 
 def test_error_feedback_transmits_deltas_below_quantization_step() -> None:
@@ -222,7 +222,7 @@ def test_decode_rejects_malformed_update_with_reason(
     encoding: Encoding, change: Callable[[dict[str, Any]], object], reason: str
 ) -> None:
     with pytest.raises(RemoteError, match=reason):
-        decode(written(encoding, change), BASE, SMALL, encoding)
+        decode(tampered_update(encoding, change), BASE, SMALL, encoding)
 
 
 @pytest.mark.parametrize("sent", ["float32", "float16", "int8"])
@@ -245,7 +245,7 @@ def test_decoded_value_beyond_float32_range_is_clamped(encoding: Encoding) -> No
         tensors[SCALES_TENSOR].fill(largest)
         tensors["a.bias"].fill(127)
 
-    decoded = decode(written(encoding, change), base, SMALL, encoding)
+    decoded = decode(tampered_update(encoding, change), base, SMALL, encoding)
     assert (decoded["a.bias"] == largest).all()
 
 
@@ -282,21 +282,21 @@ def test_random_bytes_raise_only_remote_error(encoding: Encoding, content: bytes
 def test_decode_memory_is_bounded_by_layout_for_malicious_input(encoding: Encoding) -> None:
     layout = (TensorLayout("a", "F32", (1000, 1000)),)
     base = {"a": np.zeros((1000, 1000), np.float32)}
-    sound, _ = encode(base, base, layout, encoding)
+    valid, _ = encode(base, base, layout, encoding)
     header = json.dumps({"a": {"dtype": "I8", "shape": [2**40], "data_offsets": [0, 2**40]}}).encode()
-    claims_much = len(header).to_bytes(8, "little") + header
-    bad_at_its_end = bytearray(sound)
-    bad_at_its_end[-2:] = b"\xff\x80" if encoding == "int8" else b"\x00\x7e"
-    for content, most in ((sound, 4_000_000 + 2**20), (claims_much, 2**16), (bytes(bad_at_its_end), 2**16)):
+    oversized = len(header).to_bytes(8, "little") + header
+    corrupted_tail = bytearray(valid)
+    corrupted_tail[-2:] = b"\xff\x80" if encoding == "int8" else b"\x00\x7e"
+    for content, max_bytes in ((valid, 4_000_000 + 2**20), (oversized, 2**16), (bytes(corrupted_tail), 2**16)):
         tracemalloc.start()
         try:
             decode(content, base, layout, encoding)
         except RemoteError:
-            assert content is not sound
+            assert content is not valid
         finally:
             peak = tracemalloc.get_traced_memory()[1]
             tracemalloc.stop()
-        assert peak <= most
+        assert peak <= max_bytes
 
 
 def test_encoded_layout_is_sorted_and_includes_scales() -> None:

@@ -22,10 +22,10 @@ def test_rounding_is_monotonic_idempotent_and_drops_under_one_third() -> None:
 
 @pytest.mark.parametrize("rows", [0, 1, 2, 5, 64, 100, 10_000])
 def test_subset_is_deterministic_and_spread_over_all_rows(rows: int) -> None:
-    part = subset_indices(rows)
-    assert len(part) == round_down_count(rows) == len(set(part.tolist()))
-    assert np.array_equal(part, subset_indices(rows))
-    assert not rows or 0 <= part[0] <= part[-1] < rows
+    subset = subset_indices(rows)
+    assert len(subset) == round_down_count(rows) == len(set(subset.tolist()))
+    assert np.array_equal(subset, subset_indices(rows))
+    assert not rows or 0 <= subset[0] <= subset[-1] < rows
     if rows == 10_000:
-        halves = np.bincount(part // 5000)
+        halves = np.bincount(subset // 5000)
         assert abs(halves[0] - halves[1]) < 200

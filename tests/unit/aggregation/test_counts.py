@@ -18,103 +18,111 @@ from appliance.common.errors import RemoteError
 from appliance.common.model_metadata import Metrics
 
 SITES = 5
-Cases = tuple[NDArray[np.float32], NDArray[np.int64]]
+Predictions = tuple[NDArray[np.float32], NDArray[np.int64]]
 """Logits [samples, classes] and the true classes."""
 
 
-def counted(logits: NDArray[np.float32], targets: NDArray[np.int64]) -> Counts:
+def site_statistics(logits: NDArray[np.float32], targets: NDArray[np.int64]) -> Counts:
     """Return one site's evaluation statistics, as a trainer computes them."""
-    right = int((logits.argmax(1) == targets).sum())
-    return Counts.of_classes(logits, targets, right, log_loss(targets, chances(logits), labels=range(logits.shape[1])))
+    correct = int((logits.argmax(1) == targets).sum())
+    return Counts.of_classes(
+        logits, targets, correct, log_loss(targets, softmax(logits), labels=range(logits.shape[1]))
+    )
 
 
-def pooled(logits: NDArray[np.float32], targets: NDArray[np.int64]) -> Metrics:
+def pooled_metrics(logits: NDArray[np.float32], targets: NDArray[np.int64]) -> Metrics:
     """Return the metrics of the statistics summed over all sites; the first site has half of the samples."""
     cuts = len(targets) // 2 + np.arange(SITES - 1) * (len(targets) // 10)
     parts = zip(np.split(logits, cuts), np.split(targets, cuts), strict=True)
-    metrics = functools.reduce(operator.add, (counted(*part) for part in parts)).metrics()
+    metrics = functools.reduce(operator.add, (site_statistics(*part) for part in parts)).metrics()
     assert metrics is not None
     return metrics
 
 
-def chances(logits: NDArray[np.float32]) -> NDArray[np.float64]:
+def softmax(logits: NDArray[np.float32]) -> NDArray[np.float64]:
     powers = np.exp(logits - logits.max(1, keepdims=True).astype(np.float64))
-    shares: NDArray[np.float64] = powers / powers.sum(1, keepdims=True)
-    return shares
+    probabilities: NDArray[np.float64] = powers / powers.sum(1, keepdims=True)
+    return probabilities
 
 
 def calibration_error(logits: NDArray[np.float32], targets: NDArray[np.int64]) -> float:
     """Return the expected calibration error (Guo et al. 2017, "On Calibration of Modern Neural Networks", eq. 3)."""
-    confidence, right = chances(logits).max(1), logits.argmax(1) == targets
+    confidence, correct = softmax(logits).max(1), logits.argmax(1) == targets
     level = np.minimum((confidence * 10).astype(int), 9)
-    gaps = (abs(confidence[level == at].sum() - right[level == at].sum()) for at in range(10))
+    gaps = (abs(confidence[level == at].sum() - correct[level == at].sum()) for at in range(10))
     return float(sum(gaps)) / len(targets)
 
 
-def drawn(classes: int, cases: int, *, scale: float = 1.0, sure: float = 2.0, seed: int = 0) -> Cases:
+def random_predictions(
+    classes: int, samples: int, *, scale: float = 1.0, margin: float = 2.0, seed: int = 0
+) -> Predictions:
     """Return synthetic predictions.
 
     ``margin`` is added to the true class's logit. ``scale``: 0.05 is an untrained network, 30 an overconfident one.
     """
-    random = np.random.default_rng(seed)
-    targets = random.integers(0, classes, cases)
-    logits = random.standard_normal((cases, classes))
-    logits[np.arange(cases), targets] += sure
+    rng = np.random.default_rng(seed)
+    targets = rng.integers(0, classes, samples)
+    logits = rng.standard_normal((samples, classes))
+    logits[np.arange(samples), targets] += margin
     return (logits * scale).astype(np.float32), targets
 
 
-def rare(share: float, cases: int, *, scale: float = 1.0, seed: int = 0) -> Cases:
+def imbalanced_predictions(positive_rate: float, samples: int, *, scale: float = 1.0, seed: int = 0) -> Predictions:
     """Return predictions that are calibrated for a rare positive class."""
-    random = np.random.default_rng(seed)
-    targets = (random.random(cases) < share).astype(np.int64)
-    odds = 3 * (random.standard_normal(cases) + 3 * targets) - 4.5 + np.log(share / (1 - share))
-    return np.stack([np.zeros(cases), odds * scale], 1).astype(np.float32), targets
+    rng = np.random.default_rng(seed)
+    targets = (rng.random(samples) < positive_rate).astype(np.int64)
+    odds = 3 * (rng.standard_normal(samples) + 3 * targets) - 4.5 + np.log(positive_rate / (1 - positive_rate))
+    return np.stack([np.zeros(samples), odds * scale], 1).astype(np.float32), targets
 
 
-def tied(scores: int, seed: int = 0) -> Cases:
+def tied_predictions(scores: int, seed: int = 0) -> Predictions:
     """Return predictions with only ``scores`` distinct scores, as for a table with few values; 1 is a constant."""
-    random = np.random.default_rng(seed)
-    value = random.integers(0, scores, 20_000)
-    targets = (random.random(20_000) < 0.05 + 0.5 * value / scores).astype(np.int64)
+    rng = np.random.default_rng(seed)
+    value = rng.integers(0, scores, 20_000)
+    targets = (rng.random(20_000) < 0.05 + 0.5 * value / scores).astype(np.int64)
     return np.stack([np.zeros(20_000), value * 0.7 - 2], 1).astype(np.float32), targets
 
 
 @pytest.mark.parametrize(
     "cases",
     [
-        pytest.param(drawn(2, 20_000), id="two classes"),
-        pytest.param(drawn(2, 20_000, scale=0.05), id="two classes, untrained network"),
-        pytest.param(drawn(2, 20_000, scale=30), id="two classes, overconfident"),
-        pytest.param(drawn(2, 20_000, scale=1e5), id="two classes, probabilities of 0 and 1"),
-        pytest.param(drawn(3, 5_000), id="three classes"),
-        pytest.param(drawn(10, 10_000, sure=6), id="ten classes, good network"),
-        pytest.param(drawn(10, 10_000, scale=0.05, sure=0.5), id="ten classes, untrained network"),
-        pytest.param(drawn(10, 10_000, scale=30), id="ten classes, overconfident"),
-        pytest.param(drawn(30, 5_000), id="thirty classes"),
-        pytest.param(rare(0.002, 50_000), id="rare positives"),
-        pytest.param(rare(0.002, 50_000, scale=100), id="rare positives, overconfident"),
-        pytest.param(rare(0.02, 10_000), id="few positives"),
-        pytest.param(tied(1), id="one score"),
-        pytest.param(tied(4), id="four scores"),
-        pytest.param(tied(40), id="forty scores"),
+        pytest.param(random_predictions(2, 20_000), id="two classes"),
+        pytest.param(random_predictions(2, 20_000, scale=0.05), id="two classes, untrained network"),
+        pytest.param(random_predictions(2, 20_000, scale=30), id="two classes, overconfident"),
+        pytest.param(random_predictions(2, 20_000, scale=1e5), id="two classes, probabilities of 0 and 1"),
+        pytest.param(random_predictions(3, 5_000), id="three classes"),
+        pytest.param(random_predictions(10, 10_000, margin=6), id="ten classes, good network"),
+        pytest.param(random_predictions(10, 10_000, scale=0.05, margin=0.5), id="ten classes, untrained network"),
+        pytest.param(random_predictions(10, 10_000, scale=30), id="ten classes, overconfident"),
+        pytest.param(random_predictions(30, 5_000), id="thirty classes"),
+        pytest.param(imbalanced_predictions(0.002, 50_000), id="rare positives"),
+        pytest.param(imbalanced_predictions(0.002, 50_000, scale=100), id="rare positives, overconfident"),
+        pytest.param(imbalanced_predictions(0.02, 10_000), id="few positives"),
+        pytest.param(tied_predictions(1), id="one score"),
+        pytest.param(tied_predictions(4), id="four scores"),
+        pytest.param(tied_predictions(40), id="forty scores"),
     ],
 )
-def test_summed_statistics_match_sklearn_on_pooled_rows(cases: Cases) -> None:
+def test_summed_statistics_match_sklearn_on_pooled_rows(cases: Predictions) -> None:
     logits, targets = cases
-    classes, metrics = logits.shape[1], pooled(*cases)
+    classes, metrics = logits.shape[1], pooled_metrics(*cases)
     one_hot = np.eye(classes, dtype=int)[targets]
     # scikit-learn gets log-odds: probabilities near 1 would be equal once they are rounded.
     wide = logits.astype(np.float64)
     odds = [wide[:, at] - np.logaddexp.reduce(np.delete(wide, at, 1), axis=1) for at in range(classes)]
-    of = slice(1, None) if classes == 2 else slice(None)
+    scored_classes = slice(1, None) if classes == 2 else slice(None)
     scores = np.stack(odds, 1)
     average = "binary" if classes == 2 else "macro"
     assert metrics.samples == len(targets)
     assert metrics.accuracy == (logits.argmax(1) == targets).mean()
-    assert metrics.loss == pytest.approx(log_loss(targets, chances(logits)), abs=1e-6)
+    assert metrics.loss == pytest.approx(log_loss(targets, softmax(logits)), abs=1e-6)
     assert metrics.f1 == pytest.approx(f1_score(targets, logits.argmax(1), average=average, zero_division=0.0))
-    assert metrics.auroc == pytest.approx(roc_auc_score(one_hot[:, of], scores[:, of]), abs=1e-3)
-    assert metrics.average_precision == pytest.approx(average_precision_score(one_hot[:, of], scores[:, of]), abs=1e-3)
+    assert metrics.auroc == pytest.approx(
+        roc_auc_score(one_hot[:, scored_classes], scores[:, scored_classes]), abs=1e-3
+    )
+    assert metrics.average_precision == pytest.approx(
+        average_precision_score(one_hot[:, scored_classes], scores[:, scored_classes]), abs=1e-3
+    )
     assert metrics.calibration_error == pytest.approx(calibration_error(logits, targets), abs=1e-3)
 
 
@@ -123,8 +131,8 @@ def test_metrics_are_none_without_samples_or_with_empty_class() -> None:
     assert Counts.parse(Counts.none(2).encode(), 2) == Counts.none(2), "sent by a site with too few samples"
     assert Counts.of(4, 3, -0.5).metrics() == Metrics(0.75, -0.5, 4)
     assert Counts.none(0, ["euros"]).metrics() is None
-    logits, targets = drawn(3, 50)
-    metrics = counted(logits, np.minimum(targets, 1)).metrics()
+    logits, targets = random_predictions(3, 50)
+    metrics = site_statistics(logits, np.minimum(targets, 1)).metrics()
     assert metrics is not None
     assert metrics.f1 is metrics.auroc is metrics.average_precision is None, "the third class has no samples"
     assert metrics.calibration_error is not None
@@ -162,33 +170,33 @@ def test_statistics_in_first_release_format_are_parsed() -> None:
 
 
 def test_custom_metric_above_loss_limit_is_rejected() -> None:
-    sound = Counts.of(3, 0, 1.0).with_own({"euros": float("nan")})
-    assert Counts.parse(sound.encode(), 0, ["euros"]) == sound
+    valid = Counts.of(3, 0, 1.0).with_own({"euros": float("nan")})
+    assert Counts.parse(valid.encode(), 0, ["euros"]) == valid
     with pytest.raises(RemoteError, match="inconsistent"):
-        Counts.parse(replace(sound, own={"euros": sound.own["euros"] + 1}).encode(), 0, ["euros"])
+        Counts.parse(replace(valid, own={"euros": valid.own["euros"] + 1}).encode(), 0, ["euros"])
 
 
 def test_non_finite_loss_is_clamped_to_limit() -> None:
-    for loss, said in ((float("nan"), MOST_LOSS), (float("inf"), MOST_LOSS), (float("-inf"), -MOST_LOSS)):
+    for loss, expected in ((float("nan"), MOST_LOSS), (float("inf"), MOST_LOSS), (float("-inf"), -MOST_LOSS)):
         metrics = Counts.of(3, 0, loss).metrics()
         assert metrics is not None
-        assert metrics.loss == said
+        assert metrics.loss == expected
 
 
 @st.composite
-def some_counts(draw: st.DrawFn, classes: int) -> Counts:
-    cases = draw(st.integers(1, 30))
+def random_statistics(draw: st.DrawFn, classes: int) -> Counts:
+    samples = draw(st.integers(1, 30))
     if not classes:
-        return Counts.of(cases, draw(st.integers(0, cases)), draw(st.floats()))
-    logits = draw(arrays(np.float32, (cases, classes), elements=st.floats(width=32)))
-    targets = draw(arrays(np.int64, cases, elements=st.integers(0, classes - 1)))
-    return Counts.of_classes(logits, targets, draw(st.integers(0, cases)), draw(st.floats()))
+        return Counts.of(samples, draw(st.integers(0, samples)), draw(st.floats()))
+    logits = draw(arrays(np.float32, (samples, classes), elements=st.floats(width=32)))
+    targets = draw(arrays(np.int64, samples, elements=st.integers(0, classes - 1)))
+    return Counts.of_classes(logits, targets, draw(st.integers(0, samples)), draw(st.floats()))
 
 
 CLASSES = st.sampled_from([0, 2, 3, 10, 101])
 
 
-@given(CLASSES.flatmap(lambda classes: st.tuples(*[some_counts(classes)] * 3)))
+@given(CLASSES.flatmap(lambda classes: st.tuples(*[random_statistics(classes)] * 3)))
 def test_addition_is_commutative_and_associative(each: tuple[Counts, Counts, Counts]) -> None:
     one, two, three = each
     assert one + two == two + one
@@ -197,7 +205,7 @@ def test_addition_is_commutative_and_associative(each: tuple[Counts, Counts, Cou
     assert (one + two + three).cases == one.cases + two.cases + three.cases
 
 
-@given(CLASSES.flatmap(some_counts))
+@given(CLASSES.flatmap(random_statistics))
 def test_statistics_of_any_logits_round_trip_and_give_valid_metrics(counts: Counts) -> None:
     content = counts.encode()
     assert len(content) == encoded_length(counts.classes)
@@ -218,14 +226,14 @@ def test_encoded_length_is_small_and_equal_for_all_sites() -> None:
     assert encoded_length(2) < 40 * 1024
     assert encoded_length(10) < 0.03 * 1_600_000
     assert max(encoded_length(classes) for classes in (20, 50, 100, 101, 1000)) < 160 * 1024
-    assert len(Counts.none(10).encode()) == len(counted(*drawn(10, 500)).encode())
+    assert len(Counts.none(10).encode()) == len(site_statistics(*random_predictions(10, 500)).encode())
 
 
-SOUND = counted(*drawn(3, 300))
+VALID = site_statistics(*random_predictions(3, 300))
 
 
 def test_parse_rejects_wrong_length() -> None:
-    content = SOUND.encode()
+    content = VALID.encode()
     for length in (*range(0, len(content), 97), len(content) - 1):
         with pytest.raises(RemoteError, match="length"):
             Counts.parse(content[:length], 3)
@@ -235,33 +243,33 @@ def test_parse_rejects_wrong_length() -> None:
         Counts.parse(content, 2)
 
 
-def changed(**fields: object) -> Counts:
+def with_fields(**fields: object) -> Counts:
     names = ("cases", "right", "loss", "answers", "levels", "histograms")
-    return Counts(**{name: fields.get(name, getattr(SOUND, name)) for name in names})  # type: ignore[arg-type]
+    return Counts(**{name: fields.get(name, getattr(VALID, name)) for name in names})  # type: ignore[arg-type]
 
 
-def put(name: str, place: tuple[int, ...], add: int) -> Counts:
-    array = getattr(SOUND, name).copy()
-    array[place] += add
-    return changed(**{name: array})
+def with_offset(name: str, index: tuple[int, ...], add: int) -> Counts:
+    array = getattr(VALID, name).copy()
+    array[index] += add
+    return with_fields(**{name: array})
 
 
 @pytest.mark.parametrize(
     ("counts", "reason"),
     [
-        (changed(cases=301), "by class"),
-        (changed(right=301), "and loss"),
-        (changed(loss=301 * MOST_LOSS * 10**6), "and loss"),
-        (changed(loss=-301 * MOST_LOSS * 10**6), "and loss"),
-        (put("answers", (0, 0), 300), "by class"),
-        (put("answers", (1, 0), 1), "by class"),
-        (put("answers", (2, 0), -1), "by class"),
-        (put("levels", (0, 9), 10**8), ": confidence"),
-        (put("levels", (0, 9), -(10**7)), ": confidence"),
-        (put("levels", (1, 9), -1), "by confidence"),
-        (put("levels", (2, 9), 1), "by confidence"),
-        (put("histograms", (2, 0, 5), 1), "by score"),
-        (put("histograms", (0, 1, 0), 1), "by score"),
+        (with_fields(cases=301), "by class"),
+        (with_fields(right=301), "and loss"),
+        (with_fields(loss=301 * MOST_LOSS * 10**6), "and loss"),
+        (with_fields(loss=-301 * MOST_LOSS * 10**6), "and loss"),
+        (with_offset("answers", (0, 0), 300), "by class"),
+        (with_offset("answers", (1, 0), 1), "by class"),
+        (with_offset("answers", (2, 0), -1), "by class"),
+        (with_offset("levels", (0, 9), 10**8), ": confidence"),
+        (with_offset("levels", (0, 9), -(10**7)), ": confidence"),
+        (with_offset("levels", (1, 9), -1), "by confidence"),
+        (with_offset("levels", (2, 9), 1), "by confidence"),
+        (with_offset("histograms", (2, 0, 5), 1), "by score"),
+        (with_offset("histograms", (0, 1, 0), 1), "by score"),
     ],
 )
 def test_parse_rejects_inconsistent_statistics(counts: Counts, reason: str) -> None:
@@ -271,28 +279,28 @@ def test_parse_rejects_inconsistent_statistics(counts: Counts, reason: str) -> N
 
 def test_negative_and_oversized_counts_are_rejected() -> None:
     with pytest.raises(RemoteError, match="too large"):
-        Counts.parse(put("answers", (0, 0), -1000).encode(), 3)
+        Counts.parse(with_offset("answers", (0, 0), -1000).encode(), 3)
     with pytest.raises(ValueError, match="too many for one site"):
-        changed(cases=MOST_CASES + 1).encode()
+        with_fields(cases=MOST_CASES + 1).encode()
 
 
 @given(st.data())
 def test_corrupted_bytes_are_rejected_or_parse_to_valid_statistics(data: st.DataObject) -> None:
-    content = bytearray(SOUND.encode())
-    places = st.integers(0, len(content) - 1) | st.integers(0, 16 + 8 * 41 - 1)
-    for place in data.draw(st.lists(places, min_size=1, max_size=4)):
-        content[place] = data.draw(st.integers(0, 255))
+    content = bytearray(VALID.encode())
+    indices = st.integers(0, len(content) - 1) | st.integers(0, 16 + 8 * 41 - 1)
+    for index in data.draw(st.lists(indices, min_size=1, max_size=4)):
+        content[index] = data.draw(st.integers(0, 255))
     try:
         counts = Counts.parse(bytes(content), 3)
     except RemoteError:
         return
     assert counts.encode() == content
-    assert (counts + SOUND).metrics() is not None
+    assert (counts + VALID).metrics() is not None
 
 
 def test_sum_of_100000_maximal_reports_does_not_overflow() -> None:
-    most = np.full(MOST_CASES // 100_000, 1e30, np.float32)
-    small = Counts.of_classes(np.stack([-most, most], 1), np.ones(len(most), np.int64), len(most), float("inf"))
+    logit = np.full(MOST_CASES // 100_000, 1e30, np.float32)
+    small = Counts.of_classes(np.stack([-logit, logit], 1), np.ones(len(logit), np.int64), len(logit), float("inf"))
     largest = functools.reduce(lambda counts, _: _times(counts, 10), range(5), small)
     assert Counts.parse(largest.encode(), 2).cases == MOST_CASES
     total = functools.reduce(lambda counts, _: _times(counts, 10), range(5), largest)

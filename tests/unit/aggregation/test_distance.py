@@ -11,17 +11,17 @@ from appliance.aggregation.distance import Distance, compare_models
 def test_distance_is_reported_per_tensor_and_overall() -> None:
     a = {"w": np.array([[3.0, 4.0]], np.float32), "b": np.array([0.0], np.float32)}
     b = {"w": np.array([[3.0, 5.0]], np.float32), "b": np.array([-2.0], np.float32)}
-    found = compare_models(a, b)
-    assert found.tensors == {"w": Distance(1.0, 0.2, 1.0), "b": Distance(2.0, math.inf, 2.0)}
-    assert found.overall == Distance(math.sqrt(5), math.sqrt(5) / 5, 2.0)
-    assert found.cosine == pytest.approx((9 + 20) / (5 * math.sqrt(38)))
+    comparison = compare_models(a, b)
+    assert comparison.tensors == {"w": Distance(1.0, 0.2, 1.0), "b": Distance(2.0, math.inf, 2.0)}
+    assert comparison.overall == Distance(math.sqrt(5), math.sqrt(5) / 5, 2.0)
+    assert comparison.cosine == pytest.approx((9 + 20) / (5 * math.sqrt(38)))
 
 
 def test_distance_of_model_to_itself_is_zero() -> None:
     a = {"w": np.full((2, 2), 3e38, np.float32), "none": np.zeros(0, np.float32)}
-    found = compare_models(a, a)
-    assert found.overall == Distance(0.0, 0.0, 0.0)
-    assert found.cosine == pytest.approx(1.0), "squares of large values do not overflow"
+    comparison = compare_models(a, a)
+    assert comparison.overall == Distance(0.0, 0.0, 0.0)
+    assert comparison.cosine == pytest.approx(1.0), "squares of large values do not overflow"
 
 
 def test_cosine_of_zero_models_is_nan() -> None:

@@ -11,7 +11,7 @@ from appliance.aggregation.fedavg import FedAvg
 from appliance.aggregation.lazy_arrays import flatten_arrays
 from appliance.aggregation.serialization import Arrays, serialize
 from appliance.common.model_metadata import TensorLayout
-from tests.unit.aggregation.layouts import SMALL, drawn, models
+from tests.unit.aggregation.layouts import SMALL, models, random_model
 
 WEIGHTS = st.floats(-100, 100, width=32).filter(lambda x: x == 0 or abs(x) > 1e-10)
 UPDATES = st.lists(st.tuples(models(WEIGHTS), st.integers(1, 2**28)), min_size=1, max_size=6)
@@ -55,7 +55,7 @@ def test_fedavg_is_independent_of_update_order(updates: list[tuple[Arrays, int]]
 def test_fedavg_is_order_independent_where_float64_sum_would_round() -> None:
     layout = (TensorLayout("w", "F32", (100_000,)),)
     random = np.random.default_rng(0)
-    updates = [(drawn(seed, layout), int(random.integers(1, 2**29))) for seed in range(12)]
+    updates = [(random_model(seed, layout), int(random.integers(1, 2**29))) for seed in range(12)]
     forward, backward = FedAvg(layout), FedAvg(layout)
     for ahead, behind in zip(updates, reversed(updates), strict=True):
         forward.add(flatten_arrays(ahead[0]), ahead[1])
@@ -71,23 +71,23 @@ def test_average_of_identical_models_is_that_model(model: Arrays, counts: list[i
 
 def test_updates_can_be_added_after_reading_result() -> None:
     mean = FedAvg(SMALL)
-    mean.add(flatten_arrays(drawn(1)), 10)
+    mean.add(flatten_arrays(random_model(1)), 10)
     first = mean.result()
-    mean.add(flatten_arrays(drawn(2)), 30)
-    expected = average([(drawn(1), 10), (drawn(2), 30)])
+    mean.add(flatten_arrays(random_model(2)), 30)
+    expected = average([(random_model(1), 10), (random_model(2), 30)])
     assert serialize(mean.result(), SMALL) == serialize(expected, SMALL)
-    assert all(np.array_equal(first[name], drawn(1)[name]) for name in first)
+    assert all(np.array_equal(first[name], random_model(1)[name]) for name in first)
     assert all(array.dtype == np.float32 for array in mean.result().values())
 
 
 def test_fedavg_does_not_modify_input_arrays() -> None:
-    model = drawn(1)
-    average([(model, 7), (drawn(2), 5)])
-    assert all(np.array_equal(model[name], drawn(1)[name]) for name in model)
+    model = random_model(1)
+    average([(model, 7), (random_model(2), 5)])
+    assert all(np.array_equal(model[name], random_model(1)[name]) for name in model)
 
 
 def test_largest_floats_and_sample_counts_do_not_overflow() -> None:
-    largest = {name: np.full_like(array, np.finfo(np.float32).max) for name, array in drawn(0).items()}
+    largest = {name: np.full_like(array, np.finfo(np.float32).max) for name, array in random_model(0).items()}
     result = average([(largest, 10**12), (largest, 10**12)])
     assert all(np.array_equal(result[name], largest[name]) for name in largest)
 
@@ -96,21 +96,21 @@ def test_largest_floats_and_sample_counts_do_not_overflow() -> None:
     "wrong",
     [
         {},
-        {name: array for name, array in drawn(0).items() if name != "scale"},
-        drawn(0) | {"scale": np.zeros(2, np.float32)},
+        {name: array for name, array in random_model(0).items() if name != "scale"},
+        random_model(0) | {"scale": np.zeros(2, np.float32)},
     ],
 )
 def test_mismatched_update_is_rejected_and_leaves_sum_unchanged(wrong: Arrays) -> None:
     mean = FedAvg(SMALL)
-    mean.add(flatten_arrays(drawn(1)), 1)
+    mean.add(flatten_arrays(random_model(1)), 1)
     with pytest.raises(ValueError, match=r"tensor \S+ is missing"):
         mean.add(flatten_arrays(wrong), 1)
-    assert all(np.array_equal(array, drawn(1)[name]) for name, array in mean.result().items())
+    assert all(np.array_equal(array, random_model(1)[name]) for name, array in mean.result().items())
 
 
 def test_fedavg_rejects_zero_samples_no_updates_and_non_float32() -> None:
     with pytest.raises(ValueError, match="has no weight"):
-        FedAvg(SMALL).add(flatten_arrays(drawn(1)), 0)
+        FedAvg(SMALL).add(flatten_arrays(random_model(1)), 0)
     with pytest.raises(ValueError, match="no update"):
         FedAvg(SMALL).result()
     with pytest.raises(ValueError, match="only F32"):

@@ -14,7 +14,7 @@ from appliance.aggregation.serialization import Arrays, parse_model, serialize_m
 from appliance.aggregation.update_validation import is_finite
 from appliance.common.model_metadata import MAX_SAMPLES, ModelLayout, TensorLayout
 from appliance.common.settings import SERVER_OPTIMIZERS, Aggregation
-from tests.unit.aggregation.layouts import SMALL, drawn, models
+from tests.unit.aggregation.layouts import SMALL, models, random_model
 from tests.unit.aggregation.test_fedavg import WEIGHTS
 from tests.unit.aggregation.test_strategies import FINITE, Updates
 
@@ -69,14 +69,17 @@ class Reference:
         )
 
 
-def rounds_of(layout: ModelLayout, count: int) -> list[Updates]:
+def random_rounds(layout: ModelLayout, count: int) -> list[Updates]:
     """Return updates for several rounds, with shrinking magnitudes so that second moments both rise and fall."""
-    random = np.random.default_rng(1)
+    rng = np.random.default_rng(1)
     return [
         [
             (
-                {name: array * np.float32(10.0**-number) for name, array in drawn(10 * number + each, layout).items()},
-                int(random.integers(1, 1000)),
+                {
+                    name: array * np.float32(10.0**-number)
+                    for name, array in random_model(10 * number + each, layout).items()
+                },
+                int(rng.integers(1, 1000)),
             )
             for each in range(4)
         ]
@@ -97,18 +100,18 @@ def rounds_of(layout: ModelLayout, count: int) -> list[Updates]:
 )
 @pytest.mark.parametrize("layout", [SMALL, LARGE], ids=["small", "large"])
 def test_server_optimizer_matches_reference_over_several_rounds(config: Aggregation, layout: ModelLayout) -> None:
-    base = drawn(99, layout)
+    base = random_model(99, layout)
     content = serialize_model(base, layout)
     references = {name: Reference(config, array.astype(np.float64)) for name, array in base.items()}
-    for updates in rounds_of(layout, 6):
+    for updates in random_rounds(layout, 6):
         content = one_round(config, content, updates, layout)
-        made = parse_model(content, layout)
+        aggregated = parse_model(content, layout)
         for name, reference in references.items():
             reference.round([arrays[name] for arrays, _ in updates], [samples for _, samples in updates])
-            assert np.allclose(made[name], reference.model, rtol=1e-5, atol=1e-5)
-            assert np.allclose(made[state_name("first", name)], reference.first, rtol=1e-5, atol=1e-5)
+            assert np.allclose(aggregated[name], reference.model, rtol=1e-5, atol=1e-5)
+            assert np.allclose(aggregated[state_name("first", name)], reference.first, rtol=1e-5, atol=1e-5)
             if config.strategy in ADAPTIVE:
-                assert np.allclose(made[state_name("second", name)], reference.second, rtol=1e-4, atol=1e-9)
+                assert np.allclose(aggregated[state_name("second", name)], reference.second, rtol=1e-4, atol=1e-9)
 
 
 @pytest.mark.parametrize("name", SERVER_OPTIMIZERS)
@@ -119,41 +122,41 @@ def test_server_optimizer_matches_reference_over_several_rounds(config: Aggregat
 def test_server_optimizer_is_independent_of_update_order(name: str, updates: Updates, random: object) -> None:
     shuffled = list(updates)
     random.shuffle(shuffled)  # type: ignore[attr-defined]
-    base = one_round(settings(name), serialize_model(drawn(0), SMALL), [(drawn(1), 5)])
+    base = one_round(settings(name), serialize_model(random_model(0), SMALL), [(random_model(1), 5)])
     assert one_round(settings(name), base, shuffled) == one_round(settings(name), base, updates)
 
 
 @given(updates=st.lists(st.tuples(models(WEIGHTS), st.integers(1, 2**28)), min_size=1, max_size=4))
 def test_fedavgm_without_momentum_equals_fedavg(updates: Updates) -> None:
-    base = serialize_model(drawn(0), SMALL)
-    made = parse_model(one_round(settings("fedavgm", momentum=0.0), base, updates), SMALL)
+    base = serialize_model(random_model(0), SMALL)
+    aggregated = parse_model(one_round(settings("fedavgm", momentum=0.0), base, updates), SMALL)
     mean = parse_model(one_round(settings("mean"), base, updates), SMALL)
-    assert all(np.allclose(made[name], mean[name], rtol=0, atol=1e-14) for name in mean)
+    assert all(np.allclose(aggregated[name], mean[name], rtol=0, atol=1e-14) for name in mean)
 
 
 @pytest.mark.parametrize("name", SERVER_OPTIMIZERS)
 def test_model_is_unchanged_with_zero_deltas_and_no_momentum(name: str) -> None:
-    base = serialize_model(drawn(0), SMALL)
-    made = parse_model(one_round(settings(name), base, [(drawn(0), 3), (drawn(0), 5)]), SMALL)
-    assert all(np.array_equal(made[key], array) for key, array in drawn(0).items())
+    base = serialize_model(random_model(0), SMALL)
+    aggregated = parse_model(one_round(settings(name), base, [(random_model(0), 3), (random_model(0), 5)]), SMALL)
+    assert all(np.array_equal(aggregated[key], array) for key, array in random_model(0).items())
 
 
 @pytest.mark.parametrize("name", ["fedavgm", *ADAPTIVE])
 @pytest.mark.parametrize("before", ["mean", "median", "fedavgm", "fedadam", "fedyogi"])
 def test_switching_strategy_resets_state_unless_compatible(name: str, before: str) -> None:
-    updates = [(drawn(seed), 10) for seed in range(1, 4)]
-    base = one_round(settings(before), serialize_model(drawn(0), SMALL), updates)
+    updates = [(random_model(seed), 10) for seed in range(1, 4)]
+    base = one_round(settings(before), serialize_model(random_model(0), SMALL), updates)
     parsed = parse_model(base, SMALL)
-    bare = serialize_model({tensor.name: parsed[tensor.name] for tensor in SMALL}, SMALL)
-    goes_on = one_round(settings(name), base, updates) != one_round(settings(name), bare, updates)
-    assert goes_on == (before == name or {before, name} == set(ADAPTIVE))
+    stateless = serialize_model({tensor.name: parsed[tensor.name] for tensor in SMALL}, SMALL)
+    keeps_state = one_round(settings(name), base, updates) != one_round(settings(name), stateless, updates)
+    assert keeps_state == (before == name or {before, name} == set(ADAPTIVE))
 
 
 @pytest.mark.parametrize("before", SERVER_OPTIMIZERS)
 def test_stateless_strategy_drops_optimizer_state(before: str) -> None:
-    updates = [(drawn(1), 10)]
-    base = one_round(settings(before), serialize_model(drawn(0), SMALL), updates)
-    assert one_round(settings("mean"), base, updates) == serialize_model(drawn(1), SMALL)
+    updates = [(random_model(1), 10)]
+    base = one_round(settings(before), serialize_model(random_model(0), SMALL), updates)
+    assert one_round(settings("mean"), base, updates) == serialize_model(random_model(1), SMALL)
 
 
 @pytest.mark.parametrize("name", SERVER_OPTIMIZERS)
@@ -169,9 +172,9 @@ def test_finite_inputs_give_finite_model_for_any_state(name: str, data: st.DataO
     content = serialize_model(base, SMALL)
     for _ in range(3):
         content = one_round(config, content, updates)
-        made = parse_model(content, SMALL)
-        assert all(is_finite(array) for array in made.values())
-        assert name == "fedavgm" or all((made[state_name("second", key)] >= 0).all() for key in first)
+        aggregated = parse_model(content, SMALL)
+        assert all(is_finite(array) for array in aggregated.values())
+        assert name == "fedavgm" or all((aggregated[state_name("second", key)] >= 0).all() for key in first)
 
 
 @pytest.mark.parametrize("name", SERVER_OPTIMIZERS)
@@ -182,19 +185,19 @@ def test_invalid_optimizer_state_is_reset(name: str, moment: str, value: float) 
     """Otherwise one faulty or Byzantine aggregator could corrupt all later rounds."""
     if name == "fedavgm" and moment == "second":
         return
-    updates = [(drawn(1), 10)]
-    base = parse_model(one_round(settings(name), serialize_model(drawn(0), SMALL), updates), SMALL)
-    spoilt = {key: array.copy() for key, array in base.items()}
-    spoilt[f"aggregation.{moment}/a.weight"][1, 1] = value
-    bare = {tensor.name: base[tensor.name] for tensor in SMALL}
-    expected = one_round(settings(name), serialize_model(bare, SMALL), updates)
-    assert one_round(settings(name), serialize_model(spoilt, SMALL), updates) == expected
+    updates = [(random_model(1), 10)]
+    base = parse_model(one_round(settings(name), serialize_model(random_model(0), SMALL), updates), SMALL)
+    corrupted = {key: array.copy() for key, array in base.items()}
+    corrupted[f"aggregation.{moment}/a.weight"][1, 1] = value
+    stateless = {tensor.name: base[tensor.name] for tensor in SMALL}
+    expected = one_round(settings(name), serialize_model(stateless, SMALL), updates)
+    assert one_round(settings(name), serialize_model(corrupted, SMALL), updates) == expected
 
 
 def test_default_hyperparameters_match_papers() -> None:
     assert [settings(name).effective_server_learning_rate for name in SERVER_OPTIMIZERS] == [1.0, 0.01, 0.01]
     assert settings("fedadam", server_learning_rate=0.5).effective_server_learning_rate == 0.5
     fresh: Arrays = parse_model(
-        one_round(settings("fedyogi"), serialize_model(drawn(0), SMALL), [(drawn(0), 1)]), SMALL
+        one_round(settings("fedyogi"), serialize_model(random_model(0), SMALL), [(random_model(0), 1)]), SMALL
     )
     assert np.allclose(fresh[state_name("second", "scale")], 1e-6), "v is initialized to tau squared"

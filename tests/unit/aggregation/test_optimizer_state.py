@@ -11,14 +11,18 @@ from hypothesis import strategies as st
 from appliance.aggregation.serialization import Arrays, has_state, parse_model, serialize, serialize_model, state_name
 from appliance.aggregation.update_validation import parse_update
 from appliance.common.errors import RemoteError
-from tests.unit.aggregation.layouts import SMALL, drawn
+from tests.unit.aggregation.layouts import SMALL, random_model
 
 
 def moment(which: str, seed: int) -> Arrays:
-    return {f"aggregation.{which}/{name}": array for name, array in drawn(seed).items()}
+    return {f"aggregation.{which}/{name}": array for name, array in random_model(seed).items()}
 
 
-MODELS = [drawn(0), drawn(0) | moment("first", 1), drawn(0) | moment("first", 1) | moment("second", 2)]
+MODELS = [
+    random_model(0),
+    random_model(0) | moment("first", 1),
+    random_model(0) | moment("first", 1) | moment("second", 2),
+]
 FULL = serialize_model(MODELS[2], SMALL)
 
 
@@ -38,26 +42,27 @@ def test_model_without_state_serializes_as_plain_weights() -> None:
 
 def test_has_state_identifies_stored_moments() -> None:
     moments = [(), ("first",), ("first", "second")]
-    found = [[has_state(model, each, SMALL) for each in moments] for model in MODELS]  # type: ignore[arg-type]
-    assert np.array_equal(found, np.eye(3))
+    detected = [[has_state(model, each, SMALL) for each in moments] for model in MODELS]  # type: ignore[arg-type]
+    assert np.array_equal(detected, np.eye(3))
     assert state_name("first", "a.bias") in MODELS[1]
 
 
-WRONG = {
+INVALID = {
     "no weights": moment("first", 1),
-    "only the second moment": drawn(0) | moment("second", 1),
-    "unknown moment": drawn(0) | moment("first", 1) | moment("third", 2),
-    "unknown tensor": drawn(0) | {"more": np.zeros(3, np.float32)},
-    "state of another network": drawn(0) | {f"aggregation.first/{name}": np.zeros(1, np.float32) for name in "abc"},
-    "partial first moment": drawn(0) | dict(list(moment("first", 1).items())[:2]),
-    "partial second moment": drawn(0) | moment("first", 1) | dict(list(moment("second", 1).items())[:2]),
+    "only the second moment": random_model(0) | moment("second", 1),
+    "unknown moment": random_model(0) | moment("first", 1) | moment("third", 2),
+    "unknown tensor": random_model(0) | {"more": np.zeros(3, np.float32)},
+    "state of another network": random_model(0)
+    | {f"aggregation.first/{name}": np.zeros(1, np.float32) for name in "abc"},
+    "partial first moment": random_model(0) | dict(list(moment("first", 1).items())[:2]),
+    "partial second moment": random_model(0) | moment("first", 1) | dict(list(moment("second", 1).items())[:2]),
     "state and extra tensor": MODELS[2] | {"more": np.zeros(3, np.float32)},
     "wrong shape": MODELS[1] | {"aggregation.first/a.bias": np.zeros(2, np.float32)},
     "wrong dtype": MODELS[1] | {"aggregation.first/a.bias": np.zeros(3, np.float64)},
 }
 
 
-@pytest.mark.parametrize("wrong", WRONG.values(), ids=WRONG)
+@pytest.mark.parametrize("wrong", INVALID.values(), ids=INVALID)
 def test_invalid_state_can_be_neither_parsed_nor_serialized(wrong: Arrays) -> None:
     with pytest.raises(RemoteError):
         parse_model(safetensors.numpy.save(wrong), SMALL)

@@ -13,19 +13,19 @@ from safetensors import SafetensorError
 from appliance.aggregation.serialization import parse, serialize
 from appliance.common.errors import RemoteError
 from appliance.common.model_metadata import TensorLayout
-from tests.unit.aggregation.layouts import SMALL, drawn, models
+from tests.unit.aggregation.layouts import SMALL, models, random_model
 
 FLOATS = st.floats(width=32)
-GOOD = serialize(drawn(0), SMALL)
+VALID = serialize(random_model(0), SMALL)
 
 
 def with_header(change: Callable[[dict[str, dict[str, object]]], object], tail: bytes = b"") -> bytes:
     """Return the valid model with a modified, unpadded header; the library allows any header length."""
-    length = int.from_bytes(GOOD[:8], "little")
-    header = json.loads(GOOD[8 : 8 + length])
+    length = int.from_bytes(VALID[:8], "little")
+    header = json.loads(VALID[8 : 8 + length])
     change(header)
     text = json.dumps(header).encode()
-    return len(text).to_bytes(8, "little") + text + GOOD[8 + length :] + tail
+    return len(text).to_bytes(8, "little") + text + VALID[8 + length :] + tail
 
 
 @given(models(FLOATS))
@@ -42,19 +42,19 @@ def test_serialize_matches_safetensors_library(model: dict[str, np.ndarray]) -> 
 
 
 def test_serialize_is_independent_of_array_order_and_strides() -> None:
-    model = drawn(1)
-    turned = {name: np.array(model[name], order="F") for name in reversed(model)}
-    assert serialize(turned, SMALL) == serialize(model, SMALL)
+    model = random_model(1)
+    reordered = {name: np.array(model[name], order="F") for name in reversed(model)}
+    assert serialize(reordered, SMALL) == serialize(model, SMALL)
 
 
 def test_parse_returns_read_only_views_without_copying() -> None:
-    parsed = parse(memoryview(GOOD), SMALL)
-    assert all(np.shares_memory(array, np.frombuffer(GOOD, np.uint8)) for array in parsed.values())
+    parsed = parse(memoryview(VALID), SMALL)
+    assert all(np.shares_memory(array, np.frombuffer(VALID, np.uint8)) for array in parsed.values())
     assert not any(array.flags.writeable for array in parsed.values())
 
 
 @pytest.mark.parametrize(
-    "wrong", [{}, drawn(0) | {"a.bias": np.zeros(3)}, drawn(0) | {"a.bias": np.zeros(2, np.float32)}]
+    "wrong", [{}, random_model(0) | {"a.bias": np.zeros(3)}, random_model(0) | {"a.bias": np.zeros(2, np.float32)}]
 )
 def test_serialize_rejects_arrays_that_do_not_match_layout(wrong: dict[str, np.ndarray]) -> None:
     with pytest.raises(ValueError, match="layout"):
@@ -66,7 +66,7 @@ def test_parse_accepts_metadata_and_reordered_tensors() -> None:
         header["__metadata__"] = {"format": "pt"}
         header["a.bias"] = header.pop("a.bias")
 
-    assert parse(with_header(change), SMALL)["a.bias"].tobytes() == drawn(0)["a.bias"].tobytes()
+    assert parse(with_header(change), SMALL)["a.bias"].tobytes() == random_model(0)["a.bias"].tobytes()
 
 
 @pytest.mark.parametrize(
@@ -79,8 +79,8 @@ def test_parse_accepts_metadata_and_reordered_tensors() -> None:
         ((4).to_bytes(8, "little") + b"nope" * 9, "can't be read"),
         ((2).to_bytes(8, "little") + b"{}", "lacks the tensor a.bias"),
         ((8 + 8000).to_bytes(8, "little") + b" " * 8008, "length is wrong"),
-        (GOOD[:-1], "truncated"),
-        (GOOD + b"\0", "bytes after its last tensor"),
+        (VALID[:-1], "truncated"),
+        (VALID + b"\0", "bytes after its last tensor"),
         (with_header(lambda header: header.pop("scale")), "lacks the tensor scale"),
         (with_header(lambda header: header.update(more=header["scale"])), "4 tensors, and 3"),
         (with_header(lambda header: header["scale"].update(dtype="F64")), "scale is not of type F32"),
@@ -100,15 +100,15 @@ def test_parse_rejects_malformed_model_with_reason(content: bytes, reason: str) 
         parse(content, SMALL)
 
 
-@pytest.mark.parametrize("length", range(len(GOOD)))
+@pytest.mark.parametrize("length", range(len(VALID)))
 def test_parse_rejects_truncated_model(length: int) -> None:
     with pytest.raises(RemoteError):
-        parse(GOOD[:length], SMALL)
+        parse(VALID[:length], SMALL)
 
 
-@given(st.integers(0, len(GOOD) - 1), st.integers(1, 255))
+@given(st.integers(0, len(VALID) - 1), st.integers(1, 255))
 def test_corrupted_model_is_rejected_or_matches_safetensors(place: int, change: int) -> None:
-    content = bytearray(GOOD)
+    content = bytearray(VALID)
     content[place] ^= change
     try:
         ours = parse(bytes(content), SMALL)

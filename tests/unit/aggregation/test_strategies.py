@@ -15,7 +15,7 @@ from appliance.aggregation.strategy import Strategy
 from appliance.aggregation.update_validation import check_samples, is_finite, parse_update
 from appliance.common.model_metadata import MAX_SAMPLES, TensorLayout
 from appliance.common.settings import SERVER_OPTIMIZERS, Aggregation
-from tests.unit.aggregation.layouts import SMALL, drawn, models
+from tests.unit.aggregation.layouts import SMALL, models, random_model
 
 NAMES = get_args(next(iter(Aggregation.__annotations__.values())))
 ROBUST = [name for name in NAMES if Aggregation(name).tolerated_attackers]
@@ -24,24 +24,24 @@ COUNTS = st.integers(1, MAX_SAMPLES)
 Updates = list[tuple[Arrays, int]]
 
 
-def strategy(name: str, attackers: int = 1, base: Arrays | None = None) -> Strategy:
+def make_strategy(name: str, attackers: int = 1, base: Arrays | None = None) -> Strategy:
     settings = Aggregation(name, attackers)  # type: ignore[arg-type]
-    return create_strategy(settings, SMALL, lambda: drawn(0) if base is None else base)
+    return create_strategy(settings, SMALL, lambda: random_model(0) if base is None else base)
 
 
-def result(name: str, updates: Updates, attackers: int = 1, base: Arrays | None = None) -> Arrays:
-    made = strategy(name, attackers, base)
+def aggregate(name: str, updates: Updates, attackers: int = 1, base: Arrays | None = None) -> Arrays:
+    instance = make_strategy(name, attackers, base)
     for arrays, samples in updates:
-        made.add(flatten_arrays(arrays), samples)
-    return made.result()
+        instance.add(flatten_arrays(arrays), samples)
+    return instance.result()
 
 
-def least(name: str, attackers: int = 1) -> int:
+def min_updates(name: str, attackers: int = 1) -> int:
     return Aggregation(name, attackers).min_updates  # type: ignore[arg-type]
 
 
 def test_every_configurable_strategy_name_has_implementation() -> None:
-    assert [type(strategy(name)).__name__ for name in NAMES] == [
+    assert [type(make_strategy(name)).__name__ for name in NAMES] == [
         "FedAvg",
         "Median",
         "TrimmedMean",
@@ -51,7 +51,7 @@ def test_every_configurable_strategy_name_has_implementation() -> None:
         "FedAdam",
         "FedYogi",
     ]
-    assert [least(name, 2) for name in NAMES] == [1, 5, 5, 7, 5, 1, 1, 1]
+    assert [min_updates(name, 2) for name in NAMES] == [1, 5, 5, 7, 5, 1, 1, 1]
 
 
 @pytest.mark.parametrize("name", NAMES)
@@ -61,10 +61,10 @@ def test_valid_updates_aggregate_to_valid_model(name: str, updates: Updates, bas
     for arrays, samples in updates:
         check_samples(samples)
         parse_update(serialize(arrays, SMALL), SMALL)
-    made = result(name, updates, base=base)
-    assert all(is_finite(array) for array in made.values())
-    parse_model(serialize_model(made, SMALL), SMALL)
-    parse_update(serialize({tensor.name: made[tensor.name] for tensor in SMALL}, SMALL), SMALL)
+    aggregated = aggregate(name, updates, base=base)
+    assert all(is_finite(array) for array in aggregated.values())
+    parse_model(serialize_model(aggregated, SMALL), SMALL)
+    parse_update(serialize({tensor.name: aggregated[tensor.name] for tensor in SMALL}, SMALL), SMALL)
 
 
 @pytest.mark.parametrize("name", ROBUST)
@@ -78,60 +78,64 @@ def test_robust_strategy_is_independent_of_update_order(
 ) -> None:
     shuffled = list(updates)
     random.shuffle(shuffled)  # type: ignore[attr-defined]
-    assert serialize(result(name, shuffled, base=base), SMALL) == serialize(result(name, updates, base=base), SMALL)
+    assert serialize(aggregate(name, shuffled, base=base), SMALL) == serialize(
+        aggregate(name, updates, base=base), SMALL
+    )
 
 
 @pytest.mark.parametrize("name", NAMES)
 def test_result_is_order_independent_with_signed_zeros(name: str) -> None:
-    zeros = [({name: np.full_like(a, sign) for name, a in drawn(0).items()}, 10) for sign in (0.0, 0.0, -0.0, -0.0, 1)]
-    made = {serialize_model(result(name, list(order)), SMALL) for order in itertools.permutations(zeros)}
-    assert len(made) == 1
+    zeros = [
+        ({name: np.full_like(a, sign) for name, a in random_model(0).items()}, 10) for sign in (0.0, 0.0, -0.0, -0.0, 1)
+    ]
+    aggregated = {serialize_model(aggregate(name, list(order)), SMALL) for order in itertools.permutations(zeros)}
+    assert len(aggregated) == 1
 
 
 def test_krum_is_order_independent_with_tied_scores() -> None:
-    steps = [({name: np.full_like(a, step) for name, a in drawn(0).items()}, 10) for step in range(5)]
-    made = {serialize(result("krum", list(order)), SMALL) for order in itertools.permutations(steps)}
-    assert len(made) == 1, "1, 2 and 3 have equal scores, and two of them are selected"
+    steps = [({name: np.full_like(a, step) for name, a in random_model(0).items()}, 10) for step in range(5)]
+    aggregated = {serialize(aggregate("krum", list(order)), SMALL) for order in itertools.permutations(steps)}
+    assert len(aggregated) == 1, "1, 2 and 3 have equal scores, and two of them are selected"
 
 
 @pytest.mark.parametrize("name", ["mean", *ROBUST])
 @given(model=models(FINITE), counts=st.lists(COUNTS, min_size=5, max_size=7), base=models(FINITE))
 def test_identical_updates_aggregate_to_that_update(name: str, model: Arrays, counts: list[int], base: Arrays) -> None:
-    made = result(name, [(model, samples) for samples in counts], base=base)
-    assert all(np.array_equal(made[key], model[key]) for key in model)
+    aggregated = aggregate(name, [(model, samples) for samples in counts], base=base)
+    assert all(np.array_equal(aggregated[key], model[key]) for key in model)
 
 
 @pytest.mark.parametrize("name", ["median", "trimmed-mean", "krum"])
 def test_unweighted_strategy_ignores_sample_counts(name: str) -> None:
-    modest = [(drawn(seed), 10) for seed in range(5)]
-    absurd = [(drawn(0), MAX_SAMPLES), *modest[1:]]
-    assert serialize(result(name, absurd), SMALL) == serialize(result(name, modest), SMALL)
+    honest = [(random_model(seed), 10) for seed in range(5)]
+    inflated = [(random_model(0), MAX_SAMPLES), *honest[1:]]
+    assert serialize(aggregate(name, inflated), SMALL) == serialize(aggregate(name, honest), SMALL)
 
 
 @pytest.mark.parametrize("name", NAMES)
 def test_strategy_leaves_inputs_unchanged_and_rejects_invalid_updates(name: str) -> None:
-    updates = [(drawn(seed), 10) for seed in range(5)]
-    made = strategy(name)
+    updates = [(random_model(seed), 10) for seed in range(5)]
+    aggregated = make_strategy(name)
     for arrays, samples in updates:
-        made.add(flatten_arrays(arrays), samples)
-    for wrong in ({}, drawn(9) | {"scale": np.zeros(2, np.float32)}):
+        aggregated.add(flatten_arrays(arrays), samples)
+    for wrong in ({}, random_model(9) | {"scale": np.zeros(2, np.float32)}):
         with pytest.raises(ValueError, match=r"tensor \S+ is missing"):
-            made.add(flatten_arrays(wrong), 10)
+            aggregated.add(flatten_arrays(wrong), 10)
     with pytest.raises(ValueError, match="has no weight"):
-        made.add(flatten_arrays(drawn(9)), 0)
-    before = serialize_model(made.result(), SMALL)
-    assert before == serialize_model(made.result(), SMALL)
+        aggregated.add(flatten_arrays(random_model(9)), 0)
+    before = serialize_model(aggregated.result(), SMALL)
+    assert before == serialize_model(aggregated.result(), SMALL)
     for seed, (arrays, _) in enumerate(updates):
-        assert serialize(arrays, SMALL) == serialize(drawn(seed), SMALL)
+        assert serialize(arrays, SMALL) == serialize(random_model(seed), SMALL)
 
 
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("attackers", [1, 2])
 def test_result_raises_with_too_few_updates(name: str, attackers: int) -> None:
-    enough = [(drawn(seed), 10) for seed in range(least(name, attackers))]
-    result(name, enough, attackers)
+    enough = [(random_model(seed), 10) for seed in range(min_updates(name, attackers))]
+    aggregate(name, enough, attackers)
     with pytest.raises(ValueError, match=r"no update|strategy needs"):
-        result(name, enough[1:], attackers)
+        aggregate(name, enough[1:], attackers)
 
 
 @pytest.mark.parametrize("name", NAMES)
@@ -148,19 +152,19 @@ def test_strategy_rejects_tensor_names_reserved_for_optimizer_state(name: str) -
 
 @pytest.mark.parametrize("name", NAMES)
 def test_only_strategies_that_need_base_model_load_it(name: str) -> None:
-    asked: list[str] = []
+    loaded_by: list[str] = []
 
     def base() -> Arrays:
-        asked.append(name)
-        return drawn(0)
+        loaded_by.append(name)
+        return random_model(0)
 
     create_strategy(Aggregation(name), SMALL, base)  # type: ignore[arg-type]
-    assert asked == ([name] if name in ("norm-clipping", *SERVER_OPTIMIZERS) else [])
+    assert loaded_by == ([name] if name in ("norm-clipping", *SERVER_OPTIMIZERS) else [])
 
 
 def test_norm_clipping_ignores_optimizer_state_in_base_model() -> None:
-    updates = [(drawn(seed), 10) for seed in range(1, 4)]
-    with_state = result("fedadam", [(drawn(9), 10)])
-    bare = {tensor.name: with_state[tensor.name] for tensor in SMALL}
-    expected = serialize(result("norm-clipping", updates, base=bare), SMALL)
-    assert serialize(result("norm-clipping", updates, base=with_state), SMALL) == expected
+    updates = [(random_model(seed), 10) for seed in range(1, 4)]
+    with_state = aggregate("fedadam", [(random_model(9), 10)])
+    stateless = {tensor.name: with_state[tensor.name] for tensor in SMALL}
+    expected = serialize(aggregate("norm-clipping", updates, base=stateless), SMALL)
+    assert serialize(aggregate("norm-clipping", updates, base=with_state), SMALL) == expected

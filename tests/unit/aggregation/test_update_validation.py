@@ -7,11 +7,11 @@ from appliance.aggregation.serialization import serialize
 from appliance.aggregation.update_validation import check_samples, is_finite, parse_update
 from appliance.common.errors import RemoteError
 from appliance.common.model_metadata import MAX_SAMPLES
-from tests.unit.aggregation.layouts import SMALL, drawn
+from tests.unit.aggregation.layouts import SMALL, random_model
 
 
 def test_valid_update_is_parsed_unchanged() -> None:
-    model = drawn(3)
+    model = random_model(3)
     parsed = parse_update(serialize(model, SMALL), SMALL)
     assert all(np.array_equal(parsed[name], model[name]) for name in model)
 
@@ -19,7 +19,7 @@ def test_valid_update_is_parsed_unchanged() -> None:
 @pytest.mark.parametrize("value", [np.nan, np.inf, -np.inf])
 @pytest.mark.parametrize("name", ["a.bias", "a.weight", "scale"])
 def test_non_finite_value_is_rejected_with_tensor_name(name: str, value: float) -> None:
-    model = drawn(3)
+    model = random_model(3)
     model[name].reshape(-1)[-1:] = value
     with pytest.raises(RemoteError, match=f"{name} holds a value that is not finite"):
         parse_update(serialize(model, SMALL), SMALL)

@@ -8,7 +8,7 @@ import pytest
 from bench.failover_animation import Recording, render_svg
 
 SVG = "{http://www.w3.org/2000/svg}"
-MOST_BYTES = 60_000
+MAX_BYTES = 60_000
 
 RECORDING = Recording(
     nodes=["node0", "node1", "node2", "node3", "node4"],
@@ -31,7 +31,7 @@ def svg() -> str:
 
 
 def test_svg_is_small_and_self_contained(svg: str) -> None:
-    assert len(svg.encode()) < MOST_BYTES
+    assert len(svg.encode()) < MAX_BYTES
     assert re.findall(r"https?://[^\"]+|url\(|@import|<script|<image|href", svg) == ["http://www.w3.org/2000/svg"]
 
 
@@ -42,9 +42,9 @@ def test_svg_shows_final_frame_without_animation(svg: str) -> None:
         for text in ElementTree.fromstring(svg).iter(f"{SVG}text")  # noqa: S314 - our own
         if not hidden & set(text.get("class", "").split())
     ]
-    story = ["node4 leads.", "Nothing is lost.", "0.00 s", "kill -9 node2", "It had 3 of the 5 updates of round 6."]
-    story += ["0.63 s", "node4 is elected", "2.30 s", "Round 6 is committed", "4 updates, and nobody trained twice."]
-    assert [text for text in texts if text in story] == story
+    expected = ["node4 leads.", "Nothing is lost.", "0.00 s", "kill -9 node2", "It had 3 of the 5 updates of round 6."]
+    expected += ["0.63 s", "node4 is elected", "2.30 s", "Round 6 is committed", "4 updates, and nobody trained twice."]
+    assert [text for text in texts if text in expected] == expected
     assert "node2 is killed." not in texts
     assert sorted(text for text in texts if re.fullmatch(r"node\d", text)) == RECORDING.nodes
 

@@ -13,8 +13,8 @@ from bench.power_law import fit_exponent
 
 def models(*seconds: float, accuracies: tuple[float, ...] = ()) -> tuple[ModelRecord, ...]:
     """Return models committed at these times. Those beyond ``accuracies`` are not evaluated."""
-    judged = [*accuracies, *[None] * (len(seconds) - len(accuracies))]
-    return tuple(ModelRecord(round_, at, judged[round_]) for round_, at in enumerate(seconds))
+    padded = [*accuracies, *[None] * (len(seconds) - len(accuracies))]
+    return tuple(ModelRecord(round_, at, padded[round_]) for round_, at in enumerate(seconds))
 
 
 def run(*seconds: float, accuracies: tuple[float, ...] = (), pss: float = 100.0, sent: float = 2e6) -> RunResult:
@@ -34,17 +34,17 @@ def test_time_to_accuracy_counts_from_initial_model() -> None:
 
 
 def test_summary_skips_warm_up_round_and_takes_median_of_rest() -> None:
-    found = summarize([run(0.0, 50.0, 52.0, 55.0), run(0.0, 60.0, 61.0, 68.0)])
-    assert (found.round_s, found.fastest_s, found.rounds) == (2.5, 1.0, 4)
+    summary = summarize([run(0.0, 50.0, 52.0, 55.0), run(0.0, 60.0, 61.0, 68.0)])
+    assert (summary.round_s, summary.fastest_s, summary.rounds) == (2.5, 1.0, 4)
 
 
 def test_summary_takes_medians_and_omits_target_that_a_run_misses() -> None:
     fast = run(0.0, 1.0, 2.0, accuracies=(0.1, 0.961, 0.98), pss=100.0, sent=2e6)
     slow = run(0.0, 1.0, 4.0, accuracies=(0.1, 0.9, 0.965), pss=300.0, sent=4e6)
-    found = summarize([fast, slow])
-    assert found.goals_s == (2.5, None)
-    assert (found.pss_mb, found.rss_mb, found.mb_a_round) == (200.0, 400.0, 3.0)
-    assert found.accuracy == pytest.approx(0.9725)
+    summary = summarize([fast, slow])
+    assert summary.goals_s == (2.5, None)
+    assert (summary.pss_mb, summary.rss_mb, summary.mb_a_round) == (200.0, 400.0, 3.0)
+    assert summary.accuracy == pytest.approx(0.9725)
 
 
 def test_table_shows_ratio_to_baseline_and_failures() -> None:
@@ -76,9 +76,9 @@ def test_table_omits_ratio_without_baseline() -> None:
     ],
 )
 def test_failed_recovery_describes_outcome_after_restart(then: int | None, revived: str, end: str) -> None:
-    told = describe_recovery(Recovery("the server", None, 60.2, "5 of 5 clients run", revived, then))
-    assert told.startswith("no model within 60 s after the server was killed")
-    assert told.endswith(end)
+    description = describe_recovery(Recovery("the server", None, 60.2, "5 of 5 clients run", revived, then))
+    assert description.startswith("no model within 60 s after the server was killed")
+    assert description.endswith(end)
 
 
 def test_fit_exponent_recovers_power_law() -> None:

@@ -30,9 +30,9 @@ class Node:
 
     def lineage(self) -> list[LineageEntry]:
         """Return all models."""
-        made = [entry(version, 0.9 + version / 100) for version in range(self.newest)] + [entry(self.newest)]
+        entries = [entry(version, 0.9 + version / 100) for version in range(self.newest)] + [entry(self.newest)]
         self.newest += 1
-        return made
+        return entries
 
 
 @pytest.fixture

@@ -31,12 +31,12 @@ def test_docs_match_stored_measurements(page: Path) -> None:
 
 def test_every_benchmark_is_measured_and_every_block_is_in_docs() -> None:
     assert store.load().keys() == BENCHMARKS.keys()
-    places = {
-        place[2]
+    placeholders = {
+        match[2]
         for page in pages.find_pages()
-        for place in pages.PLACEHOLDER.finditer(page.read_text(encoding="utf-8"))
+        for match in pages.PLACEHOLDER.finditer(page.read_text(encoding="utf-8"))
     }
-    assert places == {"machine", *BLOCKS}
+    assert placeholders == {"machine", *BLOCKS}
 
 
 def test_render_shows_median_and_range_and_drops_rows_without_values() -> None:
@@ -68,24 +68,24 @@ def test_output_is_read_from_file_directory_or_stdout(tmp_path: Path) -> None:
 
 
 def test_build_command_substitutes_data_and_output_paths() -> None:
-    words = build_command(BENCHMARKS["table1"].command, Path("/data"), Path("/out"))
-    assert words[-6:] == ["--data", "mnist:/data", "--seeds", "3", "--out", "/out"]
+    args = build_command(BENCHMARKS["table1"].command, Path("/data"), Path("/out"))
+    assert args[-6:] == ["--data", "mnist:/data", "--seeds", "3", "--out", "/out"]
 
 
-def _written(result: Result) -> Any:
+def _as_json(result: Result) -> Any:
     return json.loads(report.to_json(result, {}, datetime.now(UTC)))
 
 
 def test_table1_extraction_has_one_value_per_seed() -> None:
-    found = BENCHMARKS["table1"].extract(_written(table_one.build_result(GOOD, table_one.MNIST, is_mnist=True)))
-    assert found["aggregated"] == pytest.approx([96.4, 96.2])
-    assert found["participants"] == pytest.approx([94.4, 94.4])
+    values = BENCHMARKS["table1"].extract(_as_json(table_one.build_result(GOOD, table_one.MNIST, is_mnist=True)))
+    assert values["aggregated"] == pytest.approx([96.4, 96.2])
+    assert values["participants"] == pytest.approx([94.4, 94.4])
 
 
 def test_failover_extraction_has_median_and_worst_case() -> None:
-    found = BENCHMARKS["failover"].extract(_written(failover.build_result(KILLS, [], data="mnist", seed=0)))
-    assert found["leader_s"] == pytest.approx([0.95])
-    assert found["worst model_s"] == [3.25]
+    values = BENCHMARKS["failover"].extract(_as_json(failover.build_result(KILLS, [], data="mnist", seed=0)))
+    assert values["leader_s"] == pytest.approx([0.95])
+    assert values["worst model_s"] == [3.25]
 
 
 def test_scaling_results_are_keyed_by_cluster_size() -> None:
@@ -96,8 +96,8 @@ def test_scaling_results_are_keyed_by_cluster_size() -> None:
         "5 mb": [4.0],
     }
     large = large_cluster.RunResult(10, 7.0, {}, 200.0, 300.0, 0.0, 100.0, 1.0, 900.0, 0.1, 1)
-    found = BENCHMARKS["large"].extract([dataclasses.asdict(large)])
-    assert found == {"10 round_s": [7.0], "10 node_gb": [0.3], "10 trainer_gb": [0.9]}
+    values = BENCHMARKS["large"].extract([dataclasses.asdict(large)])
+    assert values == {"10 round_s": [7.0], "10 node_gb": [0.3], "10 trainer_gb": [0.9]}
 
 
 def test_framework_without_recovery_has_no_recovery_time() -> None:
@@ -107,9 +107,9 @@ def test_framework_without_recovery_has_no_recovery_time() -> None:
         "other": FrameworkResults("Other", runs, [Recovery("the server", None, 60.0, "")]),
         "broken": FrameworkResults("Broken", failures=["run 1 of 1: no"]),
     }
-    found = BENCHMARKS["peers"].extract(json.loads(json.dumps(as_json(entries))))
-    assert (found["ours next_model_s"], found["other next_model_s"]) == ([1.5], [])
-    assert (found["ours round_s"], found["broken round_s"]) == ([2.0], [])
+    values = BENCHMARKS["peers"].extract(json.loads(json.dumps(as_json(entries))))
+    assert (values["ours next_model_s"], values["other next_model_s"]) == ([1.5], [])
+    assert (values["ours round_s"], values["broken round_s"]) == ([2.0], [])
 
 
 def test_single_value_is_formatted_without_range() -> None:

@@ -27,16 +27,16 @@ from appliance.operator.views import MembersView, Status, WaitingView
 from appliance.protocol.requests import RemoveMember, Request
 from tests.browser.scenes import SCENES
 from tests.ports import free_ports
-from tests.unit.operator.fake import ALONE, STATUS, FakeNode, served
+from tests.unit.operator.fake import NO_LEADER, STATUS, FakeNode, served
 
-WITH_CONFIG = ("run", "status", "check", "resign")
+COMMANDS_WITH_CONFIG = ("run", "status", "check", "resign")
 
 
 def _call(*arguments: object) -> Result:
     return CliRunner().invoke(main, [str(argument) for argument in arguments])
 
 
-def _sentence(result: Result) -> str:
+def _error_message(result: Result) -> str:
     """Return the one-line error of a failed command, and assert that it printed nothing else."""
     assert result.exit_code == 1, result.output
     assert result.stdout == ""
@@ -70,9 +70,9 @@ def _command(path: tuple[str, ...]) -> click.Command:
     command: click.Command = main
     for name in path:
         assert isinstance(command, click.Group)
-        found = command.get_command(click.Context(command), name)
-        assert found is not None
-        command = found
+        subcommand = command.get_command(click.Context(command), name)
+        assert subcommand is not None
+        command = subcommand
     return command
 
 
@@ -88,8 +88,8 @@ def test_every_command_and_option_has_help(path: tuple[str, ...]) -> None:
 
 
 def test_documented_commands_exist() -> None:
-    promised = {"init", "run", "status", "check", "resign", "study", "member", "model", "demo", "experiment", "pki"}
-    assert promised <= {path[0] for path in _commands(main) if path}
+    documented = {"init", "run", "status", "check", "resign", "study", "member", "model", "demo", "experiment", "pki"}
+    assert documented <= {path[0] for path in _commands(main) if path}
 
 
 def test_experiment_group_has_all_experiments_of_paper() -> None:
@@ -117,36 +117,36 @@ def test_usage_error_exits_with_2(arguments: list[str]) -> None:
 # --- configuration ----------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("command", WITH_CONFIG)
+@pytest.mark.parametrize("command", COMMANDS_WITH_CONFIG)
 def test_missing_config_file_is_reported(command: str, tmp_path: Path) -> None:
-    sentence = _sentence(_call(command, "--config", tmp_path / "none.toml"))
-    assert sentence.startswith(f"{tmp_path}/none.toml: can't be read (No such file or directory)")
-    assert "--config or P2PFL_CONFIG" in sentence
+    message = _error_message(_call(command, "--config", tmp_path / "none.toml"))
+    assert message.startswith(f"{tmp_path}/none.toml: can't be read (No such file or directory)")
+    assert "--config or P2PFL_CONFIG" in message
 
 
 def test_every_command_reads_config_path_from_environment(tmp_path: Path) -> None:
     result = CliRunner().invoke(main, ["status"], env={"P2PFL_CONFIG": str(tmp_path / "mine.toml")})
-    assert _sentence(result).startswith(f"{tmp_path}/mine.toml: can't be read")
-    with_one = {
+    assert _error_message(result).startswith(f"{tmp_path}/mine.toml: can't be read")
+    config_options = {
         path: option for path in _commands(main) for option in _command(path).params if option.opts == ["--config"]
     }
-    assert len(with_one) > 10
-    assert {option.envvar for option in with_one.values()} == {"P2PFL_CONFIG"}
-    assert all("P2PFL_CONFIG" in _call(*path, "--help").stdout for path in with_one)
+    assert len(config_options) > 10
+    assert {option.envvar for option in config_options.values()} == {"P2PFL_CONFIG"}
+    assert all("P2PFL_CONFIG" in _call(*path, "--help").stdout for path in config_options)
 
 
-@pytest.mark.parametrize("command", WITH_CONFIG)
+@pytest.mark.parametrize("command", COMMANDS_WITH_CONFIG)
 def test_invalid_toml_in_config_is_reported(command: str, tmp_path: Path) -> None:
     (tmp_path / "node.toml").write_text("node = node0\n")
-    assert "node.toml: is not valid TOML: " in _sentence(_call(command, "--config", tmp_path / "node.toml"))
+    assert "node.toml: is not valid TOML: " in _error_message(_call(command, "--config", tmp_path / "node.toml"))
 
 
-@pytest.mark.parametrize("command", WITH_CONFIG)
+@pytest.mark.parametrize("command", COMMANDS_WITH_CONFIG)
 def test_misspelled_config_key_gets_suggestion(command: str, node: Path) -> None:
     file = node / "node.toml"
     file.write_text(file.read_text().replace("period_s", "peroid_s"))
-    sentence = _sentence(_call(command, "--config", file))
-    assert sentence == f"{file}: consensus.peroid_s: unknown key; did you mean period_s?"
+    message = _error_message(_call(command, "--config", file))
+    assert message == f"{file}: consensus.peroid_s: unknown key; did you mean period_s?"
 
 
 # --- check ------------------------------------------------------------------------------------------------------------
@@ -175,21 +175,21 @@ def test_check_warns_about_unused_consensus_port(node: Path) -> None:
 @pytest.mark.parametrize("name", ["tls/node.key"])
 def test_check_rejects_world_readable_private_key(node: Path, name: str) -> None:
     (node / name).chmod(0o644)
-    sentence = _sentence(_check(node))
-    assert sentence.startswith(f"{node / name}: ")
-    assert sentence.endswith(f"chmod 600 {node / name}")
+    message = _error_message(_check(node))
+    assert message.startswith(f"{node / name}: ")
+    assert message.endswith(f"chmod 600 {node / name}")
 
 
 @pytest.mark.parametrize("name", ["tls/ca.pem", "tls/node.pem", "tls/node.key"])
 def test_check_names_missing_tls_file(node: Path, name: str) -> None:
     (node / name).unlink()
-    assert str(node / name) in _sentence(_check(node))
+    assert str(node / name) in _error_message(_check(node))
 
 
 @pytest.mark.parametrize("name", ["tls/ca.pem", "tls/node.pem", "tls/node.key"])
 def test_check_names_corrupt_tls_file(node: Path, name: str) -> None:
     (node / name).write_bytes(b"-----BEGIN RUBBISH-----\n\xff\n")
-    assert str(node / name) in _sentence(_check(node))
+    assert str(node / name) in _error_message(_check(node))
 
 
 def test_check_names_missing_initial_model(node: Path) -> None:
@@ -204,25 +204,25 @@ def test_check_rejects_certificate_from_another_ca(node: Path, tmp_path: Path) -
     foreign = create_cluster(tmp_path / "other", ClusterPlan(nodes=1))[0].parent
     for name in ("node.pem", "node.key"):
         (node / "tls" / name).write_bytes((foreign / "tls" / name).read_bytes())
-    assert "not signed by the CA" in _sentence(_check(node))
+    assert "not signed by the CA" in _error_message(_check(node))
 
 
 def test_check_rejects_certificate_of_another_node(node: Path) -> None:
     for name in ("node.pem", "node.key"):
         (node / "tls" / name).write_bytes((node.parent / "node1" / "tls" / name).read_bytes())
-    sentence = _sentence(_check(node))
-    assert re.search("certificate of node1.* is node0", sentence)
+    message = _error_message(_check(node))
+    assert re.search("certificate of node1.* is node0", message)
 
 
 def test_check_rejects_key_that_does_not_match_certificate(node: Path) -> None:
     (node / "tls" / "node.key").write_bytes((node.parent / "node1" / "tls" / "node.key").read_bytes())
-    assert "does not match the certificate" in _sentence(_check(node))
+    assert "does not match the certificate" in _error_message(_check(node))
 
 
 def test_check_rejects_state_path_that_is_a_file(node: Path) -> None:
     (node / "state").rmdir()
     (node / "state").touch()
-    assert f"{node / 'state'}" in _sentence(_check(node))
+    assert f"{node / 'state'}" in _error_message(_check(node))
 
 
 def test_check_accepts_missing_state_directory_without_creating_it(node: Path) -> None:
@@ -242,32 +242,32 @@ def test_check_names_missing_dataset_path(node: Path) -> None:
 # --- status and resign ------------------------------------------------------------------------------------------------
 
 
-async def _ask(node: Path, *arguments: str) -> Result:
+async def _call_async(node: Path, *arguments: str) -> Result:
     """Run a command in a thread while the event loop serves the node's API."""
     return await asyncio.to_thread(_call, *arguments, "--config", node / "node.toml")
 
 
 @pytest.mark.parametrize("command", ["status", "resign"])
 def test_command_fails_when_node_is_not_running(command: str, node: Path) -> None:
-    sentence = _sentence(_call(command, "--config", node / "node.toml"))
-    assert f"{node / 'state'} does not respond (No such file or directory)" in sentence
+    message = _error_message(_call(command, "--config", node / "node.toml"))
+    assert f"{node / 'state'} does not respond (No such file or directory)" in message
 
 
 async def test_status_of_leader_prints_text_or_json(node: Path) -> None:
     async with served(FakeNode(), node / "state"):
-        result = await _ask(node, "status")
+        result = await _call_async(node, "status")
         assert result.exit_code == 0
         assert "node0 is the leader. node2 is missing." in result.stdout
-        as_json = await _ask(node, "status", "--json")
+        as_json = await _call_async(node, "status", "--json")
     assert as_json.exit_code == 0
     assert msgspec.json.decode(as_json.stdout, type=type(STATUS)) == STATUS
 
 
 async def test_status_without_leader_exits_with_3(node: Path) -> None:
     fake = FakeNode()
-    fake.state = ALONE
+    fake.state = NO_LEADER
     async with served(fake, node / "state"):
-        result = await _ask(node, "status")
+        result = await _call_async(node, "status")
     assert result.exit_code == 3
     assert "No leader. Election in progress." in result.stdout
     assert "none committed yet" in result.stdout
@@ -276,53 +276,53 @@ async def test_status_without_leader_exits_with_3(node: Path) -> None:
 async def test_resign_waits_for_the_next_leader(node: Path) -> None:
     fake = FakeNode()
     async with served(fake, node / "state"):
-        result = await _ask(node, "resign")
+        result = await _call_async(node, "resign")
         assert (result.exit_code, result.stdout) == (0, "leadership transferred from node0 to node1 (term 4)\n")
         fake.resign_problem = "there is no leader"
-        assert _sentence(await _ask(node, "resign")) == fake.resign_problem
+        assert _error_message(await _call_async(node, "resign")) == fake.resign_problem
 
 
 async def test_members_are_listed_added_and_removed(node: Path) -> None:
     fake = FakeNode()
     async with served(fake, node / "state"):
-        assert (await _ask(node, "member", "list")).stdout.splitlines() == [
+        assert (await _call_async(node, "member", "list")).stdout.splitlines() == [
             "node0           10.0.0.1  port 7000  votes",
             "node1           10.0.0.2  port 7010  is catching up",
         ]
-        added = await _ask(node, "member", "add", "node7", "--host", "10.0.0.7", "--mesh-port", "8000")
+        added = await _call_async(node, "member", "add", "node7", "--host", "10.0.0.7", "--mesh-port", "8000")
         assert (added.exit_code, added.stdout.splitlines()[-1]) == (0, "node7 is now a voter")
         assert fake.membership.voters["node7"] == Member("10.0.0.7", 8000, 7001)
-        stays = await _ask(node, "member", "remove", "node7", "--take-back")
-        assert (stays.exit_code, stays.stdout) == (0, "withdrew this site's request to remove node7\n")
-        assert fake.asked[-1] == RemoveMember("node7", wanted=False)
-        removed = await _ask(node, "member", "remove", "node7")
+        withdrawn = await _call_async(node, "member", "remove", "node7", "--take-back")
+        assert (withdrawn.exit_code, withdrawn.stdout) == (0, "withdrew this site's request to remove node7\n")
+        assert fake.requests[-1] == RemoveMember("node7", wanted=False)
+        removed = await _call_async(node, "member", "remove", "node7")
         assert (removed.exit_code, removed.stdout) == (0, "node7 is not a member any more; stop it\n")
         fake.refusal = "there is no leader"
-        assert _sentence(await _ask(node, "member", "remove", "node0")) == fake.refusal
-        wrong = await _ask(node, "member", "add", "node8", "--host", "a b")
+        assert _error_message(await _call_async(node, "member", "remove", "node0")) == fake.refusal
+        wrong = await _call_async(node, "member", "add", "node8", "--host", "a b")
         assert wrong.exit_code == 2
         assert "must be an IP address" in wrong.stderr
 
 
-async def _agree(_: Request) -> None:
+async def _accept_without_commit(_: Request) -> None:
     """Accept the request, but commit nothing."""
 
 
 async def test_member_add_explains_why_learner_has_not_caught_up(node: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("appliance.cli.member.CATCH_UP_TIMEOUT_S", 0.3)
     fake = FakeNode()
-    monkeypatch.setattr(fake, "submit_request", _agree)
+    monkeypatch.setattr(fake, "submit_request", _accept_without_commit)
     async with served(fake, node / "state"):
-        result = await _ask(node, "member", "add", "node7", "--host", "10.0.0.7")
+        result = await _call_async(node, "member", "add", "node7", "--host", "10.0.0.7")
         assert result.exit_code == 1
         assert "node7 is not a voter after 0 s: it does not respond;" in result.stderr
         assert "p2pfl-node member remove node7" in result.stderr
         network = msgspec.structs.replace(fake.state.network, unreachable={"node7": "Connection refused"})
         fake.state = msgspec.structs.replace(fake.state, network=network)
-        result = await _ask(node, "member", "add", "node7", "--host", "10.0.0.7")
+        result = await _call_async(node, "member", "add", "node7", "--host", "10.0.0.7")
         assert "does not respond (mesh: Connection refused)" in result.stderr
         fake.state = msgspec.structs.replace(fake.state, peers={"node7": "up"})
-        result = await _ask(node, "member", "add", "node7", "--host", "10.0.0.7")
+        result = await _call_async(node, "member", "add", "node7", "--host", "10.0.0.7")
         assert "is reachable" in result.stderr
         assert "cluster.members" in result.stderr
 
@@ -330,10 +330,10 @@ async def test_member_add_explains_why_learner_has_not_caught_up(node: Path, mon
 async def test_member_remove_fails_when_removal_is_not_committed(node: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("appliance.cli.member.REMOVE_TIMEOUT_S", 0.3)
     fake = FakeNode()
-    monkeypatch.setattr(fake, "submit_request", _agree)
+    monkeypatch.setattr(fake, "submit_request", _accept_without_commit)
     async with served(fake, node / "state"):
-        result = await _ask(node, "member", "remove", "node1")
-    assert _sentence(result).startswith("node1 was not removed within 0 s: too few members")
+        result = await _call_async(node, "member", "remove", "node1")
+    assert _error_message(result).startswith("node1 was not removed within 0 s: too few members")
 
 
 def _one_request_short(monkeypatch: pytest.MonkeyPatch) -> FakeNode:
@@ -341,14 +341,14 @@ def _one_request_short(monkeypatch: pytest.MonkeyPatch) -> FakeNode:
     fake = FakeNode()
     voters = {f"node{number}": Member(f"10.0.0.{number + 1}", 7000, 7001) for number in range(4)}
     fake.membership = MembersView(voters, {}, {"node3": ["node0"]}, askers_needed=2)
-    monkeypatch.setattr(fake, "submit_request", _agree)
+    monkeypatch.setattr(fake, "submit_request", _accept_without_commit)
     return fake
 
 
 async def test_remove_with_wait_fails_while_a_request_is_missing(node: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with served(_one_request_short(monkeypatch), node / "state"):
-        plain = await _ask(node, "member", "remove", "node3")
-        waited = await _ask(node, "member", "remove", "node3", "--wait", "--timeout", "0.3")
+        plain = await _call_async(node, "member", "remove", "node3")
+        waited = await _call_async(node, "member", "remove", "node3", "--wait", "--timeout", "0.3")
     assert (plain.exit_code, waited.exit_code) == (0, 1)
     assert plain.stdout == waited.stdout
     assert "node0 requested the removal of node3; 1 more" in plain.stdout
@@ -358,11 +358,11 @@ async def test_remove_with_wait_fails_while_a_request_is_missing(node: Path, mon
 async def test_remove_with_wait_succeeds_once_the_node_is_gone(node: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     fake = _one_request_short(monkeypatch)
     before = fake.membership
-    after = MembersView({name: place for name, place in before.voters.items() if name != "node3"}, {})
+    after = MembersView({name: member for name, member in before.voters.items() if name != "node3"}, {})
     views = [before, before, after]
     monkeypatch.setattr(fake, "members", lambda: views.pop(0))
     async with served(fake, node / "state"):
-        result = await _ask(node, "member", "remove", "node3", "--wait")
+        result = await _call_async(node, "member", "remove", "node3", "--wait")
     assert (result.exit_code, result.stdout.splitlines()[-1]) == (0, "node3 is not a member any more; stop it")
     assert not views
 
@@ -374,27 +374,27 @@ def test_remove_refuses_options_that_would_have_no_effect(node: Path, options: l
 
 @pytest.mark.parametrize("body", ["<html>", "{}", '{"node": "node0"}', "\xff"])
 async def test_status_reports_version_mismatch_on_undecodable_response(node: Path, body: str) -> None:
-    async def answer(_: web.Request) -> web.Response:
+    async def handler(_: web.Request) -> web.Response:
         return web.Response(body=body.encode("latin-1"))
 
     state = node / "state"
     state.mkdir(exist_ok=True)
     with unix_listener(state / "operator.sock") as listener:
-        async with serve_routes(listener, [web.get("/v1/status", answer)]):
-            sentence = _sentence(await _ask(node, "status"))
-    assert f"{state} runs a different version" in sentence
+        async with serve_routes(listener, [web.get("/v1/status", handler)]):
+            message = _error_message(await _call_async(node, "status"))
+    assert f"{state} runs a different version" in message
 
 
 # --- status rendering -------------------------------------------------------------------------------------------------
 
 
-def _shown(state: Status, columns: int = 80) -> list[str]:
+def _render_lines(state: Status, columns: int = 80) -> list[str]:
     out = io.StringIO()
     Console(file=out, width=columns, highlight=False).print(render(state))
     return out.getvalue().splitlines()
 
 
-def _rendered() -> list[str]:
+def _render_crowded_status() -> list[str]:
     reason = "waiting for updates of round 7: 2 of 9 (quorum 5); node3 and node4 down for 40 s " * 2
     waiting = [
         WaitingView("aggregator", reason, 4.0, 5e4),
@@ -402,11 +402,11 @@ def _rendered() -> list[str]:
     ]
     many = {f"node{number}": "up" if number % 2 else "down" for number in range(30)}
     faults = ["state: /var/lib/p2pfl-node/models: No space left on device [28]"]
-    return _shown(diagnose(msgspec.structs.replace(STATUS, waiting=waiting, peers=many, faults=faults)))
+    return _render_lines(diagnose(msgspec.structs.replace(STATUS, waiting=waiting, peers=many, faults=faults)))
 
 
 def test_status_fits_80_columns() -> None:
-    lines = _rendered()
+    lines = _render_crowded_status()
     assert max(len(line.rstrip()) for line in lines) <= 80
     assert STATUS.model is not None
     assert any(STATUS.model.digest.removeprefix("sha256:") in line for line in lines), "the digest is not wrapped"
@@ -415,16 +415,16 @@ def test_status_fits_80_columns() -> None:
 @pytest.mark.parametrize("scene", SCENES)
 def test_status_prints_same_diagnostics_as_console(scene: str) -> None:
     state = SCENES[scene]()
-    text = " ".join(" ".join(_shown(state)).split())
-    said = [state.verdict, state.trend, state.underway, *state.outlook]
+    text = " ".join(" ".join(_render_lines(state)).split())
+    expected = [state.verdict, state.trend, state.underway, *state.outlook]
     for problem in state.problems:
         since = "" if problem.since_s is None else " For "
-        said += [problem.what + since, problem.todo, problem.command]
+        expected += [problem.what + since, problem.todo, problem.command]
     for name, node in state.nodes.items():
         role = "leader " if name == state.leader else "" if node.text == "is down" else "follower "
-        said.append(f"{name} {role}{node.text}")
-    for sentence in said:
-        assert sentence in text
+        expected.append(f"{name} {role}{node.text}")
+    for message in expected:
+        assert message in text
 
 
 def test_status_watch_fits_24_lines_with_five_nodes_and_one_problem() -> None:
@@ -435,7 +435,7 @@ def test_status_watch_fits_24_lines_with_five_nodes_and_one_problem() -> None:
 
 
 def test_status_does_not_interpret_markup_in_remote_text() -> None:
-    text = " ".join(" ".join(_rendered()).split())
+    text = " ".join(" ".join(_render_crowded_status()).split())
     assert "update refused ([/red] is no [bold]markup[/x]), waiting" in text
     assert "No space left on device [28]" in text
 

@@ -34,16 +34,16 @@ def folder(tmp_path: Path) -> Path:
     [file] = create_cluster(tmp_path / "c", ClusterPlan(nodes=1, base_port=free_ports(3)))
     path = tmp_path / "loans.csv"
     path.write_text("income [eur],debt,job\n52000,1.5,smith\n48000,,clerk\n1250000,3.5,smith\n")
-    _have(file, loans=Data("table", path))
+    _set_datasets(file, loans=Data("table", path))
     return file.parent
 
 
-def _have(file: Path, **data: Data) -> None:
+def _set_datasets(file: Path, **data: Data) -> None:
     file.write_text(template.render(msgspec.structs.replace(load(file), data=data)))
 
 
-def _run(folder: Path, *words: str) -> Result:
-    return CliRunner(env={"COLUMNS": "80"}).invoke(main, [*words, "--config", str(folder / "node.toml")])
+def _run(folder: Path, *args: str) -> Result:
+    return CliRunner(env={"COLUMNS": "80"}).invoke(main, [*args, "--config", str(folder / "node.toml")])
 
 
 def _lines(result: Result) -> list[list[str]]:
@@ -52,7 +52,7 @@ def _lines(result: Result) -> list[list[str]]:
     return [line.split() for line in result.stdout.splitlines()]
 
 
-def _sentence(result: Result) -> str:
+def _error_message(result: Result) -> str:
     assert result.exit_code == 1, result.output
     assert result.stderr.startswith("Error: ")
     assert result.stderr.count("\n") == 1
@@ -60,8 +60,8 @@ def _sentence(result: Result) -> str:
 
 
 def test_describe_summarizes_columns_of_local_table(folder: Path) -> None:
-    for words in (["loans"], []):
-        title, headings, _, *columns = _lines(_run(folder, "data", "describe", *words))
+    for args in (["loans"], []):
+        title, headings, _, *columns = _lines(_run(folder, "data", "describe", *args))
         assert title[-2:] == ["3", "rows"]
         assert headings == ["column", "missing", "distinct", "min", "mean", "max"]
         assert columns == [
@@ -72,12 +72,12 @@ def test_describe_summarizes_columns_of_local_table(folder: Path) -> None:
 
 
 def test_describe_fails_on_unknown_ambiguous_or_missing_table(folder: Path) -> None:
-    assert _sentence(_run(folder, "data", "describe", "cards")) == "there is no table cards; this site has loans"
+    assert _error_message(_run(folder, "data", "describe", "cards")) == "there is no table cards; this site has loans"
     file = folder / "node.toml"
-    _have(file, loans=Data("table", file), cards=Data("table", file))
-    assert _sentence(_run(folder, "data", "describe")) == "specify a table; this site has cards, loans"
-    _have(file, digits=Data())
-    assert _sentence(_run(folder, "data", "describe")).startswith("this site has no table;")
+    _set_datasets(file, loans=Data("table", file), cards=Data("table", file))
+    assert _error_message(_run(folder, "data", "describe")) == "specify a table; this site has cards, loans"
+    _set_datasets(file, digits=Data())
+    assert _error_message(_run(folder, "data", "describe")).startswith("this site has no table;")
 
 
 async def _statistics(folder: Path, tensors: dict[str, np.ndarray], study: Study = LOANS) -> Result:
@@ -98,7 +98,7 @@ async def test_statistics_prints_pooled_column_statistics(folder: Path) -> None:
 
 
 async def test_statistics_fails_before_statistics_round_or_without_numeric_columns(folder: Path) -> None:
-    untold = {"0.pooled": np.zeros((4, 4), np.float32)}
-    assert "statistics round of the study loans has not finished" in _sentence(await _statistics(folder, untold))
+    empty = {"0.pooled": np.zeros((4, 4), np.float32)}
+    assert "statistics round of the study loans has not finished" in _error_message(await _statistics(folder, empty))
     images = {"hidden.weight": np.ones(3, np.float32)}
-    assert "loans does not use a table with numeric columns" in _sentence(await _statistics(folder, images))
+    assert "loans does not use a table with numeric columns" in _error_message(await _statistics(folder, images))

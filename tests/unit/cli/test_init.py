@@ -86,9 +86,9 @@ def test_nodes_have_the_same_ports_unless_they_share_a_host(tmp_path: Path, host
 def test_command_printed_by_init_runs_verbatim(tmp_path: Path, program: list[str | Path]) -> None:
     """The README's installation does not put the program on the PATH."""
     command = [*program, "init", tmp_path / "my cluster", "--nodes", "1"]
-    said = subprocess.run(command, capture_output=True, text=True, check=True, env={"PATH": "/usr/bin:/bin"}).stdout
+    output = subprocess.run(command, capture_output=True, text=True, check=True, env={"PATH": "/usr/bin:/bin"}).stdout
     [check] = [
-        line.replace(" run --config ", " check --config ") for line in said.splitlines() if " run --config " in line
+        line.replace(" run --config ", " check --config ") for line in output.splitlines() if " run --config " in line
     ]
     checked = subprocess.run(
         ["sh", "-c", check], capture_output=True, text=True, check=False, env={"PATH": "/usr/bin:/bin"}
@@ -99,9 +99,9 @@ def test_command_printed_by_init_runs_verbatim(tmp_path: Path, program: list[str
 def test_init_makes_keys_and_state_readable_by_owner_only(tmp_path: Path) -> None:
     _init(tmp_path / "c", "--nodes", 2)
     secret = {"ca.key", "node.key"}
-    found = [path for path in (tmp_path / "c").rglob("*") if path.name in secret]
-    assert len(found) == 3
-    assert all(stat.S_IMODE(path.stat().st_mode) == 0o600 for path in found)
+    key_files = [path for path in (tmp_path / "c").rglob("*") if path.name in secret]
+    assert len(key_files) == 3
+    assert all(stat.S_IMODE(path.stat().st_mode) == 0o600 for path in key_files)
     assert stat.S_IMODE((tmp_path / "c" / "node0" / "state").stat().st_mode) == 0o700
 
 
@@ -136,10 +136,10 @@ def test_interrupted_init_leaves_no_files(tmp_path: Path, monkeypatch: pytest.Mo
 
 
 def test_init_on_full_disk_reports_error_and_leaves_no_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def refuse(*_: object) -> None:
+    def fail(*_: object) -> None:
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr("appliance.config.cluster_init.os.rename", refuse)
+    monkeypatch.setattr("appliance.config.cluster_init.os.rename", fail)
     result = _init(tmp_path / "c")
     assert (result.exit_code, result.stderr.count("\n")) == (1, 1)
     assert "No space left" in result.stderr

@@ -73,13 +73,13 @@ def folder(tmp_path: Path) -> Path:
     return create_cluster(tmp_path / "c", ClusterPlan(nodes=1, base_port=free_ports(3)))[0].parent
 
 
-async def _ask(folder: Path, fake: FakeNode, *arguments: object) -> Result:
+async def _invoke(folder: Path, fake: FakeNode, *arguments: object) -> Result:
     async with served(fake, folder / "state"):
-        words = ["model", *map(str, arguments), "--config", str(folder / "node.toml")]
-        return await asyncio.to_thread(CliRunner().invoke, main, words)
+        args = ["model", *map(str, arguments), "--config", str(folder / "node.toml")]
+        return await asyncio.to_thread(CliRunner().invoke, main, args)
 
 
-def _sentence(result: Result) -> str:
+def _error_message(result: Result) -> str:
     assert result.exit_code == 1, result.output
     assert result.stderr.startswith("Error: ")
     assert result.stderr.count("\n") == 1
@@ -91,14 +91,14 @@ def _sentence(result: Result) -> str:
 
 async def test_list_shows_stored_versions_and_rollbacks(folder: Path, fake: FakeNode) -> None:
     fake._roll_back(1)
-    result = await _ask(folder, fake, "list")
+    result = await _invoke(folder, fake, "list")
     lines = result.stdout.splitlines()
     assert [line.split()[0] for line in lines] == ["version", "0", "1", "2", "3", "rolled", "4", "rolled"]
     assert ["yes" in line for line in lines[1:5]] == [False, True, True, True]
     assert lines[5].strip() == "rolled back to version 2: accuracy fell from 0.9 to 0.5"
     assert lines[7].strip() == "rolled back to version 1: an operator asked for it"
     assert max(len(line) for line in lines) <= 120
-    as_json = json.loads((await _ask(folder, fake, "list", "--json")).stdout)
+    as_json = json.loads((await _invoke(folder, fake, "list", "--json")).stdout)
     assert [(entry["version"], entry["here"], entry["rolled_back_to"]) for entry in as_json] == [
         (0, False, None),
         (1, True, None),
@@ -116,13 +116,13 @@ async def test_export_writes_committed_weights_and_metadata(
     folder: Path, fake: FakeNode, tmp_path: Path, weights: list[bytes]
 ) -> None:
     out = tmp_path / "m1.safetensors"
-    result = await _ask(folder, fake, "export", 1, "--out", out)
+    result = await _invoke(folder, fake, "export", 1, "--out", out)
     assert result.exit_code == 0, result.output
     assert out.read_bytes() == weights[0]
-    notes = json.loads((tmp_path / "m1.safetensors.json").read_text())
-    assert (notes["cluster"], notes["version"], notes["digest"]) == ("p2pfl", 1, compute_digest(weights[0]))
-    assert notes["format"] == "safetensors"
-    assert msgspec.convert({**notes["lineage"], "here": False}, LineageEntry) == fake.entries[1]
+    metadata = json.loads((tmp_path / "m1.safetensors.json").read_text())
+    assert (metadata["cluster"], metadata["version"], metadata["digest"]) == ("p2pfl", 1, compute_digest(weights[0]))
+    assert metadata["format"] == "safetensors"
+    assert msgspec.convert({**metadata["lineage"], "here": False}, LineageEntry) == fake.entries[1]
 
 
 async def test_export_overwrites_only_with_force(
@@ -131,11 +131,11 @@ async def test_export_overwrites_only_with_force(
     out = tmp_path / "m.safetensors"
     for name in ("m.safetensors", "m.safetensors.json"):
         (tmp_path / name).write_text("mine")
-        sentence = _sentence(await _ask(folder, fake, "export", 1, "--out", out))
-        assert sentence.startswith(f"{tmp_path / name} already exists; use --force")
+        message = _error_message(await _invoke(folder, fake, "export", 1, "--out", out))
+        assert message.startswith(f"{tmp_path / name} already exists; use --force")
         (tmp_path / name).unlink()
     out.write_text("mine")
-    assert (await _ask(folder, fake, "export", 1, "--out", out, "--force")).exit_code == 0
+    assert (await _invoke(folder, fake, "export", 1, "--out", out, "--force")).exit_code == 0
     assert out.read_bytes() == weights[0]
 
 
@@ -144,15 +144,15 @@ async def test_export_of_unavailable_version_writes_nothing(
     folder: Path, fake: FakeNode, tmp_path: Path, version: Version
 ) -> None:
     out = tmp_path / "m.safetensors"
-    sentence = _sentence(await _ask(folder, fake, "export", version, "--out", out))
-    assert f"version {version} is not stored on this node" in sentence or "version 9 is not in the lineage" in sentence
+    message = _error_message(await _invoke(folder, fake, "export", version, "--out", out))
+    assert f"version {version} is not stored on this node" in message or "version 9 is not in the lineage" in message
     assert not out.exists()
 
 
 async def test_export_rejects_model_with_wrong_digest(folder: Path, fake: FakeNode, tmp_path: Path) -> None:
     fake.bytes[fake.entries[1].digest] = b"others"
-    sentence = _sentence(await _ask(folder, fake, "export", 1, "--out", tmp_path / "m"))
-    assert "does not match version 1" in sentence
+    message = _error_message(await _invoke(folder, fake, "export", 1, "--out", tmp_path / "m"))
+    assert "does not match version 1" in message
 
 
 async def test_exported_torch_program_matches_network_output(
@@ -162,17 +162,17 @@ async def test_exported_torch_program_matches_network_output(
     fake.details = [details(Study("digits"))]
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # PyTorch's internal warnings
-        result = await _ask(folder, fake, "export", 1, "--out", out, "--format", "torch")
+        result = await _invoke(folder, fake, "export", 1, "--out", out, "--format", "torch")
         assert result.exit_code == 0, result.output
         extra = {"p2pfl-node.json": ""}
         program = torch.export.load(out, extra_files=extra).module()
     images = torch.randint(0, 256, (4, 28, 28), dtype=torch.uint8)  # the dataset's raw format
     with torch.inference_mode():
         assert torch.allclose(program(images), network(weights[0])(images / 255), atol=1e-6)
-    notes = json.loads((tmp_path / "m1.pt2.json").read_text())
-    assert json.loads(extra["p2pfl-node.json"]) == notes
-    assert (notes["version"], notes["format"], notes["task"]["name"]) == (1, "torch", "ann")
-    assert notes["torch"] == torch.__version__
+    metadata = json.loads((tmp_path / "m1.pt2.json").read_text())
+    assert json.loads(extra["p2pfl-node.json"]) == metadata
+    assert (metadata["version"], metadata["format"], metadata["task"]["name"]) == (1, "torch", "ann")
+    assert metadata["torch"] == torch.__version__
 
 
 # --- predict ----------------------------------------------------------------------------------------------------------
@@ -198,7 +198,7 @@ async def test_predict_writes_class_and_probabilities_for_each_row(
 ) -> None:
     new, out = tmp_path / "new.csv", tmp_path / "said.csv"
     new.write_text("customer;income\n007;-1,50\n008;2,5\n009;3\n")
-    result = await _ask(folder, loans, "predict", 1, new, "--out", out)
+    result = await _invoke(folder, loans, "predict", 1, new, "--out", out)
     assert result.exit_code == 0, result.output
     assert [line.split() for line in result.stdout.splitlines()] == [
         [f"{out}:", "3", "rows"],
@@ -222,9 +222,9 @@ def local_model(folder: Path, loans: FakeNode) -> LocalModelRecord:
     )
     files = LocalModelStore(folder / "state" / "trainer")
     model = files.put_model("digits", safetensors.torch.save(dict(network.state_dict())))
-    own = LocalModelRecord(study, model=model, parts={loans.entries[1].digest: EnsembleWeights(0.9, [0.0, 0.0])})
-    files.put(own)
-    return own
+    record = LocalModelRecord(study, model=model, parts={loans.entries[1].digest: EnsembleWeights(0.9, [0.0, 0.0])})
+    files.put(record)
+    return record
 
 
 async def test_predict_uses_personalized_model_unless_common_is_given(
@@ -232,15 +232,15 @@ async def test_predict_uses_personalized_model_unless_common_is_given(
 ) -> None:
     new, out = tmp_path / "new.csv", tmp_path / "said.csv"
     new.write_text("income\n-1.5\n3\n")
-    found = {}
-    for word in ("--force", "--common"):
-        result = await _ask(folder, loans, "predict", 1, new, "--out", out, "--force", word)
+    predictions = {}
+    for flag in ("--force", "--common"):
+        result = await _invoke(folder, loans, "predict", 1, new, "--out", out, "--force", flag)
         assert result.exit_code == 0, result.output
-        found[word] = [float(row["repaid_yes"]) for row in csv.DictReader(out.read_text().splitlines())]
-        is_own = result.stdout.splitlines()[-1] == "predicted by the global and the local model"
-        assert is_own == (word == "--force")
-    assert found["--common"] == pytest.approx([0, 1], abs=1e-3)
-    assert found["--force"] == pytest.approx([0.9, 0.1], abs=1e-3)
+        predictions[flag] = [float(row["repaid_yes"]) for row in csv.DictReader(out.read_text().splitlines())]
+        is_personalized = result.stdout.splitlines()[-1] == "predicted by the global and the local model"
+        assert is_personalized == (flag == "--force")
+    assert predictions["--common"] == pytest.approx([0, 1], abs=1e-3)
+    assert predictions["--force"] == pytest.approx([0.9, 0.1], abs=1e-3)
 
 
 async def test_export_own_writes_personalized_torch_program(
@@ -252,16 +252,16 @@ async def test_export_own_writes_personalized_torch_program(
     task = msgspec.structs.replace(loans.details[0].study.task, data="loans")
     loans.details = [details(msgspec.structs.replace(loans.details[0].study, task=task))]
     out = tmp_path / "own.pt2"
-    refused = _sentence(await _ask(folder, loans, "export", 1, "--out", out, "--own"))
+    refused = _error_message(await _invoke(folder, loans, "export", 1, "--out", out, "--own"))
     assert refused.startswith("--own ")
     assert refused.endswith("add --format torch")
-    result = await _ask(folder, loans, "export", 1, "--out", out, "--own", "--format", "torch")
+    result = await _invoke(folder, loans, "export", 1, "--out", out, "--own", "--format", "torch")
     assert result.exit_code == 0, result.output
     program = torch.export.load(out).module()
     assert program(torch.tensor([[-1.5], [3.0]])).exp()[:, 1].tolist() == pytest.approx([0.9, 0.1], abs=1e-3)
-    notes = json.loads((tmp_path / "own.pt2.json").read_text())
-    assert notes["warning"].endswith("it should not leave that site")
-    assert "answer" not in notes["lineage"]
+    metadata = json.loads((tmp_path / "own.pt2.json").read_text())
+    assert metadata["warning"].endswith("it should not leave that site")
+    assert "answer" not in metadata["lineage"]
 
 
 async def test_predict_for_regression_writes_intervals_and_prints_total(
@@ -269,16 +269,16 @@ async def test_predict_for_regression_writes_intervals_and_prints_total(
 ) -> None:
     options: dict[str, object] = {"label": "cost", "numbers": ["days"], "hidden": []}
     task = tabular.build_network(parse_options(options))
-    known = torch.tensor([[9.0, 9, 9], [0, 0, 0], [0, 0, 1000], [1, 1, 100]])
+    pooled = torch.tensor([[9.0, 9, 9], [0, 0, 0], [0, 0, 1000], [1, 1, 100]])
     weight = torch.tensor([[1.0, 0, 0], [0, 0, 0], [2.0, 0, 0]])
-    task.load_state_dict({"encoder.pooled": known, "layers.0.weight": weight, "layers.0.bias": torch.zeros(3)})
+    task.load_state_dict({"encoder.pooled": pooled, "layers.0.weight": weight, "layers.0.bias": torch.zeros(3)})
     content = safetensors.torch.save(dict(task.state_dict()))
     fake.details = [details(Study("digits", task=TaskSettings("tabular", options=options)))]
     fake.entries[1] = msgspec.structs.replace(fake.entries[1], digest=compute_digest(content))
     fake.bytes[compute_digest(content)] = content
     new, out = tmp_path / "new.csv", tmp_path / "said.csv"
     new.write_text("days\n1\n2\n")
-    result = await _ask(folder, fake, "predict", 1, new, "--out", out)
+    result = await _invoke(folder, fake, "predict", 1, new, "--out", out)
     assert result.exit_code == 0, result.output
     assert result.stdout.splitlines() == [f"{out}: 2 rows", "    2300 predicted total", "    1150 predicted mean"]
     first, *rows = csv.reader(out.read_text().splitlines())
@@ -291,12 +291,14 @@ async def test_predict_rejects_existing_output_missing_column_and_non_tabular_st
 ) -> None:
     new, out = tmp_path / "new.csv", tmp_path / "said.csv"
     new.write_text("customer,earned\n1,2\n")
-    assert _sentence(await _ask(folder, loans, "predict", 1, new, "--out", new)).startswith(f"{new} already exists")
-    said = _sentence(await _ask(folder, loans, "predict", 1, new, "--out", out))
-    assert said == f"{new} has no column income; it has customer, earned"
+    assert _error_message(await _invoke(folder, loans, "predict", 1, new, "--out", new)).startswith(
+        f"{new} already exists"
+    )
+    message = _error_message(await _invoke(folder, loans, "predict", 1, new, "--out", out))
+    assert message == f"{new} has no column income; it has customer, earned"
     loans.details = [details(Study("digits"))]
-    said = _sentence(await _ask(folder, loans, "predict", 1, new, "--out", out))
-    assert "digits does not use tabular data" in said
+    message = _error_message(await _invoke(folder, loans, "predict", 1, new, "--out", out))
+    assert "digits does not use tabular data" in message
     assert not out.exists()
 
 
@@ -304,7 +306,7 @@ async def test_predict_rejects_existing_output_missing_column_and_non_tabular_st
 
 
 async def test_diff_prints_distances_and_cosine_similarity(folder: Path, fake: FakeNode, weights: list[bytes]) -> None:
-    result = await _ask(folder, fake, "diff", 1, 2)
+    result = await _invoke(folder, fake, "diff", 1, 2)
     assert result.exit_code == 0, result.output
     lines = result.stdout.splitlines()
     assert [line.split()[0] for line in lines[1:8]] == [
@@ -315,7 +317,7 @@ async def test_diff_prints_distances_and_cosine_similarity(folder: Path, fake: F
     assert float(lines[5].split()[1]) == pytest.approx(expected, rel=1e-4)
     assert re.fullmatch(r"cosine similarity of A and B: -?0\.0\d+", lines[8])
     assert lines[9:] == ["version 1: accuracy 0.9000, loss 1.0000", "version 2: accuracy 0.9000, loss 1.0000"]
-    same = (await _ask(folder, fake, "diff", 2, 3)).stdout.splitlines()
+    same = (await _invoke(folder, fake, "diff", 2, 3)).stdout.splitlines()
     assert same[7].split() == ["all", "0", "0", "0"]
     assert same[8] == "cosine similarity of A and B: 1.000000"
 
@@ -324,11 +326,11 @@ async def test_diff_prints_distances_and_cosine_similarity(folder: Path, fake: F
 
 
 async def test_rollback_waits_for_commit(folder: Path, fake: FakeNode) -> None:
-    result = await _ask(folder, fake, "rollback", 1)
+    result = await _invoke(folder, fake, "rollback", 1)
     assert result.exit_code == 0, result.output
     assert result.stdout.splitlines()[-1].startswith("version 4 is a copy of version 1;")
     fake.refusal = "version 1 is not stored on this node"
-    assert _sentence(await _ask(folder, fake, "rollback", 1)) == fake.refusal
+    assert _error_message(await _invoke(folder, fake, "rollback", 1)) == fake.refusal
 
 
 async def test_rollback_fails_when_not_committed(folder: Path, fake: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -336,6 +338,6 @@ async def test_rollback_fails_when_not_committed(folder: Path, fake: FakeNode, m
     monkeypatch.setattr("appliance.cli.model.COMMIT_TIMEOUT_S", 0.3)
     fake._roll_back(1)
     monkeypatch.setattr(fake, "_roll_back", lambda version: None)
-    result = await _ask(folder, fake, "rollback", 1)
+    result = await _invoke(folder, fake, "rollback", 1)
     assert result.exit_code == 1
     assert "the rollback to version 1 was not committed" in result.stderr

@@ -11,7 +11,7 @@ from appliance.cli.main import main
 from appliance.config.cluster_init import ClusterPlan, create_cluster
 
 
-class Ended:
+class ExitedProcess:
     """A fake process that has exited successfully."""
 
     returncode = 0
@@ -34,11 +34,11 @@ def test_run_all_starts_trainer_unless_disabled(
     create_cluster(tmp_path / "c", ClusterPlan(nodes=2))
     started = []
 
-    def start(command: Sequence[str], **_: Any) -> Ended:
+    def start(command: Sequence[str], **_: Any) -> ExitedProcess:
         started.append(command[command.index("appliance.cli.main") + 1])
-        return Ended()
+        return ExitedProcess()
 
     monkeypatch.setattr("appliance.local.cluster.subprocess.Popen", start)
-    ran = CliRunner().invoke(main, ["run", "--all", str(tmp_path / "c"), *options])
-    assert (ran.exit_code, ran.output) == (0, "")
+    result = CliRunner().invoke(main, ["run", "--all", str(tmp_path / "c"), *options])
+    assert (result.exit_code, result.output) == (0, "")
     assert started == ["run", "run"] + ["trainer"] * trainers

@@ -28,13 +28,13 @@ def threads() -> Iterator[None]:
 @pytest.fixture
 def banks(tmp_path: Path) -> list[Data]:
     """Three non-IID tables: the mean income rises from one bank to the next."""
-    random, found = np.random.default_rng(0), []
+    rng, datasets = np.random.default_rng(0), []
     for bank in range(3):
-        income, debt = random.normal(30 + 30 * bank, 10, 400), random.normal(60, 20, 400)
+        income, debt = rng.normal(30 + 30 * bank, 10, 400), rng.normal(60, 20, 400)
         rows = [f"{a:.3f},{b:.3f},{'yes' if a > b else 'no'}" for a, b in zip(income, debt, strict=True)]
-        found.append(Data("table", tmp_path / f"bank{bank}.csv"))
+        datasets.append(Data("table", tmp_path / f"bank{bank}.csv"))
         (tmp_path / f"bank{bank}.csv").write_text("\n".join(["income,debt,paid", *rows]))
-    return found
+    return datasets
 
 
 def test_simulation_pools_column_statistics_and_converges_reproducibly(banks: list[Data], tmp_path: Path) -> None:
@@ -54,9 +54,9 @@ def test_centralized_baseline_beats_worst_local_only_baseline(banks: list[Data],
     everything = tmp_path / "all.csv"
     tables = [bank.path.read_text().splitlines() for bank in banks if bank.path]
     everything.write_text("\n".join([tables[0][0], *(row for table in tables for row in table[1:])]))
-    alone, pooled = simulation.train_local_only(6), simulation.train_centralized(Data("table", everything), 6)
-    assert len(alone) == 3
-    assert pooled.accuracy > 0.9 > min(each.accuracy for each in alone)
+    local_only, pooled = simulation.train_local_only(6), simulation.train_centralized(Data("table", everything), 6)
+    assert len(local_only) == 3
+    assert pooled.accuracy > 0.9 > min(each.accuracy for each in local_only)
 
 
 # --- the command ------------------------------------------------------------------------------------------------------
@@ -99,9 +99,9 @@ def test_simulate_reports_benefit_of_federation_per_site(banks: list[Data], tmp_
     assert [*found][:4] == ["bank0", "bank1", "bank2", "few"]
     for bank in banks:
         assert bank.path is not None
-        count, *reached, saved, _, error = found[bank.path.stem]
+        count, *accuracies, saved, _, error = found[bank.path.stem]
         assert 300 < int(count) < 340
-        assert all(0.7 < float(accuracy) <= 1 for accuracy in reached)
+        assert all(0.7 < float(accuracy) <= 1 for accuracy in accuracies)
         assert abs(float(saved)) < 1
         assert 0 < float(error) < 0.2
     assert "too few" in " ".join(rows)

@@ -39,15 +39,15 @@ def config(file: Path) -> Config:
     return load(file)
 
 
-def refusal(file: Path, command: str = "run", *more: str) -> str:
+def startup_error(file: Path, command: str = "run", *args: str) -> str:
     """Run a command in this process, and return its one-line error."""
-    ran = CliRunner().invoke(main, [command, *more, "--config", str(file)])
-    assert ran.exit_code == 1, ran.output
-    assert isinstance(ran.exception, SystemExit), ran.exception
-    assert ran.stdout == ""
-    assert ran.stderr.startswith("Error: ")
-    assert ran.stderr.count("\n") == 1, f"more than one line: {ran.stderr}"
-    return ran.stderr.removeprefix("Error: ").rstrip("\n")
+    result = CliRunner().invoke(main, [command, *args, "--config", str(file)])
+    assert result.exit_code == 1, result.output
+    assert isinstance(result.exception, SystemExit), result.exception
+    assert result.stdout == ""
+    assert result.stderr.startswith("Error: ")
+    assert result.stderr.count("\n") == 1, f"more than one line: {result.stderr}"
+    return result.stderr.removeprefix("Error: ").rstrip("\n")
 
 
 @pytest.fixture
@@ -61,7 +61,7 @@ def without_ml_kem(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_hybrid_encryption_fails_without_ml_kem(file: Path, config: Config, command: str) -> None:
     hybrid = msgspec.structs.replace(config.envelopes, seal="rsa+mlkem768")
     file.write_text(template.render(msgspec.structs.replace(config, envelopes=hybrid)))
-    assert "lacks ML-KEM" in refusal(file, command)
+    assert "lacks ML-KEM" in startup_error(file, command)
 
 
 @pytest.mark.usefixtures("without_ml_kem")
@@ -71,7 +71,7 @@ def test_without_ml_kem_a_node_starts_and_warns_of_secure_aggregation(
     warning = 'privacy.exchange = "sum"'
     assert warning in CliRunner().invoke(main, ["check", "--config", str(file)]).stdout
     with socket.create_server(("127.0.0.1", config.me.mesh_port)):  # aborts startup after the check
-        assert "is in use" in refusal(file)
+        assert "is in use" in startup_error(file)
     assert warning in caplog.text
 
 
@@ -92,52 +92,52 @@ def test_cli_exits_with_error_if_cpu_is_too_old_for_numpy(
     (tmp_path / "numpy.py").write_text(numpy)
     monkeypatch.setattr("appliance.cli.cpu_check.CPUINFO", tmp_path / "cpuinfo")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
-    ran = CliRunner().invoke(main, ["--version"])
-    assert ran.exit_code == int(is_refused)
-    assert ("x86-64-v2, and this one lacks popcnt, sse4_1, sse4_2, ssse3" in ran.output) == is_refused
+    result = CliRunner().invoke(main, ["--version"])
+    assert result.exit_code == int(is_refused)
+    assert ("x86-64-v2, and this one lacks popcnt, sse4_1, sse4_2, ssse3" in result.output) == is_refused
 
 
 def test_run_fails_if_mesh_port_is_in_use(file: Path, config: Config) -> None:
     with socket.create_server(("127.0.0.1", config.me.mesh_port)):
-        assert refusal(file).startswith(f"cluster.members.node0.mesh_port: port {config.me.mesh_port} is in use")
+        assert startup_error(file).startswith(f"cluster.members.node0.mesh_port: port {config.me.mesh_port} is in use")
 
 
 def test_run_fails_if_operator_port_is_in_use(file: Path, config: Config) -> None:
     with socket.create_server(("127.0.0.1", config.operator.port)):
-        said = refusal(file)
-    assert said.startswith(f"operator.port: can't listen on 127.0.0.1:{config.operator.port} ")
-    assert said.endswith("choose another port")
+        text = startup_error(file)
+    assert text.startswith(f"operator.port: can't listen on 127.0.0.1:{config.operator.port} ")
+    assert text.endswith("choose another port")
 
 
 def test_run_fails_if_state_directory_is_locked(file: Path, config: Config) -> None:
     handle = lock_directory(config.state)
     try:
-        assert refusal(file).startswith(f"{config.state} is in use by another process")
+        assert startup_error(file).startswith(f"{config.state} is in use by another process")
     finally:
         os.close(handle)
 
 
 def test_run_fails_if_certificate_is_missing(file: Path, config: Config) -> None:
     config.identity.certificate.unlink()
-    message = refusal(file)
+    message = startup_error(file)
     assert message.startswith(f"{config.identity.certificate}: is missing")
     assert "p2pfl-node init" in message
 
 
 def test_run_rejects_certificate_from_another_ca(file: Path, config: Config, tmp_path: Path) -> None:
     certificate = config.identity.certificate
-    stranger = Authority.create("another")
-    certificate.write_bytes(certificate_pem(stranger.issue("node0", generate_key().public_key())))
-    assert "does not match the certificate" in refusal(file)
+    other_ca = Authority.create("another")
+    certificate.write_bytes(certificate_pem(other_ca.issue("node0", generate_key().public_key())))
+    assert "does not match the certificate" in startup_error(file)
     other = create_cluster(tmp_path / "another", ClusterPlan(nodes=1))[0].parent
     shutil.copy(other / "tls" / "node.pem", certificate)
     shutil.copy(other / "tls" / "node.key", config.identity.private_key)
-    assert refusal(file).startswith(f"{certificate}: this certificate is not signed by the CA")
+    assert startup_error(file).startswith(f"{certificate}: this certificate is not signed by the CA")
 
 
 def test_run_rejects_certificate_of_another_node(file: Path) -> None:
     shutil.copytree(file.parents[1] / "node1" / "tls", file.parent / "tls", dirs_exist_ok=True)
-    assert "certificate of node1, but this node is node0" in refusal(file)
+    assert "certificate of node1, but this node is node0" in startup_error(file)
 
 
 @pytest.mark.parametrize(
@@ -149,29 +149,29 @@ def test_run_rejects_certificate_of_another_node(file: Path) -> None:
 )
 def test_run_rejects_invalid_config_value(file: Path, line: str, sentence: str) -> None:
     file.write_text(f"{file.read_text()}\n{line}\n")
-    assert refusal(file) == f"{file}: {sentence}"
+    assert startup_error(file) == f"{file}: {sentence}"
 
 
 def test_run_fails_if_state_path_is_a_file(file: Path, config: Config) -> None:
     """Uses a file in place of the directory, because permission bits do not stop root."""
     config.state.rmdir()
     config.state.write_text("not a folder")
-    said = "expected a directory but found a file"
-    assert f"{config.state / 'lock'}: {said}" in refusal(file)
+    text = "expected a directory but found a file"
+    assert f"{config.state / 'lock'}: {text}" in startup_error(file)
     file.write_text(template.render(msgspec.structs.replace(config, state=config.state / "below")))
-    assert said in refusal(file)
+    assert text in startup_error(file)
 
 
 @pytest.mark.parametrize("command", ["check", "run"])
 def test_raftos_engine_fails_if_package_is_not_installed(file: Path, config: Config, command: str) -> None:
-    chosen = msgspec.structs.replace(config.consensus, engine="raftos", raftos_secret=file)
+    consensus = msgspec.structs.replace(config.consensus, engine="raftos", raftos_secret=file)
     members = {
         name: msgspec.structs.replace(member, consensus_port=member.mesh_port + 1)
         for name, member in config.cluster.members.items()
     }
     cluster = msgspec.structs.replace(config.cluster, members=members)
-    file.write_text(template.render(msgspec.structs.replace(config, cluster=cluster, consensus=chosen)))
-    message = refusal(file, command)
+    file.write_text(template.render(msgspec.structs.replace(config, cluster=cluster, consensus=consensus)))
+    message = startup_error(file, command)
     assert message.startswith('consensus.engine is "raftos"')
     assert "pip install --no-deps raftos==0.2.6" in message
     assert "unsafe" in message
@@ -202,6 +202,6 @@ def test_check_reports_why_study_cannot_train_at_this_site(
     """``run`` starts regardless and reports the error in its status: the node is still useful to its peers."""
     monkeypatch.setattr("torch.cuda.is_available", lambda: False)
     file.write_text(template.render(msgspec.structs.replace(config, trainer=machine, data={"digits": data})))
-    tried = file.with_name("tried.toml")
-    tried.write_text(render_study(study))
-    assert sentence in refusal(file, "check", str(tried))
+    study_file = file.with_name("tried.toml")
+    study_file.write_text(render_study(study))
+    assert sentence in startup_error(file, "check", str(study_file))

@@ -30,29 +30,32 @@ def node(tmp_path: Path) -> Path:
 def test_stdout_on_full_disk_gives_one_line_error(node: Path, answer: list[str], unbuffered: str) -> None:
     environment = {**os.environ, "PYTHONPATH": str(Path.cwd()), "PYTHONUNBUFFERED": unbuffered}
     with Path("/dev/full").open("wb") as full:
-        ran = subprocess.run(
+        result = subprocess.run(
             [*PROGRAM, *answer], cwd=node, env=environment, stdout=full, stderr=subprocess.PIPE, text=True, check=False
         )
-    assert (ran.returncode, ran.stderr) == (1, "Error: cannot write to standard output (No space left on device)\n")
+    assert (result.returncode, result.stderr) == (
+        1,
+        "Error: cannot write to standard output (No space left on device)\n",
+    )
 
 
 def test_closed_pipe_ends_command_quietly() -> None:
-    reading, writing = os.pipe()
-    os.close(reading)
+    read_fd, write_fd = os.pipe()
+    os.close(read_fd)
     try:
-        ran = subprocess.run([*PROGRAM, "--help"], stdout=writing, stderr=subprocess.PIPE, check=False)
+        result = subprocess.run([*PROGRAM, "--help"], stdout=write_fd, stderr=subprocess.PIPE, check=False)
     finally:
-        os.close(writing)
-    assert (ran.returncode, ran.stderr) == (128 + 13, b"")
+        os.close(write_fd)
+    assert (result.returncode, result.stderr) == (128 + 13, b"")
 
 
 def test_unencodable_characters_are_escaped(node: Path) -> None:
     folder = node.rename(node.with_name("Łódź"))
     environment = {**os.environ, "PYTHONPATH": str(Path.cwd()), "PYTHONIOENCODING": "latin-1"}
     command = [*PROGRAM, "pki", "show", "--config", str(folder / "node.toml")]
-    ran = subprocess.run(command, env=environment, capture_output=True, check=False)
-    assert (ran.returncode, ran.stderr) == (0, b"")
-    assert rb"\u0141\xf3d\u017a/tls/node.pem".replace(rb"\xf3", b"\xf3") in ran.stdout
+    result = subprocess.run(command, env=environment, capture_output=True, check=False)
+    assert (result.returncode, result.stderr) == (0, b"")
+    assert rb"\u0141\xf3d\u017a/tls/node.pem".replace(rb"\xf3", b"\xf3") in result.stdout
 
 
 async def test_piped_table_row_is_not_wrapped(node: Path) -> None:
@@ -60,24 +63,24 @@ async def test_piped_table_row_is_not_wrapped(node: Path) -> None:
     study = msgspec.structs.replace(details().study, name=name)
     fake.details = [details(study)]
     async with served(fake, node / "state"):
-        words = ["study", "list", "--config", str(node / "node.toml")]
-        answered = await asyncio.to_thread(CliRunner(env={"COLUMNS": "80"}).invoke, main, words)
-    _, _, row = answered.stdout.splitlines()
+        args = ["study", "list", "--config", str(node / "node.toml")]
+        result = await asyncio.to_thread(CliRunner(env={"COLUMNS": "80"}).invoke, main, args)
+    _, _, row = result.stdout.splitlines()
     assert row.startswith(f"{name}  ")
     assert "trains: round 13; not approved by node2" in row
 
 
 async def test_status_watch_streams_to_pipe(node: Path) -> None:
     async with served(FakeNode(), node / "state"):
-        watching = await asyncio.create_subprocess_exec(
+        process = await asyncio.create_subprocess_exec(
             *PROGRAM, "status", "--watch", "--config", str(node / "node.toml"), stdout=asyncio.subprocess.PIPE
         )
-        assert watching.stdout is not None
+        assert process.stdout is not None
         try:
             async with asyncio.timeout(60):
                 for _ in range(2):
-                    while not (await watching.stdout.readline()).startswith(b"node0 is the leader."):
+                    while not (await process.stdout.readline()).startswith(b"node0 is the leader."):
                         pass
         finally:
-            watching.terminate()
-            await watching.wait()
+            process.terminate()
+            await process.wait()

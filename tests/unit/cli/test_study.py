@@ -41,14 +41,14 @@ def fake() -> FakeNode:
     return node
 
 
-async def _ask(folder: Path, fake: FakeNode, *arguments: object, answer: str = "") -> Result:
+async def _invoke(folder: Path, fake: FakeNode, *arguments: object, answer: str = "") -> Result:
     async with served(fake, folder / "state"):
-        words = [*map(str, arguments), "--config", str(folder / "node.toml")]
+        args = [*map(str, arguments), "--config", str(folder / "node.toml")]
         runner = CliRunner(env={"COLUMNS": "80"})
-        return await asyncio.to_thread(lambda: runner.invoke(main, words, input=answer))
+        return await asyncio.to_thread(lambda: runner.invoke(main, args, input=answer))
 
 
-def _sentence(result: Result) -> str:
+def _error_message(result: Result) -> str:
     assert result.exit_code == 1, result.output
     assert result.stderr.splitlines()[-1].startswith("Error: ")
     return result.stderr.splitlines()[-1].removeprefix("Error: ")
@@ -66,22 +66,22 @@ def _is_approved(folder: Path, study: Study) -> bool:
 
 
 async def test_list_shows_state_of_each_study(folder: Path, fake: FakeNode) -> None:
-    result = await _ask(folder, fake, "study", "list")
+    result = await _invoke(folder, fake, "study", "list")
     heading, _, line = result.stdout.splitlines()
     assert heading.split() == ["study", "version", "metric", "state"]
     assert line.split(maxsplit=2)[:2] == ["loans", "12"]
     assert "AUROC: 95.0 %" in line
     assert line.rstrip().endswith("trains: round 13; not approved by node2")
-    as_json = (await _ask(folder, fake, "study", "list", "--json")).stdout
+    as_json = (await _invoke(folder, fake, "study", "list", "--json")).stdout
     assert msgspec.json.decode(as_json, type=list[StudyDetails]) == fake.details
     fake.details = []
-    assert "study start FILE" in (await _ask(folder, fake, "study", "list")).stdout
+    assert "study start FILE" in (await _invoke(folder, fake, "study", "list")).stdout
 
 
 async def test_show_prints_summary_and_exact_settings(folder: Path, fake: FakeNode) -> None:
-    result = await _ask(folder, fake, "study", "show", "loans")
-    shown, _, settings = result.stdout.partition("\nAn approval applies to exactly these settings:\n\n")
-    assert [line.rstrip() for line in shown.splitlines()] == [
+    result = await _invoke(folder, fake, "study", "show", "loans")
+    output, _, settings = result.stdout.partition("\nAn approval applies to exactly these settings:\n\n")
+    assert [line.rstrip() for line in output.splitlines()] == [
         "loans trains: round 13",
         "",
         "description   Which loans will be repaid?",
@@ -111,12 +111,12 @@ async def test_terminal_control_characters_from_other_sites_are_escaped(folder: 
         task=msgspec.structs.replace(LOANS.task, options={"label": f"repaid{hidden}", f"a{hidden}": 1}),
     )
     fake.details = [details(study)]
-    result = await _ask(folder, fake, "study", "show", "loans")
+    result = await _invoke(folder, fake, "study", "show", "loans")
     assert r"Which loans?\x1b[2J\x9b1A\u202e harmless" in result.stdout
     assert "\n              A second line." in result.stdout
     assert result.stdout.replace("\n", "").isprintable()
     fake.refusal = f"node1 refuses it{hidden}"
-    assert _sentence(await _ask(folder, fake, "study", "pause", "loans")) == (
+    assert _error_message(await _invoke(folder, fake, "study", "pause", "loans")) == (
         r"node1 refuses it\x1b[2J\x9b1A\u202e harmless"
     )
 
@@ -124,10 +124,12 @@ async def test_terminal_control_characters_from_other_sites_are_escaped(folder: 
 async def test_show_lists_missing_requirements_and_approve_command(folder: Path, fake: FakeNode) -> None:
     (folder.parents[1] / "ours.py").write_text("raise AssertionError('study show must not run task code')")
     task = TaskSettings("ours:make", "digits", code=compute_digest(b"other code"), packages={"torch": "1.0"})
-    found = details(Study("ours", task=task, privacy=Privacy("sum")))
-    sites = {**found.view.sites, "node0": found.view.sites["node2"]}
-    fake.details = [msgspec.structs.replace(found, view=msgspec.structs.replace(found.view, sites=sites))]
-    shown = "".join((await _ask(folder, fake, "study", "show", "ours")).stdout.split())
+    study_details = details(Study("ours", task=task, privacy=Privacy("sum")))
+    sites = {**study_details.view.sites, "node0": study_details.view.sites["node2"]}
+    fake.details = [
+        msgspec.structs.replace(study_details, view=msgspec.structs.replace(study_details.view, sites=sites))
+    ]
+    output = "".join((await _invoke(folder, fake, "study", "show", "ours")).stdout.split())
     for line in (
         "data digits, at this site: digits",
         f"task ours:make, code {short_digest(compute_digest(b'other code'))}",
@@ -136,9 +138,9 @@ async def test_show_lists_missing_requirements_and_approve_command(folder: Path,
         "validation set if this site misses a round, the others can estimate its sample count, also per class",
         f"missing here task.code: the study needs {task.code}, but the code of ours:make here is sha256:",
         "task.packages: the study needs torch 1.0, but here it is 2.",
-        f"to approve p2pfl-node study approve ours --digest {short_digest(found.study.digest)}",
+        f"to approve p2pfl-node study approve ours --digest {short_digest(study_details.study.digest)}",
     ):
-        assert "".join(line.split()) in shown
+        assert "".join(line.split()) in output
 
 
 @pytest.mark.parametrize("exchange", ["sealed", "sum"])
@@ -148,15 +150,15 @@ async def test_show_warns_if_two_site_rounds_can_reveal_update(
 ) -> None:
     study = Study("ours", rounds=Rounds(quorum=quorum), privacy=Privacy(exchange, trusted_sites=trusted))
     fake.details = [details(study)]
-    shown = " ".join((await _ask(folder, fake, "study", "show", "ours")).stdout.split())
-    assert ("can compute this site's update" in shown) == warns
+    output = " ".join((await _invoke(folder, fake, "study", "show", "ours")).stdout.split())
+    assert ("can compute this site's update" in output) == warns
 
 
 async def test_commands_reject_unknown_study(folder: Path, fake: FakeNode) -> None:
     for command in ("show", "approve", "refuse"):
-        sentence = _sentence(await _ask(folder, fake, "study", command, "cats"))
+        sentence = _error_message(await _invoke(folder, fake, "study", command, "cats"))
         assert sentence == "there is no study cats; see p2pfl-node study list"
-    assert fake.asked == []
+    assert fake.requests == []
 
 
 # --- start, approve, pause, resume, stop, delete ----------------------------------------------------------------------
@@ -169,16 +171,16 @@ async def test_start_uploads_initial_model_and_approves_study_locally(
     file = tmp_path / "study.toml"
     file.write_text(render_study(study))
     missing = f"initial: {tmp_path / 'start.safetensors'} can't be read (No such file or directory)"
-    assert _sentence(await _ask(folder, fake, "study", "start", file)) == missing
+    assert _error_message(await _invoke(folder, fake, "study", "start", file)) == missing
     assert not _is_approved(folder, study)
     (tmp_path / "start.safetensors").write_bytes(b"model")
-    result = await _ask(folder, fake, "study", "start", file)
+    result = await _invoke(folder, fake, "study", "start", file)
     assert result.stdout == "started the study loans2: trains: round 13\n"
     assert fake.started == [(study, compute_digest(b"model"))]
     assert fake.bytes == {compute_digest(b"model"): b"model"}
     assert _is_approved(folder, study)
     fake.refusal = "there is a study loans2 already, started at node0"
-    assert _sentence(await _ask(folder, fake, "study", "start", file)) == fake.refusal
+    assert _error_message(await _invoke(folder, fake, "study", "start", file)) == fake.refusal
 
 
 async def test_start_warns_if_exchange_defaults_to_sealed(fake: FakeNode, tmp_path: Path) -> None:
@@ -186,37 +188,37 @@ async def test_start_warns_if_exchange_defaults_to_sealed(fake: FakeNode, tmp_pa
     file = tmp_path / "study.toml"
     for text, notices in (('name = "loans"\n', 1), ('name = "loans"\nprivacy.exchange = "sum"\n', 0)):
         file.write_text(text)
-        result = await _ask(folder, fake, "study", "start", file)
+        result = await _invoke(folder, fake, "study", "start", file)
         assert result.stdout == "started the study loans: trains: round 13\n"
         assert result.stderr.count("defaults to sealed") == notices
 
 
 async def test_approve_and_refuse_are_stored_locally_and_sent_to_cluster(folder: Path, fake: FakeNode) -> None:
-    result = await _ask(folder, fake, "study", "approve", "loans")
+    result = await _invoke(folder, fake, "study", "approve", "loans")
     assert result.stdout == "this site approved loans: trains: round 13\n"
     assert _is_approved(folder, LOANS)
-    assert (await _ask(folder, fake, "study", "refuse", "loans")).exit_code == 0
+    assert (await _invoke(folder, fake, "study", "refuse", "loans")).exit_code == 0
     assert not _is_approved(folder, LOANS)
-    assert fake.asked == [SetApproval("loans", LOANS.digest, approves=approves) for approves in (True, False)]
+    assert fake.requests == [SetApproval("loans", LOANS.digest, approves=approves) for approves in (True, False)]
 
 
 async def test_approve_with_digest_requires_matching_study(folder: Path, fake: FakeNode) -> None:
-    sentence = _sentence(await _ask(folder, fake, "study", "approve", "loans", "--digest", "0123456789ab"))
+    sentence = _error_message(await _invoke(folder, fake, "study", "approve", "loans", "--digest", "0123456789ab"))
     assert short_digest(LOANS.digest) in sentence
     assert "0123456789ab" in sentence
     assert not _is_approved(folder, LOANS)
     assert (
-        await _ask(folder, fake, "study", "approve", "loans", "--digest", short_digest(LOANS.digest))
+        await _invoke(folder, fake, "study", "approve", "loans", "--digest", short_digest(LOANS.digest))
     ).exit_code == 0
     assert _is_approved(folder, LOANS)
 
 
 async def test_approval_is_not_sent_if_it_cannot_be_stored(folder: Path, fake: FakeNode) -> None:
     (folder / APPROVALS_DIR).write_text("a file in its place")
-    sentence = _sentence(await _ask(folder, fake, "study", "approve", "loans"))
+    sentence = _error_message(await _invoke(folder, fake, "study", "approve", "loans"))
     assert sentence.startswith(f"{folder / APPROVALS_DIR} ")
     assert "File exists" in sentence
-    assert fake.asked == []
+    assert fake.requests == []
 
 
 @pytest.mark.parametrize(
@@ -231,18 +233,18 @@ async def test_approval_is_not_sent_if_it_cannot_be_stored(folder: Path, fake: F
 async def test_pause_resume_stop_and_delete_send_state_request(
     folder: Path, fake: FakeNode, command: str, expected: str
 ) -> None:
-    result = await _ask(folder, fake, "study", command, "loans", answer="y\n")
+    result = await _invoke(folder, fake, "study", command, "loans", answer="y\n")
     assert result.stdout.splitlines()[-1].startswith(expected)
-    assert fake.asked == [msgspec.convert({"type": "Steer", "study": "loans", "to": command}, SetStudyState)]
+    assert fake.requests == [msgspec.convert({"type": "Steer", "study": "loans", "to": command}, SetStudyState)]
     fake.refusal = "there is no leader"
-    assert _sentence(await _ask(folder, fake, "study", command, "loans", answer="y\n")) == fake.refusal
+    assert _error_message(await _invoke(folder, fake, "study", command, "loans", answer="y\n")) == fake.refusal
 
 
 async def test_delete_requires_confirmation(folder: Path, fake: FakeNode) -> None:
-    assert (await _ask(folder, fake, "study", "delete", "loans", answer="\n")).exit_code == 1
-    assert fake.asked == []
-    assert (await _ask(folder, fake, "study", "delete", "loans", "--yes")).exit_code == 0
-    assert fake.asked == [SetStudyState("loans", "delete")]
+    assert (await _invoke(folder, fake, "study", "delete", "loans", answer="\n")).exit_code == 1
+    assert fake.requests == []
+    assert (await _invoke(folder, fake, "study", "delete", "loans", "--yes")).exit_code == 0
+    assert fake.requests == [SetStudyState("loans", "delete")]
 
 
 # --- check ------------------------------------------------------------------------------------------------------------
@@ -258,10 +260,10 @@ def test_check_dry_runs_unapproved_study_and_leaves_no_files(folder: Path) -> No
     before = {path for path in folder.rglob("*") if path.name != "tried.toml"}
     result = _check(folder, Study("digits"))
     assert result.exit_code == 0, result.output
-    first, *seen = result.stdout.splitlines()
+    first, *report = result.stdout.splitlines()
     assert first == f"{folder / 'tried.toml'}: this site can run the study digits"
-    assert [line.split()[0] for line in seen] == ["task", "data", "model", "one"]
-    assert seen[1].split(maxsplit=1)[1] == "1437 training rows, 360 validation rows"
+    assert [line.split()[0] for line in report] == ["task", "data", "model", "one"]
+    assert report[1].split(maxsplit=1)[1] == "1437 training rows, 360 validation rows"
     assert {path for path in folder.rglob("*") if path.name != "tried.toml"} == before, "it leaves nothing behind"
 
 
@@ -281,10 +283,10 @@ def test_check_reports_missing_data_unpinned_code_and_import_error(folder: Path)
         (Study("s", task=TaskSettings("broken:make")), "task.code is missing"),
         (Study("s", task=TaskSettings("broken:make", code=digest)), "can't be created (ValueError: on import)"),
     ):
-        assert sentence in _sentence(_check(folder, study))
+        assert sentence in _error_message(_check(folder, study))
 
 
-WRONG = """
+BROKEN_TASK = """
 import torch
 from appliance.trainer.task import Samples, Task
 
@@ -313,10 +315,10 @@ def make(data, options, cache):
     ],
 )
 def test_check_reports_task_that_fails_on_local_data(folder: Path, module: str, raises: str, sentence: str) -> None:
-    (folder.parents[1] / f"{module}.py").write_text(WRONG.format(raises=raises))
+    (folder.parents[1] / f"{module}.py").write_text(BROKEN_TASK.format(raises=raises))
     name = f"{module}:make"
     study = Study("s", task=TaskSettings(name, code=code_digest(name, folder.parents[1])))
-    assert f"the task {name} {sentence}" in _sentence(_check(folder, study))
+    assert f"the task {name} {sentence}" in _error_message(_check(folder, study))
 
 
 async def test_show_reports_how_many_local_rows_match_each_column(folder: Path, fake: FakeNode) -> None:
@@ -324,6 +326,6 @@ async def test_show_reports_how_many_local_rows_match_each_column(folder: Path, 
     (folder / "loans.csv").write_text("income,job,repaid\n" + "38,1,yes\n41,2,no\n" * 20)
     with (folder / "node.toml").open("a") as file:
         file.write('\n[data.loans]\nsource = "table"\npath = "loans.csv"\n')
-    shown = (await _ask(folder, fake, "study", "show", "loans")).stdout
-    assert "job: 0 of 40 rows match, 40 have other values: 1 (20), 2 (20)" in " ".join(shown.split())
-    assert "income: 40 of 40 rows match" in " ".join(shown.split())
+    output = (await _invoke(folder, fake, "study", "show", "loans")).stdout
+    assert "job: 0 of 40 rows match, 40 have other values: 1 (20), 2 (20)" in " ".join(output.split())
+    assert "income: 40 of 40 rows match" in " ".join(output.split())

@@ -10,38 +10,38 @@ from appliance.common.metrics import REGRESSION_MEANS, REGRESSION_METRICS, deriv
 from appliance.common.settings import Rounds
 from appliance.common.study import InitialModel, Study, find_initial_model_error, find_study_error
 
-ROWS = np.random.default_rng(0)
+RNG = np.random.default_rng(0)
 
 
-def counts(label: np.ndarray, said: np.ndarray, mean: float, spread: float) -> Counts:
+def site_statistics(label: np.ndarray, predicted: np.ndarray, mean: float, std: float) -> Counts:
     """Return one site's evaluation statistics; all sites use the same mean and standard deviation."""
-    label, error = (label - mean) / spread, (label - said) / spread
-    rows = np.abs(error), error**2, np.abs(error) < 1, label, label**2, np.full(len(label), math.log(spread))
+    label, error = (label - mean) / std, (label - predicted) / std
+    rows = np.abs(error), error**2, np.abs(error) < 1, label, label**2, np.full(len(label), math.log(std))
     means = {name: float(each.mean()) for name, each in zip(REGRESSION_MEANS, rows, strict=True)}
     return Counts.of(len(label), 0, 1.0).with_own(means)
 
 
 @pytest.mark.parametrize(("offset", "unit"), [(0.0, 1.0), (1e9, 1.0), (-5e12, 1e3), (0.02, 1e-7), (1e14, 1e12)])
 def test_metrics_of_two_sites_match_pooled_rows(offset: float, unit: float) -> None:
-    label = offset + unit * ROWS.normal(size=3000)
-    said = label + 0.5 * unit * ROWS.normal(size=3000)
-    site = [counts(label[part], said[part], offset, unit) for part in (slice(0, 500), slice(500, None))]
+    label = offset + unit * RNG.normal(size=3000)
+    predicted = label + 0.5 * unit * RNG.normal(size=3000)
+    site = [site_statistics(label[part], predicted[part], offset, unit) for part in (slice(0, 500), slice(500, None))]
     metrics = sum(site[1:], start=site[0]).metrics()
     assert metrics is not None
     assert not metrics.has_accuracy
     assert metrics.own == pytest.approx(
         {
-            "R2": 1 - ((label - said) ** 2).mean() / label.var(),
-            "absolute error": np.abs(label - said).mean(),
-            "RMSE": math.sqrt(((label - said) ** 2).mean()),
-            "share in range": (np.abs(label - said) < unit).mean(),
+            "R2": 1 - ((label - predicted) ** 2).mean() / label.var(),
+            "absolute error": np.abs(label - predicted).mean(),
+            "RMSE": math.sqrt(((label - predicted) ** 2).mean()),
+            "share in range": (np.abs(label - predicted) < unit).mean(),
         },
         rel=1e-5,
     )
 
 
 def test_r2_is_omitted_for_constant_labels() -> None:
-    metrics = counts(np.full(50, 7.0), np.full(50, 6.0), 5.0, 1.0).metrics()
+    metrics = site_statistics(np.full(50, 7.0), np.full(50, 6.0), 5.0, 1.0).metrics()
     assert metrics is not None
     assert metrics.own == {"absolute error": 1.0, "RMSE": 1.0, "share in range": 0.0}
 

@@ -5,7 +5,7 @@ import pytest
 from appliance.common.training_hours import DAYS, MINUTES_PER_DAY, MINUTES_PER_WEEK, Hours, format_start_time
 
 
-def at(text: str) -> int:
+def minute_of_week(text: str) -> int:
     """Return the minute of the week that a text such as "Sat 22:00" names."""
     day, time = text.split()
     hours, minutes = map(int, time.split(":"))
@@ -27,14 +27,14 @@ def at(text: str) -> int:
 )
 def test_window_is_open_only_within_its_hours(window: str, inside: list[str], outside: list[str]) -> None:
     hours = Hours((window,))
-    assert [text for text in inside if not hours.is_open(at(text))] == []
-    assert [text for text in outside if hours.is_open(at(text))] == []
+    assert [text for text in inside if not hours.is_open(minute_of_week(text))] == []
+    assert [text for text in outside if hours.is_open(minute_of_week(text))] == []
 
 
 def test_no_windows_means_always_open_and_several_mean_union() -> None:
     assert all(Hours(()).is_open(minute) for minute in range(MINUTES_PER_WEEK))
     hours = Hours(("22:00-06:00", "Sat-Sun 00:00-24:00"))
-    assert [hours.is_open(at(text)) for text in ("Fri 12:00", "Sat 12:00", "Mon 05:00", "Mon 06:00")] == [
+    assert [hours.is_open(minute_of_week(text)) for text in ("Fri 12:00", "Sat 12:00", "Mon 05:00", "Mon 06:00")] == [
         *(False, True, True, False),
     ]
 
@@ -49,10 +49,10 @@ def test_opens_in_returns_minutes_until_first_open_minute() -> None:
 
 
 def test_start_time_includes_weekday_only_if_a_day_or_more_away() -> None:
-    assert format_start_time(at("Mon 12:00"), 600) == "22:00"
-    assert format_start_time(at("Sun 23:00"), 90) == "00:30"
-    assert format_start_time(at("Mon 12:00"), MINUTES_PER_DAY) == "Tue 12:00"
-    assert format_start_time(at("Sat 12:00"), 3 * MINUTES_PER_DAY) == "Tue 12:00"
+    assert format_start_time(minute_of_week("Mon 12:00"), 600) == "22:00"
+    assert format_start_time(minute_of_week("Sun 23:00"), 90) == "00:30"
+    assert format_start_time(minute_of_week("Mon 12:00"), MINUTES_PER_DAY) == "Tue 12:00"
+    assert format_start_time(minute_of_week("Sat 12:00"), 3 * MINUTES_PER_DAY) == "Tue 12:00"
 
 
 @pytest.mark.parametrize(

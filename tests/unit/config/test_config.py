@@ -9,7 +9,7 @@ from appliance.common.errors import ConfigurationError, OperatorError
 from appliance.common.settings import Data, StudiesSettings
 from appliance.config.config import Config, load
 
-WHOLE = """\
+MINIMAL_CONFIG = """\
 node = "node1"
 
 [cluster]
@@ -33,18 +33,18 @@ def _load(folder: Path, content: str) -> Config:
     return load(file)
 
 
-def _refused(folder: Path, content: str) -> str:
+def _load_error(folder: Path, content: str) -> str:
     """Return the error for an invalid configuration, without the leading file name."""
-    with pytest.raises(ConfigurationError) as refusal:
+    with pytest.raises(ConfigurationError) as raised:
         _load(folder, content)
-    file, _, problem = str(refusal.value).partition(": ")
+    file, _, problem = str(raised.value).partition(": ")
     assert file == str(folder / "node.toml")
     assert "\n" not in problem
     return problem
 
 
 def test_load_parses_config_and_resolves_relative_paths(tmp_path: Path) -> None:
-    more = """
+    extra = """
 [data.digits]
 [data."mnist.2"]
 source = "mnist"
@@ -54,7 +54,7 @@ accept = "all"
 code = "tasks"
 first = "study.toml"
 """
-    config = _load(tmp_path, 'state = "s"\n' + WHOLE + more)
+    config = _load(tmp_path, 'state = "s"\n' + MINIMAL_CONFIG + extra)
     assert config.identity.ca == tmp_path / "ca.pem"
     assert config.state == tmp_path / "s"
     assert config.data == {"digits": Data(), "mnist.2": Data("mnist", tmp_path / "mnist")}
@@ -115,12 +115,12 @@ def test_load_rejects_missing_unreadable_or_non_utf8_file(tmp_path: Path) -> Non
     ],
 )
 def test_unknown_key_or_invalid_value_is_reported_with_its_path(tmp_path: Path, addition: str, problem: str) -> None:
-    assert _refused(tmp_path, WHOLE + addition) == problem
+    assert _load_error(tmp_path, MINIMAL_CONFIG + addition) == problem
 
 
 def test_deeply_nested_table_is_rejected(tmp_path: Path) -> None:
     """Recent patch releases of tomllib reject such a long key themselves."""
-    assert _refused(tmp_path, WHOLE + f"[data.a]\npath{'.a' * 2_000} = 3\n") in {
+    assert _load_error(tmp_path, MINIMAL_CONFIG + f"[data.a]\npath{'.a' * 2_000} = 3\n") in {
         "data.a.path: must be a path, but is a table",
         "is not valid TOML: arrays or tables are nested too deeply",
     }
@@ -136,7 +136,7 @@ def test_deeply_nested_table_is_rejected(tmp_path: Path) -> None:
     ],
 )
 def test_input_beyond_toml_parser_limits_gives_one_line_error(tmp_path: Path, value: str, problem: str) -> None:
-    assert _refused(tmp_path, f"seed = {value}\n{WHOLE}") == f"is not valid TOML: {problem}"
+    assert _load_error(tmp_path, f"seed = {value}\n{MINIMAL_CONFIG}") == f"is not valid TOML: {problem}"
 
 
 @pytest.mark.parametrize(
@@ -176,8 +176,8 @@ def test_input_beyond_toml_parser_limits_gives_one_line_error(tmp_path: Path, va
     ],
 )
 def test_missing_or_invalid_required_key_is_reported(tmp_path: Path, old: str, new: str, problem: str) -> None:
-    assert old in WHOLE
-    assert _refused(tmp_path, WHOLE.replace(old, new)).startswith(problem)
+    assert old in MINIMAL_CONFIG
+    assert _load_error(tmp_path, MINIMAL_CONFIG.replace(old, new)).startswith(problem)
 
 
 @pytest.mark.parametrize(
@@ -205,27 +205,27 @@ def test_missing_or_invalid_required_key_is_reported(tmp_path: Path, old: str, n
     ],
 )
 def test_inconsistent_settings_are_rejected(tmp_path: Path, addition: str, problem: str) -> None:
-    assert _refused(tmp_path, WHOLE + addition).startswith(problem)
+    assert _load_error(tmp_path, MINIMAL_CONFIG + addition).startswith(problem)
 
 
 def test_join_requires_other_members_and_builtin_engine(tmp_path: Path) -> None:
-    joins = WHOLE.replace('name = "c"', 'name = "c"\njoin = true')
+    joins = MINIMAL_CONFIG.replace('name = "c"', 'name = "c"\njoin = true')
     (tmp_path / "node.toml").write_text(joins)
     assert load(tmp_path / "node.toml").cluster.join
     alone = "".join(line + "\n" for line in joins.splitlines() if not line.startswith(("node0 = {", "node2 = {")))
-    assert _refused(tmp_path, alone).startswith("cluster.join: is true, but cluster.members ")
+    assert _load_error(tmp_path, alone).startswith("cluster.join: is true, but cluster.members ")
     raftos = joins + '[consensus]\nengine = "raftos"\n'
-    assert _refused(tmp_path, raftos).startswith("cluster.join: is true, but the raftos engine")
+    assert _load_error(tmp_path, raftos).startswith("cluster.join: is true, but the raftos engine")
 
 
 def test_member_list_too_large_for_log_entry_is_rejected(tmp_path: Path) -> None:
     def with_members(count: int) -> str:
         names = [f"n{hashlib.sha256(b'%d' % number).hexdigest()[:40]}" for number in range(count)]
-        more = "".join(f'{name} = {{ host = "{name}.example" }}\n' for name in names)
-        return WHOLE.replace('node2 = { host = "10.0.0.3" }\n', more)
+        extra = "".join(f'{name} = {{ host = "{name}.example" }}\n' for name in names)
+        return MINIMAL_CONFIG.replace('node2 = { host = "10.0.0.3" }\n', extra)
 
     assert len(_load(tmp_path, with_members(25)).cluster.members) == 27
-    problem = _refused(tmp_path, with_members(4000))
+    problem = _load_error(tmp_path, with_members(4000))
     assert problem.startswith("cluster.members: ")
     assert "4002 members" in problem
     assert "262144" in problem

@@ -17,32 +17,32 @@ ROW = re.compile(r"\| `(\w+)` \| (.*?) ?\| (.*)")
 
 def _documented(title: str) -> dict[str, tuple[str, str]]:
     """Return the "Default" and "Meaning" columns of one section of the page, by key."""
-    found, table = {}, ""
+    by_key, table = {}, ""
     for line in PAGE.partition(f"\n## {title}\n")[2].partition("\n## ")[0].splitlines():
         if heading := re.fullmatch(r"### `\[(.*)\]`", line):
             table = f"{heading[1]}."
         elif row := ROW.match(line):
-            found[table + row[1]] = row[2], row[3]
-    return found
+            by_key[table + row[1]] = row[2], row[3]
+    return by_key
 
 
-def _keys(kind: type[msgspec.Struct], table: str = "") -> dict[str, tuple[Any, tuple[Any, ...]]]:
+def _keys(struct_type: type[msgspec.Struct], table: str = "") -> dict[str, tuple[Any, tuple[Any, ...]]]:
     """Return each key's default (``msgspec.NODEFAULT`` if it is required) and its allowed values, if enumerated."""
-    found: dict[str, tuple[Any, tuple[Any, ...]]] = {}
-    for field in msgspec.structs.fields(kind):
+    by_key: dict[str, tuple[Any, tuple[Any, ...]]] = {}
+    for field in msgspec.structs.fields(struct_type):
         name = f"{table}{field.name}"
         if _is_table(field.type):
-            found |= _keys(field.type, f"{name}.")
+            by_key |= _keys(field.type, f"{name}.")
         elif get_origin(field.type) is dict and _is_table(get_args(field.type)[1]):
-            found |= _keys(get_args(field.type)[1], f"{name}.NAME.")
+            by_key |= _keys(get_args(field.type)[1], f"{name}.NAME.")
         else:
             default = field.default if field.default_factory is msgspec.NODEFAULT else field.default_factory()
-            found[name] = default, get_args(field.type) if get_origin(field.type) is Literal else ()
-    return found
+            by_key[name] = default, get_args(field.type) if get_origin(field.type) is Literal else ()
+    return by_key
 
 
-def _is_table(kind: Any) -> bool:
-    return isinstance(kind, type) and issubclass(kind, msgspec.Struct)
+def _is_table(struct_type: Any) -> bool:
+    return isinstance(struct_type, type) and issubclass(struct_type, msgspec.Struct)
 
 
 @pytest.mark.parametrize(("title", "kind"), [("node.toml", Config), ("A study file", Study)])
@@ -50,14 +50,14 @@ def test_docs_list_every_key_with_its_default_and_choices(title: str, kind: type
     documented, keys = _documented(title), _keys(kind)
     assert documented.keys() == keys.keys()
     for key, (default, choices) in keys.items():
-        said, meaning = documented[key]
+        documented_default, meaning = documented[key]
         for choice in choices:
-            assert str(choice) in said + meaning, key
+            assert str(choice) in documented_default + meaning, key
         if default is msgspec.NODEFAULT:
-            assert said == "", key
+            assert documented_default == "", key
         elif default is None or default is msgspec.UNSET:
-            assert said, key
-            assert not said.startswith("`"), key
+            assert documented_default, key
+            assert not documented_default.startswith("`"), key
         else:
             plain = msgspec.json.decode(msgspec.json.encode(default, enc_hook=str))
-            assert tomllib.loads(f"it = {said.strip('`')}")["it"] == plain, key
+            assert tomllib.loads(f"it = {documented_default.strip('`')}")["it"] == plain, key

@@ -7,24 +7,24 @@ import msgspec
 from appliance.common.settings import Machine
 from appliance.config.config import Config, load
 from appliance.config.reload import RELOADABLE_KEYS, merge_reloadable
-from tests.unit.config.test_config import WHOLE
+from tests.unit.config.test_config import MINIMAL_CONFIG
 
 
-def _config(folder: Path, more: str = "", whole: str = WHOLE) -> Config:
+def _config(folder: Path, extra: str = "", base: str = MINIMAL_CONFIG) -> Config:
     file = folder / "node.toml"
-    file.write_text(whole + more)
+    file.write_text(base + extra)
     return load(file)
 
 
 def test_reload_of_unchanged_file_changes_nothing(tmp_path: Path) -> None:
     config = _config(tmp_path)
-    found = merge_reloadable(config, _config(tmp_path))
-    assert (found.config, found.applied, found.needs_restart) == (config, [], [])
+    result = merge_reloadable(config, _config(tmp_path))
+    assert (result.config, result.applied, result.needs_restart) == (config, [], [])
 
 
 def test_reload_applies_reloadable_keys_and_lists_keys_needing_restart(tmp_path: Path) -> None:
     old = _config(tmp_path)
-    more = """
+    extra = """
 [trainer]
 hours = ["22:00-06:00", "Sat 00:00-24:00"]
 threads = 2
@@ -36,14 +36,14 @@ period_s = 100.0
 [studies]
 accept = "all"
 """
-    found = merge_reloadable(old, _config(tmp_path, more, WHOLE.replace("10.0.0.1", "10.0.0.9")))
-    assert found.applied == ["trainer.hours: none -> 22:00-06:00, Sat 00:00-24:00", "logging.level: info -> debug"]
-    waiting = ["consensus.period_s", "studies.accept", "data", "trainer.threads"]
-    assert found.needs_restart == ["cluster.members", *waiting]
-    assert found.config.trainer == Machine(hours=("22:00-06:00", "Sat 00:00-24:00"))
-    assert (found.config.cluster, found.config.consensus) == (old.cluster, old.consensus)
+    result = merge_reloadable(old, _config(tmp_path, extra, MINIMAL_CONFIG.replace("10.0.0.1", "10.0.0.9")))
+    assert result.applied == ["trainer.hours: none -> 22:00-06:00, Sat 00:00-24:00", "logging.level: info -> debug"]
+    pending = ["consensus.period_s", "studies.accept", "data", "trainer.threads"]
+    assert result.needs_restart == ["cluster.members", *pending]
+    assert result.config.trainer == Machine(hours=("22:00-06:00", "Sat 00:00-24:00"))
+    assert (result.config.cluster, result.config.consensus) == (old.cluster, old.consensus)
     # Pending keys are reported on every reload until the node restarts.
-    assert merge_reloadable(found.config, _config(tmp_path, more)).needs_restart == waiting
+    assert merge_reloadable(result.config, _config(tmp_path, extra)).needs_restart == pending
 
 
 def test_every_reloadable_key_exists_in_config(tmp_path: Path) -> None:

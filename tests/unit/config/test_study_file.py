@@ -19,7 +19,7 @@ from appliance.config.study_file import (
     render_study,
 )
 
-OPTIONS = "task.options: must hold "
+OPTIONS_ERROR = "task.options: must hold "
 
 
 def _aggregation(text: str) -> Aggregation:
@@ -28,7 +28,7 @@ def _aggregation(text: str) -> Aggregation:
 
 def test_omitted_keys_take_their_defaults() -> None:
     assert parse_study('name = "digits"', "s.toml") == Study("digits")
-    whole = parse_study(
+    study = parse_study(
         """
 name = "mortgages"
 description = "Which applications will be refused?"
@@ -43,8 +43,8 @@ watch = "auroc"
 """,
         "s.toml",
     )
-    assert whole.task == TaskSettings("tabular", "mortgages", options={"label": "refused"})
-    assert whole.rounds == Rounds(last=50, patience=5, watch="auroc")
+    assert study.task == TaskSettings("tabular", "mortgages", options={"label": "refused"})
+    assert study.rounds == Rounds(last=50, patience=5, watch="auroc")
 
 
 @pytest.mark.parametrize(
@@ -80,11 +80,11 @@ watch = "auroc"
         ('name = "s"\n[task]\ncode = "1f3a"', 'task.code: must be "sha256:" followed by 64 '),
         ('name = "s"\n[task.files]\nw = "1f3a"', 'task.files.w: must be "sha256:" followed by 64 '),
         ('name = "s"\n[task.packages]\ntorch = 2', "task.packages.torch: must be a quoted string, but is an integer"),
-        ('name = "s"\n[task.options]\nsince = 2024-01-31', OPTIONS),
-        ('name = "s"\n[task.options]\nmost = inf', OPTIONS),
-        ('name = "s"\n[task.options]\nmost = 0xffffffffffffffffffff', OPTIONS),
+        ('name = "s"\n[task.options]\nsince = 2024-01-31', OPTIONS_ERROR),
+        ('name = "s"\n[task.options]\nmost = inf', OPTIONS_ERROR),
+        ('name = "s"\n[task.options]\nmost = 0xffffffffffffffffffff', OPTIONS_ERROR),
         # Recent patch releases of tomllib reject a key of more than 1,000 parts themselves.
-        pytest.param(f'name = "s"\n[task.options]\na{".a" * 990} = 1', OPTIONS, id="deep-options"),
+        pytest.param(f'name = "s"\n[task.options]\na{".a" * 990} = 1', OPTIONS_ERROR, id="deep-options"),
         pytest.param(
             f'name = "s"\n[task.options]\nnote = "{"x" * 17_000}"',
             "is longer than 16 KiB",
@@ -121,10 +121,10 @@ watch = "auroc"
     ],
 )
 def test_invalid_study_gives_one_line_error_with_key(text: str, problem: str) -> None:
-    with pytest.raises(ConfigurationError) as refusal:
+    with pytest.raises(ConfigurationError) as raised:
         parse_study(text, "s.toml")
-    assert str(refusal.value).startswith(f"s.toml: {problem}")
-    assert "\n" not in str(refusal.value)
+    assert str(raised.value).startswith(f"s.toml: {problem}")
+    assert "\n" not in str(raised.value)
 
 
 @pytest.mark.parametrize(
@@ -155,17 +155,17 @@ def test_study_is_rejected_if_cluster_has_too_few_members(study: Study, problem:
     assert find_study_error(study) == ""
 
 
-SEALED = "privacy.exchange is not set and defaults to sealed: the aggregator can read every site's update. "
-HIDES = f'{SEALED}For secure aggregation, set exchange = "sum".'
+SEALED_WARNING = "privacy.exchange is not set and defaults to sealed: the aggregator can read every site's update. "
+SECAGG_HINT = f'{SEALED_WARNING}For secure aggregation, set exchange = "sum".'
 
 
 @pytest.mark.parametrize(
     ("text", "members", "notice"),
     [
-        ("", 3, HIDES),
-        ("[privacy]\nepsilon = 3\n[rounds]\nlast = 5", 3, HIDES),
-        ('aggregation.strategy = "fedadam"', 5, HIDES),
-        ("delivery.window_s = 0", 3, f"{HIDES[:-1]}, and remove the [delivery] section."),
+        ("", 3, SECAGG_HINT),
+        ("[privacy]\nepsilon = 3\n[rounds]\nlast = 5", 3, SECAGG_HINT),
+        ('aggregation.strategy = "fedadam"', 5, SECAGG_HINT),
+        ("delivery.window_s = 0", 3, f"{SECAGG_HINT[:-1]}, and remove the [delivery] section."),
         ('privacy.exchange = "sealed"', 3, ""),
         ('privacy.exchange = "sum"', 3, ""),
         ('aggregation.strategy = "median"', 5, ""),
@@ -177,25 +177,25 @@ def test_unset_exchange_warns_if_secure_aggregation_is_possible(
 ) -> None:
     file = tmp_path / "s.toml"
     file.write_text(f'name = "s"\n{text}', encoding="utf-8-sig")
-    study, said = load_study_with_warning(file, members)
-    assert said == notice
+    study, warning = load_study_with_warning(file, members)
+    assert warning == notice
     assert study == load_study(file)
 
 
 def test_unset_exchange_means_sealed_and_has_stable_digest() -> None:
     """Approvals and privacy ledgers are keyed by this digest."""
-    silent, written = (parse_study(f'name = "s"\n{text}', "") for text in ("", 'privacy.exchange = "sealed"'))
-    assert silent.privacy.exchange == "sealed"
-    assert silent.digest == written.digest
-    assert silent.digest == "sha256:f4835a45a2ae0ab5185c234bca5b174c2fff695b0222c31701ca82fb6155ab13"
+    implicit, explicit = (parse_study(f'name = "s"\n{text}', "") for text in ("", 'privacy.exchange = "sealed"'))
+    assert implicit.privacy.exchange == "sealed"
+    assert implicit.digest == explicit.digest
+    assert implicit.digest == "sha256:f4835a45a2ae0ab5185c234bca5b174c2fff695b0222c31701ca82fb6155ab13"
 
 
 def test_evaluation_only_study_rejects_untrained_tabular_model() -> None:
-    only_judges = Study("s", initial="m", rounds=Rounds(last=0))
-    assert find_initial_model_error(only_judges, InitialModel("", columns=2)).startswith(
+    evaluation_only = Study("s", initial="m", rounds=Rounds(last=0))
+    assert find_initial_model_error(evaluation_only, InitialModel("", columns=2)).startswith(
         "initial: this model is untrained"
     )
-    assert find_initial_model_error(only_judges, InitialModel("")) == ""
+    assert find_initial_model_error(evaluation_only, InitialModel("")) == ""
     assert find_initial_model_error(Study("s", initial="m"), InitialModel("", columns=2)) == ""
 
 
@@ -246,9 +246,9 @@ def test_study_file_with_bom_and_crlf_is_accepted(tmp_path: Path) -> None:
 def test_tabular_options_are_validated_on_load(tmp_path: Path, options: str, problem: str) -> None:
     file = tmp_path / "s.toml"
     file.write_text(f'name = "s"\n[task]\nname = "tabular"\n[task.options]\n{options}')
-    with pytest.raises(ConfigurationError) as refusal:
+    with pytest.raises(ConfigurationError) as raised:
         load_study(file)
-    assert str(refusal.value) == f"{file}: task.options.{problem}"
+    assert str(raised.value) == f"{file}: task.options.{problem}"
 
 
 def test_initial_model_is_read_relative_to_study_file_unless_it_names_a_study(tmp_path: Path) -> None:
@@ -294,10 +294,10 @@ STUDIES = st.builds(
 @given(STUDIES)
 def test_study_and_digest_round_trip_through_toml_msgpack_and_json(study: Study) -> None:
     """The study that an operator approves is therefore the one that the trainer runs."""
-    for again in (
+    for decoded in (
         parse_study(render_study(study), "s.toml"),
         msgspec.msgpack.decode(msgspec.msgpack.encode(study), type=Study),
         msgspec.json.decode(msgspec.json.encode(study), type=Study),
     ):
-        assert again == study
-        assert again.digest == study.digest
+        assert decoded == study
+        assert decoded.digest == study.digest

@@ -30,28 +30,28 @@ from appliance.raft.quorum_certificates import encode_vote
 from appliance.raft.ready import CertifiedEntries, Role
 from tests.ports import free_ports
 from tests.simulation.raft.keys import VirtualKeys
-from tests.udp_transport import PlainLanes
-from tests.unit.raft.harness import waiting_for
+from tests.udp_transport import UdpTransport
+from tests.unit.raft.harness import deferring_validator
 
-PATIENT = Consensus(election_timeout_s=1.5)
+RELAXED_SETTINGS = Consensus(election_timeout_s=1.5)
 """All nodes share one process. With the default timeout, a busy machine would cause spurious elections."""
 
 
 def free_cluster(size: int) -> Cluster:
     """Return a cluster whose UDP ports were free a moment ago."""
-    first = free_ports(size)
-    members = {f"node{i}": Member(host="127.0.0.1", consensus_port=first + i) for i in range(size)}
+    first_port = free_ports(size)
+    members = {f"node{i}": Member(host="127.0.0.1", consensus_port=first_port + i) for i in range(size)}
     return Cluster(name="test", members=members)
 
 
-async def until(condition: Callable[[], bool], bound: float = 20.0) -> None:
+async def until(condition: Callable[[], bool], timeout_s: float = 20.0) -> None:
     """Poll until a condition holds; raise TimeoutError after ``timeout_s`` seconds."""
-    async with asyncio.timeout(bound):
+    async with asyncio.timeout(timeout_s):
         while not condition():  # noqa: ASYNC110 - there is no event to wait on
             await asyncio.sleep(0.005)
 
 
-class BareKeys(VirtualKeys):
+class CertificateFreeKeys(VirtualKeys):
     """Keys that need no certificates. Implements ``appliance.consensus.interfaces.Signer``."""
 
     needs_certificates = False
@@ -64,14 +64,14 @@ class BareKeys(VirtualKeys):
         raise AssertionError("these tests use no certificates")
 
 
-def claims_to_lead(liar: NodeName, voters: Membership, sign: Callable[[bytes], bytes]) -> list[bytes]:
+def forge_leadership_claims(byzantine: NodeName, voters: Membership, sign: Callable[[bytes], bytes]) -> list[bytes]:
     """Return messages that claim leadership of the maximum term. Only the Byzantine node has signed them."""
-    claim = Vote("vote", voters.key, GENESIS, MAX_TERM, liar)
-    votes = QuorumCertificate(claim, dict.fromkeys(voters.voters, sign(encode_vote(claim))))
+    vote = Vote("vote", voters.key, GENESIS, MAX_TERM, byzantine)
+    election_qc = QuorumCertificate(vote, dict.fromkeys(voters.voters, sign(encode_vote(vote))))
     messages: list[RaftMessage] = [
-        TimeoutNow(MAX_TERM, liar),
-        RequestVote(MAX_TERM, False, MAX_TERM, MAX_TERM, voters.key, GENESIS, None, votes),
-        votes,
+        TimeoutNow(MAX_TERM, byzantine),
+        RequestVote(MAX_TERM, False, MAX_TERM, MAX_TERM, voters.key, GENESIS, None, election_qc),
+        election_qc,
         AppendEntries(MAX_TERM, GENESIS, voters.key),
     ]
     return [encode(message) for message in messages]
@@ -84,48 +84,48 @@ class Node:
         self,
         cluster: Cluster,
         name: NodeName,
-        folder: Path,
+        directory: Path,
         others: "dict[NodeName, Node] | None" = None,
         compact_after: int = SNAPSHOT_INTERVAL_ENTRIES,
         *,
         joins: bool = False,
-        signatures: Signer | None = None,
+        signer: Signer | None = None,
     ) -> None:
         self.name = name
         self.data: list[bytes] = []
         self.roles: list[tuple[Role, Term, NodeName | None]] = []
         self.members: frozenset[NodeName] = frozenset()
-        self.restored = 0
-        self.shown: list[tuple[CertifiedEntries, VoterHistory]] = []
-        self.refused: set[bytes] = set()
+        self.restore_count = 0
+        self.certified: list[tuple[CertifiedEntries, VoterHistory]] = []
+        self.malformed: set[bytes] = set()
         """Payloads that ``is_well_formed`` rejects."""
-        self.lacking: set[bytes] = set()
+        self.unverifiable: set[bytes] = set()
         """Payloads that the validator can't verify yet."""
         self._others = {} if others is None else others
-        self.lanes = PlainLanes(name, cluster.members)
+        self.transport = UdpTransport(name, cluster.members)
         self.driver = ConsensusDriver(
             node=name,
             cluster=cluster,
-            settings=PATIENT,
-            directory=folder / name,
+            settings=RELAXED_SETTINGS,
+            directory=directory / name,
             random=random.Random(),  # unseeded, so that each start has its own incarnation ID
             clock=system_clock,
             state_machine=self,
-            transport=self.lanes,
-            signer=signatures or BareKeys(name),
+            transport=self.transport,
+            signer=signer or CertificateFreeKeys(name),
             compact_after=compact_after,
             joins=joins,
         )
 
     async def start(self) -> None:
-        await self.lanes.__aenter__()
+        await self.transport.__aenter__()
         await self.driver.__aenter__()
 
     async def stop(self) -> None:
         try:
             await self.driver.__aexit__(None, None, None)
         finally:
-            await self.lanes.__aexit__()
+            await self.transport.__aexit__()
 
     def on_role_change(self, role: Role, term: Term, leader: NodeName | None) -> None:
         self.roles.append((role, term, leader))
@@ -134,7 +134,7 @@ class Node:
         self.data += [entry.data for entry in entries if entry.kind == "data"]
 
     def on_certified(self, certified: CertifiedEntries, voter_history: VoterHistory) -> None:
-        self.shown.append((certified, voter_history))
+        self.certified.append((certified, voter_history))
 
     def on_equivocation(self, equivocation: Equivocation) -> None:
         raise AssertionError(equivocation)
@@ -143,16 +143,16 @@ class Node:
         self.members = frozenset(members)
 
     def is_well_formed(self, data: bytes) -> bool:
-        return data not in self.refused
+        return data not in self.malformed
 
     def validate(self, proposal):
-        return waiting_for(lambda entry: entry.data in self.lacking)(proposal)
+        return deferring_validator(lambda entry: entry.data in self.unverifiable)(proposal)
 
     def snapshot(self) -> bytes:
         return msgspec.msgpack.encode(self.data)
 
     def restore(self, state: bytes) -> None:
-        self.restored += 1
+        self.restore_count += 1
         self.data = msgspec.msgpack.decode(state, type=list[bytes])
 
     def fetch_snapshot(self, nodes: Sequence[NodeName]) -> None:
@@ -166,16 +166,16 @@ class Node:
         return self.driver.status().is_established_leader
 
 
-class Loopback:
+class LoopbackCluster:
     """Nodes that can be started and stopped individually. As a context manager, it stops the rest on exit."""
 
-    def __init__(self, size: int, folder: Path, compact_after: int = SNAPSHOT_INTERVAL_ENTRIES) -> None:
+    def __init__(self, size: int, directory: Path, compact_after: int = SNAPSHOT_INTERVAL_ENTRIES) -> None:
         self.cluster = free_cluster(size)
-        self.folder = folder
+        self.directory = directory
         self.compact_after = compact_after
         self.nodes: dict[NodeName, Node] = {}
 
-    async def __aenter__(self) -> "Loopback":
+    async def __aenter__(self) -> "LoopbackCluster":
         for name in self.cluster.members:
             await self.start(name)
         return self
@@ -185,7 +185,7 @@ class Loopback:
             await self.stop(name)
 
     async def start(self, name: NodeName) -> Node:
-        node = Node(self.cluster, name, self.folder, self.nodes, self.compact_after)
+        node = Node(self.cluster, name, self.directory, self.nodes, self.compact_after)
         await node.start()
         self.nodes[name] = node
         return node
@@ -193,7 +193,7 @@ class Loopback:
     async def join(self, name: NodeName, member: Member) -> Node:
         """Start a node that is not a member yet. It knows the members, but they don't know it."""
         cluster = Cluster(name=self.cluster.name, members={**self.cluster.members, name: member})
-        node = Node(cluster, name, self.folder, self.nodes, self.compact_after, joins=True)
+        node = Node(cluster, name, self.directory, self.nodes, self.compact_after, joins=True)
         await node.start()
         self.nodes[name] = node
         return node

@@ -18,13 +18,21 @@ from appliance.raft.hash_chain import GENESIS
 from appliance.raft.messages import AppendEntries, Entry, encode
 from appliance.raft.ready import Role
 from appliance.storage.wal import ConsensusLog
-from tests.unit.consensus.loopback import PATIENT, BareKeys, Loopback, Node, claims_to_lead, free_cluster, until
+from tests.unit.consensus.loopback import (
+    RELAXED_SETTINGS,
+    CertificateFreeKeys,
+    LoopbackCluster,
+    Node,
+    forge_leadership_claims,
+    free_cluster,
+    until,
+)
 
 pytestmark = pytest.mark.timeout(60)
 
 
 async def test_three_nodes_elect_and_commit(tmp_path: Path) -> None:
-    async with Loopback(3, tmp_path) as cluster:
+    async with LoopbackCluster(3, tmp_path) as cluster:
         leader = cluster.nodes[await cluster.leader()]
         proposals = [leader.driver.propose(b"%d" % number) for number in range(50)]
         assert None not in await asyncio.gather(*proposals)
@@ -40,7 +48,7 @@ async def test_three_nodes_elect_and_commit(tmp_path: Path) -> None:
 
 
 async def test_stopped_leader_is_replaced_and_catches_up_after_restart(tmp_path: Path) -> None:
-    async with Loopback(3, tmp_path) as cluster:
+    async with LoopbackCluster(3, tmp_path) as cluster:
         first = await cluster.leader()
         await cluster.nodes[first].driver.propose(b"one")
         await until(lambda: all(node.data == [b"one"] for node in cluster.nodes.values()))
@@ -54,19 +62,21 @@ async def test_stopped_leader_is_replaced_and_catches_up_after_restart(tmp_path:
             first not in cluster.nodes[node].driver.live_peers() for node in (second, third)
         )
         await cluster.nodes[second].driver.propose(b"two")
-        again = await cluster.start(first)
-        await until(lambda: again.data == [b"one", b"two"])
-        assert again.driver.status().leader == second
+        restarted = await cluster.start(first)
+        await until(lambda: restarted.data == [b"one", b"two"])
+        assert restarted.driver.status().leader == second
         await until(lambda: first in cluster.nodes[second].driver.live_peers())
 
 
 async def test_forged_claim_to_max_term_does_not_disrupt_cluster(tmp_path: Path) -> None:
-    async with Loopback(3, tmp_path) as cluster:
+    async with LoopbackCluster(3, tmp_path) as cluster:
         leader = cluster.nodes[await cluster.leader()]
-        liar, victim = (cluster.nodes[name] for name in cluster.nodes if name != leader.name)
-        for claim in claims_to_lead(liar.name, liar.driver.status().membership, BareKeys(liar.name).sign):
+        byzantine, victim = (cluster.nodes[name] for name in cluster.nodes if name != leader.name)
+        for message in forge_leadership_claims(
+            byzantine.name, byzantine.driver.status().membership, CertificateFreeKeys(byzantine.name).sign
+        ):
             for node in (leader, victim):
-                liar.lanes.send(node.name, claim)
+                byzantine.transport.send(node.name, message)
         await leader.driver.propose(b"after it")
         await until(lambda: all(node.data == [b"after it"] for node in cluster.nodes.values()))
         assert all(node.driver.status().term < 10 for node in cluster.nodes.values())
@@ -75,50 +85,50 @@ async def test_forged_claim_to_max_term_does_not_disrupt_cluster(tmp_path: Path)
 async def test_malformed_entry_is_never_committed_and_its_leader_is_replaced(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with Loopback(3, tmp_path) as cluster:
-        liar = cluster.nodes[await cluster.leader()]
-        others = [node for node in cluster.nodes.values() if node is not liar]
+    async with LoopbackCluster(3, tmp_path) as cluster:
+        byzantine = cluster.nodes[await cluster.leader()]
+        others = [node for node in cluster.nodes.values() if node is not byzantine]
         for node in others:
-            node.refused.add(b"bad")
-        await liar.driver.propose(b"bad")
+            node.malformed.add(b"bad")
+        await byzantine.driver.propose(b"bad")
         await until(lambda: any(node.is_established_leader for node in others))
-        assert f"from {liar.name}: an entry that no correct leader proposes" in caplog.text
+        assert f"from {byzantine.name}: an entry that no correct leader proposes" in caplog.text
         await next(node for node in others if node.is_established_leader).driver.propose(b"good")
         await until(lambda: all(node.data == [b"good"] for node in cluster.nodes.values()))
 
 
 async def test_entry_is_committed_only_once_majority_can_validate_it(tmp_path: Path) -> None:
-    async with Loopback(3, tmp_path) as cluster:
+    async with LoopbackCluster(3, tmp_path) as cluster:
         leader = cluster.nodes[await cluster.leader()]
         second, third = (node for node in cluster.nodes.values() if node is not leader)
         for node in (second, third):
-            node.lacking.add(b"x")
-        place = await leader.driver.propose(b"x")
-        assert place is not None
-        await until(lambda: all(node.driver.status().last_index == place[0] for node in cluster.nodes.values()))
-        began = time.monotonic()
-        await until(lambda: time.monotonic() - began > PATIENT.election_timeout_s)
+            node.unverifiable.add(b"x")
+        position = await leader.driver.propose(b"x")
+        assert position is not None
+        await until(lambda: all(node.driver.status().last_index == position[0] for node in cluster.nodes.values()))
+        started_at = time.monotonic()
+        await until(lambda: time.monotonic() - started_at > RELAXED_SETTINGS.election_timeout_s)
         assert leader.is_established_leader
         assert leader.data == []
-        second.lacking.clear()
+        second.unverifiable.clear()
         await until(lambda: all(node.data == [b"x"] for node in cluster.nodes.values()))
 
 
 async def test_repeated_invalid_messages_from_one_peer_are_logged_once(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with Loopback(3, tmp_path) as cluster:
+    async with LoopbackCluster(3, tmp_path) as cluster:
         await cluster.leader()
-        nonsense = AppendEntries(1, GENESIS, b"", (Entry(5, 1, "data", b""),))
+        invalid = AppendEntries(1, GENESIS, b"", (Entry(5, 1, "data", b""),))
         for _ in range(3):
-            cluster.nodes["node2"].lanes.send("node0", encode(nonsense))
+            cluster.nodes["node2"].transport.send("node0", encode(invalid))
         await until(lambda: cluster.nodes["node0"].driver.rejected_counts["node2"] == 3)
         (logged,) = caplog.messages
         assert all(part in logged for part in ("rejected", "node2", "out of sequence", "p2pfl-node status"))
 
 
 async def test_resignation_rotates_leadership_through_all_nodes(tmp_path: Path) -> None:
-    async with Loopback(3, tmp_path) as cluster:
+    async with LoopbackCluster(3, tmp_path) as cluster:
         leaders = [await cluster.leader()]
         for _ in range(2):
             await until(lambda: len(cluster.nodes[leaders[-1]].driver.live_peers()) == 2)
@@ -132,20 +142,20 @@ async def test_resignation_rotates_leadership_through_all_nodes(tmp_path: Path) 
 
 
 async def test_single_node_leads_and_cannot_resign(tmp_path: Path) -> None:
-    async with Loopback(1, tmp_path) as cluster:
+    async with LoopbackCluster(1, tmp_path) as cluster:
         node = cluster.nodes[await cluster.leader()]
         assert await node.driver.propose(b"x") == (3, 1)
         assert not await node.driver.resign()
         assert not await node.driver.transfer_leadership()
         assert node.data == [b"x"]
-    async with Loopback(1, tmp_path) as cluster:
+    async with LoopbackCluster(1, tmp_path) as cluster:
         await until(lambda: cluster.nodes["node0"].data == [b"x"])
 
 
 async def test_failed_write_stops_driver_and_acknowledges_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with Loopback(1, tmp_path) as cluster:
+    async with LoopbackCluster(1, tmp_path) as cluster:
         node = cluster.nodes.pop(await cluster.leader())
 
         def fail(*_: object) -> None:
@@ -162,32 +172,32 @@ async def test_failed_write_stops_driver_and_acknowledges_nothing(
 
 
 async def test_slow_disk_does_not_block_event_loop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async with Loopback(1, tmp_path) as cluster:
+    async with LoopbackCluster(1, tmp_path) as cluster:
         node = cluster.nodes[await cluster.leader()]
-        real, turns = ConsensusLog.save, 0
+        real_save, iterations = ConsensusLog.save, 0
 
         def slow(log: ConsensusLog, *arguments: object) -> None:
             time.sleep(0.2)
-            real(log, *arguments)  # type: ignore[arg-type]
+            real_save(log, *arguments)  # type: ignore[arg-type]
 
         monkeypatch.setattr(ConsensusLog, "save", slow)
         proposal = asyncio.create_task(node.driver.propose(b"slow"))
         while not proposal.done():
-            turns += 1
+            iterations += 1
             await asyncio.sleep(0)
-        assert turns > 100
+        assert iterations > 100
         assert node.data == [b"slow"]
 
 
 async def test_leader_with_slow_disk_keeps_leadership(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async with Loopback(3, tmp_path) as cluster:
+    async with LoopbackCluster(3, tmp_path) as cluster:
         leader = cluster.nodes[await cluster.leader()]
-        term, real = leader.driver.status().term, ConsensusLog.save
+        term, real_save = leader.driver.status().term, ConsensusLog.save
 
         def slow(log: ConsensusLog, *arguments: object) -> None:
             if log is leader.driver._wal:
                 time.sleep(1.2)
-            real(log, *arguments)  # type: ignore[arg-type]
+            real_save(log, *arguments)  # type: ignore[arg-type]
 
         monkeypatch.setattr(ConsensusLog, "save", slow)
         await leader.driver.propose(b"slow")
@@ -207,7 +217,7 @@ async def test_directory_in_use_is_rejected_and_stopped_driver_rejects_proposals
     await first.driver.wait()
 
 
-async def signed_by_two(cluster: Loopback) -> tuple[NodeName, NodeName, NodeName]:
+async def commit_with_two_signers(cluster: LoopbackCluster) -> tuple[NodeName, NodeName, NodeName]:
     """Commit an entry that two nodes sign and the third only learns. Return (leader, other signer, third node)."""
     leader = await cluster.leader()
     second, third = sorted(cluster.nodes.keys() - {leader})
@@ -218,11 +228,11 @@ async def signed_by_two(cluster: Loopback) -> tuple[NodeName, NodeName, NodeName
     return leader, second, third
 
 
-async def empty(cluster: Loopback, name: NodeName) -> None:
+async def wipe(cluster: LoopbackCluster, name: NodeName) -> None:
     """Restart a node with an empty state directory."""
     if name in cluster.nodes:
         await cluster.stop(name)
-    shutil.rmtree(cluster.folder / name)
+    shutil.rmtree(cluster.directory / name)
     await cluster.start(name)
 
 
@@ -230,15 +240,15 @@ async def test_vote_of_wiped_node_counts_only_if_all_other_nodes_vote(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The wiped node has forgotten what it signed: here, an entry that the third node could have missed."""
-    async with Loopback(3, tmp_path) as cluster:
-        leader, emptied, third = await signed_by_two(cluster)
+    async with LoopbackCluster(3, tmp_path) as cluster:
+        leader, wiped, third = await commit_with_two_signers(cluster)
         await cluster.stop(leader)
-        await empty(cluster, emptied)
+        await wipe(cluster, wiped)
         await until(lambda: bool(cluster.nodes[third].driver.faults))
-        assert cluster.nodes[third].driver.faults.keys() == {f"log of {emptied}"}
-        assert f"log of {emptied}: it was rolled back from entry 3 to entry 0" in caplog.text
-        began = time.monotonic()
-        await until(lambda: time.monotonic() - began > 3 * PATIENT.election_timeout_s)
+        assert cluster.nodes[third].driver.faults.keys() == {f"log of {wiped}"}
+        assert f"log of {wiped}: it was rolled back from entry 3 to entry 0" in caplog.text
+        started_at = time.monotonic()
+        await until(lambda: time.monotonic() - started_at > 3 * RELAXED_SETTINGS.election_timeout_s)
         assert all(node.driver.status().leader is None for node in cluster.nodes.values())
         await cluster.start(leader)
         await until(lambda: all(node.data == [b"one"] for node in cluster.nodes.values()))
@@ -246,17 +256,17 @@ async def test_vote_of_wiped_node_counts_only_if_all_other_nodes_vote(
 
 async def test_wiped_node_is_reported_and_catches_up(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO")
-    async with Loopback(3, tmp_path) as cluster:
-        leader, emptied, _ = await signed_by_two(cluster)
-        await empty(cluster, emptied)
-        await until(lambda: cluster.nodes[emptied].data == [b"one"])
-        await until(lambda: f"log of {emptied}: the fault has cleared" in caplog.text)
-        assert f"log of {emptied}: it was rolled back from entry 3 to entry 0" in caplog.text
+    async with LoopbackCluster(3, tmp_path) as cluster:
+        leader, wiped, _ = await commit_with_two_signers(cluster)
+        await wipe(cluster, wiped)
+        await until(lambda: cluster.nodes[wiped].data == [b"one"])
+        await until(lambda: f"log of {wiped}: the fault has cleared" in caplog.text)
+        assert f"log of {wiped}: it was rolled back from entry 3 to entry 0" in caplog.text
         await until(lambda: not cluster.nodes[leader].driver.faults)
 
 
 async def test_node_in_later_term_reports_signing_fault_until_next_election(tmp_path: Path) -> None:
-    async with Loopback(3, tmp_path) as cluster:
+    async with LoopbackCluster(3, tmp_path) as cluster:
         leader = cluster.nodes[await cluster.leader()]
         other, ahead = (name for name in cluster.nodes if name != leader.name)
         await cluster.stop(ahead)

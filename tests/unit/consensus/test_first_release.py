@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests.releases.stored import NODES, unpack
-from tests.unit.consensus.loopback import Loopback, Node, free_cluster, until
+from tests.unit.consensus.loopback import LoopbackCluster, Node, free_cluster, until
 
 pytestmark = pytest.mark.timeout(60)
 
@@ -19,7 +19,7 @@ async def test_cluster_from_version_0_1_resumes_and_can_enable_bft(
     for name in NODES:
         shutil.copytree(tmp_path / "stored" / shutdown / name / "state/consensus", tmp_path / name)
     monkeypatch.setattr(Node, "restore", lambda _node, state: len(state))  # the fake can't decode stored studies
-    async with Loopback(len(NODES), tmp_path) as cluster:
+    async with LoopbackCluster(len(NODES), tmp_path) as cluster:
         leader = cluster.nodes[await cluster.leader()]
         await leader.driver.propose(b"new")
         await until(lambda: all(node.data[-1:] == [b"new"] for node in cluster.nodes.values()))

@@ -13,13 +13,13 @@ from appliance.consensus.peers import REMOVAL_GRACE_S, PeerAddresses
 from appliance.raft.membership import Membership, encode_membership
 from appliance.raft.messages import Entry
 from appliance.storage.wal import ConsensusLog
-from tests.udp_transport import PlainLanes
-from tests.unit.consensus.loopback import Loopback, Node, free_cluster, until
+from tests.udp_transport import UdpTransport
+from tests.unit.consensus.loopback import LoopbackCluster, Node, free_cluster, until
 
 pytestmark = pytest.mark.timeout(60)
 
 
-async def fill(node: Node, count: int) -> None:
+async def commit_entries(node: Node, count: int) -> None:
     """Commit ``count`` entries."""
     before = len(node.data)
     done = await asyncio.gather(*(node.driver.propose(b"%d" % number) for number in range(count)))
@@ -28,9 +28,9 @@ async def fill(node: Node, count: int) -> None:
 
 
 async def test_node_joins_catches_up_by_snapshot_and_is_removed(tmp_path: Path) -> None:
-    async with Loopback(3, tmp_path, compact_after=50) as cluster:
+    async with LoopbackCluster(3, tmp_path, compact_after=50) as cluster:
         leader = cluster.nodes[await cluster.leader()]
-        await fill(leader, 200)
+        await commit_entries(leader, 200)
         assert leader.driver.status().first_index > 100
         member = free_cluster(1).members["node0"]
         # The new node is configured with the members' addresses. They learn its address from the log.
@@ -39,35 +39,35 @@ async def test_node_joins_catches_up_by_snapshot_and_is_removed(tmp_path: Path) 
         await leader.driver.add_member("node3", member)
         await until(lambda: "node3" in leader.driver.status().membership.voters)
         await until(lambda: joined.data == leader.data)
-        assert joined.restored >= 1
+        assert joined.restore_count >= 1
         await until(lambda: all("node3" in node.members for node in cluster.nodes.values()))
         with pytest.raises(OperatorError, match="node3 is already a member"):
             await leader.driver.add_member("node3", member)
         await until(lambda: leader.driver.status().commit_index == leader.driver.status().last_index)
         await leader.driver.remove_member("node3")
         await until(lambda: "node3" not in joined.members)
-        await fill(leader, 1)
+        await commit_entries(leader, 1)
 
 
 async def test_lagging_node_installs_snapshot_and_restarts_from_it(tmp_path: Path) -> None:
-    async with Loopback(3, tmp_path, compact_after=20) as cluster:
+    async with LoopbackCluster(3, tmp_path, compact_after=20) as cluster:
         leader = cluster.nodes[await cluster.leader()]
         behind = next(name for name in cluster.nodes if cluster.nodes[name] is not leader)
         await cluster.stop(behind)
-        await fill(leader, 100)
-        again = await cluster.start(behind)
-        await until(lambda: again.data == leader.data)
-        assert again.restored >= 1
+        await commit_entries(leader, 100)
+        restarted = await cluster.start(behind)
+        await until(lambda: restarted.data == leader.data)
+        assert restarted.restore_count >= 1
         await cluster.stop(behind)
         with ConsensusLog(tmp_path / behind) as log:
             assert log.recovered.snapshot is not None
             assert len(log.recovered.entries) <= 60
-        once_more = await cluster.start(behind)
-        await until(lambda: once_more.data == leader.data)
+        restarted_again = await cluster.start(behind)
+        await until(lambda: restarted_again.data == leader.data)
 
 
 async def test_leader_without_majority_commits_nothing(tmp_path: Path) -> None:
-    async with Loopback(3, tmp_path) as cluster:
+    async with LoopbackCluster(3, tmp_path) as cluster:
         first = await cluster.leader()
         leader = cluster.nodes[first]
         for name in [name for name in cluster.nodes if name != first]:
@@ -95,16 +95,16 @@ def test_member_addresses_are_parsed_and_local_config_overrides_them() -> None:
 def test_invalid_address_is_rejected_regardless_of_local_config(tmp_path: Path) -> None:
     """Otherwise a Byzantine leader could commit an entry that some nodes never accept."""
     cluster = free_cluster(3)
-    wrong = Membership({**initial_membership(cluster).voters, "node2": "nowhere"}, {}, True)
-    entry = Entry(1, 1, "members", encode_membership(wrong))
+    invalid = Membership({**initial_membership(cluster).voters, "node2": "nowhere"}, {}, True)
+    entry = Entry(1, 1, "members", encode_membership(invalid))
     # A node that joined a two-member cluster does not have the third member in its config file.
     fewer = Cluster(name="test", members={name: cluster.members[name] for name in ("node0", "node1")})
-    answers = [Node(each, "node0", tmp_path).driver._is_well_formed(entry) for each in (cluster, fewer)]
-    assert answers == [False, False]
+    results = [Node(each, "node0", tmp_path).driver._is_well_formed(entry) for each in (cluster, fewer)]
+    assert results == [False, False]
 
 
 async def test_two_node_cluster_transfers_leadership_shrinks_to_one_and_regrows(tmp_path: Path) -> None:
-    async with Loopback(2, tmp_path) as cluster:
+    async with LoopbackCluster(2, tmp_path) as cluster:
         first = cluster.nodes[await cluster.leader()]
         second = next(node for node in cluster.nodes.values() if node is not first)
         assert await first.driver.resign()
@@ -115,7 +115,7 @@ async def test_two_node_cluster_transfers_leadership_shrinks_to_one_and_regrows(
         await until(lambda: second.driver.status().membership.names == {first.name})
         assert not second.is_established_leader
         assert not await first.driver.resign()
-        await fill(first, 3)
+        await commit_entries(first, 3)
         with pytest.raises(OperatorError, match="last voter"):
             await first.driver.remove_member(first.name)
         # The removed node rejoins with its existing log.
@@ -127,14 +127,16 @@ async def test_two_node_cluster_transfers_leadership_shrinks_to_one_and_regrows(
 async def test_removed_node_learns_of_removal_despite_message_loss(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with Loopback(3, tmp_path) as cluster:
+    async with LoopbackCluster(3, tmp_path) as cluster:
         leader = cluster.nodes[await cluster.leader()]
         removed = next(node for node in cluster.nodes.values() if node is not leader)
-        await fill(leader, 1)
+        await commit_entries(leader, 1)
         await until(lambda: all(node.data == leader.data for node in cluster.nodes.values()))  # all are caught up
-        send = PlainLanes.send
+        send = UdpTransport.send
         monkeypatch.setattr(
-            PlainLanes, "send", lambda self, peer, content: None if peer == removed.name else send(self, peer, content)
+            UdpTransport,
+            "send",
+            lambda self, peer, content: None if peer == removed.name else send(self, peer, content),
         )
         await leader.driver.remove_member(removed.name)
         await until(lambda: removed.name not in leader.driver.status().membership.names)
@@ -145,23 +147,23 @@ async def test_removed_node_learns_of_removal_despite_message_loss(
 
 def test_address_of_removed_peer_is_kept_for_grace_period() -> None:
     a, b = Member(host="a"), Member(host="b")
-    partners, now = PeerAddresses(), Monotonic(0.0)
-    partners.set_members({"a": a, "b": b}, now)
-    partners.set_members({"a": a}, now)
-    assert (partners.expire(now), partners.addresses) == (False, {"a": a, "b": b})
-    partners.set_members({"a": a}, Monotonic(1.0))
+    peers, now = PeerAddresses(), Monotonic(0.0)
+    peers.set_members({"a": a, "b": b}, now)
+    peers.set_members({"a": a}, now)
+    assert (peers.expire(now), peers.addresses) == (False, {"a": a, "b": b})
+    peers.set_members({"a": a}, Monotonic(1.0))
     later = Monotonic(REMOVAL_GRACE_S)
-    assert (partners.expire(later), partners.addresses, partners.expire(later)) == (True, {"a": a}, False)
-    partners.set_members({"a": a, "b": a}, later)
-    assert partners.addresses == {"a": a, "b": a}, "b rejoined at another address"
+    assert (peers.expire(later), peers.addresses, peers.expire(later)) == (True, {"a": a}, False)
+    peers.set_members({"a": a, "b": a}, later)
+    assert peers.addresses == {"a": a, "b": a}, "b rejoined at another address"
 
 
 async def test_follower_removed_from_two_node_cluster_learns_of_removal(tmp_path: Path) -> None:
-    async with Loopback(2, tmp_path) as cluster:
+    async with LoopbackCluster(2, tmp_path) as cluster:
         leader = cluster.nodes[await cluster.leader()]
         other = next(node for node in cluster.nodes.values() if node is not leader)
-        await fill(leader, 1)  # also commits the initial membership, which the first leader appends
+        await commit_entries(leader, 1)  # also commits the initial membership, which the first leader appends
         await leader.driver.remove_member(other.name)
         await until(lambda: leader.members == {leader.name})
         await until(lambda: other.driver.status().membership.names == {leader.name})
-        await fill(leader, 3)
+        await commit_entries(leader, 3)

@@ -23,15 +23,15 @@ from appliance.raft.messages import (
 )
 from appliance.raft.ready import Role
 from appliance.raft.snapshot import Compaction
-from tests.unit.consensus.loopback import Loopback, Node, until
+from tests.unit.consensus.loopback import LoopbackCluster, Node, until
 
 pytestmark = pytest.mark.timeout(60)
 
-SLOW_S = 0.02
+WRITE_DELAY_S = 0.02
 """Minimum duration of a write, to expose anything that does not wait for it."""
 
 
-class Watched:
+class OrderChecker:
     """Records what a node has persisted, and anything that it sent or applied too early."""
 
     def __init__(self, node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -39,14 +39,14 @@ class Watched:
         self.index: Index = 0
         self.applied: Index = 0
         self.vote: tuple[Term, NodeName | None] = (0, None)
-        self.proven: EntryId = NULL_ENTRY_ID
-        self.too_early: list[str] = []
+        self.prepared: EntryId = NULL_ENTRY_ID
+        self.violations: list[str] = []
         self.sent = 0
         self._save = node.driver._wal.save
-        self._send = node.lanes.send
+        self._send = node.transport.send
         self._apply = node.on_committed
         monkeypatch.setattr(node.driver._wal, "save", self.save)
-        monkeypatch.setattr(node.lanes, "send", self.send)
+        monkeypatch.setattr(node.transport, "send", self.send)
         monkeypatch.setattr(node, "on_committed", self.apply)
 
     def save(
@@ -56,50 +56,50 @@ class Watched:
         truncate_from: Index | None,
         entries: Sequence[Entry],
     ) -> None:
-        time.sleep(SLOW_S)
+        time.sleep(WRITE_DELAY_S)
         self._save(state, compaction, truncate_from, entries)
         if state is not None:
             self.vote = state.term, state.voted_for
-            self.proven = NULL_ENTRY_ID if state.proof is None else state.proof.claim.mark.entry_id
+            self.prepared = NULL_ENTRY_ID if state.proof is None else state.proof.claim.mark.entry_id
         if truncate_from is not None:
             self.index = truncate_from - 1
         if entries:
             self.index = entries[-1].index
 
     def send(self, peer: NodeName, content: bytes) -> None:
-        message, holds = decode(content), True
+        message, is_durable = decode(content), True
         match message:
             case RequestVoteReply(trial=False, granted=True):
-                holds = self.vote == (message.term, peer)
+                is_durable = self.vote == (message.term, peer)
             case RequestVote(trial=False):
-                holds = self.vote == (message.term, self.node.name)
+                is_durable = self.vote == (message.term, self.node.name)
             case AppendEntriesReply(accepted=True):
-                holds = message.index <= self.index
+                is_durable = message.index <= self.index
             case AppendEntries():
-                holds = message.previous.index + len(message.entries) <= self.index
-            case SignedVote(claim) if claim.kind == "held":
-                holds = claim.mark.index <= self.index
-            case SignedVote(claim):
-                holds = claim.mark.entry_id <= self.proven
-        if not holds:
-            self.too_early.append(f"{self.node.name} sends {message}")
+                is_durable = message.previous.index + len(message.entries) <= self.index
+            case SignedVote(vote) if vote.kind == "held":
+                is_durable = vote.mark.index <= self.index
+            case SignedVote(vote):
+                is_durable = vote.mark.entry_id <= self.prepared
+        if not is_durable:
+            self.violations.append(f"{self.node.name} sends {message}")
         self.sent += 1
         self._send(peer, content)
 
     def apply(self, entries: tuple[Entry, ...]) -> None:
         if entries[-1].index > self.index:
-            self.too_early.append(f"{self.node.name} applies {entries[-1].index}, but only {self.index} is durable")
+            self.violations.append(f"{self.node.name} applies {entries[-1].index}, but only {self.index} is durable")
         for entry in entries:
-            leads = self.node.roles[-1:] == [(Role.LEADER, entry.term, self.node.name)]
-            if entry.kind == "leads" and entry.data == self.node.name.encode() and not leads:
-                self.too_early.append(f"{self.node.name} begins to lead term {entry.term} as {self.node.roles}")
+            is_leader = self.node.roles[-1:] == [(Role.LEADER, entry.term, self.node.name)]
+            if entry.kind == "leads" and entry.data == self.node.name.encode() and not is_leader:
+                self.violations.append(f"{self.node.name} begins to lead term {entry.term} as {self.node.roles}")
         self.applied = entries[-1].index
         self._apply(entries)
 
 
 async def test_nothing_is_sent_or_applied_before_it_is_durable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async with Loopback(3, tmp_path) as cluster:
-        watched = [Watched(node, monkeypatch) for node in cluster.nodes.values()]
+    async with LoopbackCluster(3, tmp_path) as cluster:
+        watched = [OrderChecker(node, monkeypatch) for node in cluster.nodes.values()]
         for _ in range(2):  # a former leader is in cooldown before it can lead again
             leader = cluster.nodes[await cluster.leader()]
             await asyncio.gather(*[leader.driver.propose(b"x") for _ in range(15)])
@@ -107,7 +107,7 @@ async def test_nothing_is_sent_or_applied_before_it_is_durable(tmp_path: Path, m
             await leader.driver.transfer_leadership()
             await until(lambda leader=leader: not leader.is_established_leader)  # type: ignore[misc]
         await until(lambda: min(one.applied for one in watched) > 20)
-        assert [each for one in watched for each in one.too_early] == []
+        assert [each for one in watched for each in one.violations] == []
         assert min(one.sent for one in watched) > 0
 
 
@@ -115,31 +115,31 @@ async def test_single_node_reports_leadership_before_applying_first_entry(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The whole election is in one ``Ready``."""
-    async with Loopback(1, tmp_path) as cluster:
+    async with LoopbackCluster(1, tmp_path) as cluster:
         (node,) = cluster.nodes.values()
-        watched = Watched(node, monkeypatch)
+        watched = OrderChecker(node, monkeypatch)
         await cluster.leader()
         await until(lambda: watched.applied > 0)
-        assert watched.too_early == []
+        assert watched.violations == []
 
 
 async def test_propose_returns_only_after_entry_is_durable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async with Loopback(1, tmp_path) as cluster:
+    async with LoopbackCluster(1, tmp_path) as cluster:
         node = cluster.nodes[await cluster.leader()]
-        watched = Watched(node, monkeypatch)
+        watched = OrderChecker(node, monkeypatch)
         for index in (3, 4, 5):
             assert await node.driver.propose(b"x") == (index, 1)
             assert watched.index == index
 
 
 async def test_restart_restores_snapshot_then_applies_later_entries(tmp_path: Path) -> None:
-    async with Loopback(1, tmp_path, compact_after=8) as cluster:
+    async with LoopbackCluster(1, tmp_path, compact_after=8) as cluster:
         node = cluster.nodes[await cluster.leader()]
         for number in range(13):
             await node.driver.propose(b"%d" % number)
         await cluster.stop("node0")
-        again = await cluster.start("node0")
+        restarted = await cluster.start("node0")
         await cluster.leader()
-        await until(lambda: len(again.data) >= 13)
-        assert again.restored == 1
-        assert again.data == [b"%d" % number for number in range(13)]
+        await until(lambda: len(restarted.data) >= 13)
+        assert restarted.restore_count == 1
+        assert restarted.data == [b"%d" % number for number in range(13)]

@@ -25,12 +25,12 @@ CONTENT = b"a vote"
 class Site:
     """A node with a renewable certificate."""
 
-    def __init__(self, folder: Path, name: NodeName, cluster: str = "c", authority: Authority = AUTHORITY) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path, name: NodeName, cluster: str = "c", authority: Authority = AUTHORITY) -> None:
+        self._folder = directory
         self._name = name
         self._authority = authority
         self.trust = TrustStore.from_authority(authority)
-        self.file = folder / f"{name}.certificates"
+        self.file = directory / f"{name}.certificates"
         self.renew()
         self.start(cluster)
 
@@ -41,12 +41,12 @@ class Site:
 
     def start(self, cluster: str = "c") -> None:
         """Create the signer, which loads the certificate store."""
-        self.certificates = ConsensusSigner(lambda: self.identity, lambda: self.trust, cluster, self.file)
+        self.signer = ConsensusSigner(lambda: self.identity, lambda: self.trust, cluster, self.file)
 
-    def shows(self, other: "Site") -> None:
+    def send_certificates(self, other: "Site") -> None:
         """Give another node all certificates that this node knows."""
-        for each in self.certificates.certificates:
-            other.certificates.add_certificate(each)
+        for each in self.signer.certificates:
+            other.signer.add_certificate(each)
 
 
 @pytest.fixture
@@ -60,83 +60,83 @@ def b(tmp_path: Path) -> Site:
 
 
 def test_signature_verifies_once_its_certificate_is_known(a: Site, b: Site) -> None:
-    signature = a.certificates.sign(CONTENT)
-    assert a.certificates.verify("a", CONTENT, signature)
-    assert not b.certificates.verify("a", CONTENT, signature)
-    a.shows(b)
-    assert b.certificates.verify("a", CONTENT, signature)
-    assert not b.certificates.verify("b", CONTENT, signature), "the signature is another node's"
-    assert not b.certificates.verify("a", b"another vote", signature)
-    assert not b.certificates.verify("a", CONTENT, b"")
+    signature = a.signer.sign(CONTENT)
+    assert a.signer.verify("a", CONTENT, signature)
+    assert not b.signer.verify("a", CONTENT, signature)
+    a.send_certificates(b)
+    assert b.signer.verify("a", CONTENT, signature)
+    assert not b.signer.verify("b", CONTENT, signature), "the signature is another node's"
+    assert not b.signer.verify("a", b"another vote", signature)
+    assert not b.signer.verify("a", CONTENT, b"")
 
 
 def test_signature_is_bound_to_cluster_and_to_consensus_domain(tmp_path: Path, a: Site) -> None:
     elsewhere = Site(tmp_path, "b", cluster="d")
-    a.shows(elsewhere)
-    assert not elsewhere.certificates.verify("a", CONTENT, a.certificates.sign(CONTENT))
-    assert not a.certificates.verify("a", CONTENT, a.identity.sign(CONTENT)), "signed outside the consensus domain"
+    a.send_certificates(elsewhere)
+    assert not elsewhere.signer.verify("a", CONTENT, a.signer.sign(CONTENT))
+    assert not a.signer.verify("a", CONTENT, a.identity.sign(CONTENT)), "signed outside the consensus domain"
 
 
 def test_certificate_from_another_ca_is_rejected(tmp_path: Path, b: Site) -> None:
-    stranger = Site(tmp_path, "a", authority=Authority.create("c"))
+    foreign = Site(tmp_path, "a", authority=Authority.create("c"))
     with pytest.raises(RemoteError, match="CA did not issue"):
-        stranger.shows(b)
-    assert not b.certificates.verify("a", CONTENT, stranger.certificates.sign(CONTENT))
+        foreign.send_certificates(b)
+    assert not b.signer.verify("a", CONTENT, foreign.signer.sign(CONTENT))
     with pytest.raises(RemoteError, match="malformed certificate"):
-        b.certificates.add_certificate(b"\x30nonsense")
+        b.signer.add_certificate(b"\x30nonsense")
     b.start()
-    assert b.certificates.certificates == [b.identity.certificate_der]
+    assert b.signer.certificates == [b.identity.certificate_der]
 
 
 def test_old_signatures_still_verify_after_certificate_renewal(a: Site, b: Site) -> None:
-    before = a.certificates.sign(CONTENT)
-    a.shows(b)
+    before = a.signer.sign(CONTENT)
+    a.send_certificates(b)
     a.renew()
-    after = a.certificates.sign(CONTENT)
-    assert not b.certificates.verify("a", CONTENT, after)
-    a.shows(b)
+    after = a.signer.sign(CONTENT)
+    assert not b.signer.verify("a", CONTENT, after)
+    a.send_certificates(b)
     for each in (a, b):
-        assert all(each.certificates.verify("a", CONTENT, signature) for signature in (before, after))
+        assert all(each.signer.verify("a", CONTENT, signature) for signature in (before, after))
 
 
 def test_only_newest_certificates_of_each_node_are_kept(a: Site, b: Site) -> None:
     signatures = []
     for day in range(_MAX_CERTIFICATES_PER_NODE + 2):
         a.renew(datetime.now(UTC) - timedelta(days=30 - day))
-        signatures.append(a.certificates.sign(CONTENT))
-        a.shows(b)
-    counts = [b.certificates.verify("a", CONTENT, each) for each in signatures]
-    assert counts == [False] * 2 + [True] * _MAX_CERTIFICATES_PER_NODE
+        signatures.append(a.signer.sign(CONTENT))
+        a.send_certificates(b)
+    verified = [b.signer.verify("a", CONTENT, each) for each in signatures]
+    assert verified == [False] * 2 + [True] * _MAX_CERTIFICATES_PER_NODE
 
 
 def test_signature_verification_ignores_expiry_and_revocation(a: Site, b: Site) -> None:
     a.renew(LONG_AGO)
     b.trust = TrustStore(b.trust.authorities, (revoke(AUTHORITY, [a.identity.serial]),))
-    a.shows(b)
-    assert b.certificates.verify("a", CONTENT, a.certificates.sign(CONTENT))
+    a.send_certificates(b)
+    assert b.signer.verify("a", CONTENT, a.signer.sign(CONTENT))
 
 
 def test_known_certificates_survive_restart(a: Site, b: Site) -> None:
-    a.shows(b)
-    known = b.certificates.certificates
+    a.send_certificates(b)
+    known = b.signer.certificates
     b.start()
-    assert b.certificates.certificates == known
-    assert b.certificates.verify("a", CONTENT, a.certificates.sign(CONTENT))
+    assert b.signer.certificates == known
+    assert b.signer.verify("a", CONTENT, a.signer.sign(CONTENT))
     # The node can pass on the certificates that it has stored.
     a.file.unlink()
     a.start()
-    b.shows(a)
-    assert a.certificates.verify("b", CONTENT, b.certificates.sign(CONTENT))
+    b.send_certificates(a)
+    assert a.signer.verify("b", CONTENT, b.signer.sign(CONTENT))
 
 
 def test_corrupt_or_unreadable_certificate_store_raises_state_error(a: Site, b: Site) -> None:
-    a.shows(b)
-    whole = b.file.read_bytes()
-    for damaged in (whole[:300], whole[:100] + b"\0" + whole[101:]):
-        b.file.write_bytes(damaged)
-        with pytest.raises(StateError) as refused:
+    a.send_certificates(b)
+    intact = b.file.read_bytes()
+    for corrupt in (intact[:300], intact[:100] + b"\0" + intact[101:]):
+        b.file.write_bytes(corrupt)
+        with pytest.raises(StateError) as raised:
             b.start()
-        assert str(refused.value).startswith(f"{b.file} is corrupt; remove it")
+        assert str(raised.value).startswith(f"{b.file} is corrupt; remove it")
     b.file.unlink()
     b.file.mkdir()
     with pytest.raises(StateError, match=r"b.certificates can't be read \(Is a directory\)"):
@@ -147,8 +147,7 @@ async def test_nodes_commit_after_exchanging_certificates(tmp_path: Path) -> Non
     cluster = free_cluster(2)
     sites = [Site(tmp_path, name) for name in cluster.members]
     nodes = [
-        Node(cluster, name, tmp_path, signatures=site.certificates)
-        for name, site in zip(cluster.members, sites, strict=True)
+        Node(cluster, name, tmp_path, signer=site.signer) for name, site in zip(cluster.members, sites, strict=True)
     ]
     for node in nodes:
         await node.start()
@@ -174,16 +173,16 @@ async def test_transport_survives_full_disk_while_storing_certificate(
 ) -> None:
     cluster = free_cluster(2)
     own, other = (Site(tmp_path, name) for name in cluster.members)
-    node = Node(cluster, "node0", tmp_path, signatures=own.certificates)
+    node = Node(cluster, "node0", tmp_path, signer=own.signer)
     await node.start()
     try:
-        assert own.certificates.certificates == [own.identity.certificate_der]
+        assert own.signer.certificates == [own.identity.certificate_der]
 
         def fail(*_: object) -> None:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
         with monkeypatch.context() as full:
             full.setattr(os, "replace", fail)
-            node.lanes._heard("node1", other.identity.certificate_der)
+            node.transport._on_message("node1", other.identity.certificate_der)
     finally:
         await node.stop()

@@ -23,7 +23,7 @@ def _vector() -> dict[str, str]:
     return vector
 
 
-def _key_of(vector: dict[str, str]) -> rsa.RSAPrivateKey:
+def _private_key(vector: dict[str, str]) -> rsa.RSAPrivateKey:
     p, q, e = (int(vector[name], 16) for name in "pqe")
     d = pow(e, -1, (p - 1) * (q - 1))
     public = rsa.RSAPublicNumbers(e, p * q)
@@ -33,7 +33,7 @@ def _key_of(vector: dict[str, str]) -> rsa.RSAPrivateKey:
 
 def test_blind_signature_matches_rfc_9474_vector() -> None:
     vector = _vector()
-    key = _key_of(vector)
+    key = _private_key(vector)
     n, size = key.public_key().public_numbers().n, 512
     message, salt = bytes.fromhex(vector["prepared_message"]), bytes.fromhex(vector["salt"])
     # The factor whose inverse the RFC gives; a factor's bytes are reduced to 1 to n - 1.
@@ -58,9 +58,9 @@ def test_finalize_rejects_invalid_blind_signature() -> None:
     blinded = blind_rsa.blind(MESSAGE, SALT, FACTOR, PUBLIC)
     signature = blind_rsa.blind_sign(blinded, KEY, secrets.token_bytes)
     wrong = bytes([signature[0] ^ 1]) + signature[1:]
-    for answer in (wrong, bytes(256), b"\xff" * 256):
+    for reply in (wrong, bytes(256), b"\xff" * 256):
         with pytest.raises(RemoteError, match="signature is not valid"):
-            blind_rsa.finalize(MESSAGE, answer, FACTOR, PUBLIC)
+            blind_rsa.finalize(MESSAGE, reply, FACTOR, PUBLIC)
 
 
 @pytest.mark.parametrize(

@@ -12,8 +12,8 @@ from appliance.crypto.shamir import combine_shares, create_shares
 @given(st.binary(min_size=32, max_size=32), st.integers(1, 6), st.integers(0, 3))
 def test_any_threshold_subset_of_shares_reconstructs_secret(secret: bytes, threshold: int, more: int) -> None:
     shares = dict(enumerate(create_shares(secret, threshold, threshold + more, secrets.token_bytes), start=1))
-    for some in itertools.combinations(shares, threshold):
-        assert combine_shares({x: shares[x] for x in some}) == secret
+    for subset in itertools.combinations(shares, threshold):
+        assert combine_shares({x: shares[x] for x in subset}) == secret
 
 
 def test_shares_below_threshold_are_consistent_with_any_secret() -> None:

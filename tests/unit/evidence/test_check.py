@@ -35,14 +35,14 @@ from appliance.raft.quorum_certificates import encode_vote
 from tests.releases.stored import HERE
 
 pack, unpack = msgspec.msgpack.encode, msgspec.msgpack.decode
-FOUR = ["node0", "node1", "node2", "node3"]
-FIVE = [*FOUR, "node4"]
+FOUR_NODES = ["node0", "node1", "node2", "node3"]
+FIVE_NODES = [*FOUR_NODES, "node4"]
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
 STUDY = Study(name="loans")
 SCRIPT = Path(check.__code__.co_filename)
 
 
-def text(content: bytes) -> str:
+def to_base64(content: bytes) -> str:
     return b64encode(content).decode()
 
 
@@ -50,24 +50,26 @@ def digest(version: int) -> str:
     return "sha256:" + sha256(bytes([version])).hexdigest()
 
 
-class Log:
+class EvidenceBuilder:
     """Builds an evidence file with keys that the test controls. By default all voters sign, and the file is valid."""
 
-    def __init__(self, folder: Path, founders: Sequence[str] = FOUR, study: Study = STUDY, *, guarded: bool = True):
+    def __init__(
+        self, folder: Path, founders: Sequence[str] = FOUR_NODES, study: Study = STUDY, *, bft_mode: bool = True
+    ):
         self.folder, self.founders, self.study, self.now = folder, founders, study, NOW
         self.authority = Authority.create("c", now=NOW)
         (folder / "ca.pem").write_bytes(certificate_pem(self.authority.certificate))
-        self.keys = {name: generate_key() for name in FIVE}
+        self.keys = {name: generate_key() for name in FIVE_NODES}
         self.issued = {name: self.authority.issue(name, key.public_key(), now=NOW) for name, key in self.keys.items()}
         self.histories: list[dict[str, Any]] = []
         self.steps: list[dict[str, Any]] = []
         self.unsigned: dict[str, Any] = {"sites": {}, "versions": []}
         self.index = self.versions = 0
-        self.begin(make_membership(founders, bft_mode=guarded))
+        self.begin(make_membership(founders, bft_mode=bft_mode))
 
     def begin(self, voters: Membership) -> None:
         self.voters = voters
-        self.histories.append({"first": text(pack(voters)), "changes": []})
+        self.histories.append({"first": to_base64(pack(voters)), "changes": []})
 
     def sign(self, name: str, label: str, content: bytes) -> bytes:
         return self.keys[name].sign(f"p2pfl-node/{label}/1\0c\0".encode() + content, ECDSA(SHA256()))
@@ -76,13 +78,13 @@ class Log:
         self.index += 1
         entry = pack((self.index if stated is None else stated, 1, kind, pack(data), None))
         chain = sha256(bytes(32) + sha256(entry).digest()).digest()
-        claim = encode_vote(Vote("sure", self.voters.key, LogPoint(1, self.index, chain)))
+        vote = encode_vote(Vote("sure", self.voters.key, LogPoint(1, self.index, chain)))
         return {
             "history": len(self.histories) - 1,
             "before": {"index": self.index - 1, "chain": bytes(32).hex()},
-            "entries": [{"entry": text(entry)}],
-            "claim": text(claim),
-            "signatures": {name: text(self.sign(name, "consensus", claim)) for name in by or self.voters.voters},
+            "entries": [{"entry": to_base64(entry)}],
+            "claim": to_base64(vote),
+            "signatures": {name: to_base64(self.sign(name, "consensus", vote)) for name in by or self.voters.voters},
         }
 
     def change(self, voters: Membership, kind: str = "members", **options: Any) -> None:
@@ -96,25 +98,27 @@ class Log:
         self.steps.append(self.commit(entry, "data"))
         return entry
 
-    def start(self) -> "Log":
+    def start(self) -> "EvidenceBuilder":
         self.request("node0", StartStudy(self.study, InitialModel(digest(0), "task")))
         return self
 
-    def decide(self, *sites: str, approves: bool = True) -> "Log":
+    def decide(self, *sites: str, approves: bool = True) -> "EvidenceBuilder":
         for site in sites:
             self.request(site, SetApproval(self.study.name, self.study.digest, approves))
         return self
 
-    def version(self, kind: str = "data", by: Sequence[str] = (), stated: int | None = None, **fields: Any) -> "Log":
+    def version(
+        self, kind: str = "data", by: Sequence[str] = (), stated: int | None = None, **fields: Any
+    ) -> "EvidenceBuilder":
         number, members = self.versions, len(self.voters.voters)
         base, updates = (digest(number - 1), members) if number else (None, 0)
-        place = self.study.name, number, number, 1, "node0", digest(number), base
-        model = GlobalModel(*place, members, updates, 0, self.now.timestamp(), task="task")
+        identity = self.study.name, number, number, 1, "node0", digest(number), base
+        model = GlobalModel(*identity, members, updates, 0, self.now.timestamp(), task="task")
         self.steps.append(self.commit(msgspec.structs.replace(model, **fields), kind, by, stated))
         self.versions += 1
         return self
 
-    def ready(self) -> "Log":
+    def ready(self) -> "EvidenceBuilder":
         return self.start().decide(*self.founders[1:]).version()
 
     def revoked(self, *names: str) -> list[Path]:
@@ -127,7 +131,7 @@ class Log:
             "format": "p2pfl-node evidence 1",
             "cluster": cluster,
             "study": msgspec.json.encode(self.study, order="sorted").decode(),
-            "certificates": [text(each.public_bytes(Encoding.DER)) for each in self.issued.values()],
+            "certificates": [to_base64(each.public_bytes(Encoding.DER)) for each in self.issued.values()],
             "histories": self.histories,
             "steps": self.steps,
             "contradictions": [],
@@ -142,19 +146,19 @@ class Log:
 
 
 @pytest.fixture
-def log(tmp_path: Path) -> Log:
-    return Log(tmp_path)
+def log(tmp_path: Path) -> EvidenceBuilder:
+    return EvidenceBuilder(tmp_path)
 
 
-def run(*words: object, script: Path = SCRIPT) -> "subprocess.CompletedProcess[str]":
-    return subprocess.run([sys.executable, script, *map(str, words)], capture_output=True, text=True, check=False)
+def run(*args: object, script: Path = SCRIPT) -> "subprocess.CompletedProcess[str]":
+    return subprocess.run([sys.executable, script, *map(str, args)], capture_output=True, text=True, check=False)
 
 
 # --- root of trust and voter history ----------------------------------------------------------------------------------
 
 
-def test_every_report_line_is_marked_verified_or_assumed(log: Log) -> None:
-    log.ready().change(make_membership(FIVE))
+def test_every_report_line_is_marked_verified_or_assumed(log: EvidenceBuilder) -> None:
+    log.ready().change(make_membership(FIVE_NODES))
     lines = log.decide("node4").version().decide("node1", approves=False).verify().splitlines()
     assert {line.split(":")[0] for line in lines} == {"verified", "assumed"}
     assert lines[1:4] == [
@@ -164,14 +168,14 @@ def test_every_report_line_is_marked_verified_or_assumed(log: Log) -> None:
     ]
 
 
-def test_rejects_history_that_does_not_start_with_founders(log: Log) -> None:
+def test_rejects_history_that_does_not_start_with_founders(log: EvidenceBuilder) -> None:
     log.histories.clear()
     log.begin(make_membership(["node3"]))
     with pytest.raises(VerificationError, match=r"starts with node3, .*--founders"):
         log.ready().version().verify()
 
 
-def test_voters_after_recovery_must_be_in_root_of_trust(log: Log) -> None:
+def test_voters_after_recovery_must_be_in_root_of_trust(log: EvidenceBuilder) -> None:
     log.ready().begin(make_membership(["node2"]))
     assert "voter set (4)" in log.verify(), "the new history has signed nothing for this study yet"
     with pytest.raises(VerificationError, match=r"starts with node2, .*--founders"):
@@ -179,9 +183,9 @@ def test_voters_after_recovery_must_be_in_root_of_trust(log: Log) -> None:
     assert "voter set (1) tolerates 0" in log.verify(["node2"])
 
 
-def test_rejects_old_history_continuing_after_recovery(log: Log) -> None:
+def test_rejects_old_history_continuing_after_recovery(log: EvidenceBuilder) -> None:
     log.ready().begin(make_membership(["node2"]))
-    log.version().voters = make_membership(FOUR)
+    log.version().voters = make_membership(FOUR_NODES)
     log.version().steps[-1]["history"] = 0
     with pytest.raises(VerificationError, match="out of order"):
         log.verify(["node2"])
@@ -190,51 +194,51 @@ def test_rejects_old_history_continuing_after_recovery(log: Log) -> None:
 @pytest.mark.parametrize(
     ("reason", "voters", "options"),
     [
-        ("only 1 of 4 signatures", make_membership(FOUR[1:]), {"by": ["node3"]}),
-        ("only 2 of 4 signatures", make_membership(FIVE), {"by": ["node2", "node3", "node4"]}),
+        ("only 1 of 4 signatures", make_membership(FOUR_NODES[1:]), {"by": ["node3"]}),
+        ("only 2 of 4 signatures", make_membership(FIVE_NODES), {"by": ["node2", "node3", "node4"]}),
         ("not a valid membership change", make_membership(["node3"]), {}),
-        ("not a valid membership change", make_membership(FIVE[1:]), {}),
-        ("not a valid membership change", make_membership(FOUR, bft_mode=False), {}),
-        ("not a valid membership change", make_membership(FOUR), {}),
-        ("not of kind members", make_membership(FIVE), {"kind": "data"}),
-        ("was modified", make_membership(FIVE), {"stated": 1}),
+        ("not a valid membership change", make_membership(FIVE_NODES[1:]), {}),
+        ("not a valid membership change", make_membership(FOUR_NODES, bft_mode=False), {}),
+        ("not a valid membership change", make_membership(FOUR_NODES), {}),
+        ("not of kind members", make_membership(FIVE_NODES), {"kind": "data"}),
+        ("was modified", make_membership(FIVE_NODES), {"stated": 1}),
     ],
 )
-def test_rejects_invalid_membership_change(log: Log, reason: str, voters: Membership, options: Any) -> None:
+def test_rejects_invalid_membership_change(log: EvidenceBuilder, reason: str, voters: Membership, options: Any) -> None:
     log.ready().change(voters, **options)
     with pytest.raises(VerificationError, match=reason):
         log.verify()
 
 
-def test_rejects_membership_change_replayed_or_signed_by_former_voters(log: Log) -> None:
-    log.ready().change(make_membership(FOUR[:3]))
-    log.change(make_membership(FOUR))
+def test_rejects_membership_change_replayed_or_signed_by_former_voters(log: EvidenceBuilder) -> None:
+    log.ready().change(make_membership(FOUR_NODES[:3]))
+    log.change(make_membership(FOUR_NODES))
     changes = log.histories[0]["changes"]
     changes.append(changes[0])
     with pytest.raises(VerificationError, match="out of order"):
         log.verify()
     changes.pop()
-    log.voters = make_membership(FOUR[:3])
-    log.change(make_membership(FIVE))
+    log.voters = make_membership(FOUR_NODES[:3])
+    log.change(make_membership(FIVE_NODES))
     with pytest.raises(VerificationError, match="voter set that was not in effect"):
         log.verify()
 
 
 def test_majority_quorum_requires_allow_majority(tmp_path: Path) -> None:
-    log = Log(tmp_path, FIVE, guarded=False).ready().version(by=FIVE[:3])
+    log = EvidenceBuilder(tmp_path, FIVE_NODES, bft_mode=False).ready().version(by=FIVE_NODES[:3])
     with pytest.raises(VerificationError, match=r"only 3 of 5 .* --allow-majority"):
         log.verify()
     assert "assumed: no voter was faulty before BFT mode" in log.verify(allow_majority=True)
     assert check(log.write(), tmp_path / "ca.pem", [])
-    log.change(make_membership(FIVE))
+    log.change(make_membership(FIVE_NODES))
     assert "BFT mode begins at entry 8" in log.verify(allow_majority=True)
     with pytest.raises(VerificationError, match="only 3 of 5"):
-        log.version(by=FIVE[:3]).verify(allow_majority=True)
+        log.version(by=FIVE_NODES[:3]).verify(allow_majority=True)
 
 
 def test_entry_that_enables_bft_needs_bft_quorum(tmp_path: Path) -> None:
-    log = Log(tmp_path, FIVE, guarded=False).ready()
-    log.change(make_membership(FIVE), by=FIVE[:3])
+    log = EvidenceBuilder(tmp_path, FIVE_NODES, bft_mode=False).ready()
+    log.change(make_membership(FIVE_NODES), by=FIVE_NODES[:3])
     with pytest.raises(VerificationError, match="only 3 of 5"):
         log.verify(allow_majority=True)
 
@@ -242,21 +246,21 @@ def test_entry_that_enables_bft_needs_bft_quorum(tmp_path: Path) -> None:
 # --- keys -------------------------------------------------------------------------------------------------------------
 
 
-def test_certificate_needs_more_than_f_unrevoked_signers(log: Log) -> None:
-    log.ready().version(by=FOUR[1:])
+def test_certificate_needs_more_than_f_unrevoked_signers(log: EvidenceBuilder) -> None:
+    log.ready().version(by=FOUR_NODES[1:])
     assert "assumed: no key was revoked" in log.verify()
     assert "assumed: node3 really made the requests" in log.verify(revoked=log.revoked("node3"))
     with pytest.raises(VerificationError, match="keys of node2, node3 are revoked"):
         log.verify(revoked=log.revoked("node2", "node3"))
 
 
-def test_rejects_crl_from_other_ca(log: Log) -> None:
+def test_rejects_crl_from_other_ca(log: EvidenceBuilder) -> None:
     log.ready().authority = Authority.create("c", now=NOW)
     with pytest.raises(VerificationError, match=r"revoked\.pem is not signed"):
         log.verify(revoked=log.revoked())
 
 
-def test_rejects_expired_keys_but_tolerates_one_wrong_timestamp(log: Log) -> None:
+def test_rejects_expired_keys_but_tolerates_one_wrong_timestamp(log: EvidenceBuilder) -> None:
     log.ready().now = NOW + NODE_LIFETIME + timedelta(days=1)
     with pytest.raises(VerificationError, match="had expired"):
         log.version().verify()
@@ -266,14 +270,14 @@ def test_rejects_expired_keys_but_tolerates_one_wrong_timestamp(log: Log) -> Non
 
 # --- consistency of versions with the study ---------------------------------------------------------------------------
 
-FORGERIES: dict[str, Callable[[Log], Log]] = {
+FORGERIES: dict[str, Callable[[EvidenceBuilder], EvidenceBuilder]] = {
     "belongs to another study$": lambda log: log.ready().version(study="other"),
     "another study of this name": lambda log: log.ready().version(study_digest=digest(9)),
     "task or initial model(?#task)": lambda log: log.ready().version(task="other"),
     "task or initial model(?#classes)": lambda log: log.ready().version(classes=3),
     "task or initial model(?#model)": lambda log: log.start().version(digest=digest(9)),
     "start of the study is missing before version 0": lambda log: log.version().start(),
-    "missing before it, or duplicated(?#decision)": lambda log: log.decide(*FOUR),
+    "missing before it, or duplicated(?#decision)": lambda log: log.decide(*FOUR_NODES),
     "missing before it, or duplicated(?#start)": lambda log: log.ready().start(),
     "not aggregated as": lambda log: log.ready().version(roster=bytes(32)),
     "approval of node3 is missing": lambda log: log.start().decide("node1", "node2").version().version(),
@@ -287,7 +291,7 @@ FORGERIES: dict[str, Callable[[Log], Log]] = {
 
 
 @pytest.mark.parametrize("reason", FORGERIES)
-def test_rejects_signed_entries_inconsistent_with_study(log: Log, reason: str) -> None:
+def test_rejects_signed_entries_inconsistent_with_study(log: EvidenceBuilder, reason: str) -> None:
     with pytest.raises(VerificationError, match=reason):
         FORGERIES[reason](log).verify()
 
@@ -295,12 +299,12 @@ def test_rejects_signed_entries_inconsistent_with_study(log: Log, reason: str) -
 @pytest.mark.parametrize("spent", [0.0, 8.0])
 def test_rejects_version_with_epsilon_outside_privacy_budget(tmp_path: Path, spent: float) -> None:
     private = Study(name="loans", privacy=Privacy(epsilon=1.0))
-    assert "epsilon spent: 1" in Log(tmp_path, study=private).ready().version(epsilon=1.0).verify()
+    assert "epsilon spent: 1" in EvidenceBuilder(tmp_path, study=private).ready().version(epsilon=1.0).verify()
     with pytest.raises(VerificationError, match="budget of epsilon 1,"):
-        Log(tmp_path, study=private).ready().version(epsilon=spent).verify()
+        EvidenceBuilder(tmp_path, study=private).ready().version(epsilon=spent).verify()
 
 
-def test_rejects_approval_moved_or_replayed_after_refusal(log: Log) -> None:
+def test_rejects_approval_moved_or_replayed_after_refusal(log: EvidenceBuilder) -> None:
     approval = log.start().decide("node1", "node2").request("node3", SetApproval("loans", STUDY.digest, approves=True))
     log.version().decide("node3", approves=False).steps.append(log.commit(approval, "data"))
     with pytest.raises(VerificationError, match="approval of node3 is missing"):
@@ -310,7 +314,7 @@ def test_rejects_approval_moved_or_replayed_after_refusal(log: Log) -> None:
         log.verify()
 
 
-def test_withheld_refusal_is_undetected_but_counted_as_omitted_entry(log: Log) -> None:
+def test_withheld_refusal_is_undetected_but_counted_as_omitted_entry(log: EvidenceBuilder) -> None:
     assert "omits 0 entries" in log.ready().verify()
     log.decide("node1", approves=False).steps.pop()
     assumed = log.version().verify().splitlines()[-1]
@@ -318,7 +322,7 @@ def test_withheld_refusal_is_undetected_but_counted_as_omitted_entry(log: Log) -
     assert "ends at entry 7, and omits 1 entries" in assumed
 
 
-def test_other_request_type_is_not_accepted_as_approval(log: Log) -> None:
+def test_other_request_type_is_not_accepted_as_approval(log: EvidenceBuilder) -> None:
     log.start().request("node1", SetStudyState("loans", "pause"))
     with pytest.raises(VerificationError, match=r"entry \d+ belongs to another study"):
         log.verify()
@@ -327,10 +331,10 @@ def test_other_request_type_is_not_accepted_as_approval(log: Log) -> None:
 # --- output and exit status -------------------------------------------------------------------------------------------
 
 
-def test_unsigned_content_fails_with_root_of_trust_and_is_labelled_without(log: Log) -> None:
+def test_unsigned_content_fails_with_root_of_trust_and_is_labelled_without(log: EvidenceBuilder) -> None:
     log.unsigned["sites"] = {"node1": True}
     files = log.start().write(), log.folder / "ca.pem"
-    anchored, unanchored = run(*files, "--founders", ",".join(FOUR)), run(*files)
+    anchored, unanchored = run(*files, "--founders", ",".join(FOUR_NODES)), run(*files)
     assert (anchored.returncode, anchored.stdout) == (1, "")
     assert anchored.stderr.startswith("WRONG: UNSIGNED")
     assert unanchored.returncode == 0
@@ -339,41 +343,41 @@ def test_unsigned_content_fails_with_root_of_trust_and_is_labelled_without(log: 
     assert "verified" not in unanchored.stdout
 
 
-def test_cluster_name_cannot_inject_report_lines(log: Log) -> None:
+def test_cluster_name_cannot_inject_report_lines(log: EvidenceBuilder) -> None:
     lines = check(log.write("c\nverified: everything"), log.folder / "ca.pem", [])
     assert not any(line.startswith("verified") for line in "\n".join(lines).splitlines())
 
 
-def test_rejects_study_with_duplicate_json_key(log: Log) -> None:
+def test_rejects_study_with_duplicate_json_key(log: EvidenceBuilder) -> None:
     file = log.start().write()
     file.write_text(file.read_text().replace('"study":"{', r'"study":"{\"name\":\"other\",'))
     with pytest.raises(VerificationError, match="duplicate key"):
-        check(file, log.folder / "ca.pem", [], root=RootOfTrust([FOUR]))
+        check(file, log.folder / "ca.pem", [], root=RootOfTrust([FOUR_NODES]))
 
 
 @pytest.mark.parametrize("options", [["--founders", ""], ["--founders"], ["--allow-majority"], ["--revoked", "x"]])
-def test_incomplete_root_of_trust_options_fail_without_traceback(log: Log, options: list[str]) -> None:
-    done = run(log.ready().write(), log.folder / "ca.pem", *options)
-    assert (done.returncode, done.stdout) == (1, "")
-    assert "Traceback" not in done.stderr
+def test_incomplete_root_of_trust_options_fail_without_traceback(log: EvidenceBuilder, options: list[str]) -> None:
+    result = run(log.ready().write(), log.folder / "ca.pem", *options)
+    assert (result.returncode, result.stdout) == (1, "")
+    assert "Traceback" not in result.stderr
 
 
-def test_evidence_command_accepts_root_of_trust_options(log: Log, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_evidence_command_accepts_root_of_trust_options(log: EvidenceBuilder, monkeypatch: pytest.MonkeyPatch) -> None:
     config = create_cluster(log.folder / "c", ClusterPlan(nodes=4))[0]
     (config.parent / "tls/ca.pem").write_bytes((log.folder / "ca.pem").read_bytes())
     monkeypatch.setattr(NodeApi, "evidence", lambda *_: log.write().read_bytes())
     log.ready()
 
     def call(*options: str) -> tuple[int, bool]:
-        words = ["evidence", "loans", "--config", str(config), "--out", str(log.folder / "out"), "--force"]
-        done = CliRunner().invoke(main, [*words, *options])
-        return done.exit_code, "verified: " in done.output
+        args = ["evidence", "loans", "--config", str(config), "--out", str(log.folder / "out"), "--force"]
+        result = CliRunner().invoke(main, [*args, *options])
+        return result.exit_code, "verified: " in result.output
 
-    founders = "--founders", ",".join(FOUR)
+    founders = "--founders", ",".join(FOUR_NODES)
     assert call() == (0, False)
     assert call(*founders) == (0, True)
     assert call("--founders", "node0") == (1, False)
-    assert call(*founders, "--revoked", str(log.revoked(*FOUR)[0])) == (1, False)
+    assert call(*founders, "--revoked", str(log.revoked(*FOUR_NODES)[0])) == (1, False)
     assert call("--allow-majority") == (2, False)
 
 
@@ -394,9 +398,9 @@ def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def test_verifies_files_exported_by_version_0_2(released: Path, study: str) -> None:
     files = released / f"exported/{study}-evidence.json", released / "ca/ca.pem"
     assert check(*files, [])[-1].startswith("UNANCHORED")
-    done = run(*files, "--founders", ",".join(FOUR), "--revoked", released / "ca/revoked.pem")
-    assert done.returncode == 0
-    assert "verified: versions 0 to " in done.stdout
+    result = run(*files, "--founders", ",".join(FOUR_NODES), "--revoked", released / "ca/revoked.pem")
+    assert result.returncode == 0
+    assert "verified: versions 0 to " in result.stdout
 
 
 def encodings(value: object) -> Iterator[tuple[Any, Callable[[Any], object]]]:
@@ -404,7 +408,7 @@ def encodings(value: object) -> Iterator[tuple[Any, Callable[[Any], object]]]:
     if isinstance(value, str) and value.startswith("{"):
         yield json.loads(value), lambda inner: msgspec.json.encode(inner).decode()
     elif isinstance(value, str) and len(value) > 60 and not value.startswith("sha256:"):
-        yield b64decode(value), lambda inner: text(inner or b"")
+        yield b64decode(value), lambda inner: to_base64(inner or b"")
     elif isinstance(value, bytes) and len(value) > 32:
         try:
             yield unpack(value), pack
@@ -418,42 +422,50 @@ def mutations(value: Any, random: Random, path: str = "") -> Iterator[tuple[str,
     if isinstance(value, dict):
         for key, each in value.items():
             yield f"{path}/{key} removed", {other: value[other] for other in value if other != key}
-            for where, changed in mutations(each, random, f"{path}/{key}"):
-                yield where, {**value, key: changed}
+            for location, changed in mutations(each, random, f"{path}/{key}"):
+                yield location, {**value, key: changed}
     elif isinstance(value, list):
-        for at, each in enumerate(value):
-            yield f"{path}/{at} removed", value[:at] + value[at + 1 :]
-            yield f"{path}/{at} repeated", value[: at + 1] + value[at:]
-            for where, changed in mutations(each, random, f"{path}/{at}"):
-                yield where, [*value[:at], changed, *value[at + 1 :]]
+        for index, each in enumerate(value):
+            yield f"{path}/{index} removed", value[:index] + value[index + 1 :]
+            yield f"{path}/{index} repeated", value[: index + 1] + value[index:]
+            for location, changed in mutations(each, random, f"{path}/{index}"):
+                yield location, [*value[:index], changed, *value[index + 1 :]]
     elif isinstance(value, bool):
         yield f"{path} changed", not value
     elif isinstance(value, int | float):
         yield f"{path} changed", value + random.choice([-1, 1, 1000])
     elif value:
-        at = random.randrange(len(value))
+        index = random.randrange(len(value))
         if isinstance(value, bytes):
-            yield f"{path} changed", value[:at] + bytes([value[at] ^ 1 << random.randrange(8)]) + value[at + 1 :]
+            yield (
+                f"{path} changed",
+                value[:index] + bytes([value[index] ^ 1 << random.randrange(8)]) + value[index + 1 :],
+            )
         else:
-            yield f"{path} changed", value[:at] + random.choice("abc012".replace(value[at], "")) + value[at + 1 :]
+            yield (
+                f"{path} changed",
+                value[:index] + random.choice("abc012".replace(value[index], "")) + value[index + 1 :],
+            )
         for inner, encode in encodings(value):
-            yield from ((where, encode(changed)) for where, changed in mutations(inner, random, path + ":"))
+            yield from ((location, encode(changed)) for location, changed in mutations(inner, random, path + ":"))
 
 
 def test_mutating_any_field_is_rejected_or_leaves_report_unchanged(released: Path, tmp_path: Path) -> None:
-    true, file = json.loads((released / "exported/exam-evidence.json").read_text()), tmp_path / "evidence.json"
+    original, file = json.loads((released / "exported/exam-evidence.json").read_text()), tmp_path / "evidence.json"
 
     def verdict(evidence: object) -> list[str] | None:
         file.write_text(json.dumps(evidence))
         try:
-            return check(file, released / "ca/ca.pem", [], root=RootOfTrust([FOUR]))
+            return check(file, released / "ca/ca.pem", [], root=RootOfTrust([FOUR_NODES]))
         except VerificationError:
             return None
 
-    expected = verdict(true)
+    expected = verdict(original)
     assert expected is not None
-    verdicts = {where: verdict(changed) for where, changed in mutations(true, Random(42))}
-    assert any("/content:/change/study/privacy/epsilon" in where for where in verdicts), "innermost field is mutated"
-    differing = {where for where, found in verdicts.items() if found not in (None, expected)}
+    verdicts = {location: verdict(changed) for location, changed in mutations(original, Random(42))}
+    assert any("/content:/change/study/privacy/epsilon" in location for location in verdicts), (
+        "innermost field is mutated"
+    )
+    differing = {location for location, report in verdicts.items() if report not in (None, expected)}
     # A prefix of a genuine history is genuine too. The output states where it ends.
-    assert differing == {f"/steps/{len(true['steps']) - 1} removed", "/histories/0/changes/1 removed"}
+    assert differing == {f"/steps/{len(original['steps']) - 1} removed", "/histories/0/changes/1 removed"}

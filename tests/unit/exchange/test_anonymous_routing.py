@@ -12,19 +12,19 @@ RELAYS = frozenset({"node1", "node2", "node3", "node4"})
 
 def walk(origin: str, seed: int, relays: frozenset[str] = RELAYS) -> list[str]:
     """Return one envelope's route, from its author to the node that delivers it."""
-    source = random.Random(seed)
-    stems = {name: CrowdsRouter(name, source) for name in relays | {origin}}
-    way = [origin]
-    step = stems[origin].first_hop(relays)
+    rng = random.Random(seed)
+    routers = {name: CrowdsRouter(name, rng) for name in relays | {origin}}
+    route = [origin]
+    step = routers[origin].first_hop(relays)
     while isinstance(step, ForwardToPeer):
-        assert step.peer != way[-1], "an envelope is never sent to its sender"
-        way.append(step.peer)
-        arrived = stems[step.peer].next_hop(b"id", relays)
-        assert arrived is not None or way.count(step.peer) > MAX_VISITS
+        assert step.peer != route[-1], "an envelope is never sent to its sender"
+        route.append(step.peer)
+        arrived = routers[step.peer].next_hop(b"id", relays)
+        assert arrived is not None or route.count(step.peer) > MAX_VISITS
         if arrived is None:
             break
         step = arrived
-    return way
+    return route
 
 
 def test_exit_relay_is_uniform_for_any_origin() -> None:
@@ -53,15 +53,15 @@ def test_update_from_non_voter_can_exit_at_any_relay() -> None:
 
 
 def test_repeated_envelope_is_dropped_after_max_visits() -> None:
-    stem = CrowdsRouter("node1", random.Random(1))
-    steps = [stem.next_hop(b"same", RELAYS) for _ in range(MAX_VISITS + 3)]
+    router = CrowdsRouter("node1", random.Random(1))
+    steps = [router.next_hop(b"same", RELAYS) for _ in range(MAX_VISITS + 3)]
     assert None not in steps[:MAX_VISITS]
     assert steps[MAX_VISITS:] == [None] * 3
-    assert stem.next_hop(b"another", RELAYS) is not None
+    assert router.next_hop(b"another", RELAYS) is not None
 
 
 def test_router_memory_is_bounded() -> None:
-    stem = CrowdsRouter("node1", random.Random(1))
+    router = CrowdsRouter("node1", random.Random(1))
     for number in range(10_000):
-        stem.next_hop(number.to_bytes(4, "big"), RELAYS)
-    assert len(stem._visits) == len(stem._recent) == 4096
+        router.next_hop(number.to_bytes(4, "big"), RELAYS)
+    assert len(router._visits) == len(router._recent) == 4096

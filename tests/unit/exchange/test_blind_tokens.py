@@ -13,33 +13,33 @@ PUBLIC = KEY.public_key()
 ID = b"k" * 32
 
 
-def _token(mint: TokenIssuer, wallet: TokenClient, member: str) -> Token:
-    return wallet.finalize(PUBLIC, ID, mint.sign(member, wallet.blind(PUBLIC, ID)))
+def _token(issuer: TokenIssuer, client: TokenClient, member: str) -> Token:
+    return client.finalize(PUBLIC, ID, issuer.sign(member, client.blind(PUBLIC, ID)))
 
 
 def test_issued_token_verifies() -> None:
-    mint, wallet = TokenIssuer(KEY, secrets.token_bytes), TokenClient(secrets.token_bytes(SEED_BYTES))
-    token = _token(mint, wallet, "node1")
-    assert mint.verify(token) == token.nonce
+    issuer, client = TokenIssuer(KEY, secrets.token_bytes), TokenClient(secrets.token_bytes(SEED_BYTES))
+    token = _token(issuer, client, "node1")
+    assert issuer.verify(token) == token.nonce
 
 
 def test_issuer_repeats_same_token_but_rejects_second_one() -> None:
-    mint, wallet = TokenIssuer(KEY, secrets.token_bytes), TokenClient(secrets.token_bytes(SEED_BYTES))
-    assert _token(mint, wallet, "node1") == _token(mint, wallet, "node1")
-    greedy = TokenClient(secrets.token_bytes(SEED_BYTES))
+    issuer, client = TokenIssuer(KEY, secrets.token_bytes), TokenClient(secrets.token_bytes(SEED_BYTES))
+    assert _token(issuer, client, "node1") == _token(issuer, client, "node1")
+    second_client = TokenClient(secrets.token_bytes(SEED_BYTES))
     with pytest.raises(RemoteError, match="node1 already has a token"):
-        mint.sign("node1", greedy.blind(PUBLIC, ID))
-    _token(mint, greedy, "node2")
+        issuer.sign("node1", second_client.blind(PUBLIC, ID))
+    _token(issuer, second_client, "node2")
 
 
 def test_restarted_client_gets_same_token() -> None:
-    mint, seed = TokenIssuer(KEY, secrets.token_bytes), secrets.token_bytes(SEED_BYTES)
-    assert _token(mint, TokenClient(seed), "node1") == _token(mint, TokenClient(seed), "node1")
+    issuer, seed = TokenIssuer(KEY, secrets.token_bytes), secrets.token_bytes(SEED_BYTES)
+    assert _token(issuer, TokenClient(seed), "node1") == _token(issuer, TokenClient(seed), "node1")
 
 
 def test_token_from_other_round_or_forged_token_is_rejected() -> None:
-    wallet = TokenClient(secrets.token_bytes(SEED_BYTES))
-    token = _token(TokenIssuer(KEY, secrets.token_bytes), wallet, "node1")
+    client = TokenClient(secrets.token_bytes(SEED_BYTES))
+    token = _token(TokenIssuer(KEY, secrets.token_bytes), client, "node1")
     later = TokenIssuer(OTHER_KEY, secrets.token_bytes)
     for wrong in (token, Token(token.nonce, bytes(256)), Token(token.nonce, b""), Token(bytes(32), token.signature)):
         with pytest.raises(RemoteError, match="signature is not valid"):
@@ -48,8 +48,8 @@ def test_token_from_other_round_or_forged_token_is_rejected() -> None:
 
 def test_blinded_requests_differ_between_rounds_and_nodes() -> None:
     first, second = TokenClient(b"1" * SEED_BYTES), TokenClient(b"2" * SEED_BYTES)
-    asked = {first.blind(PUBLIC, ID), first.blind(PUBLIC, b"l" * 32), second.blind(PUBLIC, ID)}
-    assert len(asked) == 3
+    requests = {first.blind(PUBLIC, ID), first.blind(PUBLIC, b"l" * 32), second.blind(PUBLIC, ID)}
+    assert len(requests) == 3
 
 
 def test_seed_of_wrong_length_raises_value_error() -> None:

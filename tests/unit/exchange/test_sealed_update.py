@@ -11,14 +11,14 @@ from appliance.common.errors import ApplianceError, DiskFullError, StateError
 from appliance.common.settings import Aggregation, StrategyName
 from appliance.exchange.interfaces import KeyPool
 from appliance.storage import temp_files
-from tests.unit.exchange.test_jobs import Pair, changed, count
+from tests.unit.exchange.test_jobs import Pair, add_updates, modified_base
 
 
-def files_of(pair: Pair) -> list[Path]:
+def update_files(pair: Pair) -> list[Path]:
     """Return the aggregator's open files that hold updates."""
     open_files = [Path("/proc/self/fd", name) for name in os.listdir("/proc/self/fd")]
-    folder = str(pair.folder / "collected")
-    return [file for file in open_files if os.path.lexists(file) and os.readlink(file).startswith(folder)]
+    directory = str(pair.directory / "collected")
+    return [file for file in open_files if os.path.lexists(file) and os.readlink(file).startswith(directory)]
 
 
 @pytest.fixture
@@ -29,40 +29,40 @@ def pair(tmp_path: Path, keys: KeyPool) -> Pair:
 
 
 def test_update_is_not_stored_in_plaintext(pair: Pair) -> None:
-    weights = changed(pair, lambda array: array + 1)
-    count(pair, weights)
-    [file] = files_of(pair)
+    weights = modified_base(pair, lambda array: array + 1)
+    add_updates(pair, weights)
+    [file] = update_files(pair)
     content = file.read_bytes()
     assert len(content) > len(weights)
-    assert not any(weights[at : at + 32] in content for at in range(0, len(weights) - 32, 4096))
+    assert not any(weights[offset : offset + 32] in content for offset in range(0, len(weights) - 32, 4096))
 
 
 def test_update_files_are_released_after_aggregation(pair: Pair) -> None:
-    weights = changed(pair, lambda array: array)
-    count(pair, weights, weights)
-    assert len(files_of(pair)) == 2
+    weights = modified_base(pair, lambda array: array)
+    add_updates(pair, weights, weights)
+    assert len(update_files(pair)) == 2
     assert pair.leader.aggregate().digest == pair.base
-    assert files_of(pair) == []
+    assert update_files(pair) == []
 
 
 @pytest.mark.parametrize("outcome", ["rejected", "round reopened", "term ended"])
 def test_update_file_is_released_if_update_is_never_aggregated(pair: Pair, outcome: str) -> None:
-    opened = pair.deliver(pair.keep(changed(pair, lambda array: array)))
-    assert len(files_of(pair)) == 1
+    decrypted = pair.deliver(pair.save_update(modified_base(pair, lambda array: array)))
+    assert len(update_files(pair)) == 1
     match outcome:
         case "rejected":
-            assert pair.leader.seal_receipt(opened.handle, accepted=False, reason="late") is not None
+            assert pair.leader.seal_receipt(decrypted.handle, accepted=False, reason="late") is not None
         case "round reopened":
-            pair.leader.add_update(opened.handle)
+            pair.leader.add_update(decrypted.handle)
             pair.start_round()
         case _:
             pair.leader.end_term()
-    assert files_of(pair) == []
+    assert update_files(pair) == []
 
 
 def test_invalid_update_leaves_no_file(pair: Pair) -> None:
-    assert pair.deliver(pair.keep(b"rubbish")).rejection
-    assert files_of(pair) == []
+    assert pair.deliver(pair.save_update(b"rubbish")).rejection
+    assert update_files(pair) == []
 
 
 @pytest.mark.parametrize("strategy", ["mean", "median"])
@@ -70,10 +70,10 @@ def test_corrupted_update_file_fails_round_and_next_round_succeeds(
     tmp_path: Path, keys: KeyPool, strategy: StrategyName
 ) -> None:
     pair = Pair(tmp_path, keys, Aggregation(strategy))
-    weights = changed(pair, lambda array: array)
+    weights = modified_base(pair, lambda array: array)
     pair.start_round()
-    count(pair, weights, weights, weights)
-    file = files_of(pair)[1]
+    add_updates(pair, weights, weights, weights)
+    file = update_files(pair)[1]
     size = file.stat().st_size
     with file.open("r+b") as damaged:
         damaged.seek(size // 2)
@@ -82,9 +82,9 @@ def test_corrupted_update_file_fails_round_and_next_round_succeeds(
         pair.leader.aggregate()
     with pytest.raises(ApplianceError, match="could not be added"):
         pair.leader.aggregate()
-    assert files_of(pair) == []
+    assert update_files(pair) == []
     pair.start_round()
-    count(pair, weights, weights, weights)
+    add_updates(pair, weights, weights, weights)
     assert pair.leader.aggregate().digest == pair.base
 
 
@@ -92,28 +92,28 @@ def test_full_disk_raises_and_same_update_succeeds_on_retry(pair: Pair, monkeypa
     def full(handle: int, content: bytes) -> None:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    update = pair.keep(changed(pair, lambda array: array))
+    update = pair.save_update(modified_base(pair, lambda array: array))
     with monkeypatch.context() as without_space:
         without_space.setattr(temp_files, "write_fully", full)
         with pytest.raises(DiskFullError):
             pair.deliver(update)
-    opened = pair.deliver(update)
-    pair.leader.add_update(opened.handle)
+    decrypted = pair.deliver(update)
+    pair.leader.add_update(decrypted.handle)
     assert pair.leader.aggregate().digest == pair.base
 
 
 def test_memory_does_not_grow_with_number_of_updates(pair: Pair) -> None:
-    weights = changed(pair, lambda array: array)
+    weights = modified_base(pair, lambda array: array)
     tracemalloc.start()
     try:
         for _ in range(8):
-            count(pair, weights)
-        held, _ = tracemalloc.get_traced_memory()
+            add_updates(pair, weights)
+        retained, _ = tracemalloc.get_traced_memory()
         tracemalloc.reset_peak()
         pair.leader.aggregate()
         _, peak = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
     # One decrypted chunk and some objects for each of the eight, then the model twice: as arrays and as bytes.
-    assert held < 8 * 300_000, "the updates are in memory"
-    assert peak - held < 2 * len(weights) + 8 * 600_000
+    assert retained < 8 * 300_000, "the updates are in memory"
+    assert peak - retained < 2 * len(weights) + 8 * 600_000

@@ -33,19 +33,19 @@ def test_aggregator_writes_pooled_column_statistics_into_model(pair: Pair) -> No
     first = pair.deliver(finished)
     others = np.full((40, 2), 100.0, np.float32)
     pair.counts = ColumnSums.from_table(others).encode()
-    second = pair.deliver(pair.keep(serialize({}, ())))
-    for opened in (first, second):
-        assert opened.rejection == ""
-        pair.leader.add_update(opened.handle)
-    made = pair.leader.aggregate()
-    assert made.metrics is None
-    base, model = pair.leader_models.require(pair.base, "it"), pair.leader_models.require(made.digest, "it")
+    second = pair.deliver(pair.save_update(serialize({}, ())))
+    for decrypted in (first, second):
+        assert decrypted.rejection == ""
+        pair.leader.add_update(decrypted.handle)
+    result = pair.leader.aggregate()
+    assert result.metrics is None
+    base, model = pair.leader_models.require(pair.base, "it"), pair.leader_models.require(result.digest, "it")
     layout = read_network_layout(model)
     before, after = parse_model(base, layout), parse_model(model, layout)
     assert [name for name in after if not np.array_equal(after[name], before[name])] == ["0.pooled"]
-    own = pair.trainer.column_sums()
-    assert np.array_equal(after["0.pooled"], (own + ColumnSums.from_table(others)).pooled_statistics())
-    assert after["0.pooled"][0].tolist() == [own.columns[0][0] + 40] * 2
+    local_sums = pair.trainer.column_sums()
+    assert np.array_equal(after["0.pooled"], (local_sums + ColumnSums.from_table(others)).pooled_statistics())
+    assert after["0.pooled"][0].tolist() == [local_sums.columns[0][0] + 40] * 2
     assert (columns_to_report(base), columns_to_report(model)) == (2, 0)
 
 
@@ -54,7 +54,7 @@ def test_aggregator_writes_pooled_column_statistics_into_model(pair: Pair) -> No
 )
 def test_invalid_column_sums_are_rejected(pair: Pair, content: bytes) -> None:
     pair.counts = content
-    assert "sums" in pair.deliver(pair.keep(serialize({}, ()))).rejection
+    assert "sums" in pair.deliver(pair.save_update(serialize({}, ()))).rejection
 
 
 def test_statistics_round_envelopes_have_equal_length(pair: Pair) -> None:
@@ -64,8 +64,8 @@ def test_statistics_round_envelopes_have_equal_length(pair: Pair) -> None:
         (ColumnSums.from_table(np.full((999, 2), -1e17, np.float32)), 10**12),
     ):
         pair.counts = counts.encode()
-        kept = pair.keep(serialize({}, ()), samples)
-        sealed = pair.participant.seal_update(kept.update_id, pair.announcement, pair.token_key, "float32")
+        pending = pair.save_update(serialize({}, ()), samples)
+        sealed = pair.participant.seal_update(pending.update_id, pair.announcement, pair.token_key, "float32")
         assert isinstance(sealed, EnvelopeMessage)
         lengths.add(len(sealed.envelope))
     assert len(lengths) == 1

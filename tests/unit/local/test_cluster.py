@@ -15,23 +15,23 @@ from appliance.local.cluster import NodeProcess
 def test_sigint_during_start_is_deferred_until_process_is_tracked(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    begun: list[subprocess.Popen[bytes]] = []
+    started: list[subprocess.Popen[bytes]] = []
 
     def interrupted(*_: object, **__: object) -> subprocess.Popen[bytes]:
-        begun.append(subprocess.Popen(["sleep", "60"]))
+        started.append(subprocess.Popen(["sleep", "60"]))
         signal.raise_signal(signal.SIGINT)  # the process exists, but the caller has no handle to it yet
-        return begun[0]
+        return started[0]
 
     fake = SimpleNamespace(Popen=interrupted, DEVNULL=subprocess.DEVNULL)
     monkeypatch.setattr(cluster, "subprocess", fake)
     node = NodeProcess(tmp_path / "node.toml", cast(Any, None))
     # SIGINT may be ignored if the tests run in the background.
-    before = signal.signal(signal.SIGINT, signal.default_int_handler)
+    previous_handler = signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
         with pytest.raises(KeyboardInterrupt):
             node.start()
-        assert node.process is begun[0]
+        assert node.process is started[0]
     finally:
-        signal.signal(signal.SIGINT, before)
-        begun[0].kill()
-        begun[0].wait()
+        signal.signal(signal.SIGINT, previous_handler)
+        started[0].kill()
+        started[0].wait()

@@ -41,10 +41,10 @@ class Node:
 
     def status(self) -> Status | None:
         peers: dict[str, Any] = {peer: "down" if peer in self.down else "up" for peer in PEERS - {self.name}}
-        known = None if self.version is None else ModelView(self.version, DIGEST, 0.9, 0.1)
+        model = None if self.version is None else ModelView(self.version, DIGEST, 0.9, 0.1)
         training = {"update": self.update, "progress": self.progress}
         status = msgspec.structs.replace(
-            STATUS, node=self.name, leader=self.leader, peers=peers, model=known, **training
+            STATUS, node=self.name, leader=self.leader, peers=peers, model=model, **training
         )
         return status if self.responds else None
 
@@ -65,8 +65,8 @@ def test_wait_until_timeout_names_condition() -> None:
 
 
 def test_wait_until_returns_first_truthy_value() -> None:
-    found = iter([None, 0, 7])
-    assert wait_until(lambda: next(found), "seven", interval_s=0.0) == 7
+    values = iter([None, 0, 7])
+    assert wait_until(lambda: next(values), "seven", interval_s=0.0) == 7
 
 
 def test_agreed_leader_requires_all_nodes_up_and_following() -> None:
@@ -98,33 +98,33 @@ def safety(monkeypatch: pytest.MonkeyPatch) -> SafetyChecker:
     return SafetyChecker()
 
 
-def _look(safety: SafetyChecker, *nodes: Node) -> list[str]:
+def _check(safety: SafetyChecker, *nodes: Node) -> list[str]:
     safety.check(cast(Any, nodes))
     return safety.violations
 
 
 def test_most_complete_lineage_prefers_length_then_evaluated_models() -> None:
-    long, judged, short = [entry(0), entry(1)], [entry(0), entry(1, accuracy=0.9)], [entry(0, accuracy=0.8)]
-    assert most_complete_lineage([long, judged, short]) is judged
+    long, evaluated, short = [entry(0), entry(1)], [entry(0), entry(1, accuracy=0.9)], [entry(0, accuracy=0.8)]
+    assert most_complete_lineage([long, evaluated, short]) is evaluated
     assert most_complete_lineage([short, long]) is long
 
 
 def test_lineages_of_different_length_are_not_violation(safety: SafetyChecker) -> None:
     short, long = [entry(0)], [entry(0), entry(1)]
-    assert _look(safety, Node("a", models=short), Node("b", models=long), Node("c", responds=False)) == []
-    assert _look(safety, Node("b", models=long), Node("a", models=short)) == []
+    assert _check(safety, Node("a", models=short), Node("b", models=long), Node("c", responds=False)) == []
+    assert _check(safety, Node("b", models=long), Node("a", models=short)) == []
 
 
 def test_fork_is_detected_across_separate_checks(safety: SafetyChecker) -> None:
-    assert _look(safety, Node("a", models=[entry(0), entry(1)])) == []
-    (problem,) = _look(safety, Node("b", models=[entry(0), entry(1, digest=compute_digest(b"other"))]))
+    assert _check(safety, Node("a", models=[entry(0), entry(1)])) == []
+    (problem,) = _check(safety, Node("b", models=[entry(0), entry(1, digest=compute_digest(b"other"))]))
     assert problem.startswith("the lineage of b forks")
 
 
 def test_two_leaders_in_one_term_are_reported_once(safety: SafetyChecker) -> None:
-    def led(who: str, term: int) -> RoleChange:
-        return RoleChange(1.0, term, who, "candidate", "leader")
+    def led(name: str, term: int) -> RoleChange:
+        return RoleChange(1.0, term, name, "candidate", "leader")
 
     nodes = Node("a", elections=[led("a", 1), led("b", 2)]), Node("b", elections=[led("b", 2), led("c", 2)])
-    assert _look(safety, *nodes) == ["b reports multiple leaders in term 2: ['b', 'c']"]
-    assert len(_look(safety, *nodes)) == 1
+    assert _check(safety, *nodes) == ["b reports multiple leaders in term 2: ['b', 'c']"]
+    assert len(_check(safety, *nodes)) == 1

@@ -27,14 +27,14 @@ OPTIONS: dict[str, object] = {
 
 def test_class_weighted_study_detects_rare_class(tmp_path: Path) -> None:
     """A model that always predicts benign has 90% accuracy but no recall, so the test checks F1."""
-    found = load_breast_cancer()
-    ill, well = np.flatnonzero(found.target == 0)[:40], np.flatnonzero(found.target == 1)
-    places = [list(found.feature_names).index(name) for name in COLUMNS]
+    dataset = load_breast_cancer()
+    malignant, benign = np.flatnonzero(dataset.target == 0)[:40], np.flatnonzero(dataset.target == 1)
+    indices = [list(dataset.feature_names).index(name) for name in COLUMNS]
     with (tmp_path / "patients.csv").open("w", newline="") as file:
         table = csv.writer(file)
         table.writerow([*COLUMNS, "diagnosis"])
-        for row in np.random.default_rng(0).permutation([*ill, *well]):
-            table.writerow([*found.data[row][places], "benign" if found.target[row] else "malignant"])
+        for row in np.random.default_rng(0).permutation([*malignant, *benign]):
+            table.writerow([*dataset.data[row][indices], "benign" if dataset.target[row] else "malignant"])
     study = Study("tumours", task=TaskSettings("tabular", "patients", options=OPTIONS), training=Training(seed=4))
     sites = [Data("table", tmp_path / "patients.csv", shard=shard, shards=3) for shard in range(3)]
     with joblib.parallel_config("threading"):
@@ -47,14 +47,14 @@ def test_class_weighted_study_detects_rare_class(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(("exchange", "weight"), [("sealed", 479), ("sum", 384)])
 def test_update_weights_match_those_of_real_cluster(tmp_path: Path, exchange: ExchangeName, weight: int) -> None:
-    made: list[mock.Mock] = []
+    strategies: list[mock.Mock] = []
 
-    def watched(*arguments: Any) -> mock.Mock:
-        made.append(mock.Mock(wraps=create_strategy(*arguments)))
-        return made[-1]
+    def spy(*arguments: Any) -> mock.Mock:
+        strategies.append(mock.Mock(wraps=create_strategy(*arguments)))
+        return strategies[-1]
 
     study = Study("digits", privacy=Privacy(exchange))
-    with joblib.parallel_config("threading"), mock.patch.object(simulation, "create_strategy", watched):
+    with joblib.parallel_config("threading"), mock.patch.object(simulation, "create_strategy", spy):
         run = Simulation(study, [Data(shard=shard, shards=3) for shard in range(3)], tmp_path)
         list(run.run(1, Aggregation()))
-    assert [call.args[1] for call in made[0].add.call_args_list] == [weight] * 3
+    assert [call.args[1] for call in strategies[0].add.call_args_list] == [weight] * 3

@@ -6,19 +6,19 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.mesh.loopback_cluster import Town
-from tests.unit.mesh.raw_connections import Wire
+from tests.unit.mesh.loopback_cluster import LoopbackCluster
+from tests.unit.mesh.raw_connections import RawConnection
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Town:
-    return Town(tmp_path)
+def cluster(tmp_path: Path) -> LoopbackCluster:
+    return LoopbackCluster(tmp_path)
 
 
 @pytest.fixture
-async def connections() -> AsyncIterator[list[Wire]]:
+async def connections() -> AsyncIterator[list[RawConnection]]:
     """A list of connections that are closed when the test ends."""
-    opened: list[Wire] = []
+    opened: list[RawConnection] = []
     yield opened
     for connection in opened:
         connection.close()

@@ -15,8 +15,8 @@ from appliance.protocol.messages import MeshMessage, ResignRequest
 from tests.ports import free_ports
 from tests.unit.pki.identities import write_identity
 
-LIMIT = 4 * 1024 * 1024
-BOUND_S = 20.0
+MAX_MESSAGE_BYTES = 4 * 1024 * 1024
+TIMEOUT_S = 20.0
 
 
 class Inbox:
@@ -32,25 +32,25 @@ class Inbox:
         self.messages.append((peer, message))
         self._changed.set()
 
-    async def holds(self, count: int) -> list[tuple[str, MeshMessage]]:
-        async with asyncio.timeout(BOUND_S):
+    async def wait_for(self, count: int) -> list[tuple[str, MeshMessage]]:
+        async with asyncio.timeout(TIMEOUT_S):
             while len(self.messages) < count:
                 self._changed.clear()
                 await self._changed.wait()
         return self.messages
 
 
-class Town:
+class LoopbackCluster:
     """A CA and members on free ports. Creates their identities and meshes."""
 
-    def __init__(self, folder: Path, names: tuple[str, ...] = ("node0", "node1", "node2")) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, names: tuple[str, ...] = ("node0", "node1", "node2")) -> None:
+        self.directory = directory
         self.authority = Authority.create("test")
         self.members = {name: Member(host="127.0.0.1", mesh_port=free_ports()) for name in names}
         self.inboxes = {name: Inbox() for name in names}
 
     def identity(self, name: str, authority: Authority | None = None) -> NodeIdentity:
-        return NodeIdentity.load(write_identity(self.folder, authority or self.authority, name), name)
+        return NodeIdentity.load(write_identity(self.directory, authority or self.authority, name), name)
 
     def mesh(
         self,
@@ -63,7 +63,7 @@ class Town:
             name,
             self.members,
             identity or self.identity(name),
-            max_message_bytes=LIMIT,
+            max_message_bytes=MAX_MESSAGE_BYTES,
             on_message=self.inboxes[name],
             wants=wants,
             spool=spool,
@@ -82,6 +82,6 @@ class Town:
 
 async def until(condition: Callable[[], bool]) -> None:
     """Wait for a condition, with a timeout."""
-    async with asyncio.timeout(BOUND_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while not condition():  # noqa: ASYNC110 - there is no event to wait on, and the wait is bounded
             await asyncio.sleep(0.005)

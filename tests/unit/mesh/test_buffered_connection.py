@@ -5,19 +5,19 @@ import asyncio
 from appliance.mesh.relay import BufferedConnection
 
 
-class Pausing(asyncio.Transport):
+class FakeTransport(asyncio.Transport):
     """A transport that records whether reading is paused."""
 
-    reads = True
+    reading = True
 
     def pause_reading(self) -> None:
-        self.reads = False
+        self.reading = False
 
 
 async def test_data_received_before_connection_made_is_buffered() -> None:
     """With TLS inside TLS, the peer's first bytes can arrive together with the end of the handshake."""
-    held, transport = BufferedConnection(), Pausing()
-    held.data_received(bytes(100_000))
-    held.connection_made(transport)
-    assert not transport.reads
-    assert await held.read_exactly(100_000) == bytes(100_000)
+    connection, transport = BufferedConnection(), FakeTransport()
+    connection.data_received(bytes(100_000))
+    connection.connection_made(transport)
+    assert not transport.reading
+    assert await connection.read_exactly(100_000) == bytes(100_000)

@@ -27,11 +27,11 @@ async def test_drained_waits_until_last_message_is_processed() -> None:
     waiter = asyncio.create_task(queue.drained())
     await asyncio.sleep(0)
     assert not waiter.done(), "the message is dequeued but not yet sent"
-    taker = asyncio.create_task(queue.get())
+    consumer = asyncio.create_task(queue.get())
     async with asyncio.timeout(5):
         await waiter
     queue.put(OutboundMessage({}, (b"2",)))
-    assert (await taker).parts == (b"2",)
+    assert (await consumer).parts == (b"2",)
 
 
 def test_throttle_allows_each_key_once_per_interval() -> None:

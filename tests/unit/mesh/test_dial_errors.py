@@ -10,7 +10,7 @@ from appliance.common.errors import RemoteError
 from appliance.mesh.dialer import describe_connection_error
 
 
-def _foreign() -> ssl.SSLCertVerificationError:
+def _unknown_issuer_error() -> ssl.SSLCertVerificationError:
     error = ssl.SSLCertVerificationError("certificate verify failed")
     error.verify_message = "unable to get local issuer certificate"
     return error
@@ -23,7 +23,7 @@ def _foreign() -> ssl.SSLCertVerificationError:
         (OSError("Multiple exceptions: [Errno 113] Connect call failed, [Errno 101] Connect"), "no route to host"),
         (TimeoutError(), "connection timed out"),
         (socket.gaierror(socket.EAI_NONAME, "Name or service not known"), "the name b.example can't be resolved"),
-        (_foreign(), "its certificate was not issued to b "),
+        (_unknown_issuer_error(), "its certificate was not issued to b "),
         (ssl.SSLError(1, "[SSL: TLSV1_ALERT_UNKNOWN_CA] tlsv1 alert"), "it does not trust the CA"),
         (ssl.SSLError(1, "[SSL: SSLV3_ALERT_CERTIFICATE_REVOKED]"), "it rejects this node's certificate as revoked"),
         (ConnectionResetError(errno.ECONNRESET, "reset"), "the connection broke ([Errno 104] reset); it may be reject"),

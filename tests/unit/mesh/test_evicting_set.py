@@ -7,46 +7,46 @@ from appliance.mesh.limits import EvictingSet
 
 
 def test_full_group_evicts_its_oldest_item() -> None:
-    room: EvictingSet[str] = EvictingSet(per_group=2)
-    assert room.add("a1", "a") == room.add("b1", "b") == room.add("a2", "a") == []
-    assert room.add("a3", "a") == ["a1"]
-    assert list(room) == ["b1", "a2", "a3"]
+    items: EvictingSet[str] = EvictingSet(per_group=2)
+    assert items.add("a1", "a") == items.add("b1", "b") == items.add("a2", "a") == []
+    assert items.add("a3", "a") == ["a1"]
+    assert list(items) == ["b1", "a2", "a3"]
 
 
 def test_full_set_evicts_oldest_item_overall() -> None:
-    room: EvictingSet[str] = EvictingSet(per_group=2, total=3)
+    items: EvictingSet[str] = EvictingSet(per_group=2, total=3)
     for name in ("a1", "b1", "a2"):
-        room.add(name, name[0])
-    assert room.add("c1", "c") == ["a1"]
-    assert list(room) == ["b1", "a2", "c1"]
+        items.add(name, name[0])
+    assert items.add("c1", "c") == ["a1"]
+    assert list(items) == ["b1", "a2", "c1"]
 
 
 def test_full_group_does_not_evict_from_other_groups() -> None:
-    room: EvictingSet[str] = EvictingSet(per_group=2, total=3)
+    items: EvictingSet[str] = EvictingSet(per_group=2, total=3)
     for name in ("b1", "a1", "a2"):
-        room.add(name, name[0])
-    assert room.add("a3", "a") == ["a1"]
-    assert list(room) == ["b1", "a2", "a3"]
+        items.add(name, name[0])
+    assert items.add("a3", "a") == ["a1"]
+    assert list(items) == ["b1", "a2", "a3"]
 
 
 def test_eviction_counts_sizes_and_oversized_item_evicts_all_others() -> None:
-    room: EvictingSet[str] = EvictingSet(per_group=10)
-    room.add("first", "a", 4)
-    room.add("second", "a", 4)
-    assert room.add("third", "a", 5) == ["first"]
-    assert room.add("greatest", "a", 99) == ["second", "third"]
-    assert list(room) == ["greatest"]
+    items: EvictingSet[str] = EvictingSet(per_group=10)
+    items.add("first", "a", 4)
+    items.add("second", "a", 4)
+    assert items.add("third", "a", 5) == ["first"]
+    assert items.add("greatest", "a", 99) == ["second", "third"]
+    assert list(items) == ["greatest"]
 
 
 def test_add_and_discard_are_idempotent() -> None:
-    room: EvictingSet[str] = EvictingSet(per_group=2)
-    room.add("a1", "a")
-    room.add("a1", "a")
-    room.add("a2", "a")
-    assert len(room) == 2
-    room.discard("a1")
-    room.discard("a1")
-    assert room.add("a3", "a") == []
+    items: EvictingSet[str] = EvictingSet(per_group=2)
+    items.add("a1", "a")
+    items.add("a1", "a")
+    items.add("a2", "a")
+    assert len(items) == 2
+    items.discard("a1")
+    items.discard("a1")
+    assert items.add("a3", "a") == []
 
 
 @given(
@@ -57,27 +57,27 @@ def test_add_and_discard_are_idempotent() -> None:
 def test_limits_hold_and_eviction_is_minimal(
     operations: list[tuple[int, int, int, bool]], per_group: int | None, total: int | None
 ) -> None:
-    room: EvictingSet[int] = EvictingSet(per_group=per_group, total=total)
-    inside: dict[int, tuple[int, int]] = {}
-    for guest, group, size, goes in operations:
-        if goes:
-            room.discard(guest)
-            inside.pop(guest, None)
+    items: EvictingSet[int] = EvictingSet(per_group=per_group, total=total)
+    expected: dict[int, tuple[int, int]] = {}
+    for item, group, size, is_discard in operations:
+        if is_discard:
+            items.discard(item)
+            expected.pop(item, None)
             continue
-        inside.pop(guest, None)
-        before = dict(inside)
-        shown_out = room.add(guest, group, size)
-        for gone in shown_out:
-            del inside[gone]
-        inside[guest] = group, size
-        assert list(room) == list(inside)
-        sizes = [held for _, held in inside.values()]
-        of_group = [held for other, held in inside.values() if other == group]
-        assert per_group is None or sum(of_group) <= per_group
+        expected.pop(item, None)
+        before = dict(expected)
+        evicted = items.add(item, group, size)
+        for evicted_item in evicted:
+            del expected[evicted_item]
+        expected[item] = group, size
+        assert list(items) == list(expected)
+        sizes = [item_size for _, item_size in expected.values()]
+        group_sizes = [item_size for other, item_size in expected.values() if other == group]
+        assert per_group is None or sum(group_sizes) <= per_group
         assert total is None or sum(sizes) <= total
         # Eviction is minimal: keeping the last evicted item would exceed a limit.
-        if shown_out:
-            last_group, last_size = before[shown_out[-1]]
-            breaks_group = per_group is not None and last_group == group and sum(of_group) + last_size > per_group
+        if evicted:
+            last_group, last_size = before[evicted[-1]]
+            breaks_group = per_group is not None and last_group == group and sum(group_sizes) + last_size > per_group
             breaks_total = total is not None and sum(sizes) + last_size > total
             assert breaks_group or breaks_total

@@ -13,10 +13,10 @@ from appliance.protocol.messages import (
     SignedStatement,
     encode,
 )
-from tests.unit.mesh.loopback_cluster import Town
+from tests.unit.mesh.loopback_cluster import LoopbackCluster
 
 KEY_ID = bytes(32)
-ENVELOPE = memoryview(Town.envelope(b"content"))
+ENVELOPE = memoryview(LoopbackCluster.envelope(b"content"))
 STATEMENT = encode(LeaderKeyAnnouncement("demo", "node0", 7, KEY_ID, bytes(300)))
 
 

@@ -22,34 +22,34 @@ from appliance.protocol.messages import (
     SnapshotReply,
     encode,
 )
-from tests.unit.mesh.loopback_cluster import BOUND_S, LIMIT, Town, until
-from tests.unit.mesh.raw_connections import Wire, connect, dribble, port, request, said
+from tests.unit.mesh.loopback_cluster import MAX_MESSAGE_BYTES, TIMEOUT_S, LoopbackCluster, until
+from tests.unit.mesh.raw_connections import RawConnection, connect, count_logged, port, request, send_slowly
 
 # --- members ---------------------------------------------------------------------------------------------------------
 
 
 async def test_member_over_connection_limit_loses_oldest_connections(
-    cluster: Town, connections: list[Wire], caplog: pytest.LogCaptureFixture
+    cluster: LoopbackCluster, connections: list[RawConnection], caplog: pytest.LogCaptureFixture
 ) -> None:
     tls = cluster.identity("node1").client_context()
     async with cluster.mesh("node0"), cluster.mesh("node2") as other:
         other.send("node0", ResignRequest(0))
-        await cluster.inboxes["node0"].holds(1)
+        await cluster.inboxes["node0"].wait_for(1)
         for _ in range(6):
             connections.append(await connect(port(cluster), tls))
             connections[-1].writer.write(request(encode(ResignRequest(1))))
-            assert b" 204 " in await connections[-1].answer()
+            assert b" 204 " in await connections[-1].read_status()
         for connection in connections[:2]:
-            await connection.ended()
+            await connection.wait_closed()
         assert all(connection.is_open for connection in connections[2:])
         other.send("node0", ResignRequest(2))
-        await cluster.inboxes["node0"].holds(8)
+        await cluster.inboxes["node0"].wait_for(8)
         assert not other.unreachable
-    assert said(caplog, "node1: has too many connections") == 1
+    assert count_logged(caplog, "node1: has too many connections") == 1
 
 
 async def test_slow_request_headers_time_out(
-    cluster: Town, connections: list[Wire], monkeypatch: pytest.MonkeyPatch
+    cluster: LoopbackCluster, connections: list[RawConnection], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The timeout also applies after a valid request on the same connection."""
     monkeypatch.setattr(listener, "_KEEPALIVE_TIMEOUT_S", 0.6)
@@ -58,16 +58,21 @@ async def test_slow_request_headers_time_out(
         connection = await connect(port(cluster), tls)
         connections.append(connection)
         connection.writer.write(request(encode(ResignRequest(1))))
-        assert b" 204 " in await connection.answer()
-        dribbles = asyncio.create_task(dribble(connection, b"POST /v1/messages HTTP/1.1\r\n" + b"A: b\r\n" * 1000))
+        assert b" 204 " in await connection.read_status()
+        slow_sender = asyncio.create_task(
+            send_slowly(connection, b"POST /v1/messages HTTP/1.1\r\n" + b"A: b\r\n" * 1000)
+        )
         start = time.monotonic()
-        await connection.ended()
+        await connection.wait_closed()
         assert time.monotonic() - start < 5.0
-        await dribbles
+        await slow_sender
 
 
 async def test_slow_request_body_times_out(
-    cluster: Town, connections: list[Wire], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    cluster: LoopbackCluster,
+    connections: list[RawConnection],
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     monkeypatch.setattr(client, "_RESPONSE_TIMEOUT_S", 0.4)
     tls = cluster.identity("node1").client_context()
@@ -75,31 +80,33 @@ async def test_slow_request_body_times_out(
         connection = await connect(port(cluster), tls)
         connections.append(connection)
         connection.writer.write(request(b"", 100_000))
-        dribbles = asyncio.create_task(dribble(connection, encode(SnapshotReply(1, bytes(90_000)))))
-        assert b" 408 " in await connection.answer()
-        await connection.ended()
-        await dribbles
-    assert said(caplog, "node1: sent a message too slowly") == 1
+        slow_sender = asyncio.create_task(send_slowly(connection, encode(SnapshotReply(1, bytes(90_000)))))
+        assert b" 408 " in await connection.read_status()
+        await connection.wait_closed()
+        await slow_sender
+    assert count_logged(caplog, "node1: sent a message too slowly") == 1
 
 
-async def test_concurrent_bodies_from_one_member_share_size_limit(cluster: Town, connections: list[Wire]) -> None:
+async def test_concurrent_bodies_from_one_member_share_size_limit(
+    cluster: LoopbackCluster, connections: list[RawConnection]
+) -> None:
     """The older of two bodies is aborted, on the assumption that its sender has started over."""
     tls = cluster.identity("node1").client_context()
-    message = encode(SnapshotReply(1, bytes(LIMIT // 2 + 1000)))
+    message = encode(SnapshotReply(1, bytes(MAX_MESSAGE_BYTES // 2 + 1000)))
     async with cluster.mesh("node0"):
         for _ in range(2):
             connection = await connect(port(cluster), tls)
             connections.append(connection)
             connection.writer.write(request(message[:1000], len(message), kind=SnapshotReply))
             await connection.writer.drain()
-        await connections[0].ended()
+        await connections[0].wait_closed()
         connections[1].writer.write(message[1000:])
-        assert b" 204 " in await connections[1].answer()
+        assert b" 204 " in await connections[1].read_status()
         assert len(cluster.inboxes["node0"].messages) == 1
 
 
 async def test_pipelined_requests_use_bounded_memory(
-    cluster: Town, connections: list[Wire], monkeypatch: pytest.MonkeyPatch
+    cluster: LoopbackCluster, connections: list[RawConnection], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A client may pipeline requests. The server stops reading while they are queued."""
     monkeypatch.setattr(server, "compute_rate_limits", lambda *_: RateLimits(0.01, 1.0, 1e9, 1e9))
@@ -121,7 +128,10 @@ async def test_pipelined_requests_use_bounded_memory(
 
 
 async def test_peer_over_message_rate_is_delayed_then_temporarily_banned(
-    cluster: Town, connections: list[Wire], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    cluster: LoopbackCluster,
+    connections: list[RawConnection],
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     monkeypatch.setattr(server, "compute_rate_limits", lambda *_: RateLimits(20.0, 20.0, 1e9, 1e9))
     monkeypatch.setattr("appliance.mesh.limits.GRACE_PERIOD_S", 0.5)
@@ -130,55 +140,55 @@ async def test_peer_over_message_rate_is_delayed_then_temporarily_banned(
     async with cluster.mesh("node0") as node, cluster.mesh("node2") as other:
         connection = await connect(port(cluster), tls)
         connections.append(connection)
-        answers: list[bytes] = []
+        statuses: list[bytes] = []
         start = time.monotonic()
-        while not answers or b" 204 " in answers[-1]:
+        while not statuses or b" 204 " in statuses[-1]:
             connection.writer.write(request(encode(ResignRequest(1))))
-            answers.append(await connection.answer())
-        spent = time.monotonic() - start
-        assert b" 429 " in answers[-1]
-        assert spent > 0.5
-        assert 20 < len(answers) < 30 + 20 * spent
+            statuses.append(await connection.read_status())
+        elapsed = time.monotonic() - start
+        assert b" 429 " in statuses[-1]
+        assert elapsed > 0.5
+        assert 20 < len(statuses) < 30 + 20 * elapsed
         assert node.throttled["node1"] > 0
-        await connection.ended()
+        await connection.wait_closed()
         other.send("node0", ResignRequest(2))
-        await cluster.inboxes["node0"].holds(len(answers))
+        await cluster.inboxes["node0"].wait_for(len(statuses))
         assert node.throttled.get("node2", 0) == 0
 
-        async def heard_again() -> bool:
-            again = await connect(port(cluster), tls)
-            connections.append(again)
-            again.writer.write(request(encode(ResignRequest(3))))
-            return b" 204 " in await again.answer()
+        async def is_accepted_again() -> bool:
+            retry = await connect(port(cluster), tls)
+            connections.append(retry)
+            retry.writer.write(request(encode(ResignRequest(3))))
+            return b" 204 " in await retry.read_status()
 
-        async with asyncio.timeout(BOUND_S):
-            while not await heard_again():  # noqa: ASYNC110 - there is no event to wait on
+        async with asyncio.timeout(TIMEOUT_S):
+            while not await is_accepted_again():  # noqa: ASYNC110 - there is no event to wait on
                 await asyncio.sleep(0.05)
-    assert said(caplog, "node1: exceeds its rate limit") == 1
-    assert said(caplog, "node1: keeps exceeding its rate limit") == 1
+    assert count_logged(caplog, "node1: exceeds its rate limit") == 1
+    assert count_logged(caplog, "node1: keeps exceeding its rate limit") == 1
 
 
 async def test_rejected_messages_count_toward_byte_rate_limit(
-    cluster: Town, connections: list[Wire], monkeypatch: pytest.MonkeyPatch
+    cluster: LoopbackCluster, connections: list[RawConnection], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(server, "compute_rate_limits", lambda *_: RateLimits(1e6, 1e6, 4e6, 4e6))
     tls = cluster.identity("node1").client_context()
-    rubbish = request(b"\x81\xa4type\xa7Rubbish" + bytes(1_000_000), kind=SnapshotReply)
+    garbage = request(b"\x81\xa4type\xa7Rubbish" + bytes(1_000_000), kind=SnapshotReply)
     async with cluster.mesh("node0"):
         connection = await connect(port(cluster), tls)
         connections.append(connection)
         start = time.monotonic()
         for _ in range(8):
-            connection.writer.write(rubbish)
-            assert b" 400 " in await connection.answer()
+            connection.writer.write(garbage)
+            assert b" 400 " in await connection.read_status()
         assert time.monotonic() - start > 0.9
 
 
 async def test_malformed_http_is_logged_once_without_traceback(
-    cluster: Town, connections: list[Wire], caplog: pytest.LogCaptureFixture
+    cluster: LoopbackCluster, connections: list[RawConnection], caplog: pytest.LogCaptureFixture
 ) -> None:
     tls = cluster.identity("node1").client_context()
-    rubbish = [
+    garbage = [
         bytes(range(256)) * 10,
         b"POST /v1/messages HTTP/1.1\r\nA: " + b"x" * 100_000,
         b"POST /v1/messages HTTP/1.1\r\n" + b"A: b\r\n" * 1000 + b"\r\n",
@@ -189,18 +199,20 @@ async def test_malformed_http_is_logged_once_without_traceback(
         request(b"", path="/elsewhere"),
     ]
     async with cluster.mesh("node0"):
-        for content in rubbish * 2:
+        for content in garbage * 2:
             connection = await connect(port(cluster), tls)
             connections.append(connection)
             connection.writer.write(content)
-            assert (await connection.answer())[9:10] in {b"4", b""}
-            await connection.ended()
-    assert said(caplog, "node1: sent a malformed HTTP request") == 1
+            assert (await connection.read_status())[9:10] in {b"4", b""}
+            await connection.wait_closed()
+    assert count_logged(caplog, "node1: sent a malformed HTTP request") == 1
     assert not any(record.exc_info or record.levelno >= logging.ERROR for record in caplog.records)
     assert cluster.inboxes["node0"].messages == []
 
 
-async def test_internal_error_is_logged_once_with_traceback(cluster: Town, caplog: pytest.LogCaptureFixture) -> None:
+async def test_internal_error_is_logged_once_with_traceback(
+    cluster: LoopbackCluster, caplog: pytest.LogCaptureFixture
+) -> None:
     def fails(*_: object) -> str | None:
         raise ZeroDivisionError
 
@@ -214,23 +226,25 @@ async def test_internal_error_is_logged_once_with_traceback(cluster: Town, caplo
 # --- filtering by headers --------------------------------------------------------------------------------------------
 
 
-async def _post(cluster: Town, label: MessageHeaders, message: MeshMessage) -> int:
+async def _post(cluster: LoopbackCluster, headers: MessageHeaders, message: MeshMessage) -> int:
     """Post a message from node1 to node0 with arbitrary headers, and return the response status."""
     tls = cluster.identity("node1").client_context()
     async with aiohttp.ClientSession() as session:
-        what: Any = {"data": encode(message), "headers": label.headers, "ssl": tls, "server_hostname": "node0"}
-        async with session.post(cluster.url("node0"), **what) as answer:
-            return answer.status
+        options: Any = {"data": encode(message), "headers": headers.headers, "ssl": tls, "server_hostname": "node0"}
+        async with session.post(cluster.url("node0"), **options) as response:
+            return response.status
 
 
-async def test_unwanted_message_is_dropped_based_on_headers(cluster: Town, caplog: pytest.LogCaptureFixture) -> None:
-    asked: list[tuple[str, MessageHeaders]] = []
+async def test_unwanted_message_is_dropped_based_on_headers(
+    cluster: LoopbackCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    filter_calls: list[tuple[str, MessageHeaders]] = []
 
-    def wants(peer: str, label: MessageHeaders) -> str | None:
-        asked.append((peer, label))
-        if label.term == 3:
+    def wants(peer: str, headers: MessageHeaders) -> str | None:
+        filter_calls.append((peer, headers))
+        if headers.term == 3:
             raise RemoteError("the term is too old")
-        return "belongs to another term" if label.term == 1 else None
+        return "belongs to another term" if headers.term == 1 else None
 
     def signed(term: int) -> SignedStatement:
         statement = LeaderKeyAnnouncement("test", "node1", term, bytes(32), bytes(256))
@@ -239,29 +253,31 @@ async def test_unwanted_message_is_dropped_based_on_headers(cluster: Town, caplo
     async with cluster.mesh("node0", wants=wants):
         for term, status in ((1, 204), (2, 204), (3, 400), (2, 204)):
             assert await _post(cluster, build_headers(signed(term)), signed(term)) == status
-        assert await cluster.inboxes["node0"].holds(2) == [("node1", signed(2))] * 2
-    assert asked == [("node1", MessageHeaders("Signed", term=term)) for term in (1, 2, 3, 2)]
-    assert said(caplog, "node1: the term is too old") == 1
-    assert said(caplog, "belongs to another term") == 0
+        assert await cluster.inboxes["node0"].wait_for(2) == [("node1", signed(2))] * 2
+    assert filter_calls == [("node1", MessageHeaders("Signed", term=term)) for term in (1, 2, 3, 2)]
+    assert count_logged(caplog, "node1: the term is too old") == 1
+    assert count_logged(caplog, "belongs to another term") == 0
 
 
-async def test_rejects_message_that_does_not_match_its_headers(cluster: Town, caplog: pytest.LogCaptureFixture) -> None:
-    sealed = EnvelopeMessage(memoryview(Town.envelope(b"content")))
+async def test_rejects_message_that_does_not_match_its_headers(
+    cluster: LoopbackCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    sealed = EnvelopeMessage(memoryview(LoopbackCluster.envelope(b"content")))
     async with cluster.mesh("node0"):
-        for label in (
+        for headers in (
             MessageHeaders("Sealed"),
             MessageHeaders("Sealed", key_id=b"1" * 32),
             MessageHeaders("HandedOn", key_id=bytes(32)),
         ):
-            assert await _post(cluster, label, sealed) == 400
+            assert await _post(cluster, headers, sealed) == 400
         assert await _post(cluster, MessageHeaders("Sealed", key_id=bytes(32)), sealed) == 204
         assert (
             await _post(cluster, MessageHeaders("ResignWanted"), SnapshotReply(1, bytes(MAX_SMALL_MESSAGE_BYTES)))
             == 400
         )
     assert cluster.inboxes["node0"].messages == [("node1", sealed)]
-    assert said(caplog, "does not match its HTTP headers") == 1
-    assert said(caplog, "too large for its type") == 1
+    assert count_logged(caplog, "does not match its HTTP headers") == 1
+    assert count_logged(caplog, "too large for its type") == 1
 
 
 # --- outbound messages -----------------------------------------------------------------------------------------------
@@ -269,50 +285,50 @@ async def test_rejects_message_that_does_not_match_its_headers(cluster: Town, ca
 
 @pytest.mark.parametrize("reads", [False, True])
 async def test_unresponsive_peer_does_not_affect_other_peers(
-    cluster: Town, monkeypatch: pytest.MonkeyPatch, reads: bool
+    cluster: LoopbackCluster, monkeypatch: pytest.MonkeyPatch, reads: bool
 ) -> None:
     """The peer never responds, and reads slowly or not at all. The request times out."""
     monkeypatch.setattr(client, "_RESPONSE_TIMEOUT_S", 0.3)
     monkeypatch.setattr(client, "MIN_BYTES_PER_S", 2 * 1024 * 1024)
-    begun, over = asyncio.Event(), asyncio.Event()
+    started, finished = asyncio.Event(), asyncio.Event()
     served: set[asyncio.Task[None] | None] = set()
 
     async def slow(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         served.add(asyncio.current_task())
-        begun.set()
+        started.set()
         with contextlib.suppress(OSError, TimeoutError):
-            while reads and not over.is_set():
+            while reads and not finished.is_set():
                 await reader.read(1)
                 await asyncio.sleep(0.05)  # deliberately slow
-        await over.wait()
+        await finished.wait()
         writer.transport.abort()
         served.discard(asyncio.current_task())
 
     peer = cluster.members["node1"]
     context = cluster.identity("node1").server_context()
     slow_server = await asyncio.start_server(slow, peer.host, peer.mesh_port, ssl=context, limit=1000)
-    message = SnapshotReply(1, bytes(LIMIT - 100))
+    message = SnapshotReply(1, bytes(MAX_MESSAGE_BYTES - 100))
     async with slow_server, cluster.mesh("node0") as sender, cluster.mesh("node2"):
         sender.send("node1", message)
-        async with asyncio.timeout(BOUND_S):
-            await begun.wait()
+        async with asyncio.timeout(TIMEOUT_S):
+            await started.wait()
         start = time.monotonic()
         for _ in range(8):
             sender.broadcast(message)
             await sender._clients["node2"].drained()
-        await cluster.inboxes["node2"].holds(8)
+        await cluster.inboxes["node2"].wait_for(8)
         assert not sender.unreachable or set(sender.unreachable) == {"node1"}
         assert sender.lost["node2"] == 0
         await until(lambda: sender.unreachable.get("node1") == "it did not respond in time")
         assert time.monotonic() - start < 10
         # One message is in flight, one is queued, and the others were dropped.
         assert sender._clients["node1"].dropped >= 1
-        over.set()
+        finished.set()
         await until(lambda: not served)
 
 
 async def test_sender_backs_off_after_rate_limit_rejection(
-    cluster: Town, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    cluster: LoopbackCluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Otherwise each message would cost both sides a new connection, only to be rejected again."""
     monkeypatch.setattr(server, "compute_rate_limits", lambda *_: RateLimits(5.0, 5.0, 1e9, 1e9))

@@ -12,12 +12,12 @@ from appliance.common.clock import system_clock
 from appliance.mesh import listener, server
 from appliance.pki.authority import Authority
 from appliance.protocol.messages import ResignRequest, encode
-from tests.unit.mesh.loopback_cluster import LIMIT, Town, until
-from tests.unit.mesh.raw_connections import Wire, connect, dribble, port, request, said
+from tests.unit.mesh.loopback_cluster import MAX_MESSAGE_BYTES, LoopbackCluster, until
+from tests.unit.mesh.raw_connections import RawConnection, connect, count_logged, port, request, send_slowly
 
 
 async def test_unauthenticated_connections_are_capped_and_oldest_evicted(
-    cluster: Town, connections: list[Wire], caplog: pytest.LogCaptureFixture
+    cluster: LoopbackCluster, connections: list[RawConnection], caplog: pytest.LogCaptureFixture
 ) -> None:
     async with cluster.mesh("node0"), cluster.mesh("node1") as honest:
         for number in range(300):
@@ -27,11 +27,13 @@ async def test_unauthenticated_connections_are_capped_and_oldest_evicted(
         assert all(connection.is_open for connection in connections[-20:])
         # A new connection that authenticates is still accepted.
         honest.send("node0", ResignRequest(1))
-        await cluster.inboxes["node0"].holds(1)
-    assert said(caplog, "unauthenticated clients (latest: 127.0.1.") == 1
+        await cluster.inboxes["node0"].wait_for(1)
+    assert count_logged(caplog, "unauthenticated clients (latest: 127.0.1.") == 1
 
 
-async def test_unauthenticated_connections_have_lower_cap_per_address(cluster: Town, connections: list[Wire]) -> None:
+async def test_unauthenticated_connections_have_lower_cap_per_address(
+    cluster: LoopbackCluster, connections: list[RawConnection]
+) -> None:
     async with cluster.mesh("node0"):
         for _ in range(40):
             connections.append(await connect(port(cluster)))
@@ -40,92 +42,95 @@ async def test_unauthenticated_connections_have_lower_cap_per_address(cluster: T
 
 
 async def test_incomplete_handshake_times_out(
-    cluster: Town, connections: list[Wire], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    cluster: LoopbackCluster,
+    connections: list[RawConnection],
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     """Covers both silent clients and one that sends a byte at a time."""
     monkeypatch.setattr(listener, "AUTH_TIMEOUT_S", 0.4)
     async with cluster.mesh("node0"):
         start = time.monotonic()
         connections += [await connect(port(cluster)) for _ in range(5)]
-        dribbles = asyncio.create_task(dribble(connections[0], b"\x16\x03\x01\x02\x00\x01" + bytes(500)))
+        slow_sender = asyncio.create_task(send_slowly(connections[0], b"\x16\x03\x01\x02\x00\x01" + bytes(500)))
         for connection in connections:
-            await connection.ended()
+            await connection.wait_closed()
         assert time.monotonic() - start < 5.0
-        await dribbles
-    assert said(caplog, "no member certificate within 0.4 s") == 1
+        await slow_sender
+    assert count_logged(caplog, "no member certificate within 0.4 s") == 1
 
 
 async def test_non_member_with_certificate_from_cluster_ca_stays_unauthenticated(
-    cluster: Town, connections: list[Wire], monkeypatch: pytest.MonkeyPatch
+    cluster: LoopbackCluster, connections: list[RawConnection], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A request is answered with 403. An idle connection is closed after the authentication timeout."""
     monkeypatch.setattr(listener, "AUTH_TIMEOUT_S", 0.5)
-    guest = cluster.identity("guest").client_context()
+    non_member = cluster.identity("guest").client_context()
     async with cluster.mesh("node0"):
-        asks = await connect(port(cluster), guest)
-        waits = await connect(port(cluster), guest)
-        connections += [asks, waits]
-        asks.writer.write(request(encode(ResignRequest(1))))
-        assert b" 403 " in await asks.answer()
+        requesting = await connect(port(cluster), non_member)
+        idle = await connect(port(cluster), non_member)
+        connections += [requesting, idle]
+        requesting.writer.write(request(encode(ResignRequest(1))))
+        assert b" 403 " in await requesting.read_status()
         for connection in connections:
-            await connection.ended()
+            await connection.wait_closed()
     assert cluster.inboxes["node0"].messages == []
 
 
 async def test_connection_attempts_are_rate_limited_per_address(
-    cluster: Town, connections: list[Wire], caplog: pytest.LogCaptureFixture
+    cluster: LoopbackCluster, connections: list[RawConnection], caplog: pytest.LogCaptureFixture
 ) -> None:
     async with cluster.mesh("node0"), cluster.mesh("node1") as honest:
         for _ in range(100):
             connection = await connect(port(cluster))
             connections.append(connection)
             connection.close()
-        await until(lambda: said(caplog, "too many connection attempts") == 1)
+        await until(lambda: count_logged(caplog, "too many connection attempts") == 1)
         honest.send("node0", ResignRequest(1))  # from another address
-        await cluster.inboxes["node0"].holds(1)
+        await cluster.inboxes["node0"].wait_for(1)
 
 
 async def test_descriptor_exhaustion_is_logged_and_accept_is_retried(
-    cluster: Town, connections: list[Wire], caplog: pytest.LogCaptureFixture
+    cluster: LoopbackCluster, connections: list[RawConnection], caplog: pytest.LogCaptureFixture
 ) -> None:
     tls = cluster.identity("node1").client_context()
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     async with cluster.mesh("node0"):
-        caller = socket.socket()
-        caller.setblocking(False)
-        taken = [socket.socket() for _ in range(3)]
+        client = socket.socket()
+        client.setblocking(False)
+        placeholders = [socket.socket() for _ in range(3)]
         try:
             with contextlib.suppress(OSError):
-                resource.setrlimit(resource.RLIMIT_NOFILE, (taken[0].fileno(), hard))
-            await asyncio.get_running_loop().sock_connect(caller, ("127.0.0.1", port(cluster)))
-            await until(lambda: said(caplog, "can't accept connections: Too many open files") == 1)
-            spent, start = time.process_time(), time.monotonic()
+                resource.setrlimit(resource.RLIMIT_NOFILE, (placeholders[0].fileno(), hard))
+            await asyncio.get_running_loop().sock_connect(client, ("127.0.0.1", port(cluster)))
+            await until(lambda: count_logged(caplog, "can't accept connections: Too many open files") == 1)
+            cpu_start, start = time.process_time(), time.monotonic()
             await until(lambda: time.monotonic() - start > 0.4)
-            assert time.process_time() - spent < 0.3, "the accept loop is busy-waiting"
+            assert time.process_time() - cpu_start < 0.3, "the accept loop is busy-waiting"
         finally:
             resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
-            for holder in taken:
-                holder.close()
-        reader, writer = await asyncio.open_connection(sock=caller, ssl=tls, server_hostname="node0")
-        connections.append(Wire(reader, writer))
+            for placeholder in placeholders:
+                placeholder.close()
+        reader, writer = await asyncio.open_connection(sock=client, ssl=tls, server_hostname="node0")
+        connections.append(RawConnection(reader, writer))
         writer.write(request(encode(ResignRequest(1))))
-        assert b" 204 " in await connections[0].answer()
-    assert said(caplog, "can't accept connections") == 1
+        assert b" 204 " in await connections[0].read_status()
+    assert count_logged(caplog, "can't accept connections") == 1
 
 
-async def test_only_new_connections_use_updated_tls_context(cluster: Town) -> None:
+async def test_only_new_connections_use_updated_tls_context(cluster: LoopbackCluster) -> None:
     foreign = cluster.identity("node0", Authority.create("test")).server_context()
-    node = server.Server(cluster.members, LIMIT, cluster.inboxes["node0"], system_clock)
+    node = server.Server(cluster.members, MAX_MESSAGE_BYTES, cluster.inboxes["node0"], system_clock)
     await node.start("node0", "127.0.0.1", port(cluster), cluster.identity("node0").server_context())
     try:
         async with cluster.mesh("node1") as old, cluster.mesh("node2") as new:
             old.send("node0", ResignRequest(1))
-            await cluster.inboxes["node0"].holds(1)
+            await cluster.inboxes["node0"].wait_for(1)
             node.set_tls(foreign)
             new.send("node0", ResignRequest(2))
             await until(lambda: new.lost["node0"] == 1)
             old.send("node0", ResignRequest(3))  # on its old connection
-            assert (await cluster.inboxes["node0"].holds(2))[1] == ("node1", ResignRequest(3))
+            assert (await cluster.inboxes["node0"].wait_for(2))[1] == ("node1", ResignRequest(3))
     finally:
         await node.stop()
 
@@ -144,12 +149,12 @@ def test_rate_limit_key_is_ipv4_address_or_ipv6_prefix(one: str, other: str, sam
     assert (listener._rate_limit_key(one) == listener._rate_limit_key(other)) is same
 
 
-async def test_server_listens_on_resolved_host_name(cluster: Town) -> None:
-    node = server.Server(cluster.members, LIMIT, cluster.inboxes["node0"], system_clock)
+async def test_server_listens_on_resolved_host_name(cluster: LoopbackCluster) -> None:
+    node = server.Server(cluster.members, MAX_MESSAGE_BYTES, cluster.inboxes["node0"], system_clock)
     await node.start("node0", "localhost", port(cluster), cluster.identity("node0").server_context())
     try:
         async with cluster.mesh("node1") as sender:
             sender.send("node0", ResignRequest(1))
-            await cluster.inboxes["node0"].holds(1)
+            await cluster.inboxes["node0"].wait_for(1)
     finally:
         await node.stop()

@@ -11,9 +11,9 @@ from appliance.mesh import server
 from appliance.mesh.server import BodyBuffer, Spool
 from appliance.protocol.messages import EnvelopeMessage, RelayedEnvelope, ResignRequest
 from appliance.storage.temp_files import SpoolFile
-from tests.unit.mesh.loopback_cluster import Town, until
+from tests.unit.mesh.loopback_cluster import LoopbackCluster, until
 
-LONG = 64 * 1024
+THRESHOLD = 64 * 1024
 
 
 class Buffer(bytearray):
@@ -22,58 +22,58 @@ class Buffer(bytearray):
 
 @pytest.fixture(autouse=True)
 def _low_spool_threshold(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(server, "SPOOL_THRESHOLD_BYTES", LONG)
+    monkeypatch.setattr(server, "SPOOL_THRESHOLD_BYTES", THRESHOLD)
 
 
-def spool_in(folder: Path) -> Spool:
-    return lambda: SpoolFile(folder)
+def spool_in(directory: Path) -> Spool:
+    return lambda: SpoolFile(directory)
 
 
-def mapped(folder: Path) -> int:
+def count_mapped_files(directory: Path) -> int:
     """Return the number of files in a directory that this process has memory-mapped."""
-    return sum(str(folder) in line for line in Path("/proc/self/maps").read_text().splitlines())
+    return sum(str(directory) in line for line in Path("/proc/self/maps").read_text().splitlines())
 
 
-@pytest.mark.parametrize(("length", "files"), [(1, 0), (LONG - 1, 0), (LONG, 1), (3 * LONG, 1)])
+@pytest.mark.parametrize(("length", "files"), [(1, 0), (THRESHOLD - 1, 0), (THRESHOLD, 1), (3 * THRESHOLD, 1)])
 async def test_large_body_is_spooled_to_file_and_small_body_stays_in_memory(
     tmp_path: Path, length: int, files: int
 ) -> None:
     content = bytes(number % 251 for number in range(length))
-    arriving = BodyBuffer(length, spool_in(tmp_path))
+    body = BodyBuffer(length, spool_in(tmp_path))
     for start in range(0, length, 1000):
-        await arriving.write(content[start : start + 1000])
-    held = arriving.content()
-    assert held == content
-    assert mapped(tmp_path) == files
-    del arriving, held
-    assert mapped(tmp_path) == 0
+        await body.write(content[start : start + 1000])
+    view = body.content()
+    assert view == content
+    assert count_mapped_files(tmp_path) == files
+    del body, view
+    assert count_mapped_files(tmp_path) == 0
 
 
 async def test_large_body_stays_in_memory_without_spool(tmp_path: Path) -> None:
-    arriving = BodyBuffer(LONG, None)
-    await arriving.write(bytes(LONG))
-    assert arriving.content() == bytes(LONG)
-    assert mapped(tmp_path) == 0
+    body = BodyBuffer(THRESHOLD, None)
+    await body.write(bytes(THRESHOLD))
+    assert body.content() == bytes(THRESHOLD)
+    assert count_mapped_files(tmp_path) == 0
 
 
-async def test_spool_file_is_released_with_its_message(cluster: Town, tmp_path: Path) -> None:
-    folder = tmp_path / "arriving"
-    folder.mkdir()
-    envelope = bytes(number % 251 for number in range(3 * LONG))
-    async with cluster.mesh("node0", spool=spool_in(folder)), cluster.mesh("node1") as sender:
+async def test_spool_file_is_released_with_its_message(cluster: LoopbackCluster, tmp_path: Path) -> None:
+    directory = tmp_path / "arriving"
+    directory.mkdir()
+    envelope = bytes(number % 251 for number in range(3 * THRESHOLD))
+    async with cluster.mesh("node0", spool=spool_in(directory)), cluster.mesh("node1") as sender:
         for kind in (EnvelopeMessage, RelayedEnvelope):
             sender.send("node0", kind(memoryview(cluster.envelope(envelope))))
-        inbox = await cluster.inboxes["node0"].holds(2)
+        inbox = await cluster.inboxes["node0"].wait_for(2)
         assert [message for _, message in inbox] == [
             kind(memoryview(cluster.envelope(envelope))) for kind in (EnvelopeMessage, RelayedEnvelope)
         ]
-        assert mapped(folder) == 2
+        assert count_mapped_files(directory) == 2
         inbox.clear()
-        await until(lambda: mapped(folder) == 0)
+        await until(lambda: count_mapped_files(directory) == 0)
 
 
 async def test_full_disk_at_receiver_is_logged_and_reported_to_sender(
-    cluster: Town, caplog: pytest.LogCaptureFixture
+    cluster: LoopbackCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     class Full:
         def write(self, _: bytes) -> None:
@@ -84,20 +84,22 @@ async def test_full_disk_at_receiver_is_logged_and_reported_to_sender(
 
     undelivered: list[int] = []
     async with cluster.mesh("node0", spool=Full), cluster.mesh("node1") as sender:
-        sender.send("node0", EnvelopeMessage(memoryview(cluster.envelope(bytes(LONG)))), lambda: undelivered.append(1))
+        sender.send(
+            "node0", EnvelopeMessage(memoryview(cluster.envelope(bytes(THRESHOLD)))), lambda: undelivered.append(1)
+        )
         await until(lambda: undelivered == [1])
         assert sender.unreachable == {"node0": "it has no space left for a message of this size"}
         sender.send("node0", ResignRequest(1))
-        assert await cluster.inboxes["node0"].holds(1) == [("node1", ResignRequest(1))]
+        assert await cluster.inboxes["node0"].wait_for(1) == [("node1", ResignRequest(1))]
     assert "this node: can't write to /state" in caplog.text
 
 
-async def test_client_releases_message_after_sending(cluster: Town) -> None:
+async def test_client_releases_message_after_sending(cluster: LoopbackCluster) -> None:
     """The next message to a peer may come an hour later, and this one may be as large as a model."""
     async with cluster.mesh("node0"), cluster.mesh("node1") as sender:
-        buffer = Buffer(cluster.envelope(bytes(LONG)))
-        held = weakref.ref(buffer)
+        buffer = Buffer(cluster.envelope(bytes(THRESHOLD)))
+        reference = weakref.ref(buffer)
         sender.send("node0", EnvelopeMessage(memoryview(buffer)))
         del buffer
-        await cluster.inboxes["node0"].holds(1)
-        await until(lambda: held() is None)
+        await cluster.inboxes["node0"].wait_for(1)
+        await until(lambda: reference() is None)

@@ -26,8 +26,8 @@ FRAMES = [(FrameKind.HELLO, b"hello"), (FrameKind.KEEPALIVE, b""), (FrameKind.CO
 @pytest.mark.parametrize("size", [1, 3, 7, 1000, len(STREAM)])
 def test_frames_are_reassembled_from_any_chunk_size(size: int) -> None:
     reader = FrameReader()
-    parts = [STREAM[at : at + size] for at in range(0, len(STREAM), size)]
-    assert [found for part in parts for found in reader.feed(part)] == FRAMES
+    parts = [STREAM[offset : offset + size] for offset in range(0, len(STREAM), size)]
+    assert [frame for part in parts for frame in reader.feed(part)] == FRAMES
 
 
 def test_frame_size_limit_is_exact() -> None:

@@ -24,13 +24,13 @@ from appliance.raft.messages import Entry
 from appliance.raft.ready import Role
 from appliance.rounds import actions as do
 from appliance.rounds.aggregator_state import AggregationResult, AggregatorPhase
-from tests.unit.rounds.entries import FIRST, model
+from tests.unit.rounds.entries import INITIAL_MODEL, model
 from tests.unit.rounds.entries import STUDY as ANY_STUDY
 
 START = Monotonic(100.0)
 STUDY = replace(ANY_STUDY, rounds=Rounds(deadline_s=8.0, interval_s=0.0), aggregation=Aggregation(most_drop=1.0))
 DROPPED = model(3, "dropped")
-WATCHFUL = replace(STUDY, aggregation=Aggregation(most_drop=0.1))
+AUTO_ROLLBACK_STUDY = replace(STUDY, aggregation=Aggregation(most_drop=0.1))
 
 
 def new_core(
@@ -39,9 +39,9 @@ def new_core(
     term: int = 0,
     stored: frozenset[Digest] = frozenset(),
     period_s: float = 40.0,
-    joins: bool = False,
+    is_joining: bool = False,
     models: Models = Models(),  # noqa: B008 - frozen
-    accepts_all: bool = False,
+    auto_approve: bool = False,
     study: Study | None = STUDY,
 ) -> NodeCore:
     """Return a new core for node0. ``study`` is started, and approved by all members."""
@@ -55,23 +55,25 @@ def new_core(
         pending_update=None,
         stored=stored,
         now=START,
-        is_joining=joins,
+        is_joining=is_joining,
         models=models,
-        auto_approve=accepts_all,
+        auto_approve=auto_approve,
     )
     if study is not None:
-        core.on_entries_committed([ask(StartStudy(study, FIRST), "node0")], START)
+        core.on_entries_committed([change_entry(StartStudy(study, INITIAL_MODEL), "node0")], START)
         approval = SetApproval(study.name, study.digest, approves=True)
-        core.on_entries_committed([ask(approval, f"node{index}") for index in range(1, members)], START)
+        core.on_entries_committed([change_entry(approval, f"node{index}") for index in range(1, members)], START)
     return core
 
 
-_numbers = itertools.count()
+_request_ids = itertools.count()
 
 
-def ask(change: Change, by: NodeName = "node1") -> Entry:
+def change_entry(change: Change, by: NodeName = "node1") -> Entry:
     """Return the log entry for a change that a node requested."""
-    return Entry(1, 1, "data", msgspec.msgpack.encode(CommittedChange(next(_numbers).to_bytes(16), by, 0.0, change)))
+    return Entry(
+        1, 1, "data", msgspec.msgpack.encode(CommittedChange(next(_request_ids).to_bytes(16), by, 0.0, change))
+    )
 
 
 def first_entry(term: int) -> Entry:
@@ -95,12 +97,12 @@ def follow(core: NodeCore, leader: NodeName = "node1", term: int = 1) -> None:
     core.on_role_changed(Role.FOLLOWER, term, leader, START)
 
 
-def opened(actions: list[do.Action]) -> list[tuple[Round, Digest]]:
+def opened_rounds(actions: list[do.Action]) -> list[tuple[Round, Digest]]:
     """Return the round number and base model of each round that the actions open."""
     return [(action.plan.round, action.plan.base) for action in actions if isinstance(action, sealed.StartCollecting)]
 
 
-def removed(actions: list[do.Action]) -> set[Digest]:
+def removed_models(actions: list[do.Action]) -> set[Digest]:
     """Return the models that the actions remove."""
     return {digest for action in actions if isinstance(action, do.RemoveModels) for digest in action.digests}
 
@@ -133,11 +135,11 @@ def statements(leader: NodeName, term: int) -> list[LeaderStatement]:
     ]
 
 
-def leading_from(core: NodeCore, newest: int, judged: Metrics | None = None) -> None:
+def lead_after_round(core: NodeCore, newest: int, metrics: Metrics | None = None) -> None:
     """Commit the models up to round ``newest``, then make node0 lead term 2 with the next round open."""
     for round_ in range(newest + 1):
         core.on_model_stored(model(round_).digest, START)
-        core.on_entries_committed([commit(model(round_, judged=judged))], START)
+        core.on_entries_committed([commit(model(round_, judged=metrics))], START)
     lead(core, 2)
     core.aggregator.on_key_ready(2, bytes(32), bytes(256), START)
     assert core.aggregator.phase is AggregatorPhase.COLLECTING
@@ -147,6 +149,6 @@ def close_round(core: NodeCore, accuracy: float, proposed: GlobalModel = DROPPED
     """Make the leader of term 2 aggregate round 3, in which the base model is evaluated at ``accuracy``."""
     core.aggregator.on_collector_event(sealed.TokenKeyCreated(bytes(256)), START, for_round=(2, 3))
     core.aggregator.on_collector_event(UpdateDecrypted(1, bytes(16), bytes(32), 3, model(2).digest, 10, ""), START)
-    made = AggregationResult(proposed.digest, Metrics(accuracy, 1.0, 10))
-    core.on_model_stored(made.digest, START)
-    return list(core.aggregator.on_aggregated(2, 3, made, START))
+    result = AggregationResult(proposed.digest, Metrics(accuracy, 1.0, 10))
+    core.on_model_stored(result.digest, START)
+    return list(core.aggregator.on_aggregated(2, 3, result, START))

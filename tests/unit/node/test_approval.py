@@ -9,27 +9,31 @@ from appliance.protocol.messages import LeaderKeyAnnouncement, Participation, Ro
 from appliance.protocol.requests import SetApproval, StartStudy
 from appliance.rounds import actions as do
 from appliance.rounds.participant_state import ParticipantPhase
-from tests.unit.node.cores import START, STUDY, ask, commit, follow, lead, new_core, opened
-from tests.unit.rounds.entries import FIRST, model
+from tests.unit.node.cores import START, STUDY, change_entry, commit, follow, lead, new_core, opened_rounds
+from tests.unit.rounds.entries import INITIAL_MODEL, model
 
 APPROVED, REFUSED = (SetApproval(STUDY.name, STUDY.digest, approves) for approves in (True, False))
 ABSENT = Participation(term=1, round=1, absence="approval")
 
 
-def _core(*decisions: SetApproval, accepts_all: bool = False) -> NodeCore:
+def _core(*decisions: SetApproval, auto_approve: bool = False) -> NodeCore:
     """Return node0's core as a follower of node1, with its operator's ``decisions`` committed."""
-    core = new_core(study=None, stored=frozenset({FIRST.digest}), accepts_all=accepts_all)
+    core = new_core(study=None, stored=frozenset({INITIAL_MODEL.digest}), auto_approve=auto_approve)
     follow(core)
-    others = [ask(StartStudy(STUDY, FIRST), "node1"), ask(APPROVED, "node2")]
-    core.on_entries_committed([*others, *(ask(decision, "node0") for decision in decisions), commit(model(0))], START)
+    others = [change_entry(StartStudy(STUDY, INITIAL_MODEL), "node1"), change_entry(APPROVED, "node2")]
+    core.on_entries_committed(
+        [*others, *(change_entry(decision, "node0") for decision in decisions), commit(model(0))], START
+    )
     return core
 
 
-def _open(core: NodeCore) -> list[do.Action]:
+def _announce_round(core: NodeCore) -> list[do.Action]:
     core.on_leader_statement(LeaderKeyAnnouncement("c", "node1", 1, bytes(32), bytes(256)), START, with_body=False)
     sealed = SealingParameters(bytes(256), deliver=True, encoding="float32")
-    opening = RoundAnnouncement("c", "node1", 1, 1, 0, FIRST.digest, "digits", bytes(32), 0, 3, 2, 8.0, sealed)
-    return core.on_leader_statement(opening, START, with_body=False)
+    announcement = RoundAnnouncement(
+        "c", "node1", 1, 1, 0, INITIAL_MODEL.digest, "digits", bytes(32), 0, 3, 2, 8.0, sealed
+    )
+    return core.on_leader_statement(announcement, START, with_body=False)
 
 
 def _trains(actions: list[do.Action]) -> bool:
@@ -39,7 +43,7 @@ def _trains(actions: list[do.Action]) -> bool:
 @pytest.mark.parametrize(("decisions", "has"), [([], "has not approved"), ([APPROVED, REFUSED], "has refused")])
 def test_site_without_approval_is_excluded_and_reports_reason(decisions: list[SetApproval], has: str) -> None:
     core = _core(*decisions)
-    actions = _open(core)
+    actions = _announce_round(core)
     assert do.SendToLeader("node1", ABSENT) in actions
     assert not any(isinstance(action, do.Train | sealed.RequestToken) for action in actions)
     assert core.participant.phase is ParticipantPhase.EXCLUDED
@@ -48,51 +52,53 @@ def test_site_without_approval_is_excluded_and_reports_reason(decisions: list[Se
 
 def test_site_starts_training_when_approval_commits() -> None:
     core = _core()
-    _open(core)
-    assert _trains(core.on_entries_committed([ask(APPROVED, "node0")], START))
+    _announce_round(core)
+    assert _trains(core.on_entries_committed([change_entry(APPROVED, "node0")], START))
 
 
 def test_training_stops_when_approval_is_withdrawn() -> None:
     core = _core(APPROVED)
-    assert _trains(_open(core))
-    actions = core.on_entries_committed([ask(REFUSED, "node0")], START)
+    assert _trains(_announce_round(core))
+    actions = core.on_entries_committed([change_entry(REFUSED, "node0")], START)
     assert do.StopTraining() in actions
     core.participant.on_training_stopped(START)
-    assert not _trains(_open(core))
+    assert not _trains(_announce_round(core))
 
 
 def test_refusal_is_restored_from_snapshot() -> None:
-    core = new_core(study=None, stored=frozenset({FIRST.digest}))
+    core = new_core(study=None, stored=frozenset({INITIAL_MODEL.digest}))
     core.restore(_core(REFUSED).snapshot(), START)
     follow(core)
-    assert do.SendToLeader("node1", ABSENT) in _open(core)
+    assert do.SendToLeader("node1", ABSENT) in _announce_round(core)
 
 
 def test_site_that_refused_study_can_still_aggregate() -> None:
     """Aggregation needs no approval, because the leader reads no local data."""
     core = _core(REFUSED)
     lead(core, 2)
-    assert opened([*core.aggregator.on_key_ready(2, bytes(32), bytes(256), START)]) == [(1, FIRST.digest)]
+    assert opened_rounds([*core.aggregator.on_key_ready(2, bytes(32), bytes(256), START)]) == [
+        (1, INITIAL_MODEL.digest)
+    ]
 
 
 # --- auto-approval (studies.accept = "all") ---------------------------------------------------------------------------
 
 
-def _asked(core: NodeCore, now: Monotonic = START) -> list[do.SubmitRequest]:
+def _submitted_requests(core: NodeCore, now: Monotonic = START) -> list[do.SubmitRequest]:
     return [action for action in core.tick(now) if isinstance(action, do.SubmitRequest)]
 
 
 def test_auto_approval_submits_request_to_leader() -> None:
-    assert _asked(_core()) == []
-    core = _core(accepts_all=True)
-    [asked] = _asked(core)
-    assert asked.change == APPROVED
-    core.on_entries_committed([ask(asked.change, "node0")], START)
-    assert _asked(core, Monotonic(START + 100.0)) == []
-    assert _trains(_open(core))
+    assert _submitted_requests(_core()) == []
+    core = _core(auto_approve=True)
+    [request] = _submitted_requests(core)
+    assert request.change == APPROVED
+    core.on_entries_committed([change_entry(request.change, "node0")], START)
+    assert _submitted_requests(core, Monotonic(START + 100.0)) == []
+    assert _trains(_announce_round(core))
 
 
 def test_auto_approval_waits_for_leader() -> None:
-    core = _core(accepts_all=True)
+    core = _core(auto_approve=True)
     core.on_role_changed(core.role, 2, None, START)
-    assert _asked(core) == []
+    assert _submitted_requests(core) == []

@@ -26,30 +26,30 @@ from tests.unit.node.cores import START, STUDY, commit, follow, new_core
 from tests.unit.rounds.entries import model
 
 FIVE = tuple(f"node{number}" for number in range(5))
-SUMMED = replace(STUDY, privacy=Privacy("sum"), delivery=Delivery())
-ROSTER = Cohort("c", "node1", 1, "digits", SUMMED.digest, 1, 1, model(0).digest, FIVE, FIVE, FIVE)
-SUM = compute_digest(b"the masked sum")
-LOCKED = MaskedSum("digits", 1, 1, "node1", model(0).digest, ROSTER.id, SUM, FIVE, FIVE, 5)
-OPENING = RoundAnnouncement("c", "node1", 1, 1, 0, model(0).digest, "digits", bytes(32), 0, 5, 3, 8.0, None)
+SECAGG_STUDY = replace(STUDY, privacy=Privacy("sum"), delivery=Delivery())
+COHORT = Cohort("c", "node1", 1, "digits", SECAGG_STUDY.digest, 1, 1, model(0).digest, FIVE, FIVE, FIVE)
+SUM_DIGEST = compute_digest(b"the masked sum")
+MASKED_SUM = MaskedSum("digits", 1, 1, "node1", model(0).digest, COHORT.id, SUM_DIGEST, FIVE, FIVE, 5)
+ANNOUNCEMENT = RoundAnnouncement("c", "node1", 1, 1, 0, model(0).digest, "digits", bytes(32), 0, 5, 3, 8.0, None)
 
 
-def member(study: Study = SUMMED) -> NodeCore:
+def trained_member(study: Study = SECAGG_STUDY) -> NodeCore:
     """Return node0, which has trained for round 1."""
     core = new_core(members=5, study=study)
     follow(core)
     core.on_entries_committed([commit(model(0, updates=0))], START)
     core.on_leader_statement(LeaderKeyAnnouncement("c", "node1", 1, bytes(32), bytes(256)), START, with_body=False)
-    core.on_leader_statement(OPENING, START, with_body=False)
+    core.on_leader_statement(ANNOUNCEMENT, START, with_body=False)
     core.participant.on_trained(FinishedUpdate(bytes(16), "digits", 1, model(0).digest), START)
     return core
 
 
-def lock(core: NodeCore, locked: MaskedSum = LOCKED) -> None:
-    core.on_entries_committed([Entry(1, 1, "data", msgspec.msgpack.encode(locked))], START)
+def commit_sum(core: NodeCore, masked_sum: MaskedSum = MASKED_SUM) -> None:
+    core.on_entries_committed([Entry(1, 1, "data", msgspec.msgpack.encode(masked_sum))], START)
 
 
 def test_valid_cohort_is_accepted() -> None:
-    assert member().validate_cohort(ROSTER) is None
+    assert trained_member().validate_cohort(COHORT) is None
 
 
 @pytest.mark.parametrize(
@@ -69,103 +69,105 @@ def test_valid_cohort_is_accepted() -> None:
     ],
 )
 def test_invalid_cohort_is_rejected_with_reason(changes: dict[str, object], problem: str) -> None:
-    assert problem in (member().validate_cohort(replace(ROSTER, **changes)) or "")
+    assert problem in (trained_member().validate_cohort(replace(COHORT, **changes)) or "")
 
 
 def test_partial_cohort_is_rejected_if_quorum_is_all_sites() -> None:
     """Otherwise the difference between two sums would reveal the omitted site's update to the leader."""
-    needs_all = replace(SUMMED, rounds=replace(SUMMED.rounds, quorum=5))
-    assert member().validate_cohort(replace(ROSTER, members=FIVE[:4])) is None
-    whole = replace(ROSTER, study_digest=needs_all.digest)
-    assert "too few" in (member(needs_all).validate_cohort(replace(whole, members=FIVE[:4])) or "")
-    assert member(needs_all).validate_cohort(whole) is None
+    needs_all = replace(SECAGG_STUDY, rounds=replace(SECAGG_STUDY.rounds, quorum=5))
+    assert trained_member().validate_cohort(replace(COHORT, members=FIVE[:4])) is None
+    full_cohort = replace(COHORT, study_digest=needs_all.digest)
+    assert "too few" in (trained_member(needs_all).validate_cohort(replace(full_cohort, members=FIVE[:4])) or "")
+    assert trained_member(needs_all).validate_cohort(full_cohort) is None
 
 
 def test_cohort_of_future_round_is_undecided() -> None:
-    assert member().validate_cohort(replace(ROSTER, round=2)) == ""
+    assert trained_member().validate_cohort(replace(COHORT, round=2)) == ""
 
 
 def test_new_cohort_is_rejected_once_masked_sum_is_committed() -> None:
-    core = member()
-    lock(core)
-    assert "its round" in (core.validate_cohort(replace(ROSTER, attempt=2)) or "")
+    core = trained_member()
+    commit_sum(core)
+    assert "its round" in (core.validate_cohort(replace(COHORT, attempt=2)) or "")
 
 
 def test_second_masked_sum_of_round_is_ignored() -> None:
-    core = member()
-    lock(core)
-    lock(core, replace(LOCKED, roster=bytes(32)))
-    assert core.studies.masked_sum == LOCKED
+    core = trained_member()
+    commit_sum(core)
+    commit_sum(core, replace(MASKED_SUM, roster=bytes(32)))
+    assert core.studies.masked_sum == MASKED_SUM
 
 
 def test_node_without_update_rejects_cohort_membership() -> None:
-    core = member()
+    core = trained_member()
     core.participant.on_update_lost(bytes(16), "damaged", START)
-    assert "no finished update" in (core.validate_cohort(ROSTER) or "")
-    assert core.validate_cohort(replace(ROSTER, members=FIVE[1:])) is None, "it can still be a share holder"
+    assert "no finished update" in (core.validate_cohort(COHORT) or "")
+    assert core.validate_cohort(replace(COHORT, members=FIVE[1:])) is None, "it can still be a share holder"
 
 
 def test_sealed_announcement_is_rejected_for_secagg_study() -> None:
-    core = member()
+    core = trained_member()
     sealed = SealingParameters(bytes(256), deliver=True, encoding="float32")
     with pytest.raises(RemoteError, match=r"exchange does not match .* digits"):
-        core.on_leader_statement(replace(OPENING, sealed=sealed), START, with_body=False)
+        core.on_leader_statement(replace(ANNOUNCEMENT, sealed=sealed), START, with_body=False)
 
 
 def test_model_is_ignored_without_matching_masked_sum() -> None:
-    core = member()
+    core = trained_member()
     core.on_entries_committed([commit(model(1))], START)
     assert core.studies.next_round == 1, "a model without a masked sum is ignored"
-    lock(core)
+    commit_sum(core)
     core.on_entries_committed([commit(model(1, roster=bytes(32)))], START)
     assert core.studies.next_round == 1, "a model from another cohort's sum is ignored"
-    core.on_entries_committed([commit(model(1, roster=ROSTER.id))], START)
+    core.on_entries_committed([commit(model(1, roster=COHORT.id))], START)
     assert core.studies.next_round == 2
 
 
 def test_node_acknowledges_only_model_that_it_unmasked() -> None:
-    core = member()
-    lock(core)
+    core = trained_member()
+    commit_sum(core)
     own, other = model(1).digest, model(1, "another").digest
     core.participant.on_sum_unmasked(own, START)
     core.on_model_stored(own, START)
     core.on_model_stored(other, START)
-    lie = core.on_leader_statement(ModelProposal("c", "node1", 1, 1, 1, other, "opened"), START, with_body=False)
-    assert [action.level for action in lie if isinstance(action, LogMessage)] == ["error"]
-    assert not any(isinstance(action, SendToLeader) for action in lie)
-    truth = core.on_leader_statement(ModelProposal("c", "node1", 1, 1, 1, own, "opened"), START, with_body=False)
-    assert SendToLeader("node1", ModelStoredAck(1, 1, own)) in truth
+    on_wrong_model = core.on_leader_statement(
+        ModelProposal("c", "node1", 1, 1, 1, other, "opened"), START, with_body=False
+    )
+    assert [action.level for action in on_wrong_model if isinstance(action, LogMessage)] == ["error"]
+    assert not any(isinstance(action, SendToLeader) for action in on_wrong_model)
+    on_own_model = core.on_leader_statement(ModelProposal("c", "node1", 1, 1, 1, own, "opened"), START, with_body=False)
+    assert SendToLeader("node1", ModelStoredAck(1, 1, own)) in on_own_model
 
 
 def test_second_sum_on_same_base_requires_same_cohort() -> None:
-    core = member()
-    lock(core)
-    back = replace(model(1), digest=model(0).digest, rolled_back_to=0, updates=0, samples=0)
-    core.on_entries_committed([commit(back)], START)
-    again = replace(ROSTER, round=2)
-    assert "different set of sites" in (core.validate_cohort(replace(again, members=FIVE[:4])) or "")
-    lock(core, replace(LOCKED, round=2, members=FIVE[:4]))
+    core = trained_member()
+    commit_sum(core)
+    rollback = replace(model(1), digest=model(0).digest, rolled_back_to=0, updates=0, samples=0)
+    core.on_entries_committed([commit(rollback)], START)
+    next_cohort = replace(COHORT, round=2)
+    assert "different set of sites" in (core.validate_cohort(replace(next_cohort, members=FIVE[:4])) or "")
+    commit_sum(core, replace(MASKED_SUM, round=2, members=FIVE[:4]))
     assert core.studies.masked_sum is None
-    lock(core, replace(LOCKED, round=2))
+    commit_sum(core, replace(MASKED_SUM, round=2))
     assert core.studies.masked_sum is not None
     assert Studies.decode(core.studies.encode()).by_name["digits"].cohorts == {model(0).digest: FIVE}
 
 
 def test_earlier_model_is_accepted_again_only_as_rollback() -> None:
-    core = member()
+    core = trained_member()
     for round_, base in ((1, 0), (2, 1)):
-        locked = replace(LOCKED, round=round_, base=model(base).digest)
-        lock(core, locked)
-        core.on_entries_committed([commit(model(round_, roster=ROSTER.id))], START)
-    lock(core, replace(LOCKED, round=3, base=model(2).digest))
-    core.on_entries_committed([commit(replace(model(3, roster=ROSTER.id), digest=model(1).digest))], START)
+        masked_sum = replace(MASKED_SUM, round=round_, base=model(base).digest)
+        commit_sum(core, masked_sum)
+        core.on_entries_committed([commit(model(round_, roster=COHORT.id))], START)
+    commit_sum(core, replace(MASKED_SUM, round=3, base=model(2).digest))
+    core.on_entries_committed([commit(replace(model(3, roster=COHORT.id), digest=model(1).digest))], START)
     assert core.studies.next_round == 3
-    back = replace(model(3), digest=model(1).digest, rolled_back_to=1, updates=0, samples=0)
-    core.on_entries_committed([commit(back)], START)
+    rollback = replace(model(3), digest=model(1).digest, rolled_back_to=1, updates=0, samples=0)
+    core.on_entries_committed([commit(rollback)], START)
     assert core.studies.next_round == 4
 
 
 def test_proposed_masked_sum_is_stored() -> None:
-    core = member()
-    actions = core.on_leader_statement(ModelProposal("c", "node1", 1, 1, 1, SUM, "sum"), START, with_body=True)
-    assert StoreProposal(SUM) in actions
+    core = trained_member()
+    actions = core.on_leader_statement(ModelProposal("c", "node1", 1, 1, 1, SUM_DIGEST, "sum"), START, with_body=True)
+    assert StoreProposal(SUM_DIGEST) in actions

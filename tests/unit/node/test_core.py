@@ -89,16 +89,16 @@ def test_follower_acts_on_statements_of_current_leader() -> None:
     core = new_core(term=3, stored=frozenset({model(0).digest, model(1).digest}))
     core.on_entries_committed([commit(model(0))], START)
     follow(core, "node1", 3)
-    announcement, opening, proposed = statements("node1", 3)
-    assert core.on_leader_statement(announcement, START, with_body=False) == []
-    assert core.on_leader_statement(opening, START, with_body=False) == [
+    key_announcement, round_announcement, proposed = statements("node1", 3)
+    assert core.on_leader_statement(key_announcement, START, with_body=False) == []
+    assert core.on_leader_statement(round_announcement, START, with_body=False) == [
         do.Train(1, model(0).digest, "digits", "train"),
         do.SendToLeader("node1", Participation(3, 1)),
         sealed.RequestToken("node1", 3, 1, bytes(256)),
     ]
-    [answer] = core.on_leader_statement(proposed, START, with_body=False)
-    assert isinstance(answer, do.SendToLeader)
-    assert answer.to == "node1"
+    [ack] = core.on_leader_statement(proposed, START, with_body=False)
+    assert isinstance(ack, do.SendToLeader)
+    assert ack.to == "node1"
 
 
 def test_leader_does_not_acknowledge_own_proposal() -> None:
@@ -110,9 +110,9 @@ def test_leader_does_not_acknowledge_own_proposal() -> None:
 def test_removed_node_stops_waiting_for_leader() -> None:
     core = new_core(stored=frozenset({model(0).digest}))
     follow(core, "node1", 3)
-    announcement, opening, _ = statements("node1", 3)
-    core.on_leader_statement(announcement, START, with_body=False)
-    core.on_leader_statement(opening, START, with_body=False)
+    key_announcement, round_announcement, _ = statements("node1", 3)
+    core.on_leader_statement(key_announcement, START, with_body=False)
+    core.on_leader_statement(round_announcement, START, with_body=False)
     core.participant.on_submitter_event(sealed.TokenReceived(bytes(256)), START)
     core.participant.on_trained(FinishedUpdate(bytes(16), "digits", 1, model(0).digest), START)
     assert core.participant.wait_reason.reason.startswith("waiting for the leader's receipt")
@@ -130,21 +130,21 @@ def test_restore_discards_pending_update_with_key_of_its_round() -> None:
     source.on_entries_committed(
         [commit(model(0)), commit(model(1, key_id=b"one")), commit(model(2, key_id=b"two"))], START
     )
-    for kept_round, forgotten in ((1, do.DiscardUpdate(bytes(16), b"one")), (2, do.DiscardUpdate(bytes(16), b"two"))):
+    for pending_round, discard in ((1, do.DiscardUpdate(bytes(16), b"one")), (2, do.DiscardUpdate(bytes(16), b"two"))):
         core = new_core()
         core.participant.on_trained(
-            FinishedUpdate(bytes(16), "digits", kept_round, model(kept_round - 1).digest), START
+            FinishedUpdate(bytes(16), "digits", pending_round, model(pending_round - 1).digest), START
         )
         actions = core.restore(source.snapshot(), START)
-        assert [action for action in actions if isinstance(action, do.DiscardUpdate)] == [forgotten]
+        assert [action for action in actions if isinstance(action, do.DiscardUpdate)] == [discard]
 
 
 def test_second_model_for_round_is_ignored_and_logged() -> None:
     core = new_core()
     core.on_entries_committed([commit(model(0)), commit(model(1))], START)
-    [note] = core.on_entries_committed([commit(model(1, "other", term=2), 2)], START)
-    assert isinstance(note, do.LogMessage)
-    assert "ignoring the entry for round 1" in note.text
+    [message] = core.on_entries_committed([commit(model(1, "other", term=2), 2)], START)
+    assert isinstance(message, do.LogMessage)
+    assert "ignoring the entry for round 1" in message.text
     assert core.lineage.head == model(1)
 
 

@@ -17,13 +17,13 @@ from tests.unit.consensus.loopback import until
 async def executor() -> AsyncIterator[Executor]:
     """An executor with an aggregator thread, closed after the test."""
     worker = WorkerThread("aggregator")
-    made = Executor(worker, system_clock)
-    yield made
-    await made.close()
+    instance = Executor(worker, system_clock)
+    yield instance
+    await instance.close()
     assert await worker.close(20.0)
 
 
-def _handled() -> list[dict[str, Any]]:
+def _capture_loop_exceptions() -> list[dict[str, Any]]:
     """Collect the contexts that reach the event loop's exception handler."""
     bugs: list[dict[str, Any]] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: bugs.append(context))
@@ -39,11 +39,11 @@ def _bug(_: object) -> None:
 
 
 async def test_results_reach_callback(executor: Executor) -> None:
-    told: list[str] = []
-    executor.run_in_pool(lambda: "pool", told.append)
-    executor.run_on_aggregator(lambda: "aggregator", told.append)
-    await until(lambda: len(told) == 2)
-    assert sorted(told) == ["aggregator", "pool"]
+    results: list[str] = []
+    executor.run_in_pool(lambda: "pool", results.append)
+    executor.run_on_aggregator(lambda: "aggregator", results.append)
+    await until(lambda: len(results) == 2)
+    assert sorted(results) == ["aggregator", "pool"]
 
 
 async def test_failure_without_error_callback_becomes_fault(executor: Executor) -> None:
@@ -58,8 +58,8 @@ async def test_storage_errors_share_one_fault_except_in_training(executor: Execu
         executor.report_fault(area, StateError("disk full"))
     executor.report_fault("training", StateError("can't store the update"))
     executor.report_fault("checkpoint", StateError("can't store the checkpoint"))
-    own = {"training": "can't store the update", "checkpoint": "can't store the checkpoint"}
-    assert executor.faults == {"state": "disk full", **own}
+    separate = {"training": "can't store the update", "checkpoint": "can't store the checkpoint"}
+    assert executor.faults == {"state": "disk full", **separate}
 
 
 async def test_rejections_are_logged_once_per_peer_and_reason(
@@ -85,7 +85,7 @@ async def test_failure_reaches_error_callback(executor: Executor) -> None:
 
 @pytest.mark.parametrize("method", ["run_in_pool", "run_on_aggregator"])
 async def test_bug_in_result_callback_reaches_loop_exception_handler(executor: Executor, method: str) -> None:
-    bugs = _handled()
+    bugs = _capture_loop_exceptions()
     getattr(executor, method)(lambda: None, _bug)
     await until(lambda: bool(bugs))
     assert isinstance(bugs[0]["exception"], KeyError)
@@ -93,14 +93,14 @@ async def test_bug_in_result_callback_reaches_loop_exception_handler(executor: E
 
 
 async def test_bug_in_error_callback_reaches_loop_exception_handler(executor: Executor) -> None:
-    bugs = _handled()
+    bugs = _capture_loop_exceptions()
     executor.run_in_pool(_fail, _bug, _bug)
     await until(lambda: bool(bugs))
     assert isinstance(bugs[0]["exception"], KeyError)
 
 
 async def test_failed_background_task_reaches_loop_exception_handler(executor: Executor) -> None:
-    bugs = _handled()
+    bugs = _capture_loop_exceptions()
 
     async def propose() -> None:
         raise StateError("consensus has ended")
@@ -134,7 +134,7 @@ async def test_only_unexpected_failure_is_logged_with_traceback(
 
 async def test_close_cancels_background_tasks() -> None:
     worker = WorkerThread("aggregator")
-    executor, bugs, ended = Executor(worker, system_clock), _handled(), asyncio.Event()
+    executor, bugs, ended = Executor(worker, system_clock), _capture_loop_exceptions(), asyncio.Event()
     started = asyncio.Event()
 
     async def wait() -> None:

@@ -15,17 +15,17 @@ from appliance.node.full_disk import has_space, run_with_full_disk_retry
 from appliance.storage.files import state_error
 from appliance.systemd.notify import Notifier
 
-FULL = state_error("write", Path("/state/log"), OSError(errno.ENOSPC, os.strerror(errno.ENOSPC)))
+DISK_FULL = state_error("write", Path("/state/log"), OSError(errno.ENOSPC, os.strerror(errno.ENOSPC)))
 
 
-class _Said(Notifier):
+class _RecordingNotifier(Notifier):
     def __init__(self) -> None:
         super().__init__()
-        self.said: list[str] = []
+        self.states: list[str] = []
         self.watchdog_interval_s = 0.01
 
     def _notify(self, state: str) -> bool:
-        self.said.append(state)
+        self.states.append(state)
         return True
 
 
@@ -42,41 +42,44 @@ async def test_node_waits_on_full_disk_and_resumes_with_space(
     runs: list[int] = []
     space = [False]
     monkeypatch.setattr(full_disk, "has_space", lambda _: space[0])
-    notifier, told, stop = _Said(), list[str](), asyncio.Event()
+    notifier, reasons, stop = _RecordingNotifier(), list[str](), asyncio.Event()
 
     async def run() -> None:
         runs.append(len(runs))
         if len(runs) == 1:
-            raise FULL
+            raise DISK_FULL
 
     task = asyncio.create_task(
-        run_with_full_disk_retry(run, state=tmp_path, set_unavailable=told.append, stop=stop, notifier=notifier)
+        run_with_full_disk_retry(run, state=tmp_path, set_unavailable=reasons.append, stop=stop, notifier=notifier)
     )
-    await _until(lambda: notifier.said.count("WATCHDOG=1") > 2)
-    assert notifier.said[:2] == ["STATUS=waiting: can't write /state/log: the disk is full; free some space", "READY=1"]
-    [waits] = told
-    assert waits.startswith(str(FULL))
-    assert "waiting for space" in waits
+    await _until(lambda: notifier.states.count("WATCHDOG=1") > 2)
+    assert notifier.states[:2] == [
+        "STATUS=waiting: can't write /state/log: the disk is full; free some space",
+        "READY=1",
+    ]
+    [waiting_reason] = reasons
+    assert waiting_reason.startswith(str(DISK_FULL))
+    assert "waiting for space" in waiting_reason
     assert runs == [0]
     space[0] = True
     await asyncio.wait_for(task, 10)
     assert runs == [0, 1]
-    assert told == [waits, "the node is starting"]
+    assert reasons == [waiting_reason, "the node is starting"]
     assert [record.levelname for record in caplog.records] == ["ERROR", "INFO"]
 
 
 async def test_node_can_be_stopped_while_waiting_for_space(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(full_disk, "has_space", lambda _: False)
-    notifier, stop, runs = _Said(), asyncio.Event(), []
+    notifier, stop, runs = _RecordingNotifier(), asyncio.Event(), []
 
     async def run() -> None:
         runs.append(1)
-        raise FULL
+        raise DISK_FULL
 
     task = asyncio.create_task(
         run_with_full_disk_retry(run, state=tmp_path, set_unavailable=lambda _: None, stop=stop, notifier=notifier)
     )
-    await _until(lambda: "READY=1" in notifier.said)
+    await _until(lambda: "READY=1" in notifier.states)
     stop.set()
     await asyncio.wait_for(task, 10)
     assert runs == [1]

@@ -27,12 +27,12 @@ def test_events_are_merged_in_time_order() -> None:
     for at, change in changes.items():
         history.add(at, describe_change(CommittedChange(bytes(16), "node1", at, change)))
     first = GlobalModel("loans", 0, 0, 1, "node0", DIGEST, None, 3, 0, 0, 11.0)
-    back = GlobalModel(
+    rollback = GlobalModel(
         *("loans", 1, 1, 1, "node0", DIGEST, DIGEST, 3, 0, 0, 55.0),
         rolled_back_to=0,
         because="an operator asked for it",
     )
-    study = StudyState(STUDY, InitialModel(DIGEST), "node1", 10.0, models=[first, back])
+    study = StudyState(STUDY, InitialModel(DIGEST), "node1", 10.0, models=[first, rollback])
     assert _texts(history, study) == [
         "node1 starts the study loans",
         "node1 approves the study loans",

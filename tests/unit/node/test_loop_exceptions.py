@@ -29,6 +29,6 @@ async def test_file_descriptor_exhaustion_is_logged_once_and_not_fatal(caplog: p
         asyncio.get_running_loop().call_exception_handler({"message": message, "exception": error})
     assert not stop.is_set()
     assert bugs == []
-    said = [record for record in caplog.records if record.levelno == logging.WARNING]
-    assert len(said) == 1
-    assert "Too many open files" in said[0].getMessage()
+    warnings = [record for record in caplog.records if record.levelno == logging.WARNING]
+    assert len(warnings) == 1
+    assert "Too many open files" in warnings[0].getMessage()

@@ -16,19 +16,19 @@ from appliance.protocol.messages import NodeReport, decode_mesh, encode
 from appliance.site.client import INSTALLED
 
 NOW = datetime(2026, 5, 4, 12, tzinfo=UTC)
-PLACES = MembersView({"a": Member("10.0.0.1"), "b": Member("fd00::2", 443)}, {"c": Member("10.0.0.3")})
+MEMBERS = MembersView({"a": Member("10.0.0.1"), "b": Member("fd00::2", 443)}, {"c": Member("10.0.0.3")})
 
 
-def condition(**changes: object) -> NodeReport:
+def report(**changes: object) -> NodeReport:
     """Return the report of a node whose clock is correct."""
-    made = NodeReport("bank", "0.2.0", at=NOW.timestamp(), certificate_ends=(NOW + timedelta(days=30)).timestamp())
-    return msgspec.structs.replace(made, **changes)
+    default = NodeReport("bank", "0.2.0", at=NOW.timestamp(), certificate_ends=(NOW + timedelta(days=30)).timestamp())
+    return msgspec.structs.replace(default, **changes)
 
 
 def test_views_combine_addresses_and_reports() -> None:
-    conditions = PeerReports()
-    conditions.on_report("b", condition(version="0.1.9", disk_free=5, disk_total=9), NOW)
-    views = conditions.views("a", condition(), PLACES)
+    reports = PeerReports()
+    reports.on_report("b", report(version="0.1.9", disk_free=5, disk_total=9), NOW)
+    views = reports.views("a", report(), MEMBERS)
     assert {name: (view.address, view.version) for name, view in views.items()} == {
         "a": ("10.0.0.1:7000", "0.2.0"),
         "b": ("[fd00::2]:443", "0.1.9"),
@@ -38,33 +38,33 @@ def test_views_combine_addresses_and_reports() -> None:
 
 
 def test_single_delayed_report_is_not_clock_skew() -> None:
-    conditions = PeerReports()
+    reports = PeerReports()
     for delay_s in (0, 300):
-        conditions.on_report("b", condition(), NOW + timedelta(seconds=delay_s))
-        assert conditions.views("a", condition(), PLACES)["b"].clock_ahead_s == 0.0
-    conditions.on_report("b", condition(), NOW + timedelta(seconds=300))
-    assert conditions.views("a", condition(), PLACES)["b"].clock_ahead_s == -300.0, "two late reports indicate skew"
+        reports.on_report("b", report(), NOW + timedelta(seconds=delay_s))
+        assert reports.views("a", report(), MEMBERS)["b"].clock_ahead_s == 0.0
+    reports.on_report("b", report(), NOW + timedelta(seconds=300))
+    assert reports.views("a", report(), MEMBERS)["b"].clock_ahead_s == -300.0, "two late reports indicate skew"
 
 
 def test_report_is_due_periodically_on_change_and_for_new_peer() -> None:
-    conditions, peers = PeerReports(), ("b", "c")
+    reports, peers = PeerReports(), ("b", "c")
 
-    def told(seconds: float, *came: str, **changes: object) -> tuple[str, ...]:
-        return tuple(conditions.due_recipients(condition(**changes), peers, came, Monotonic(seconds)))
+    def recipients(seconds: float, *came_up: str, **changes: object) -> tuple[str, ...]:
+        return tuple(reports.due_recipients(report(**changes), peers, came_up, Monotonic(seconds)))
 
-    assert told(0.0) == peers
-    assert told(1.0) == ()
-    assert told(2.0, "c") == ("c",)
-    assert told(3.0, lacks="trainer") == peers
-    assert told(4.0, lacks="trainer") == ()
-    assert told(3.0 + REPORT_INTERVAL_S, lacks="trainer") == peers
+    assert recipients(0.0) == peers
+    assert recipients(1.0) == ()
+    assert recipients(2.0, "c") == ("c",)
+    assert recipients(3.0, lacks="trainer") == peers
+    assert recipients(4.0, lacks="trainer") == ()
+    assert recipients(3.0 + REPORT_INTERVAL_S, lacks="trainer") == peers
 
 
 def test_report_of_removed_peer_is_dropped() -> None:
-    conditions = PeerReports()
-    conditions.on_report("gone", condition(), NOW)
-    conditions.due_recipients(condition(), ["b"], [], Monotonic(0.0))
-    assert "gone" not in conditions.views("a", condition(), PLACES)
+    reports = PeerReports()
+    reports.on_report("gone", report(), NOW)
+    reports.due_recipients(report(), ["b"], [], Monotonic(0.0))
+    assert "gone" not in reports.views("a", report(), MEMBERS)
 
 
 @pytest.mark.parametrize(
@@ -80,9 +80,9 @@ def test_report_of_removed_peer_is_dropped() -> None:
     ],
 )
 def test_report_with_invalid_field_is_rejected(changes: dict[str, object]) -> None:
-    assert decode_mesh(encode(condition())) == condition()
+    assert decode_mesh(encode(report())) == report()
     with pytest.raises(RemoteError):
-        decode_mesh(encode(condition(**changes)))
+        decode_mesh(encode(report(**changes)))
 
 
 def test_is_service_requires_systemd_and_installed_state_directory(monkeypatch: pytest.MonkeyPatch) -> None:

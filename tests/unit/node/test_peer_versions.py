@@ -24,14 +24,14 @@ STUDY = Study("s", privacy=Privacy(epsilon=1.0))
 
 def cluster(protocols: dict[NodeName, int], *silent: NodeName, committed: int = 1) -> PeerVersions:
     """Return a ``PeerVersions`` whose peers have reported these protocol versions, except the ``silent`` ones."""
-    conditions = PeerReports()
+    reports = PeerReports()
     for peer, number in protocols.items():
-        conditions.on_report(peer, NodeReport("c", f"0.{number}.0", at=0.0, certificate_ends=0.0), NOW)
+        reports.on_report(peer, NodeReport("c", f"0.{number}.0", at=0.0, certificate_ends=0.0), NOW)
     core, mesh = (
         SimpleNamespace(studies=SimpleNamespace(protocol=committed)),
         SimpleNamespace(peers={*protocols, *silent}, peer_protocols=protocols),
     )
-    return PeerVersions(cast(Any, core), cast(Any, mesh), conditions)
+    return PeerVersions(cast(Any, core), cast(Any, mesh), reports)
 
 
 @pytest.fixture(autouse=True)

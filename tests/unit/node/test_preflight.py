@@ -29,7 +29,7 @@ def config(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Config:
     return load(create_cluster(tmp_path / "c", ClusterPlan(nodes=3, base_port=free_ports(30)))[0])
 
 
-def _at(config: Config, **hosts: str) -> Config:
+def _with_hosts(config: Config, **hosts: str) -> Config:
     members = {name: replace(config.cluster.members[name], host=host) for name, host in hosts.items()}
     return replace(config, cluster=replace(config.cluster, members={**config.cluster.members, **members}))
 
@@ -41,8 +41,8 @@ def _run_once(config: Config) -> None:
 
 
 def test_new_node_passes_without_side_effects(config: Config) -> None:
-    identity, doubts = run_preflight(config, FILE)
-    assert (identity.node, doubts) == ("node0", [])
+    identity, warnings = run_preflight(config, FILE)
+    assert (identity.node, warnings) == ("node0", [])
     assert not (config.state / "consensus").exists(), "nothing is changed"
 
 
@@ -52,11 +52,11 @@ def test_cluster_name_that_differs_from_ca_is_rejected(config: Config) -> None:
         run_preflight(wrong, FILE)
 
 
-def _unknown(*_: object, **__: object) -> None:
+def _unknown_host(*_: object, **__: object) -> None:
     raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
 
 
-def _nobody_to_ask(*_: object, **__: object) -> None:
+def _dns_unavailable(*_: object, **__: object) -> None:
     raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
 
 
@@ -70,31 +70,31 @@ def _nobody_to_ask(*_: object, **__: object) -> None:
     ],
 )
 def test_unreachable_address_is_rejected(config: Config, hosts: dict[str, str], expected: str) -> None:
-    with pytest.raises(ConfigurationError) as refused:
-        run_preflight(_at(config, **hosts), FILE)
-    assert str(refused.value).startswith(f"node.toml: {expected}")
+    with pytest.raises(ConfigurationError) as raised:
+        run_preflight(_with_hosts(config, **hosts), FILE)
+    assert str(raised.value).startswith(f"node.toml: {expected}")
 
 
 def test_unknown_host_name_is_rejected_unless_dns_is_down(config: Config, monkeypatch: pytest.MonkeyPatch) -> None:
     real = socket.getaddrinfo
 
-    def answered(how: Callable[..., None]) -> Callable[..., object]:
-        return lambda host, *more, **rest: how() if host == "nowhere" else real(host, *more, **rest)
+    def fake_resolver(fail: Callable[..., None]) -> Callable[..., object]:
+        return lambda host, *args, **kwargs: fail() if host == "nowhere" else real(host, *args, **kwargs)
 
-    named = _at(config, node2="nowhere")
-    monkeypatch.setattr(socket, "getaddrinfo", answered(_unknown))
+    named = _with_hosts(config, node2="nowhere")
+    monkeypatch.setattr(socket, "getaddrinfo", fake_resolver(_unknown_host))
     with pytest.raises(ConfigurationError, match=r"cluster.members.node2.host: can't resolve .* nowhere"):
         run_preflight(named, FILE)
     with pytest.raises(ConfigurationError, match=r"cluster.members.node0.host: can't resolve .* nowhere"):
-        run_preflight(_at(config, node0="nowhere"), FILE)
-    monkeypatch.setattr(socket, "getaddrinfo", answered(_nobody_to_ask))
+        run_preflight(_with_hosts(config, node0="nowhere"), FILE)
+    monkeypatch.setattr(socket, "getaddrinfo", fake_resolver(_dns_unavailable))
     assert run_preflight(named, FILE)[1] == []
 
 
 def test_bad_peer_address_is_only_warning_after_first_run(config: Config) -> None:
     _run_once(config)
-    [doubt] = run_preflight(_at(config, node1="0.0.0.0"), FILE)[1]  # noqa: S104
-    assert doubt.startswith("node.toml: cluster.members.node1.host")
+    [warning] = run_preflight(_with_hosts(config, node1="0.0.0.0"), FILE)[1]  # noqa: S104
+    assert warning.startswith("node.toml: cluster.members.node1.host")
 
 
 def test_port_in_use_is_rejected(config: Config) -> None:
@@ -129,7 +129,7 @@ def test_log_without_vote_file_is_rejected(config: Config) -> None:
         run_preflight(config, FILE)
 
 
-def _refusal(config: Config) -> str:
+def _preflight_error(config: Config) -> str:
     try:
         run_preflight(config, FILE)
     except OperatorError as error:
@@ -144,10 +144,10 @@ def test_file_unreadable_by_service_user_is_rejected(
 ) -> None:
     _run_once(config)
     home = config.state.parent
-    assert as_nobody(home, lambda: _refusal(config)) == ""
+    assert as_nobody(home, lambda: _preflight_error(config)) == ""
     os.chown(home / hidden, 0, 0)
     (home / hidden).chmod(0o600)
-    assert str(home / hidden) in as_nobody(home, lambda: _refusal(config))
+    assert str(home / hidden) in as_nobody(home, lambda: _preflight_error(config))
 
 
 @pytest.fixture
@@ -155,10 +155,10 @@ def as_nobody(tmp_path: Path) -> Callable[[Path, Callable[[], str]], str]:
     """Return a function that runs a callable as an unprivileged user who owns only the given directory."""
     user = 65534
 
-    def do(home: Path, deed: Callable[[], str]) -> str:
-        for folder in (tmp_path, *tmp_path.parents[:3], home.parent):
-            if folder.stat().st_uid == 0 and folder != Path("/"):
-                folder.chmod(folder.stat().st_mode | 0o011)
+    def run(home: Path, action: Callable[[], str]) -> str:
+        for directory in (tmp_path, *tmp_path.parents[:3], home.parent):
+            if directory.stat().st_uid == 0 and directory != Path("/"):
+                directory.chmod(directory.stat().st_mode | 0o011)
         if home.stat().st_uid != user:
             for path in (home, *home.rglob("*")):
                 os.chown(path, user, user)
@@ -168,13 +168,13 @@ def as_nobody(tmp_path: Path) -> Callable[[Path, Callable[[], str]], str]:
                 os.setgroups([])
                 os.setgid(user)
                 os.setuid(user)
-                os.write(writing, deed().encode())
+                os.write(writing, action().encode())
             finally:
                 os._exit(0)
         os.close(writing)
         with os.fdopen(reading) as pipe:
-            said = pipe.read()
+            output = pipe.read()
         os.waitpid(child, 0)
-        return said
+        return output
 
-    return do
+    return run

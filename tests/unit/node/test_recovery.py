@@ -31,9 +31,9 @@ NODE = "node1"
 
 @pytest.fixture(scope="module")
 def stored(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    folder = tmp_path_factory.mktemp("stored")
-    unpack("b76272b", folder)
-    return folder / "clean" / NODE
+    directory = tmp_path_factory.mktemp("stored")
+    unpack("b76272b", directory)
+    return directory / "clean" / NODE
 
 
 @pytest.fixture
@@ -46,17 +46,17 @@ def recover(home: Path, *options: str) -> Result:
     return CliRunner().invoke(main, ["member", "recover", "--config", str(home / "node.toml"), *options])
 
 
-def refusal(home: Path, *options: str) -> str:
+def recovery_error(home: Path, *options: str) -> str:
     result = recover(home, *options)
     assert result.exit_code == 1, result.output
     return result.stderr.removeprefix("Error: ").strip()
 
 
-def files(folder: Path) -> dict[str, bytes]:
-    return {path.name: path.read_bytes() for path in folder.iterdir()}
+def files(directory: Path) -> dict[str, bytes]:
+    return {path.name: path.read_bytes() for path in directory.iterdir()}
 
 
-def begun(home: Path) -> tuple[Raft, Studies]:
+def start_raft(home: Path) -> tuple[Raft, Studies]:
     """Start Raft from the node's log; return it with the restored studies."""
     with ConsensusLog(home / "state/consensus") as log:
         raft = Raft(
@@ -89,19 +89,19 @@ def test_dry_run_describes_state_and_changes_nothing(home: Path) -> None:
 
 
 def test_recovered_node_leads_alone_with_all_studies(home: Path) -> None:
-    before, said = files(home / "state/consensus"), recover(home).output
+    before, dry_run_output = files(home / "state/consensus"), recover(home).output
     result = recover(home, "--yes")
     assert result.exit_code == 0, result.output
-    raft, studies = begun(home)
+    raft, studies = start_raft(home)
     assert (raft.role, raft.term, set(raft.voters.voters)) == (Role.LEADER, RECOVERY_TERM_STEP + 1, {NODE})
     assert raft.voters.guarded
     for name, study in studies.by_name.items():
         head = study.lineage.head
-        assert f"  {name}: {'no model yet' if head is None else f'version {head.version}'}\n" in said
+        assert f"  {name}: {'no model yet' if head is None else f'version {head.version}'}\n" in dry_run_output
     assert files(home / "state/consensus.former") == before
     # Recover again from the recovered state.
     assert recover(home, "--yes").exit_code == 0
-    assert begun(home)[0].term == 2 * RECOVERY_TERM_STEP + 1
+    assert start_raft(home)[0].term == 2 * RECOVERY_TERM_STEP + 1
     assert files(home / "state/consensus.former") == before
 
 
@@ -130,7 +130,7 @@ def _failures(monkeypatch: pytest.MonkeyPatch, error: BaseException) -> Iterator
 def test_disk_failure_leaves_state_unchanged(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     before = files(home / "state/consensus")
     for _ in _failures(monkeypatch, OSError(errno.ENOSPC, "full")):
-        assert "the disk is full; free some space" in refusal(home, "--yes")
+        assert "the disk is full; free some space" in recovery_error(home, "--yes")
         assert files(home / "state/consensus") == before
         assert not list((home / "state").glob("consensus.*"))
 
@@ -142,22 +142,22 @@ def test_power_loss_leaves_state_unchanged(home: Path, monkeypatch: pytest.Monke
             recover(home, "--yes")
         assert files(home / "state/consensus") == before
     assert recover(home, "--yes").exit_code == 0
-    assert begun(home)[0].role is Role.LEADER
+    assert start_raft(home)[0].role is Role.LEADER
 
 
 def test_recovery_is_rejected_while_node_runs(home: Path) -> None:
     handle = lock_directory(home / "state")
     try:
-        assert refusal(home).startswith(f"{home}/state is in use")
+        assert recovery_error(home).startswith(f"{home}/state is in use")
     finally:
         os.close(handle)
 
 
 def test_recovery_is_rejected_without_log(home: Path) -> None:
     shutil.rmtree(home / "state/consensus")
-    assert "has no log, so node1" in refusal(home, "--yes")
+    assert "has no log, so node1" in recovery_error(home, "--yes")
     shutil.rmtree(home / "state")
-    assert "has no log, so node1" in refusal(home, "--yes")
+    assert "has no log, so node1" in recovery_error(home, "--yes")
     assert not load(home / "node.toml").state.exists()
 
 
@@ -167,7 +167,7 @@ def test_recovery_is_rejected_with_raftos_engine(home: Path) -> None:
     config = load(file)
     raftos = replace(config.consensus, engine="raftos", raftos_secret=secret)
     file.write_text(template.render(replace(config, consensus=raftos)))
-    assert "raftos engine does not support" in refusal(home)
+    assert "raftos engine does not support" in recovery_error(home)
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can change a file's owner")
@@ -175,13 +175,13 @@ def test_recovery_as_root_preserves_file_ownership(home: Path) -> None:
     for path in (home / "state", *(home / "state").rglob("*")):
         os.chown(path, 1234, 1234)
     assert recover(home, "--yes").exit_code == 0
-    folder = home / "state/consensus"
-    assert {path.stat().st_uid for path in (folder, *folder.iterdir(), home / "state/consensus.former")} == {1234}
+    directory = home / "state/consensus"
+    assert {path.stat().st_uid for path in (directory, *directory.iterdir(), home / "state/consensus.former")} == {1234}
 
 
 def test_corrupt_log_is_rejected_and_left_unchanged(home: Path) -> None:
     log = home / "state/consensus/log"
     log.write_bytes(log.read_bytes()[:100] + b"damaged" + log.read_bytes()[107:])
     before = files(home / "state/consensus")
-    assert "log is corrupt" in refusal(home, "--yes")
+    assert "log is corrupt" in recovery_error(home, "--yes")
     assert files(home / "state/consensus") == before

@@ -7,28 +7,28 @@ from appliance.node.monitoring.log_events import MAX_LOG_INTERVAL_S, SLOW_WAIT_M
 from appliance.node.monitoring.status import Component
 from appliance.rounds.actions import WaitReason
 
-NONE_USUAL: dict[Component, float] = {"node": 0.0, "participant": 0.0, "aggregator": 0.0}
+NO_USUAL_WAIT: dict[Component, float] = {"node": 0.0, "participant": 0.0, "aggregator": 0.0}
 WAIT = WaitReason("waiting for a leader", Monotonic(100.0), None)
 
 
-def _times(until_s: int) -> list[int]:
-    patience = SlowWaitLogger()
-    return [at for at in range(until_s) if patience.lines([("node", WAIT)], NONE_USUAL, Monotonic(100.0 + at))]
+def _log_times(until_s: int) -> list[int]:
+    logger = SlowWaitLogger()
+    return [at for at in range(until_s) if logger.lines([("node", WAIT)], NO_USUAL_WAIT, Monotonic(100.0 + at))]
 
 
 def test_short_waits_are_silent() -> None:
-    assert _times(int(SLOW_WAIT_MARGIN_S)) == []
+    assert _log_times(int(SLOW_WAIT_MARGIN_S)) == []
 
 
 def test_wait_is_not_logged_within_usual_duration() -> None:
-    patience, usual = SlowWaitLogger(), {**NONE_USUAL, "participant": 60.0}
+    logger, usual = SlowWaitLogger(), {**NO_USUAL_WAIT, "participant": 60.0}
     wait = WaitReason("waiting for the next round", Monotonic(100.0), None)
-    times = [at for at in range(200) if patience.lines([("participant", wait)], usual, Monotonic(100.0 + at))]
+    times = [at for at in range(200) if logger.lines([("participant", wait)], usual, Monotonic(100.0 + at))]
     assert times == [65, 130]
 
 
 def test_log_interval_grows_up_to_maximum() -> None:
-    times = _times(4 * 3600)
+    times = _log_times(4 * 3600)
     assert times[:7] == [5, 10, 20, 40, 80, 160, 320]
     gaps = [later - earlier for earlier, later in itertools.pairwise(times)]
     assert gaps == sorted(gaps)
@@ -37,32 +37,34 @@ def test_log_interval_grows_up_to_maximum() -> None:
 
 def test_line_has_component_reason_elapsed_and_remaining_time() -> None:
     bounded = WaitReason("waiting for updates of round 5: 2 of 5 (quorum 3)", Monotonic(100.0), Monotonic(160.0))
-    [line] = SlowWaitLogger().lines([("aggregator", bounded)], NONE_USUAL, Monotonic(120.0))
+    [line] = SlowWaitLogger().lines([("aggregator", bounded)], NO_USUAL_WAIT, Monotonic(120.0))
     assert line == "aggregator: waiting for updates of round 5: 2 of 5 (quorum 3) (for 20 s, 40 s left)"
-    [line] = SlowWaitLogger().lines([("node", WAIT)], NONE_USUAL, Monotonic(120.0))
+    [line] = SlowWaitLogger().lines([("node", WAIT)], NO_USUAL_WAIT, Monotonic(120.0))
     assert line == "node: waiting for a leader (for 20 s)"
 
 
 def test_remaining_time_is_never_negative() -> None:
-    over = WaitReason("x", Monotonic(100.0), Monotonic(110.0))
-    assert SlowWaitLogger().lines([("node", over)], NONE_USUAL, Monotonic(130.0)) == ["node: x (for 30 s, 0 s left)"]
+    expired = WaitReason("x", Monotonic(100.0), Monotonic(110.0))
+    assert SlowWaitLogger().lines([("node", expired)], NO_USUAL_WAIT, Monotonic(130.0)) == [
+        "node: x (for 30 s, 0 s left)"
+    ]
 
 
 def test_concurrent_waits_have_independent_schedules() -> None:
-    patience = SlowWaitLogger()
+    logger = SlowWaitLogger()
     other = WaitReason("training for round 5", Monotonic(118.0), None)
-    assert len(patience.lines([("node", WAIT)], NONE_USUAL, Monotonic(118.0))) == 1
-    assert patience.lines([("node", WAIT), ("participant", other)], NONE_USUAL, Monotonic(120.0)) == []
-    assert patience.lines([("node", WAIT), ("participant", other)], NONE_USUAL, Monotonic(123.0)) == [
+    assert len(logger.lines([("node", WAIT)], NO_USUAL_WAIT, Monotonic(118.0))) == 1
+    assert logger.lines([("node", WAIT), ("participant", other)], NO_USUAL_WAIT, Monotonic(120.0)) == []
+    assert logger.lines([("node", WAIT), ("participant", other)], NO_USUAL_WAIT, Monotonic(123.0)) == [
         "participant: training for round 5 (for 5 s)"
     ]
 
 
 def test_finished_waits_are_forgotten() -> None:
     """Memory use stays bounded on a long-running node."""
-    patience = SlowWaitLogger()
+    logger = SlowWaitLogger()
     for begin in range(100):
-        patience.lines(
-            [("participant", WaitReason("x", Monotonic(float(begin)), None))], NONE_USUAL, Monotonic(begin + 1.0)
+        logger.lines(
+            [("participant", WaitReason("x", Monotonic(float(begin)), None))], NO_USUAL_WAIT, Monotonic(begin + 1.0)
         )
-    assert len(patience._due) == 1
+    assert len(logger._due) == 1

@@ -14,7 +14,7 @@ ROUNDS = Rounds(interval_s=600.0, deadline_s=1200.0)
 WORKING = healthy(studies=[replace(study(), needs=3)])
 
 
-def resting(count: int) -> Status:
+def outside_hours(count: int) -> Status:
     """Return the status of a cluster with ``count`` sites outside their training hours."""
     sites = {**WORKING.sites, **dict.fromkeys(NODES[:count], SiteView("missing", ABSENCE_TEXTS["hours"]))}
     return healthy(sites=sites, studies=WORKING.studies)
@@ -22,20 +22,20 @@ def resting(count: int) -> Status:
 
 def overdue(*hours: Status) -> float:
     """Return the overdue seconds after observing each status for one hour."""
-    watch, found = StallTimer(Monotonic(0.0)), 0.0
+    timer, overdue_s = StallTimer(Monotonic(0.0)), 0.0
     for minute in range(60 * len(hours) + 1):
-        found = watch.observe(hours[max(0, minute - 1) // 60], ROUNDS, Monotonic(60.0 * minute))
-    return found
+        overdue_s = timer.observe(hours[max(0, minute - 1) // 60], ROUNDS, Monotonic(60.0 * minute))
+    return overdue_s
 
 
 def test_overdue_time_excludes_round_deadline_and_interval() -> None:
     assert overdue(WORKING, WORKING, WORKING) == 3 * HOUR - 1800
-    assert overdue(*[resting(2)] * 3) == 3 * HOUR - 1800, "three sites are enough"
+    assert overdue(*[outside_hours(2)] * 3) == 3 * HOUR - 1800, "three sites are enough"
 
 
 def test_time_outside_training_hours_is_not_counted() -> None:
-    assert overdue(*[resting(3)] * 60) == 0.0
-    assert overdue(WORKING, *[resting(3)] * 60, WORKING) == 2 * HOUR - 1800
+    assert overdue(*[outside_hours(3)] * 60) == 0.0
+    assert overdue(WORKING, *[outside_hours(3)] * 60, WORKING) == 2 * HOUR - 1800
 
 
 def test_timer_resets_on_new_model_or_when_studies_finish() -> None:
@@ -55,16 +55,16 @@ def test_time_without_leader_is_not_counted() -> None:
 
 def test_leader_is_stalled_if_no_round_completes_in_time() -> None:
     in_time, late = ROUNDS.deadline_s, ROUNDS.deadline_s + 1
-    long = ROUNDS.interval_s + 2 * ROUNDS.deadline_s
-    led = replace(WORKING, leader_since_s=long + 1)
+    grace_s = ROUNDS.interval_s + 2 * ROUNDS.deadline_s
+    led = replace(WORKING, leader_since_s=grace_s + 1)
     assert is_leader_stalled(led, ROUNDS, late)
     assert not is_leader_stalled(led, ROUNDS, in_time)
-    assert not is_leader_stalled(replace(led, leader_since_s=long), ROUNDS, late), "the leader is too new"
+    assert not is_leader_stalled(replace(led, leader_since_s=grace_s), ROUNDS, late), "the leader is too new"
     assert not is_leader_stalled(replace(led, leader=None), ROUNDS, late)
     assert not is_leader_stalled(replace(led, leader="node0", aggregator="active"), ROUNDS, late), "this node leads"
 
 
 def test_leader_is_not_stalled_if_too_few_sites_are_available() -> None:
     late = ROUNDS.deadline_s + 1
-    assert is_leader_stalled(resting(2), ROUNDS, late), "three sites are enough"
-    assert not is_leader_stalled(resting(3), ROUNDS, late)
+    assert is_leader_stalled(outside_hours(2), ROUNDS, late), "three sites are enough"
+    assert not is_leader_stalled(outside_hours(3), ROUNDS, late)

@@ -21,15 +21,15 @@ from appliance.operator.views import NetworkView, Status, WaitingView
 from appliance.protocol.requests import SetApproval, SetStudyState, StartStudy
 from appliance.raft.ready import Role
 from appliance.rounds.actions import WaitReason
-from tests.unit.node.cores import START, STUDY, ask, commit, first_entry, follow, lead, new_core
-from tests.unit.rounds.entries import FIRST, model
+from tests.unit.node.cores import START, STUDY, change_entry, commit, first_entry, follow, lead, new_core
+from tests.unit.rounds.entries import INITIAL_MODEL, model
 
 
 def _at(seconds: float) -> Monotonic:
     return Monotonic(START + seconds)
 
 
-def _watch(*live: str) -> PeerLiveness:
+def _liveness(*live: str) -> PeerLiveness:
     peers = PeerLiveness(("node1", "node2"), START)
     peers.observe(frozenset(live), START)
     return peers
@@ -84,18 +84,18 @@ def test_describe_down_names_peers_and_longest_downtime() -> None:
 
 
 def test_wait_without_leader_shows_live_and_required_nodes() -> None:
-    found = current_waits(new_core(), _watch("node1"), _at(7.0))
-    assert found[0] == (
+    waits = current_waits(new_core(), _liveness("node1"), _at(7.0))
+    assert waits[0] == (
         "node",
         WaitReason("waiting for a leader: 2 of 3 nodes up, 2 needed; node2 down for 7 s", START, None),
     )
-    assert [who for who, _ in found] == ["node", "participant"]
+    assert [component for component, _ in waits] == ["node", "participant"]
 
 
 def test_follower_reports_only_participant_wait() -> None:
     core = new_core()
     follow(core)
-    assert [who for who, _ in current_waits(core, _watch("node1"), START)] == ["participant"]
+    assert [component for component, _ in current_waits(core, _liveness("node1"), START)] == ["participant"]
 
 
 def test_collecting_leader_names_down_peers() -> None:
@@ -104,8 +104,8 @@ def test_collecting_leader_names_down_peers() -> None:
     core.on_entries_committed([commit(model(0)), first_entry(1)], START)
     core.aggregator.on_live_peers_changed(frozenset({"node1"}), START)
     core.aggregator.on_key_ready(1, bytes(32), bytes(256), START)
-    [(who, wait), _] = current_waits(core, _watch("node1"), _at(2.0))
-    assert who == "aggregator"
+    [(component, wait), _] = current_waits(core, _liveness("node1"), _at(2.0))
+    assert component == "aggregator"
     assert wait.reason == "waiting for updates of round 1: 0 of 2 (quorum 2); node2 down for 2 s"
     assert (wait.since, wait.until) == (START, _at(8.0))
 
@@ -113,14 +113,14 @@ def test_collecting_leader_names_down_peers() -> None:
 def test_preparing_leader_does_not_name_down_peers() -> None:
     core = new_core()
     lead(core)
-    [(_, wait), _] = current_waits(core, _watch(), START)
+    [(_, wait), _] = current_waits(core, _liveness(), START)
     assert "down" not in wait.reason
 
 
 def test_waiting_view_uses_seconds_relative_to_now() -> None:
     wait = WaitReason("x", _at(1.0), _at(9.0))
-    shown = waiting_view("node", wait, _at(4.0))
-    assert (shown.who, shown.reason, shown.since_s, shown.until_s) == ("node", "x", 3.0, 5.0)
+    view = waiting_view("node", wait, _at(4.0))
+    assert (view.who, view.reason, view.since_s, view.until_s) == ("node", "x", 3.0, 5.0)
     assert waiting_view("node", wait, _at(20.0)).until_s == 0.0
     assert waiting_view("node", WaitReason("x", _at(1.0), None), START).until_s is None
     assert waiting_view("node", wait, START).since_s == 0.0
@@ -130,7 +130,7 @@ def test_waiting_view_uses_seconds_relative_to_now() -> None:
 
 
 def test_summary_line_for_each_role() -> None:
-    core, peers = new_core(), _watch("node1")
+    core, peers = new_core(), _liveness("node1")
     assert summary(core, peers) == "follower in term 0, no leader, round 0, 1/2 peers up"
     core.on_role_changed(Role.CANDIDATE, 1, None, START)
     assert summary(core, peers) == "candidate in term 1, no leader, round 0, 1/2 peers up"
@@ -142,7 +142,7 @@ def test_summary_line_for_each_role() -> None:
 
 
 def test_status_of_a_new_node() -> None:
-    status = _status(new_core(), _watch())
+    status = _status(new_core(), _liveness())
     assert (status.role, status.term, status.leader, status.ready) == ("follower", 0, None, False)
     assert (status.participant, status.aggregator, status.model) == ("active", "inactive", None)
     assert (status.round, status.period_left_s, status.progress) == (0, None, None)
@@ -155,7 +155,7 @@ def test_status_of_a_leader() -> None:
     core = new_core(stored=frozenset({model(0).digest}))
     core.on_role_changed(Role.LEADER, 1, "node0", START)
     core.on_entries_committed([commit(model(0)), first_entry(1)], START)
-    status = _status(core, _watch("node1"))
+    status = _status(core, _liveness("node1"))
     assert (status.role, status.leader, status.ready, status.aggregator) == ("leader", "node0", True, "active")
     assert status.model is not None
     assert (status.model.version, status.model.digest) == (0, model(0).digest)
@@ -166,28 +166,31 @@ def test_status_of_a_leader() -> None:
 def test_rollback_shows_metrics_of_restored_model() -> None:
     core = new_core()
     core.on_entries_committed([commit(model(0)), commit(model(1, judged=Metrics(0.9, 0.2, 100)))], START)
-    newest = _status(core, _watch()).model
+    newest = _status(core, _liveness()).model
     assert newest is not None
     assert (newest.version, newest.accuracy, newest.loss) == (1, None, None)
     core.on_entries_committed([commit(model(2, "m0", base="m1", rolled_back_to=0))], START)
-    newest = _status(core, _watch()).model
+    newest = _status(core, _liveness()).model
     assert newest is not None
     assert (newest.version, newest.accuracy, newest.loss) == (2, 0.9, 0.2)
 
 
 def test_study_views_show_state_and_description() -> None:
     core = new_core(study=replace(STUDY, rounds=Rounds(last=1)))
-    asked = replace(STUDY, name="asked")
+    unapproved = replace(STUDY, name="asked")
     core.on_entries_committed(
         [
-            *(ask(StartStudy(replace(STUDY, name=name), FIRST), "node0") for name in ("asked", "paused")),
-            ask(SetApproval("asked", asked.digest, approves=False), "node2"),
-            ask(SetStudyState("paused", "pause")),
+            *(
+                change_entry(StartStudy(replace(STUDY, name=name), INITIAL_MODEL), "node0")
+                for name in ("asked", "paused")
+            ),
+            change_entry(SetApproval("asked", unapproved.digest, approves=False), "node2"),
+            change_entry(SetStudyState("paused", "pause")),
         ],
         START,
     )
-    seen = {study.name: (study.state, study.text) for study in _status(core, _watch("node1", "node2")).studies}
-    assert seen == {
+    states = {study.name: (study.state, study.text) for study in _status(core, _liveness("node1", "node2")).studies}
+    assert states == {
         "digits": ("waiting", "is queued"),
         "asked": ("waiting", "is waiting for approvals: it has 1 of 2"),
         "paused": ("paused", "paused: an operator at node1 paused it"),
@@ -195,7 +198,7 @@ def test_study_views_show_state_and_description() -> None:
     texts: list[str] = []
     for entry in (model(0), model(1), model(2, "m1", base="m1", version=1, is_tally=True)):
         core.on_entries_committed([commit(entry)], START)
-        texts.append(_status(core, _watch("node1", "node2")).studies[0].text)
+        texts.append(_status(core, _liveness("node1", "node2")).studies[0].text)
     assert texts == [
         "is training: round 1",
         "is finishing: round 2 evaluates the final model",
@@ -205,7 +208,7 @@ def test_study_views_show_state_and_description() -> None:
 
 def test_study_view_reports_too_few_sites() -> None:
     core = new_core(study=replace(STUDY, rounds=Rounds(quorum=4)))
-    [study] = _status(core, _watch("node1", "node2")).studies
+    [study] = _status(core, _liveness("node1", "node2")).studies
     assert study.text == "is waiting for more sites: a round needs 4, but the cluster has 3"
 
 
@@ -213,16 +216,16 @@ def test_study_view_reports_spent_privacy_budget() -> None:
     privacy = Privacy(trusted_sites=True, epsilon=8.0)
     core = new_core(study=replace(STUDY, rounds=Rounds(last=9), privacy=privacy))
     core.on_entries_committed([commit(model(0)), commit(model(1, epsilon=2.2941))], START)
-    [study] = _status(core, _watch("node1", "node2")).studies
+    [study] = _status(core, _liveness("node1", "node2")).studies
     assert (study.text, study.epsilon) == ("is training: round 2; privacy: epsilon 2.3 of 8", 2.2941)
     assert [entry.epsilon for entry in lineage_view(core.lineage, (), 0)] == [None, 2.2941]
 
 
 def test_study_view_names_sites_without_approval() -> None:
     core = new_core(study=None)
-    core.on_entries_committed([ask(StartStudy(STUDY, FIRST), "node0")], START)
-    core.on_entries_committed([ask(SetApproval(STUDY.name, STUDY.digest, approves=False), "node2")], START)
-    [study] = _status(core, _watch("node1", "node2")).studies
+    core.on_entries_committed([change_entry(StartStudy(STUDY, INITIAL_MODEL), "node0")], START)
+    core.on_entries_committed([change_entry(SetApproval(STUDY.name, STUDY.digest, approves=False), "node2")], START)
+    [study] = _status(core, _liveness("node1", "node2")).studies
     assert (study.lacks, study.approvals) == (1, "not approved by node1; refused by node2")
     assert {name: site.reason for name, site in study.sites.items()} == {
         "node0": "",
@@ -236,32 +239,32 @@ def test_wait_deadlines_are_finite() -> None:
     for core in (new_core(), new_core()):
         lead(core)
         core.resign(START)
-        for wait in _status(core, _watch()).waiting:
+        for wait in _status(core, _liveness()).waiting:
             assert wait.until_s is None or wait.until_s < 1e9
 
 
 def test_non_member_reports_reason_and_is_not_ready() -> None:
-    core = new_core(joins=True)
+    core = new_core(is_joining=True)
     core.on_members_changed(frozenset({"node1", "node2"}), _at(2.0), is_member=False)
-    [(who, wait), _] = current_waits(core, _watch("node1"), START)
-    told = "waiting to be let into the cluster: p2pfl-node member add node0 --host HOST, on any other node"
-    assert (who, wait.reason, wait.since) == ("node", told, START)
-    assert summary(core, _watch("node1")) == "waiting to be let into the cluster"
+    [(component, wait), _] = current_waits(core, _liveness("node1"), START)
+    reason = "waiting to be let into the cluster: p2pfl-node member add node0 --host HOST, on any other node"
+    assert (component, wait.reason, wait.since) == ("node", reason, START)
+    assert summary(core, _liveness("node1")) == "waiting to be let into the cluster"
     follow(core)
-    assert not _status(core, _watch("node1")).ready
+    assert not _status(core, _liveness("node1")).ready
 
     core.on_members_changed(frozenset({"node1", "node2"}), _at(4.0), is_member=True)
-    status = _status(core, _watch("node1"))
+    status = _status(core, _liveness("node1"))
     assert (status.ready, status.leader, [wait.who for wait in status.waiting]) == (True, "node1", ["participant"])
 
     core.on_members_changed(frozenset({"node1", "node2"}), _at(7.0), is_member=False)
-    status = _status(core, _watch("node1"))
+    status = _status(core, _liveness("node1"))
     assert (status.ready, status.leader, status.summary) == (False, None, "removed from the cluster")
     assert status.waiting[0] == WaitingView("node", "removed from the cluster", 3.0, None)
 
 
 def test_live_peer_that_was_removed_is_not_reported_as_coming_up() -> None:
-    peers = _watch("node1", "node2")
+    peers = _liveness("node1", "node2")
     for second in (1.0, 2.0):
         peers.set_peers(("node1",), _at(second))
         assert peers.observe(frozenset({"node1", "node2"}), _at(second)) == (frozenset(), frozenset())
@@ -269,7 +272,7 @@ def test_live_peer_that_was_removed_is_not_reported_as_coming_up() -> None:
 
 
 def test_set_peers_adds_and_removes_tracked_peers() -> None:
-    peers = _watch("node1")
+    peers = _liveness("node1")
     peers.set_peers(("node2", "node3"), _at(5.0))
     assert peers.states() == {"node2": "down", "node3": "down"}
     assert peers.live == frozenset()

@@ -13,7 +13,7 @@ from appliance.rounds.participant_state import OutsideTrainingHours
 NOW = Monotonic(5000.0)
 
 
-class Wall:
+class FakeWallClock:
     """A wall clock that the test sets."""
 
     def __init__(self, text: str) -> None:
@@ -34,7 +34,7 @@ def berlin(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 def test_window_opens_and_closes_as_time_passes() -> None:
-    wall = Wall("2026-06-03 21:59:30")  # a Wednesday
+    wall = FakeWallClock("2026-06-03 21:59:30")  # a Wednesday
     hours = TrainingHours(("22:00-06:00",), wall)
     assert hours.blocked_until(NOW) == OutsideTrainingHours("22:00", Monotonic(NOW + 30.0))
     wall.now += timedelta(seconds=30)
@@ -44,13 +44,13 @@ def test_window_opens_and_closes_as_time_passes() -> None:
 
 
 def test_next_window_can_be_days_ahead() -> None:
-    assert TrainingHours(("Sat 00:00-24:00",), Wall("2026-06-03 12:00")).blocked_until(NOW) == OutsideTrainingHours(
-        "Sat 00:00", Monotonic(NOW + 60 * 3600)
-    )
+    assert TrainingHours(("Sat 00:00-24:00",), FakeWallClock("2026-06-03 12:00")).blocked_until(
+        NOW
+    ) == OutsideTrainingHours("Sat 00:00", Monotonic(NOW + 60 * 3600))
 
 
 def test_changed_hours_and_changed_clock_apply_immediately() -> None:
-    wall = Wall("2026-06-03 12:00")
+    wall = FakeWallClock("2026-06-03 12:00")
     hours = TrainingHours((), wall)
     assert hours.blocked_until(NOW) is None
     hours.set(("22:00-06:00",))
@@ -62,7 +62,7 @@ def test_changed_hours_and_changed_clock_apply_immediately() -> None:
 @pytest.mark.usefixtures("berlin")
 @pytest.mark.parametrize(("evening", "hours_left"), [("2026-03-28", 5), ("2026-06-03", 6), ("2026-10-24", 7)])
 def test_time_until_next_window_accounts_for_dst(evening: str, hours_left: int) -> None:
-    closed = TrainingHours(("05:00-06:00",), Wall(f"{evening} 23:00")).blocked_until(NOW)
+    closed = TrainingHours(("05:00-06:00",), FakeWallClock(f"{evening} 23:00")).blocked_until(NOW)
     assert closed == OutsideTrainingHours("05:00", Monotonic(NOW + hours_left * 3600))
 
 

@@ -12,15 +12,15 @@ import pytest
 from appliance.node.executor import WorkerThread
 from tests.unit.consensus.loopback import until
 
-BOUND_S = 20.0
+TIMEOUT_S = 20.0
 
 
 @pytest.fixture
 async def worker() -> AsyncIterator[WorkerThread]:
     """A worker that is closed after the test."""
-    made = WorkerThread("test")
-    yield made
-    assert await made.close(BOUND_S)
+    instance = WorkerThread("test")
+    yield instance
+    assert await instance.close(TIMEOUT_S)
 
 
 def _never(value: object) -> None:
@@ -28,7 +28,7 @@ def _never(value: object) -> None:
 
 
 async def test_jobs_run_in_order_on_worker_and_callbacks_on_loop(worker: WorkerThread) -> None:
-    threads, told = set[str](), list[int]()
+    threads, results = set[str](), list[int]()
 
     def work(number: int) -> int:
         threads.add(threading.current_thread().name)
@@ -36,77 +36,77 @@ async def test_jobs_run_in_order_on_worker_and_callbacks_on_loop(worker: WorkerT
 
     def done(number: int) -> None:
         assert threading.current_thread() is threading.main_thread()
-        told.append(number)
+        results.append(number)
 
     for number in range(50):
         worker.submit(lambda number=number: work(number), done, _never)  # type: ignore[misc]
-    await until(lambda: len(told) == 50)
-    assert told == list(range(50))
+    await until(lambda: len(results) == 50)
+    assert results == list(range(50))
     assert threads == {"test"}
 
 
 async def test_failure_reaches_error_callback_and_next_job_runs(worker: WorkerThread) -> None:
-    failures, told = list[Exception](), list[str]()
+    failures, results = list[Exception](), list[str]()
 
     def fail() -> str:
         raise ValueError("no data")
 
     worker.submit(fail, _never, failures.append)
-    worker.submit(lambda: "next", told.append, _never)
-    await until(lambda: bool(told))
+    worker.submit(lambda: "next", results.append, _never)
+    await until(lambda: bool(results))
     assert [str(failure) for failure in failures] == ["no data"]
     assert worker.is_alive
 
 
 async def test_backlog_and_busy_time_reflect_running_job(worker: WorkerThread) -> None:
-    begun, go_on, told = threading.Event(), threading.Event(), list[bool]()
+    started, proceed, results = threading.Event(), threading.Event(), list[bool]()
 
     def work() -> bool:
-        begun.set()
-        return go_on.wait(BOUND_S)
+        started.set()
+        return proceed.wait(TIMEOUT_S)
 
     assert (worker.backlog, worker.busy_s) == (0, 0.0)
-    worker.submit(work, told.append, _never)
-    worker.submit(lambda: True, told.append, _never)
-    await until(begun.is_set)
+    worker.submit(work, results.append, _never)
+    worker.submit(lambda: True, results.append, _never)
+    await until(started.is_set)
     assert worker.backlog == 1
     await until(lambda: worker.busy_s > 0)
-    go_on.set()
-    await until(lambda: len(told) == 2)
+    proceed.set()
+    await until(lambda: len(results) == 2)
     await until(lambda: worker.busy_s == 0)
     assert worker.backlog == 0
 
 
 async def test_running_job_can_call_back_on_loop(worker: WorkerThread) -> None:
-    go_on, said, done = threading.Event(), list[threading.Thread](), list[bool]()
+    proceed, threads, done = threading.Event(), list[threading.Thread](), list[bool]()
 
     def work() -> bool:
-        worker.call_on_loop(lambda _: said.append(threading.current_thread()), None)
-        return go_on.wait(BOUND_S)
+        worker.call_on_loop(lambda _: threads.append(threading.current_thread()), None)
+        return proceed.wait(TIMEOUT_S)
 
     worker.submit(work, done.append, _never)
-    await until(lambda: bool(said))
-    assert said == [threading.main_thread()]
+    await until(lambda: bool(threads))
+    assert threads == [threading.main_thread()]
     assert done == []
-    go_on.set()
+    proceed.set()
     await until(lambda: done == [True])
 
 
 async def test_close_drops_queued_jobs_and_suppresses_callbacks() -> None:
-    begun, go_on = threading.Event(), threading.Event()
+    started, proceed = threading.Event(), threading.Event()
 
     def work() -> None:
-        begun.set()
-        assert go_on.wait(BOUND_S)
+        started.set()
+        assert proceed.wait(TIMEOUT_S)
 
     worker = WorkerThread("test")
     worker.submit(work, _never, _never)
     worker.submit(lambda: _never("a dropped job"), _never, _never)
-    await until(begun.is_set)
+    await until(started.is_set)
     assert not await worker.close(0.01), "the running job has not finished"
     worker.submit(lambda: _never("a job after close"), _never, _never)
-    go_on.set()
-    assert await worker.close(BOUND_S)
+    proceed.set()
+    assert await worker.close(TIMEOUT_S)
     assert not worker.is_alive
     # The thread's last callback is queued on the loop before this one, and must be suppressed.
     await asyncio.get_running_loop().run_in_executor(None, lambda: None)
@@ -114,9 +114,9 @@ async def test_close_drops_queued_jobs_and_suppresses_callbacks() -> None:
 
 async def test_idle_worker_uses_no_cpu(worker: WorkerThread) -> None:
     """As in the paper, a follower's aggregator sleeps: its CPU clock must not advance while this thread is busy."""
-    told: list[int] = []
-    worker.submit(lambda: 1, told.append, _never)
-    await until(lambda: bool(told) and worker.busy_s == 0)
+    results: list[int] = []
+    worker.submit(lambda: 1, results.append, _never)
+    await until(lambda: bool(results) and worker.busy_s == 0)
     assert worker._thread.ident is not None
     clock = time.pthread_getcpuclockid(worker._thread.ident)
     before, own = time.clock_gettime(clock), time.thread_time()
@@ -130,7 +130,7 @@ async def test_idle_worker_releases_job_and_result(worker: WorkerThread) -> None
         pass
 
     results: list[weakref.ref[Model]] = []
-    worker.submit(Model, lambda made: results.append(weakref.ref(made)), _never)
+    worker.submit(Model, lambda instance: results.append(weakref.ref(instance)), _never)
     await until(lambda: bool(results) and worker.busy_s == 0)
     gc.collect()
     await until(lambda: results[0]() is None)

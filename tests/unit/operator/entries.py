@@ -12,7 +12,7 @@ from appliance.operator.views import LineageEntry, ModelView, SiteView, StudyDet
 
 def entry(version: int, accuracy: float | None = None, loss: float = 1.0, **changes: object) -> LineageEntry:
     """Return the entry of a version, based on the previous one. It is evaluated if ``accuracy`` is given."""
-    made = LineageEntry(
+    default = LineageEntry(
         study="digits",
         version=version,
         round=version,
@@ -32,7 +32,7 @@ def entry(version: int, accuracy: float | None = None, loss: float = 1.0, **chan
         task="",
         here=False,
     )
-    return msgspec.structs.replace(made, **changes)
+    return msgspec.structs.replace(default, **changes)
 
 
 LOANS = Study(

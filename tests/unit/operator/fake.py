@@ -65,7 +65,7 @@ STATUS = diagnose(
         voters=["node0", "node1", "node2"],
     )
 )
-ALONE = diagnose(
+NO_LEADER = diagnose(
     msgspec.structs.replace(
         STATUS,
         role="candidate",
@@ -91,20 +91,20 @@ class FakeNode:
         self.bytes: dict[Digest, bytes] = {}
         self.stored: tuple[Digest, bytes] | None = (DIGEST, WEIGHTS)
         self.resign_problem: str | None = None
-        self.asked_to_resign = 0
+        self.resign_calls = 0
         self.membership = MembersView({"node0": Member("10.0.0.1")}, {"node1": Member("10.0.0.2", 7010, 7011)})
         self.refusal = ""
         """If not empty, the error with which requests are rejected."""
         self.started: list[tuple[Study, Digest | None]] = []
-        self.asked: list[Request] = []
-        self.given: list[bytes] = []
+        self.requests: list[Request] = []
+        self.crls: list[bytes] = []
         self.events = [EventView(1.0, "node0 leads term 1"), EventView(2.0, "node1 pauses the study digits")]
 
     def status(self) -> Status:
         return self.state
 
     def lineage(self, newest: int = 0, study: StudyName | None = None) -> list[LineageEntry]:
-        self._require(study)
+        self._require_study(study)
         return [msgspec.structs.replace(each, here=each.digest in self.bytes) for each in self.entries[-newest:]]
 
     def studies(self) -> list[StudyDetails]:
@@ -116,17 +116,17 @@ class FakeNode:
         return digest
 
     async def start_study(self, study: Study, initial: Digest | None) -> None:
-        self._may_refuse()
+        self._raise_if_refusing()
         self.started.append((study, initial))
         self.details.append(details(study))
 
     async def submit_request(self, request: Request) -> None:
-        self._may_refuse()
-        self.asked.append(request)
+        self._raise_if_refusing()
+        self.requests.append(request)
         match request:
             case AddMember(node=node):
-                place = Member(request.host, request.mesh_port, request.consensus_port)
-                self.membership = MembersView({**self.membership.voters, node: place}, {})
+                member = Member(request.host, request.mesh_port, request.consensus_port)
+                self.membership = MembersView({**self.membership.voters, node: member}, {})
             case RemoveMember(node=node, wanted=True):
                 self.membership = MembersView({k: v for k, v in self.membership.voters.items() if k != node}, {})
             case RollBack(version=version):
@@ -134,7 +134,7 @@ class FakeNode:
 
     def _roll_back(self, version: Version) -> None:
         head = self.entries[-1]
-        again = msgspec.structs.replace(
+        rollback = msgspec.structs.replace(
             self.entries[version],
             version=head.version + 1,
             round=head.round + 1,
@@ -142,7 +142,7 @@ class FakeNode:
             rolled_back_to=version,
             because="an operator asked for it",
         )
-        self.entries.append(again)
+        self.entries.append(rollback)
 
     def history(self) -> list[EventView]:
         return self.events
@@ -151,43 +151,43 @@ class FakeNode:
         return b'[{"at":1.0,"term":1,"node":"node0","from":"candidate","to":"leader"}]'
 
     async def model(self, study: StudyName | None = None) -> tuple[Digest, bytes] | None:
-        self._require(study)
+        self._require_study(study)
         return self.stored
 
     async def find_model(self, which: str, study: StudyName | None = None) -> tuple[Digest, bytes]:
-        self._require(study)
+        self._require_study(study)
         for each in self.entries:
             if which in {str(each.version), each.digest} and each.digest in self.bytes:
                 return each.digest, self.bytes[each.digest]
         raise OperatorError(f"version {which} is not stored on this node")
 
     async def evidence(self, study: StudyName) -> bytes:
-        self._may_refuse()
+        self._raise_if_refusing()
         return msgspec.json.encode({"study": study})
 
     def resign(self) -> str | None:
-        self.asked_to_resign += 1
+        self.resign_calls += 1
         if self.resign_problem is None:
             summary = "follower of node1 in term 4, round 7, 1/2 peers up"
             self.state = msgspec.structs.replace(self.state, role="follower", leader="node1", term=4, summary=summary)
         return self.resign_problem
 
     def reload(self) -> ReloadedView:
-        self._may_refuse()
+        self._raise_if_refusing()
         return ReloadedView(["trainer.threads: 1 -> 2"], ["state"])
 
     def members(self) -> MembersView:
         return self.membership
 
     def revoke(self, content: bytes) -> None:
-        self.given.append(content)
-        self._may_refuse()
+        self.crls.append(content)
+        self._raise_if_refusing()
 
-    def _may_refuse(self) -> None:
+    def _raise_if_refusing(self) -> None:
         if self.refusal:
             raise OperatorError(self.refusal)
 
-    def _require(self, study: StudyName | None) -> None:
+    def _require_study(self, study: StudyName | None) -> None:
         if study not in {None, *(each.study for each in self.entries)}:
             raise OperatorError(f"there is no study {study}")
 

@@ -29,9 +29,9 @@ def folder() -> Iterator[Path]:
         yield folder
 
 
-def _as_user(groups: list[int], deed: Callable[[], str]) -> str:
+def _as_user(groups: list[int], action: Callable[[], str]) -> str:
     """Run ``action`` as another user in these groups, and return its result or its error."""
-    reading, writing = os.pipe()
+    read_fd, write_fd = os.pipe()
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", DeprecationWarning)  # The child starts no thread and needs no lock.
         child = os.fork()
@@ -40,16 +40,16 @@ def _as_user(groups: list[int], deed: Callable[[], str]) -> str:
         os.setresgid(USER, USER, USER)
         os.setresuid(USER, USER, USER)
         try:
-            said = deed()
+            output = action()
         except OperatorError as error:
-            said = f"refused: {error}"
-        os.write(writing, said.encode())
+            output = f"refused: {error}"
+        os.write(write_fd, output.encode())
         os._exit(0)
-    os.close(writing)
-    with open(reading) as pipe:
-        said = pipe.read()
+    os.close(write_fd)
+    with open(read_fd) as pipe:
+        output = pipe.read()
     os.waitpid(child, 0)
-    return said
+    return output
 
 
 async def test_only_service_group_can_use_socket_and_it_cannot_read_state(folder: Path) -> None:
@@ -61,21 +61,21 @@ async def test_only_service_group_can_use_socket_and_it_cannot_read_state(folder
         os.chown(state / "operator.sock", 0, GROUP)
         state.chmod(0o710)
 
-        def look() -> str:
+        def read_status() -> str:
             status = NodeApi(state).status().node
             for path in (state, state / "models"):
                 assert not os.access(path, os.R_OK)
             return status
 
-        assert await asyncio.to_thread(_as_user, [GROUP], look) == "node0"
+        assert await asyncio.to_thread(_as_user, [GROUP], read_status) == "node0"
         group = grp.getgrgid(GROUP).gr_name
-        assert await asyncio.to_thread(_as_user, [], look) == (
+        assert await asyncio.to_thread(_as_user, [], read_status) == (
             f"refused: permission denied for the node at {state}: "
             f"run it with sudo, or join the group {group} and log in again"
         )
         # If the directory is world-accessible, the socket's own mode applies.
         state.chmod(0o755)
-        assert "permission denied" in await asyncio.to_thread(_as_user, [], look)
+        assert "permission denied" in await asyncio.to_thread(_as_user, [], read_status)
 
 
 def test_unreadable_config_error_names_group_to_join(folder: Path) -> None:

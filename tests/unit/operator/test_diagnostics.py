@@ -18,7 +18,7 @@ from appliance.operator.views import (
     SiteView,
     Status,
 )
-from tests.browser.scenes import DAY, NODES, SCENES, healthy, machine, metrics_of, missing, study
+from tests.browser.scenes import DAY, NODES, SCENES, classification_metrics, healthy, missing, node_view, study
 
 
 def _kinds(status: Status) -> list[str]:
@@ -40,7 +40,7 @@ def test_every_absence_reason_has_remedy(absence: Absence) -> None:
     assert not problem.stops
 
 
-def _elsewhere(status: Status) -> Status:
+def _without_systemd(status: Status) -> Status:
     """Return the same cluster as ``init`` creates it: no node runs as a systemd service."""
     return diagnose(
         replace(status, nodes={node: replace(each, is_service=False) for node, each in status.nodes.items()})
@@ -51,7 +51,7 @@ def _elsewhere(status: Status) -> Status:
 def test_remedies_name_a_host_and_use_systemd_only_for_services(scene: str) -> None:
     status = SCENES[scene]()
     assert all(problem.on for problem in status.problems if problem.command)
-    for problem in _elsewhere(status).problems:
+    for problem in _without_systemd(status).problems:
         assert problem.command.split()[:1] in ([], ["p2pfl-node"], ["df"], ["timedatectl"])
         assert "p2pfl-" not in problem.command.removeprefix("p2pfl-node")
 
@@ -144,8 +144,8 @@ def test_removed_node_gets_member_add_command() -> None:
 
 
 def test_joining_node_with_wrong_member_list_gets_config_remedy() -> None:
-    told = "members: node1 reports voters that differ from cluster.members"
-    [problem] = healthy(is_member=False, leader=None, faults=[told]).problems
+    fault = "members: node1 reports voters that differ from cluster.members"
+    [problem] = healthy(is_member=False, leader=None, faults=[fault]).problems
     assert problem.what == "node0: node1 reports voters that differ from cluster.members."
     assert "p2pfl-node member list" in problem.todo
 
@@ -167,8 +167,8 @@ def test_low_disk_space_and_expiring_certificates_are_reported() -> None:
         "The certificate of node0 expires in 36 hours.",
         "The cluster's CA certificate expires in 60 days. All node certificates expire with it.",
     ]
-    ended = healthy(certificate=CertificateView(now - 1.0, 0.0, now + 3000 * DAY))
-    assert [(problem.what, problem.stops) for problem in ended.problems] == [
+    expired = healthy(certificate=CertificateView(now - 1.0, 0.0, now + 3000 * DAY))
+    assert [(problem.what, problem.stops) for problem in expired.problems] == [
         ("The certificate of node0 has expired.", True)
     ]
 
@@ -200,13 +200,13 @@ def test_connection_errors_and_relay_dependencies_are_reported() -> None:
     network = replace(healthy().network, ways=ways)
     peers = dict.fromkeys(ways, "up") | {"node3": "down"}
     sites = {**healthy().sites, "node3": SiteView("missing", ABSENCE_TEXTS["down"])}
-    found = {each.kind: each for each in healthy(network=network, peers=peers, sites=sites).problems}
-    assert found["site-down"].todo.startswith("node0 cannot reach it: connection refused. Start node3.")
-    assert found["one-way"].what == "node0 and node2 reach each other only through node1."
-    assert found["one-way"].todo == "Open the mesh port of one more site, or they lose contact if node1 fails."
+    by_kind = {each.kind: each for each in healthy(network=network, peers=peers, sites=sites).problems}
+    assert by_kind["site-down"].todo.startswith("node0 cannot reach it: connection refused. Start node3.")
+    assert by_kind["one-way"].what == "node0 and node2 reach each other only through node1."
+    assert by_kind["one-way"].todo == "Open the mesh port of one more site, or they lose contact if node1 fails."
     assert not healthy(network=network, uptime_s=5.0).problems, "other routes may still be found"
-    parted = [each.what for each in healthy(network=network, liars=2).problems]
-    assert parted[-1] == "node0 and node4 reach each other only through node1 and node5.", "both may be Byzantine"
+    descriptions = [each.what for each in healthy(network=network, liars=2).problems]
+    assert descriptions[-1] == "node0 and node4 reach each other only through node1 and node5.", "both may be Byzantine"
 
 
 def test_quality_includes_metric_on_local_validation_set() -> None:
@@ -232,18 +232,18 @@ def test_quality_includes_metric_on_local_validation_set() -> None:
     ],
 )
 def test_quality_compares_federated_with_local_only_training(saved: float, error: float, expected: str) -> None:
-    alone, together, own = (Metrics(accuracy, 0.1, 59) for accuracy in (0.911, 0.922, 0.918))
+    local_only, federated, personalized = (Metrics(accuracy, 0.1, 59) for accuracy in (0.911, 0.922, 0.918))
     digest = "sha256:" + 64 * "0"
-    gain = Gain(digest, together, alone, own, saved=saved, error=error)
+    gain = Gain(digest, federated, local_only, personalized, saved=saved, error=error)
     quality = healthy(
-        here=LocalEvaluationView(62, together, gain), studies=[replace(study(), epsilon=2.0)], study="digits"
+        here=LocalEvaluationView(62, federated, gain), studies=[replace(study(), epsilon=2.0)], study="digits"
     ).quality
     assert quality is not None
     assert quality.here == f"92.2 % on this site's 59 samples; local only 91.1 %, personalized 91.8 %: {expected}"
-    why = "all its rows are of one class"
-    quality = healthy(here=LocalEvaluationView(62, together, Gain(digest, together, why=why))).quality
+    reason = "all its rows are of one class"
+    quality = healthy(here=LocalEvaluationView(62, federated, Gain(digest, federated, why=reason))).quality
     assert quality is not None
-    assert quality.here == f"92.2 % on this site's 59 samples; no local model: {why}"
+    assert quality.here == f"92.2 % on this site's 59 samples; no local model: {reason}"
 
 
 def test_quality_mentions_dp_noise() -> None:
@@ -254,34 +254,34 @@ def test_quality_mentions_dp_noise() -> None:
 
 
 def test_trend_compares_latest_model_with_best() -> None:
-    best = EvaluationView(40, replace(metrics_of(40), accuracy=0.97))
-    worse, equal = (EvaluationView(62, replace(metrics_of(62), accuracy=share)) for share in (0.91, 0.9695))
+    best = EvaluationView(40, replace(classification_metrics(40), accuracy=0.97))
+    worse, equal = (EvaluationView(62, replace(classification_metrics(62), accuracy=share)) for share in (0.91, 0.9695))
     assert healthy(best=best, judged=worse).trend == "Version 40 was better: 97.0 % accuracy."
     assert healthy(best=best, judged=equal).trend == "Version 62 is on par with the best, version 40."
     few = EvaluationView(62, replace(worse.metrics, accuracy=0.93, samples=270))
     assert "on par with" in healthy(best=EvaluationView(40, replace(few.metrics, accuracy=0.96)), judged=few).trend
-    fresh = EvaluationView(1, metrics_of(1))
+    fresh = EvaluationView(1, classification_metrics(1))
     for judged in (None, fresh):
         assert healthy(best=None, judged=judged).trend == "No trained model has been evaluated yet."
     model = healthy().model
     assert model is not None
-    back = replace(model, rolled_back_to=3, because="an operator asked for it")
-    assert healthy(model=back).trend == "Rolled back to version 3: an operator asked for it."
+    rolled_back = replace(model, rolled_back_to=3, because="an operator asked for it")
+    assert healthy(model=rolled_back).trend == "Rolled back to version 3: an operator asked for it."
 
 
 def test_problem_duration_resets_once_problem_clears() -> None:
-    since = FirstSeenTracker()
-    full, well = replace(missing("disk"), problems=[]), replace(healthy(), problems=[])
+    tracker = FirstSeenTracker()
+    full, recovered = replace(missing("disk"), problems=[]), replace(healthy(), problems=[])
     ages = []
-    for seconds, status in ((0.0, full), (5.0, full), (6.0, well), (9.0, full), (10.0, full)):
-        dated = since.add_durations(diagnose(status), Monotonic(seconds))
+    for seconds, status in ((0.0, full), (5.0, full), (6.0, recovered), (9.0, full), (10.0, full)):
+        dated = tracker.add_durations(diagnose(status), Monotonic(seconds))
         ages.append([problem.since_s for problem in dated.problems])
         assert dated.nodes["node4"].since_s == next(iter(ages[-1]), None)
     assert ages == [[0.0], [5.0], [], [0.0], [1.0]]
 
 
 def _clocks(**ahead: float) -> Status:
-    return healthy(nodes={node: machine(node, clock_ahead_s=by) for node, by in ahead.items()})
+    return healthy(nodes={node: node_view(node, clock_ahead_s=by) for node, by in ahead.items()})
 
 
 @pytest.mark.parametrize(
@@ -303,20 +303,20 @@ def test_clock_skew_blames_node_only_if_majority_agrees(status: Status, node: st
 def test_small_clock_skew_and_skew_of_down_node_are_ignored() -> None:
     assert _clocks(node0=0, node1=100, node2=-100).problems == []
     peers = {**dict.fromkeys(NODES[1:], "up"), "node4": "down"}
-    nodes = {**{node: machine(node) for node in NODES}, "node4": machine("node4", clock_ahead_s=9000)}
+    nodes = {**{node: node_view(node) for node in NODES}, "node4": node_view("node4", clock_ahead_s=9000)}
     assert _kinds(healthy(peers=peers, nodes=nodes)) == ["site-down"]
 
 
 def test_peer_disk_and_certificate_problems_are_attributed_to_peer() -> None:
-    nodes = {node: machine(node) for node in NODES}
-    nodes["node3"] = machine("node3", disk=DiskView(3 * 10**8, 10**11), certificate_expires_in_days=12.2)
+    nodes = {node: node_view(node) for node in NODES}
+    nodes["node3"] = node_view("node3", disk=DiskView(3 * 10**8, 10**11), certificate_expires_in_days=12.2)
     disk, certificate = healthy(nodes=nodes).problems
     assert (disk.what, disk.node, disk.on) == ("The disk of node3 has only 300 MB left.", "node3", "node3")
     assert (certificate.what, certificate.on) == ("The certificate of node3 expires in 12 days.", "node3")
 
 
 def test_cluster_name_conflict_without_majority_lists_all_names() -> None:
-    status = healthy(nodes={"node0": machine("node0"), "node1": machine("node1", cluster="hospital")})
+    status = healthy(nodes={"node0": node_view("node0"), "node1": node_view("node1", cluster="hospital")})
     [problem] = status.problems
     assert problem.what.endswith("cluster name: hospitals on node0, hospital on node1.")
     assert problem.node is None

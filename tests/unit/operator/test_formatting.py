@@ -8,12 +8,12 @@ from appliance.operator.views import ProblemView, SiteView, Status, StudyView
 from tests.browser.scenes import NODES, healthy, study
 
 
-def _resting(*studies: StudyView, **changes: object) -> Status:
+def _idle(*studies: StudyView, **changes: object) -> Status:
     """Return a cluster in which no round is open."""
     return healthy(studies=list(studies), sites=dict.fromkeys(NODES, SiteView("waiting")), **changes)
 
 
-def _asking(
+def _awaiting_approval(
     name: str = "loans",
     *,
     lacks: int = 2,
@@ -23,8 +23,8 @@ def _asking(
 ) -> StudyView:
     """Return a study that waits for approvals."""
     text = "is waiting for approvals: it has 1 of 3"
-    made = study(name, "waiting", text, version=None, lacks=lacks, undecided=undecided, refused=refused)
-    return replace(made, age_s=age_s)
+    view = study(name, "waiting", text, version=None, lacks=lacks, undecided=undecided, refused=refused)
+    return replace(view, age_s=age_s)
 
 
 PAUSED = study("sepsis", "paused")
@@ -45,7 +45,7 @@ FINISHED = study("digits", "finished")
             "Training is paused.",
             "sepsis is paused. Run p2pfl-node study resume sepsis to continue.",
         ),
-        ([PAUSED, _asking(age_s=1.0)], "Not training yet.", "loans is waiting for approvals."),
+        ([PAUSED, _awaiting_approval(age_s=1.0)], "Not training yet.", "loans is waiting for approvals."),
         (
             [FINISHED, study("loans", "waiting", version=None)],
             "Cluster is healthy.",
@@ -56,13 +56,13 @@ FINISHED = study("digits", "finished")
     ],
 )
 def test_status_describes_activity_between_rounds(studies: list[StudyView], verdict: str, underway: str) -> None:
-    status = _resting(*studies)
+    status = _idle(*studies)
     assert (status.verdict, status.underway) == (verdict, underway)
     assert status.problems == []
 
 
 def test_new_cluster_is_healthy_while_preparing_initial_model() -> None:
-    status = _resting(model=None, judged=None, best=None, is_beginning=True)
+    status = _idle(model=None, judged=None, best=None, is_beginning=True)
     assert (status.verdict, status.underway) == ("Cluster is healthy.", "The initial model is being prepared.")
 
 
@@ -82,12 +82,12 @@ def test_evaluation_only_study_waits_for_all_sites_that_have_not_refused() -> No
     assert status.trend.startswith("Evaluation only")
 
 
-def _asked(*studies: StudyView) -> list[ProblemView]:
+def _problems(*studies: StudyView) -> list[ProblemView]:
     return healthy(studies=[study(), *studies]).problems
 
 
 def test_missing_approvals_problem_names_sites_and_command() -> None:
-    first, second = _asked(_asking(), _asking("sepsis", lacks=3))
+    first, second = _problems(_awaiting_approval(), _awaiting_approval("sepsis", lacks=3))
     assert (first.kind, first.study, first.stops) == ("approvals", "loans", False)
     assert first.what == "The study loans is waiting for approvals: it has 1 of 3."
     assert "p2pfl-node study show loans" in first.todo
@@ -97,14 +97,14 @@ def test_missing_approvals_problem_names_sites_and_command() -> None:
 
 
 def test_study_refused_by_too_many_sites_gets_stop_command() -> None:
-    [problem] = _asked(_asking(undecided=("node1",), refused=("node2", "node3")))
+    [problem] = _problems(_awaiting_approval(undecided=("node1",), refused=("node2", "node3")))
     assert problem.command == "p2pfl-node study stop loans"
 
 
 def test_study_needing_more_sites_than_members_is_reported() -> None:
     text = "is waiting for more sites: a round needs 4, but the cluster has 3"
-    made = study("loans", "waiting", text, undecided=(), lacks=1)
-    status = _resting(replace(made, needs=4, age_s=60.0), voters=["node0", "node1", "node2"])
+    view = study("loans", "waiting", text, undecided=(), lacks=1)
+    status = _idle(replace(view, needs=4, age_s=60.0), voters=["node0", "node1", "node2"])
     assert status.underway == "loans is waiting for more sites."
     [problem] = status.problems
     assert problem.what == f"The study loans {text}."
@@ -118,4 +118,4 @@ def test_outlook_gives_count_if_round_needs_more_sites_than_members() -> None:
 
 
 def test_missing_approvals_are_not_reported_during_grace_period() -> None:
-    assert _asked(_asking(age_s=5.0)) == []
+    assert _problems(_awaiting_approval(age_s=5.0)) == []

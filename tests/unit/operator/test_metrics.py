@@ -13,8 +13,8 @@ from appliance.common.settings import Member
 from appliance.operator.diagnostics import diagnose
 from appliance.operator.metrics import render_metrics
 from appliance.operator.views import EvaluationView, MembersView, SiteView
-from tests.browser.scenes import machine, study
-from tests.unit.operator.fake import ALONE, FakeNode
+from tests.browser.scenes import node_view, study
+from tests.unit.operator.fake import NO_LEADER, FakeNode
 
 Disk = namedtuple("Disk", "total used free")
 
@@ -41,7 +41,7 @@ def node() -> FakeNode:
 def test_metrics_reflect_node_status(node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     disks = {tmp_path: Disk(1000, 900, 100)}
     monkeypatch.setattr("appliance.operator.metrics.shutil.disk_usage", disks.__getitem__)
-    judged = EvaluationView(5, Metrics(0.75, 0.5, 300, auroc=0.875, own={"error in euros": 12.5}))
+    evaluation = EvaluationView(5, Metrics(0.75, 0.5, 300, auroc=0.875, own={"error in euros": 12.5}))
     sites = {
         "node0": SiteView("finished"),
         "node1": SiteView("missing", STUDY_REFUSED_TEXT),
@@ -50,12 +50,12 @@ def test_metrics_reflect_node_status(node: FakeNode, tmp_path: Path, monkeypatch
     faults = ["certificate: it ends in 9 days", "state: a: b"]
     loans = msgspec.structs.replace(study("loans"), epsilon=2.5)
     studies = [study("old", "finished"), study("older", "finished"), loans]
-    machines = {"node0": machine("node0", clock_ahead_s=0.0), "node1": machine("node1", clock_ahead_s=-7200.0)}
+    machines = {"node0": node_view("node0", clock_ahead_s=0.0), "node1": node_view("node1", clock_ahead_s=-7200.0)}
     changed = {
         "cluster": "hospitals",
         "nodes": machines,
         "overdue_s": 90.0,
-        "judged": judged,
+        "judged": evaluation,
         "sites": sites,
         "faults": faults,
         "studies": studies,
@@ -63,7 +63,7 @@ def test_metrics_reflect_node_status(node: FakeNode, tmp_path: Path, monkeypatch
     }
     node.state = diagnose(msgspec.structs.replace(node.state, **changed))
     node.entries[-1] = msgspec.structs.replace(node.entries[-1], updates=2, members=3, duration_s=8.5)
-    found = scrape(node, tmp_path)
+    samples = scrape(node, tmp_path)
     expected = {
         ("p2pfl_ready",): 1,
         ("p2pfl_leader",): 1,
@@ -104,16 +104,16 @@ def test_metrics_reflect_node_status(node: FakeNode, tmp_path: Path, monkeypatch
         ("p2pfl_state_free_bytes",): 100,
         ("p2pfl_state_size_bytes",): 1000,
     }
-    assert expected.items() <= found.items()
-    assert ("p2pfl_judged_f1_ratio",) not in found, "unknown values are omitted"
-    assert found["process_resident_memory_bytes",] > 2**20
+    assert expected.items() <= samples.items()
+    assert ("p2pfl_judged_f1_ratio",) not in samples, "unknown values are omitted"
+    assert samples["process_resident_memory_bytes",] > 2**20
 
 
 def test_metrics_omit_unknown_values_without_leader_or_model(node: FakeNode, tmp_path: Path) -> None:
-    node.state, node.entries = ALONE, []
-    found = scrape(node, tmp_path)
-    assert found["p2pfl_ready",] == 0
-    assert not {("p2pfl_model_version",), ("p2pfl_period_left_seconds",), ("p2pfl_judged_version",)} & found.keys()
+    node.state, node.entries = NO_LEADER, []
+    samples = scrape(node, tmp_path)
+    assert samples["p2pfl_ready",] == 0
+    assert not {("p2pfl_model_version",), ("p2pfl_period_left_seconds",), ("p2pfl_judged_version",)} & samples.keys()
 
 
 @pytest.mark.parametrize(("members", "up", "spare"), [(1, 1, 0), (3, 3, 1), (5, 5, 2), (5, 4, 1), (5, 3, 0), (5, 2, 0)])

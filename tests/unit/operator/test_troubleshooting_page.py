@@ -14,8 +14,10 @@ from appliance.rounds.participant_state import ParticipantPhase
 
 ROOT = Path(__file__).parents[3]
 PAGE = (ROOT / "docs" / "troubleshooting.md").read_text(encoding="utf-8")
-SEEN = [text for cell in re.findall(r"^\| (`.*?) \| ", PAGE, re.MULTILINE) for text in re.findall(r"`([^`]+)`", cell)]
-WORDS = " ".join(PAGE.split())
+QUOTED_MESSAGES = [
+    text for cell in re.findall(r"^\| (`.*?) \| ", PAGE, re.MULTILINE) for text in re.findall(r"`([^`]+)`", cell)
+]
+PAGE_TEXT = " ".join(PAGE.split())
 EXAMPLE = re.compile(r"node\d|digits|[0-9a-f]{12}|\d+(?: MB)?|/var/lib/p2pfl-node")
 """Example names and numbers in the page, which stand for run-time values."""
 GAP = "\0"
@@ -23,9 +25,9 @@ GAP = "\0"
 Names = dict[str, list[ast.expr]]
 
 
-def _texts(found: ast.AST | None, names: Names) -> Iterator[str]:
+def _texts(node: ast.AST | None, names: Names) -> Iterator[str]:
     """Yield every string that an expression can evaluate to, with ``GAP`` for each run-time value."""
-    match found:
+    match node:
         case ast.Constant(value=str(text)):
             yield text
         case ast.IfExp(body=one, orelse=other):
@@ -55,51 +57,55 @@ def _expressions() -> Iterator[tuple[ast.expr, Names]]:
     for path in sorted((ROOT / "appliance").rglob("*.py")):
         module = ast.parse(path.read_text(encoding="utf-8"))
         constants = _assigned(module.body)
-        yield from ((found, constants) for found in ast.walk(module) if isinstance(found, ast.Constant))
+        yield from ((node, constants) for node in ast.walk(module) if isinstance(node, ast.Constant))
         for function in ast.walk(module):
             if isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef):
                 names = constants | _assigned(ast.walk(function))
-                yield from ((found, names) for found in ast.walk(function) if isinstance(found, ast.expr))
+                yield from ((node, names) for node in ast.walk(function) if isinstance(node, ast.expr))
 
 
-def _problem(found: ast.expr) -> ast.expr | None:
+def _problem(node: ast.expr) -> ast.expr | None:
     """Return the message argument if this expression reports a problem to the operator."""
-    match found:
-        case ast.Call(func=ast.Name(id="ProblemView"), args=[_, what, *_]):
-            return what
-        case ast.Call(func=ast.Attribute(attr="report_fault"), args=[_, ast.Call(args=[what])]):
-            return what
-        case ast.Call(func=ast.Attribute(attr="_set_fault"), args=[what]):
-            return what
+    match node:
+        case ast.Call(func=ast.Name(id="ProblemView"), args=[_, message, *_]):
+            return message
+        case ast.Call(func=ast.Attribute(attr="report_fault"), args=[_, ast.Call(args=[message])]):
+            return message
+        case ast.Call(func=ast.Attribute(attr="_set_fault"), args=[message]):
+            return message
     return None
 
 
-def _words(text: str) -> str:
+def _longest_fixed_part(text: str) -> str:
     """Return the longest fixed part of a message's first clause, which excludes the remedy."""
     return max(re.split(r": |; |\. | \(", text)[0].split(GAP), key=len).strip(" .")
 
 
 def test_page_explains_every_problem_message() -> None:
     # For a message with singular and plural variants, one variant is enough.
-    problems = [set(map(_words, _texts(what, names))) for call, names in _expressions() if (what := _problem(call))]
+    problems = [
+        set(map(_longest_fixed_part, _texts(message, names)))
+        for call, names in _expressions()
+        if (message := _problem(call))
+    ]
     assert len(problems) > 15
-    assert [words for words in problems if not any(each in WORDS for each in words)] == []
+    assert [words for words in problems if not any(each in PAGE_TEXT for each in words)] == []
 
 
 @pytest.mark.parametrize("text", [*ABSENCE_TEXTS.values(), STUDY_REFUSED_TEXT])
 def test_page_explains_every_absence_reason(text: str) -> None:
-    assert text in SEEN
+    assert text in QUOTED_MESSAGES
 
 
 def test_page_explains_every_waiting_phase() -> None:
     waits = {
         step.value for step in (*ParticipantPhase, AggregatorPhase.REPLICATING) if step is not ParticipantPhase.TRAINING
     }
-    assert sorted(text for text in waits if text not in WORDS) == []
+    assert sorted(text for text in waits if text not in PAGE_TEXT) == []
 
 
 def test_every_message_quoted_in_page_exists_in_source() -> None:
-    texts = (text for found, names in _expressions() for text in _texts(found, names))
-    said = {piece for text in texts for piece in text.split(GAP)}
-    parts = {part.strip() for text in SEEN for part in EXAMPLE.split(text)}
-    assert sorted(part for part in parts if not any(part in piece for piece in said)) == []
+    texts = (text for node, names in _expressions() for text in _texts(node, names))
+    source_pieces = {piece for text in texts for piece in text.split(GAP)}
+    parts = {part.strip() for text in QUOTED_MESSAGES for part in EXAMPLE.split(text)}
+    assert sorted(part for part in parts if not any(part in piece for piece in source_pieces)) == []

@@ -45,17 +45,17 @@ def test_ci_runs_every_step_as_make_target(checkout: Path) -> None:
 
 @pytest.mark.parametrize("step", STEPS)
 def test_failed_step_fails_ci_and_remaining_steps_still_run(checkout: Path, step: str) -> None:
-    done = _run(checkout, fails=step)
-    assert done.returncode == 1
-    assert f"ci: make {step}: FAILED" in done.stdout
-    assert done.stdout.count(": passed") == len(STEPS) - 1
+    result = _run(checkout, fails=step)
+    assert result.returncode == 1
+    assert f"ci: make {step}: FAILED" in result.stdout
+    assert result.stdout.count(": passed") == len(STEPS) - 1
 
 
 def test_ci_fails_without_browser(checkout: Path) -> None:
     (checkout / "bin/chromium").unlink()
-    done = _run(checkout)
-    assert done.returncode == 1
-    assert "ci: chromium is missing" in done.stdout
+    result = _run(checkout)
+    assert result.returncode == 1
+    assert "ci: chromium is missing" in result.stdout
 
 
 def test_lowest_requirements_pin_declared_lower_bounds() -> None:

@@ -19,7 +19,7 @@ DATA = "/var/lib/p2pfl-trainer"
 def _mounts(service: str) -> dict[str, tuple[str, bool]]:
     """Return each mount's source and whether it is writable, by mount point."""
     parts = [volume.split(":") for volume in SERVICES[service]["volumes"]]
-    return {place: (source, "ro" not in "".join(options).split(",")) for source, place, *options in parts}
+    return {mount_point: (source, "ro" not in "".join(options).split(",")) for source, mount_point, *options in parts}
 
 
 def test_the_trainer_has_the_data_and_neither_keys_nor_network() -> None:
@@ -54,12 +54,12 @@ def test_each_container_is_hardened(service: str) -> None:
     assert "no-new-privileges" in settings["security_opt"]
     target = settings["image"].removeprefix("localhost/p2pfl-")
     stage = re.split(r"^FROM .* AS ", BUILD, flags=re.MULTILINE)
-    (own,) = (text for text in stage if text.startswith(f"{target}\n"))
-    assert re.findall(r"^USER (.*)$", own, re.MULTILINE) == [f"p2pfl-{target}"]
+    (target_stage,) = (text for text in stage if text.startswith(f"{target}\n"))
+    assert re.findall(r"^USER (.*)$", target_stage, re.MULTILINE) == [f"p2pfl-{target}"]
 
 
 def test_build_context_includes_all_project_packages() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())
-    sent = (ROOT / ".dockerignore").read_text().splitlines()
+    patterns = (ROOT / ".dockerignore").read_text().splitlines()
     for package in project["tool"]["setuptools"]["packages"]["find"]["include"]:
-        assert f"!{package.removesuffix('*')}" in sent
+        assert f"!{package.removesuffix('*')}" in patterns

@@ -8,17 +8,19 @@ from appliance.pki.authority import Authority, certificate_pem, generate_key, ke
 from appliance.pki.trust_store import TrustStore
 
 
-def write_identity(folder: Path, authority: Authority, name: str, *, now: datetime | None = None) -> Identity:
+def write_identity(parent: Path, authority: Authority, name: str, *, now: datetime | None = None) -> Identity:
     """Write a CA certificate, a node certificate and its key into a subdirectory."""
-    home = folder / f"{name}-{authority.certificate.serial_number}"
-    home.mkdir(exist_ok=True)
+    directory = parent / f"{name}-{authority.certificate.serial_number}"
+    directory.mkdir(exist_ok=True)
     key = generate_key()
-    (home / "ca.pem").write_bytes(TrustStore.from_authority(authority).pem)
-    (home / "node.pem").write_bytes(certificate_pem(authority.issue(name, key.public_key(), host="127.0.0.1", now=now)))
-    (home / "node.key").touch(0o600)
-    (home / "node.key").write_bytes(key_pem(key))
+    (directory / "ca.pem").write_bytes(TrustStore.from_authority(authority).pem)
+    (directory / "node.pem").write_bytes(
+        certificate_pem(authority.issue(name, key.public_key(), host="127.0.0.1", now=now))
+    )
+    (directory / "node.key").touch(0o600)
+    (directory / "node.key").write_bytes(key_pem(key))
     return Identity(
-        ca=home / "ca.pem",
-        certificate=home / "node.pem",
-        private_key=home / "node.key",
+        ca=directory / "ca.pem",
+        certificate=directory / "node.pem",
+        private_key=directory / "node.key",
     )

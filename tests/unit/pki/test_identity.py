@@ -27,7 +27,7 @@ from appliance.storage.secret_files import read_secret
 from tests.unit.pki.identities import write_identity
 
 AUTHORITY = Authority.create("test")
-OTHER = Authority.create("test")
+OTHER_AUTHORITY = Authority.create("test")
 
 
 def test_valid_identity_loads(tmp_path: Path) -> None:
@@ -35,7 +35,7 @@ def test_valid_identity_loads(tmp_path: Path) -> None:
     certificate = x509.load_der_x509_certificate(identity.certificate_der)
     assert get_node_name(certificate) == "node0"
     assert is_issued_by(certificate, AUTHORITY.certificate)
-    assert not is_issued_by(certificate, OTHER.certificate)
+    assert not is_issued_by(certificate, OTHER_AUTHORITY.certificate)
     assert identity.expires_at == certificate.not_valid_after_utc
     assert identity.expires_at - datetime.now(UTC) > NODE_LIFETIME - timedelta(minutes=5)
     assert get_cluster_name(identity.trust.authorities[0]) == "test"
@@ -49,7 +49,7 @@ def _remove_key(files: Identity) -> None:
     files.private_key.unlink()
 
 
-def _open_key(files: Identity) -> None:
+def _group_readable_key(files: Identity) -> None:
     files.private_key.chmod(0o640)
 
 
@@ -62,16 +62,16 @@ def _rsa_key(files: Identity) -> None:
     files.private_key.write_bytes(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
 
 
-def _rubbish_key(files: Identity) -> None:
+def _malformed_key(files: Identity) -> None:
     files.private_key.write_bytes(b"-----BEGIN rubbish")
 
 
-def _rubbish_certificate(files: Identity) -> None:
+def _empty_certificate(files: Identity) -> None:
     files.certificate.write_bytes(b"")
 
 
 def _foreign_ca(files: Identity) -> None:
-    files.ca.write_bytes(TrustStore.from_authority(OTHER).pem)
+    files.ca.write_bytes(TrustStore.from_authority(OTHER_AUTHORITY).pem)
 
 
 @pytest.mark.parametrize(
@@ -79,11 +79,11 @@ def _foreign_ca(files: Identity) -> None:
     [
         (_remove_ca, "ca", "is missing"),
         (_remove_key, "private_key", "is missing"),
-        (_open_key, "private_key", "chmod 600"),
+        (_group_readable_key, "private_key", "chmod 600"),
         (_other_key, "private_key", "does not match the certificate"),
         (_rsa_key, "private_key", "not an elliptic-curve key"),
-        (_rubbish_key, "private_key", "not an unencrypted PEM"),
-        (_rubbish_certificate, "certificate", "not a PEM certificate"),
+        (_malformed_key, "private_key", "not an unencrypted PEM"),
+        (_empty_certificate, "certificate", "not a PEM certificate"),
         (_foreign_ca, "certificate", "not signed by the CA"),
     ],
 )
@@ -92,13 +92,13 @@ def test_invalid_identity_file_error_names_file(
 ) -> None:
     files = write_identity(tmp_path, AUTHORITY, "node0")
     damage(files)
-    with pytest.raises(OperatorError, match=reason) as refusal:
+    with pytest.raises(OperatorError, match=reason) as error:
         NodeIdentity.load(files, "node0")
-    assert str(refusal.value).startswith(str(getattr(files, file)))
-    assert "\n" not in str(refusal.value)
+    assert str(error.value).startswith(str(getattr(files, file)))
+    assert "\n" not in str(error.value)
 
 
-SAVED: dict[str, Callable[[bytes], bytes]] = {
+EDITOR_CHANGES: dict[str, Callable[[bytes], bytes]] = {
     "byte-order mark": lambda content: b"\xef\xbb\xbf" + content,
     "empty first line": lambda content: b"\n" + content,
     "indented": lambda content: b"".join(b"    " + line for line in content.splitlines(keepends=True)),
@@ -108,7 +108,7 @@ SAVED: dict[str, Callable[[bytes], bytes]] = {
 """Changes that a text editor may make when it saves a file."""
 
 
-@pytest.mark.parametrize("reformat", SAVED.values(), ids=SAVED.keys())
+@pytest.mark.parametrize("reformat", EDITOR_CHANGES.values(), ids=EDITOR_CHANGES.keys())
 def test_pem_files_reformatted_by_editor_still_load(tmp_path: Path, reformat: Callable[[bytes], bytes]) -> None:
     files = write_identity(tmp_path, AUTHORITY, "node0")
     for path in (files.ca, files.certificate, files.private_key):
@@ -117,8 +117,8 @@ def test_pem_files_reformatted_by_editor_still_load(tmp_path: Path, reformat: Ca
     identity.use_trust_store(identity.trust, tmp_path / "trust.pem")
     identity.server_context()
     identity.client_context()
-    news = revoke(AUTHORITY, [5], identity.trust.crls[0])
-    assert identity.trust.with_crl(reformat(news.pem)).revoked == {5}
+    crl = revoke(AUTHORITY, [5], identity.trust.crls[0])
+    assert identity.trust.with_crl(reformat(crl.pem)).revoked == {5}
 
 
 def test_load_rejects_identity_that_tls_cannot_use(tmp_path: Path) -> None:
@@ -190,7 +190,7 @@ def test_ca_round_trips_through_pem_and_rejects_invalid_pair() -> None:
     pair = key_pem(AUTHORITY.key), certificate_pem(AUTHORITY.certificate)
     assert Authority.parse(*pair).certificate == AUTHORITY.certificate
     with pytest.raises(OperatorError, match="does not match"):
-        Authority.parse(pair[0], certificate_pem(OTHER.certificate))
+        Authority.parse(pair[0], certificate_pem(OTHER_AUTHORITY.certificate))
     with pytest.raises(OperatorError, match="not valid PEM"):
         Authority.parse(b"", pair[1])
 

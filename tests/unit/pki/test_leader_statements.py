@@ -89,10 +89,10 @@ def test_modified_certificate_raises_only_remote_error(node0: NodeIdentity, offs
     content = bytearray(node0.certificate_der)
     content[offset % len(content)] ^= mask
     try:
-        believed = _verifier().verify(msgspec.structs.replace(_signed(node0), certificate=bytes(content)))
+        verified = _verifier().verify(msgspec.structs.replace(_signed(node0), certificate=bytes(content)))
     except RemoteError:
         return
-    assert believed == ("node0", STATEMENT)
+    assert verified == ("node0", STATEMENT)
 
 
 @pytest.mark.filterwarnings("ignore::cryptography.utils.CryptographyDeprecationWarning")

@@ -18,37 +18,37 @@ from appliance.pki.trust_store import TrustStore, parse_crl, revoke
 from appliance.protocol.messages import LeaderKeyAnnouncement, SignedStatement, encode
 from tests.unit.pki.identities import write_identity
 
-AUTHORITY, OTHER = Authority.create("c"), Authority.create("c")
-LIST = revoke(AUTHORITY, [7, 2**150])
+AUTHORITY, OTHER_AUTHORITY = Authority.create("c"), Authority.create("c")
+CRL = revoke(AUTHORITY, [7, 2**150])
 
 
 def test_crl_round_trips_through_der_and_pem() -> None:
-    for content in (LIST.der, LIST.pem):
-        assert parse_crl(content, AUTHORITY.certificate) == LIST
-    assert (LIST.number, set(LIST.serials)) == (1, {7, 2**150})
+    for content in (CRL.der, CRL.pem):
+        assert parse_crl(content, AUTHORITY.certificate) == CRL
+    assert (CRL.number, set(CRL.serials)) == (1, {7, 2**150})
 
 
 def test_new_crl_keeps_previous_serials_and_increments_number() -> None:
-    later = revoke(AUTHORITY, [9], LIST)
+    later = revoke(AUTHORITY, [9], CRL)
     assert (later.number, set(later.serials)) == (2, {7, 9, 2**150})
 
 
 def test_rejects_crl_from_other_ca() -> None:
     with pytest.raises(RemoteError, match="not signed by this cluster's CA"):
-        parse_crl(LIST.der, OTHER.certificate)
+        parse_crl(CRL.der, OTHER_AUTHORITY.certificate)
 
 
-@given(st.integers(0, len(LIST.der) - 1), st.integers(1, 255))
+@given(st.integers(0, len(CRL.der) - 1), st.integers(1, 255))
 def test_rejects_crl_with_any_modified_byte(place: int, change: int) -> None:
-    damaged = bytearray(LIST.der)
-    damaged[place] ^= change
+    corrupt = bytearray(CRL.der)
+    corrupt[place] ^= change
     with pytest.raises(RemoteError):
-        parse_crl(bytes(damaged), AUTHORITY.certificate)
+        parse_crl(bytes(corrupt), AUTHORITY.certificate)
 
 
 @given(st.binary(max_size=300))
 def test_random_bytes_raise_only_remote_error(content: bytes) -> None:
-    for each in (content, b"-----BEGIN X509 CRL-----\n" + content, LIST.der[:40] + content):
+    for each in (content, b"-----BEGIN X509 CRL-----\n" + content, CRL.der[:40] + content):
         with pytest.raises(RemoteError):
             parse_crl(each, AUTHORITY.certificate)
 
@@ -56,7 +56,7 @@ def test_random_bytes_raise_only_remote_error(content: bytes) -> None:
 def test_crl_is_valid_until_ca_expires() -> None:
     """An expired CRL would either readmit every revoked node or lock out all nodes."""
 
-    crl = x509.load_der_x509_crl(LIST.der)
+    crl = x509.load_der_x509_crl(CRL.der)
     assert crl.next_update_utc == AUTHORITY.certificate.not_valid_after_utc
     assert crl.last_update_utc < datetime.now(UTC) - timedelta(minutes=59)
 
@@ -92,16 +92,16 @@ def test_tls_rejects_only_revoked_certificate_as_client_or_server(tmp_path: Path
 
 
 def test_both_cas_are_trusted_and_can_revoke_during_rotation(tmp_path: Path) -> None:
-    both = TrustStore.from_authority(AUTHORITY).pem + TrustStore.from_authority(OTHER).pem
+    both = TrustStore.from_authority(AUTHORITY).pem + TrustStore.from_authority(OTHER_AUTHORITY).pem
     nodes = []
-    for name, authority in (("node0", AUTHORITY), ("node1", OTHER)):
+    for name, authority in (("node0", AUTHORITY), ("node1", OTHER_AUTHORITY)):
         files = write_identity(tmp_path, authority, name)
         files.ca.write_bytes(both)
         nodes.append(NodeIdentity.load(files, name))
     old, new = nodes
     _handshake(old, new, "node0")
     _handshake(new, old, "node1")
-    for node, peer, authority in ((old, new, OTHER), (new, old, AUTHORITY)):
+    for node, peer, authority in ((old, new, OTHER_AUTHORITY), (new, old, AUTHORITY)):
         before = node.trust.crls[node.trust.authorities.index(authority.certificate)]
         node.use_trust_store(
             node.trust.with_crl(revoke(authority, [peer.serial], before).pem), tmp_path / f"{node.node}.pem"
@@ -112,7 +112,9 @@ def test_both_cas_are_trusted_and_can_revoke_during_rotation(tmp_path: Path) -> 
 
 def test_trust_store_rejects_ca_without_crl(tmp_path: Path) -> None:
     """Without the CRL, TLS cannot check whether that CA has revoked a certificate."""
-    (tmp_path / "ca.pem").write_bytes(TrustStore.from_authority(AUTHORITY).pem + certificate_pem(OTHER.certificate))
+    (tmp_path / "ca.pem").write_bytes(
+        TrustStore.from_authority(AUTHORITY).pem + certificate_pem(OTHER_AUTHORITY.certificate)
+    )
     with pytest.raises(
         OperatorError,
         match=r"ca\.pem: .*revocation list is missing; install .*ca\.pem",
@@ -132,33 +134,33 @@ def test_rejects_statement_signed_by_revoked_node(tmp_path: Path) -> None:
 
 
 def test_ca_store_revokes_by_node_name_or_certificate_file(tmp_path: Path) -> None:
-    registry = _registry(tmp_path)
+    store = _open_ca_store(tmp_path)
     first, second, other = (
-        registry.authority.issue(name, generate_key().public_key()) for name in ("node1", "node1", "node2")
+        store.authority.issue(name, generate_key().public_key()) for name in ("node1", "node1", "node2")
     )
     for certificate in (first, second, other):
-        registry.record(certificate)
-    assert not registry.crl.serials
-    assert {each.serial_number for each in registry.revoke("node1")} == {first.serial_number, second.serial_number}
-    assert registry.revoke("node1") == []
+        store.record(certificate)
+    assert not store.crl.serials
+    assert {each.serial_number for each in store.revoke("node1")} == {first.serial_number, second.serial_number}
+    assert store.revoke("node1") == []
     file = next((tmp_path / "issued").glob("node2-*.pem"))
-    assert [each.serial_number for each in registry.revoke(str(file))] == [other.serial_number]
-    assert registry.crl.number == 3
-    assert len(registry.crl.serials) == 3
+    assert [each.serial_number for each in store.revoke(str(file))] == [other.serial_number]
+    assert store.crl.number == 3
+    assert len(store.crl.serials) == 3
 
 
 def test_ca_store_cannot_revoke_certificate_it_did_not_issue(tmp_path: Path) -> None:
-    registry = _registry(tmp_path)
+    store = _open_ca_store(tmp_path)
     with pytest.raises(OperatorError, match=r"node9: .*issued no certificate"):
-        registry.revoke("node9")
+        store.revoke("node9")
     foreign = write_identity(tmp_path, Authority.create("another"), "node1")
     with pytest.raises(OperatorError, match="not issued by the CA"):
-        registry.revoke(str(foreign.certificate))
+        store.revoke(str(foreign.certificate))
 
 
-def _registry(folder: Path) -> CaStore:
+def _open_ca_store(directory: Path) -> CaStore:
 
-    (folder / "ca.pem").write_bytes(TrustStore.from_authority(AUTHORITY).pem)
-    (folder / "ca.key").touch(0o600)
-    (folder / "ca.key").write_bytes(key_pem(AUTHORITY.key))
-    return CaStore.open(folder)
+    (directory / "ca.pem").write_bytes(TrustStore.from_authority(AUTHORITY).pem)
+    (directory / "ca.key").touch(0o600)
+    (directory / "ca.key").write_bytes(key_pem(AUTHORITY.key))
+    return CaStore.open(directory)

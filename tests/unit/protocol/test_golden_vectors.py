@@ -15,7 +15,7 @@ from appliance.protocol import base, messages
 from appliance.protocol.base import wire_tag
 from appliance.protocol.log_entries import decode_entry_payload
 from appliance.protocol.requests import Request, SetApproval, SetStudyState, SignedRequest, StartStudy
-from tests.vectors.make_messages import FILE, MESSAGES, Message, name_of
+from tests.vectors.make_messages import FILE, MESSAGES, Message, vector_name
 
 VECTORS: dict[str, dict[str, str]] = json.loads(FILE.read_text())
 DECODERS: dict[str, Callable[[bytes], object]] = {
@@ -28,9 +28,9 @@ DECODERS: dict[str, Callable[[bytes], object]] = {
 CASES = [(family, message) for family, members in MESSAGES.items() for message in members]
 
 
-@pytest.mark.parametrize(("family", "message"), CASES, ids=[name_of(message) for _, message in CASES])
+@pytest.mark.parametrize(("family", "message"), CASES, ids=[vector_name(message) for _, message in CASES])
 def test_message_matches_golden_vector(family: str, message: Message) -> None:
-    content = bytes.fromhex(VECTORS[family][name_of(message)])
+    content = bytes.fromhex(VECTORS[family][vector_name(message)])
     assert msgspec.msgpack.encode(message) == content
     assert DECODERS[family](content) == message
 
@@ -38,12 +38,12 @@ def test_message_matches_golden_vector(family: str, message: Message) -> None:
 def test_every_message_type_has_golden_vector() -> None:
     listed = {name for family in VECTORS.values() for name in family}
     kinds = {wire_tag(kind) for kind in base.Message.__subclasses__()} - {"Asked"}
-    asked = {f"Asked {wire_tag(kind)}" for kind in (*get_args(Request), SignedRequest)}
+    requests = {f"Asked {wire_tag(kind)}" for kind in (*get_args(Request), SignedRequest)}
     committed = {f"Committed {wire_tag(kind)}" for kind in (StartStudy, SetApproval, SetStudyState)}
-    assert listed == kinds | asked | committed | {"GlobalModel", "LockedSum", "Demanded", "Part", "ProtocolUpgrade"}
+    assert listed == kinds | requests | committed | {"GlobalModel", "LockedSum", "Demanded", "Part", "ProtocolUpgrade"}
 
 
-@pytest.mark.parametrize(("family", "message"), CASES, ids=[name_of(message) for _, message in CASES])
+@pytest.mark.parametrize(("family", "message"), CASES, ids=[vector_name(message) for _, message in CASES])
 def test_decoder_rejects_messages_of_other_families(family: str, message: Message) -> None:
     for other, decode in DECODERS.items():
         if other != family:
@@ -60,9 +60,9 @@ def test_truncated_extended_or_corrupted_message_raises_only_remote_error(
     cut = data.draw(st.integers(0, len(content) - 1))
     changed = bytearray(content)
     changed[cut] ^= data.draw(st.integers(1, 255))
-    for refused in (content[:cut], content + b"\x00"):
+    for invalid in (content[:cut], content + b"\x00"):
         with pytest.raises(RemoteError):
-            DECODERS[family](refused)
+            DECODERS[family](invalid)
     with contextlib.suppress(RemoteError):
         DECODERS[family](bytes(changed))
 
@@ -84,9 +84,9 @@ def test_random_bytes_and_deep_nesting_are_rejected(content: bytes) -> None:
     ],
 )
 def test_decode_error_never_echoes_peer_input(hostile: dict[str, object]) -> None:
-    with pytest.raises(RemoteError) as refusal:
+    with pytest.raises(RemoteError) as error:
         messages.decode_mesh(msgspec.msgpack.encode(hostile))
-    assert "line" not in refusal.value.reason
+    assert "line" not in error.value.reason
 
 
 def test_decode_error_names_invalid_field() -> None:

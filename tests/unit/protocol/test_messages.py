@@ -69,7 +69,7 @@ samples = st.integers(0, 10**12)
 
 encodings = st.sampled_from(get_args(Encoding))
 update_ids = st.binary(min_size=16, max_size=16)
-rosters = st.lists(names, max_size=3).map(tuple)
+name_lists = st.lists(names, max_size=3).map(tuple)
 absences = st.sampled_from(sorted(ABSENCE_TEXTS))
 
 options = st.dictionaries(texts, texts | st.integers(-(2**63), 2**63 - 1) | st.lists(texts, max_size=3), max_size=3)
@@ -112,7 +112,7 @@ mesh = st.one_of(
     st.builds(AdvertiseKeys, keys, keys, st.binary(min_size=1184, max_size=1184)),
     st.builds(SeedShare, keys, keys, st.binary(min_size=1088, max_size=1088), st.binary(min_size=114, max_size=114)),
     st.builds(SharesStored, numbers, numbers, keys),
-    st.builds(SharesMissing, numbers, numbers, keys, rosters),
+    st.builds(SharesMissing, numbers, numbers, keys, name_lists),
     st.builds(MaskedUpdate, keys, blobs),
     st.builds(MaskedUpdateAck, keys),
     st.builds(SelfMaskSeeds, keys, blobs),
@@ -149,9 +149,9 @@ statements = st.one_of(
         numbers,
         st.integers(1, 2**62 - 1),
         digests,
-        rosters,
-        rosters,
-        rosters,
+        name_lists,
+        name_lists,
+        name_lists,
     ),
     st.builds(
         ModelProposal, texts, names, numbers, numbers, numbers, digests, st.sampled_from(["model", "sum", "opened"])
@@ -202,11 +202,11 @@ def test_truncated_or_bit_flipped_message_raises_only_remote_error(
     data: st.DataObject,
 ) -> None:
     content = messages.encode(message)
-    place = data.draw(st.integers(0, len(content) - 1))
+    index = data.draw(st.integers(0, len(content) - 1))
     flipped = bytearray(content)
-    flipped[place] ^= 1 << data.draw(st.integers(0, 7))
+    flipped[index] ^= 1 << data.draw(st.integers(0, 7))
     for decode in DECODERS:
-        for bad in (content[:place], content + content[:1], bytes(flipped)):
+        for bad in (content[:index], content + content[:1], bytes(flipped)):
             with contextlib.suppress(RemoteError):
                 decode(bad)
 

@@ -28,15 +28,15 @@ def _rows(first: str) -> str:
 @pytest.mark.parametrize("kind", MESSAGES, ids=wire_tag)
 def test_protocol_page_documents_every_message_field(kind: type[msgspec.Struct]) -> None:
     common = _rows("Type").partition("Fields, after ")[2] if kind in get_args(LeaderStatement) else ""
-    _has_all(kind, _rows(f"`{wire_tag(kind)}`") + common)
+    _assert_fields_documented(kind, _rows(f"`{wire_tag(kind)}`") + common)
 
 
 def test_protocol_page_documents_fields_of_nested_structs() -> None:
-    _has_all(InitialModel, _rows("`StartStudy`"))
-    _has_all(Metrics, _rows(" metrics "))
-    _has_all(GlobalModel, re.sub(r"(?s).*\*\*`GlobalModel`\*\*(.*?)\n## .*", r"\1", PAGE))
+    _assert_fields_documented(InitialModel, _rows("`StartStudy`"))
+    _assert_fields_documented(Metrics, _rows(" metrics "))
+    _assert_fields_documented(GlobalModel, re.sub(r"(?s).*\*\*`GlobalModel`\*\*(.*?)\n## .*", r"\1", PAGE))
 
 
-def _has_all(kind: type[msgspec.Struct], text: str) -> None:
+def _assert_fields_documented(kind: type[msgspec.Struct], text: str) -> None:
     assert text
     assert [name for name in kind.__struct_fields__ if not re.search(rf"\b{name}\b", text)] == []

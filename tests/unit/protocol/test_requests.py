@@ -11,12 +11,12 @@ from appliance.common.study import MAX_STUDY_BYTES, InitialModel, Study, find_st
 from appliance.protocol.requests import CommittedChange, StartStudy
 from appliance.raft.messages import check_proposal
 from appliance.rounds.studies import MAX_PARTIAL_ENTRIES, Studies
-from tests.legacy_entries import parts_of
+from tests.legacy_entries import split_into_parts
 
 MODEL = GlobalModel("s", 1, 1, 1, "node0", compute_digest(b"m"), compute_digest(b"b"), 101, 51, 10, 0.0)
 
 
-def started(length: int, request: int = 1) -> CommittedChange:
+def start_entry(length: int, request: int = 1) -> CommittedChange:
     """Return a StartStudy entry with an option of the given length."""
     study = Study("s", task=TaskSettings(options={"note": "x" * length}))
     return CommittedChange(
@@ -26,7 +26,7 @@ def started(length: int, request: int = 1) -> CommittedChange:
 
 @pytest.mark.parametrize("length", [0, 1000, MAX_STUDY_BYTES - 1000])
 def test_any_valid_study_fits_in_log_entry(length: int) -> None:
-    change = started(length)
+    change = start_entry(length)
     assert isinstance(change.change, StartStudy)
     assert find_study_error(change.change.study) == ""
     check_proposal(msgspec.msgpack.encode(change))
@@ -34,8 +34,8 @@ def test_any_valid_study_fits_in_log_entry(length: int) -> None:
 
 @pytest.mark.parametrize("length", [1000, MAX_STUDY_BYTES - 1000])
 def test_legacy_multi_part_entry_is_reassembled(length: int) -> None:
-    change, studies = started(length), Studies()
-    *first, last = parts_of(change)
+    change, studies = start_entry(length), Studies()
+    *first, last = split_into_parts(change)
     for part in first:
         assert studies.reassemble(part) is None
         studies = Studies.decode(studies.encode())  # a node may restore a snapshot here
@@ -49,12 +49,12 @@ def test_model_entry_with_many_absent_sites_fits_in_log_entry() -> None:
 
 
 def test_incomplete_entries_from_deposed_leader_are_discarded() -> None:
-    studies, first, second = Studies(), parts_of(started(3000)), parts_of(started(2500))
+    studies, first, second = Studies(), split_into_parts(start_entry(3000)), split_into_parts(start_entry(2500))
     for part in first[:2]:
         studies.reassemble(part)
     assert [studies.reassemble(part) is None for part in second] == [True] * (len(second) - 1) + [False]
     assert studies.reassemble(first[-1]) is None, "its first parts were discarded"
     for request in range(2, 2 + MAX_PARTIAL_ENTRIES):
-        studies.reassemble(parts_of(started(2000, request))[0])
+        studies.reassemble(split_into_parts(start_entry(2000, request))[0])
     assert studies.reassemble(first[0]) is None
     assert len(Studies.decode(studies.encode())._parts) == MAX_PARTIAL_ENTRIES

@@ -14,7 +14,7 @@ from appliance.protocol.requests import CommittedChange, RollBack
 from appliance.protocol.versioning import downgrade_to, is_supported, required_features
 
 SEEDS = range(50)
-NUMBERS = range(1, 5)
+VERSIONS = range(1, 5)
 
 
 @pytest.fixture
@@ -26,7 +26,7 @@ def features(monkeypatch: pytest.MonkeyPatch) -> dict[str, int]:
 
 
 def test_declared_features_belong_to_current_or_next_protocol_version() -> None:
-    assert all(1 < number <= versioning.PROTOCOL_VERSION + 1 for number in versioning.FEATURE_VERSIONS.values())
+    assert all(1 < version <= versioning.PROTOCOL_VERSION + 1 for version in versioning.FEATURE_VERSIONS.values())
 
 
 def test_required_features_of_study_and_request(features: dict[str, int]) -> None:
@@ -39,39 +39,41 @@ def test_required_features_of_study_and_request(features: dict[str, int]) -> Non
 
 def test_downgrade_removes_new_fields_from_nested_structs(features: dict[str, int]) -> None:
     digest = "sha256:" + "0" * 64
-    terms = SealingParameters(bytes(256), deliver=True, encoding="int8")
-    opening = RoundAnnouncement("c", "a", 1, 1, 1, digest, "s", bytes(32), 1, 1, 1, 1.0, terms)
+    sealing = SealingParameters(bytes(256), deliver=True, encoding="int8")
+    announcement = RoundAnnouncement("c", "a", 1, 1, 1, digest, "s", bytes(32), 1, 1, 1, 1.0, sealing)
     features["Opening.sealed.encoding"] = 2
-    assert downgrade_to(opening, 2) == opening
-    assert downgrade_to(opening, 1) == msgspec.structs.replace(
-        opening, sealed=msgspec.structs.replace(terms, encoding=UNSET)
+    assert downgrade_to(announcement, 2) == announcement
+    assert downgrade_to(announcement, 1) == msgspec.structs.replace(
+        announcement, sealed=msgspec.structs.replace(sealing, encoding=UNSET)
     )
 
 
 def test_downgrade_leaves_operator_requests_intact(features: dict[str, int]) -> None:
     features |= {"RollBack.version": 2, "Steer.to": 2, "Stored": 2}
-    asked = ForwardedRequest(bytes(16), RollBack(1))
-    assert downgrade_to(asked, 1) == asked
+    request = ForwardedRequest(bytes(16), RollBack(1))
+    assert downgrade_to(request, 1) == request
     assert not is_supported(ModelStoredAck(1, 1, "sha256:" + "0" * 64), 1)
-    assert is_supported(asked, 1)
+    assert is_supported(request, 1)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_older_node_decodes_downgraded_message(features: dict[str, int], seed: int) -> None:
     """Each release adds fields, and each node rejects fields that it doesn't know."""
-    chance = random.Random(seed)
-    since = {f"field{place}": chance.choice(NUMBERS) for place in range(chance.randint(1, 8))}
-    features |= {f"Told.{name}": number for name, number in since.items() if number > 1}
+    rng = random.Random(seed)
+    since = {f"field{index}": rng.choice(VERSIONS) for index in range(rng.randint(1, 8))}
+    features |= {f"Told.{name}": version for name, version in since.items() if version > 1}
 
-    def told_by(number: int) -> type[Struct]:
-        fields = [(name, int | UnsetType, UNSET) for name, first in since.items() if first <= number]
+    def struct_for_version(version: int) -> type[Struct]:
+        fields = [(name, int | UnsetType, UNSET) for name, first in since.items() if first <= version]
         return msgspec.defstruct("Told", fields, forbid_unknown_fields=True, tag=True, frozen=True)
 
-    used = {name: place for place, name in enumerate(since) if chance.random() < 0.8}
-    message = told_by(NUMBERS[-1])(**used)
-    for number in NUMBERS:
-        read = msgspec.msgpack.decode(msgspec.msgpack.encode(downgrade_to(message, number)), type=told_by(number))
-        assert msgspec.to_builtins(read) == {"type": "Told"} | {k: v for k, v in used.items() if since[k] <= number}
+    used = {name: index for index, name in enumerate(since) if rng.random() < 0.8}
+    message = struct_for_version(VERSIONS[-1])(**used)
+    for version in VERSIONS:
+        read = msgspec.msgpack.decode(
+            msgspec.msgpack.encode(downgrade_to(message, version)), type=struct_for_version(version)
+        )
+        assert msgspec.to_builtins(read) == {"type": "Told"} | {k: v for k, v in used.items() if since[k] <= version}
 
 
 def test_downgrade_leaves_entry_without_new_features_unchanged() -> None:

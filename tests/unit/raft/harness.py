@@ -37,21 +37,21 @@ HEARTBEAT = Consensus().heartbeat_interval_s
 T0 = Monotonic(0.0)
 
 
-def entries(*terms: Term) -> list[Entry]:
+def make_entries(*terms: Term) -> list[Entry]:
     """Return a log with entries of these terms."""
     return [Entry(index, term, "data", b"%d" % index) for index, term in enumerate(terms, 1)]
 
 
-def members(size: int, *, guarded: bool = False) -> Membership:
+def make_voters(size: int, *, bft_mode: bool = False) -> Membership:
     """Return the voters a, b, c, ... By default the quorum is a simple majority, as in the Raft paper."""
-    return membership.make_membership("abcdefg"[:size], bft_mode=guarded)
+    return membership.make_membership("abcdefg"[:size], bft_mode=bft_mode)
 
 
-def core(name: NodeName, size: int, log: Sequence[Entry] = (), state: HardState | None = None) -> Raft:
+def make_raft(name: NodeName, size: int, log: Sequence[Entry] = (), state: HardState | None = None) -> Raft:
     """Return one core of a cluster a, b, c, ..."""
     return Raft(
         node=name,
-        bootstrap=members(size),
+        bootstrap=make_voters(size),
         settings=Consensus(),
         hard_state=state or HardState(log[-1].term if log else 0),
         persisted=PersistedLog(log),
@@ -61,40 +61,40 @@ def core(name: NodeName, size: int, log: Sequence[Entry] = (), state: HardState 
     )
 
 
-def election_due(raft: Raft) -> Monotonic:
+def election_deadline(raft: Raft) -> Monotonic:
     """Return a core's election deadline. ``next_deadline`` may be earlier, for retransmitting vote requests."""
     return raft._roles._election_timer.due
 
 
-def asked(raft: Raft) -> RequestVote:
+def current_request(raft: Raft) -> RequestVote:
     """Return a candidate's current vote request."""
     assert raft._roles.campaign is not None
     return raft._roles.campaign.request
 
 
-def grant(raft: Raft, *voters: NodeName) -> None:
+def grant_votes(raft: Raft, *voters: NodeName) -> None:
     """Have voters grant a candidate's current request."""
     for voter in voters:
         if raft.role is Role.CANDIDATE:
-            request = asked(raft)
+            request = current_request(raft)
             signature = VirtualKeys(voter).sign(encode_vote(request.to_vote(raft._node)))
             raft.step(voter, RequestVoteReply(request.term, request.trial, True, signature, request.mark.entry_id), T0)
 
 
-def candidate(size: int, log: Sequence[Entry] = (), state: HardState | None = None) -> Raft:
+def make_candidate(size: int, log: Sequence[Entry] = (), state: HardState | None = None) -> Raft:
     """Return core a as a candidate that has just won its pre-vote."""
-    raft = core("a", size, log, state)
+    raft = make_raft("a", size, log, state)
     before = raft.term
     raft.tick(raft.next_deadline)
-    grant(raft, *"bcdefg"[: raft.voters.quorum - 1])
+    grant_votes(raft, *"bcdefg"[: raft.voters.quorum - 1])
     assert (raft.role, raft.term) == (Role.CANDIDATE, before + 1)
     return raft
 
 
-def leading(size: int, log: Sequence[Entry] = (), state: HardState | None = None) -> Raft:
+def make_leader(size: int, log: Sequence[Entry] = (), state: HardState | None = None) -> Raft:
     """Return core a as a newly elected leader. Its output is discarded, so no follower has its first entries."""
-    raft = candidate(size, log, state)
-    grant(raft, *"bcdefg"[: raft.voters.quorum - 1])
+    raft = make_candidate(size, log, state)
+    grant_votes(raft, *"bcdefg"[: raft.voters.quorum - 1])
     assert raft.role is Role.LEADER
     raft.ready()
     return raft
@@ -103,77 +103,79 @@ def leading(size: int, log: Sequence[Entry] = (), state: HardState | None = None
 def in_state(state: str) -> Raft:
     """Return core a of three as a follower, pre-candidate, candidate or leader, with its output discarded."""
     if state == "leader":
-        return leading(3)
-    raft = candidate(3) if state == "candidate" else core("a", 3)
+        return make_leader(3)
+    raft = make_candidate(3) if state == "candidate" else make_raft("a", 3)
     if state == "pre-candidate":
         raft.tick(raft.next_deadline)
     raft.ready()
     return raft
 
 
-def signed(claim: Vote, *names: NodeName) -> QuorumCertificate:
+def make_qc(vote: Vote, *names: NodeName) -> QuorumCertificate:
     """Return a certificate for a vote, signed by the given nodes."""
-    return QuorumCertificate(claim, {name: VirtualKeys(name).sign(encode_vote(claim)) for name in names})
+    return QuorumCertificate(vote, {name: VirtualKeys(name).sign(encode_vote(vote)) for name in names})
 
 
-def request(
+def make_vote_request(
     raft: Raft,
     sender: NodeName,
     term: Term,
     *,
-    trial: bool = False,
-    end: EntryId = NULL_ENTRY_ID,
-    proven: QuorumCertificate | None = None,
+    pre_vote: bool = False,
+    last_entry: EntryId = NULL_ENTRY_ID,
+    prepared_qc: QuorumCertificate | None = None,
 ) -> RequestVote:
     """Return a vote request with a pre-vote QC from all voters: for this term or, in a pre-vote, the previous one.
 
     ``last_entry`` is the end of the candidate's log, and ``prepared_qc`` certifies its prepared point.
     """
-    key, mark = raft.voters.key, GENESIS if proven is None else proven.claim.mark
-    risen = signed(Vote("trial", key, mark, term - trial, sender), *raft.voters.voters) if term > trial else None
-    return RequestVote(term, trial, end[1], end[0], key, mark, proven, risen)
+    key, point = raft.voters.key, GENESIS if prepared_qc is None else prepared_qc.claim.mark
+    term_qc = (
+        make_qc(Vote("trial", key, point, term - pre_vote, sender), *raft.voters.voters) if term > pre_vote else None
+    )
+    return RequestVote(term, pre_vote, last_entry[1], last_entry[0], key, point, prepared_qc, term_qc)
 
 
 def follow(raft: Raft, leader: NodeName, term: Term, now: Monotonic = T0) -> None:
     """Make a core follow a leader, by delivering an election QC signed by all voters."""
-    raft.step(leader, signed(Vote("vote", raft.voters.key, GENESIS, term, leader), *raft.voters.voters), now)
+    raft.step(leader, make_qc(Vote("vote", raft.voters.key, GENESIS, term, leader), *raft.voters.voters), now)
     assert (raft.leader, raft.term) == (leader, term)
 
 
-def appended(raft: Raft, *new: Entry, after: Index = 0) -> AppendEntries:
+def make_append(raft: Raft, *new: Entry, after: Index = 0) -> AppendEntries:
     """Return an ``AppendEntries`` from a core's leader, with new entries after an index that both logs share."""
-    mark = raft.log.point_at(after)
-    assert mark is not None
-    return AppendEntries(raft.term, mark, raft.voters.key, new, after + len(new))
+    point = raft.log.point_at(after)
+    assert point is not None
+    return AppendEntries(raft.term, point, raft.voters.key, new, after + len(new))
 
 
-def accept(raft: Raft, *followers: NodeName, upto: Index | None = None) -> None:
+def acknowledge(raft: Raft, *followers: NodeName, upto: Index | None = None) -> None:
     """Have followers acknowledge a leader's log, entirely or up to an index, and send prepare and commit votes."""
-    held = raft.log.last_index if upto is None else upto
+    acked = raft.log.last_index if upto is None else upto
     for name in followers:
-        raft.step(name, AppendEntriesReply(raft.term, True, held, 0), T0)
+        raft.step(name, AppendEntriesReply(raft.term, True, acked, 0), T0)
     while (
         raft._leader_state is not None
-        and raft.log.commit < (mark := raft._leader_state._collector.target_point).index <= held
+        and raft.log.commit < (point := raft._leader_state._collector.target_point).index <= acked
     ):
         before = raft.log.commit
-        for claim in (Vote("held", raft.voters.key, mark), Vote("sure", raft.voters.key, mark)):
+        for vote in (Vote("held", raft.voters.key, point), Vote("sure", raft.voters.key, point)):
             for name in followers:
-                raft.step(name, SignedVote(claim, VirtualKeys(name).sign(encode_vote(claim))), T0)
+                raft.step(name, SignedVote(vote, VirtualKeys(name).sign(encode_vote(vote))), T0)
         if raft.log.commit == before:
             return
 
 
-def led(size: int) -> "Bench":
+def cluster_with_leader(size: int) -> "RaftCluster":
     """Return a cluster in which a is the established leader, known to all nodes."""
-    bench = Bench(size)
-    bench.stand("a")
-    bench.pass_time(2 * HEARTBEAT)
-    assert bench.nodes["a"].is_established_leader
-    return bench
+    cluster = RaftCluster(size)
+    cluster.campaign("a")
+    cluster.advance(2 * HEARTBEAT)
+    assert cluster.nodes["a"].is_established_leader
+    return cluster
 
 
-class Bench:
+class RaftCluster:
     """A cluster of nodes a, b, c, ... whose messages arrive immediately and in order.
 
     Args:
@@ -194,23 +196,23 @@ class Bench:
         logs: Mapping[NodeName, Sequence[Entry]] | None = None,
         states: Mapping[NodeName, HardState] | None = None,
         *,
-        guarded: bool = False,
+        bft_mode: bool = False,
     ) -> None:
         self.now = T0
         self.nodes: dict[NodeName, Raft] = {}
         self.disks: dict[NodeName, Disk] = {}
         self.down: set[NodeName] = set()
         self.cuts: set[frozenset[NodeName]] = set()
-        self.lost: Callable[[NodeName, NodeName, RaftMessage], bool] = lambda _sender, _to, _message: False
-        self.refused: list[str] | None = None
+        self.should_drop: Callable[[NodeName, NodeName, RaftMessage], bool] = lambda _sender, _to, _message: False
+        self.rejected: list[str] | None = None
         self.restored: list[tuple[NodeName, Snapshot]] = []
         self.sent: list[tuple[NodeName, NodeName, RaftMessage]] = []
         self.applied: dict[NodeName, list[Entry]] = {}
-        self.changes: dict[NodeName, list[RoleChange]] = {}
+        self.role_changes: dict[NodeName, list[RoleChange]] = {}
         for name in "abcdefg"[:size]:
-            disk = self.disks[name] = Disk(members(size, guarded=guarded))
+            disk = self.disks[name] = Disk(make_voters(size, bft_mode=bft_mode))
             disk.entries = list((logs or {}).get(name, ()))
-            disk.state = (states or {}).get(name) or HardState(disk.end[0])
+            disk.state = (states or {}).get(name) or HardState(disk.last_entry_id[0])
             self.start(name)
 
     def start(self, name: NodeName) -> Raft:
@@ -222,13 +224,13 @@ class Bench:
             bootstrap=disk.bootstrap,
             settings=Consensus(),
             hard_state=disk.state,
-            persisted=disk.kept,
+            persisted=disk.persisted,
             random=random.Random(seed),
             now=self.now,
             keys=VirtualKeys(name),
             alternatives=bootstrap_alternatives(disk.bootstrap, name, name),
         )
-        self.applied[name], self.changes[name] = [], []
+        self.applied[name], self.role_changes[name] = [], []
         return raft
 
     def join(self, name: NodeName) -> None:
@@ -236,13 +238,13 @@ class Bench:
         self.disks[name] = Disk(membership.make_membership(self.nodes.keys() - {name}, bft_mode=False))
         self.start(name)
 
-    def sign_life(self) -> None:
+    def ping_all(self) -> None:
         """Have every node ping all others."""
         for name, raft in self.nodes.items():
             for other in self.nodes.keys() - {name}:
-                if self._arrives(name, other):
+                if self._is_reachable(name, other):
                     self.nodes[other].step(name, raft.build_ping(), self.now)
-        self.settle()
+        self.deliver_all()
 
     def replace_disk(self, name: NodeName, disk: Disk) -> None:
         """Start a node with another disk: an empty one, or an old copy of its own."""
@@ -257,7 +259,7 @@ class Bench:
         """Return all nodes that consider themselves leader."""
         return {name for name, raft in self.nodes.items() if raft.role is Role.LEADER}
 
-    def settle(self) -> None:
+    def deliver_all(self) -> None:
         """Deliver messages until none is left."""
         busy = True
         while busy:
@@ -269,47 +271,47 @@ class Bench:
                 if ready.snapshot is not None:
                     self.restored.append((name, ready.snapshot))
                 for source in ready.fetch_from:
-                    if self._arrives(name, source) and (snapshot := self.nodes[source].log.snapshot) is not None:
+                    if self._is_reachable(name, source) and (snapshot := self.nodes[source].log.snapshot) is not None:
                         raft.install_snapshot(source, snapshot, self.now)
                         busy = True
                 self.applied[name] += ready.committed
-                self.changes[name] += ready.role_changes
+                self.role_changes[name] += ready.role_changes
                 for to, message in ready.messages:
                     busy = True
                     self.sent.append((name, to, message))
-                    if self._arrives(name, to) and not self.lost(name, to, message):
+                    if self._is_reachable(name, to) and not self.should_drop(name, to, message):
                         self._deliver(name, to, message)
 
     def _deliver(self, sender: NodeName, to: NodeName, message: RaftMessage) -> None:
         try:
             self.nodes[to].step(sender, message, self.now)
         except RemoteError as error:
-            if self.refused is None:
+            if self.rejected is None:
                 raise
-            self.refused.append(error.reason)
+            self.rejected.append(error.reason)
 
-    def _arrives(self, sender: NodeName, to: NodeName) -> bool:
+    def _is_reachable(self, sender: NodeName, to: NodeName) -> bool:
         return not {sender, to} & self.down and frozenset({sender, to}) not in self.cuts
 
-    def stand(self, name: NodeName) -> None:
+    def campaign(self, name: NodeName) -> None:
         """Advance the clock to a node's election deadline, and tick only that node."""
-        self.now = Monotonic(max(self.now, election_due(self.nodes[name])))
+        self.now = Monotonic(max(self.now, election_deadline(self.nodes[name])))
         self.nodes[name].tick(self.now)
-        self.settle()
+        self.deliver_all()
 
     def propose(self, name: NodeName, *data: bytes) -> None:
         """Submit proposals to a leader, one at a time."""
         for each in data:
             assert self.nodes[name].propose(each, self.now) is not None
-            self.settle()
+            self.deliver_all()
 
     def data(self, name: NodeName) -> list[bytes]:
         """Return the payloads of the data entries that a node has applied since its start."""
         return [entry.data for entry in self.applied[name] if entry.kind == "data"]
 
-    def pass_time(self, seconds: float) -> None:
+    def advance(self, seconds: float) -> None:
         """Advance the clock, ticking all nodes that are up."""
-        self.settle()
+        self.deliver_all()
         end = self.now + seconds
         while True:
             up = [(raft.next_deadline, name) for name, raft in self.nodes.items() if name not in self.down]
@@ -318,10 +320,10 @@ class Bench:
                 break
             self.now = Monotonic(max(self.now, due))
             self.nodes[name].tick(self.now)
-            self.settle()
+            self.deliver_all()
         self.now = Monotonic(end)
 
 
-def waiting_for(is_unverified):
+def deferring_validator(is_unverified):
     """Return a validator that can't verify some entries, and signs all others."""
     return lambda proposal: next((Objection(e.index, "", False) for e in proposal.entries if is_unverified(e)), None)

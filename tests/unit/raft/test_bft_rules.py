@@ -30,45 +30,45 @@ from tests.unit.raft.harness import (
     HEARTBEAT,
     T0,
     TIMEOUT,
-    Bench,
-    accept,
-    appended,
-    core,
-    entries,
+    RaftCluster,
+    acknowledge,
+    deferring_validator,
     follow,
-    leading,
-    members,
-    request,
-    signed,
-    waiting_for,
+    make_append,
+    make_entries,
+    make_leader,
+    make_qc,
+    make_raft,
+    make_vote_request,
+    make_voters,
 )
-from tests.unit.raft.test_counter_examples import Lasting, first
-from tests.unit.raft.test_elections import LATE, follower_with_proof, granted
+from tests.unit.raft.test_counter_examples import DurableCluster, leader_entry
+from tests.unit.raft.test_elections import LEASE_EXPIRED, follower_with_prepare_qc, granted
 
-LEADS = Entry(1, 1, "leads", b"a")
+LEADER_ENTRY = Entry(1, 1, "leads", b"a")
 
 
 def test_vote_request_is_rejected_if_qc_does_not_match_prepared_point() -> None:
-    raft, proof = follower_with_proof()
-    asked = request(raft, "b", 2, trial=True, proven=proof)
-    raft.step("b", msgspec.structs.replace(asked, mark=LogPoint(1, 9, b"another")), LATE)
+    raft, qc = follower_with_prepare_qc()
+    vote_request = make_vote_request(raft, "b", 2, pre_vote=True, prepared_qc=qc)
+    raft.step("b", msgspec.structs.replace(vote_request, mark=LogPoint(1, 9, b"another")), LEASE_EXPIRED)
     assert granted(raft) == [False]
-    raft.step("b", asked, LATE)
+    raft.step("b", vote_request, LEASE_EXPIRED)
     assert granted(raft) == [True]
 
 
 def test_election_qc_is_accepted_only_from_elected_node() -> None:
-    raft = core("a", 3)
-    votes = signed(Vote("vote", raft.voters.key, GENESIS, 1, "b"), "b", "c")
-    raft.step("c", votes, T0)
+    raft = make_raft("a", 3)
+    election_qc = make_qc(Vote("vote", raft.voters.key, GENESIS, 1, "b"), "b", "c")
+    raft.step("c", election_qc, T0)
     assert raft.leader is None
-    raft.step("b", votes, T0)
+    raft.step("b", election_qc, T0)
     assert raft.leader == "b"
 
 
 def test_vote_for_stale_term_is_rejected() -> None:
-    raft = core("a", 3)
-    earlier, later = request(raft, "b", 1), request(raft, "b", 2)
+    raft = make_raft("a", 3)
+    earlier, later = make_vote_request(raft, "b", 1), make_vote_request(raft, "b", 2)
     assert later.risen is not None
     raft.step("b", later.risen, T0)
     raft.step("b", earlier, T0)
@@ -76,129 +76,129 @@ def test_vote_for_stale_term_is_rejected() -> None:
 
 
 def test_vote_is_persisted_even_if_term_is_unchanged() -> None:
-    raft = core("a", 3)
-    asked = request(raft, "b", 1)
-    assert asked.risen is not None
-    raft.step("b", asked.risen, T0)
+    raft = make_raft("a", 3)
+    vote_request = make_vote_request(raft, "b", 1)
+    assert vote_request.risen is not None
+    raft.step("b", vote_request.risen, T0)
     state = raft.ready().hard_state
     assert state is not None
     assert (state.term, state.voted_for) == (1, None)
-    raft.step("b", asked, T0)
+    raft.step("b", vote_request, T0)
     state = raft.ready().hard_state
     assert state is not None
     assert state.voted_for == "b"
 
 
 def test_pre_vote_is_rejected_if_candidate_uses_stale_membership() -> None:
-    cluster = Lasting("abcd")
-    trial, _ = cluster.elect(1)
+    cluster = DurableCluster("abcd")
+    pre_vote_qc, _ = cluster.elect(1)
     after = membership.make_membership("abce")
-    mark = cluster.append(1, GENESIS, first(1), Entry(2, 1, "members", encode_membership(after)))
-    cluster.commit(mark, "abcd", "abcd")
-    proof = cluster.signed(Vote("sure", cluster.key, mark))
+    point = cluster.append(1, GENESIS, leader_entry(1), Entry(2, 1, "members", encode_membership(after)))
+    cluster.commit(point, "abcd", "abcd")
+    qc = cluster.collect_qc(Vote("sure", cluster.key, point))
     voted = []
     for key in (cluster.key, after.key):
         for _ in range(100):
-            cluster.pass_time(0.05, "abcd")
-            cluster.say(RequestVote(2, True, 9, 1, key, mark, proof, trial))
-        voted.append(sorted(cluster.signed(Vote("trial", key, mark, 2, "e")).signatures))
+            cluster.advance(0.05, "abcd")
+            cluster.inject(RequestVote(2, True, 9, 1, key, point, qc, pre_vote_qc))
+        voted.append(sorted(cluster.collect_qc(Vote("trial", key, point, 2, "e")).signatures))
     assert voted == [["e"], ["a", "b", "c", "e"]]
 
 
 def test_pre_vote_is_granted_only_for_next_term() -> None:
-    raft = core("a", 3)
+    raft = make_raft("a", 3)
     for term, expected in ((2, False), (1, True)):
-        raft.step("b", msgspec.structs.replace(request(raft, "b", term, trial=True), risen=None), T0)
+        raft.step("b", msgspec.structs.replace(make_vote_request(raft, "b", term, pre_vote=True), risen=None), T0)
         assert granted(raft) == [expected]
 
 
 def test_follower_grants_pre_vote_after_revoking_lease() -> None:
-    raft = core("a", 3)
+    raft = make_raft("a", 3)
     follow(raft, "b", 1)
-    asked = request(raft, "c", 2, trial=True)
-    raft.step("c", asked, T0)
+    vote_request = make_vote_request(raft, "c", 2, pre_vote=True)
+    raft.step("c", vote_request, T0)
     raft.revoke_lease()
-    raft.step("c", asked, T0)
+    raft.step("c", vote_request, T0)
     assert granted(raft) == [False, True]
 
 
 def test_follower_rejects_pre_vote_after_restoring_lease() -> None:
-    raft = core("a", 3)
+    raft = make_raft("a", 3)
     follow(raft, "b", 1)
     raft.revoke_lease()
     raft.restore_lease()
-    raft.step("c", request(raft, "c", 2, trial=True), T0)
+    raft.step("c", make_vote_request(raft, "c", 2, pre_vote=True), T0)
     assert granted(raft) == [False]
 
 
 def test_heartbeats_stop_renewing_lease_after_two_periods() -> None:
-    raft = core("a", 3)
+    raft = make_raft("a", 3)
     follow(raft, "b", 1)
     end, due = MAX_LEASE_PERIODS * Consensus().period_s, []
     for now in (end - TIMEOUT, end - HEARTBEAT, end + HEARTBEAT, end + TIMEOUT):
-        raft.step("b", appended(raft), Monotonic(now))
+        raft.step("b", make_append(raft), Monotonic(now))
         due.append(raft.next_deadline)
     assert due[0] < due[1] == due[2] == due[3]
 
 
-def signs(raft: Raft) -> list[int]:
+def signed_indices(raft: Raft) -> list[int]:
     """Drain a core's output, and return the indices of the log points that it signed."""
     return [message.claim.mark.index for _, message in raft.ready().messages if isinstance(message, SignedVote)]
 
 
 def test_commit_qc_for_different_history_commits_nothing() -> None:
-    raft = core("b", 3)
+    raft = make_raft("b", 3)
     follow(raft, "a", 1)
-    raft.step("a", appended(raft, Entry(1, 1, "leads", b"a")), T0)
-    raft.step("a", signed(Vote("sure", raft.voters.key, LogPoint(1, 1, b"another")), "a", "c"), T0)
+    raft.step("a", make_append(raft, Entry(1, 1, "leads", b"a")), T0)
+    raft.step("a", make_qc(Vote("sure", raft.voters.key, LogPoint(1, 1, b"another")), "a", "c"), T0)
     assert raft.log.commit == 0
-    raft.step("a", signed(Vote("sure", raft.voters.key, raft.log.last_point), "a", "c"), T0)
+    raft.step("a", make_qc(Vote("sure", raft.voters.key, raft.log.last_point), "a", "c"), T0)
     assert raft.log.commit == 1
 
 
 @pytest.mark.parametrize(("point", "signed_for"), [(GENESIS, [1]), (LogPoint(1, 1, b"proven"), [])])
 def test_follower_signs_only_if_leader_log_contains_its_election_point(point: LogPoint, signed_for: list[int]) -> None:
-    raft = core("b", 3)
-    raft.step("a", signed(Vote("vote", raft.voters.key, point, 2, "a"), "a", "c"), T0)
-    raft.step("a", appended(raft, Entry(1, 2, "leads", b"a")), T0)
-    assert (raft.leader, signs(raft)) == ("a", signed_for)
+    raft = make_raft("b", 3)
+    raft.step("a", make_qc(Vote("vote", raft.voters.key, point, 2, "a"), "a", "c"), T0)
+    raft.step("a", make_append(raft, Entry(1, 2, "leads", b"a")), T0)
+    assert (raft.leader, signed_indices(raft)) == ("a", signed_for)
 
 
 def test_follower_does_not_sign_entry_that_it_cannot_validate_yet() -> None:
-    raft = core("b", 3)
-    raft._validate = waiting_for(lambda entry: entry.kind == "data")
+    raft = make_raft("b", 3)
+    raft._validate = deferring_validator(lambda entry: entry.kind == "data")
     follow(raft, "a", 1)
-    raft.step("a", appended(raft, Entry(1, 1, "leads", b"a")), T0)
-    raft.step("a", appended(raft, Entry(2, 1, "data", b"a model"), after=1), T0)
-    assert signs(raft) == [1]
+    raft.step("a", make_append(raft, Entry(1, 1, "leads", b"a")), T0)
+    raft.step("a", make_append(raft, Entry(2, 1, "data", b"a model"), after=1), T0)
+    assert signed_indices(raft) == [1]
 
 
 def test_follower_does_not_validate_entries_from_version_0_1() -> None:
     """Their models may have been deleted, and a leader can't supply them before its first commit."""
-    raft = core("b", 3)
-    raft._validate = waiting_for(lambda entry: entry.kind == "data")
+    raft = make_raft("b", 3)
+    raft._validate = deferring_validator(lambda entry: entry.kind == "data")
     follow(raft, "a", 2)
-    raft.step("a", appended(raft, Entry(1, 1, "data", b"a model"), Entry(2, 2, "leads", b"a")), T0)
-    assert signs(raft) == [2]
+    raft.step("a", make_append(raft, Entry(1, 1, "data", b"a model"), Entry(2, 2, "leads", b"a")), T0)
+    assert signed_indices(raft) == [2]
 
 
 @pytest.mark.parametrize(
     "entry", [Entry(1, 2, "leads", b"c"), Entry(1, 2, "data", b"x"), Entry(1, 1, "data", b"as of version 0.1")]
 )
 def test_term_must_start_with_leader_entry_and_unchained_entries_are_rejected(entry: Entry) -> None:
-    raft = Bench(4, guarded=True).nodes["b"]
+    raft = RaftCluster(4, bft_mode=True).nodes["b"]
     follow(raft, "a", 2)
     with pytest.raises(RemoteError, match="no correct leader"):
-        raft.step("a", appended(raft, entry), T0)
+        raft.step("a", make_append(raft, entry), T0)
 
 
 def test_leader_that_sent_invalid_entry_is_banned_for_its_term() -> None:
-    raft = core("b", 3)
-    votes = signed(Vote("vote", raft.voters.key, GENESIS, 1, "a"), "a", "c")
-    raft.step("a", votes, T0)
+    raft = make_raft("b", 3)
+    election_qc = make_qc(Vote("vote", raft.voters.key, GENESIS, 1, "a"), "a", "c")
+    raft.step("a", election_qc, T0)
     with pytest.raises(RemoteError):
-        raft.step("a", appended(raft, Entry(1, 1, "leads", b"c")), T0)
-    raft.step("a", votes, T0)
+        raft.step("a", make_append(raft, Entry(1, 1, "leads", b"c")), T0)
+    raft.step("a", election_qc, T0)
     assert raft.leader is None
 
 
@@ -209,76 +209,78 @@ def test_log_point_depends_on_all_preceding_entries() -> None:
 
 
 def test_leader_rejects_vote_signed_by_node_other_than_sender() -> None:
-    raft = leading(3)
-    claim = Vote("held", raft.voters.key, raft.log.last_point)
+    raft = make_leader(3)
+    vote = Vote("held", raft.voters.key, raft.log.last_point)
     with pytest.raises(RemoteError, match="not the sender's"):
-        raft.step("b", SignedVote(claim, signed(claim, "c").signatures["c"]), T0)
+        raft.step("b", SignedVote(vote, make_qc(vote, "c").signatures["c"]), T0)
 
 
 def test_follower_requires_bft_quorum_to_commit_enabling_bft() -> None:
-    raft = core("b", 5)
+    raft = make_raft("b", 5)
     follow(raft, "a", 1)
-    guarded = encode_membership(raft.voters.with_bft())
-    raft.step("a", appended(raft, LEADS, Entry(2, 1, "members", guarded)), T0)
-    claim = Vote("sure", raft.voters.key, raft.log.last_point)
+    bft_membership = encode_membership(raft.voters.with_bft())
+    raft.step("a", make_append(raft, LEADER_ENTRY, Entry(2, 1, "members", bft_membership)), T0)
+    vote = Vote("sure", raft.voters.key, raft.log.last_point)
     commits = []
     for names in ("acd", "acde"):
-        raft.step("a", signed(claim, *names), T0)
+        raft.step("a", make_qc(vote, *names), T0)
         commits.append(raft.log.commit)
     assert commits == [0, 2]
 
 
 def test_config_change_requires_matching_commit_qc() -> None:
-    raft = core("a", 3)
-    before, entry = next_point(GENESIS, LEADS), Entry(2, 1, "members", encode_membership(members(4)))
-    mark = next_point(before, entry)
+    raft = make_raft("a", 3)
+    before, entry = next_point(GENESIS, LEADER_ENTRY), Entry(2, 1, "members", encode_membership(make_voters(4)))
+    point = next_point(before, entry)
 
-    def show(kind: Literal["held", "sure"], mark: LogPoint, *names: str) -> None:
-        raft.step("z", CertifiedConfigChange(before, entry, (), signed(Vote(kind, members(3).key, mark), *names)), T0)
+    def deliver(kind: Literal["held", "sure"], point: LogPoint, *names: str) -> None:
+        raft.step(
+            "z", CertifiedConfigChange(before, entry, (), make_qc(Vote(kind, make_voters(3).key, point), *names)), T0
+        )
 
-    show("sure", mark, "b")
-    wrong: list[tuple[Literal["held", "sure"], LogPoint]] = [("held", mark), ("sure", LogPoint(1, 2, b"another"))]
+    deliver("sure", point, "b")
+    wrong: list[tuple[Literal["held", "sure"], LogPoint]] = [("held", point), ("sure", LogPoint(1, 2, b"another"))]
     for kind, at in wrong:
         with pytest.raises(RemoteError, match="does not match its certificate"):
-            show(kind, at, "b", "c")
+            deliver(kind, at, "b", "c")
     assert set(raft.voters.voters) == set("abc")
-    show("sure", mark, "b", "c")
+    deliver("sure", point, "b", "c")
     assert set(raft.voters.voters) == set("abcd")
 
 
 def test_timeout_now_is_sent_only_after_transferee_acknowledges_whole_log() -> None:
-    raft = leading(3)
-    accept(raft, "b", "c")
+    raft = make_leader(3)
+    acknowledge(raft, "b", "c")
     upto = raft.log.last_index
     raft.propose(b"x", T0)
-    heirs = []
+    transferees = []
     for index in (upto, upto + 1):
         raft.step("b", AppendEntriesReply(1, True, index, upto), T0)
         raft.transfer_leadership(T0, "b")
-        heirs.append([message.heir for _, message in raft.ready().messages if isinstance(message, TimeoutNow)])
-    assert heirs == [[], ["b"]]
+        transferees.append([message.heir for _, message in raft.ready().messages if isinstance(message, TimeoutNow)])
+    assert transferees == [[], ["b"]]
 
 
 def test_learner_signatures_do_not_count_toward_commit() -> None:
-    with_learner = Membership(members(3).voters, {"d": "d"})
-    raft = leading(3, [LEADS, Entry(2, 1, "members", encode_membership(with_learner))])
-    accept(raft, "d")
+    with_learner = Membership(make_voters(3).voters, {"d": "d"})
+    raft = make_leader(3, [LEADER_ENTRY, Entry(2, 1, "members", encode_membership(with_learner))])
+    acknowledge(raft, "d")
     assert raft.log.commit == 0
-    accept(raft, "b")
+    acknowledge(raft, "b")
     assert raft.log.commit == raft.log.last_index
 
 
 def test_learner_is_not_promoted_before_first_commit_of_term() -> None:
-    with_learner = Membership(members(3).voters, {"d": "d"})
-    log = [LEADS, Entry(2, 1, "members", encode_membership(with_learner))]
-    raft = leading(3, log, HardState(1, commit=2))
+    with_learner = Membership(make_voters(3).voters, {"d": "d"})
+    log = [LEADER_ENTRY, Entry(2, 1, "members", encode_membership(with_learner))]
+    raft = make_leader(3, log, HardState(1, commit=2))
     raft.step("d", AppendEntriesReply(2, True, raft.log.last_index, 2), T0)
     assert set(raft.log.membership.learners) == {"d"}
 
 
 def test_later_commits_do_not_mutate_snapshot() -> None:
-    snapshot = Snapshot(1, 1, members(3), {"a": 1}, "a", {}, b"")
-    log = Log(PersistedLog((), snapshot.point, snapshot), 1, members(3))
+    snapshot = Snapshot(1, 1, make_voters(3), {"a": 1}, "a", {}, b"")
+    log = Log(PersistedLog((), snapshot.point, snapshot), 1, make_voters(3))
     log.append([Entry(2, 2, "leads", b"a")])
     log.commit_to(2)
     assert (log.turns.terms_led("a"), snapshot.turns) == (2, {"a": 1})
@@ -286,8 +288,8 @@ def test_later_commits_do_not_mutate_snapshot() -> None:
 
 @pytest.mark.parametrize("accepted", [True, False])
 def test_leadership_is_not_transferred_to_follower_with_rolled_back_log(accepted: bool) -> None:
-    raft = leading(3)
-    accept(raft, "b", "c")
+    raft = make_leader(3)
+    acknowledge(raft, "b", "c")
     raft.step("b", AppendEntriesReply(1, accepted, raft.log.last_index, 0), T0)
     raft.ready()
     raft.transfer_leadership(T0, "b")
@@ -295,7 +297,7 @@ def test_leadership_is_not_transferred_to_follower_with_rolled_back_log(accepted
 
 
 def test_append_reply_from_earlier_term_is_ignored() -> None:
-    raft = leading(3, entries(1))
+    raft = make_leader(3, make_entries(1))
     raft.step("b", AppendEntriesReply(1, True, 9, 0), T0)
     raft.transfer_leadership(T0, "b")
     assert not any(isinstance(message, TimeoutNow) for _, message in raft.ready().messages)

@@ -28,26 +28,26 @@ from appliance.raft.messages import (
 from appliance.raft.quorum_certificates import encode_vote
 from appliance.raft.ready import Role
 from appliance.raft.snapshot import PersistedLog
-from tests.simulation.raft.byzantine import UNREADABLE, accepts
+from tests.simulation.raft.byzantine import UNREADABLE, is_well_formed
 from tests.simulation.raft.disk import Disk
-from tests.simulation.raft.invariants import Witness
+from tests.simulation.raft.invariants import InvariantChecker
 from tests.simulation.raft.keys import VirtualKeys
-from tests.simulation.raft.world import World
-from tests.unit.raft.harness import waiting_for
+from tests.simulation.raft.world import Simulator
+from tests.unit.raft.harness import deferring_validator
 
-LIAR = VirtualKeys("e")
+ATTACKER_KEYS = VirtualKeys("e")
 KEY = membership.make_membership("abcde").key
 FIRST = Entry(1, 1, "leads", b"e")
-AT_FIRST = next_point(GENESIS, FIRST)
+FIRST_POINT = next_point(GENESIS, FIRST)
 
 
-class Cluster:
+class AttackedCluster:
     """Four correct nodes in one process. Messages arrive immediately, except to or from a partitioned node."""
 
     def __init__(self) -> None:
         self.now = Monotonic(0.0)
         self.cut: set[NodeName] = set()
-        self.to_liar: list[tuple[NodeName, RaftMessage]] = []
+        self.attacker_inbox: list[tuple[NodeName, RaftMessage]] = []
         self.committed: dict[NodeName, list[Entry]] = {name: [] for name in "abcd"}
         self.nodes = {name: self._start(name) for name in "abcd"}
 
@@ -62,16 +62,16 @@ class Cluster:
             random=random.Random(name),
             now=self.now,
             keys=VirtualKeys(name),
-            is_well_formed=accepts,
+            is_well_formed=is_well_formed,
         )
 
-    def say(self, message: RaftMessage, to: Iterable[NodeName] = "abcd") -> None:
+    def inject(self, message: RaftMessage, to: Iterable[NodeName] = "abcd") -> None:
         """Deliver a message from the attacker."""
         for name in to:
             self.nodes[name].step("e", message, self.now)
-        self.settle()
+        self.process_ready()
 
-    def settle(self) -> None:
+    def process_ready(self) -> None:
         busy = True
         while busy:
             busy = False
@@ -81,71 +81,71 @@ class Cluster:
                 for to, message in ready.messages:
                     busy = True
                     if to == "e":
-                        self.to_liar.append((name, message))
-                        self._help(name, message)
+                        self.attacker_inbox.append((name, message))
+                        self._cooperate(name, message)
                     elif not {name, to} & self.cut:
                         self.nodes[to].step(name, message, self.now)
 
-    def _help(self, name: NodeName, message: RaftMessage) -> None:
+    def _cooperate(self, name: NodeName, message: RaftMessage) -> None:
         """Have the attacker sign everything that correct candidates and leaders request."""
         if isinstance(message, RequestVote):
-            signature = LIAR.sign(encode_vote(message.to_vote(name)))
+            signature = ATTACKER_KEYS.sign(encode_vote(message.to_vote(name)))
             self.nodes[name].step("e", RequestVoteReply(message.term, message.trial, True, signature), self.now)
         if isinstance(message, AppendEntries):
             index = message.previous.index + len(message.entries)
             self.nodes[name].step("e", AppendEntriesReply(message.term, True, index, 0), self.now)
-            mark = self.nodes[name].log.point_at(message.wanted)
-            for claim in () if mark is None else (Vote("held", KEY, mark), Vote("sure", KEY, mark)):
-                self.nodes[name].step("e", SignedVote(claim, LIAR.sign(encode_vote(claim))), self.now)
+            point = self.nodes[name].log.point_at(message.wanted)
+            for vote in () if point is None else (Vote("held", KEY, point), Vote("sure", KEY, point)):
+                self.nodes[name].step("e", SignedVote(vote, ATTACKER_KEYS.sign(encode_vote(vote))), self.now)
 
-    def pass_time(self, seconds: float, who: Iterable[NodeName] = "abcd") -> None:
+    def advance(self, seconds: float, names: Iterable[NodeName] = "abcd") -> None:
         for _ in range(int(seconds / 0.05)):
             self.now = Monotonic(self.now + 0.05)
-            for name in who:
+            for name in names:
                 if self.now >= self.nodes[name].next_deadline:
                     self.nodes[name].tick(self.now)
-            self.settle()
+            self.process_ready()
 
-    def signed(self, claim: Vote) -> QuorumCertificate:
+    def collect_qc(self, vote: Vote) -> QuorumCertificate:
         """Return the best certificate that the attacker can build: its own signature and those that it received."""
-        found = {"e": LIAR.sign(encode_vote(claim))}
-        for name, message in self.to_liar:
+        signatures = {"e": ATTACKER_KEYS.sign(encode_vote(vote))}
+        for name, message in self.attacker_inbox:
             signature = message.signature if isinstance(message, SignedVote | RequestVoteReply) else b""
-            if signature and VirtualKeys(name).verify(name, encode_vote(claim), signature):
-                found[name] = signature
-        return QuorumCertificate(claim, found)
+            if signature and VirtualKeys(name).verify(name, encode_vote(vote), signature):
+                signatures[name] = signature
+        return QuorumCertificate(vote, signatures)
 
-    def elect_liar(self) -> None:
+    def elect_attacker(self) -> None:
         """Elect the attacker through a regular election."""
-        self.say(RequestVote(1, True, 0, 0, KEY, GENESIS, None, None))
-        trial = self.signed(Vote("trial", KEY, GENESIS, 1, "e"))
-        self.say(RequestVote(1, False, 0, 0, KEY, GENESIS, None, trial))
-        self.say(self.signed(Vote("vote", KEY, GENESIS, 1, "e")))
+        self.inject(RequestVote(1, True, 0, 0, KEY, GENESIS, None, None))
+        pre_vote_qc = self.collect_qc(Vote("trial", KEY, GENESIS, 1, "e"))
+        self.inject(RequestVote(1, False, 0, 0, KEY, GENESIS, None, pre_vote_qc))
+        self.inject(self.collect_qc(Vote("vote", KEY, GENESIS, 1, "e")))
 
 
 def test_leader_without_election_qc_is_not_followed() -> None:
-    cluster = Cluster()
-    cluster.say(AppendEntries(1, GENESIS, KEY, (FIRST,), 1))
-    cluster.say(cluster.signed(Vote("vote", KEY, GENESIS, 1, "e")))
+    cluster = AttackedCluster()
+    cluster.inject(AppendEntries(1, GENESIS, KEY, (FIRST,), 1))
+    cluster.inject(cluster.collect_qc(Vote("vote", KEY, GENESIS, 1, "e")))
     assert all(raft.leader is None and raft.log.last_index == 0 for raft in cluster.nodes.values())
 
 
 def test_uncertified_messages_do_not_advance_term() -> None:
-    cluster = Cluster()
-    cluster.say(RequestVote(MAX_TERM, False, 9, 9, KEY, GENESIS, None, None))
-    cluster.say(RequestVoteReply(MAX_TERM, False, False))
-    cluster.say(AppendEntries(MAX_TERM, GENESIS, KEY))
+    cluster = AttackedCluster()
+    cluster.inject(RequestVote(MAX_TERM, False, 9, 9, KEY, GENESIS, None, None))
+    cluster.inject(RequestVoteReply(MAX_TERM, False, False))
+    cluster.inject(AppendEntries(MAX_TERM, GENESIS, KEY))
     assert {raft.term for raft in cluster.nodes.values()} == {0}
 
 
 def test_leader_that_proposes_malformed_entry_is_replaced() -> None:
-    cluster = Cluster()
-    cluster.elect_liar()
+    cluster = AttackedCluster()
+    cluster.elect_attacker()
     assert {raft.leader for raft in cluster.nodes.values()} == {"e"}
     for name in "abcd":
         with pytest.raises(RemoteError, match="no correct leader"):
-            cluster.say(AppendEntries(1, GENESIS, KEY, (FIRST, Entry(2, 1, "data", UNREADABLE)), 2), name)
-    cluster.pass_time(3)
+            cluster.inject(AppendEntries(1, GENESIS, KEY, (FIRST, Entry(2, 1, "data", UNREADABLE)), 2), name)
+    cluster.advance(3)
     assert sum(raft.role is Role.LEADER for raft in cluster.nodes.values()) == 1
     assert all(raft.log.commit >= 2 for raft in cluster.nodes.values())
 
@@ -153,13 +153,13 @@ def test_leader_that_proposes_malformed_entry_is_replaced() -> None:
 @pytest.mark.parametrize("lacking", ["abcd", "d"])
 def test_entry_that_no_quorum_can_validate_is_dropped_with_its_leader(lacking: str) -> None:
     """For example, a model that some or all nodes lack. The quorum needs all four correct nodes."""
-    cluster = Cluster()
+    cluster = AttackedCluster()
     for name in lacking:
-        cluster.nodes[name]._validate = waiting_for(lambda entry: entry.data == b"a model")
-    cluster.elect_liar()
-    cluster.say(AppendEntries(1, GENESIS, KEY, (FIRST, Entry(2, 1, "data", b"a model")), 2))
+        cluster.nodes[name]._validate = deferring_validator(lambda entry: entry.data == b"a model")
+    cluster.elect_attacker()
+    cluster.inject(AppendEntries(1, GENESIS, KEY, (FIRST, Entry(2, 1, "data", b"a model")), 2))
     assert {raft.log.last_index for raft in cluster.nodes.values()} == {2}
-    cluster.pass_time(3)
+    cluster.advance(3)
     leader = next(raft for raft in cluster.nodes.values() if raft.role is Role.LEADER)
     assert leader.is_established_leader
     assert all(raft.log.commit == leader.log.last_index for raft in cluster.nodes.values())
@@ -172,51 +172,49 @@ def test_equivocating_leader_forks_log_with_one_phase_but_not_with_two(
 ) -> None:
     """With a one-phase commit the attacker forks the log, although four of five nodes have signed each entry."""
     if phases == 1:
-        keep = CertifiedState.record
+        record = CertifiedState.record
 
         def commits(self: CertifiedState, valid: QuorumCertificate) -> None:
-            keep(self, valid)
+            record(self, valid)
             self.commit(valid)
 
         monkeypatch.setattr(CertifiedState, "record", commits)
-    cluster = Cluster()
-    cluster.elect_liar()
+    cluster = AttackedCluster()
+    cluster.elect_attacker()
     one, other = Entry(2, 1, "data", b"one"), Entry(2, 1, "data", b"other")
-    cluster.say(AppendEntries(1, GENESIS, KEY, (FIRST, one), 2), "abc")
-    cluster.say(AppendEntries(1, GENESIS, KEY, (FIRST, other), 2), "d")
-    cluster.say(cluster.signed(Vote("held", KEY, next_point(AT_FIRST, one))), "a")
+    cluster.inject(AppendEntries(1, GENESIS, KEY, (FIRST, one), 2), "abc")
+    cluster.inject(AppendEntries(1, GENESIS, KEY, (FIRST, other), 2), "d")
+    cluster.inject(cluster.collect_qc(Vote("held", KEY, next_point(FIRST_POINT, one))), "a")
     assert cluster.committed["a"] == ([FIRST, one] if phases == 1 else [])
     cluster.cut = {"a"}
-    cluster.pass_time(3, "d")  # d times out first
+    cluster.advance(3, "d")  # d times out first
     assert cluster.nodes["d"].role is Role.LEADER
     assert cluster.committed["b"][0] == Entry(1, 2, "leads", b"d")
     cluster.cut = set()
     if phases == 1:
         with pytest.raises(RemoteError, match="overwrite committed"):
-            cluster.pass_time(1)
+            cluster.advance(1)
         return
-    cluster.pass_time(3)
+    cluster.advance(3)
     assert cluster.committed["a"] == cluster.committed["b"]
 
 
 @pytest.mark.parametrize("seed", range(20))
 def test_entries_committed_by_version_0_1_survive_upgrade(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Nothing is prepared after an upgrade, so the first election compares logs. The nodes start in different terms."""
-    monkeypatch.setattr(Witness, "_require_safe", lambda *_: None)  # that check compares prepared points
-    world, chance = World(seed, 5), random.Random(seed)
-    members = membership.make_membership(world.names, bft_mode=False)
+    monkeypatch.setattr(InvariantChecker, "_require_safe", lambda *_: None)  # that check compares prepared points
+    sim, rng = Simulator(seed, 5), random.Random(seed)
+    members = membership.make_membership(sim.names, bft_mode=False)
     entries = [Entry(1, 1, "no-op", b"node0"), Entry(2, 1, "members", encode_membership(members))]
     entries += [Entry(index, 1 + index // 4, "data", b"%d" % index) for index in range(3, 9)]
-    for place, name in enumerate(world.names):
-        world.crash(name)
-        disk = world.disks[name] = Disk(membership.make_membership(world.names))
-        disk.entries = entries[: 8 if (place + seed) % 5 < 3 else chance.randint(0, 7)]
-        disk.state = HardState(3 + chance.randint(0, 4), None, None, min(4, len(disk.entries)))
-    for name in world.names:
-        world.start(name)
-    assert world.run_till(
-        lambda: (leader := world.leader()) is not None and world.raft(leader).is_established_leader, 20
-    )
-    world.run_until(world.now + 1)
-    assert all(list(world.raft(name).log.entries(1, 8)) == entries for name in world.names)
-    assert not any(world.raft(name).voters.guarded for name in world.names)
+    for position, name in enumerate(sim.names):
+        sim.crash(name)
+        disk = sim.disks[name] = Disk(membership.make_membership(sim.names))
+        disk.entries = entries[: 8 if (position + seed) % 5 < 3 else rng.randint(0, 7)]
+        disk.state = HardState(3 + rng.randint(0, 4), None, None, min(4, len(disk.entries)))
+    for name in sim.names:
+        sim.start(name)
+    assert sim.wait_for(lambda: (leader := sim.leader()) is not None and sim.raft(leader).is_established_leader, 20)
+    sim.run_until(sim.now + 1)
+    assert all(list(sim.raft(name).log.entries(1, 8)) == entries for name in sim.names)
+    assert not any(sim.raft(name).voters.guarded for name in sim.names)

@@ -33,14 +33,14 @@ from tests.unit.raft.harness import (
     HEARTBEAT,
     T0,
     TIMEOUT,
-    Bench,
-    accept,
-    appended,
-    core,
-    entries,
+    RaftCluster,
+    acknowledge,
+    cluster_with_leader,
     follow,
-    leading,
-    led,
+    make_append,
+    make_entries,
+    make_leader,
+    make_raft,
 )
 
 
@@ -54,7 +54,7 @@ def appends(raft: Raft, to: str) -> list[AppendEntries]:
 
 def test_leader_sends_one_probe_per_heartbeat_until_logs_match() -> None:
     """etcd ``TestProgressPaused``, ``TestSendAppendForProgressProbe``."""
-    raft = leading(2)
+    raft = make_leader(2)
     for _ in range(3):
         raft.propose(b"x", T0)
     assert appends(raft, "b") == []
@@ -65,8 +65,8 @@ def test_leader_sends_one_probe_per_heartbeat_until_logs_match() -> None:
 
 def test_leader_sends_each_proposal_immediately_once_logs_match() -> None:
     """etcd ``TestSendAppendForProgressReplicate``, ``TestLeaderIncreaseNext``."""
-    raft = leading(2)
-    accept(raft, "b")
+    raft = make_leader(2)
+    acknowledge(raft, "b")
     raft.ready()
     for number in range(10):
         raft.propose(b"x", T0)
@@ -76,47 +76,47 @@ def test_leader_sends_each_proposal_immediately_once_logs_match() -> None:
 
 def test_leader_sends_next_entry_only_to_followers_that_replied() -> None:
     """etcd ``TestMsgAppRespWaitReset``."""
-    raft = leading(3)
-    accept(raft, "b")
+    raft = make_leader(3)
+    acknowledge(raft, "b")
     raft.ready()
     raft.propose(b"x", T0)
     ready = raft.ready()
     assert [to for to, m in ready.messages if isinstance(m, AppendEntries) and m.entries] == ["b"]
-    accept(raft, "c", upto=2)
+    acknowledge(raft, "c", upto=2)
     (message,) = appends(raft, "c")
     assert [entry.index for entry in message.entries] == [3]
 
 
 def test_progress_flow_control() -> None:
     """etcd ``TestProgressFlowControl``, ``TestMsgAppFlowControlFull``, ``...MoveForward``, ``replicate_pause.txt``."""
-    raft = leading(3)
-    accept(raft, "b", "c")
+    raft = make_leader(3)
+    acknowledge(raft, "b", "c")
     raft.ready()
     for _ in range(MAX_INFLIGHT_ENTRIES + 20):
         raft.propose(b"x", T0)
     sent = [entry.index for message in appends(raft, "b") for entry in message.entries]
     assert sent == list(range(3, 3 + MAX_INFLIGHT_ENTRIES))
-    accept(raft, "b", upto=12)
+    acknowledge(raft, "b", upto=12)
     sent = [entry.index for message in appends(raft, "b") for entry in message.entries]
     assert sent == list(range(3 + MAX_INFLIGHT_ENTRIES, 23 + MAX_INFLIGHT_ENTRIES)), (
         "one full batch, without duplicates"
     )
-    accept(raft, "b", upto=7)
+    acknowledge(raft, "b", upto=7)
     assert appends(raft, "b") == [], "an older acknowledgement frees nothing"
 
 
 def test_heartbeat_resends_entries_until_acknowledged() -> None:
     """etcd ``TestHandleHeartbeatResp``, ``TestProgressResumeByHeartbeatResp``, ``heartbeat_resp_recovers...txt``."""
-    raft = leading(2)
+    raft = make_leader(2)
     for _ in range(3):
         raft.tick(raft.next_deadline)
         (probe,) = appends(raft, "b")
         assert [entry.index for entry in probe.entries] == [1, 2], "resent until acknowledged"
-    accept(raft, "b")
+    acknowledge(raft, "b")
     raft.ready()
     raft.tick(raft.next_deadline)
-    (beat,) = appends(raft, "b")
-    assert (beat.previous.index, beat.entries) == (2, ())
+    (heartbeat,) = appends(raft, "b")
+    assert (heartbeat.previous.index, heartbeat.entries) == (2, ())
 
 
 @pytest.mark.parametrize(
@@ -130,7 +130,7 @@ def test_heartbeat_resends_entries_until_acknowledged() -> None:
 )
 def test_append_reply_determines_next_append(reply: AppendEntriesReply, previous: Index | None) -> None:
     """etcd ``TestLeaderAppResp``: replies to the first probe, which starts after entry 2."""
-    raft = leading(3, entries(1, 1))
+    raft = make_leader(3, make_entries(1, 1))
     raft.propose(b"x", T0)
     raft.step("b", reply, T0)
     assert [m.previous.index for m in appends(raft, "b")][:1] == ([] if previous is None else [previous])
@@ -154,8 +154,8 @@ def test_fast_log_rejection(
     leader: tuple[Term, ...], follower: tuple[Term, ...], hint: EntryId, after: EntryId
 ) -> None:
     """etcd ``TestFastLogRejection``, ``probe_and_replicate.txt``: one rejection skips all entries that can't match."""
-    a = leading(3, entries(*leader), HardState(8))
-    b = core("b", 3, entries(*follower))
+    a = make_leader(3, make_entries(*leader), HardState(8))
+    b = make_raft("b", 3, make_entries(*follower))
     follow(b, "a", 9)
     a.tick(a.next_deadline)
     (probe,) = appends(a, "b")
@@ -165,16 +165,16 @@ def test_fast_log_rejection(
     assert isinstance(reply, AppendEntriesReply)
     assert (reply.accepted, reply.hint) == (False, hint)
     a.step("b", reply, T0)
-    (again,) = appends(a, "b")
-    assert again.previous.entry_id == after
+    (retry,) = appends(a, "b")
+    assert retry.previous.entry_id == after
 
 
 def test_log_replication_with_reordered_message() -> None:
     """etcd ``TestLogReplicationWithReorderedMessage``: a late rejection causes a resend, as it may mean a rollback."""
-    a, b = leading(2), core("b", 2)
-    accept(a, "b")
+    a, b = make_leader(2), make_raft("b", 2)
+    acknowledge(a, "b")
     follow(b, "a", 1)
-    b.step("a", appended(b, *a.log.entries(1, 2)), T0)
+    b.step("a", make_append(b, *a.log.entries(1, 2)), T0)
     a.ready()
     b.ready()
     messages = []
@@ -183,10 +183,10 @@ def test_log_replication_with_reordered_message() -> None:
         messages += appends(a, "b")
     for message in reversed(messages):
         b.step("a", message, T0)
-    refusal, accepted = (m for _, m in b.ready().messages if isinstance(m, AppendEntriesReply))
-    assert (refusal.accepted, accepted.accepted) == (False, True)
+    rejection, accepted = (m for _, m in b.ready().messages if isinstance(m, AppendEntriesReply))
+    assert (rejection.accepted, accepted.accepted) == (False, True)
     a.step("b", accepted, T0)
-    a.step("b", refusal, T0)
+    a.step("b", rejection, T0)
     b.step("a", appends(a, "b")[-1], T0)
     ready = b.ready()
     assert (ready.truncate_from, [entry.index for entry in ready.entries]) == (None, [4])
@@ -194,22 +194,22 @@ def test_log_replication_with_reordered_message() -> None:
 
 def test_new_leader_does_not_resend_entries_that_followers_have() -> None:
     """Section 5.3: the leader starts after its own last entry, and backs off only on a rejection."""
-    log = entries(*[1] * 300)
-    bench = Bench(3, dict.fromkeys("abc", log))
-    bench.stand("a")
-    bench.pass_time(TIMEOUT)
-    sent = {m.previous.index for _, to, m in bench.sent if isinstance(m, AppendEntries)}
-    assert (bench.nodes["c"].log.commit, min(sent)) == (302, 300)
+    log = make_entries(*[1] * 300)
+    cluster = RaftCluster(3, dict.fromkeys("abc", log))
+    cluster.campaign("a")
+    cluster.advance(TIMEOUT)
+    sent = {m.previous.index for _, to, m in cluster.sent if isinstance(m, AppendEntries)}
+    assert (cluster.nodes["c"].log.commit, min(sent)) == (302, 300)
 
 
 def test_keep_alive_reply_does_not_rewind_follower_progress() -> None:
     """The keep-alives that a leader sends during its first write refer only to index 0."""
-    raft = leading(3, entries(*[1] * 300))
+    raft = make_leader(3, make_entries(*[1] * 300))
     for to, message in raft.keep_alive():
         assert isinstance(message, AppendEntries)
         raft.step(to, AppendEntriesReply(2, True, message.previous.index, 0), T0)
     assert appends(raft, "b") == []
-    accept(raft, "b")
+    acknowledge(raft, "b")
     raft.propose(b"x", T0)
     assert (appends(raft, "b")[-1].previous.index, raft.log.commit) == (302, 302)
 
@@ -219,34 +219,34 @@ def test_keep_alive_reply_does_not_rewind_follower_progress() -> None:
 
 def test_log_replication_across_leader_change() -> None:
     """etcd ``TestLogReplication``, its second case."""
-    bench = led(3)
-    bench.propose("a", b"1")
-    bench.down = {"a"}
-    bench.stand("b")
-    bench.down = set()
-    bench.propose("b", b"2")
-    bench.pass_time(3 * HEARTBEAT)
-    assert bench.data("a") == bench.data("b") == bench.data("c") == [b"1", b"2"]
+    cluster = cluster_with_leader(3)
+    cluster.propose("a", b"1")
+    cluster.down = {"a"}
+    cluster.campaign("b")
+    cluster.down = set()
+    cluster.propose("b", b"2")
+    cluster.advance(3 * HEARTBEAT)
+    assert cluster.data("a") == cluster.data("b") == cluster.data("c") == [b"1", b"2"]
 
 
-def half_replicated() -> Bench:
+def half_replicated() -> RaftCluster:
     """Return a cluster of five in which entries 3 and 4 of a's term are on a and b only."""
-    bench = led(5)
-    bench.cut("a", "c", "d", "e")
-    bench.propose("a", b"1", b"2")
-    assert bench.nodes["a"].log.commit == 2
-    bench.cuts.clear()
-    bench.down = {"a"}
-    return bench
+    cluster = cluster_with_leader(5)
+    cluster.cut("a", "c", "d", "e")
+    cluster.propose("a", b"1", b"2")
+    assert cluster.nodes["a"].log.commit == 2
+    cluster.cuts.clear()
+    cluster.down = {"a"}
+    return cluster
 
 
 def test_new_leader_truncates_unprepared_entries() -> None:
     """etcd ``TestCannotCommitWithoutNewTermEntry``, ``TestCommitWithoutNewTermEntry``; etcd commits them instead."""
-    bench = half_replicated()
-    bench.stand("b")
-    assert bench.nodes["b"].log.commit == bench.nodes["b"].log.last_index == 3
-    bench.propose("b", b"3")
-    assert bench.data("c") == bench.data("b") == [b"3"]
+    cluster = half_replicated()
+    cluster.campaign("b")
+    assert cluster.nodes["b"].log.commit == cluster.nodes["b"].log.last_index == 3
+    cluster.propose("b", b"3")
+    assert cluster.data("c") == cluster.data("b") == [b"3"]
 
 
 @pytest.mark.parametrize(
@@ -254,10 +254,10 @@ def test_new_leader_truncates_unprepared_entries() -> None:
 )
 def test_proposal_is_committed_only_with_majority(size: int, down: str, commits: bool) -> None:
     """etcd ``TestProposal``."""
-    bench = led(size)
-    bench.down = set(down)
-    bench.propose("a", b"x")
-    assert bench.data("a") == ([b"x"] if commits else [])
+    cluster = cluster_with_leader(size)
+    cluster.down = set(down)
+    cluster.propose("a", b"x")
+    assert cluster.data("a") == ([b"x"] if commits else [])
 
 
 @pytest.mark.parametrize(
@@ -269,10 +269,10 @@ def test_proposal_is_committed_only_with_majority(size: int, down: str, commits:
 )
 def test_commit_index_is_highest_current_term_entry_signed_by_majority(acked: str, commit: Index) -> None:
     """etcd ``TestCommit``. Only entry 1 is from an earlier term."""
-    raft = leading(len(acked) + 1, entries(1))
+    raft = make_leader(len(acked) + 1, make_entries(1))
     for _ in range(3):  # signatures are collected for one log point at a time
         for name, upto in zip("bcde", acked, strict=False):
-            accept(raft, name, upto=int(upto))
+            acknowledge(raft, name, upto=int(upto))
     assert raft.log.commit == commit
 
 
@@ -294,7 +294,7 @@ def test_follower_accepts_append_only_if_previous_entry_matches(
     previous: EntryId, terms: tuple[Term, ...], last_index: Index, accepted: bool
 ) -> None:
     """etcd ``TestHandleMsgApp``: figure 2, AppendEntries receiver. Its log has entries of terms 1 and 2."""
-    raft = core("a", 3, entries(1, 2))
+    raft = make_raft("a", 3, make_entries(1, 2))
     follow(raft, "b", 3)
     new = [Entry(index, term, "data", b"%d" % index) for index, term in enumerate(terms, previous[1] + 1)]
     if 3 in terms:
@@ -307,28 +307,28 @@ def test_follower_accepts_append_only_if_previous_entry_matches(
 
 def test_replayed_messages_never_decrease_commit_index() -> None:
     """etcd ``TestHandleHeartbeat``, ``commit_index_regression.txt``."""
-    bench = led(3)
-    bench.propose("a", b"1", b"2")
+    cluster = cluster_with_leader(3)
+    cluster.propose("a", b"1", b"2")
     old = [
         message
-        for sender, to, message in bench.sent
+        for sender, to, message in cluster.sent
         if to == "b" and isinstance(message, QuorumCertificate | AppendEntries)
     ]
     for message in old:
-        bench.nodes["b"].step("a", message, bench.now)
-    assert (bench.nodes["b"].log.commit, bench.nodes["b"].log.last_index) == (4, 4)
+        cluster.nodes["b"].step("a", message, cluster.now)
+    assert (cluster.nodes["b"].log.commit, cluster.nodes["b"].log.last_index) == (4, 4)
 
 
 def test_heartbeat_resends_lost_commit_qc() -> None:
     """etcd ``lagging_commit.txt``."""
-    bench = led(3)
+    cluster = cluster_with_leader(3)
 
     def is_lost(_sender: NodeName, to: NodeName, message: RaftMessage) -> bool:
         return to == "c" and isinstance(message, QuorumCertificate) and message.claim.kind == "sure"
 
-    bench.lost = is_lost
-    bench.propose("a", b"x")
-    assert [bench.nodes[name].log.commit for name in "abc"] == [3, 3, 2]
-    bench.lost = lambda _sender, _to, _message: False
-    bench.pass_time(HEARTBEAT)
-    assert bench.nodes["c"].log.commit == 3
+    cluster.should_drop = is_lost
+    cluster.propose("a", b"x")
+    assert [cluster.nodes[name].log.commit for name in "abc"] == [3, 3, 2]
+    cluster.should_drop = lambda _sender, _to, _message: False
+    cluster.advance(HEARTBEAT)
+    assert cluster.nodes["c"].log.commit == 3

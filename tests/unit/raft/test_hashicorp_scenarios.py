@@ -45,52 +45,61 @@ from appliance.raft.messages import (
 from appliance.raft.ready import Role
 from appliance.raft.snapshot import PersistedLog, Snapshot
 from tests.simulation.raft.keys import VirtualKeys
-from tests.unit.raft.harness import HEARTBEAT, T0, TIMEOUT, Bench, follow, led, members, request
+from tests.unit.raft.harness import (
+    HEARTBEAT,
+    T0,
+    TIMEOUT,
+    RaftCluster,
+    cluster_with_leader,
+    follow,
+    make_vote_request,
+    make_voters,
+)
 
 
 def test_leader_failure_loses_only_unreplicated_entries() -> None:
     """HashiCorp ``TestRaft_LeaderFail``."""
-    bench = led(3)
-    bench.propose("a", b"test")
-    bench.down = {"a"}
-    bench.nodes["a"].propose(b"fail", bench.now)
-    bench.pass_time(4 * TIMEOUT)
-    (leader,) = bench.leaders() - {"a"}
-    assert bench.nodes[leader].term > 1
-    bench.propose(leader, b"apply")
-    bench.down = set()
-    bench.pass_time(2 * TIMEOUT)
-    assert [bench.data(name) for name in "abc"] == [[b"test", b"apply"]] * 3
+    cluster = cluster_with_leader(3)
+    cluster.propose("a", b"test")
+    cluster.down = {"a"}
+    cluster.nodes["a"].propose(b"fail", cluster.now)
+    cluster.advance(4 * TIMEOUT)
+    (leader,) = cluster.leaders() - {"a"}
+    assert cluster.nodes[leader].term > 1
+    cluster.propose(leader, b"apply")
+    cluster.down = set()
+    cluster.advance(2 * TIMEOUT)
+    assert [cluster.data(name) for name in "abc"] == [[b"test", b"apply"]] * 3
 
 
 def test_lagging_follower_catches_up() -> None:
     """HashiCorp ``TestRaft_BehindFollower``."""
-    bench = led(3)
-    bench.down = {"c"}
-    bench.propose("a", *[b"test%d" % number for number in range(100)])
-    bench.pass_time(TIMEOUT)
-    bench.down = set()
-    bench.pass_time(2 * TIMEOUT)
-    assert bench.data("c") == [b"test%d" % number for number in range(100)]
-    assert (bench.leaders(), bench.nodes["a"].term) == ({"a"}, 1)
+    cluster = cluster_with_leader(3)
+    cluster.down = {"c"}
+    cluster.propose("a", *[b"test%d" % number for number in range(100)])
+    cluster.advance(TIMEOUT)
+    cluster.down = set()
+    cluster.advance(2 * TIMEOUT)
+    assert cluster.data("c") == [b"test%d" % number for number in range(100)]
+    assert (cluster.leaders(), cluster.nodes["a"].term) == ({"a"}, 1)
 
 
 def test_leader_id_propagated() -> None:
     """HashiCorp ``TestRaft_LeaderID_Propagated``."""
-    bench = led(5)
-    assert {raft.leader for raft in bench.nodes.values()} == {"a"}
-    bench.nodes["a"].transfer_leadership(bench.now, "d")
-    bench.pass_time(2 * HEARTBEAT)
-    assert {raft.leader for raft in bench.nodes.values()} == {"d"}
+    cluster = cluster_with_leader(5)
+    assert {raft.leader for raft in cluster.nodes.values()} == {"a"}
+    cluster.nodes["a"].transfer_leadership(cluster.now, "d")
+    cluster.advance(2 * HEARTBEAT)
+    assert {raft.leader for raft in cluster.nodes.values()} == {"d"}
 
 
 def test_leader_lease_expire() -> None:
     """HashiCorp ``TestRaft_LeaderLeaseExpire``: when two nodes are partitioned, neither has a leader."""
-    bench = led(2)
-    bench.cut("a", "b")
-    bench.pass_time(3 * TIMEOUT)
-    assert bench.leaders() == set()
-    assert [raft.leader for raft in bench.nodes.values()] == [None, None]
+    cluster = cluster_with_leader(2)
+    cluster.cut("a", "b")
+    cluster.advance(3 * TIMEOUT)
+    assert cluster.leaders() == set()
+    assert [raft.leader for raft in cluster.nodes.values()] == [None, None]
 
 
 # --- members ----------------------------------------------------------------------------------------------------------
@@ -98,14 +107,14 @@ def test_leader_lease_expire() -> None:
 
 def test_all_nodes_apply_same_memberships_in_same_order() -> None:
     """HashiCorp ``TestRaft_JoinNode_ConfigStore``."""
-    bench = led(1)
+    cluster = cluster_with_leader(1)
     for name in "bc":
-        bench.join(name)
-        bench.nodes["a"].add_learner(name, name, bench.now)
-        bench.pass_time(4 * TIMEOUT)
+        cluster.join(name)
+        cluster.nodes["a"].add_learner(name, name, cluster.now)
+        cluster.advance(4 * TIMEOUT)
     seen = {
         name: [decode_membership(entry) for entry in applied if entry.kind == "members"]
-        for name, applied in bench.applied.items()
+        for name, applied in cluster.applied.items()
     }
     assert seen["a"] == seen["b"] == seen["c"]
     assert [(set(m.voters), set(m.learners)) for m in seen["a"]] == [
@@ -119,27 +128,29 @@ def test_all_nodes_apply_same_memberships_in_same_order() -> None:
 
 def test_removed_leader_steps_down_and_cluster_continues() -> None:
     """HashiCorp ``TestRaft_RemoveLeader_NoShutdown``."""
-    bench = led(3)
-    bench.propose("a", b"before")
-    bench.nodes["a"].remove_member("a", bench.now)
-    bench.settle()
-    assert bench.nodes["a"].propose(b"after", bench.now) is None
-    bench.pass_time(4 * TIMEOUT)
-    (leader,) = bench.leaders()
-    assert (leader in "bc", bench.nodes["a"].role) == (True, Role.FOLLOWER)
-    bench.propose(leader, b"without it")
-    assert [set(bench.nodes[name].log.membership.voters) for name in "abc"] == [{"b", "c"}] * 3
-    assert (bench.data("a"), bench.data("b")) == ([b"before"], [b"before", b"without it"])
+    cluster = cluster_with_leader(3)
+    cluster.propose("a", b"before")
+    cluster.nodes["a"].remove_member("a", cluster.now)
+    cluster.deliver_all()
+    assert cluster.nodes["a"].propose(b"after", cluster.now) is None
+    cluster.advance(4 * TIMEOUT)
+    (leader,) = cluster.leaders()
+    assert (leader in "bc", cluster.nodes["a"].role) == (True, Role.FOLLOWER)
+    cluster.propose(leader, b"without it")
+    assert [set(cluster.nodes[name].log.membership.voters) for name in "abc"] == [{"b", "c"}] * 3
+    assert (cluster.data("a"), cluster.data("b")) == ([b"before"], [b"before", b"without it"])
 
 
 def test_vote_not_granted_when_node_not_in_cluster() -> None:
     """HashiCorp ``TestRaft_VoteNotGranted_WhenNodeNotInCluster``: d was removed, but its log is up to date."""
-    bench = led(4)
-    bench.nodes["a"].remove_member("d", bench.now)
-    bench.pass_time(HEARTBEAT)
-    b = bench.nodes["b"]
-    proven = bench.disks["b"].state.proof
-    b.step("d", request(b, "d", 2, trial=True, proven=proven), Monotonic(bench.now + 2 * TIMEOUT))
+    cluster = cluster_with_leader(4)
+    cluster.nodes["a"].remove_member("d", cluster.now)
+    cluster.advance(HEARTBEAT)
+    b = cluster.nodes["b"]
+    prepared_qc = cluster.disks["b"].state.proof
+    b.step(
+        "d", make_vote_request(b, "d", 2, pre_vote=True, prepared_qc=prepared_qc), Monotonic(cluster.now + 2 * TIMEOUT)
+    )
     ((_, reply),) = b.ready().messages
     assert isinstance(reply, RequestVoteReply)
     assert not reply.granted
@@ -147,73 +158,73 @@ def test_vote_not_granted_when_node_not_in_cluster() -> None:
 
 def test_leader_without_quorum_cannot_remove_follower() -> None:
     """HashiCorp ``TestRaft_RemoveFollower_SplitCluster``."""
-    bench = led(4)
-    bench.cut("a", "c", "d")
-    bench.cut("b", "c", "d")
-    bench.nodes["a"].remove_member("b", bench.now)
-    bench.pass_time(3 * TIMEOUT)
-    assert bench.leaders() == set()
-    assert all("b" in raft.log.committed_membership.voters for raft in bench.nodes.values())
-    bench.cuts.clear()
-    bench.pass_time(4 * TIMEOUT)
-    (leader,) = bench.leaders()
-    assert bench.nodes[leader].is_established_leader
+    cluster = cluster_with_leader(4)
+    cluster.cut("a", "c", "d")
+    cluster.cut("b", "c", "d")
+    cluster.nodes["a"].remove_member("b", cluster.now)
+    cluster.advance(3 * TIMEOUT)
+    assert cluster.leaders() == set()
+    assert all("b" in raft.log.committed_membership.voters for raft in cluster.nodes.values())
+    cluster.cuts.clear()
+    cluster.advance(4 * TIMEOUT)
+    (leader,) = cluster.leaders()
+    assert cluster.nodes[leader].is_established_leader
 
 
 def test_rejoin_follower() -> None:
     """HashiCorp ``TestRaft_ReJoinFollower``: a removed node rejoins with its existing log."""
-    bench = led(3)
-    bench.propose("a", b"1")
-    bench.nodes["a"].remove_member("c", bench.now)
-    bench.pass_time(3 * TIMEOUT)
-    bench.propose("a", b"2")
-    assert bench.data("c") == [b"1"]
-    bench.nodes["a"].add_learner("c", "c", bench.now)
-    bench.pass_time(TIMEOUT)
-    assert [set(raft.log.membership.voters) for raft in bench.nodes.values()] == [set("abc")] * 3
-    assert (bench.data("c"), bench.leaders(), bench.nodes["a"].term) == ([b"1", b"2"], {"a"}, 1)
+    cluster = cluster_with_leader(3)
+    cluster.propose("a", b"1")
+    cluster.nodes["a"].remove_member("c", cluster.now)
+    cluster.advance(3 * TIMEOUT)
+    cluster.propose("a", b"2")
+    assert cluster.data("c") == [b"1"]
+    cluster.nodes["a"].add_learner("c", "c", cluster.now)
+    cluster.advance(TIMEOUT)
+    assert [set(raft.log.membership.voters) for raft in cluster.nodes.values()] == [set("abc")] * 3
+    assert (cluster.data("c"), cluster.leaders(), cluster.nodes["a"].term) == ([b"1", b"2"], {"a"}, 1)
 
 
-def ahead() -> Bench:
+def cluster_with_node_in_later_term() -> RaftCluster:
     """Return a cluster in which c won a pre-vote, lost its vote requests in transit, and went down."""
-    bench = led(3)
-    bench.lost = lambda _sender, _to, message: isinstance(message, RequestVote) and not message.trial
-    bench.cut("a", "b", "c")
+    cluster = cluster_with_leader(3)
+    cluster.should_drop = lambda _sender, _to, message: isinstance(message, RequestVote) and not message.trial
+    cluster.cut("a", "b", "c")
     for name in "bc":
-        bench.nodes[name].on_peer_disconnected("a", bench.now)
-    bench.stand("c")
-    assert [raft.term for raft in bench.nodes.values()] == [1, 1, 2]
-    bench.cuts.clear()
-    bench.down = {"c"}
-    bench.pass_time(TIMEOUT / 2)
-    bench.lost = lambda _sender, _to, _message: False
-    return bench
+        cluster.nodes[name].on_peer_disconnected("a", cluster.now)
+    cluster.campaign("c")
+    assert [raft.term for raft in cluster.nodes.values()] == [1, 1, 2]
+    cluster.cuts.clear()
+    cluster.down = {"c"}
+    cluster.advance(TIMEOUT / 2)
+    cluster.should_drop = lambda _sender, _to, _message: False
+    return cluster
 
 
 def test_cluster_can_regain_stability_when_non_voter_with_higher_term_joins() -> None:
     """HashiCorp ``TestRaft_ClusterCanRegainStability_WhenNonVoterWithHigherTermJoin``."""
-    bench = ahead()
-    bench.nodes["a"].remove_member("c", bench.now)
-    bench.settle()
-    bench.start("c")
-    bench.nodes["a"].add_learner("c", "c", bench.now)
-    bench.down = set()
-    bench.pass_time(20 * TIMEOUT)
-    (leader,) = bench.leaders()
-    assert set(bench.nodes[leader].voters.voters) == set("abc")
+    cluster = cluster_with_node_in_later_term()
+    cluster.nodes["a"].remove_member("c", cluster.now)
+    cluster.deliver_all()
+    cluster.start("c")
+    cluster.nodes["a"].add_learner("c", "c", cluster.now)
+    cluster.down = set()
+    cluster.advance(20 * TIMEOUT)
+    (leader,) = cluster.leaders()
+    assert set(cluster.nodes[leader].voters.voters) == set("abc")
 
 
 def test_restarted_follower_finds_leader_without_campaigning() -> None:
     """HashiCorp ``TestRaft_FollowerRemovalNoElection``."""
-    bench = led(3)
-    bench.propose("a", b"x")
-    bench.down = {"b"}
-    bench.pass_time(TIMEOUT)
-    bench.start("b")
-    bench.down = set()
-    bench.pass_time(3 * TIMEOUT)
-    assert (bench.leaders(), bench.nodes["a"].term, bench.data("b")) == ({"a"}, 1, [b"x"])
-    assert not any(isinstance(message, RequestVote) and sender == "b" for sender, _, message in bench.sent)
+    cluster = cluster_with_leader(3)
+    cluster.propose("a", b"x")
+    cluster.down = {"b"}
+    cluster.advance(TIMEOUT)
+    cluster.start("b")
+    cluster.down = set()
+    cluster.advance(3 * TIMEOUT)
+    assert (cluster.leaders(), cluster.nodes["a"].term, cluster.data("b")) == ({"a"}, 1, [b"x"])
+    assert not any(isinstance(message, RequestVote) and sender == "b" for sender, _, message in cluster.sent)
 
 
 # --- snapshots --------------------------------------------------------------------------------------------------------
@@ -221,30 +232,35 @@ def test_restarted_follower_finds_leader_without_campaigning() -> None:
 
 def test_snapshot_restore() -> None:
     """HashiCorp ``TestRaft_SnapshotRestore``, ``TestRaft_RestoreSnapshotOnStartup_Monotonic``."""
-    bench = led(1)
-    bench.propose("a", *[b"test%d" % number for number in range(100)])
-    bench.nodes["a"].compact(bench.nodes["a"].log.commit, b"a hundred", keep=10)
-    bench.settle()
-    assert (bench.disks["a"].start.index, len(bench.disks["a"].entries)) == (92, 10)
-    again = bench.start("a")
-    bench.settle()
-    assert [(taken.index, taken.state) for _, taken in bench.restored] == [(102, b"a hundred")]
-    assert (bench.applied["a"], again.log.compacted_index, again.log.last_index, again.log.commit) == ([], 92, 102, 102)
+    cluster = cluster_with_leader(1)
+    cluster.propose("a", *[b"test%d" % number for number in range(100)])
+    cluster.nodes["a"].compact(cluster.nodes["a"].log.commit, b"a hundred", keep=10)
+    cluster.deliver_all()
+    assert (cluster.disks["a"].start.index, len(cluster.disks["a"].entries)) == (92, 10)
+    restarted = cluster.start("a")
+    cluster.deliver_all()
+    assert [(snapshot.index, snapshot.state) for _, snapshot in cluster.restored] == [(102, b"a hundred")]
+    assert (cluster.applied["a"], restarted.log.compacted_index, restarted.log.last_index, restarted.log.commit) == (
+        [],
+        92,
+        102,
+        102,
+    )
 
 
 def test_send_snapshot_and_logs_follower() -> None:
     """HashiCorp ``TestRaft_SendSnapshotAndLogsFollower``, ``TestRaft_SendSnapshotFollower``; all have snapshots."""
-    bench = led(3)
-    bench.down = {"c"}
-    bench.propose("a", *[b"test%d" % number for number in range(100)])
-    bench.pass_time(2 * HEARTBEAT)
+    cluster = cluster_with_leader(3)
+    cluster.down = {"c"}
+    cluster.propose("a", *[b"test%d" % number for number in range(100)])
+    cluster.advance(2 * HEARTBEAT)
     for name in "ab":
-        bench.nodes[name].compact(bench.nodes[name].log.commit, b"a hundred", keep=10)
-    bench.propose("a", *[b"test%d" % number for number in range(100, 200)])
-    bench.down = set()
-    bench.pass_time(3 * TIMEOUT)
-    assert [(name, taken.state) for name, taken in bench.restored] == [("c", b"a hundred")]
-    assert bench.data("c") == [b"test%d" % number for number in range(100, 200)]
+        cluster.nodes[name].compact(cluster.nodes[name].log.commit, b"a hundred", keep=10)
+    cluster.propose("a", *[b"test%d" % number for number in range(100, 200)])
+    cluster.down = set()
+    cluster.advance(3 * TIMEOUT)
+    assert [(name, snapshot.state) for name, snapshot in cluster.restored] == [("c", b"a hundred")]
+    assert cluster.data("c") == [b"test%d" % number for number in range(100, 200)]
 
 
 # --- transfers --------------------------------------------------------------------------------------------------------
@@ -252,51 +268,53 @@ def test_send_snapshot_and_logs_follower() -> None:
 
 def test_leadership_transfer_with_writes() -> None:
     """HashiCorp ``TestRaft_LeadershipTransferWithWrites``, ``...WithSevenNodes``: accepted writes stay, in order."""
-    bench = led(7)
-    taken, leader = [], "a"
+    cluster = cluster_with_leader(7)
+    accepted, leader = [], "a"
     for number in range(60):
         data = b"%d" % number
         if number in {20, 40}:
             target = "cf"[number // 20 - 1]
-            assert bench.nodes[leader].transfer_leadership(bench.now, target)
-            assert bench.nodes[leader].propose(data, bench.now) is None
-            bench.settle()
+            assert cluster.nodes[leader].transfer_leadership(cluster.now, target)
+            assert cluster.nodes[leader].propose(data, cluster.now) is None
+            cluster.deliver_all()
             leader = target
         else:
-            bench.propose(leader, data)
-            taken.append(data)
-    bench.pass_time(TIMEOUT)
-    assert bench.leaders() == {"f"}
-    assert [bench.data(name) for name in "abcdefg"] == [taken] * 7
+            cluster.propose(leader, data)
+            accepted.append(data)
+    cluster.advance(TIMEOUT)
+    assert cluster.leaders() == {"f"}
+    assert [cluster.data(name) for name in "abcdefg"] == [accepted] * 7
 
 
 def test_leadership_transfer_leader_replication_timeout() -> None:
     """HashiCorp ``TestRaft_LeadershipTransferLeaderReplicationTimeout``."""
-    bench = led(3)
-    bench.lost = lambda _sender, to, message: to == "c" and isinstance(message, AppendEntries) and bool(message.entries)
-    bench.propose("a", b"x")
-    assert bench.nodes["a"].transfer_leadership(bench.now, "c")
-    bench.pass_time(TIMEOUT + 0.01)
-    assert not any(isinstance(message, TimeoutNow) for _, _, message in bench.sent)
-    assert bench.nodes["a"].propose(b"y", bench.now) is not None
+    cluster = cluster_with_leader(3)
+    cluster.should_drop = lambda _sender, to, message: (
+        to == "c" and isinstance(message, AppendEntries) and bool(message.entries)
+    )
+    cluster.propose("a", b"x")
+    assert cluster.nodes["a"].transfer_leadership(cluster.now, "c")
+    cluster.advance(TIMEOUT + 0.01)
+    assert not any(isinstance(message, TimeoutNow) for _, _, message in cluster.sent)
+    assert cluster.nodes["a"].propose(b"y", cluster.now) is not None
 
 
 def test_leadership_transfer_ignores_nonvoters() -> None:
     """HashiCorp ``TestRaft_LeadershipTransferIgnoresNonvoters``."""
-    bench = led(1)
-    bench.join("b")
-    bench.lost = lambda sender, _to, _message: sender == "b"
-    bench.nodes["a"].add_learner("b", "b", bench.now)
-    bench.pass_time(2 * HEARTBEAT)
-    assert set(bench.nodes["a"].log.membership.learners) == {"b"}
-    assert not bench.nodes["a"].transfer_leadership(bench.now)
-    assert not bench.nodes["a"].transfer_leadership(bench.now, "b")
+    cluster = cluster_with_leader(1)
+    cluster.join("b")
+    cluster.should_drop = lambda sender, _to, _message: sender == "b"
+    cluster.nodes["a"].add_learner("b", "b", cluster.now)
+    cluster.advance(2 * HEARTBEAT)
+    assert set(cluster.nodes["a"].log.membership.learners) == {"b"}
+    assert not cluster.nodes["a"].transfer_leadership(cluster.now)
+    assert not cluster.nodes["a"].transfer_leadership(cluster.now, "b")
 
 
 # --- the wish list of appendEntries tests at the end of HashiCorp's file ----------------------------------------------
 
 
-def compacted(term: Term) -> Raft:
+def compacted_follower(term: Term) -> Raft:
     """Return core a with a snapshot up to index 3 (term 1), then entries 4 (committed) to 6 of terms 2, 2 and 3.
 
     It follows b in the given term.
@@ -304,10 +322,10 @@ def compacted(term: Term) -> Raft:
     log = [Entry(index, term, "data", b"%d" % index) for index, term in ((4, 2), (5, 2), (6, 3))]
     raft = Raft(
         node="a",
-        bootstrap=members(1),
+        bootstrap=make_voters(1),
         settings=Consensus(),
         hard_state=HardState(3, commit=4),
-        persisted=PersistedLog(log, unchained_point((1, 3)), Snapshot(3, 1, members(3), {}, None, {}, b"")),
+        persisted=PersistedLog(log, unchained_point((1, 3)), Snapshot(3, 1, make_voters(3), {}, None, {}, b"")),
         random=random.Random(0),
         now=T0,
         keys=VirtualKeys("a"),
@@ -324,7 +342,7 @@ def compacted(term: Term) -> Raft:
 )
 def test_append_entries_previous_entry_check(previous: Index, term: Term, accepted: bool) -> None:
     """HashiCorp's list, "Previous entry check": entries in the snapshot are committed, so they match."""
-    raft = compacted(3)
+    raft = compacted_follower(3)
     raft.step("b", AppendEntries(3, unchained_point((term, previous)), raft.voters.key), T0)
     reply = raft.ready().messages[0][1]
     assert isinstance(reply, AppendEntriesReply)
@@ -347,11 +365,11 @@ def test_append_entries_new_entries(
     previous: Index, terms: tuple[Term, ...], log: list[Term], truncated: Index | None, saved: list[Index]
 ) -> None:
     """HashiCorp's list, "New entries": matching entries are kept, and conflicting ones are removed."""
-    raft = compacted(4)
+    raft = compacted_follower(4)
     new = [Entry(index, term, "data", b"%d" % index) for index, term in enumerate(terms, previous + 1)]
     if 4 in terms:
-        place = terms.index(4)
-        new[place] = Entry(previous + 1 + place, 4, "leads", b"b")
+        position = terms.index(4)
+        new[position] = Entry(previous + 1 + position, 4, "leads", b"b")
     before = unchained_point(({2: 1, 4: 2, 5: 2, 6: 3}[previous], previous))
     raft.step("b", AppendEntries(4, before, raft.voters.key, tuple(new)), T0)
     ready = raft.ready()
@@ -361,7 +379,7 @@ def test_append_entries_new_entries(
 
 def test_append_entries_conflicting_with_committed_entries_is_rejected() -> None:
     """HashiCorp's list, "Commit index updated properly": nothing committed is ever replaced."""
-    raft = compacted(4)
+    raft = compacted_follower(4)
     with pytest.raises(RemoteError, match="overwrite committed"):
         raft.step("b", AppendEntries(4, unchained_point((1, 3)), raft.voters.key, (Entry(4, 4, "leads", b"b"),)), T0)
     assert (raft.log.last_index, raft.log.commit) == (6, 4)

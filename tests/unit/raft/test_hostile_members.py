@@ -39,10 +39,16 @@ from appliance.raft.ready import Role
 from appliance.raft.snapshot import Snapshot, decode_snapshot, encode_snapshot
 from tests.simulation.raft.disk import Disk
 from tests.simulation.raft.keys import VirtualKeys
-from tests.unit.raft.harness import T0, TIMEOUT, Bench, led, members, signed
+from tests.unit.raft.harness import T0, TIMEOUT, RaftCluster, cluster_with_leader, make_qc, make_voters
 
-ALONE = Membership({"b": ""}, {"a": ""})
-MEMBERSHIPS = [members(4, guarded=True), members(3, guarded=True), members(5, guarded=True), members(4), ALONE]
+SINGLE_VOTER = Membership({"b": ""}, {"a": ""})
+MEMBERSHIPS = [
+    make_voters(4, bft_mode=True),
+    make_voters(3, bft_mode=True),
+    make_voters(5, bft_mode=True),
+    make_voters(4),
+    SINGLE_VOTER,
+]
 CONTENTS: list[tuple[EntryKind, bytes]] = [
     *(("data", b"%d" % number) for number in range(20)),
     ("leads", b"b"),
@@ -56,9 +62,9 @@ class Victim:
     """One correct node, a, with its disk. All other nodes collude, and send arbitrary signed messages."""
 
     def __init__(self, seed: int) -> None:
-        self.chance = random.Random(seed)
+        self.rng = random.Random(seed)
         self.now = T0
-        self.disk = Disk(self.chance.choice(MEMBERSHIPS[:4]))
+        self.disk = Disk(self.rng.choice(MEMBERSHIPS[:4]))
         self.committed: dict[Index, Entry] = {}
         self.start()
 
@@ -71,15 +77,15 @@ class Victim:
             settings=Consensus(),
             hard_state=self.disk.state,
             persisted=self.disk.open(),
-            random=self.chance,
+            random=self.rng,
             now=self.now,
             keys=VirtualKeys("a"),
             alternatives=bootstrap_alternatives(self.disk.bootstrap, "a", "a"),
         )
 
-    def live(self) -> None:
+    def run_event(self) -> None:
         """Run one random event, execute its ``Ready``, and check the invariants."""
-        event = self.chance.choices([self.hear, self.wait, self.be_asked, self.install, self.start], [20, 4, 4, 1, 1])
+        event = self.rng.choices([self.receive, self.wait, self.call_api, self.install, self.start], [20, 4, 4, 1, 1])
         with contextlib.suppress(RemoteError, OperatorError):
             event[0]()
         ready = self.raft.ready()
@@ -92,20 +98,20 @@ class Victim:
             assert self.committed.setdefault(entry.index, entry) == entry
         assert log.commit >= max(self.committed, default=0)
 
-    def hear(self) -> None:
+    def receive(self) -> None:
         """Deliver a random decodable message, usually one that is plausible in the current state."""
-        leader = self.raft.leader if self.chance.random() < 0.7 else None
-        sender = leader or self.chance.choice("bcd")
+        leader = self.raft.leader if self.rng.random() < 0.7 else None
+        sender = leader or self.rng.choice("bcd")
         self.raft.step(sender, decode(encode(self.message(sender))), self.now)
 
     def wait(self) -> None:
-        self.now = Monotonic(self.now + self.chance.choice([0.1, 1.0, 3.0]) * TIMEOUT)
+        self.now = Monotonic(self.now + self.rng.choice([0.1, 1.0, 3.0]) * TIMEOUT)
         self.raft.tick(self.now)
 
-    def be_asked(self) -> None:
+    def call_api(self) -> None:
         """Make a random call that the node's driver could make."""
         raft, log, now = self.raft, self.raft.log, self.now
-        questions: list[Callable[[], object]] = [
+        calls: list[Callable[[], object]] = [
             lambda: raft.propose(b"z", now),
             lambda: raft.add_learner("f", "f", now),
             lambda: raft.remove_member("c", now),
@@ -118,111 +124,107 @@ class Victim:
             raft.keep_alive,
         ]
         if log.commit > (0 if log.snapshot is None else log.snapshot.index):
-            questions += 5 * [lambda: raft.compact(raft.log.commit, b"", keep=self.chance.randint(0, 2))]
-        self.chance.choice(questions)()
+            calls += 5 * [lambda: raft.compact(raft.log.commit, b"", keep=self.rng.randint(0, 2))]
+        self.rng.choice(calls)()
 
     def install(self) -> None:
         """Install a snapshot. It extends the local log, because snapshot contents are not certified."""
-        index, term = self.raft.log.last_index + self.chance.randint(1, 3), max(1, self.raft.term)
-        snapshot = Snapshot(index, term, members(4), {"b": 1}, "b", {}, b"", self.chance.choice([b"", bytes(32)]))
+        index, term = self.raft.log.last_index + self.rng.randint(1, 3), max(1, self.raft.term)
+        snapshot = Snapshot(index, term, make_voters(4), {"b": 1}, "b", {}, b"", self.rng.choice([b"", bytes(32)]))
         self.raft.install_snapshot(self.raft.leader or "b", decode_snapshot(encode_snapshot(snapshot)), self.now)
 
     # --- message generators -------------------------------------------------------------------------------------------
 
     def term(self) -> Term:
         """Return a random term, usually close to the node's."""
-        near = self.chance.choice([self.raft.term, self.raft.term, self.raft.log.last_term, 0, MAX_TERM])
-        return min(max(0, near + self.chance.choice([0, 0, 0, 1, 1, -1])), MAX_TERM)
+        near = self.rng.choice([self.raft.term, self.raft.term, self.raft.log.last_term, 0, MAX_TERM])
+        return min(max(0, near + self.rng.choice([0, 0, 0, 1, 1, -1])), MAX_TERM)
 
     def index(self) -> Index:
         """Return a random index, usually close to one of the log's."""
         log = self.raft.log
-        near = self.chance.choice([log.compacted_index, log.commit, log.last_index, log.last_index, 0, 2**62 - 1])
-        return min(max(0, near + self.chance.choice([0, 0, 0, 1, -1, -2])), 2**62 - 1)
+        near = self.rng.choice([log.compacted_index, log.commit, log.last_index, log.last_index, 0, 2**62 - 1])
+        return min(max(0, near + self.rng.choice([0, 0, 0, 1, -1, -2])), 2**62 - 1)
 
-    def mark(self) -> LogPoint:
+    def point(self) -> LogPoint:
         """Return a random log point, usually one from the log."""
-        known = self.raft.log.point_at(self.index())
-        if known is not None and self.chance.random() < 0.9:
-            return known
-        return self.chance.choice(
-            [GENESIS, unchained_point((self.term(), self.index())), LogPoint(1, self.index(), b"")]
-        )
+        point = self.raft.log.point_at(self.index())
+        if point is not None and self.rng.random() < 0.9:
+            return point
+        return self.rng.choice([GENESIS, unchained_point((self.term(), self.index())), LogPoint(1, self.index(), b"")])
 
     def key(self) -> Hash:
-        return self.raft.voters.key if self.chance.random() < 0.9 else self.chance.choice(MEMBERSHIPS).key
+        return self.raft.voters.key if self.rng.random() < 0.9 else self.rng.choice(MEMBERSHIPS).key
 
-    def near(self) -> Term:
+    def nearby_term(self) -> Term:
         """Return a term for a QC, at most two ahead, because a valid QC could move the node to the maximum term."""
         return min(self.term(), self.raft.term + 2)
 
-    def proof(self, kind: str, node: NodeName) -> QuorumCertificate:
+    def qc(self, kind: str, node: NodeName) -> QuorumCertificate:
         """Return a certificate with enough signatures, or with too few."""
-        signers = self.chance.choice(["bcde", "bcde", "bcde", "b", ""])
+        signers = self.rng.choice(["bcde", "bcde", "bcde", "b", ""])
         if kind in {"held", "sure"}:
-            return signed(Vote(kind, self.key(), self.mark()), *signers)  # type: ignore[arg-type]
-        return signed(Vote(kind, self.key(), self.mark(), self.near(), node), *signers)  # type: ignore[arg-type]
+            return make_qc(Vote(kind, self.key(), self.point()), *signers)  # type: ignore[arg-type]
+        return make_qc(Vote(kind, self.key(), self.point(), self.nearby_term(), node), *signers)  # type: ignore[arg-type]
 
     def message(self, sender: NodeName) -> RaftMessage:
         """Return a random message, usually one that advances the node's state."""
-        chance, flag, raft = self.chance, self.chance.random() < 0.5, self.raft
+        rng, flag, raft = self.rng, self.rng.random() < 0.5, self.raft
         kinds: list[Callable[[], RaftMessage]] = [
             lambda: self.append_entries(sender),
-            lambda: self.proof(chance.choice(["trial", "held", "sure", "sure"]), sender),
-            lambda: self.proof("vote", sender),
+            lambda: self.qc(rng.choice(["trial", "held", "sure", "sure"]), sender),
+            lambda: self.qc("vote", sender),
             lambda: self.request(sender),
             lambda: self.vote(sender),
-            lambda: AppendEntriesReply(self.term(), flag, self.index(), self.index(), self.mark().entry_id, not flag),
+            lambda: AppendEntriesReply(self.term(), flag, self.index(), self.index(), self.point().entry_id, not flag),
             lambda: self.signature(sender),
             lambda: SnapshotOffer(self.term(), self.index()),
-            lambda: TimeoutNow(self.term(), chance.choice("abc")),
-            lambda: Ping(chance.randbytes(1), self.mark().entry_id),
-            self.change,
+            lambda: TimeoutNow(self.term(), rng.choice("abc")),
+            lambda: Ping(rng.randbytes(1), self.point().entry_id),
+            self.config_change,
         ]
-        if chance.random() < 0.3:
-            return chance.choice(kinds)()
+        if rng.random() < 0.3:
+            return rng.choice(kinds)()
         if raft.role is Role.CANDIDATE:
             return self.vote(sender)
         if raft.role is Role.LEADER:
             return self.signature(sender)
-        return self.proof("vote", sender) if raft.leader is None else chance.choice(kinds[:2])()
+        return self.qc("vote", sender) if raft.leader is None else rng.choice(kinds[:2])()
 
     def request(self, sender: NodeName) -> RequestVote:
-        trial, mark, term = self.chance.random() < 0.5, self.mark(), self.near()
-        proven = signed(Vote("sure", self.key(), mark), *"bcde") if self.chance.random() < 0.8 else None
-        risen = signed(Vote("trial", self.key(), mark, max(0, term - trial), sender), *"bcde")
-        return RequestVote(term, trial, self.index(), self.term(), self.key(), mark, proven, risen)
+        pre_vote, point, term = self.rng.random() < 0.5, self.point(), self.nearby_term()
+        prepared_qc = make_qc(Vote("sure", self.key(), point), *"bcde") if self.rng.random() < 0.8 else None
+        term_qc = make_qc(Vote("trial", self.key(), point, max(0, term - pre_vote), sender), *"bcde")
+        return RequestVote(term, pre_vote, self.index(), self.term(), self.key(), point, prepared_qc, term_qc)
 
     def vote(self, sender: NodeName) -> RequestVoteReply:
         """Reply to the node's vote request, if it has one."""
-        candidacy, granted = self.raft._roles.campaign, self.chance.random() < 0.7
-        if candidacy is None:
-            return RequestVoteReply(self.term(), granted, not granted, b"", self.mark().entry_id, self.index())
-        asked = candidacy.request
-        signature = VirtualKeys(sender).sign(encode_vote(asked.to_vote("a")))
-        return RequestVoteReply(asked.term, asked.trial, granted, signature, self.mark().entry_id, self.index())
+        campaign, granted = self.raft._roles.campaign, self.rng.random() < 0.7
+        if campaign is None:
+            return RequestVoteReply(self.term(), granted, not granted, b"", self.point().entry_id, self.index())
+        request = campaign.request
+        signature = VirtualKeys(sender).sign(encode_vote(request.to_vote("a")))
+        return RequestVoteReply(request.term, request.trial, granted, signature, self.point().entry_id, self.index())
 
     def signature(self, sender: NodeName) -> SignedVote:
-        claim = Vote("held" if self.chance.random() < 0.5 else "sure", self.key(), self.mark())
-        return SignedVote(claim, VirtualKeys(sender).sign(encode_vote(claim)))
+        vote = Vote("held" if self.rng.random() < 0.5 else "sure", self.key(), self.point())
+        return SignedVote(vote, VirtualKeys(sender).sign(encode_vote(vote)))
 
     def append_entries(self, sender: NodeName) -> AppendEntries:
-        previous, term = self.mark(), self.term()
-        terms = sorted(
-            max(1, self.chance.choice([previous.term, term, term])) for _ in range(self.chance.randint(0, 5))
-        )
+        previous, term = self.point(), self.term()
+        terms = sorted(max(1, self.rng.choice([previous.term, term, term])) for _ in range(self.rng.randint(0, 5)))
         entries: list[Entry] = []
         for index, each in enumerate(terms, previous.index + 1):
             begins = each != (entries[-1].term if entries else previous.term)
-            content = ("leads", sender.encode()) if begins else self.chance.choice(CONTENTS)
+            content = ("leads", sender.encode()) if begins else self.rng.choice(CONTENTS)
             entries.append(Entry(index, each, *content))  # type: ignore[arg-type]
-        wanted = self.chance.choice([previous.index + len(entries), self.index()])
+        wanted = self.rng.choice([previous.index + len(entries), self.index()])
         return AppendEntries(term, previous, self.key(), tuple(entries), wanted)
 
-    def change(self) -> CertifiedConfigChange:
-        before = self.mark()
-        entry = Entry(min(before.index + 1, 2**62 - 1), max(1, before.term), *self.chance.choice(CONTENTS))
-        return CertifiedConfigChange(before, entry, (), self.proof("sure", "b"))
+    def config_change(self) -> CertifiedConfigChange:
+        before = self.point()
+        entry = Entry(min(before.index + 1, 2**62 - 1), max(1, before.term), *self.rng.choice(CONTENTS))
+        return CertifiedConfigChange(before, entry, (), self.qc("sure", "b"))
 
 
 @pytest.mark.parametrize("group", range(5))
@@ -231,44 +233,44 @@ def test_hostile_messages_never_crash_core_or_revert_commits(group: int) -> None
         victim = Victim(seed)
         try:
             for _ in range(100):
-                victim.live()
+                victim.run_event()
         except Exception as error:
             raise AssertionError(f"seed {seed}: {error!r}") from error
 
 
-FAR = [
-    RequestVote(MAX_TERM, True, 0, 0, members(4).key, GENESIS, None, None),
-    RequestVote(MAX_TERM, False, 0, 0, members(4).key, GENESIS, None, None),
+MAX_TERM_MESSAGES = [
+    RequestVote(MAX_TERM, True, 0, 0, make_voters(4).key, GENESIS, None, None),
+    RequestVote(MAX_TERM, False, 0, 0, make_voters(4).key, GENESIS, None, None),
     RequestVoteReply(MAX_TERM, True, False),
     RequestVoteReply(MAX_TERM, False, True),
-    AppendEntries(MAX_TERM, GENESIS, members(4).key),
+    AppendEntries(MAX_TERM, GENESIS, make_voters(4).key),
     AppendEntriesReply(MAX_TERM, False, 0, 0),
     SnapshotOffer(MAX_TERM, 0),
     TimeoutNow(MAX_TERM, "d"),
     Ping(b"", (MAX_TERM, 1)),
-    signed(Vote("trial", members(4).key, GENESIS, MAX_TERM, "d"), "d"),
-    signed(Vote("vote", members(4).key, GENESIS, MAX_TERM, "d"), "d"),
+    make_qc(Vote("trial", make_voters(4).key, GENESIS, MAX_TERM, "d"), "d"),
+    make_qc(Vote("vote", make_voters(4).key, GENESIS, MAX_TERM, "d"), "d"),
 ]
 
 
-@pytest.mark.parametrize("message", FAR, ids=lambda message: type(message).__name__)
+@pytest.mark.parametrize("message", MAX_TERM_MESSAGES, ids=lambda message: type(message).__name__)
 def test_single_member_cannot_inflate_term(message: RaftMessage) -> None:
-    bench = led(4)
-    bench.refused = []
-    bench.down = {"d"}  # so that it sends nothing else
+    cluster = cluster_with_leader(4)
+    cluster.rejected = []
+    cluster.down = {"d"}  # so that it sends nothing else
     for name in "abc":
-        bench._deliver("d", name, message)
-    bench.pass_time(10 * TIMEOUT)
-    bench.propose("a", b"after it")
-    assert all(bench.data(name) == [b"after it"] for name in "abc")
-    assert {bench.nodes[name].term for name in "abc"} == {1}
+        cluster._deliver("d", name, message)
+    cluster.advance(10 * TIMEOUT)
+    cluster.propose("a", b"after it")
+    assert all(cluster.data(name) == [b"after it"] for name in "abc")
+    assert {cluster.nodes[name].term for name in "abc"} == {1}
 
 
 def test_nodes_from_version_0_1_with_distant_terms_converge() -> None:
     """Their terms have no QC."""
-    bench = Bench(3, states={"b": HardState(300), "c": HardState(900)})
-    bench.pass_time(10 * TIMEOUT)
-    (leader,) = bench.leaders()
-    bench.propose(leader, b"x")
-    assert {raft.term for raft in bench.nodes.values()} == {bench.nodes[leader].term}
-    assert all(bench.data(name) == [b"x"] for name in "abc")
+    cluster = RaftCluster(3, states={"b": HardState(300), "c": HardState(900)})
+    cluster.advance(10 * TIMEOUT)
+    (leader,) = cluster.leaders()
+    cluster.propose(leader, b"x")
+    assert {raft.term for raft in cluster.nodes.values()} == {cluster.nodes[leader].term}
+    assert all(cluster.data(name) == [b"x"] for name in "abc")

@@ -33,149 +33,151 @@ from tests.simulation.raft.keys import VirtualKeys
 from tests.unit.raft.harness import (
     T0,
     TIMEOUT,
-    Bench,
-    accept,
-    appended,
-    core,
-    entries,
+    RaftCluster,
+    acknowledge,
+    cluster_with_leader,
     follow,
-    grant,
-    leading,
-    led,
-    members,
-    signed,
+    grant_votes,
+    make_append,
+    make_entries,
+    make_leader,
+    make_qc,
+    make_raft,
+    make_voters,
 )
 
-MANY = Membership({f"node{number}": f"10.0.0.{number} 7000 7001" for number in range(100)})
+HUNDRED_MEMBERS = Membership({f"node{number}": f"10.0.0.{number} 7000 7001" for number in range(100)})
 
 
-def voters(bench: Bench, name: NodeName) -> set[NodeName]:
+def voters(cluster: RaftCluster, name: NodeName) -> set[NodeName]:
     """Return the voters that a node knows."""
-    return set(bench.nodes[name].voters.voters)
+    return set(cluster.nodes[name].voters.voters)
 
 
 def test_only_first_leader_appends_initial_membership() -> None:
-    bench = led(3)
-    assert [entry.kind for entry in bench.applied["c"]] == ["leads", "members"]
-    assert decode_membership(bench.applied["c"][1]) == members(3)
-    bench.nodes["a"].transfer_leadership(bench.now, "b")
-    bench.settle()
-    assert [entry.kind for entry in bench.applied["c"]] == ["leads", "members", "leads"]
+    cluster = cluster_with_leader(3)
+    assert [entry.kind for entry in cluster.applied["c"]] == ["leads", "members"]
+    assert decode_membership(cluster.applied["c"][1]) == make_voters(3)
+    cluster.nodes["a"].transfer_leadership(cluster.now, "b")
+    cluster.deliver_all()
+    assert [entry.kind for entry in cluster.applied["c"]] == ["leads", "members", "leads"]
 
 
 def test_node_joins_as_learner_and_is_promoted_after_catching_up() -> None:
     """Thesis, 4.2.1: a new server must not slow down commits, nor vote before it has caught up."""
-    bench = led(3)
-    a = bench.nodes["a"]
+    cluster = cluster_with_leader(3)
+    a = cluster.nodes["a"]
     for number in range(300):
-        a.propose(b"%d" % number + bytes(200), bench.now)
-        bench.settle()
-    bench.join("d")
-    a.add_learner("d", "there", bench.now)
-    bench.settle()
+        a.propose(b"%d" % number + bytes(200), cluster.now)
+        cluster.deliver_all()
+    cluster.join("d")
+    a.add_learner("d", "there", cluster.now)
+    cluster.deliver_all()
     assert set(a.log.membership.learners) == {"d"}
     assert a.log.membership.address("d") == "there"
-    bench.pass_time(2 * TIMEOUT)
-    assert voters(bench, "d") == voters(bench, "a") == set("abcd")
-    assert bench.nodes["d"].log.commit == a.log.commit
-    bench.down = {"a"}
-    bench.stand("d")
-    assert bench.nodes["d"].is_established_leader
+    cluster.advance(2 * TIMEOUT)
+    assert voters(cluster, "d") == voters(cluster, "a") == set("abcd")
+    assert cluster.nodes["d"].log.commit == a.log.commit
+    cluster.down = {"a"}
+    cluster.campaign("d")
+    assert cluster.nodes["d"].is_established_leader
 
 
 def test_learner_neither_campaigns_nor_counts_toward_quorum() -> None:
-    bench = led(3)
-    bench.join("d")
-    bench.down = {"d"}
-    bench.nodes["a"].add_learner("d", "d", bench.now)
-    bench.settle()
-    assert bench.nodes["a"].propose(b"x", bench.now) is not None
-    bench.settle()
-    assert bench.applied["b"][-1].data == b"x"
-    assert bench.nodes["d"].next_deadline == float("inf")
-    bench.nodes["d"].tick(Monotonic(1e9))
-    assert bench.nodes["d"].role is Role.FOLLOWER
-    bench.down = {"b", "d"}
-    assert bench.nodes["a"].propose(b"y", bench.now) is not None
-    bench.settle()
-    assert bench.applied["c"][-1].data == b"y"
+    cluster = cluster_with_leader(3)
+    cluster.join("d")
+    cluster.down = {"d"}
+    cluster.nodes["a"].add_learner("d", "d", cluster.now)
+    cluster.deliver_all()
+    assert cluster.nodes["a"].propose(b"x", cluster.now) is not None
+    cluster.deliver_all()
+    assert cluster.applied["b"][-1].data == b"x"
+    assert cluster.nodes["d"].next_deadline == float("inf")
+    cluster.nodes["d"].tick(Monotonic(1e9))
+    assert cluster.nodes["d"].role is Role.FOLLOWER
+    cluster.down = {"b", "d"}
+    assert cluster.nodes["a"].propose(b"y", cluster.now) is not None
+    cluster.deliver_all()
+    assert cluster.applied["c"][-1].data == b"y"
 
 
 def test_joining_node_never_campaigns_before_it_is_added() -> None:
-    bench = led(1)
-    bench.join("b")
-    bench.pass_time(20 * TIMEOUT)
-    assert bench.nodes["b"].role is Role.FOLLOWER
-    bench.nodes["a"].add_learner("b", "b", bench.now)
-    bench.pass_time(2 * TIMEOUT)
-    assert voters(bench, "b") == {"a", "b"}
+    cluster = cluster_with_leader(1)
+    cluster.join("b")
+    cluster.advance(20 * TIMEOUT)
+    assert cluster.nodes["b"].role is Role.FOLLOWER
+    cluster.nodes["a"].add_learner("b", "b", cluster.now)
+    cluster.advance(2 * TIMEOUT)
+    assert voters(cluster, "b") == {"a", "b"}
 
 
 def test_removed_follower_learns_of_removal_and_stops_sending() -> None:
-    bench = led(3)
-    bench.nodes["a"].remove_member("c", bench.now)
-    bench.settle()
-    assert voters(bench, "c") == {"a", "b"}
-    assert bench.nodes["c"].next_deadline == float("inf")
-    bench.sent.clear()
-    bench.pass_time(10 * TIMEOUT)
-    assert not any("c" in {sender, to} for sender, to, _ in bench.sent)
-    assert bench.nodes["a"].is_established_leader
+    cluster = cluster_with_leader(3)
+    cluster.nodes["a"].remove_member("c", cluster.now)
+    cluster.deliver_all()
+    assert voters(cluster, "c") == {"a", "b"}
+    assert cluster.nodes["c"].next_deadline == float("inf")
+    cluster.sent.clear()
+    cluster.advance(10 * TIMEOUT)
+    assert not any("c" in {sender, to} for sender, to, _ in cluster.sent)
+    assert cluster.nodes["a"].is_established_leader
 
 
 def test_node_that_missed_its_removal_is_notified_when_it_campaigns() -> None:
-    bench = led(3)
-    bench.down = {"c"}
-    bench.nodes["a"].remove_member("c", bench.now)
-    bench.settle()
-    assert voters(bench, "c") == set("abc")
-    bench.down = set()
-    bench.pass_time(5 * TIMEOUT)
-    assert voters(bench, "c") == set("ab")
-    assert bench.nodes["c"].next_deadline == float("inf")
-    bench.sent.clear()
-    bench.pass_time(10 * TIMEOUT)
-    assert not any("c" in {sender, to} for sender, to, _ in bench.sent)
+    cluster = cluster_with_leader(3)
+    cluster.down = {"c"}
+    cluster.nodes["a"].remove_member("c", cluster.now)
+    cluster.deliver_all()
+    assert voters(cluster, "c") == set("abc")
+    cluster.down = set()
+    cluster.advance(5 * TIMEOUT)
+    assert voters(cluster, "c") == set("ab")
+    assert cluster.nodes["c"].next_deadline == float("inf")
+    cluster.sent.clear()
+    cluster.advance(10 * TIMEOUT)
+    assert not any("c" in {sender, to} for sender, to, _ in cluster.sent)
 
 
 def test_ready_reports_membership_change_when_node_is_removed() -> None:
     """Otherwise the operator would not be notified."""
-    bench = led(3)
-    bench.down = {"c"}
-    bench.nodes["a"].remove_member("c", bench.now)
-    bench.settle()
-    bench.down = set()
-    bench.lost = lambda _sender, _to, message: isinstance(message, CertifiedConfigChange)
-    bench.pass_time(5 * TIMEOUT)
-    bench.nodes["c"].step("a", next(m for _, _, m in bench.sent if isinstance(m, CertifiedConfigChange)), bench.now)
-    assert voters(bench, "c") == set("ab")
-    assert bench.nodes["c"].ready().members_changed
+    cluster = cluster_with_leader(3)
+    cluster.down = {"c"}
+    cluster.nodes["a"].remove_member("c", cluster.now)
+    cluster.deliver_all()
+    cluster.down = set()
+    cluster.should_drop = lambda _sender, _to, message: isinstance(message, CertifiedConfigChange)
+    cluster.advance(5 * TIMEOUT)
+    cluster.nodes["c"].step(
+        "a", next(m for _, _, m in cluster.sent if isinstance(m, CertifiedConfigChange)), cluster.now
+    )
+    assert voters(cluster, "c") == set("ab")
+    assert cluster.nodes["c"].ready().members_changed
 
 
 def test_removed_node_with_divergent_log_is_notified() -> None:
     """The node was briefly leader, before anything was prepared."""
-    logs = {"a": entries(1, 2, 2, 2), "b": entries(1, 2, 2, 2), "c": entries(1, 3, 3, 3, 3)}
-    bench = Bench(3, logs, {name: HardState(4) for name in "abc"})
-    bench.down = {"c"}
-    bench.stand("a")
-    bench.nodes["a"].remove_member("c", bench.now)
-    bench.pass_time(TIMEOUT)
-    bench.down = set()
-    bench.pass_time(5 * TIMEOUT)
-    assert voters(bench, "c") == set("ab")
+    logs = {"a": make_entries(1, 2, 2, 2), "b": make_entries(1, 2, 2, 2), "c": make_entries(1, 3, 3, 3, 3)}
+    cluster = RaftCluster(3, logs, {name: HardState(4) for name in "abc"})
+    cluster.down = {"c"}
+    cluster.campaign("a")
+    cluster.nodes["a"].remove_member("c", cluster.now)
+    cluster.advance(TIMEOUT)
+    cluster.down = set()
+    cluster.advance(5 * TIMEOUT)
+    assert voters(cluster, "c") == set("ab")
 
 
 def test_node_that_missed_its_removal_does_not_disrupt_leader() -> None:
     """Thesis, 4.2.3."""
-    bench = led(4)
-    bench.down = {"d"}
-    bench.nodes["a"].remove_member("d", bench.now)
-    bench.pass_time(TIMEOUT)
-    bench.down = set()
-    bench.pass_time(20 * TIMEOUT)
-    assert any(sender == "d" and isinstance(message, RequestVote) for sender, _, message in bench.sent)
-    assert bench.nodes["a"].is_established_leader
-    assert {bench.nodes[name].term for name in "abc"} == {1}
+    cluster = cluster_with_leader(4)
+    cluster.down = {"d"}
+    cluster.nodes["a"].remove_member("d", cluster.now)
+    cluster.advance(TIMEOUT)
+    cluster.down = set()
+    cluster.advance(20 * TIMEOUT)
+    assert any(sender == "d" and isinstance(message, RequestVote) for sender, _, message in cluster.sent)
+    assert cluster.nodes["a"].is_established_leader
+    assert {cluster.nodes[name].term for name in "abc"} == {1}
 
 
 @pytest.mark.parametrize(
@@ -194,125 +196,129 @@ def test_node_that_missed_its_removal_does_not_disrupt_leader() -> None:
 def test_removal_is_rejected_if_it_leaves_no_live_quorum(
     size: int, down: str, removed: str, unreachable: str | None
 ) -> None:
-    bench = led(size)
-    bench.down = set(down)
-    bench.pass_time(3 * TIMEOUT)
-    a = bench.nodes["a"]
+    cluster = cluster_with_leader(size)
+    cluster.down = set(down)
+    cluster.advance(3 * TIMEOUT)
+    a = cluster.nodes["a"]
     if unreachable is not None:
         with pytest.raises(OperatorError, match=rf"lose its quorum.* can't reach {unreachable}\."):
-            a.remove_member(removed, bench.now)
+            a.remove_member(removed, cluster.now)
     else:
-        a.remove_member(removed, bench.now)
-    bench.pass_time(5 * TIMEOUT)
-    (leader,) = bench.leaders()
-    assert (removed in voters(bench, leader)) == (unreachable is not None)
-    bench.propose(leader, b"goes on")
-    assert bench.data(leader)[-1:] == [b"goes on"]
+        a.remove_member(removed, cluster.now)
+    cluster.advance(5 * TIMEOUT)
+    (leader,) = cluster.leaders()
+    assert (removed in voters(cluster, leader)) == (unreachable is not None)
+    cluster.propose(leader, b"goes on")
+    assert cluster.data(leader)[-1:] == [b"goes on"]
 
 
 def test_removed_leader_leads_until_removal_is_committed() -> None:
     """Thesis, 4.2.2: a majority of the remaining voters must have the entry."""
-    bench = led(3)
-    a = bench.nodes["a"]
-    bench.down = {"c"}
-    a.remove_member("a", bench.now)
-    bench.settle()
-    assert (a.role, voters(bench, "a")) == (Role.LEADER, set("abc")), "b has the entry, and c does not: no majority"
-    bench.down = set()
-    bench.pass_time(TIMEOUT / 2)
+    cluster = cluster_with_leader(3)
+    a = cluster.nodes["a"]
+    cluster.down = {"c"}
+    a.remove_member("a", cluster.now)
+    cluster.deliver_all()
+    assert (a.role, voters(cluster, "a")) == (Role.LEADER, set("abc")), "b has the entry, and c does not: no majority"
+    cluster.down = set()
+    cluster.advance(TIMEOUT / 2)
     assert (a.role, a.next_deadline) == (Role.FOLLOWER, float("inf"))
-    bench.pass_time(4 * TIMEOUT)
-    assert voters(bench, "a") == voters(bench, "b") == {"b", "c"}
-    assert any(bench.nodes[name].is_established_leader for name in "bc")
+    cluster.advance(4 * TIMEOUT)
+    assert voters(cluster, "a") == voters(cluster, "b") == {"b", "c"}
+    assert any(cluster.nodes[name].is_established_leader for name in "bc")
 
 
 def test_node_still_votes_while_its_removal_is_uncommitted() -> None:
     """Thesis, 4.2.2: only a holds the entry, and b can't win without a's vote."""
-    bench = led(2)
-    bench.down = {"b"}
-    bench.nodes["a"].remove_member("a", bench.now)
-    bench.pass_time(2 * TIMEOUT)
-    assert bench.nodes["a"].role is not Role.LEADER
-    bench.start("b")
-    bench.down = {"a"}
-    bench.stand("b")
-    assert bench.leaders() == set()
-    bench.down = set()
-    bench.pass_time(8 * TIMEOUT)
-    (leader,) = bench.leaders()
-    assert bench.nodes[leader].is_established_leader
-    assert voters(bench, "a") == voters(bench, "b")
+    cluster = cluster_with_leader(2)
+    cluster.down = {"b"}
+    cluster.nodes["a"].remove_member("a", cluster.now)
+    cluster.advance(2 * TIMEOUT)
+    assert cluster.nodes["a"].role is not Role.LEADER
+    cluster.start("b")
+    cluster.down = {"a"}
+    cluster.campaign("b")
+    assert cluster.leaders() == set()
+    cluster.down = set()
+    cluster.advance(8 * TIMEOUT)
+    (leader,) = cluster.leaders()
+    assert cluster.nodes[leader].is_established_leader
+    assert voters(cluster, "a") == voters(cluster, "b")
 
 
 # --- one change at a time ---------------------------------------------------------------------------------------------
 
 
 def test_change_takes_effect_when_committed_by_previous_voters() -> None:
-    raft = leading(4)
-    accept(raft, "b", "c")
+    raft = make_leader(4)
+    acknowledge(raft, "b", "c")
     raft.remove_member("d", T0)
-    accept(raft, "b")
-    assert (set(raft.voters.voters), raft.log.committed_membership) == (set("abcd"), members(4))
-    assert raft.log.membership == members(3), "a and b are a majority only of the new membership"
-    accept(raft, "c")
-    assert (set(raft.voters.voters), raft.log.committed_membership) == (set("abc"), members(3))
+    acknowledge(raft, "b")
+    assert (set(raft.voters.voters), raft.log.committed_membership) == (set("abcd"), make_voters(4))
+    assert raft.log.membership == make_voters(3), "a and b are a majority only of the new membership"
+    acknowledge(raft, "c")
+    assert (set(raft.voters.voters), raft.log.committed_membership) == (set("abc"), make_voters(3))
 
 
 def test_concurrent_membership_change_is_rejected() -> None:
     """Thesis, 4.1: this guarantees that any two majorities overlap."""
-    bench = led(3)
-    a = bench.nodes["a"]
-    bench.join("d")
-    a.add_learner("d", "d", bench.now)  # not committed yet: nothing was delivered
+    cluster = cluster_with_leader(3)
+    a = cluster.nodes["a"]
+    cluster.join("d")
+    a.add_learner("d", "d", cluster.now)  # not committed yet: nothing was delivered
     with pytest.raises(OperatorError, match="in progress"):
-        a.add_learner("e", "e", bench.now)
-    bench.settle()
-    a.remove_member("b", bench.now)
+        a.add_learner("e", "e", cluster.now)
+    cluster.deliver_all()
+    a.remove_member("b", cluster.now)
     assert set(a.log.membership.names) == {"a", "c", "d"}
 
 
-def signs(raft: Raft) -> list[int]:
+def signed_indices(raft: Raft) -> list[int]:
     """Drain a core's output, and return the indices of the log points that it signed."""
     return [message.claim.mark.index for _, message in raft.ready().messages if isinstance(message, SignedVote)]
 
 
-def changed(index: int, to: Membership) -> Entry:
+def membership_entry(index: int, to: Membership) -> Entry:
     return Entry(index, 1, "members", encode_membership(to))
 
 
 def test_follower_does_not_sign_second_change_before_first_is_committed() -> None:
-    leader, raft = leading(3), core("b", 3)
+    leader, raft = make_leader(3), make_raft("b", 3)
     leader.propose(b"x", T0)
     follow(raft, "a", 1)
-    raft.step("a", appended(raft, *leader.log.entries(1, 2), changed(3, members(4)), Entry(4, 1, "data", b"")), T0)
-    assert signs(raft) == [4]
-    raft.step("a", appended(raft, changed(5, members(5)), after=4), T0)
-    raft.step("a", appended(raft, Entry(6, 1, "data", b""), after=5), T0)
-    assert (signs(raft), raft.log.last_index) == ([], 6)
-    mark = raft.log.point_at(4)
-    assert mark is not None
-    raft.step("a", signed(Vote("sure", members(3).key, mark), "a", "c"), T0)
+    raft.step(
+        "a",
+        make_append(raft, *leader.log.entries(1, 2), membership_entry(3, make_voters(4)), Entry(4, 1, "data", b"")),
+        T0,
+    )
+    assert signed_indices(raft) == [4]
+    raft.step("a", make_append(raft, membership_entry(5, make_voters(5)), after=4), T0)
+    raft.step("a", make_append(raft, Entry(6, 1, "data", b""), after=5), T0)
+    assert (signed_indices(raft), raft.log.last_index) == ([], 6)
+    point = raft.log.point_at(4)
+    assert point is not None
+    raft.step("a", make_qc(Vote("sure", make_voters(3).key, point), "a", "c"), T0)
     assert set(raft.voters.voters) == set("abcd")
-    raft.step("a", appended(raft, after=6), T0)
-    assert signs(raft) == [6]
+    raft.step("a", make_append(raft, after=6), T0)
+    assert signed_indices(raft) == [6]
 
 
 @pytest.mark.parametrize(
     "to", [membership.make_membership("abcde", bft_mode=False), membership.make_membership("a", bft_mode=False)]
 )
 def test_follower_does_not_sign_change_of_two_members_at_once(to: Membership) -> None:
-    leader, raft = leading(3), core("b", 3)
+    leader, raft = make_leader(3), make_raft("b", 3)
     follow(raft, "a", 1)
-    raft.step("a", appended(raft, *leader.log.entries(1, 2), changed(3, to)), T0)
-    assert signs(raft) == []
+    raft.step("a", make_append(raft, *leader.log.entries(1, 2), membership_entry(3, to)), T0)
+    assert signed_indices(raft) == []
 
 
 def with_learner() -> Raft:
     """Return core a as the new leader of term 2, with voters b and c, and learner d."""
-    return leading(3, [*entries(1), changed(2, Membership(members(3).voters, {"d": "d"}))])
+    return make_leader(3, [*make_entries(1), membership_entry(2, Membership(make_voters(3).voters, {"d": "d"}))])
 
 
-def beat(raft: Raft, name: NodeName, now: float = T0) -> None:
+def reply_to_heartbeat(raft: Raft, name: NodeName, now: float = T0) -> None:
     """Have a fully caught-up follower reply to a heartbeat."""
     raft.step(name, AppendEntriesReply(raft.term, True, raft.log.last_index, raft.log.commit), Monotonic(now))
 
@@ -320,95 +326,95 @@ def beat(raft: Raft, name: NodeName, now: float = T0) -> None:
 def test_promotion_waits_for_first_commit_of_term() -> None:
     """As for any other change: "bug in single-server membership changes"."""
     raft = with_learner()
-    beat(raft, "d")
+    reply_to_heartbeat(raft, "d")
     assert set(raft.log.membership.learners) == {"d"}
-    accept(raft, "b")
-    beat(raft, "d")
+    acknowledge(raft, "b")
+    reply_to_heartbeat(raft, "d")
     assert set(raft.log.membership.voters) == set("abcd")
 
 
 def test_promotion_waits_for_pending_membership_change() -> None:
     raft = with_learner()
-    accept(raft, "b", "c")
+    acknowledge(raft, "b", "c")
     raft.remove_member("c", T0)
-    beat(raft, "d")
+    reply_to_heartbeat(raft, "d")
     assert (set(raft.log.membership.voters), set(raft.log.membership.learners)) == ({"a", "b"}, {"d"})
-    accept(raft, "b")
-    beat(raft, "d")
+    acknowledge(raft, "b")
+    reply_to_heartbeat(raft, "d")
     assert set(raft.log.membership.voters) == set("abd")
 
 
 def test_unresponsive_learner_is_not_promoted() -> None:
     """It would increase the quorum size without being able to vote."""
     raft = with_learner()
-    beat(raft, "d")
+    reply_to_heartbeat(raft, "d")
     for tenth in range(26):
-        beat(raft, "b", tenth / 10 * TIMEOUT)
-    accept(raft, "b")
-    beat(raft, "b", 2.5 * TIMEOUT)
+        reply_to_heartbeat(raft, "b", tenth / 10 * TIMEOUT)
+    acknowledge(raft, "b")
+    reply_to_heartbeat(raft, "b", 2.5 * TIMEOUT)
     assert set(raft.log.membership.learners) == {"d"}
-    beat(raft, "d", 2.6 * TIMEOUT)
+    reply_to_heartbeat(raft, "d", 2.6 * TIMEOUT)
     assert set(raft.log.membership.voters) == set("abcd")
 
 
 def test_snapshot_contains_only_committed_membership() -> None:
-    bench = led(3)
-    bench.nodes["a"].add_learner("d", "d", bench.now)
-    bench.nodes["a"].compact(bench.nodes["a"].log.commit, b"", keep=0)
-    snapshot = bench.nodes["a"].log.snapshot
+    cluster = cluster_with_leader(3)
+    cluster.nodes["a"].add_learner("d", "d", cluster.now)
+    cluster.nodes["a"].compact(cluster.nodes["a"].log.commit, b"", keep=0)
+    snapshot = cluster.nodes["a"].log.snapshot
     assert snapshot is not None
-    assert snapshot.membership == members(3)
-    assert bench.nodes["a"].log.membership.names == set("abcd")
+    assert snapshot.membership == make_voters(3)
+    assert cluster.nodes["a"].log.membership.names == set("abcd")
 
 
 def test_membership_change_is_rejected_before_first_commit_of_term() -> None:
     """Ongaro, raft-dev, 10 July 2015: "bug in single-server membership changes"."""
-    raft = leading(4, entries(1), HardState(1, commit=1))
+    raft = make_leader(4, make_entries(1), HardState(1, commit=1))
     with pytest.raises(OperatorError, match="only just elected"):
         raft.add_learner("e", "e", T0)
-    accept(raft, "b", "c")
+    acknowledge(raft, "b", "c")
     raft.add_learner("e", "e", T0)
 
 
 def test_invalid_membership_changes_raise_operator_error() -> None:
-    bench = led(3)
-    a, b = bench.nodes["a"], bench.nodes["b"]
+    cluster = cluster_with_leader(3)
+    a, b = cluster.nodes["a"], cluster.nodes["b"]
     attempts: list[tuple[Callable[[], None], str]] = [
-        (lambda: a.add_learner("b", "b", bench.now), "b is already a member"),
-        (lambda: a.remove_member("z", bench.now), "z is not a member"),
-        (lambda: b.add_learner("d", "d", bench.now), "not the leader"),
-        (lambda: b.remove_member("a", bench.now), "not the leader"),
-        (lambda: a.add_learner("d", "p" * 301, bench.now), "at most 300"),
-        (lambda: a.add_learner("D", "d", bench.now), "lowercase DNS name"),
-        (lambda: led(1).nodes["a"].remove_member("a", T0), "last voter"),
+        (lambda: a.add_learner("b", "b", cluster.now), "b is already a member"),
+        (lambda: a.remove_member("z", cluster.now), "z is not a member"),
+        (lambda: b.add_learner("d", "d", cluster.now), "not the leader"),
+        (lambda: b.remove_member("a", cluster.now), "not the leader"),
+        (lambda: a.add_learner("d", "p" * 301, cluster.now), "at most 300"),
+        (lambda: a.add_learner("D", "d", cluster.now), "lowercase DNS name"),
+        (lambda: cluster_with_leader(1).nodes["a"].remove_member("a", T0), "last voter"),
     ]
-    for change, sentence in attempts:
-        with pytest.raises(OperatorError, match=sentence):
+    for change, pattern in attempts:
+        with pytest.raises(OperatorError, match=pattern):
             change()
-    a.resign(bench.now)
+    a.resign(cluster.now)
     with pytest.raises(OperatorError, match="transferring leadership"):
-        a.add_learner("d", "d", bench.now)
+        a.add_learner("d", "d", cluster.now)
 
 
 def test_overwritten_membership_entry_reverts_to_previous_membership() -> None:
     """Thesis, 4.1."""
-    leader, raft = leading(3), core("b", 3)
+    leader, raft = make_leader(3), make_raft("b", 3)
     follow(raft, "a", 1)
-    raft.step("a", appended(raft, *leader.log.entries(1, 2), changed(3, members(4))), T0)
-    assert (raft.log.membership, raft.log.committed_membership) == (members(4), members(3))
+    raft.step("a", make_append(raft, *leader.log.entries(1, 2), membership_entry(3, make_voters(4))), T0)
+    assert (raft.log.membership, raft.log.committed_membership) == (make_voters(4), make_voters(3))
     follow(raft, "c", 2)
-    raft.step("c", appended(raft, Entry(3, 2, "leads", b"c"), after=2), T0)
-    assert raft.log.membership == members(3)
+    raft.step("c", make_append(raft, Entry(3, 2, "leads", b"c"), after=2), T0)
+    assert raft.log.membership == make_voters(3)
     assert raft.ready().members_changed
     assert not raft.ready().members_changed
 
 
 def test_membership_survives_restart() -> None:
-    bench = led(4)
-    bench.nodes["a"].remove_member("d", bench.now)
-    bench.settle()
-    bench.start("b")
-    assert (voters(bench, "b"), bench.nodes["b"].log.membership) == (set("abc"), members(3))
+    cluster = cluster_with_leader(4)
+    cluster.nodes["a"].remove_member("d", cluster.now)
+    cluster.deliver_all()
+    cluster.start("b")
+    assert (voters(cluster, "b"), cluster.nodes["b"].log.membership) == (set("abc"), make_voters(3))
 
 
 def test_malformed_membership_is_rejected() -> None:
@@ -420,9 +426,9 @@ def test_malformed_membership_is_rejected() -> None:
 
 
 def test_hundred_members_fit_in_one_entry() -> None:
-    assert decode_membership(Entry(1, 1, "members", encode_membership(check_size(MANY)))) == MANY
-    compressed = zlib.compress(msgspec.msgpack.encode(MANY), level=9)
-    assert decode_membership(Entry(1, 1, "members", compressed)) == MANY, "as earlier versions wrote it"
+    assert decode_membership(Entry(1, 1, "members", encode_membership(check_size(HUNDRED_MEMBERS)))) == HUNDRED_MEMBERS
+    compressed = zlib.compress(msgspec.msgpack.encode(HUNDRED_MEMBERS), level=9)
+    assert decode_membership(Entry(1, 1, "members", compressed)) == HUNDRED_MEMBERS, "as earlier versions wrote it"
 
 
 def test_membership_larger_than_entry_limit_raises_operator_error() -> None:
@@ -435,10 +441,10 @@ def test_membership_larger_than_entry_limit_raises_operator_error() -> None:
     "data",
     [
         zlib.compress(bytes(2**24), level=9),
-        zlib.compress(msgspec.msgpack.encode(MANY)) + b"x",
-        zlib.compress(msgspec.msgpack.encode(MANY))[:-1],
+        zlib.compress(msgspec.msgpack.encode(HUNDRED_MEMBERS)) + b"x",
+        zlib.compress(msgspec.msgpack.encode(HUNDRED_MEMBERS))[:-1],
         zlib.compress(b"no membership"),
-        zlib.compress(zlib.compress(msgspec.msgpack.encode(MANY))),
+        zlib.compress(zlib.compress(msgspec.msgpack.encode(HUNDRED_MEMBERS))),
         b"x",
     ],
 )
@@ -450,7 +456,7 @@ def test_malformed_compressed_membership_is_rejected(data: bytes) -> None:
 def test_leader_replicates_initial_membership_to_hundred_members() -> None:
     raft = Raft(
         node="node0",
-        bootstrap=MANY,
+        bootstrap=HUNDRED_MEMBERS,
         settings=Consensus(),
         hard_state=HardState(),
         persisted=PersistedLog(),
@@ -458,22 +464,22 @@ def test_leader_replicates_initial_membership_to_hundred_members() -> None:
         now=T0,
         keys=VirtualKeys("node0"),
     )
-    others = sorted(MANY.voters.keys() - {"node0"})
+    others = sorted(HUNDRED_MEMBERS.voters.keys() - {"node0"})
     raft.tick(raft.next_deadline)
     for _ in ("pre-vote", "election"):
-        grant(raft, *others[:50])
+        grant_votes(raft, *others[:50])
     raft.ready()
     for follower in others:
         raft.step(follower, AppendEntriesReply(1, True, 1, 0), T0)
-    told = {
+    received = {
         name: decode_membership(entry)
         for name, message in raft.ready().messages
         if isinstance(message, AppendEntries)
         for entry in message.entries
         if entry.kind == "members"
     }
-    assert told == dict.fromkeys(others, MANY)
-    accept(raft, *others[:50])
+    assert received == dict.fromkeys(others, HUNDRED_MEMBERS)
+    acknowledge(raft, *others[:50])
     assert raft.log.commit == raft.log.last_index == 2
 
 
@@ -483,140 +489,142 @@ def test_leader_replicates_initial_membership_to_hundred_members() -> None:
 @pytest.mark.parametrize("restart", [False, True])
 def test_node_that_missed_membership_changes_catches_up(restart: bool) -> None:
     """Each change is certified by the previous voters."""
-    bench = led(7)
-    bench.down = {"g"}
+    cluster = cluster_with_leader(7)
+    cluster.down = {"g"}
     for name in "bcd":
-        (leader,) = bench.leaders()
-        bench.nodes[leader].remove_member(name, bench.now)
-        bench.pass_time(2 * TIMEOUT)
-    (leader,) = bench.leaders()
-    bench.nodes[leader].enable_bft(bench.now)
-    bench.pass_time(2 * TIMEOUT)
-    assert voters(bench, "g") == set("abcdefg")
+        (leader,) = cluster.leaders()
+        cluster.nodes[leader].remove_member(name, cluster.now)
+        cluster.advance(2 * TIMEOUT)
+    (leader,) = cluster.leaders()
+    cluster.nodes[leader].enable_bft(cluster.now)
+    cluster.advance(2 * TIMEOUT)
+    assert voters(cluster, "g") == set("abcdefg")
     if restart:
-        bench.start("g")
-    bench.down = set(bench.nodes) - set("aefg")  # the removed nodes can't help
-    bench.sent.clear()
-    bench.pass_time(2 * TIMEOUT)
-    assert any(to == "g" and isinstance(message, CertifiedConfigChange) for _, to, message in bench.sent)
-    (leader,) = bench.leaders()
-    bench.propose(leader, b"x")
-    assert (bench.nodes["g"].voters, bench.data("g")) == (membership.make_membership("aefg"), [b"x"])
+        cluster.start("g")
+    cluster.down = set(cluster.nodes) - set("aefg")  # the removed nodes can't help
+    cluster.sent.clear()
+    cluster.advance(2 * TIMEOUT)
+    assert any(to == "g" and isinstance(message, CertifiedConfigChange) for _, to, message in cluster.sent)
+    (leader,) = cluster.leaders()
+    cluster.propose(leader, b"x")
+    assert (cluster.nodes["g"].voters, cluster.data("g")) == (membership.make_membership("aefg"), [b"x"])
 
 
 @pytest.mark.parametrize("configured_bft", [False, True])
 def test_joining_node_trusts_only_quorum_of_configured_members(configured_bft: bool) -> None:
-    bench = led(3)
-    bench.join("d")
-    bench.replace_disk("d", Disk(members(3, guarded=configured_bft)))
-    d, key = bench.nodes["d"], members(3).key
+    cluster = cluster_with_leader(3)
+    cluster.join("d")
+    cluster.replace_disk("d", Disk(make_voters(3, bft_mode=configured_bft)))
+    d, key = cluster.nodes["d"], make_voters(3).key
     for claimed, signers in (
         (key, "a"),
         (key, "axyz"),
-        (members(1).key, "a"),
+        (make_voters(1).key, "a"),
         (membership.make_membership("xyz").key, "xyz"),
     ):
-        d.step("a", signed(Vote("vote", claimed, GENESIS, 9, "a"), *signers), bench.now)
+        d.step("a", make_qc(Vote("vote", claimed, GENESIS, 9, "a"), *signers), cluster.now)
         assert d.leader is None
-    bench.nodes["a"].add_learner("d", "d", bench.now)
-    bench.pass_time(TIMEOUT)
-    assert (d.leader, voters(bench, "d")) == ("a", set("abcd"))
+    cluster.nodes["a"].add_learner("d", "d", cluster.now)
+    cluster.advance(TIMEOUT)
+    assert (d.leader, voters(cluster, "d")) == ("a", set("abcd"))
 
 
 # --- BFT mode ---------------------------------------------------------------------------------------------------------
 
 
 def test_enabling_bft_permanently_increases_quorum() -> None:
-    bench = led(5)
-    bench.nodes["a"].enable_bft(bench.now)
-    bench.pass_time(TIMEOUT)
+    cluster = cluster_with_leader(5)
+    cluster.nodes["a"].enable_bft(cluster.now)
+    cluster.advance(TIMEOUT)
     with pytest.raises(OperatorError, match="already enabled"):
-        bench.nodes["a"].enable_bft(bench.now)
-    bench.down = {"e"}
-    bench.propose("a", b"four of five")
-    bench.down = {"d", "e"}
-    bench.propose("a", b"three of five")
-    assert bench.data("b") == [b"four of five"]
-    bench.down = set()
-    bench.start("b")
-    bench.pass_time(4 * TIMEOUT)
-    (leader,) = bench.leaders()
-    bench.nodes[leader].remove_member("e", bench.now)
-    bench.pass_time(TIMEOUT)
-    assert all(bench.nodes[name].voters == members(4, guarded=True) for name in "abcd")
+        cluster.nodes["a"].enable_bft(cluster.now)
+    cluster.down = {"e"}
+    cluster.propose("a", b"four of five")
+    cluster.down = {"d", "e"}
+    cluster.propose("a", b"three of five")
+    assert cluster.data("b") == [b"four of five"]
+    cluster.down = set()
+    cluster.start("b")
+    cluster.advance(4 * TIMEOUT)
+    (leader,) = cluster.leaders()
+    cluster.nodes[leader].remove_member("e", cluster.now)
+    cluster.advance(TIMEOUT)
+    assert all(cluster.nodes[name].voters == make_voters(4, bft_mode=True) for name in "abcd")
 
 
 def test_enabling_bft_is_rejected_while_too_few_members_are_up() -> None:
-    bench = led(5)
-    bench.down = {"d", "e"}
-    bench.pass_time(3 * TIMEOUT)
+    cluster = cluster_with_leader(5)
+    cluster.down = {"d", "e"}
+    cluster.advance(3 * TIMEOUT)
     with pytest.raises(OperatorError, match=r"4 of its 5 voters .* can't reach d, e"):
-        bench.nodes["a"].enable_bft(bench.now)
-    bench.down = {"e"}
-    bench.pass_time(TIMEOUT)
-    bench.nodes["a"].enable_bft(bench.now)
-    bench.settle()
-    assert bench.nodes["a"].voters.guarded
+        cluster.nodes["a"].enable_bft(cluster.now)
+    cluster.down = {"e"}
+    cluster.advance(TIMEOUT)
+    cluster.nodes["a"].enable_bft(cluster.now)
+    cluster.deliver_all()
+    assert cluster.nodes["a"].voters.guarded
 
 
 def test_leader_requires_bft_quorum_to_commit_enabling_bft() -> None:
-    raft = leading(5)
-    accept(raft, "b", "c", "d")
+    raft = make_leader(5)
+    acknowledge(raft, "b", "c", "d")
     raft.enable_bft(T0)
-    accept(raft, "b", "c")
+    acknowledge(raft, "b", "c")
     assert not raft.voters.guarded
-    accept(raft, "d")
+    acknowledge(raft, "d")
     assert raft.voters.guarded
 
 
 def test_follower_rejects_config_change_that_disables_bft() -> None:
-    bench = Bench(4, guarded=True)
-    bench.stand("a")
-    b = bench.nodes["b"]
-    b.step("a", appended(b, changed(3, members(4)), after=2), bench.now)
-    assert signs(b) == []
+    cluster = RaftCluster(4, bft_mode=True)
+    cluster.campaign("a")
+    b = cluster.nodes["b"]
+    b.step("a", make_append(b, membership_entry(3, make_voters(4)), after=2), cluster.now)
+    assert signed_indices(b) == []
 
 
 def certified_change(kind: EntryKind, new: Membership, by: Membership) -> CertifiedConfigChange:
     """Return a change of the voters that all of ``by`` have signed."""
     before = next_point(GENESIS, Entry(1, 1, "leads", b"a"))
     entry = Entry(2, 1, kind, encode_membership(new))
-    return CertifiedConfigChange(before, entry, (), signed(Vote("sure", by.key, next_point(before, entry)), *by.voters))
+    return CertifiedConfigChange(
+        before, entry, (), make_qc(Vote("sure", by.key, next_point(before, entry)), *by.voters)
+    )
 
 
 @pytest.mark.parametrize(
     ("kind", "new"),
     [
-        ("data", members(3, guarded=True)),
-        ("no-op", members(3, guarded=True)),
-        ("leads", members(3, guarded=True)),
-        ("members", members(2, guarded=True)),
+        ("data", make_voters(3, bft_mode=True)),
+        ("no-op", make_voters(3, bft_mode=True)),
+        ("leads", make_voters(3, bft_mode=True)),
+        ("members", make_voters(2, bft_mode=True)),
         ("members", membership.make_membership("abce")),
-        ("members", members(4, guarded=False)),
+        ("members", make_voters(4, bft_mode=False)),
     ],
 )
 def test_certified_entry_that_is_not_single_voter_change_is_rejected(kind: EntryKind, new: Membership) -> None:
-    raft = Bench(4, guarded=True).nodes["b"]
+    raft = RaftCluster(4, bft_mode=True).nodes["b"]
     before = raft.voters
     with pytest.raises(RemoteError, match="a membership change"):
         raft.step("a", certified_change(kind, new, before), T0)
     assert raft.voters == before
-    raft.step("a", certified_change("members", members(3, guarded=True), before), T0)
+    raft.step("a", certified_change("members", make_voters(3, bft_mode=True), before), T0)
     assert set(raft.voters.voters) == set("abc")
 
 
 def test_former_voters_cannot_certify_change_two_steps_from_current_voters() -> None:
-    raft = Bench(4, guarded=True).nodes["b"]
+    raft = RaftCluster(4, bft_mode=True).nodes["b"]
     former = raft.voters
-    raft.step("a", certified_change("members", members(5, guarded=True), former), T0)
+    raft.step("a", certified_change("members", make_voters(5, bft_mode=True), former), T0)
     before = LogPoint(1, 2, bytes(32))
-    entry = Entry(3, 1, "members", encode_membership(members(3, guarded=True)))
-    proof = signed(Vote("sure", former.key, next_point(before, entry)), *former.voters)
-    raft.step("a", CertifiedConfigChange(before, entry, (), proof), T0)
+    entry = Entry(3, 1, "members", encode_membership(make_voters(3, bft_mode=True)))
+    qc = make_qc(Vote("sure", former.key, next_point(before, entry)), *former.voters)
+    raft.step("a", CertifiedConfigChange(before, entry, (), qc), T0)
     assert set(raft.voters.voters) == set("abcde")
 
 
 def test_node_that_missed_changes_in_version_0_1_accepts_next_certified_change() -> None:
-    raft = core("b", 3)
-    raft.step("a", certified_change("members", members(5), by=members(4)), T0)
+    raft = make_raft("b", 3)
+    raft.step("a", certified_change("members", make_voters(5), by=make_voters(4)), T0)
     assert set(raft.voters.voters) == set("abcde")

@@ -22,18 +22,18 @@ from tests.unit.raft.harness import T0
 
 OLD = membership.make_membership("abcde")
 ENTRIES = (Entry(1, 3, "leads", b"a"), *(Entry(index, 3, "data", b"%d" % index) for index in range(2, 6)))
-MARKS = tuple(accumulate(ENTRIES, next_point, initial=GENESIS))
+POINTS = tuple(accumulate(ENTRIES, next_point, initial=GENESIS))
 LATER = Entry(4, 4, "leads", b"b")
 """An entry from a later leader that overwrites a prepared entry."""
 
 
-def signed(claim: Vote) -> QuorumCertificate:
+def old_cluster_qc(vote: Vote) -> QuorumCertificate:
     """Return a certificate signed by a quorum of the old cluster."""
-    return QuorumCertificate(claim, {name: VirtualKeys(name).sign(encode_vote(claim)) for name in "abcd"})
+    return QuorumCertificate(vote, {name: VirtualKeys(name).sign(encode_vote(vote)) for name in "abcd"})
 
 
-def held(mark: LogPoint) -> QuorumCertificate:
-    return signed(Vote("held", OLD.key, mark))
+def prepare_qc(point: LogPoint) -> QuorumCertificate:
+    return old_cluster_qc(Vote("held", OLD.key, point))
 
 
 def data(log: Log) -> list[bytes]:
@@ -41,36 +41,36 @@ def data(log: Log) -> list[bytes]:
 
 
 def test_recovery_keeps_prepared_entries_and_drops_later_ones() -> None:
-    log = recover_log(HardState(3, commit=2, proof=held(MARKS[4]), entries=ENTRIES[2:4]), PersistedLog(ENTRIES))
-    assert (log.last_point, data(log)) == (MARKS[4], [b"a", b"2", b"3", b"4"])
+    log = recover_log(HardState(3, commit=2, proof=prepare_qc(POINTS[4]), entries=ENTRIES[2:4]), PersistedLog(ENTRIES))
+    assert (log.last_point, data(log)) == (POINTS[4], [b"a", b"2", b"3", b"4"])
 
 
 def test_recovery_restores_overwritten_prepared_entries() -> None:
     log = recover_log(
-        HardState(4, commit=2, proof=held(MARKS[4]), entries=ENTRIES[2:4]), PersistedLog((*ENTRIES[:3], LATER))
+        HardState(4, commit=2, proof=prepare_qc(POINTS[4]), entries=ENTRIES[2:4]), PersistedLog((*ENTRIES[:3], LATER))
     )
-    assert (log.last_point, data(log)) == (MARKS[4], [b"a", b"2", b"3", b"4"])
+    assert (log.last_point, data(log)) == (POINTS[4], [b"a", b"2", b"3", b"4"])
 
 
 def test_recovery_keeps_whole_log_if_nothing_was_prepared() -> None:
-    assert recover_log(HardState(3, commit=2), PersistedLog(ENTRIES)).last_point == MARKS[5]
+    assert recover_log(HardState(3, commit=2), PersistedLog(ENTRIES)).last_point == POINTS[5]
 
 
 def test_recovery_rejects_log_that_conflicts_with_prepare_qc() -> None:
-    state = HardState(4, commit=4, proof=held(MARKS[4]), entries=())
+    state = HardState(4, commit=4, proof=prepare_qc(POINTS[4]), entries=())
     with pytest.raises(ValueError, match="entry 4 of term 3, which a quorum has signed"):
         recover_log(state, PersistedLog((*ENTRIES[:3], LATER)))
 
 
-def begun(members: Membership) -> tuple[HardState, Compaction]:
-    log = recover_log(HardState(7, commit=5, proof=held(MARKS[5])), PersistedLog(ENTRIES))
+def recovered_state(members: Membership) -> tuple[HardState, Compaction]:
+    log = recover_log(HardState(7, commit=5, proof=prepare_qc(POINTS[5])), PersistedLog(ENTRIES))
     log.drain_committed()
     force_new_cluster(log, 7, members)
     log.drain_committed()
     return build_initial_state(log, b"state")
 
 
-def node(name: str, state: HardState, compaction: Compaction) -> Raft:
+def start_node(name: str, state: HardState, compaction: Compaction) -> Raft:
     return Raft(
         node=name,
         bootstrap=OLD,
@@ -84,7 +84,7 @@ def node(name: str, state: HardState, compaction: Compaction) -> Raft:
 
 
 def test_single_member_of_new_cluster_leads_and_commits_immediately() -> None:
-    raft = node("a", *begun(membership.make_membership("a")))
+    raft = start_node("a", *recovered_state(membership.make_membership("a")))
     raft.tick(T0)
     assert (raft.role, raft.term) == (Role.LEADER, RECOVERY_TERM_STEP + 1)
     raft.propose(b"6", T0)
@@ -100,19 +100,19 @@ def test_single_member_of_new_cluster_leads_and_commits_immediately() -> None:
 @pytest.mark.parametrize("kind", ["trial", "vote", "held", "sure"])
 def test_new_cluster_ignores_qcs_of_old_cluster(members: Membership, kind: str) -> None:
     """This holds even if nodes with the old names have joined, so that the voters are the same."""
-    state, compaction = begun(members)
-    raft = node("b", state, compaction)
+    state, compaction = recovered_state(members)
+    raft = start_node("b", state, compaction)
     before = raft.term, raft.log.commit, raft.log.last_point
-    for mark in (MARKS[5], next_point(MARKS[5], Entry(6, 9, "leads", b"d"))):
-        is_mark = kind in {"held", "sure"}
-        claim = Vote(kind, OLD.key, mark) if is_mark else Vote(kind, OLD.key, mark, RECOVERY_TERM_STEP - 1, "d")  # type: ignore[arg-type]
-        raft.step("d", signed(claim), T0)
+    for point in (POINTS[5], next_point(POINTS[5], Entry(6, 9, "leads", b"d"))):
+        is_point_vote = kind in {"held", "sure"}
+        vote = Vote(kind, OLD.key, point) if is_point_vote else Vote(kind, OLD.key, point, RECOVERY_TERM_STEP - 1, "d")  # type: ignore[arg-type]
+        raft.step("d", old_cluster_qc(vote), T0)
     assert (raft.term, raft.log.commit, raft.log.last_point) == before
     assert raft.leader is None
 
 
 def test_each_recovery_starts_at_higher_term() -> None:
-    state, compaction = begun(membership.make_membership("a"))
+    state, compaction = recovered_state(membership.make_membership("a"))
     log = recover_log(state, PersistedLog(compaction.entries, compaction.start, compaction.snapshot))
     force_new_cluster(log, state.term + 12, membership.make_membership("a"))
     assert log.last_term == 2 * RECOVERY_TERM_STEP

@@ -17,40 +17,40 @@ from appliance.rounds.studies import Studies
 from appliance.rounds.timing import TransferTimeEstimate
 
 STUDY = Study("digits", delivery=Delivery(window_s=0.0), privacy=Privacy(trusted_sites=True))
-FIRST = InitialModel(compute_digest(b"m0"))
+INITIAL_MODEL = InitialModel(compute_digest(b"m0"))
 
 
 def model(round_: int, name: str = "", *, base: str | None = None, **changes: object) -> GlobalModel:
     """Return a round's global model, based on the previous round's."""
-    before = base if base is not None else f"m{round_ - 1}"
-    first = round_ == 0 and base is None
-    made = GlobalModel(
+    base_name = base if base is not None else f"m{round_ - 1}"
+    is_initial = round_ == 0 and base is None
+    entry = GlobalModel(
         study="digits",
         version=round_,
         round=round_,
         term=1,
         leader="node0",
         digest=compute_digest((name or f"m{round_}").encode()),
-        base=None if first else compute_digest(before.encode()),
+        base=None if is_initial else compute_digest(base_name.encode()),
         members=5,
         updates=3,
         samples=300,
         committed_at=0.0,
     )
-    return msgspec.structs.replace(made, **changes)
+    return msgspec.structs.replace(entry, **changes)
 
 
-def agenda(head: GlobalModel | None, **changes: object) -> RoundPlan:
+def round_plan(head: GlobalModel | None, **changes: object) -> RoundPlan:
     """Return the plan for the round after ``head``; ``changes`` replace fields of the study."""
     study = msgspec.structs.replace(STUDY, **changes)
-    return RoundPlan(study, FIRST, head, 0 if head is None else head.round + 1)
+    return RoundPlan(study, INITIAL_MODEL, head, 0 if head is None else head.round + 1)
 
 
-def chair(members: int = 3) -> LeaderContext:
+def leader_context(members: int = 3) -> LeaderContext:
     """Return the context of node0 as leader of term 1."""
     transfer = TransferTimeEstimate()
-    electorate = RoundMembers("node0", frozenset(f"node{number}" for number in range(members)))
-    return LeaderContext("c", "node0", 1, electorate, transfer, itertools.count(1))
+    membership = RoundMembers("node0", frozenset(f"node{number}" for number in range(members)))
+    return LeaderContext("c", "node0", 1, membership, transfer, itertools.count(1))
 
 
 class Log:
@@ -60,7 +60,7 @@ class Log:
         self.studies = Studies()
         self._numbers = itertools.count()
 
-    def ask(self, by: NodeName, change: Change) -> str:
+    def submit(self, by: NodeName, change: Change) -> str:
         """Commit a node's request; return the rejection reason, or an empty string."""
         request = next(self._numbers).to_bytes(16)
         self.studies.apply_change(CommittedChange(request, by, 0.0, change))
@@ -69,38 +69,40 @@ class Log:
     def start(self, name: StudyName, *sites: NodeName, columns: int = 0, **changes: object) -> None:
         """Start a study at node0, and approve it at ``sites``; ``changes`` replace fields of the study."""
         study = msgspec.structs.replace(STUDY, name=name, **changes)
-        assert self.ask("node0", StartStudy(study, InitialModel(compute_digest(name.encode()), columns=columns))) == ""
+        assert (
+            self.submit("node0", StartStudy(study, InitialModel(compute_digest(name.encode()), columns=columns))) == ""
+        )
         for site in sites:
-            assert self.ask(site, SetApproval(name, study.digest, approves=True)) == ""
+            assert self.submit(site, SetApproval(name, study.digest, approves=True)) == ""
 
-    def steer(self, name: StudyName, to: str) -> str:
+    def set_state(self, name: StudyName, to: str) -> str:
         """Pause, resume, stop or delete a study from node1; return the rejection reason, or an empty string."""
-        return self.ask("node1", msgspec.convert({"type": "Steer", "study": name, "to": to}, SetStudyState))
+        return self.submit("node1", msgspec.convert({"type": "Steer", "study": name, "to": to}, SetStudyState))
 
-    def next(self, name: StudyName, accuracy: float | None = None) -> GlobalModel:
+    def next_proposal(self, name: StudyName, accuracy: float | None = None) -> GlobalModel:
         """Return the leader's proposal for a study's next round; ``accuracy`` is that of the base model."""
-        agenda = self.studies.build_plan(self.studies.by_name[name])
-        round_ = RoundState(agenda, Monotonic(0.0), Monotonic(60.0))
-        is_new = agenda.head is not None and agenda.kind != "judge"
-        round_.digest = compute_digest(f"{name} {agenda.round}".encode()) if is_new else agenda.base
+        plan = self.studies.build_plan(self.studies.by_name[name])
+        round_ = RoundState(plan, Monotonic(0.0), Monotonic(60.0))
+        is_new = plan.head is not None and plan.kind != "judge"
+        round_.digest = compute_digest(f"{name} {plan.round}".encode()) if is_new else plan.base
         round_.base_metrics = None if accuracy is None else Metrics(accuracy, 0.5, 100)
         return round_.build_global_model(1, "node0", Monotonic(1.0))
 
     def train(self, name: StudyName, *accuracies: float | None) -> None:
         """Commit one round for each accuracy."""
         for accuracy in accuracies:
-            assert self.studies.apply_model(self.next(name, accuracy))
+            assert self.studies.apply_model(self.next_proposal(name, accuracy))
 
 
-def facts(studies: Studies) -> tuple[object, ...]:
+def observable_state(studies: Studies) -> tuple[object, ...]:
     """Return a node's complete study state, for comparison with another node's."""
-    of_each = [
+    per_study = [
         (state.stop_reason, state.lineage.best, state.lineage.last_evaluated) for state in studies.by_name.values()
     ]
     order = [state.study.name for state in studies.queue()]
     return (
         studies.encode(),
-        of_each,
+        per_study,
         order,
         studies.retained_models(Models(keep=2, hourly=1, daily=1)),
         studies.has_history,

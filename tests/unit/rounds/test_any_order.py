@@ -21,7 +21,7 @@ from appliance.rounds.aggregator import Aggregator
 from appliance.rounds.aggregator_state import AggregationResult, AggregatorPhase, RollbackTarget
 from appliance.rounds.best_model import EvaluatedModel
 from appliance.rounds.plan import RoundPlan
-from tests.unit.rounds.entries import agenda, model
+from tests.unit.rounds.entries import model, round_plan
 
 MEMBERS = frozenset({"node0", "node1", "node2"})
 MAJORITY = 2
@@ -30,30 +30,30 @@ TERMS = st.integers(1, 3)
 NAMES = ["m0", "m2", "m4", "m5", "m5b", "m6"]
 NEXT = st.sampled_from(["same study", "same study", "final evaluation", "another study", "nothing"])
 HEAD, OLD = model(4), model(2)
-GOOD = 0.5
+MIN_ACCURACY = 0.5
 
 
 def _digest(name: str) -> Digest:
     return compute_digest(name.encode())
 
 
-def _agenda(what: str, head: GlobalModel, round_: Round) -> RoundPlan | None:
+def _plan(choice: str, head: GlobalModel, round_: Round) -> RoundPlan | None:
     """Return a plan of the given kind for the round after ``head``."""
-    pace = Rounds(deadline_s=20.0, interval_s=1.0)
-    if what == "nothing":
+    timing = Rounds(deadline_s=20.0, interval_s=1.0)
+    if choice == "nothing":
         return None
-    if what == "another study":  # its initial model is m0
-        return replace(agenda(None, name="another", rounds=pace), round=round_)
+    if choice == "another study":  # its initial model is m0
+        return replace(round_plan(None, name="another", rounds=timing), round=round_)
     return replace(
-        agenda(head, name=head.study, rounds=pace),
+        round_plan(head, name=head.study, rounds=timing),
         round=round_,
-        kind="judge" if what == "final evaluation" else "train",
+        kind="judge" if choice == "final evaluation" else "train",
     )
 
 
-def _way_back(head: EvaluatedModel) -> RollbackTarget | None:
+def _rollback_target(head: EvaluatedModel) -> RollbackTarget | None:
     """Roll back if the head's accuracy is below the threshold."""
-    return RollbackTarget(OLD, "it was better") if head.metrics.accuracy < GOOD else None
+    return RollbackTarget(OLD, "it was better") if head.metrics.accuracy < MIN_ACCURACY else None
 
 
 events = st.one_of(
@@ -81,7 +81,7 @@ events = st.one_of(
 
 
 @dataclass
-class Watched:
+class InvariantChecker:
     """An aggregator with a record of its inputs and of its actions in the current round.
 
     Attributes:
@@ -94,12 +94,12 @@ class Watched:
     term: int = 0
     head: GlobalModel = HEAD
     round: Round = 5
-    agenda: RoundPlan | None = None
-    opened: dict[int, UpdateDecrypted] = field(default_factory=dict)
-    counted: list[UpdateDecrypted] = field(default_factory=list)
+    plan: RoundPlan | None = None
+    decrypted: dict[int, UpdateDecrypted] = field(default_factory=dict)
+    added: list[UpdateDecrypted] = field(default_factory=list)
     answered: set[int] = field(default_factory=set)
-    told_stored: set[tuple[str, ModelStoredAck]] = field(default_factory=set)
-    wanted: Digest | None = None
+    stored_acks: set[tuple[str, ModelStoredAck]] = field(default_factory=set)
+    restoring: Digest | None = None
     proposed: GlobalModel | None = None
 
     def __post_init__(self) -> None:
@@ -109,67 +109,67 @@ class Watched:
             MEMBERS,
             self.stored,
             key_rounds=100,
-            rollback_for_metrics=_way_back,
+            rollback_for_metrics=_rollback_target,
             collector_factory=create_collector,
         )
 
     def feed(self, event: tuple[object, ...]) -> None:
         """Apply one event, and check the resulting actions."""
-        asked = self._pass(event)
-        for action in asked:
+        emitted = self._apply(event)
+        for action in emitted:
             self._check(action)
         wait = self.aggregator.wait_reason
         assert wait.reason
         assert wait.until is None or math.isfinite(wait.until)
 
-    def _next(self, what: str) -> RoundPlan | None:
-        self.agenda, self.proposed = _agenda(what, self.head, self.round), None
-        return self.agenda
+    def _next(self, choice: str) -> RoundPlan | None:
+        self.plan, self.proposed = _plan(choice, self.head, self.round), None
+        return self.plan
 
-    def _pass(self, event: tuple[object, ...]) -> list[actions.AggregatorAction]:
+    def _apply(self, event: tuple[object, ...]) -> list[actions.AggregatorAction]:
         aggregator, now = self.aggregator, self.now
         match event:
-            case ("lead", int(term), str(what), bool(stored)) if aggregator.phase is AggregatorPhase.INACTIVE:
+            case ("lead", int(term), str(choice), bool(stored)) if aggregator.phase is AggregatorPhase.INACTIVE:
                 self.term, self.head, self.round = self.term + term, HEAD, 5
                 self.stored.clear()
                 if stored:
                     self.stored.update((HEAD.digest, _digest("m0")))
-                return aggregator.start(self.term, self._next(what), now)
+                return aggregator.start(self.term, self._next(choice), now)
             case ("stop",):
                 return aggregator.stop(now)
             case ("key", int(term)):
                 return aggregator.on_key_ready(self.term - term + 1, bytes(32), bytes(256), now)
             case ("live", set(live)):
                 return aggregator.on_live_peers_changed(frozenset(live), now)
-            case ("update", int(number), int(round_), str(base), str(refusal)):
-                return self._update(number, round_, _digest(base), refusal)
+            case ("update", int(number), int(round_), str(base), str(rejection)):
+                return self._update(number, round_, _digest(base), rejection)
             case ("good update", int(number)):
                 return self._update(number, self.round, self.head.digest, "")
             case ("made", int(term), int(round_), str(name)):
                 # The result may be late, but the thread always produces what was requested.
-                made = self._asked_for(name)
-                self.stored.add(made)
-                return aggregator.on_aggregated(self.term - term + 1, round_, AggregationResult(made), now)
+                result = self._requested_digest(name)
+                self.stored.add(result)
+                return aggregator.on_aggregated(self.term - term + 1, round_, AggregationResult(result), now)
             case ("make", float(accuracy)):
-                return self._make(accuracy)
+                return self._finish_aggregation(accuracy)
             case ("roll back",) if aggregator.phase is not AggregatorPhase.INACTIVE and aggregator.rollback is None:
                 return aggregator.roll_back(OLD, now)
-            case ("turn", str(what)) if aggregator.can_switch_study:
-                return aggregator.switch_study(self._next(what), now)
+            case ("turn", str(choice)) if aggregator.can_switch_study:
+                return aggregator.switch_study(self._next(choice), now)
             case ("stored", str(peer), int(term), int(round_), str(name)):
-                answer = ModelStoredAck(self.term - term + 1, round_, _digest(name))
-                self.told_stored.add((peer, answer))
-                return aggregator.on_member_message(peer, answer, now)
+                ack = ModelStoredAck(self.term - term + 1, round_, _digest(name))
+                self.stored_acks.add((peer, ack))
+                return aggregator.on_member_message(peer, ack, now)
             case ("failed", int(term), int(round_)):
                 return aggregator.on_aggregation_failed(self.term - term + 1, round_, "no space", now)
-            case ("committed", str(what)) if self.proposed is not None:
+            case ("committed", str(choice)) if self.proposed is not None:
                 committed, self.round = self.proposed, self.proposed.round + 1
                 self.head = self.head if committed.is_tally else committed
-                return aggregator.on_model_committed(committed, self._next(what), now)
-            case ("left out", str(what)) if (
+                return aggregator.on_model_committed(committed, self._next(choice), now)
+            case ("left out", str(choice)) if (
                 self.proposed is not None and aggregator.phase is AggregatorPhase.COMMITTING
             ):
-                return aggregator.switch_study(self._next(what), now)
+                return aggregator.switch_study(self._next(choice), now)
             case ("refused",):
                 return aggregator.on_proposal_rejected(now)
             case ("hand over",):
@@ -188,77 +188,77 @@ class Watched:
                 return aggregator.tick(self.now)
         return []
 
-    def _asked_for(self, new: str) -> Digest:
+    def _requested_digest(self, new: str) -> Digest:
         """Return the thread's result: a new model, except in a rollback or an evaluation round."""
-        is_tally = self.agenda is not None and self.agenda.kind == "judge"
-        return self.wanted or (self.head.digest if is_tally else _digest(new))
+        is_tally = self.plan is not None and self.plan.kind == "judge"
+        return self.restoring or (self.head.digest if is_tally else _digest(new))
 
-    def _make(self, accuracy: float) -> list[actions.AggregatorAction]:
-        judged = None if self.wanted else Metrics(accuracy, 1.0, 10)
-        made = AggregationResult(self._asked_for("m5"), judged)
-        self.stored.add(made.digest)
-        return self.aggregator.on_aggregated(self.term, self.round, made, self.now)
+    def _finish_aggregation(self, accuracy: float) -> list[actions.AggregatorAction]:
+        metrics = None if self.restoring else Metrics(accuracy, 1.0, 10)
+        result = AggregationResult(self._requested_digest("m5"), metrics)
+        self.stored.add(result.digest)
+        return self.aggregator.on_aggregated(self.term, self.round, result, self.now)
 
-    def _update(self, number: int, round_: int, base: Digest, refusal: str) -> list[actions.AggregatorAction]:
-        handle = len(self.opened)
-        self.opened[handle] = UpdateDecrypted(
-            handle, bytes([number]) * 16, bytes([number % 3]) * 32, round_, base, 100, refusal
+    def _update(self, number: int, round_: int, base: Digest, rejection: str) -> list[actions.AggregatorAction]:
+        handle = len(self.decrypted)
+        self.decrypted[handle] = UpdateDecrypted(
+            handle, bytes([number]) * 16, bytes([number % 3]) * 32, round_, base, 100, rejection
         )
-        return self.aggregator.on_collector_event(self.opened[handle], self.now)
+        return self.aggregator.on_collector_event(self.decrypted[handle], self.now)
 
     def _check(self, action: actions.AggregatorAction) -> None:
         match action:
-            case sealed.StartCollecting(term, now_open):
-                assert (term, now_open) == (self.term, self.agenda)
-                assert now_open.head is not None
-                self.counted, self.wanted = [], None
+            case sealed.StartCollecting(term, plan):
+                assert (term, plan) == (self.term, self.plan)
+                assert plan.head is not None
+                self.added, self.restoring = [], None
             case actions.RestoreModel(term, round_, digest):
-                assert self.agenda is not None
-                assert (term, round_) == (self.term, self.agenda.round)
-                assert digest == (self.agenda.initial.digest if self.agenda.head is None else OLD.digest)
-                self.counted, self.wanted = [], digest
+                assert self.plan is not None
+                assert (term, round_) == (self.term, self.plan.round)
+                assert digest == (self.plan.initial.digest if self.plan.head is None else OLD.digest)
+                self.added, self.restoring = [], digest
             case sealed.AddUpdate(handle):
-                update = self.opened[handle]
-                assert self.agenda is not None
-                assert (update.round, update.base, update.rejection) == (self.agenda.round, self.agenda.base, "")
-                assert update.update_id not in {other.update_id for other in self.counted}, "invariant 4"
-                assert update.token not in {other.token for other in self.counted}, "two updates of one member"
-                self.counted.append(update)
+                update = self.decrypted[handle]
+                assert self.plan is not None
+                assert (update.round, update.base, update.rejection) == (self.plan.round, self.plan.base, "")
+                assert update.update_id not in {other.update_id for other in self.added}, "invariant 4"
+                assert update.token not in {other.token for other in self.added}, "two updates of one member"
+                self.added.append(update)
             case sealed.SendReceipt(handle, accepted, reason):
                 assert handle not in self.answered
                 assert accepted == (reason == "")
                 self.answered.add(handle)
             case actions.Aggregate(term, round_):
                 assert (term, round_) == (self.term, self.round)
-                assert len(self.counted) >= MAJORITY
+                assert len(self.added) >= MAJORITY
             case actions.Propose(proposed):
                 self._check_proposal(proposed)
                 self.proposed = proposed
 
     def _check_proposal(self, proposed: GlobalModel) -> None:
-        assert self.agenda is not None
-        before = self.agenda.head
-        assert (proposed.term, proposed.round, proposed.study) == (self.term, self.round, self.agenda.study.name)
+        assert self.plan is not None
+        before = self.plan.head
+        assert (proposed.term, proposed.round, proposed.study) == (self.term, self.round, self.plan.study.name)
         assert proposed.base == (None if before is None else before.digest)
-        assert (proposed.updates, proposed.samples) == (len(self.counted), 100 * len(self.counted))
-        assert proposed.is_tally is (self.agenda.kind == "judge" and self.wanted is None)
+        assert (proposed.updates, proposed.samples) == (len(self.added), 100 * len(self.added))
+        assert proposed.is_tally is (self.plan.kind == "judge" and self.restoring is None)
         if proposed.is_tally:
             assert before is not None
             assert (proposed.version, proposed.digest) == (before.version, before.digest), "evaluation adds no model"
             return
         assert proposed.version == (0 if before is None else before.version + 1)
-        assert proposed.rolled_back_to == (None if before is None or self.wanted is None else OLD.version)
-        if self.wanted is not None:
-            assert proposed.digest == self.wanted
+        assert proposed.rolled_back_to == (None if before is None or self.restoring is None else OLD.version)
+        if self.restoring is not None:
+            assert proposed.digest == self.restoring
         holders = {
             peer
-            for peer, answer in self.told_stored
-            if (answer.term, answer.round, answer.digest) == (self.term, proposed.round, proposed.digest)
+            for peer, ack in self.stored_acks
+            if (ack.term, ack.round, ack.digest) == (self.term, proposed.round, proposed.digest)
         }
         assert len((holders & MEMBERS) | {"node0"}) >= MAJORITY, "invariant 3"
 
 
-WHOLE_ROUND: list[tuple[object, ...]] = [
+FULL_ROUND: list[tuple[object, ...]] = [
     *(("lead", 1, "same study", True), ("key", 1), ("live", {"node1"}), ("good update", 0), ("good update", 1)),
     *(("make", 0.6), ("stored", "node1", 1, 5, "m5"), ("committed", "same study"), ("later", 1.0)),
 ]
@@ -266,29 +266,29 @@ WHOLE_ROUND: list[tuple[object, ...]] = [
 
 @given(st.lists(events, max_size=60))
 def test_random_events_preserve_invariants(script: list[tuple[object, ...]]) -> None:
-    watched = Watched()
+    checker = InvariantChecker()
     for event in script:
-        watched.feed(event)
+        checker.feed(event)
 
 
-@given(st.lists(st.lists(events, max_size=2), min_size=2 * len(WHOLE_ROUND), max_size=2 * len(WHOLE_ROUND)))
+@given(st.lists(st.lists(events, max_size=2), min_size=2 * len(FULL_ROUND), max_size=2 * len(FULL_ROUND)))
 def test_random_events_interleaved_with_full_rounds_preserve_invariants(
     between: list[list[tuple[object, ...]]],
 ) -> None:
-    watched = Watched()
-    for step, others in zip(2 * WHOLE_ROUND, between, strict=True):
+    checker = InvariantChecker()
+    for step, others in zip(2 * FULL_ROUND, between, strict=True):
         for event in (step, *others):
-            watched.feed(event)
+            checker.feed(event)
 
 
 def test_checker_observes_complete_round() -> None:
     """Guards against the tests above passing vacuously."""
-    watched = Watched()
-    for event in WHOLE_ROUND[:-2]:
-        watched.feed(event)
-    assert watched.proposed is not None
-    assert len(watched.counted) == 2
-    for event in WHOLE_ROUND[-2:]:
-        watched.feed(event)
-    assert watched.aggregator.phase is AggregatorPhase.COLLECTING
-    assert (watched.round, watched.counted) == (6, [])
+    checker = InvariantChecker()
+    for event in FULL_ROUND[:-2]:
+        checker.feed(event)
+    assert checker.proposed is not None
+    assert len(checker.added) == 2
+    for event in FULL_ROUND[-2:]:
+        checker.feed(event)
+    assert checker.aggregator.phase is AggregatorPhase.COLLECTING
+    assert (checker.round, checker.added) == (6, [])

@@ -13,7 +13,7 @@ from appliance.rounds.lineage import Lineage
 from tests.unit.rounds.entries import model
 
 
-def _of(length: int) -> Lineage:
+def _lineage(length: int) -> Lineage:
     lineage = Lineage()
     assert all(lineage.apply(model(round_)) for round_ in range(length))
     return lineage
@@ -27,7 +27,7 @@ def test_empty_lineage_accepts_initial_model() -> None:
 
 
 def test_lineage_appends_consecutive_models() -> None:
-    assert list(_of(4).models) == [model(round_) for round_ in range(4)]
+    assert list(_lineage(4).models) == [model(round_) for round_ in range(4)]
 
 
 @pytest.mark.parametrize(
@@ -56,7 +56,7 @@ def test_lineage_appends_consecutive_models() -> None:
     ],
 )
 def test_entry_that_does_not_extend_lineage_is_ignored(wrong: GlobalModel) -> None:
-    lineage = _of(3)
+    lineage = _lineage(3)
     assert not lineage.apply(wrong)
     assert list(lineage.models) == [model(round_) for round_ in range(3)]
     assert lineage.apply(model(3))
@@ -87,7 +87,7 @@ def _rollback(version: int, to: int) -> GlobalModel:
 
 
 def test_rollback_is_new_entry_and_base_of_next_round() -> None:
-    lineage = _of(4)
+    lineage = _lineage(4)
     assert lineage.apply(_rollback(4, 1))
     assert lineage.next_version == 5
     assert not lineage.apply(model(5, base="m3")), "it is based on the previous head"
@@ -107,7 +107,7 @@ def test_rollback_is_new_entry_and_base_of_next_round() -> None:
 )
 def test_rollback_with_invalid_target_is_ignored(wrong: GlobalModel) -> None:
     """Every node checks this, so a leader can't roll back to a model that was never committed."""
-    lineage = _of(3)
+    lineage = _lineage(3)
     assert not lineage.apply(wrong)
     assert lineage.apply(_rollback(3, 1))
 
@@ -115,7 +115,7 @@ def test_rollback_with_invalid_target_is_ignored(wrong: GlobalModel) -> None:
 # --- evaluation -------------------------------------------------------------------------------------------------------
 
 
-def _judged(accuracy: float, auroc: float | None = None) -> Metrics:
+def _metrics(accuracy: float, auroc: float | None = None) -> Metrics:
     return Metrics(accuracy, 0.5, 100, auroc=auroc)
 
 
@@ -123,49 +123,52 @@ def test_model_is_evaluated_in_following_round() -> None:
     lineage = Lineage()
     assert (lineage.last_evaluated, lineage.best) == (None, None)
     for version, accuracy in enumerate([None, 0.1, 0.9, 0.7]):
-        judged = None if accuracy is None else _judged(accuracy)
-        assert lineage.apply(model(version, judged=judged))
-    assert lineage.last_evaluated == (lineage.get(2), _judged(0.7))
-    assert lineage.best == (lineage.get(1), _judged(0.9))
+        metrics = None if accuracy is None else _metrics(accuracy)
+        assert lineage.apply(model(version, judged=metrics))
+    assert lineage.last_evaluated == (lineage.get(2), _metrics(0.7))
+    assert lineage.best == (lineage.get(1), _metrics(0.9))
     # A round without evaluation statistics does not evaluate its base.
     assert lineage.apply(model(4))
-    assert lineage.last_evaluated == (lineage.get(2), _judged(0.7))
+    assert lineage.last_evaluated == (lineage.get(2), _metrics(0.7))
     assert Lineage(lineage.models).best == lineage.best
 
 
 def test_reevaluated_model_uses_latest_metrics() -> None:
     lineage = Lineage()
-    for entry in (model(0), model(1, judged=_judged(0.9)), model(2, judged=_judged(0.5))):
+    for entry in (model(0), model(1, judged=_metrics(0.9)), model(2, judged=_metrics(0.5))):
         assert lineage.apply(entry)
     assert lineage.apply(model(3, "m0", base="m2", rolled_back_to=0))
-    assert lineage.apply(model(4, base="m0", judged=_judged(0.3)))
-    assert lineage.best == (lineage.get(1), _judged(0.5))
+    assert lineage.apply(model(4, base="m0", judged=_metrics(0.3)))
+    assert lineage.best == (lineage.get(1), _metrics(0.5))
 
 
 def test_lineage_best_model_follows_monitored_metric() -> None:
-    entries = [model(0), model(1, judged=_judged(0.99, 0.5)), model(2, judged=_judged(0.9, 0.8))]
-    assert Lineage(entries, untrained_versions=0).best == (entries[0], _judged(0.99, 0.5))
-    assert Lineage(entries, MetricSpec("auroc", "higher"), untrained_versions=0).best == (entries[1], _judged(0.9, 0.8))
-    assert Lineage(entries).best == (entries[1], _judged(0.9, 0.8)), "the initial model is untrained"
+    entries = [model(0), model(1, judged=_metrics(0.99, 0.5)), model(2, judged=_metrics(0.9, 0.8))]
+    assert Lineage(entries, untrained_versions=0).best == (entries[0], _metrics(0.99, 0.5))
+    assert Lineage(entries, MetricSpec("auroc", "higher"), untrained_versions=0).best == (
+        entries[1],
+        _metrics(0.9, 0.8),
+    )
+    assert Lineage(entries).best == (entries[1], _metrics(0.9, 0.8)), "the initial model is untrained"
 
 
 # --- retention --------------------------------------------------------------------------------------------------------
 
 
-def _kept(lineage: Lineage, **rule: int) -> set[int]:
+def _retained_versions(lineage: Lineage, **policy: int) -> set[int]:
     """Return the versions whose model files are retained."""
-    found = lineage.retained_models(Models(**{"keep": 2, "hourly": 0, "daily": 0, **rule}))
-    return {each.version for each in lineage.models if each.digest in found}
+    retained = lineage.retained_models(Models(**{"keep": 2, "hourly": 0, "daily": 0, **policy}))
+    return {each.version for each in lineage.models if each.digest in retained}
 
 
 def test_retention_keeps_newest_and_best_models() -> None:
-    lineage = _of(9)
-    assert _kept(lineage) == {7, 8}
-    assert _kept(lineage, keep=100) == set(range(9))
-    assert lineage.apply(model(9, judged=_judged(0.9)))
-    assert lineage.apply(model(10, judged=_judged(0.5)))
-    assert _kept(lineage) == {8, 9, 10}
-    assert _kept(Lineage()) == set()
+    lineage = _lineage(9)
+    assert _retained_versions(lineage) == {7, 8}
+    assert _retained_versions(lineage, keep=100) == set(range(9))
+    assert lineage.apply(model(9, judged=_metrics(0.9)))
+    assert lineage.apply(model(10, judged=_metrics(0.5)))
+    assert _retained_versions(lineage) == {8, 9, 10}
+    assert _retained_versions(Lineage()) == set()
 
 
 def test_retention_keeps_hourly_and_daily_models() -> None:
@@ -173,16 +176,16 @@ def test_retention_keeps_hourly_and_daily_models() -> None:
     lineage = Lineage()
     for version in range(3 * 48):
         assert lineage.apply(model(version, committed_at=1800.0 * version))
-    assert _kept(lineage, hourly=3) == {142, 143, 141, 139}
-    assert _kept(lineage, daily=30) == {142, 143, 95, 47}
+    assert _retained_versions(lineage, hourly=3) == {142, 143, 141, 139}
+    assert _retained_versions(lineage, daily=30) == {142, 143, 95, 47}
 
 
 def test_wrong_timestamp_does_not_evict_other_models() -> None:
-    lineage = _of(1)
+    lineage = _lineage(1)
     for version in range(1, 5):
         assert lineage.apply(model(version, committed_at=86_400.0 * version))
     assert lineage.apply(model(5, committed_at=1e11))
-    assert _kept(lineage, daily=6) == set(range(6))
+    assert _retained_versions(lineage, daily=6) == set(range(6))
 
 
 # --- committed entries must be decodable by every node ----------------------------------------------------------------
@@ -214,17 +217,17 @@ def test_timestamp_is_clamped_to_decodable_range(now: float, expected: float) ->
 def test_cost_per_version_is_constant_in_long_lineage(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise a node with years of versions would need minutes before it could lead."""
     calls = 0
-    value_of = MetricSpec.get_value
+    get_value = MetricSpec.get_value
 
-    def counted(measure: MetricSpec, metrics: Metrics) -> float | None:
+    def counting_get_value(spec: MetricSpec, metrics: Metrics) -> float | None:
         nonlocal calls
         calls += 1
-        return value_of(measure, metrics)
+        return get_value(spec, metrics)
 
-    monkeypatch.setattr(MetricSpec, "get_value", counted)
+    monkeypatch.setattr(MetricSpec, "get_value", counting_get_value)
     lineage = Lineage()
     for version in range(2000):
-        assert lineage.apply(model(version, judged=_judged(version % 100 / 100)))
+        assert lineage.apply(model(version, judged=_metrics(version % 100 / 100)))
         assert lineage.tracker.since_best <= 2000
     assert calls < 20 * 2000
 
@@ -234,10 +237,10 @@ def test_trimming_old_versions_keeps_best_model_reproducible(monkeypatch: pytest
     monkeypatch.setattr("appliance.rounds.lineage.MAX_ENTRIES", 25)
     lineage = Lineage()
     for version in range(57):
-        assert lineage.apply(model(version, judged=_judged(0.9 if version == 3 else 0.5 + version / 1000)))
+        assert lineage.apply(model(version, judged=_metrics(0.9 if version == 3 else 0.5 + version / 1000)))
         assert len(lineage.models) < 25
-        again = Lineage(lineage.entries)
-        assert (again.best, again.tracker.since_best, again.last_evaluated) == (
+        restored = Lineage(lineage.entries)
+        assert (restored.best, restored.tracker.since_best, restored.last_evaluated) == (
             lineage.best,
             lineage.tracker.since_best,
             lineage.last_evaluated,

@@ -8,7 +8,7 @@ from appliance.protocol.messages import ModelProposal, ModelStoredAck, Participa
 from appliance.rounds.actions import Aggregate, AggregatorAction, BroadcastStatement, Propose
 from appliance.rounds.aggregator import Aggregator
 from appliance.rounds.aggregator_state import AggregationResult, AggregatorPhase
-from tests.unit.rounds.entries import agenda, model
+from tests.unit.rounds.entries import model, round_plan
 
 HEAD = model(4)
 PROPOSED = compute_digest(b"m5")
@@ -24,7 +24,7 @@ def collecting(members: int) -> Aggregator:
     aggregator = Aggregator(
         "node0", "c", nodes(*range(members)), {HEAD.digest}, key_rounds=100, collector_factory=create_collector
     )
-    aggregator.start(1, agenda(HEAD), NOW)
+    aggregator.start(1, round_plan(HEAD), NOW)
     aggregator.on_key_ready(1, bytes(32), bytes(256), NOW)
     aggregator.on_collector_event(sealed.TokenKeyCreated(bytes(256)), NOW, for_round=(1, 5))
     aggregator.on_live_peers_changed(nodes(*range(members)), NOW)
@@ -94,8 +94,10 @@ def test_node_added_mid_round_receives_proposal_and_counts_towards_majority() ->
     aggregator = collecting(3)
     replicating(aggregator, 3)
     aggregator.on_members_changed(nodes(0, 1, 2, 3), NOW)
-    said = [action for action in aggregator.tick(Monotonic(NOW + 60.0)) if isinstance(action, BroadcastStatement)]
-    assert [say.to for say in said if isinstance(say.statement, ModelProposal)] == [nodes(1, 2, 3)]
+    broadcasts = [action for action in aggregator.tick(Monotonic(NOW + 60.0)) if isinstance(action, BroadcastStatement)]
+    assert [broadcast.to for broadcast in broadcasts if isinstance(broadcast.statement, ModelProposal)] == [
+        nodes(1, 2, 3)
+    ]
     assert not store(aggregator, 1)
     assert store(aggregator, 3)
 

@@ -12,28 +12,28 @@ from appliance.rounds.timing import TransferTimeEstimate
 from tests.unit.rounds.entries import model
 
 NOW = Monotonic(0.0)
-KEPT = FinishedUpdate(bytes(16), "digits", 5, compute_digest(b"m4"))
+PENDING = FinishedUpdate(bytes(16), "digits", 5, compute_digest(b"m4"))
 
 
 @pytest.mark.parametrize(
     ("committed", "expected"),
     [
         (model(4, key_id=b"key"), []),
-        (model(5, key_id=b"key"), [DiscardUpdate(KEPT.update_id, b"key")]),
-        (model(6, key_id=b"key"), [DiscardUpdate(KEPT.update_id, b"")]),
+        (model(5, key_id=b"key"), [DiscardUpdate(PENDING.update_id, b"key")]),
+        (model(6, key_id=b"key"), [DiscardUpdate(PENDING.update_id, b"")]),
         # A rollback also ends the round, without aggregating any update.
-        (model(5, rolled_back_to=3), [DiscardUpdate(KEPT.update_id, b"")]),
+        (model(5, rolled_back_to=3), [DiscardUpdate(PENDING.update_id, b"")]),
     ],
 )
 def test_commit_discards_pending_update_with_key_id_of_its_round(
     committed: GlobalModel, expected: list[DiscardUpdate]
 ) -> None:
-    participant = Participant(KEPT, frozenset(), NOW, submitters=create_submitters(TransferTimeEstimate()))
+    participant = Participant(PENDING, frozenset(), NOW, submitters=create_submitters(TransferTimeEstimate()))
     assert participant.on_model_committed(committed, NOW) == expected
 
 
 def test_update_finished_after_commit_is_discarded_without_key_id() -> None:
     participant = Participant(None, frozenset(), NOW, submitters=create_submitters(TransferTimeEstimate()))
     participant.on_model_committed(model(5), NOW)
-    assert participant.on_trained(KEPT, NOW) == [DiscardUpdate(KEPT.update_id, b"")]
+    assert participant.on_trained(PENDING, NOW) == [DiscardUpdate(PENDING.update_id, b"")]
     assert participant.pending_update is None

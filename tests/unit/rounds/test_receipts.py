@@ -17,7 +17,7 @@ def test_control_characters_in_rejection_reason_are_replaced() -> None:
         now,
         submitters=create_submitters(TransferTimeEstimate()),
     )
-    came = ReceiptReceived(bytes(16), bytes(32), accepted=False, reason="bad\x1b[2J\nnode1 leads\u202e, é")
-    [note] = participant.on_submitter_event(came, now)
-    assert isinstance(note, LogMessage)
-    assert ": bad?[2J?node1 leads?, é; " in note.text
+    receipt = ReceiptReceived(bytes(16), bytes(32), accepted=False, reason="bad\x1b[2J\nnode1 leads\u202e, é")
+    [message] = participant.on_submitter_event(receipt, now)
+    assert isinstance(message, LogMessage)
+    assert ": bad?[2J?node1 leads?, é; " in message.text

@@ -13,49 +13,51 @@ from appliance.rounds.participant import Participant
 from appliance.rounds.timing import TransferTimeEstimate
 
 BASE = compute_digest(b"m4")
-KEPT = FinishedUpdate(bytes(16), "digits", 5, BASE)
+PENDING = FinishedUpdate(bytes(16), "digits", 5, BASE)
 KEY, KEY_ID = bytes(256), bytes(32)
 NOW = Monotonic(0.0)
 
 
-def new_participant(kept: FinishedUpdate | None, stored: frozenset[Digest], transfer_s: float) -> Participant:
+def new_participant(pending: FinishedUpdate | None, stored: frozenset[Digest], transfer_s: float) -> Participant:
     transfer = TransferTimeEstimate(int(transfer_s * 2**23))
-    participant = Participant(kept, stored, NOW, transfer=transfer, submitters=create_submitters(transfer))
+    participant = Participant(pending, stored, NOW, transfer=transfer, submitters=create_submitters(transfer))
     participant.set_study(Study("digits"))
     return participant
 
 
-def hear(
+def announce_round(
     participant: Participant, now: Monotonic = NOW, leader: str = "node0", term: int = 1
 ) -> list[ParticipantAction]:
     """Deliver a leader's key announcement and round announcement."""
     participant.on_key_announcement(LeaderKeyAnnouncement("c", leader, term, KEY_ID, KEY), now)
-    opening = RoundAnnouncement(
+    announcement = RoundAnnouncement(
         "c", leader, term, 5, 4, BASE, "digits", KEY_ID, 0, 5, 3, 600.0, SealingParameters(KEY, True, "float32")
     )
-    return participant.on_round_announcement(opening, now)
+    return participant.on_round_announcement(announcement, now)
 
 
-def opened(
-    kept: FinishedUpdate | None, stored: frozenset[Digest], transfer_s: float
+def run_participant(
+    pending: FinishedUpdate | None, stored: frozenset[Digest], transfer_s: float
 ) -> list[tuple[int, ParticipantAction]]:
     """Return a participant's actions in the 200 s after a round announcement, ticking once a second."""
-    participant = new_participant(kept, stored, transfer_s)
-    did = [
+    participant = new_participant(pending, stored, transfer_s)
+    initial_actions = [
         (0, action)
         for action in [
-            *hear(participant, NOW, "node0", 1),
+            *announce_round(participant, NOW, "node0", 1),
             *participant.on_submitter_event(sealed.TokenReceived(KEY), NOW),
         ]
     ]
-    return did + [(second, one) for second in range(1, 201) for one in participant.tick(Monotonic(float(second)))]
+    return initial_actions + [
+        (second, one) for second in range(1, 201) for one in participant.tick(Monotonic(float(second)))
+    ]
 
 
 @pytest.mark.parametrize("transfer_s", [0.0, 60.0])
 def test_update_retry_waits_for_transfer_time(transfer_s: float) -> None:
     sent = [
         second
-        for second, action in opened(KEPT, frozenset({BASE}), transfer_s)
+        for second, action in run_participant(PENDING, frozenset({BASE}), transfer_s)
         if isinstance(action, sealed.SendUpdate)
     ]
     assert sent[:2] == [0, 2 + transfer_s + REPLY_TIMEOUT_S]
@@ -63,20 +65,22 @@ def test_update_retry_waits_for_transfer_time(transfer_s: float) -> None:
 
 @pytest.mark.parametrize("transfer_s", [0.0, 60.0])
 def test_model_fetch_retry_waits_for_transfer_time(transfer_s: float) -> None:
-    asked = [second for second, action in opened(None, frozenset(), transfer_s) if isinstance(action, FetchModel)]
-    assert asked[:2] == [0, transfer_s + REPLY_TIMEOUT_S]
+    requested = [
+        second for second, action in run_participant(None, frozenset(), transfer_s) if isinstance(action, FetchModel)
+    ]
+    assert requested[:2] == [0, transfer_s + REPLY_TIMEOUT_S]
 
 
 def test_missing_model_is_requested_from_new_leader_immediately() -> None:
     participant = new_participant(None, frozenset(), 60.0)
     for leader, term, at in (("node0", 1, NOW), ("node1", 2, Monotonic(1.0))):
         participant.on_leader_changed(at)
-        assert FetchModel(BASE) in hear(participant, at, leader, term)
+        assert FetchModel(BASE) in announce_round(participant, at, leader, term)
 
 
 def test_wait_for_receipt_does_not_depend_on_model_size() -> None:
-    participant = new_participant(KEPT, frozenset({BASE}), 60.0)
-    hear(participant, NOW, "node0", 1)
+    participant = new_participant(PENDING, frozenset({BASE}), 60.0)
+    announce_round(participant, NOW, "node0", 1)
     participant.on_submitter_event(sealed.TokenReceived(KEY), NOW)
     proposed = ModelProposal("c", "node0", 1, 5, 5, compute_digest(b"m5"))
     assert FetchModel(proposed.digest) not in participant.on_proposal(proposed, NOW, with_body=True)

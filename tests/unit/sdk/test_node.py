@@ -54,15 +54,15 @@ def fake() -> FakeNode:
     return node
 
 
-async def _do(file: Path, fake: FakeNode, deed: Callable[[Node], T]) -> T:
+async def _with_node(file: Path, fake: FakeNode, action: Callable[[Node], T]) -> T:
     async with served(fake, file.parent / "state"):
-        return await asyncio.to_thread(lambda: deed(Node(file)))
+        return await asyncio.to_thread(lambda: action(Node(file)))
 
 
-def _stands(fake: FakeNode, **changes: Any) -> None:
+def _update_view(fake: FakeNode, **changes: Any) -> None:
     """Change fields in the view of the study ``loans``."""
-    [found] = fake.details
-    fake.details = [msgspec.structs.replace(found, view=msgspec.structs.replace(found.view, **changes))]
+    [current] = fake.details
+    fake.details = [msgspec.structs.replace(current, view=msgspec.structs.replace(current.view, **changes))]
 
 
 # --- starting, approving and controlling studies ----------------------------------------------------------------------
@@ -72,13 +72,13 @@ async def test_start_accepts_file_or_dict(file: Path, fake: FakeNode, tmp_path: 
     (tmp_path / "first.safetensors").write_bytes(MODEL)
     study = msgspec.structs.replace(LOANS, name="loans2", initial="first.safetensors")
     (tmp_path / "loans2.toml").write_text(render_study(study))
-    assert await _do(file, fake, lambda node: node.start(tmp_path / "loans2.toml")) == "loans2"
+    assert await _with_node(file, fake, lambda node: node.start(tmp_path / "loans2.toml")) == "loans2"
     assert fake.started == [(study, compute_digest(MODEL))]
     Approvals(file.parent, "ask").require(study)
 
     # A hyperparameter sweep typically passes NumPy scalars.
     content = {"name": "slow", "training": {"learning_rate": np.float64(0.25), "epochs": np.int64(2)}}
-    assert await _do(file, fake, lambda node: node.start(content)) == "slow"
+    assert await _with_node(file, fake, lambda node: node.start(content)) == "slow"
     slow = Study("slow", training=Training(learning_rate=0.25, epochs=2))
     assert fake.started[1:] == [(slow, None)]
     Approvals(file.parent, "ask").require(slow)
@@ -88,7 +88,7 @@ async def test_start_accepts_settings_of_existing_study(file: Path, fake: FakeNo
     def start(node: Node) -> None:
         node.start({**node.settings("loans"), "name": "again"})
 
-    await _do(file, fake, start)
+    await _with_node(file, fake, start)
     assert fake.started == [(msgspec.structs.replace(LOANS, name="again"), None)]
 
 
@@ -106,10 +106,10 @@ async def test_start_accepts_settings_of_existing_study(file: Path, fake: FakeNo
 async def test_start_rejects_invalid_study_with_one_line_error(
     file: Path, fake: FakeNode, content: dict[str, Any], message: str
 ) -> None:
-    with pytest.raises(OperatorError) as refused:
-        await _do(file, fake, lambda node: node.start(content))
-    assert message in str(refused.value)
-    assert "\n" not in str(refused.value)
+    with pytest.raises(OperatorError) as raised:
+        await _with_node(file, fake, lambda node: node.start(content))
+    assert message in str(raised.value)
+    assert "\n" not in str(raised.value)
     assert fake.started == []
 
 
@@ -125,9 +125,9 @@ async def test_approve_refuse_pause_resume_and_stop_send_requests(file: Path, fa
         node.resume("loans")
         node.stop("loans")
 
-    await _do(file, fake, decide)
+    await _with_node(file, fake, decide)
     decided = [SetApproval("loans", LOANS.digest, approves=approves) for approves in (True, False)]
-    assert fake.asked == [
+    assert fake.requests == [
         *decided,
         SetStudyState("loans", "pause"),
         SetStudyState("loans", "resume"),
@@ -144,7 +144,7 @@ async def test_models_and_studies_return_flat_rows_of_plain_values(file: Path, f
     metrics = Metrics(0.0, 0.25, 80, own={"version": 7.0})
     absent = {"node1": "its disk is full", "node2": "it is down"}
     fake.entries[0] = entry(0, study="loans", metrics=metrics, absent=absent, committed_at=1.8e9)
-    models = await _do(file, fake, lambda node: node.models("loans"))
+    models = await _with_node(file, fake, lambda node: node.models("loans"))
     first, second = models
     assert (first["version"], first["loss"], first["held_out"], first["own.version"]) == (0, 0.25, 80, 7.0)
     assert first["accuracy"] is None, "accuracy is undefined without classes"
@@ -152,10 +152,10 @@ async def test_models_and_studies_return_flat_rows_of_plain_values(file: Path, f
     assert first["committed_at"] == datetime(2027, 1, 15, 8, tzinfo=UTC)
     assert (second["loss"], second["held_out"]) == (None, None)
 
-    studies = await _do(file, fake, lambda node: node.studies())
+    studies = await _with_node(file, fake, lambda node: node.studies())
     assert (studies[0]["newest"], studies[0]["best"], studies[0]["auroc"]) == (12, None, None)
-    _stands(fake, best=EvaluationView(11, Metrics(0.9, 0.3, 800, auroc=0.95)))
-    [study] = await _do(file, fake, lambda node: node.studies())
+    _update_view(fake, best=EvaluationView(11, Metrics(0.9, 0.3, 800, auroc=0.95)))
+    [study] = await _with_node(file, fake, lambda node: node.studies())
     assert (study["study"], study["best"], study["auroc"], study["held_out"]) == ("loans", 11, 0.95, 800)
     assert study["text"] == f"{fake.details[0].view.text}; not approved by node2"
     for row in (*models, study):
@@ -171,18 +171,18 @@ async def test_watch_yields_each_model_once_until_study_ends(
     """The fake node advances one step between two polls."""
 
     def wait() -> None:
-        _stands(fake, state="waiting", text="is queued")
+        _update_view(fake, state="waiting", text="is queued")
 
-    def go_on() -> None:
-        _stands(fake, state="training", text="is training: round 14")
+    def resume() -> None:
+        _update_view(fake, state="training", text="is training: round 14")
         fake.entries[1:] = [entry(1, 0.6, study="loans"), entry(2, study="loans"), entry(3, study="loans")]
 
     def end() -> None:
-        _stands(fake, state="finished", text="finished: it has trained 3 rounds")
+        _update_view(fake, state="finished", text="finished: it has trained 3 rounds")
 
-    steps = [wait, wait, go_on, end]
+    steps = [wait, wait, resume, end]
     monkeypatch.setattr("appliance.sdk.node.time", SimpleNamespace(sleep=lambda _: steps.pop(0)()))
-    seen = await _do(file, fake, lambda node: [(row["version"], row["accuracy"]) for row in node.watch("loans")])
+    seen = await _with_node(file, fake, lambda node: [(row["version"], row["accuracy"]) for row in node.watch("loans")])
     assert seen == [(0, 0.5), (1, 0.6), (2, None), (3, None)]
     assert [record.getMessage() for record in caplog.records if record.name == LOGGER] == ["loans is queued"]
     assert steps == []
@@ -190,9 +190,9 @@ async def test_watch_yields_each_model_once_until_study_ends(
 
 async def test_watch_skips_initial_model_that_is_never_evaluated(file: Path, fake: FakeNode) -> None:
     """With ``exchange = "sum"``, the first round only collects sample counts."""
-    _stands(fake, state="finished")
+    _update_view(fake, state="finished")
     fake.entries[:] = [entry(0, study="loans"), entry(1, 0.6, study="loans"), entry(2, study="loans")]
-    assert await _do(file, fake, lambda node: [row["version"] for row in node.watch("loans")]) == [1, 2]
+    assert await _with_node(file, fake, lambda node: [row["version"] for row in node.watch("loans")]) == [1, 2]
 
 
 async def test_watch_survives_node_restart(
@@ -205,40 +205,40 @@ async def test_watch_survives_node_restart(
 
     def begin() -> None:
         away.rename(state)
-        _stands(fake, state="finished")
+        _update_view(fake, state="finished")
 
     steps = [stop, lambda: None, begin]
     monkeypatch.setattr("appliance.sdk.node.time", SimpleNamespace(sleep=lambda _: steps.pop(0)()))
-    assert await _do(file, fake, lambda node: [row["version"] for row in node.watch("loans")]) == [0, 1]
-    said = [record for record in caplog.records if record.name == LOGGER]
-    assert [(record.levelno, "not respond" in record.getMessage()) for record in said] == [(logging.WARNING, True)]
+    assert await _with_node(file, fake, lambda node: [row["version"] for row in node.watch("loans")]) == [0, 1]
+    records = [record for record in caplog.records if record.name == LOGGER]
+    assert [(record.levelno, "not respond" in record.getMessage()) for record in records] == [(logging.WARNING, True)]
 
 
 # --- weights ----------------------------------------------------------------------------------------------------------
 
 
 async def test_weights_returns_best_or_given_version_and_verifies_digest(file: Path, fake: FakeNode) -> None:
-    _stands(fake, best=EvaluationView(1, Metrics(0.9, 0.3, 800)))
+    _update_view(fake, best=EvaluationView(1, Metrics(0.9, 0.3, 800)))
     for version in (None, 1):
-        found = await _do(file, fake, lambda node, version=version: node.weights("loans", version))  # type: ignore[misc]
-        assert {name: np.asarray(tensor).tolist() for name, tensor in found.items()} == {
+        weights = await _with_node(file, fake, lambda node, version=version: node.weights("loans", version))  # type: ignore[misc]
+        assert {name: np.asarray(tensor).tolist() for name, tensor in weights.items()} == {
             name: tensor.tolist() for name, tensor in WEIGHTS.items()
         }
     fake.bytes[compute_digest(MODEL)] = MODEL[:-1] + b"x"
     with pytest.raises(OperatorError, match=r"does not match version 1"):
-        await _do(file, fake, lambda node: node.weights("loans"))
+        await _with_node(file, fake, lambda node: node.weights("loans"))
 
 
 async def test_weights_fails_for_study_without_model(file: Path, fake: FakeNode) -> None:
-    _stands(fake, model=None, best=None, text="is waiting for approvals: it has 1 of 2")
+    _update_view(fake, model=None, best=None, text="is waiting for approvals: it has 1 of 2")
     with pytest.raises(OperatorError, match=r"loans has no model yet: it is waiting for approvals"):
-        await _do(file, fake, lambda node: node.weights("loans"))
+        await _with_node(file, fake, lambda node: node.weights("loans"))
 
 
 # --- errors -----------------------------------------------------------------------------------------------------------
 
 
-def _uses(node: Node) -> list[Callable[[], object]]:
+def _calls(node: Node) -> list[Callable[[], object]]:
     return [
         lambda: node.models("cats"),
         lambda: node.settings("cats"),
@@ -252,18 +252,18 @@ def _uses(node: Node) -> list[Callable[[], object]]:
 
 async def test_unknown_study_raises_operator_error(file: Path, fake: FakeNode) -> None:
     def use(node: Node) -> None:
-        for each in _uses(node):
+        for call in _calls(node):
             with pytest.raises(OperatorError, match=r"^there is no study cats"):
-                each()
+                call()
 
-    await _do(file, fake, use)
+    await _with_node(file, fake, use)
 
 
 def test_stopped_node_and_missing_config_raise_errors(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("P2PFL_CONFIG", str(file))
-    for each in _uses(Node()):
+    for call in _calls(Node()):
         with pytest.raises(NodeGoneError, match=r"does not respond .* running"):
-            each()
+            call()
     monkeypatch.setenv("P2PFL_CONFIG", str(file.parent / "none.toml"))
     with pytest.raises(OperatorError, match=r"none\.toml: can't be read .* --config or P2PFL_CONFIG"):
         Node()

@@ -18,7 +18,7 @@ from appliance.site.work_queue import WorkQueue
 from appliance.storage.evaluations import EvaluationStore
 from appliance.storage.models import ModelStore, UpdateStore
 
-MOST_BYTES = 4_000_000
+MAX_BYTES = 4_000_000
 
 
 class Node:
@@ -28,17 +28,17 @@ class Node:
         self.socket = state / SOCKET
         self.models = ModelStore(state / "models")
         self.updates = UpdateStore(state / "update")
-        self.judgements = EvaluationStore(state / "judgements")
+        self.evaluations = EvaluationStore(state / "judgements")
         self._state = state
         self._clock = clock
         self._loop = asyncio.new_event_loop()
         self._stop = asyncio.Event()
-        self._up: Future[WorkQueue] = Future()
+        self._ready: Future[WorkQueue] = Future()
         self._thread = threading.Thread(target=self._loop.run_until_complete, args=(self._serve(),))
 
     def __enter__(self) -> Self:
         self._thread.start()
-        self.desk = self._up.result(10)
+        self.queue = self._ready.result(10)
         return self
 
     def __exit__(
@@ -51,34 +51,34 @@ class Node:
 
     async def _serve(self) -> None:
         site = serve_site_api(
-            self.models, self.updates, self.judgements, state=self._state, max_bytes=MOST_BYTES, clock=self._clock
+            self.models, self.updates, self.evaluations, state=self._state, max_bytes=MAX_BYTES, clock=self._clock
         )
-        async with site as desk:
-            self._up.set_result(desk)
+        async with site as queue:
+            self._ready.set_result(queue)
             await self._stop.wait()
 
     def assign(self, order: WorkOrder) -> Assignment:
         """Enqueue a work order."""
         assignment = Assignment(order)
-        self._loop.call_soon_threadsafe(self.desk._enqueue, assignment)
+        self._loop.call_soon_threadsafe(self.queue._enqueue, assignment)
         return assignment
 
-    def finished(self, assignment: Assignment, within_s: float = 60.0) -> WorkResult | None:
+    def wait_for_result(self, assignment: Assignment, within_s: float = 60.0) -> WorkResult | None:
         """Block until the trainer submits its result, or the timeout expires."""
         return assignment._result.result(within_s)
 
-    def end(self, assignment: Assignment, how: Ending) -> None:
+    def cancel(self, assignment: Assignment, ending: Ending) -> None:
         """Cancel an assignment."""
-        self._loop.call_soon_threadsafe(assignment.cancel, how)
+        self._loop.call_soon_threadsafe(assignment.cancel, ending)
 
-    def spare(self, **changes: object) -> None:
+    def set_idle_policy(self, **changes: object) -> None:
         """Set the policy for local-only training; by default the node is idle and allows it."""
-        self.desk.idle_policy = msgspec.structs.replace(IdlePolicy(may_train=True, is_idle=True), **changes)
+        self.queue.idle_policy = msgspec.structs.replace(IdlePolicy(may_train=True, is_idle=True), **changes)
 
-    def standing(self) -> TrainerStatus:
+    def trainer_status(self) -> TrainerStatus:
         """Return the trainer's status as the node sees it."""
 
-        async def ask() -> TrainerStatus:
-            return self.desk.status()
+        async def read_status() -> TrainerStatus:
+            return self.queue.status()
 
-        return asyncio.run_coroutine_threadsafe(ask(), self._loop).result(10)
+        return asyncio.run_coroutine_threadsafe(read_status(), self._loop).result(10)

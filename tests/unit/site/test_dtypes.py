@@ -16,11 +16,11 @@ from appliance.site.client import _encode_weights
 from appliance.site.dtypes import to_float32
 
 
-def sent(value: Any) -> NDArray[np.float32]:
+def round_trip(value: Any) -> NDArray[np.float32]:
     """Return a tensor as the node decodes it."""
-    found: NDArray[np.float32] = safetensors.numpy.load(_encode_weights({"w": value}))["w"]
-    assert found.dtype == np.float32
-    return found
+    decoded: NDArray[np.float32] = safetensors.numpy.load(_encode_weights({"w": value}))["w"]
+    assert decoded.dtype == np.float32
+    return decoded
 
 
 @st.composite
@@ -49,19 +49,19 @@ def views(draw: st.DrawFn) -> NDArray[Any]:
 def test_array_round_trips_or_is_rejected(array: NDArray[Any]) -> None:
     values = [np.float32(0) if value == 0 else value for value in array.reshape(-1).tolist()]
     with np.errstate(all="ignore"):
-        wanted = [np.float32(value) for value in values]
-    is_whole = array.dtype.kind in "iu"
+        expected = [np.float32(value) for value in values]
+    is_integer = array.dtype.kind in "iu"
     fits = (
-        int(got) == value if is_whole else np.isfinite(got) or not np.isfinite(value)
-        for got, value in zip(wanted, values, strict=True)
+        int(got) == value if is_integer else np.isfinite(got) or not np.isfinite(value)
+        for got, value in zip(expected, values, strict=True)
     )
     if all(fits):
-        found = sent(array)
-        assert found.shape == array.shape
-        np.testing.assert_array_equal(found.reshape(-1), wanted)
+        decoded = round_trip(array)
+        assert decoded.shape == array.shape
+        np.testing.assert_array_equal(decoded.reshape(-1), expected)
     else:
         with pytest.raises(OperatorError, match=r"the tensor w .*, which float32 can't"):
-            sent(array)
+            round_trip(array)
 
 
 @pytest.mark.parametrize(
@@ -103,10 +103,10 @@ def test_unrepresentable_tensor_is_rejected_by_name(value: Any, message: str) ->
     ],
 )
 def test_torch_tensor_round_trips(value: torch.Tensor) -> None:
-    np.testing.assert_array_equal(sent(value), np.array(value.tolist(), np.float32).reshape(value.shape))
+    np.testing.assert_array_equal(round_trip(value), np.array(value.tolist(), np.float32).reshape(value.shape))
 
 
 def test_tied_weights_are_encoded_under_both_names() -> None:
     tied = torch.nn.Parameter(torch.arange(4.0))
-    found = safetensors.numpy.load(_encode_weights({"first": tied, "second": tied}))
-    np.testing.assert_array_equal(found["first"], found["second"])
+    decoded = safetensors.numpy.load(_encode_weights({"first": tied, "second": tied}))
+    np.testing.assert_array_equal(decoded["first"], decoded["second"])

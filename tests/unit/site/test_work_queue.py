@@ -9,12 +9,12 @@ from appliance.storage.evaluations import EvaluationStore
 
 
 async def test_close_releases_pending_polls(tmp_path: Path) -> None:
-    desk = WorkQueue(lambda: Monotonic(0.0), EvaluationStore(tmp_path / "judgements"))
+    queue = WorkQueue(lambda: Monotonic(0.0), EvaluationStore(tmp_path / "judgements"))
 
     async def close() -> None:
-        assert desk._pending_polls == 1
-        desk.close()
+        assert queue._pending_polls == 1
+        queue.close()
 
     async with asyncio.timeout(1.0):
-        order, _ = await asyncio.gather(desk.next_order(None, 60.0), close())
+        order, _ = await asyncio.gather(queue.next_order(None, 60.0), close())
     assert order is None

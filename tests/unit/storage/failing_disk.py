@@ -26,7 +26,7 @@ class FailingDisk:
     """
 
     def __init__(self, home: Path) -> None:
-        self.folder = home / "disk"
+        self.mount_point = home / "disk"
         self._home = home
         self._filler = home / "back" / "filler"
         self._image = home / "back" / "image"
@@ -35,8 +35,8 @@ class FailingDisk:
     def failing(self) -> Iterator[None]:
         """Make every write to a previously free block fail."""
         # A file system that fails to write its metadata turns read-only, so flush the metadata first.
-        subprocess.run(["sync", "--file-system", str(self.folder)], check=True)
-        subprocess.run(["fstrim", str(self.folder)], check=True)
+        subprocess.run(["sync", "--file-system", str(self.mount_point)], check=True)
+        subprocess.run(["fstrim", str(self.mount_point)], check=True)
         with self._filler.open("wb", buffering=0) as file:
             try:
                 while file.write(bytes(_PAGE)):
@@ -51,12 +51,12 @@ class FailingDisk:
     @contextmanager
     def after_power_loss(self) -> Iterator[Path]:
         """Yield a mounted copy of the disk as after a reboot, without the contents of the page cache."""
-        image, folder = self._home / "image", self._home / "later"
+        image, mount_point = self._home / "image", self._home / "later"
         shutil.copy(self._image, image)
-        with _mounted(folder, "-o", "loop", image):
-            yield folder
+        with _mounted(mount_point, "-o", "loop", image):
+            yield mount_point
 
-    def make(self) -> None:
+    def format(self) -> None:
         """Format the image and allocate all of it, so that metadata blocks are backed."""
         self._image.touch()
         os.truncate(self._image, _IMAGE_MB << 20)
@@ -74,24 +74,24 @@ def failing_disk(home: Path) -> Iterator[FailingDisk]:
     disk = FailingDisk(home)
     try:
         with _mounted(home / "back", "-t", "tmpfs", "-o", f"size={_SPACE_MB}m", "tmpfs"):
-            disk.make()
-            with _mounted(disk.folder, "-o", "loop", disk._image):
+            disk.format()
+            with _mounted(disk.mount_point, "-o", "loop", disk._image):
                 yield disk
-    except _NoMountError as error:
+    except _MountError as error:
         pytest.skip(f"can't mount a {error}")
 
 
-class _NoMountError(Exception):
+class _MountError(Exception):
     pass
 
 
 @contextmanager
-def _mounted(folder: Path, *what: str | Path) -> Iterator[None]:
-    folder.mkdir()
-    if subprocess.run(["mount", *map(str, what), str(folder)], check=False, capture_output=True).returncode:
-        raise _NoMountError("tmpfs" if "tmpfs" in what else "loop device")
+def _mounted(mount_point: Path, *args: str | Path) -> Iterator[None]:
+    mount_point.mkdir()
+    if subprocess.run(["mount", *map(str, args), str(mount_point)], check=False, capture_output=True).returncode:
+        raise _MountError("tmpfs" if "tmpfs" in args else "loop device")
     try:
         yield
     finally:
-        subprocess.run(["umount", "--lazy", str(folder)], check=True)
-        folder.rmdir()
+        subprocess.run(["umount", "--lazy", str(mount_point)], check=True)
+        mount_point.rmdir()

@@ -29,49 +29,49 @@ def disk(tmp_path: Path) -> Iterator[FailingDisk]:
         yield disk
 
 
-def _log(folder: Path) -> tuple[HardState, list[Entry], Snapshot | None]:
-    with ConsensusLog(folder) as log:
+def _read_log(directory: Path) -> tuple[HardState, list[Entry], Snapshot | None]:
+    with ConsensusLog(directory) as log:
         return log.hard_state, list(log.recovered.entries), log.recovered.snapshot
 
 
 def test_log_reopened_after_write_failure_is_durable(disk: FailingDisk) -> None:
     """The entries whose write failed are still in the page cache, and a restarted node acknowledges them."""
-    folder = disk.folder / "consensus"
-    with ConsensusLog(folder) as log:
+    directory = disk.mount_point / "consensus"
+    with ConsensusLog(directory) as log:
         log.save(HardState(1, "node0"), None, None, [Entry(1, 1, "data", b"small")])
         with disk.failing(), pytest.raises(StateError, match=r"can't write .*log: "):
             log.save(None, None, None, [Entry(index, 1, "data", LARGE[:1024]) for index in range(2, 102)])
-    state, entries, _ = _log(folder)
+    state, entries, _ = _read_log(directory)
     assert len(entries) == 101
-    with disk.after_power_loss() as later:
-        assert _log(later / "consensus") == (state, entries, None)
+    with disk.after_power_loss() as rebooted:
+        assert _read_log(rebooted / "consensus") == (state, entries, None)
 
 
-def _save_vote(folder: Path) -> None:
-    with ConsensusLog(folder) as log:
+def _save_vote(directory: Path) -> None:
+    with ConsensusLog(directory) as log:
         log.save(HardState(3, "node1"), None, None, [])
 
 
-def _save_snapshot(folder: Path) -> None:
+def _save_snapshot(directory: Path) -> None:
     snapshot = Snapshot(4, 2, membership.make_membership("ab"), {"a": 1}, "a", {}, LARGE)
-    with ConsensusLog(folder) as log:
+    with ConsensusLog(directory) as log:
         log.save(HardState(2, None, commit=4), Compaction(snapshot, snapshot.point, ()), None, [])
 
 
-def _keep_update(folder: Path) -> None:
-    store = UpdateStore(folder)
-    with store.weights.open_incoming() as arriving:
-        arriving.write(LARGE)
-        store.save(PendingUpdate(bytes(16), "digits", 7, compute_digest(b"base"), 12_000, b""), arriving.commit())
+def _save_update(directory: Path) -> None:
+    store = UpdateStore(directory)
+    with store.weights.open_incoming() as incoming:
+        incoming.write(LARGE)
+        store.save(PendingUpdate(bytes(16), "digits", 7, compute_digest(b"base"), 12_000, b""), incoming.commit())
 
 
 @pytest.mark.parametrize(
     ("write", "read"),
     [
-        (_save_vote, lambda folder: _log(folder)[0].voted_for),
-        (_save_snapshot, lambda folder: _log(folder)[2]),
+        (_save_vote, lambda folder: _read_log(folder)[0].voted_for),
+        (_save_snapshot, lambda folder: _read_log(folder)[2]),
         (lambda folder: ModelStore(folder).put(LARGE), lambda folder: ModelStore(folder).get(compute_digest(LARGE))),
-        (_keep_update, lambda folder: UpdateStore(folder).get()),
+        (_save_update, lambda folder: UpdateStore(folder).get()),
         (
             lambda folder: ResidualStore(folder).put_next(Residual(bytes(16), "digits", bytes(32), memoryview(LARGE))),
             lambda folder: ResidualStore(folder)._next.read_bytes(),
@@ -90,12 +90,12 @@ def _keep_update(folder: Path) -> None:
 def test_write_retried_after_failure_is_durable(
     disk: FailingDisk, write: Callable[[Path], object], read: Callable[[Path], object]
 ) -> None:
-    folder = disk.folder / "some"
-    folder.mkdir()
+    directory = disk.mount_point / "some"
+    directory.mkdir()
     with disk.failing(), pytest.raises(OperatorError):
-        write(folder)
-    write(folder)
-    found = read(folder)
-    assert found
-    with disk.after_power_loss() as later:
-        assert read(later / "some") == found
+        write(directory)
+    write(directory)
+    stored = read(directory)
+    assert stored
+    with disk.after_power_loss() as rebooted:
+        assert read(rebooted / "some") == stored

@@ -17,8 +17,8 @@ def test_file_written_by_root_gets_owner_of_directory(tmp_path: Path) -> None:
     """Otherwise the service could not read a key that the operator has renewed as root."""
     os.chown(tmp_path, 65534, 65533)
     write_atomically(tmp_path / "node.key", b"secret")
-    found = (tmp_path / "node.key").stat()
-    assert (found.st_uid, found.st_gid, stat.S_IMODE(found.st_mode)) == (65534, 65533, 0o600)
+    info = (tmp_path / "node.key").stat()
+    assert (info.st_uid, info.st_gid, stat.S_IMODE(info.st_mode)) == (65534, 65533, 0o600)
 
 
 def test_write_replaces_file_with_requested_mode(tmp_path: Path) -> None:
@@ -76,7 +76,7 @@ def test_remove_rejects_directory(tmp_path: Path) -> None:
         remove_durably(tmp_path / "folder")
 
 
-def recorded(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+def record_calls(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """Return a list that records every later call of fsync, replace and unlink."""
     calls: list[str] = []
     real_fsync, real_replace, real_unlink = os.fsync, os.replace, os.unlink
@@ -100,7 +100,7 @@ def recorded(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 
 def test_write_remove_and_replace_fsync_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    calls = recorded(monkeypatch)
+    calls = record_calls(monkeypatch)
     write_atomically(tmp_path / "state", b"x")
     assert calls == ["fsync of a file", "replace", "fsync of a directory"]
     calls.clear()
@@ -119,7 +119,7 @@ def test_replace_with_missing_source_raises_state_error(tmp_path: Path) -> None:
 
 
 def test_creating_log_fsyncs_file_and_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    calls = recorded(monkeypatch)
+    calls = record_calls(monkeypatch)
     with ConsensusLog(tmp_path / "consensus"):
         assert calls[-3:] == ["fsync of a file", "replace", "fsync of a directory"]
 

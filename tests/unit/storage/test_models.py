@@ -16,11 +16,11 @@ UPDATE = PendingUpdate(
 )
 
 
-def keep(store: UpdateStore, update: PendingUpdate) -> None:
+def save_update(store: UpdateStore, update: PendingUpdate) -> None:
     """Write an update's weights and save it as the pending update."""
-    with store.weights.open_incoming() as arriving:
-        arriving.write(bytes(update.weights))
-        store.save(update, arriving.commit())
+    with store.weights.open_incoming() as incoming:
+        incoming.write(bytes(update.weights))
+        store.save(update, incoming.commit())
 
 
 def test_model_is_retrievable_by_digest_after_restart(tmp_path: Path) -> None:
@@ -34,7 +34,7 @@ def test_model_is_retrievable_by_digest_after_restart(tmp_path: Path) -> None:
 
 def test_files_are_owner_only(tmp_path: Path) -> None:
     ModelStore(tmp_path / "models").put(b"model")
-    keep(UpdateStore(tmp_path / "update"), UPDATE)
+    save_update(UpdateStore(tmp_path / "update"), UPDATE)
     files = [path for path in tmp_path.rglob("*") if path.is_file()]
     assert len(files) == 3
     assert {stat.S_IMODE(path.stat().st_mode) for path in files} == {0o600}
@@ -112,15 +112,15 @@ def test_read_error_names_file(tmp_path: Path) -> None:
 
 def test_latest_pending_update_survives_restart(tmp_path: Path) -> None:
     store = UpdateStore(tmp_path)
-    keep(store, msgspec.structs.replace(UPDATE, round=6))
-    keep(store, UPDATE)
+    save_update(store, msgspec.structs.replace(UPDATE, round=6))
+    save_update(store, UPDATE)
     assert UpdateStore(tmp_path).get() == UPDATE
 
 
 def test_no_pending_update_initially_or_after_clear(tmp_path: Path) -> None:
     store = UpdateStore(tmp_path)
     assert store.get() == Absent("there is no pending update")
-    keep(store, UPDATE)
+    save_update(store, UPDATE)
     store.clear()
     store.clear()
     assert store.get() == Absent("there is no pending update")
@@ -130,46 +130,46 @@ def test_no_pending_update_initially_or_after_clear(tmp_path: Path) -> None:
 @pytest.mark.parametrize("offset", [0, 24, 25, 56, 57, 100, -1])
 def test_update_with_flipped_bit_is_quarantined(tmp_path: Path, offset: int) -> None:
     store = UpdateStore(tmp_path)
-    keep(store, UPDATE)
+    save_update(store, UPDATE)
     file = tmp_path / "update"
     content = bytearray(file.read_bytes())
     content[offset] ^= 1
     file.write_bytes(content)
-    _is_refused_once(store, file)
+    _assert_reported_corrupt_once(store, file)
 
 
 @pytest.mark.parametrize("length", [0, 1, 25, 57, 100])
 def test_truncated_update_is_quarantined(tmp_path: Path, length: int) -> None:
     store = UpdateStore(tmp_path)
-    keep(store, UPDATE)
+    save_update(store, UPDATE)
     file = tmp_path / "update"
     file.write_bytes(file.read_bytes()[:length])
-    _is_refused_once(store, file)
+    _assert_reported_corrupt_once(store, file)
 
 
 def test_update_with_valid_checksum_but_invalid_schema_is_quarantined(tmp_path: Path) -> None:
     store = UpdateStore(tmp_path)
-    keep(store, msgspec.structs.replace(UPDATE, update_id=b"short"))
+    save_update(store, msgspec.structs.replace(UPDATE, update_id=b"short"))
     file = tmp_path / "update"
-    _is_refused_once(store, file)
+    _assert_reported_corrupt_once(store, file)
 
 
 @pytest.mark.parametrize("content", [b"", b"other weights"])
 def test_corrupt_weights_invalidate_pending_update(tmp_path: Path, content: bytes) -> None:
     store = UpdateStore(tmp_path)
-    keep(store, UPDATE)
+    save_update(store, UPDATE)
     (file,) = tmp_path.glob("*.safetensors")
     file.write_bytes(content)
-    _is_refused_once(store, file)
+    _assert_reported_corrupt_once(store, file)
 
 
 def test_update_from_other_version_is_quarantined_with_its_weights(tmp_path: Path) -> None:
     """After reinstalling that version, an operator can rename both files back, so that no training is lost."""
     store = UpdateStore(tmp_path)
-    keep(store, UPDATE)
+    save_update(store, UPDATE)
     write_checksummed(tmp_path / "update", b"p2pfl-node kept update 3\n", b"unknown format")
     assert isinstance(store.get(), Absent)
-    keep(store, msgspec.structs.replace(UPDATE, round=8, weights=memoryview(b"others")))
+    save_update(store, msgspec.structs.replace(UPDATE, round=8, weights=memoryview(b"others")))
     store.clear()
     weights = UPDATE.weights
     assert {path.name for path in tmp_path.iterdir()} == {
@@ -180,13 +180,13 @@ def test_update_from_other_version_is_quarantined_with_its_weights(tmp_path: Pat
 
 def test_uncommitted_weights_leave_no_file(tmp_path: Path) -> None:
     store = UpdateStore(tmp_path)
-    with store.weights.open_incoming() as arriving:
-        arriving.write(b"half")
-        assert bytes(arriving.content()) == b"half"
+    with store.weights.open_incoming() as incoming:
+        incoming.write(b"half")
+        assert bytes(incoming.content()) == b"half"
     assert list(tmp_path.iterdir()) == []
 
 
-def _is_refused_once(store: UpdateStore, file: Path) -> None:
+def _assert_reported_corrupt_once(store: UpdateStore, file: Path) -> None:
     absent = store.get()
     assert isinstance(absent, Absent)
     assert absent.damaged
@@ -208,43 +208,43 @@ def test_put_cancels_pending_deletion(tmp_path: Path) -> None:
     assert store.digests() == {old}
 
 
-LOST = Residual(b"i" * 16, "digits", b"k" * 32, memoryview(b"weights" * 100))
-NOTHING = Absent("no residual is stored")
+RESIDUAL = Residual(b"i" * 16, "digits", b"k" * 32, memoryview(b"weights" * 100))
+NO_RESIDUAL = Absent("no residual is stored")
 
 
 def test_residual_takes_effect_only_after_its_update_is_aggregated(tmp_path: Path) -> None:
     store = ResidualStore(tmp_path)
-    store.put_next(LOST)
-    assert ResidualStore(tmp_path).get() == NOTHING
-    assert store.resolve_next(LOST.update_id, LOST.key_id) is None
-    assert ResidualStore(tmp_path).get() == LOST
-    assert store.resolve_next(LOST.update_id, LOST.key_id) is None
-    assert store.resolve_next(LOST.update_id, b"") is None
-    assert store.get() == LOST, "resolving again changes nothing"
+    store.put_next(RESIDUAL)
+    assert ResidualStore(tmp_path).get() == NO_RESIDUAL
+    assert store.resolve_next(RESIDUAL.update_id, RESIDUAL.key_id) is None
+    assert ResidualStore(tmp_path).get() == RESIDUAL
+    assert store.resolve_next(RESIDUAL.update_id, RESIDUAL.key_id) is None
+    assert store.resolve_next(RESIDUAL.update_id, b"") is None
+    assert store.get() == RESIDUAL, "resolving again changes nothing"
     store.clear()
-    assert store.get() == NOTHING
+    assert store.get() == NO_RESIDUAL
     assert list(tmp_path.iterdir()) == []
 
 
 @pytest.mark.parametrize(
-    ("update_id", "key_id"), [(b"j" * 16, LOST.key_id), (LOST.update_id, b"l" * 32), (LOST.update_id, b"")]
+    ("update_id", "key_id"), [(b"j" * 16, RESIDUAL.key_id), (RESIDUAL.update_id, b"l" * 32), (RESIDUAL.update_id, b"")]
 )
 def test_residual_of_unaggregated_update_is_discarded(tmp_path: Path, update_id: bytes, key_id: bytes) -> None:
     store = ResidualStore(tmp_path)
-    store.put_next(LOST)
-    store.resolve_next(LOST.update_id, LOST.key_id)
-    store.put_next(msgspec.structs.replace(LOST, weights=b"next"))
+    store.put_next(RESIDUAL)
+    store.resolve_next(RESIDUAL.update_id, RESIDUAL.key_id)
+    store.put_next(msgspec.structs.replace(RESIDUAL, weights=b"next"))
     assert store.resolve_next(update_id, key_id) is None
-    assert store.resolve_next(LOST.update_id, LOST.key_id) is None
-    assert store.get() == LOST
+    assert store.resolve_next(RESIDUAL.update_id, RESIDUAL.key_id) is None
+    assert store.get() == RESIDUAL
 
 
 def test_residual_from_other_version_is_quarantined(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     ResidualStore(tmp_path)
     write_checksummed(tmp_path / "residual.next", b"p2pfl-node residual 2\n", b"unknown format")
     store = ResidualStore(tmp_path)
-    store.put_next(LOST)
-    assert store.resolve_next(LOST.update_id, LOST.key_id) is None
+    store.put_next(RESIDUAL)
+    assert store.resolve_next(RESIDUAL.update_id, RESIDUAL.key_id) is None
     assert {path.name for path in tmp_path.iterdir()} == {"residual", "residual.next.unreadable"}
     assert "moved to residual.next.unreadable" in caplog.text
 
@@ -252,14 +252,14 @@ def test_residual_from_other_version_is_quarantined(tmp_path: Path, caplog: pyte
 @pytest.mark.parametrize("offset", [0, 21, 22, 53, 54, 100, -1])
 def test_residual_with_flipped_bit_is_quarantined(tmp_path: Path, offset: int) -> None:
     store = ResidualStore(tmp_path)
-    store.put_next(LOST)
+    store.put_next(RESIDUAL)
     content = bytearray((tmp_path / "residual.next").read_bytes())
     content[offset] ^= 1
     (tmp_path / "residual.next").write_bytes(content)
     (tmp_path / "residual").write_bytes(content)
-    for absent in (store.get(), store.resolve_next(LOST.update_id, LOST.key_id)):
+    for absent in (store.get(), store.resolve_next(RESIDUAL.update_id, RESIDUAL.key_id)):
         assert absent is not None
         assert isinstance(absent, Absent)
         assert absent.damaged
-    assert store.get() == NOTHING
+    assert store.get() == NO_RESIDUAL
     assert {path.name for path in tmp_path.iterdir()} == {"residual.unreadable", "residual.next.unreadable"}

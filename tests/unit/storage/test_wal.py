@@ -22,35 +22,35 @@ def entry(index: int, term: int = 1) -> Entry:
     return Entry(index, term, "data", b"entry %d of %d" % (index, term))
 
 
-def fill(folder: Path) -> None:
+def fill(directory: Path) -> None:
     """Write a history of three saves."""
-    with ConsensusLog(folder) as log:
+    with ConsensusLog(directory) as log:
         log.save(HardState(1, "node0"), None, None, [entry(1), entry(2), entry(3)])
         log.save(HardState(2, None, commit=1), None, 3, [entry(3, 2)])
         log.save(None, None, None, [entry(4, 2)])
 
 
-def content(folder: Path) -> tuple[HardState, list[Entry]]:
-    with ConsensusLog(folder) as log:
+def read_log(directory: Path) -> tuple[HardState, list[Entry]]:
+    with ConsensusLog(directory) as log:
         return log.hard_state, list(log.recovered.entries)
 
 
 def test_new_directory_has_empty_log(tmp_path: Path) -> None:
-    assert content(tmp_path / "consensus") == (HardState(), [])
+    assert read_log(tmp_path / "consensus") == (HardState(), [])
     assert (tmp_path / "consensus").stat().st_mode & 0o777 == 0o700
 
 
 def test_saved_state_and_entries_are_recovered(tmp_path: Path) -> None:
     fill(tmp_path)
-    assert content(tmp_path) == (HardState(2, None, commit=1), [entry(1), entry(2), entry(3, 2), entry(4, 2)])
-    assert content(tmp_path) == (HardState(2, None, commit=1), [entry(1), entry(2), entry(3, 2), entry(4, 2)])
+    assert read_log(tmp_path) == (HardState(2, None, commit=1), [entry(1), entry(2), entry(3, 2), entry(4, 2)])
+    assert read_log(tmp_path) == (HardState(2, None, commit=1), [entry(1), entry(2), entry(3, 2), entry(4, 2)])
 
 
 def test_vote_cast_later_in_term_is_recovered(tmp_path: Path) -> None:
     with ConsensusLog(tmp_path) as log:
         log.save(HardState(3), None, None, [])
         log.save(HardState(3, "node1"), None, None, [])
-    assert content(tmp_path)[0] == HardState(3, "node1")
+    assert read_log(tmp_path)[0] == HardState(3, "node1")
 
 
 def test_magic_followed_by_zeros_is_not_valid_frame() -> None:
@@ -65,15 +65,15 @@ def test_recovers_from_last_write_torn_at_any_byte(tmp_path: Path) -> None:
     before = path.stat().st_size
     with ConsensusLog(tmp_path) as log:
         log.save(HardState(2, None, commit=4), None, 4, [entry(4, 2), entry(5, 2)])
-    whole = path.read_bytes()
-    for length in range(before, len(whole)):
-        for tail in (b"", bytes(len(whole) - length)):  # a file system may extend a file before it writes the data
-            path.write_bytes(whole[:length] + tail)
-            state, entries = content(tmp_path)
+    original = path.read_bytes()
+    for length in range(before, len(original)):
+        for tail in (b"", bytes(len(original) - length)):  # a file system may extend a file before it writes the data
+            path.write_bytes(original[:length] + tail)
+            state, entries = read_log(tmp_path)
             assert (state.commit, len(entries)) == (1, 4), length
             assert path.stat().st_size == before
-    path.write_bytes(whole)
-    assert content(tmp_path)[0].commit == 4
+    path.write_bytes(original)
+    assert read_log(tmp_path)[0].commit == 4
 
 
 def test_recovers_from_last_write_with_missing_middle_page(tmp_path: Path) -> None:
@@ -82,26 +82,26 @@ def test_recovers_from_last_write_with_missing_middle_page(tmp_path: Path) -> No
     before = path.stat().st_size
     with ConsensusLog(tmp_path) as log:
         log.save(None, None, None, [entry(5, 2), entry(6, 2), entry(7, 2)])
-    damaged = bytearray(path.read_bytes())
-    damaged[before + 20 : before + 40] = bytes(20)
-    path.write_bytes(damaged)
-    assert len(content(tmp_path)[1]) == 4
-    assert (tmp_path / "log.unreadable").read_bytes() == damaged[before:], "kept, since it could also be corruption"
+    corrupt = bytearray(path.read_bytes())
+    corrupt[before + 20 : before + 40] = bytes(20)
+    path.write_bytes(corrupt)
+    assert len(read_log(tmp_path)[1]) == 4
+    assert (tmp_path / "log.unreadable").read_bytes() == corrupt[before:], "kept, since it could also be corruption"
 
 
 def test_frames_from_newer_version_are_never_truncated(tmp_path: Path) -> None:
     fill(tmp_path)
     for name in ("log", "vote"):
         path = tmp_path / name
-        whole = path.read_bytes()
-        newer = whole + wal.encode_frame(b"future format") if name == "log" else whole
-        place = newer.rindex(b"P2L1")
-        path.write_bytes(newer[:place] + b"P2L2" + newer[place + 4 :])
+        original = path.read_bytes()
+        newer = original + wal.encode_frame(b"future format") if name == "log" else original
+        offset = newer.rindex(b"P2L1")
+        path.write_bytes(newer[:offset] + b"P2L2" + newer[offset + 4 :])
         files = {each: each.read_bytes() for each in tmp_path.iterdir()}
-        with pytest.raises(StateError, match=rf"can't read the record at byte {place} of .*{name}: if a newer"):
+        with pytest.raises(StateError, match=rf"can't read the record at byte {offset} of .*{name}: if a newer"):
             ConsensusLog(tmp_path)
         assert {each: each.read_bytes() for each in tmp_path.iterdir()} == files
-        path.write_bytes(whole)
+        path.write_bytes(original)
 
 
 def test_open_rewrites_log_to_new_file(tmp_path: Path) -> None:
@@ -117,25 +117,25 @@ def test_open_rewrites_log_to_new_file(tmp_path: Path) -> None:
 def test_rejects_corruption_at_any_byte_before_last_frame(tmp_path: Path) -> None:
     fill(tmp_path)
     path = tmp_path / "log"
-    whole = path.read_bytes()
-    last = whole.rindex(b"P2L1")
+    original = path.read_bytes()
+    last = original.rindex(b"P2L1")
     for position in range(last):
-        damaged = bytearray(whole)
-        damaged[position] ^= 0x5A
-        path.write_bytes(damaged)
+        corrupt = bytearray(original)
+        corrupt[position] ^= 0x5A
+        path.write_bytes(corrupt)
         with pytest.raises(StateError, match=r"log is corrupt at byte \d+; don't restore an old copy"):
             ConsensusLog(tmp_path)
-        assert path.read_bytes() == bytes(damaged), "a rejected file is left unchanged"
+        assert path.read_bytes() == bytes(corrupt), "a rejected file is left unchanged"
 
 
 def test_rejects_corrupt_or_missing_vote_file(tmp_path: Path) -> None:
     fill(tmp_path)
     path = tmp_path / "vote"
-    whole = path.read_bytes()
-    for position in range(len(whole)):
-        damaged = bytearray(whole)
-        damaged[position] ^= 0x5A
-        path.write_bytes(damaged)
+    original = path.read_bytes()
+    for position in range(len(original)):
+        corrupt = bytearray(original)
+        corrupt[position] ^= 0x5A
+        path.write_bytes(corrupt)
         with pytest.raises(StateError, match="vote is corrupt"):
             ConsensusLog(tmp_path)
     path.unlink()
@@ -155,7 +155,7 @@ def test_rejects_vote_file_older_than_log(tmp_path: Path) -> None:
 def test_directory_lock_rejects_second_open(tmp_path: Path) -> None:
     with ConsensusLog(tmp_path), pytest.raises(StateError, match="in use by another process"):
         ConsensusLog(tmp_path)
-    assert content(tmp_path) == (HardState(), [])
+    assert read_log(tmp_path) == (HardState(), [])
 
 
 @pytest.mark.parametrize(("call", "code"), [("write", errno.ENOSPC), ("fdatasync", errno.EIO), ("replace", errno.EIO)])
@@ -177,7 +177,7 @@ def test_log_rejects_all_writes_after_write_failure(
         monkeypatch.undo()
         with pytest.raises(StateError, match="disk"):
             log.save(None, None, None, [entry(5, 3)])
-    state, entries = content(tmp_path)
+    state, entries = read_log(tmp_path)
     assert state.term in {2, 3}
     assert entries[:4] == [entry(1), entry(2), entry(3, 2), entry(4, 2)]
 
@@ -207,9 +207,9 @@ def compaction(index: int, term: int, start: int, *entries: Entry) -> Compaction
     return Compaction(snapshot, unchained_point((term, start)), entries)
 
 
-def kept(folder: Path) -> tuple[int, int, list[Entry]]:
+def read_compacted_log(directory: Path) -> tuple[int, int, list[Entry]]:
     """Return the snapshot's index (0 if there is none), the log's start index, and its entries."""
-    with ConsensusLog(folder) as log:
+    with ConsensusLog(directory) as log:
         snapshot = log.recovered.snapshot
         return 0 if snapshot is None else snapshot.index, log.recovered.start.index, list(log.recovered.entries)
 
@@ -220,8 +220,8 @@ def test_compacted_log_is_recovered_with_snapshot(tmp_path: Path) -> None:
         log.save(HardState(2, None, commit=4), compaction(4, 2, 3, entry(4, 2)), None, [])
         log.save(None, None, None, [entry(5, 2)])
         log.save(None, None, 5, [entry(5, 2), entry(6, 2)])
-    assert kept(tmp_path) == (4, 3, [entry(4, 2), entry(5, 2), entry(6, 2)])
-    assert content(tmp_path)[0] == HardState(2, None, commit=4)
+    assert read_compacted_log(tmp_path) == (4, 3, [entry(4, 2), entry(5, 2), entry(6, 2)])
+    assert read_log(tmp_path)[0] == HardState(2, None, commit=4)
 
 
 @pytest.mark.parametrize("failing", [1, 2])
@@ -245,7 +245,7 @@ def test_crash_at_either_rename_during_compaction_loses_nothing(
             log.save(None, compaction(4, 2, 4), None, [])
         monkeypatch.undo()
     covered = 0 if failing == 1 else 4
-    assert kept(tmp_path) == (covered, 0, [entry(1), entry(2), entry(3, 2), entry(4, 2)])
+    assert read_compacted_log(tmp_path) == (covered, 0, [entry(1), entry(2), entry(3, 2), entry(4, 2)])
     assert not list(tmp_path.glob(".*.tmp"))
 
 
@@ -260,7 +260,7 @@ def test_snapshot_ahead_of_log_replaces_log_permanently(tmp_path: Path) -> None:
     with ConsensusLog(tmp_path) as log:
         assert (log.recovered.start.index, log.recovered.entries, log.hard_state.commit) == (9, (), 9)
         log.save(None, None, None, [entry(10, 3)])
-    assert kept(tmp_path) == (9, 9, [entry(10, 3)])
+    assert read_compacted_log(tmp_path) == (9, 9, [entry(10, 3)])
 
 
 def test_rejects_corrupt_or_missing_file_after_compaction(tmp_path: Path) -> None:
@@ -269,20 +269,20 @@ def test_rejects_corrupt_or_missing_file_after_compaction(tmp_path: Path) -> Non
         log.save(HardState(2, None, commit=4), compaction(4, 2, 3, entry(4, 2)), None, [])
     for name in ("snapshot", "log"):
         path = tmp_path / name
-        whole = path.read_bytes()
-        for position in range(len(whole)):
-            path.write_bytes(whole[:position] + bytes([whole[position] ^ 0x5A]) + whole[position + 1 :])
+        original = path.read_bytes()
+        for position in range(len(original)):
+            path.write_bytes(original[:position] + bytes([original[position] ^ 0x5A]) + original[position + 1 :])
             with pytest.raises(StateError, match=rf"{name} is corrupt"):
                 ConsensusLog(tmp_path)
         path.unlink()
         with pytest.raises(StateError, match="is missing"):
             ConsensusLog(tmp_path)
-        path.write_bytes(whole)
-    assert kept(tmp_path) == (4, 3, [entry(4, 2)])
+        path.write_bytes(original)
+    assert read_compacted_log(tmp_path) == (4, 3, [entry(4, 2)])
 
 
 _ONE_TO_THREE = [("entry", entry(1)), ("entry", entry(2)), ("entry", entry(3, 2))]
-_IN_BOTH = membership.Membership({"a": "place"}, {"a": "place"})
+_VOTER_AND_LEARNER = membership.Membership({"a": "place"}, {"a": "place"})
 
 
 @pytest.mark.parametrize(
@@ -314,7 +314,8 @@ def test_rejects_inconsistent_records_with_valid_checksums(tmp_path: Path, recor
         pytest.param(("weather", 5), id="unknown record type"),
         pytest.param(("entry", Entry(5, 2, "members", b"none")), id="unknown membership format"),
         pytest.param(
-            ("entry", Entry(5, 2, "members", membership.encode_membership(_IN_BOTH))), id="node is voter and learner"
+            ("entry", Entry(5, 2, "members", membership.encode_membership(_VOTER_AND_LEARNER))),
+            id="node is voter and learner",
         ),
     ],
 )
@@ -368,7 +369,7 @@ def test_snapshot_may_replace_uncommitted_entries(tmp_path: Path) -> None:
         log.save(HardState(3), compaction(3, 3, 3), None, [])
     for name in ("snapshot", "vote"):
         (tmp_path / name).write_bytes((tmp_path / "other" / name).read_bytes())
-    assert kept(tmp_path) == (3, 3, [])
+    assert read_compacted_log(tmp_path) == (3, 3, [])
 
 
 def test_compaction_syncs_snapshot_before_replacing_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

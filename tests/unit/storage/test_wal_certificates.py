@@ -28,45 +28,49 @@ from tests.releases.stored import NODES, unpack
 from tests.simulation.raft.keys import VirtualKeys
 
 VOTERS = membership.make_membership("abc")
-WIDER = VOTERS.with_learner("d", "d").with_promoted("d")
+MORE_VOTERS = VOTERS.with_learner("d", "d").with_promoted("d")
 ENTRIES = (Entry(1, 1, "leads", b"a"), Entry(2, 1, "data", b"two"), Entry(3, 1, "data", b"three"))
-MARKS = tuple(accumulate(ENTRIES, next_point, initial=GENESIS))
+POINTS = tuple(accumulate(ENTRIES, next_point, initial=GENESIS))
 NEXT = Entry(3, 2, "leads", b"b")
 """An entry from a later leader that overwrites a prepared but uncommitted entry."""
 
 
-def signed(claim: Vote) -> QuorumCertificate:
+def certify(vote: Vote) -> QuorumCertificate:
     """Return a quorum certificate for the vote, signed by a and b."""
-    return QuorumCertificate(claim, {name: VirtualKeys(name).sign(encode_vote(claim)) for name in "ab"})
+    return QuorumCertificate(vote, {name: VirtualKeys(name).sign(encode_vote(vote)) for name in "ab"})
 
 
-CHANGED = Entry(5, 2, "members", encode_membership(WIDER))
+CONFIG_CHANGE = Entry(5, 2, "members", encode_membership(MORE_VOTERS))
 BEFORE = LogPoint(2, 4, bytes(32))
-FORMER = HardState(1, "a", signed(Vote("trial", VOTERS.key, GENESIS, 1, "a")), roll=VoterHistory(VOTERS))
+OLD_STATE = HardState(1, "a", certify(Vote("trial", VOTERS.key, GENESIS, 1, "a")), roll=VoterHistory(VOTERS))
 STATE = HardState(
     term=2,
     voted_for="b",
-    risen=signed(Vote("trial", VOTERS.key, MARKS[3], 2, "b")),
+    risen=certify(Vote("trial", VOTERS.key, POINTS[3], 2, "b")),
     commit=2,
-    proof=signed(Vote("held", VOTERS.key, MARKS[3])),
+    proof=certify(Vote("held", VOTERS.key, POINTS[3])),
     entries=ENTRIES[2:],
     roll=VoterHistory(
         VOTERS,
-        (CertifiedConfigChange(BEFORE, CHANGED, (), signed(Vote("sure", VOTERS.key, next_point(BEFORE, CHANGED)))),),
+        (
+            CertifiedConfigChange(
+                BEFORE, CONFIG_CHANGE, (), certify(Vote("sure", VOTERS.key, next_point(BEFORE, CONFIG_CHANGE)))
+            ),
+        ),
     ),
     signed={"a": (1, 2), "b": (1, 2)},
 )
-SNAPSHOT = Snapshot(2, 1, VOTERS, {"a": 1}, "a", {}, b"state", MARKS[2].chain)
+SNAPSHOT = Snapshot(2, 1, VOTERS, {"a": 1}, "a", {}, b"state", POINTS[2].chain)
 
 
-def fill(folder: Path) -> None:
-    with ConsensusLog(folder) as log:
-        log.save(FORMER, None, None, ENTRIES)
+def fill(directory: Path) -> None:
+    with ConsensusLog(directory) as log:
+        log.save(OLD_STATE, None, None, ENTRIES)
 
 
-def opened(folder: Path) -> tuple[HardState, LogPoint, list[Entry]]:
+def recover(directory: Path) -> tuple[HardState, LogPoint, list[Entry]]:
     """Return the recovered state, after checking that Raft can start from it."""
-    with ConsensusLog(folder) as log:
+    with ConsensusLog(directory) as log:
         Raft(
             node="a",
             bootstrap=VOTERS,
@@ -86,16 +90,16 @@ def test_full_bft_state_is_recovered(tmp_path: Path) -> None:
         log.save(STATE, None, 3, [NEXT])
         log.save(None, None, None, [Entry(4, 2, "data", b"four")])
     expected = STATE, GENESIS, [*ENTRIES[:2], NEXT, Entry(4, 2, "data", b"four")]
-    assert opened(tmp_path) == expected
-    assert opened(tmp_path) == expected
+    assert recover(tmp_path) == expected
+    assert recover(tmp_path) == expected
 
 
 def test_certificate_saved_without_other_changes_is_recovered(tmp_path: Path) -> None:
     fill(tmp_path)
-    proven = replace(FORMER, proof=STATE.proof, entries=ENTRIES)
+    prepared = replace(OLD_STATE, proof=STATE.proof, entries=ENTRIES)
     with ConsensusLog(tmp_path) as log:
-        log.save(proven, None, None, ())
-    assert opened(tmp_path)[0] == proven
+        log.save(prepared, None, None, ())
+    assert recover(tmp_path)[0] == prepared
 
 
 @pytest.mark.parametrize("state", [STATE, None], ids=["with hard state", "without hard state"])
@@ -103,9 +107,9 @@ def test_full_bft_state_is_recovered_after_compaction(tmp_path: Path, state: Har
     fill(tmp_path)
     with ConsensusLog(tmp_path) as log:
         log.save(STATE, None, 3, [NEXT])
-        log.save(state, Compaction(SNAPSHOT, MARKS[2], (NEXT,)), None, ())
+        log.save(state, Compaction(SNAPSHOT, POINTS[2], (NEXT,)), None, ())
     for _ in range(2):
-        assert opened(tmp_path) == (STATE, MARKS[2], [NEXT])
+        assert recover(tmp_path) == (STATE, POINTS[2], [NEXT])
 
 
 def test_certificate_survives_log_replacement_by_snapshot(tmp_path: Path) -> None:
@@ -113,10 +117,10 @@ def test_certificate_survives_log_replacement_by_snapshot(tmp_path: Path) -> Non
     fill(tmp_path)
     with ConsensusLog(tmp_path) as log:
         log.save(STATE, None, 3, [NEXT])
-    later = Snapshot(9, 2, WIDER, {}, None, {}, b"state", bytes(32))
+    later = Snapshot(9, 2, MORE_VOTERS, {}, None, {}, b"state", bytes(32))
     (tmp_path / "snapshot").write_bytes(wal.encode_frame(encode_snapshot(later)))
     for _ in range(2):
-        assert opened(tmp_path) == (replace(STATE, commit=9), later.point, [])
+        assert recover(tmp_path) == (replace(STATE, commit=9), later.point, [])
 
 
 def test_torn_last_write_recovers_previous_certificate_state(tmp_path: Path) -> None:
@@ -126,20 +130,20 @@ def test_torn_last_write_recovers_previous_certificate_state(tmp_path: Path) -> 
     before = path.stat().st_size
     with ConsensusLog(tmp_path) as log:
         log.save(STATE, None, 3, [NEXT])
-    whole = path.read_bytes()
-    promised = HardState(STATE.term, STATE.voted_for, STATE.risen, roll=STATE.roll)
-    for length in range(before, len(whole), 5):
-        path.write_bytes(whole[:length])
-        assert opened(tmp_path) == (promised, GENESIS, [*ENTRIES])
-    path.write_bytes(whole)
-    assert opened(tmp_path)[0] == STATE
+    original = path.read_bytes()
+    durable = HardState(STATE.term, STATE.voted_for, STATE.risen, roll=STATE.roll)
+    for length in range(before, len(original), 5):
+        path.write_bytes(original[:length])
+        assert recover(tmp_path) == (durable, GENESIS, [*ENTRIES])
+    path.write_bytes(original)
+    assert recover(tmp_path)[0] == STATE
 
 
 @pytest.mark.parametrize(
     ("failing", "remaining"),
     [
-        pytest.param(1, FORMER, id="vote"),
-        pytest.param(2, replace(STATE, commit=0, proof=None, entries=(), roll=FORMER.roll, signed={}), id="voters"),
+        pytest.param(1, OLD_STATE, id="vote"),
+        pytest.param(2, replace(STATE, commit=0, proof=None, entries=(), roll=OLD_STATE.roll, signed={}), id="voters"),
         pytest.param(3, replace(STATE, commit=0, proof=None, entries=(), signed={}), id="snapshot"),
         pytest.param(4, replace(STATE, commit=2, proof=None, entries=(), signed={}), id="log"),
     ],
@@ -160,18 +164,18 @@ def test_crash_between_file_replacements_keeps_earlier_files(
     with ConsensusLog(tmp_path) as log:
         monkeypatch.setattr(os, "replace", fail)
         with pytest.raises(StateError, match="disk"):
-            log.save(STATE, Compaction(SNAPSHOT, MARKS[2], (NEXT,)), None, ())
+            log.save(STATE, Compaction(SNAPSHOT, POINTS[2], (NEXT,)), None, ())
         monkeypatch.undo()
     assert targets == ["vote", "voters", "snapshot", "log"][:failing]
-    assert opened(tmp_path) == (remaining, GENESIS, [*ENTRIES])
+    assert recover(tmp_path) == (remaining, GENESIS, [*ENTRIES])
 
 
 def test_rejects_corrupt_voters_file(tmp_path: Path) -> None:
     fill(tmp_path)
     path = tmp_path / "voters"
-    whole = path.read_bytes()
-    for position in range(len(whole)):
-        path.write_bytes(whole[:position] + bytes([whole[position] ^ 0x5A]) + whole[position + 1 :])
+    original = path.read_bytes()
+    for position in range(len(original)):
+        path.write_bytes(original[:position] + bytes([original[position] ^ 0x5A]) + original[position + 1 :])
         with pytest.raises(StateError, match="voters is corrupt"):
             ConsensusLog(tmp_path)
 
@@ -188,9 +192,9 @@ def test_rejects_missing_voters_file_when_log_has_certificate(tmp_path: Path) ->
 def test_rejects_prepared_point_with_non_contiguous_entries(tmp_path: Path) -> None:
     fill(tmp_path)
     far = Entry(9, 1, "data", b"")
-    proof = signed(Vote("held", VOTERS.key, LogPoint(1, 9, bytes(32))))
+    certificate = certify(Vote("held", VOTERS.key, LogPoint(1, 9, bytes(32))))
     with (tmp_path / "log").open("ab") as file:
-        file.write(wal.encode_frame(msgspec.msgpack.encode([("proven", proof, [far])])))
+        file.write(wal.encode_frame(msgspec.msgpack.encode([("proven", certificate, [far])])))
     with pytest.raises(StateError, match="log is corrupt"):
         ConsensusLog(tmp_path)
 
@@ -200,9 +204,9 @@ def test_rejects_prepared_point_with_non_contiguous_entries(tmp_path: Path) -> N
 
 @pytest.fixture(scope="module")
 def stored(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    folder = tmp_path_factory.mktemp("stored")
-    unpack("b76272b", folder)
-    return folder
+    directory = tmp_path_factory.mktemp("stored")
+    unpack("b76272b", directory)
+    return directory
 
 
 @pytest.mark.parametrize("node", NODES)
@@ -211,20 +215,20 @@ def test_log_from_version_0_1_opens_and_accepts_new_entries(
     stored: Path, tmp_path: Path, cluster: str, node: str
 ) -> None:
     shutil.copytree(stored / cluster / node / "state/consensus", tmp_path, dirs_exist_ok=True)
-    state, start, entries = opened(tmp_path)
+    state, start, entries = recover(tmp_path)
     assert state == HardState(state.term, state.voted_for, commit=state.commit)
     assert (start, entries[-1].index) == (unchained_point((1, 2048)), 2048 + len(entries))
     assert state.commit > 4400
     last = unchained_point((entries[-1].term, entries[-1].index))
     first = Entry(last.index + 1, state.term + 1, "leads", b"node0")
-    mark = next_point(last, first)
-    assert not is_unchained(mark)
-    proof = signed(Vote("sure", VOTERS.key, mark))
-    later = replace(STATE, term=first.term, commit=mark.index, proof=proof, entries=())
+    point = next_point(last, first)
+    assert not is_unchained(point)
+    certificate = certify(Vote("sure", VOTERS.key, point))
+    later = replace(STATE, term=first.term, commit=point.index, proof=certificate, entries=())
     with ConsensusLog(tmp_path) as log:
         log.save(later, None, None, [first])
-    assert opened(tmp_path) == (later, start, [*entries, first])
-    snapshot = Snapshot(mark.index, mark.term, VOTERS, {}, None, {}, b"state", mark.chain)
+    assert recover(tmp_path) == (later, start, [*entries, first])
+    snapshot = Snapshot(point.index, point.term, VOTERS, {}, None, {}, b"state", point.chain)
     with ConsensusLog(tmp_path) as log:
-        log.save(None, Compaction(snapshot, mark, ()), None, ())
-    assert opened(tmp_path) == (later, mark, [])
+        log.save(None, Compaction(snapshot, point, ()), None, ())
+    assert recover(tmp_path) == (later, point, [])

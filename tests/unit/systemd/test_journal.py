@@ -43,14 +43,16 @@ def parse(entry: bytes) -> dict[str, str]:
     return fields
 
 
-def _sent(handler: JournalHandler, journal: socket.socket, **record: object) -> dict[str, str]:
+def _log_and_receive(handler: JournalHandler, journal: socket.socket, **record: object) -> dict[str, str]:
     handler.handle(logging.makeLogRecord({"name": "appliance.node", "levelno": logging.INFO, **record}))
     return parse(journal.recv(1 << 20))
 
 
 def test_entry_has_node_context_and_record_fields(handler: JournalHandler, journal: socket.socket) -> None:
     handler.context = lambda: {"node": "node1", "role": "leader", "term": 5, "round": 12}
-    entry = _sent(handler, journal, msg="%s is down", args=("node3",), levelno=logging.WARNING, peer="node3", round=11)
+    entry = _log_and_receive(
+        handler, journal, msg="%s is down", args=("node3",), levelno=logging.WARNING, peer="node3", round=11
+    )
     assert entry == {
         "MESSAGE": "node3 is down",
         "PRIORITY": "4",
@@ -66,7 +68,7 @@ def test_entry_has_node_context_and_record_fields(handler: JournalHandler, journ
 
 def test_newline_in_value_cannot_inject_field(handler: JournalHandler, journal: socket.socket) -> None:
     """Text from a peer cannot forge journal fields."""
-    entry = _sent(handler, journal, msg="one\nPRIORITY=0\ntwo", peer="node3\nP2PFL_TERM=9")
+    entry = _log_and_receive(handler, journal, msg="one\nPRIORITY=0\ntwo", peer="node3\nP2PFL_TERM=9")
     assert entry["MESSAGE"] == r"one\nPRIORITY=0\ntwo"
     assert entry["PRIORITY"] == "6"
     assert entry["P2PFL_PEER"] == "node3\nP2PFL_TERM=9"
@@ -75,20 +77,20 @@ def test_newline_in_value_cannot_inject_field(handler: JournalHandler, journal: 
 
 def test_control_characters_are_escaped(handler: JournalHandler, journal: socket.socket) -> None:
     """journalctl hides messages that contain control characters."""
-    assert _sent(handler, journal, msg="%s", args=("back: \x1b[2Jgone",))["MESSAGE"] == r"back: \x1b[2Jgone"
+    assert _log_and_receive(handler, journal, msg="%s", args=("back: \x1b[2Jgone",))["MESSAGE"] == r"back: \x1b[2Jgone"
 
 
 def test_traceback_is_in_same_entry_as_message(handler: JournalHandler, journal: socket.socket) -> None:
     try:
         raise ValueError("broken")
     except ValueError as error:
-        entry = _sent(handler, journal, msg="a bug", exc_info=(ValueError, error, error.__traceback__))
+        entry = _log_and_receive(handler, journal, msg="a bug", exc_info=(ValueError, error, error.__traceback__))
     assert entry["MESSAGE"].startswith("a bug\nTraceback")
     assert entry["MESSAGE"].endswith("ValueError: broken")
 
 
 def test_long_message_is_truncated(handler: JournalHandler, journal: socket.socket) -> None:
-    text = _sent(handler, journal, msg="é" * MESSAGE_LIMIT)["MESSAGE"]
+    text = _log_and_receive(handler, journal, msg="é" * MESSAGE_LIMIT)["MESSAGE"]
     assert text == "é" * (MESSAGE_LIMIT // 2) + " ..."
 
 
@@ -99,33 +101,33 @@ def test_busy_journal_does_not_block_and_dropped_lines_are_reported(
     sent = 1000
     for number in range(sent):
         handler.handle(logging.makeLogRecord({"msg": f"line {number}"}))
-    read = _read_all(journal)
-    assert read == [f"line {number}" for number in range(len(read))]
-    assert len(read) < sent, "the socket's queue must overflow"
+    messages = _read_all(journal)
+    assert messages == [f"line {number}" for number in range(len(messages))]
+    assert len(messages) < sent, "the socket's queue must overflow"
     for text in ("later", "last"):
         handler.handle(logging.makeLogRecord({"msg": text}))
-    lost = f"dropped {sent - len(read)} log lines: the journal was busy or unavailable"
-    assert _read_all(journal) == [lost, "later", "last"]
+    drop_notice = f"dropped {sent - len(messages)} log lines: the journal was busy or unavailable"
+    assert _read_all(journal) == [drop_notice, "later", "last"]
 
 
 def _read_all(journal: socket.socket) -> list[str]:
-    read = []
+    messages = []
     with contextlib.suppress(BlockingIOError):
         while True:
-            read.append(parse(journal.recv(1 << 20))["MESSAGE"])
-    return read
+            messages.append(parse(journal.recv(1 << 20))["MESSAGE"])
+    return messages
 
 
 def test_handler_resumes_after_journal_restart(handler: JournalHandler, journal: socket.socket, tmp_path: Path) -> None:
-    assert _sent(handler, journal, msg="before")["MESSAGE"] == "before"
+    assert _log_and_receive(handler, journal, msg="before")["MESSAGE"] == "before"
     journal.close()
     (tmp_path / "socket").unlink()
     handler.handle(logging.makeLogRecord({"msg": "in between"}))
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as another:
-        another.bind(str(tmp_path / "socket"))
-        another.setblocking(False)
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as restarted:
+        restarted.bind(str(tmp_path / "socket"))
+        restarted.setblocking(False)
         handler.handle(logging.makeLogRecord({"msg": "after"}))
-        assert _read_all(another) == ["dropped 1 log line: the journal was busy or unavailable", "after"]
+        assert _read_all(restarted) == ["dropped 1 log line: the journal was busy or unavailable", "after"]
 
 
 def test_missing_journal_socket_raises(tmp_path: Path) -> None:

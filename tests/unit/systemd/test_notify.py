@@ -21,7 +21,7 @@ def systemd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[socket.
         yield listening
 
 
-def _heard(systemd: socket.socket) -> list[str]:
+def _receive_all(systemd: socket.socket) -> list[str]:
     """Return all datagrams sent so far. On a Unix socket they can be read as soon as they are sent."""
     received = []
     try:
@@ -41,7 +41,7 @@ def test_notifies_ready_watchdog_and_stopping(systemd: socket.socket) -> None:
     notifier.ready()
     notifier.ping_watchdog()
     notifier.stopping()
-    assert _heard(systemd) == ["READY=1", "WATCHDOG=1", "STOPPING=1"]
+    assert _receive_all(systemd) == ["READY=1", "WATCHDOG=1", "STOPPING=1"]
     _close(notifier)
 
 
@@ -49,7 +49,7 @@ def test_status_is_sent_only_on_change(systemd: socket.socket) -> None:
     notifier = Notifier()
     for line in ("follower", "follower", "leader", "leader", "follower"):
         notifier.status(line)
-    assert _heard(systemd) == ["STATUS=follower", "STATUS=leader", "STATUS=follower"]
+    assert _receive_all(systemd) == ["STATUS=follower", "STATUS=leader", "STATUS=follower"]
     _close(notifier)
 
 
@@ -66,7 +66,7 @@ def test_status_is_escaped_and_truncated(systemd: socket.socket, line: str, rece
     notifier = Notifier()
     notifier.status("before")
     notifier.status(line)
-    assert _heard(systemd) == ["STATUS=before", f"STATUS={received}"]
+    assert _receive_all(systemd) == ["STATUS=before", f"STATUS={received}"]
     _close(notifier)
 
 
@@ -76,9 +76,9 @@ def test_dropped_status_is_resent(systemd: socket.socket) -> None:
     for _ in range(1000):
         notifier.ping_watchdog()
     notifier.status("leader")
-    assert "STATUS=leader" not in _heard(systemd)
+    assert "STATUS=leader" not in _receive_all(systemd)
     notifier.status("leader")
-    assert _heard(systemd) == ["STATUS=leader"]
+    assert _receive_all(systemd) == ["STATUS=leader"]
     _close(notifier)
 
 
@@ -106,5 +106,5 @@ def test_notifier_does_not_block_when_systemd_does_not_read(systemd: socket.sock
     notifier.ready()
     for _ in range(1000):
         notifier.ping_watchdog()
-    assert _heard(systemd)[0] == "READY=1"
+    assert _receive_all(systemd)[0] == "READY=1"
     _close(notifier)

@@ -10,10 +10,10 @@ from torch import Tensor
 
 from appliance.trainer.task import Stored
 from appliance.trainer.trainer import Trainer
-from tests.unit.trainer.test_any_model import ROWS, SETTINGS, Brought, Tied, equal, interrupted, rows, trained
+from tests.unit.trainer.test_any_model import ROWS, SETTINGS, CustomTask, Tied, equal, interrupted, rows, trained
 
 
-class Files:
+class LazyDataset:
     """A lazily loaded dataset that records its reads; ``noise`` augments each sample."""
 
     def __init__(self, noise: Callable[[], float] = lambda: 0.0) -> None:
@@ -24,32 +24,32 @@ class Files:
     def __len__(self) -> int:
         return ROWS
 
-    def __getitem__(self, place: int) -> tuple[Tensor, int]:
-        self.read.append(place)
-        return self._rows.features[place] + self._noise(), int(self._rows.targets[place])
+    def __getitem__(self, index: int) -> tuple[Tensor, int]:
+        self.read.append(index)
+        return self._rows.features[index] + self._noise(), int(self._rows.targets[index])
 
 
 @pytest.mark.parametrize("workers", [0, 2])
 def test_lazy_dataset_trains_same_model_as_in_memory_data(workers: int) -> None:
-    files = Files()
-    assert equal(trained(Brought(Tied, Stored(files, workers))), trained(Brought(Tied)))
+    files = LazyDataset()
+    assert equal(trained(CustomTask(Tied, Stored(files, workers))), trained(CustomTask(Tied)))
     assert workers or sorted(files.read) == sorted([*range(ROWS)] * 2)
 
 
 def test_evaluation_prefetches_bounded_number_of_samples() -> None:
     """The bound is independent of the size of the validation set."""
-    held: list[int] = []
+    reads_so_far: list[int] = []
 
-    class Many(Files):
+    class Many(LazyDataset):
         def __len__(self) -> int:
             return 20_000
 
-        def __getitem__(self, place: int) -> tuple[Tensor, int]:
-            return super().__getitem__(place % ROWS)
+        def __getitem__(self, index: int) -> tuple[Tensor, int]:
+            return super().__getitem__(index % ROWS)
 
-    class Watched(Brought):
+    class Watched(CustomTask):
         def inputs(self, features: Tensor) -> Tensor:
-            held.append(len(many.read))
+            reads_so_far.append(len(many.read))
             return features
 
     many = Many()
@@ -57,9 +57,9 @@ def test_evaluation_prefetches_bounded_number_of_samples() -> None:
     task.held_out = Stored(many)
     trainer = Trainer(SETTINGS, task)
     assert trainer.evaluate(trainer.initial_model()).samples == 20_000
-    assert max(held) == 20_000
+    assert max(reads_so_far) == 20_000
     at_once = 8 * SETTINGS.batch_size
-    assert max(read - at_once * place for place, read in enumerate(sorted(held))) <= 8 * at_once
+    assert max(read - at_once * index for index, read in enumerate(sorted(reads_so_far))) <= 8 * at_once
 
 
 @pytest.mark.parametrize("workers", [0, 2])
@@ -67,8 +67,8 @@ def test_evaluation_prefetches_bounded_number_of_samples() -> None:
     "noise", [lambda: float(torch.randn(())), lambda: float(np.random.normal()), lambda: random.gauss(0, 1)]
 )
 def test_augmentation_is_reproducible_across_runs_and_resume(noise: Callable[[], float], workers: int) -> None:
-    task = Brought(Tied, Stored(Files(noise), workers))
+    task = CustomTask(Tied, Stored(LazyDataset(noise), workers))
     first = trained(task)
-    assert not equal(first, trained(Brought(Tied)))
+    assert not equal(first, trained(CustomTask(Tied)))
     assert equal(trained(task), first)
     assert equal(interrupted(task, 3), first)

@@ -27,7 +27,7 @@ from appliance.trainer.session import Session
 from appliance.trainer.task import Rows, Samples, Task
 from appliance.trainer.trainer import Trainer
 
-GO = threading.Event()
+NEVER_STOP = threading.Event()
 SETTINGS = Training(epochs=2, batch_size=10, learning_rate=0.02)
 ROWS, BATCHES = 45, 5
 Optimizer = Callable[[Sequence[nn.Parameter]], torch.optim.Optimizer]
@@ -39,7 +39,7 @@ def rows(seed: int = 0, count: int = ROWS) -> Samples:
     return Samples(features, features[:, :3].argmax(1))
 
 
-class Brought(Task):
+class CustomTask(Task):
     """A task with a user-supplied network; ``hooks`` override attributes of ``Task``."""
 
     name = "brought"
@@ -57,7 +57,7 @@ class Brought(Task):
 def trained(task: Task, settings: Training = SETTINGS, base: bytes | None = None) -> Arrays:
     """Return the tensors of an update."""
     trainer = Trainer(settings, task)
-    result = trainer.train(base or trainer.initial_model(), round=1, stop=GO)
+    result = trainer.train(base or trainer.initial_model(), round=1, stop=NEVER_STOP)
     assert result is not None
     return parse(result.weights, trainer.layout)
 
@@ -73,13 +73,13 @@ def interrupted(task: Task, after: int) -> Arrays:
 
     base = trainer.initial_model()
     assert trainer.train(base, round=1, stop=stop, checkpoint=checkpoint) is None
-    result = Trainer(SETTINGS, task).train(base, round=1, stop=GO, resume=states[-1])
+    result = Trainer(SETTINGS, task).train(base, round=1, stop=NEVER_STOP, resume=states[-1])
     assert result is not None
     return parse(result.weights, trainer.layout)
 
 
-def by_hand(
-    task: Brought, optimizer: Optimizer, clip: float | None = None, schedule: Callable[[float], float] | None = None
+def reference_training(
+    task: CustomTask, optimizer: Optimizer, clip: float | None = None, schedule: Callable[[float], float] | None = None
 ) -> nn.Module:
     """Return the network after a plain PyTorch training loop over the same batches."""
     torch.manual_seed(SETTINGS.seed)
@@ -87,9 +87,9 @@ def by_hand(
     steps = optimizer([parameter for parameter in network.parameters() if parameter.requires_grad])
     for epoch in range(SETTINGS.epochs):
         order = torch.from_numpy(np.random.default_rng((SETTINGS.seed, 1, epoch, 0)).permutation(ROWS))
-        for done, places in enumerate(order.split(SETTINGS.batch_size), start=1):  # type: ignore[no-untyped-call]
+        for done, indices in enumerate(order.split(SETTINGS.batch_size), start=1):  # type: ignore[no-untyped-call]
             steps.zero_grad()
-            task.loss(network(samples.features[places]), samples.targets[places]).backward()  # type: ignore[no-untyped-call]
+            task.loss(network(samples.features[indices]), samples.targets[indices]).backward()  # type: ignore[no-untyped-call]
             if clip is not None:
                 nn.utils.clip_grad_norm_(network.parameters(), clip)
             if schedule is not None:
@@ -98,7 +98,7 @@ def by_hand(
     return network
 
 
-def same(update: Arrays, network: nn.Module) -> bool:
+def matches_network(update: Arrays, network: nn.Module) -> bool:
     """Return whether the update equals the network's tensors, up to rounding."""
     state = network.state_dict()
     return all(torch.allclose(torch.tensor(array), state[name], atol=1e-6) for name, array in update.items())
@@ -121,9 +121,9 @@ def frozen() -> nn.Module:
 
 
 def test_frozen_layers_are_excluded_from_update() -> None:
-    update = trained(Brought(frozen))
+    update = trained(CustomTask(frozen))
     assert update.keys() == {"2.bias", "2.weight"}
-    assert same(update, by_hand(Brought(frozen), adam))
+    assert matches_network(update, reference_training(CustomTask(frozen), adam))
 
 
 class Adapted(nn.Module):
@@ -136,14 +136,14 @@ class Adapted(nn.Module):
         self.up = nn.Parameter(torch.zeros(1, 3))
 
     def forward(self, inputs: Tensor) -> Tensor:
-        found: Tensor = self.layer(inputs) + inputs @ self.down @ self.up
-        return found
+        outputs: Tensor = self.layer(inputs) + inputs @ self.down @ self.up
+        return outputs
 
 
 def test_lora_update_contains_only_adapter() -> None:
-    update = trained(Brought(Adapted))
+    update = trained(CustomTask(Adapted))
     assert {name: array.shape for name, array in update.items()} == {"down": (4, 1), "up": (1, 3)}
-    assert same(update, by_hand(Brought(Adapted), adam))
+    assert matches_network(update, reference_training(CustomTask(Adapted), adam))
 
 
 class Experts(nn.Module):
@@ -155,13 +155,13 @@ class Experts(nn.Module):
         self.scale = nn.Parameter(torch.tensor(1.0))
 
     def forward(self, inputs: Tensor) -> Tensor:
-        found: Tensor = self.scale * (self.low if inputs.mean() < 0 else self.high)(inputs)
-        return found
+        outputs: Tensor = self.scale * (self.low if inputs.mean() < 0 else self.high)(inputs)
+        return outputs
 
 
 def test_parameter_without_gradient_is_unchanged() -> None:
-    task = Brought(Experts)
-    assert same(trained(task), by_hand(task, adam))
+    task = CustomTask(Experts)
+    assert matches_network(trained(task), reference_training(task, adam))
     assert equal(interrupted(task, 3), trained(task))
 
 
@@ -174,17 +174,17 @@ class Tied(nn.Module):
         self.outwards.weight = self.inwards.weight
 
     def forward(self, inputs: Tensor) -> Tensor:
-        found: Tensor = self.outwards(self.inwards(inputs) @ self.inwards.weight)
-        return found
+        outputs: Tensor = self.outwards(self.inwards(inputs) @ self.inwards.weight)
+        return outputs
 
 
 def test_tied_weights_appear_once_in_update() -> None:
-    update = trained(Brought(Tied))
+    update = trained(CustomTask(Tied))
     assert update.keys() == {"inwards.bias", "inwards.weight", "outwards.bias"}
-    assert same(update, by_hand(Brought(Tied), adam))
+    assert matches_network(update, reference_training(CustomTask(Tied), adam))
 
 
-class Turned(nn.Module):
+class OddGradientLayout(nn.Module):
     """Produces gradients whose memory layout differs from the weights': transposed, broadcast and shared."""
 
     def __init__(self) -> None:
@@ -197,29 +197,29 @@ class Turned(nn.Module):
 
 @pytest.mark.parametrize("hooks", [{}, {"largest_gradient": 0.5}])
 def test_gradient_with_any_memory_layout_is_applied_correctly(hooks: dict[str, Any]) -> None:
-    task = Brought(Turned, **hooks)
-    assert same(trained(task), by_hand(task, adam, hooks.get("largest_gradient")))
+    task = CustomTask(OddGradientLayout, **hooks)
+    assert matches_network(trained(task), reference_training(task, adam, hooks.get("largest_gradient")))
 
 
-def normalised(momentum: float | None = 0.1) -> nn.Module:
+def with_batchnorm(momentum: float | None = 0.1) -> nn.Module:
     return nn.Sequential(nn.Linear(4, 8, bias=False), nn.BatchNorm1d(8, momentum=momentum), nn.ReLU(), nn.Linear(8, 3))
 
 
 @pytest.mark.parametrize("momentum", [0.1, None])
 def test_batchnorm_matches_reference_and_is_reproducible(momentum: float | None) -> None:
-    task = Brought(partial(normalised, momentum))
+    task = CustomTask(partial(with_batchnorm, momentum))
     update = trained(task)
-    assert same(update, by_hand(task, adam))
+    assert matches_network(update, reference_training(task, adam))
     trainer = Trainer(SETTINGS, task)
     base = trainer.initial_model()
-    twice = [trainer.train(base, round=1, stop=GO) for _ in range(2)]
+    twice = [trainer.train(base, round=1, stop=NEVER_STOP) for _ in range(2)]
     assert twice[0] == twice[1]
     assert equal(interrupted(task, BATCHES + 1), update)
 
 
 def test_fedavg_averages_batchnorm_statistics() -> None:
-    sites = [trained(Brought(normalised, rows(seed, count))) for seed, count in ((0, 41), (5, 123))]
-    layout = Trainer(SETTINGS, Brought(normalised)).layout
+    sites = [trained(CustomTask(with_batchnorm, rows(seed, count))) for seed, count in ((0, 41), (5, 123))]
+    layout = Trainer(SETTINGS, CustomTask(with_batchnorm)).layout
     mean = FedAvg(layout)
     for update, samples in zip(sites, (41, 123), strict=True):
         mean.add(flatten_arrays(parse_update(serialize(update, layout), layout)), samples)
@@ -230,10 +230,10 @@ def test_fedavg_averages_batchnorm_statistics() -> None:
 @pytest.mark.parametrize("name", SERVER_OPTIMIZERS)
 def test_server_optimizer_does_not_step_batchnorm_statistics(name: Any) -> None:
     """A constant feature drives the running variance to 0; an optimizer step would overshoot it."""
-    trainer = Trainer(SETTINGS, Brought(normalised, Samples(torch.zeros(ROWS, 4), rows().targets)))
+    trainer = Trainer(SETTINGS, CustomTask(with_batchnorm, Samples(torch.zeros(ROWS, 4), rows().targets)))
     model = trainer.initial_model()
     for round_ in range(1, 9):
-        result = trainer.train(model, round=round_, stop=GO)
+        result = trainer.train(model, round=round_, stop=NEVER_STOP)
         assert result is not None
         update = parse_update(result.weights, trainer.layout)
         strategy = create_strategy(Aggregation(name), trainer.layout, partial(parse_model, model, trainer.layout))
@@ -245,7 +245,7 @@ def test_server_optimizer_does_not_step_batchnorm_statistics(name: Any) -> None:
 
 
 def test_negative_running_variance_is_clamped_to_zero() -> None:
-    trainer = Trainer(SETTINGS, Brought(normalised))
+    trainer = Trainer(SETTINGS, CustomTask(with_batchnorm))
     arrays = {name: array.copy() for name, array in parse(trainer.initial_model(), trainer.layout).items()}
     arrays["1.running_var"][:] = 0.0
     expected = trainer.evaluate(serialize(arrays, trainer.layout))
@@ -254,25 +254,25 @@ def test_negative_running_variance_is_clamped_to_zero() -> None:
 
 
 def test_single_leftover_sample_does_not_form_own_batch() -> None:
-    assert trained(Brought(normalised, rows(count=21)))
+    assert trained(CustomTask(with_batchnorm, rows(count=21)))
 
 
 def test_dry_run_also_tries_last_batch() -> None:
     """The last batch has three samples, so its second micro-batch has one, and every round would fail in BatchNorm."""
-    task = Brought(normalised, rows(count=SETTINGS.batch_size + 3), parts=2)
+    task = CustomTask(with_batchnorm, rows(count=SETTINGS.batch_size + 3), parts=2)
     trainer = Trainer(SETTINGS, task)
     with pytest.raises(ValueError, match="more than 1 value per channel"):
         trainer.dry_run(trainer.initial_model())
-    whole = Trainer(SETTINGS, Brought(normalised, rows(count=SETTINGS.batch_size + 4), parts=2))
+    whole = Trainer(SETTINGS, CustomTask(with_batchnorm, rows(count=SETTINGS.batch_size + 4), parts=2))
     assert f"one batch   {SETTINGS.batch_size} rows, loss " in whole.dry_run(whole.initial_model())
 
 
-def dropping() -> nn.Module:
+def with_dropout() -> nn.Module:
     return nn.Sequential(nn.Linear(4, 16), nn.Dropout(0.5), nn.ReLU(), nn.Linear(16, 3))
 
 
 def test_dropout_is_reproducible_across_runs_and_resume() -> None:
-    task = Brought(dropping)
+    task = CustomTask(with_dropout)
     first = trained(task)
     torch.manual_seed(7)
     assert equal(trained(task), first)
@@ -281,7 +281,7 @@ def test_dropout_is_reproducible_across_runs_and_resume() -> None:
 
 def test_fully_frozen_network_is_rejected() -> None:
     with pytest.raises(OperatorError, match=r"task brought: .* no trainable parameter"):
-        Trainer(SETTINGS, Brought(lambda: nn.Linear(4, 3).requires_grad_(requires_grad=False)))
+        Trainer(SETTINGS, CustomTask(lambda: nn.Linear(4, 3).requires_grad_(requires_grad=False)))
 
 
 # --- training --------------------------------------------------------------------------------------------------------
@@ -296,29 +296,29 @@ def test_fully_frozen_network_is_rejected() -> None:
     ],
 )
 def test_custom_optimizer_with_schedule_and_clipping_matches_reference(optimizer: Optimizer) -> None:
-    task = Brought(
+    task = CustomTask(
         Experts,
         optimizer=lambda parameters, _: optimizer(parameters),
-        schedule=lambda _, share: 1 - share / 2,
+        schedule=lambda _, fraction: 1 - fraction / 2,
         largest_gradient=0.3,
     )
     update = trained(task)
-    assert same(update, by_hand(task, optimizer, 0.3, lambda share: 1 - share / 2))
+    assert matches_network(update, reference_training(task, optimizer, 0.3, lambda fraction: 1 - fraction / 2))
     assert equal(interrupted(task, BATCHES + 2), update)
 
 
 def test_gradient_accumulation_matches_full_batch() -> None:
-    whole, parts = trained(Brought(Tied)), trained(Brought(Tied, parts=3))
+    whole, parts = trained(CustomTask(Tied)), trained(CustomTask(Tied, parts=3))
     assert all(np.allclose(whole[name], parts[name], atol=1e-5) for name in whole)
 
 
 def test_class_weighted_loss_matches_reference() -> None:
-    task = Brought(Tied, loss=nn.CrossEntropyLoss(torch.tensor([20.0, 1.0, 1.0])))
-    assert same(trained(task), by_hand(task, adam))
-    assert not equal(trained(task), trained(Brought(Tied)))
+    task = CustomTask(Tied, loss=nn.CrossEntropyLoss(torch.tensor([20.0, 1.0, 1.0])))
+    assert matches_network(trained(task), reference_training(task, adam))
+    assert not equal(trained(task), trained(CustomTask(Tied)))
 
 
-class Half(nn.Module):
+class Autocast(nn.Module):
     """Computes in bfloat16 under autocast, with float32 weights."""
 
     def __init__(self) -> None:
@@ -327,25 +327,27 @@ class Half(nn.Module):
 
     def forward(self, inputs: Tensor) -> Tensor:
         with torch.autocast(inputs.device.type, torch.bfloat16):
-            found: Tensor = self.layer(inputs)
-        assert found.dtype == torch.bfloat16
-        return found
+            outputs: Tensor = self.layer(inputs)
+        assert outputs.dtype == torch.bfloat16
+        return outputs
 
 
 def test_bfloat16_trains_with_autocast_or_bfloat16_weights() -> None:
-    assert same(trained(Brought(Half)), by_hand(Brought(Half), adam))
-    trainer = Trainer(SETTINGS, Brought(lambda: nn.Sequential(nn.Linear(4, 3), nn.ReLU()).bfloat16(), inputs=_halved))
-    update = trainer.train(trainer.initial_model(), round=1, stop=GO)
+    assert matches_network(trained(CustomTask(Autocast)), reference_training(CustomTask(Autocast), adam))
+    trainer = Trainer(
+        SETTINGS, CustomTask(lambda: nn.Sequential(nn.Linear(4, 3), nn.ReLU()).bfloat16(), inputs=_to_bfloat16)
+    )
+    update = trainer.train(trainer.initial_model(), round=1, stop=NEVER_STOP)
     assert update is not None
     assert {tensor.dtype for tensor in trainer.layout} == {"F32"}
     assert trainer.evaluate(update.weights).loss < trainer.evaluate(trainer.initial_model()).loss
 
 
-def _halved(features: Tensor) -> Tensor:
+def _to_bfloat16(features: Tensor) -> Tensor:
     return features.bfloat16()
 
 
-class OwnLoop(Brought):
+class CustomLoop(CustomTask):
     """A custom training loop with four full-batch steps."""
 
     def fit(self, network: nn.Module, settings: Training, tell: Callable[[float], None]) -> None:
@@ -358,24 +360,24 @@ class OwnLoop(Brought):
 
 
 def test_custom_loop_reports_progress_and_can_be_paused(tmp_path: Path) -> None:
-    trainer = Trainer(SETTINGS, OwnLoop(Tied))
+    trainer = Trainer(SETTINGS, CustomLoop(Tied))
     base = trainer.initial_model()
     session = Session(trainer, 9.0, tmp_path, system_clock, report_interval_s=0.0)
-    order, told = WorkOrder("train", 1, "", Study("own", training=SETTINGS)), list[float]()
+    order, reported = WorkOrder("train", 1, "", Study("own", training=SETTINGS)), list[float]()
 
-    def tell(share: float, _: str, until: float = 2.0) -> Ending:
-        told.append(share)
-        return "pause" if share >= until else ""
+    def tell(fraction: float, _: str, until: float = 2.0) -> Ending:
+        reported.append(fraction)
+        return "pause" if fraction >= until else ""
 
     result = session.execute(order, lambda: base, tell)
     assert result is not None
     assert trainer.evaluate(result.weights).loss < trainer.evaluate(base).loss
-    assert told[-4:] == [0.25, 0.5, 0.75, 1.0]
+    assert reported[-4:] == [0.25, 0.5, 0.75, 1.0]
     assert session.execute(order, lambda: base, partial(tell, until=0.5)) is None
-    assert told[-1] == 0.5
+    assert reported[-1] == 0.5
 
 
-class InDouble(Brought):
+class DoublePrecisionLoop(CustomTask):
     """A custom training loop in double precision; the conversion replaces the buffer tensors."""
 
     def fit(self, network: nn.Module, settings: Training, tell: Callable[[float], None]) -> None:
@@ -385,16 +387,16 @@ class InDouble(Brought):
         nn.functional.cross_entropy(network(self.training.features.double()), self.training.targets).backward()  # type: ignore[no-untyped-call]
         optimizer.step()
         network.float()
-        self.left = {name: tensor.clone() for name, tensor in network.state_dict().items()}
+        self.final_state = {name: tensor.clone() for name, tensor in network.state_dict().items()}
 
 
 def test_update_contains_buffers_replaced_by_custom_loop() -> None:
-    task = InDouble(normalised)
+    task = DoublePrecisionLoop(with_batchnorm)
     for name, array in trained(task).items():
-        np.testing.assert_array_equal(array, task.left[name].numpy(), name)
+        np.testing.assert_array_equal(array, task.final_state[name].numpy(), name)
 
 
-class Exact(nn.Module):
+class IntegerBuffers(nn.Module):
     """Has integer buffers whose values float32 can't represent."""
 
     def __init__(self) -> None:
@@ -409,16 +411,18 @@ class Exact(nn.Module):
         return self.layer(rows * odd)  # type: ignore[no-any-return]
 
 
-@pytest.mark.parametrize("make", [Exact, lambda: nn.Linear(4, 3).double()], ids=["integers", "double precision"])
+@pytest.mark.parametrize(
+    "make", [IntegerBuffers, lambda: nn.Linear(4, 3).double()], ids=["integers", "double precision"]
+)
 def test_resume_restores_values_that_float32_cannot_represent(make: Callable[[], nn.Module]) -> None:
     dtype = next(make().parameters()).dtype
-    task = Brought(make, inputs=lambda features: features.to(dtype))
+    task = CustomTask(make, inputs=lambda features: features.to(dtype))
     assert equal(interrupted(task, 7), trained(task))
 
 
 def test_complex_weights_are_rejected_by_name() -> None:
     with pytest.raises(OperatorError, match=r"tensor (weight|bias) has dtype torch\.complex64"):
-        Trainer(SETTINGS, Brought(lambda: nn.Linear(4, 3, dtype=torch.complex64)))
+        Trainer(SETTINGS, CustomTask(lambda: nn.Linear(4, 3, dtype=torch.complex64)))
 
 
 # --- dtypes -----------------------------------------------------------------------------------------------------------
@@ -438,7 +442,7 @@ class Mixed(nn.Module):
 
 
 def test_fused_adam_is_called_with_one_dtype_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    expected = by_hand(Brought(Mixed), partial(adam, fused=True)).float()
+    expected = reference_training(CustomTask(Mixed), partial(adam, fused=True)).float()
     kernel = torch._fused_adam_
 
     def as_on_cuda(parameters: list[Tensor], *others: Any, **options: Any) -> None:
@@ -446,14 +450,14 @@ def test_fused_adam_is_called_with_one_dtype_at_a_time(monkeypatch: pytest.Monke
         kernel(parameters, *others, **options)
 
     monkeypatch.setattr(torch, "_fused_adam_", as_on_cuda)
-    assert same(trained(Brought(Mixed)), expected)
+    assert matches_network(trained(CustomTask(Mixed)), expected)
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float64, torch.int8, torch.bool])
 def test_features_of_any_dtype_train_and_affect_config_digest(dtype: torch.dtype) -> None:
     def task(sign: int) -> Task:
         samples = Samples((sign * rows().features).relu().to(dtype), rows().targets)
-        return Brought(lambda: nn.Linear(4, 3), samples, held_out=samples, inputs=Tensor.float)
+        return CustomTask(lambda: nn.Linear(4, 3), samples, held_out=samples, inputs=Tensor.float)
 
     assert trained(task(1))
     assert (
@@ -464,11 +468,11 @@ def test_features_of_any_dtype_train_and_affect_config_digest(dtype: torch.dtype
 
 
 def test_metric_defined_for_too_few_samples_is_not_shared() -> None:
-    def of_first(count: int) -> Callable[[Tensor, Tensor], Tensor]:
+    def defined_for_first(count: int) -> Callable[[Tensor, Tensor], Tensor]:
         return lambda _, targets: torch.where(torch.arange(len(targets)) < count, 4711.0, torch.nan)
 
-    metrics = {"rare": of_first(9), "common": of_first(10)}
-    trainer = Trainer(SETTINGS, Brought(lambda: nn.Linear(4, 3), held_out=rows(count=10), metrics=metrics))
-    told = trainer.evaluate_shared(trainer.initial_model())
-    assert (told.own["rare"], told.defined) == (0, {"rare": 0, "common": 10})
+    metrics = {"rare": defined_for_first(9), "common": defined_for_first(10)}
+    trainer = Trainer(SETTINGS, CustomTask(lambda: nn.Linear(4, 3), held_out=rows(count=10), metrics=metrics))
+    shared = trainer.evaluate_shared(trainer.initial_model())
+    assert (shared.own["rare"], shared.defined) == (0, {"rare": 0, "common": 10})
     assert trainer.evaluate(trainer.initial_model()).own == pytest.approx({"rare": 4711, "common": 4711})

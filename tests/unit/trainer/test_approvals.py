@@ -93,9 +93,9 @@ def test_approval_is_world_readable_regardless_of_umask(approvals: Approvals, tm
 
 def test_unwritable_approvals_directory_raises_operator_error(approvals: Approvals, tmp_path: Path) -> None:
     (tmp_path / APPROVALS_DIR).write_text("a file in its place")  # unlike permissions, this also stops root
-    with pytest.raises(OperatorError) as refused:
+    with pytest.raises(OperatorError) as raised:
         approvals.add(STUDY, "alice")
-    assert str(refused.value) == f"{tmp_path / APPROVALS_DIR} can't be changed: File exists"
+    assert str(raised.value) == f"{tmp_path / APPROVALS_DIR} can't be changed: File exists"
 
 
 def test_permission_error_suggests_sudo(approvals: Approvals, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -28,17 +28,17 @@ class Site:
     """A task process whose directory survives restarts. Its clock advances one second per mini-batch."""
 
     def __init__(
-        self, folder: Path, settings: Training = SETTINGS, shard: int = 0, *, checkpoint_s: float = 300.0
+        self, directory: Path, settings: Training = SETTINGS, shard: int = 0, *, checkpoint_s: float = 300.0
     ) -> None:
         self.now = 0.0
         self.problems: list[str] = []
         self.progress: list[float] = []
         self.study = Study("digits", training=settings)
-        self.store = CheckpointStore(folder / "checkpoint")
-        trainer = Trainer(settings, AnnTask(datasets.load(Data(shards=20, shard=shard), folder)))
+        self.store = CheckpointStore(directory / "checkpoint")
+        trainer = Trainer(settings, AnnTask(datasets.load(Data(shards=20, shard=shard), directory)))
         self.base = trainer.initial_model()
         self.session = Session(
-            trainer, checkpoint_s, folder / "checkpoint", lambda: Monotonic(self.now), report_interval_s=0.0
+            trainer, checkpoint_s, directory / "checkpoint", lambda: Monotonic(self.now), report_interval_s=0.0
         )
         self.weights = b""
 
@@ -48,8 +48,8 @@ class Site:
         """Train, and return whether it finished. After ``after`` mini-batches, call ``do`` and signal ``ending``."""
         end = self.now + after
 
-        def tell(share: float, problem: str) -> Ending:
-            self.progress.append(share)
+        def report(fraction: float, problem: str) -> Ending:
+            self.progress.append(fraction)
             self.problems.append(problem)
             self.now += 1.0
             if self.now == end:
@@ -58,17 +58,17 @@ class Site:
             return ""
 
         order = WorkOrder("train", round_, compute_digest(self.base), self.study)
-        trained = self.session.execute(order, lambda: self.base, tell)
+        trained = self.session.execute(order, lambda: self.base, report)
         self.weights = b"" if trained is None else trained.weights
         return trained is not None
 
     @property
     def checkpoint(self) -> tuple[int, int, int] | None:
         """Round, epoch and mini-batches of the checkpoint on disk."""
-        found = self.store.load()
-        if isinstance(found, Absent):
+        loaded = self.store.load()
+        if isinstance(loaded, Absent):
             return None
-        return found.header.training.round, found.header.epoch, found.header.batches
+        return loaded.header.training.round, loaded.header.epoch, loaded.header.batches
 
 
 class PowerCutError(Exception):
@@ -162,9 +162,9 @@ def test_unusable_checkpoint_is_tried_only_once(tmp_path: Path, uninterrupted: b
     """The checksum and header are valid, but another version of the program wrote different tensors."""
     site = Site(tmp_path)
     assert not site.train(after=11)
-    found = site.store.load()
-    assert isinstance(found, Checkpoint)
-    site.store.save(Checkpoint(found.header, b"of another version"))
+    loaded = site.store.load()
+    assert isinstance(loaded, Checkpoint)
+    site.store.save(Checkpoint(loaded.header, b"of another version"))
     with pytest.raises(ApplianceError):
         site.train()
     assert site.checkpoint is None
@@ -180,8 +180,8 @@ def test_checkpoint_write_failure_is_reported_and_training_continues(tmp_path: P
         assert site.train(after=20, ending="", do=lambda: resource.setrlimit(resource.RLIMIT_FSIZE, previous))
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, previous)
-    said = [problem for problem in dict.fromkeys(site.problems) if problem]
-    assert len(said) == 1
-    assert str(tmp_path / "checkpoint" / "checkpoint") in said[0]
+    reported = [problem for problem in dict.fromkeys(site.problems) if problem]
+    assert len(reported) == 1
+    assert str(tmp_path / "checkpoint" / "checkpoint") in reported[0]
     assert site.problems[-1] == "", "the last checkpoint was written"
     assert site.weights == uninterrupted

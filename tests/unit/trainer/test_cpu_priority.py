@@ -16,19 +16,19 @@ from appliance.trainer.cpu_priority import TIME_SLICE_S, set_background_priority
 T = TypeVar("T")
 
 
-def _in_background(look: Callable[[], T], niceness: int = 5) -> T:
+def _in_background(probe: Callable[[], T], niceness: int = 5) -> T:
     """Return the result of calling ``probe`` in a thread with background priority."""
-    found: list[T] = []
+    results: list[T] = []
 
     def work() -> None:
         if niceness:
             set_background_priority(niceness)
-        found.append(look())
+        results.append(probe())
 
     thread = threading.Thread(target=work)
     thread.start()
     thread.join()
-    return found[0]
+    return results[0]
 
 
 @pytest.mark.parametrize("slices_allowed", [True, False])
@@ -40,17 +40,17 @@ def test_niceness_is_relative_to_process_niceness(*, slices_allowed: bool, monke
     if not slices_allowed:
         no_such_call = dict.fromkeys(cpu_priority._SCHED_SETATTR, 100_000)
         monkeypatch.setattr(cpu_priority, "_SCHED_SETATTR", no_such_call)
-    mine = os.getpriority(os.PRIO_PROCESS, 0)
-    told = _in_background(lambda: os.getpriority(os.PRIO_PROCESS, threading.get_native_id()))
-    assert told == min(mine + 5, 19)
-    assert os.getpriority(os.PRIO_PROCESS, 0) == mine
+    process_niceness = os.getpriority(os.PRIO_PROCESS, 0)
+    observed = _in_background(lambda: os.getpriority(os.PRIO_PROCESS, threading.get_native_id()))
+    assert observed == min(process_niceness + 5, 19)
+    assert os.getpriority(os.PRIO_PROCESS, 0) == process_niceness
 
 
 def _slice_s() -> float | None:
     """Return the calling thread's time slice, or None if the kernel does not expose it."""
-    shown = Path(f"/proc/self/task/{threading.get_native_id()}/sched")
-    found = re.search(r"^se\.slice *: *(\d+)$", shown.read_text() if shown.exists() else "", re.MULTILINE)
-    return None if found is None else int(found[1]) / 1e9
+    path = Path(f"/proc/self/task/{threading.get_native_id()}/sched")
+    match = re.search(r"^se\.slice *: *(\d+)$", path.read_text() if path.exists() else "", re.MULTILINE)
+    return None if match is None else int(match[1]) / 1e9
 
 
 @pytest.mark.skipif(
@@ -67,7 +67,7 @@ def test_only_background_thread_gets_long_time_slice() -> None:
 def test_background_thread_keeps_scheduling_policy() -> None:
     os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     try:
-        told = _in_background(lambda: os.sched_getscheduler(0))  # a thread inherits its creator's policy
+        observed = _in_background(lambda: os.sched_getscheduler(0))  # a thread inherits its creator's policy
     finally:
         os.sched_setscheduler(0, os.SCHED_OTHER, os.sched_param(0))
-    assert told == os.SCHED_BATCH
+    assert observed == os.SCHED_BATCH

@@ -20,7 +20,7 @@ from appliance.trainer.shards import Shard
 from appliance.trainer.task import Samples, Task
 from appliance.trainer.trainer import Trainer, TrainingResult
 
-GO = threading.Event()
+NEVER_STOP = threading.Event()
 
 
 def digits(number: int = 0, shards: int = 5) -> Shard:
@@ -28,7 +28,7 @@ def digits(number: int = 0, shards: int = 5) -> Shard:
 
 
 def trained(trainer: Trainer, resume: TrainingState | None = None) -> TrainingResult:
-    result = trainer.train(trainer.initial_model(), round=1, stop=GO, resume=resume)
+    result = trainer.train(trainer.initial_model(), round=1, stop=NEVER_STOP, resume=resume)
     assert result is not None
     return result
 
@@ -47,7 +47,9 @@ def test_summed_site_statistics_equal_centralized_evaluation() -> None:
 
 def test_training_result_includes_base_evaluation_even_after_resume() -> None:
     trainer, states = Trainer(Training(batch_size=100), AnnTask(digits())), list[TrainingState]()
-    trainer.train(trainer.initial_model(), round=1, stop=GO, checkpoint=lambda capture: states.append(capture()))
+    trainer.train(
+        trainer.initial_model(), round=1, stop=NEVER_STOP, checkpoint=lambda capture: states.append(capture())
+    )
     whole, resumed = trained(trainer), trained(trainer, states[0])
     assert Counts.parse(whole.counts, 10) == trainer.evaluate_shared(trainer.initial_model())
     assert resumed == whole
@@ -69,17 +71,17 @@ def test_site_with_under_ten_validation_samples_shares_no_statistics() -> None:
 
 def test_shared_and_withheld_statistics_add_up_to_full_evaluation() -> None:
     shard = digits()
-    whole, part = (Trainer(Training(), AnnTask(shard), share_subset=tells_part) for tells_part in (False, True))
+    whole, part = (Trainer(Training(), AnnTask(shard), share_subset=subset) for subset in (False, True))
     model, none = whole.initial_model(), Counts.none(10)
     shared, all_ = part.evaluate_shared(model), whole.evaluate_shared(model)
     assert (shared.cases, all_.cases) == (64, 72)
     assert whole.evaluate_withheld() == b""
-    kept = part.evaluate_withheld()
-    both = shared + none.parsed(kept)
+    withheld = part.evaluate_withheld()
+    both = shared + none.parsed(withheld)
     assert (both.cases, both.right) == (all_.cases, all_.right)
     assert np.array_equal(both.answers, all_.answers)
     result = trained(part)
-    assert (result.counts, result.kept) == (shared.encode(), kept)
+    assert (result.counts, result.kept) == (shared.encode(), withheld)
 
 
 @pytest.mark.parametrize(("held_out", "shared"), [(9, 0), (11, 0), (12, 12), (15, 12)])
@@ -91,7 +93,7 @@ def test_shared_subset_respects_minimum_size(held_out: int, shared: int) -> None
     assert Counts.none(10).parsed(trainer.evaluate_withheld()).cases == held_out - shared
 
 
-class Odd(Task):
+class SignTask(Task):
     """Classifies twenty numbers by sign; ``changes`` override attributes of the task."""
 
     name = "odd"
@@ -130,11 +132,11 @@ class Odd(Task):
 )
 def test_invalid_classes_targets_or_metrics_are_rejected(changes: dict[str, object], message: str) -> None:
     with pytest.raises(OperatorError, match=message):
-        trained(Trainer(Training(), Odd(**changes)))  # type: ignore[arg-type]
+        trained(Trainer(Training(), SignTask(**changes)))  # type: ignore[arg-type]
 
 
 def test_task_without_classes_reports_only_accuracy_and_loss() -> None:
-    trainer = Trainer(Training(), Odd(classes=0))
+    trainer = Trainer(Training(), SignTask(classes=0))
     metrics = trainer.evaluate(trained(trainer).weights)
     assert metrics.samples == 20
     assert metrics.f1 is metrics.auroc is metrics.calibration_error is None
@@ -144,12 +146,12 @@ def test_custom_metric_is_evaluated_per_sample() -> None:
     def above(outputs: Tensor, targets: Tensor) -> Tensor:
         return targets > 0
 
-    trainer = Trainer(Training(), Odd(metrics={"above": above}))
+    trainer = Trainer(Training(), SignTask(metrics={"above": above}))
     assert trainer.evaluate(trained(trainer).weights).own == {"above": 0.5}
     assert Counts.parse(trained(trainer).counts, 2, ["above"]).own == {"above": 10_000_000}
 
 
-class Remembering(nn.Module):
+class CachingModule(nn.Module):
     """Caches a tensor in its first forward pass, like rotary embeddings, and records the mode of each call."""
 
     modes: list[bool] = []  # noqa: RUF012 - read by the test
@@ -157,20 +159,20 @@ class Remembering(nn.Module):
     def __init__(self) -> None:
         super().__init__()
         self.layer = nn.Linear(1, 2)
-        self._kept: Tensor | None = None
+        self._cached: Tensor | None = None
 
     def forward(self, values: Tensor) -> Tensor:
         self.modes.append(self.training)
-        if self._kept is None:
-            self._kept = torch.ones(2) * 2
-        found: Tensor = self.layer(values) * self._kept
-        return found
+        if self._cached is None:
+            self._cached = torch.ones(2) * 2
+        outputs: Tensor = self.layer(values) * self._cached
+        return outputs
 
 
 def test_tensor_cached_during_evaluation_does_not_break_training() -> None:
-    Remembering.modes.clear()
-    trained(Trainer(Training(batch_size=10), Odd(Remembering)))
-    assert Remembering.modes == [False, True, True]
+    CachingModule.modes.clear()
+    trained(Trainer(Training(batch_size=10), SignTask(CachingModule)))
+    assert CachingModule.modes == [False, True, True]
 
 
 def test_stop_interrupts_evaluation_of_base_model() -> None:

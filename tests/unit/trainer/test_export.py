@@ -20,7 +20,7 @@ from appliance.trainer.tabular.options import parse_options
 from appliance.trainer.tabular.task import RegressionTask, TabularTask
 from appliance.trainer.task import Task
 from tests.canary_search import found_in
-from tests.unit.trainer.test_any_model import Brought
+from tests.unit.trainer.test_any_model import CustomTask
 
 FEATURES = torch.from_numpy(np.random.default_rng(0).uniform(1000, 9000, (60, 4)).astype(np.float32))
 ROWS = Samples(FEATURES, (FEATURES[:, 0] > 5000).long())
@@ -39,25 +39,25 @@ class Nested(nn.Module):
     def forward(self, inputs: Tensor) -> Tensor:
         with torch.no_grad():
             inputs = self.frozen(inputs)
-        found: Tensor = self.head(inputs)
-        return found
+        outputs: Tensor = self.head(inputs)
+        return outputs
 
 
-def classes() -> TabularTask:
+def classification_task() -> TabularTask:
     return TabularTask(parse_options({**COLUMNS, "classes": ["no", "yes"]}), ROWS, ROWS, 0)
 
 
-def exported(task: Task, own: PersonalizedModel | None = None) -> bytes:
-    return export_program(task, Network(task, 0).to_bytes(), {}, personalized=own)
+def exported(task: Task, personalized: PersonalizedModel | None = None) -> bytes:
+    return export_program(task, Network(task, 0).to_bytes(), {}, personalized=personalized)
 
 
 @pytest.mark.parametrize(
     "task",
     [
-        classes(),
+        classification_task(),
         RegressionTask(parse_options(COLUMNS), ROWS, ROWS, 0),
-        Brought(Nested, ROWS, held_out=ROWS),
-        Brought(Nested, ROWS, held_out=Stored(list(zip(ROWS.features, ROWS.targets, strict=True)))),
+        CustomTask(Nested, ROWS, held_out=ROWS),
+        CustomTask(Nested, ROWS, held_out=Stored(list(zip(ROWS.features, ROWS.targets, strict=True)))),
     ],
     ids=["classification", "regression", "plug-in", "dataset"],
 )
@@ -70,11 +70,11 @@ def test_exported_program_contains_no_data_or_paths(task: Task) -> None:
 
 def test_exported_ensemble_with_trees_contains_no_data_or_paths() -> None:
     pytest.importorskip("lightgbm")
-    task = classes()
-    grown = boosting.fit_trees(task, seed=0, threads=1, should_stop=lambda: False)
-    assert grown is not None
+    task = classification_task()
+    trees = boosting.fit_trees(task, seed=0, threads=1, should_stop=lambda: False)
+    assert trees is not None
     assert (
-        found_in(exported(task, PersonalizedModel(grown, "trees", EnsembleWeights(0.5, [0.0, 0.0]))), [*CELLS, *PATHS])
+        found_in(exported(task, PersonalizedModel(trees, "trees", EnsembleWeights(0.5, [0.0, 0.0]))), [*CELLS, *PATHS])
         == set()
     )
 
@@ -87,12 +87,12 @@ def test_canary_search_finds_data_and_paths_in_plain_torch_export() -> None:
 
 def test_export_rejects_task_that_captures_view_of_data() -> None:
     first = FEATURES[0]
-    task = Brought(Nested, ROWS, inputs=lambda features: features - first)
+    task = CustomTask(Nested, ROWS, inputs=lambda features: features - first)
     with pytest.raises(OperatorError, match="view of this site's data"):
         exported(task)
 
 
 def test_export_supports_bfloat16_features() -> None:
     rows = Samples(FEATURES.bfloat16(), ROWS.targets)
-    program = torch.export.load(io.BytesIO(exported(Brought(Nested, rows, held_out=rows, inputs=Tensor.float))))
+    program = torch.export.load(io.BytesIO(exported(CustomTask(Nested, rows, held_out=rows, inputs=Tensor.float))))
     assert program.module()(rows.features).shape == (60, 3)

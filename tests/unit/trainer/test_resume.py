@@ -84,7 +84,11 @@ def test_progress_continues_from_resumed_state() -> None:
     state = interrupted(trainer, base, BATCHES + 3)
     seen: list[float] = []
     trainer.train(
-        base, round=4, stop=threading.Event(), resume=state, progress=lambda epoch, share: seen.append(epoch + share)
+        base,
+        round=4,
+        stop=threading.Event(),
+        resume=state,
+        progress=lambda epoch, fraction: seen.append(epoch + fraction),
     )
     assert seen[0] == 1.5
     assert seen == sorted(seen)
@@ -105,14 +109,14 @@ class _Linear(Task):
 
 def test_state_restores_network_and_optimizer_and_rejects_other_network() -> None:
     ours, again, other = (Network(_Linear(outputs), seed) for outputs, seed in ((2, 0), (2, 1), (4, 0)))
-    adam, restored, unfit = (Adam(network.parameters, 1e-2) for network in (ours, again, other))
+    adam, restored, mismatched = (Adam(network.parameters, 1e-2) for network in (ours, again, other))
     adam.step([torch.ones_like(parameter) for parameter in ours.parameters])
     state = capture_state(ours, adam, 1, 2)
     restore_state(state, again, restored)
     assert capture_state(again, restored, 1, 2) == state
     assert restored.state_dict()["count.0"] == 1.0
     with pytest.raises(RemoteError, match="different network or optimizer"):
-        restore_state(state, other, unfit)
+        restore_state(state, other, mismatched)
 
 
 def test_config_digest_covers_settings_and_data_but_not_schedule() -> None:

@@ -28,9 +28,9 @@ def test_exit_report_to_unresponsive_node_times_out(tmp_path: Path, monkeypatch:
     with socket.socket(socket.AF_UNIX) as hanging:
         hanging.bind(str(path))
         hanging.listen()  # connections succeed, but never get a response
-        began = time.monotonic()
+        started = time.monotonic()
         supervisor.SupervisedProcess(Approvals(tmp_path, "ask"), _never, path, tmp_path)._report_exit(0, system_clock())
-    assert 0.2 <= time.monotonic() - began < 5
+    assert 0.2 <= time.monotonic() - started < 5
 
 
 def test_supervisor_imports_run_no_tensor_operations() -> None:
@@ -68,6 +68,6 @@ supervisor.Supervisor([Task()]).run()
         process.send_signal(signal.SIGSTOP)
         pass_time(0.3)  # longer than the poll interval
         process.send_signal(signal.SIGCONT)
-        looked = [process.stdout.readline() for _ in range(5)]
+        lines = [process.stdout.readline() for _ in range(5)]
         process.terminate()
-    assert looked == ["polled\n"] * 5
+    assert lines == ["polled\n"] * 5

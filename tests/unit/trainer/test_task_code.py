@@ -63,17 +63,17 @@ def test_installed_plugin_is_resolved_by_entry_point_name(code_dir: Path, monkey
 
 
 def test_find_mismatches_reports_each_code_package_and_file_mismatch(code_dir: Path) -> None:
-    here = code_digest("trap:make", code_dir)
+    local_digest = code_digest("trap:make", code_dir)
     (code_dir / "weights").write_bytes(b"pretrained")
     weights = f"sha256:{hashlib.sha256(b'pretrained').hexdigest()}"
     torch = importlib.metadata.version("torch").partition("+")[0]
-    right = TaskSettings("trap:make", code=here, packages={"torch": torch}, files={"weights": weights})
-    assert find_mismatches(right, code_dir) == []
+    matching = TaskSettings("trap:make", code=local_digest, packages={"torch": torch}, files={"weights": weights})
+    assert find_mismatches(matching, code_dir) == []
     wrong = TaskSettings(
         "trap:make", code=OTHER, packages={"torch": "1.0", "nothing": "2"}, files={"weights": OTHER, "none": weights}
     )
     assert find_mismatches(wrong, code_dir) == [
-        f"task.code: the study needs {OTHER}, but the code of trap:make here is {here}",
+        f"task.code: the study needs {OTHER}, but the code of trap:make here is {local_digest}",
         f"task.packages: the study needs torch 1.0, but here it is {importlib.metadata.version('torch')}",
         "task.packages: the study needs nothing 2, but here it is not installed",
         f"task.files: the study needs weights with {OTHER}, but {code_dir / 'weights'} has {weights}",
@@ -96,8 +96,8 @@ def test_find_mismatches_reports_each_code_package_and_file_mismatch(code_dir: P
     ],
 )
 def test_unpinned_or_missing_code_is_reported(code_dir: Path, task: TaskSettings, message: str) -> None:
-    [found] = find_mismatches(task, code_dir)
-    assert message in found
+    [mismatch] = find_mismatches(task, code_dir)
+    assert message in mismatch
 
 
 def test_mismatch_names_studies_code_when_it_is_unset() -> None:

@@ -15,12 +15,12 @@ from appliance.trainer.task import Samples, Task
 from appliance.trainer.task_code import code_digest
 from appliance.trainer.trainer import Trainer
 
-GO = threading.Event()
+NEVER_STOP = threading.Event()
 
 
-def learned(task: Task, epochs: int = 3) -> float:
+def accuracy_after_training(task: Task, epochs: int = 3) -> float:
     trainer = Trainer(Training(epochs=epochs, batch_size=16, learning_rate=1e-2), task)
-    result = trainer.train(trainer.initial_model(), round=1, stop=GO)
+    result = trainer.train(trainer.initial_model(), round=1, stop=NEVER_STOP)
     assert result is not None
     return trainer.evaluate(result.weights).accuracy
 
@@ -28,23 +28,23 @@ def learned(task: Task, epochs: int = 3) -> float:
 def test_cnn_task_learns_digits() -> None:
     task = task_loader.load(TaskSettings(name="cnn"), Data(shards=5), Path("unused"))
     assert sum(weight.numel() for weight in task.network().parameters()) == 52_138
-    assert learned(task) > 0.6
+    assert accuracy_after_training(task) > 0.6
 
 
 def test_fingerprint_depends_on_task_version_and_network() -> None:
     def fingerprint(network: nn.Module, version: str = "1") -> str:
-        task = _Odd(network)
+        task = _StubTask(network)
         task.version = version
         return Trainer(Training(), task).fingerprint
 
-    assert fingerprint(_Constant()).startswith("odd 1 (")
-    assert fingerprint(_Constant()) == fingerprint(_Constant())
-    assert len({fingerprint(_Constant()), fingerprint(_Constant(), "2"), fingerprint(_Statistics())}) == 3
+    assert fingerprint(_WithBuffer()).startswith("odd 1 (")
+    assert fingerprint(_WithBuffer()) == fingerprint(_WithBuffer())
+    assert len({fingerprint(_WithBuffer()), fingerprint(_WithBuffer(), "2"), fingerprint(_WithBatchNorm())}) == 3
 
 
 def test_fingerprint_depends_on_class_names_and_their_order() -> None:
     def fingerprint(*names: str) -> str:
-        task = _Odd(_Constant())
+        task = _StubTask(_WithBuffer())
         task.class_names = names
         return Trainer(Training(), task).fingerprint
 
@@ -91,7 +91,7 @@ def test_plugin_task_loads_and_invalid_factories_are_rejected(tmp_path: Path, mo
         settings = TaskSettings(name=name, code=code_digest("line_task:make", tmp_path), options=options)
         return task_loader.load(settings, Data(), tmp_path, tmp_path)
 
-    assert learned(load("line_task:make"), epochs=20) > 0.9
+    assert accuracy_after_training(load("line_task:make"), epochs=20) > 0.9
     for name, message in (
         ("line_task:fails", "task.name: line_task:fails can't be created (KeyError: 'nothing')"),
         ("line_task:none", "returned int, not an appliance.trainer.task.Task"),
@@ -101,12 +101,12 @@ def test_plugin_task_loads_and_invalid_factories_are_rejected(tmp_path: Path, mo
         ("no_such_module:make", "the module no_such_module is not on this machine"),
         ("unheard-of", "no task unheard-of; use one of ann, cnn, tabular, or MODULE:FACTORY"),
     ):
-        with pytest.raises(OperatorError) as refusal:
+        with pytest.raises(OperatorError) as raised:
             load(name)
-        assert message in str(refusal.value)
+        assert message in str(raised.value)
 
 
-class _Odd(Task):
+class _StubTask(Task):
     name = "odd"
 
     def __init__(self, network: nn.Module) -> None:
@@ -118,24 +118,24 @@ class _Odd(Task):
         return self._network()
 
 
-class _Statistics(nn.Sequential):
+class _WithBatchNorm(nn.Sequential):
     def __init__(self) -> None:
         super().__init__(nn.Linear(3, 3), nn.BatchNorm1d(3))
 
 
-class _Constant(nn.Module):
+class _WithBuffer(nn.Module):
     def __init__(self) -> None:
         super().__init__()
         self.layer = nn.Linear(3, 2)
         self.register_buffer("scale", torch.full((3,), 2.0), persistent=False)
 
     def forward(self, inputs: torch.Tensor) -> torch.Tensor:
-        found: torch.Tensor = self.layer(inputs * self.get_buffer("scale"))
-        return found
+        outputs: torch.Tensor = self.layer(inputs * self.get_buffer("scale"))
+        return outputs
 
 
 def test_non_persistent_buffer_is_usable_but_not_shared() -> None:
-    trainer = Trainer(Training(), _Odd(_Constant()))
+    trainer = Trainer(Training(), _StubTask(_WithBuffer()))
     assert {tensor.name for tensor in trainer.layout} == {"layer.weight", "layer.bias"}
     assert trainer.evaluate(trainer.initial_model()).samples == 4
 
@@ -143,7 +143,7 @@ def test_non_persistent_buffer_is_usable_but_not_shared() -> None:
 @pytest.mark.skipif(torch.cuda.is_available(), reason="there is a CUDA device")
 def test_cuda_device_is_rejected_when_unavailable() -> None:
     with pytest.raises(OperatorError, match="PyTorch finds no CUDA device"):
-        Trainer(Training(), _Odd(_Constant()), Machine(device="cuda"))
+        Trainer(Training(), _StubTask(_WithBuffer()), Machine(device="cuda"))
 
 
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
@@ -153,7 +153,7 @@ def test_gpu_training_matches_cpu_training() -> None:
     devices: tuple[Literal["cpu", "cuda"], ...] = ("cpu", "cuda")
     for device in devices:
         trainer = Trainer(Training(epochs=5), task, Machine(device=device))
-        result = trainer.train(trainer.initial_model(), round=1, stop=GO)
+        result = trainer.train(trainer.initial_model(), round=1, stop=NEVER_STOP)
         assert result is not None
         results.append(trainer.evaluate(result.weights))
     assert abs(results[0].accuracy - results[1].accuracy) < 0.03

@@ -46,21 +46,21 @@ def make(data, options, cache):
 """
 
 
-class Trainer:
+class TrainerProcess:
     """A trainer process, and a fake node that sends it the test's work orders."""
 
-    def __init__(self, folder: Path) -> None:
-        [file] = create_cluster(folder / "cluster", ClusterPlan(nodes=1))
-        config = msgspec.structs.replace(load(file), studies=StudiesSettings(accept="ask", code=folder))
+    def __init__(self, directory: Path) -> None:
+        [file] = create_cluster(directory / "cluster", ClusterPlan(nodes=1))
+        config = msgspec.structs.replace(load(file), studies=StudiesSettings(accept="ask", code=directory))
         file.write_text(template.render(config))
-        (folder / "line_of_ours.py").write_text(TASK)
-        self.imported = folder / "imported"
+        (directory / "line_of_ours.py").write_text(TASK)
+        self.imported = directory / "imported"
         self.approvals = Approvals(file.parent, "ask")
-        task = TaskSettings("line_of_ours:make", code=code_digest("line_of_ours:make", folder))
+        task = TaskSettings("line_of_ours:make", code=code_digest("line_of_ours:make", directory))
         self.study = Study("line", task=task, training=Training(epochs=20, batch_size=10, learning_rate=0.1))
         self.node = Node(config.state)
-        self.log = folder / "log"
-        self.folder = config.state / "trainer"
+        self.log = directory / "log"
+        self.directory = config.state / "trainer"
         self._command = [sys.executable, "-m", "appliance.cli.main", "trainer", "--config", str(file)]
         self._round = 0
 
@@ -69,28 +69,28 @@ class Trainer:
             self._process = subprocess.Popen(self._command, stdout=log, stderr=log)
         return self._process
 
-    def do(self, kind: WorkKind, base: Digest | None = None, study: Study | None = None) -> WorkResult:
+    def execute(self, kind: WorkKind, base: Digest | None = None, study: Study | None = None) -> WorkResult:
         self._round += 1
         study = study or self.study
         classes = 2 if study.privacy.epsilon is None else 0
-        done = self.node.finished(self.node.assign(WorkOrder(kind, self._round, base, study, "", classes)))
-        assert done is not None
-        return done
+        result = self.node.wait_for_result(self.node.assign(WorkOrder(kind, self._round, base, study, "", classes)))
+        assert result is not None
+        return result
 
-    def keep(self, done: WorkResult) -> Digest:
+    def store_model(self, result: WorkResult) -> Digest:
         """Copy a submitted model into the node's model store, and return its digest."""
-        return self.node.models.put(self.node.updates.weights.require(done.digest, "the submitted model"))
+        return self.node.models.put(self.node.updates.weights.require(result.digest, "the submitted model"))
 
     @property
-    def child(self) -> int:
+    def task_pid(self) -> int:
         """The PID of the current task process."""
         children = Path(f"/proc/{self._process.pid}/task/{self._process.pid}/children")
         return int(until(children.read_text, "the trainer has a process for the study"))
 
 
 @pytest.fixture
-def trainer(tmp_path: Path) -> Iterator[Trainer]:
-    trainer = Trainer(tmp_path)
+def trainer(tmp_path: Path) -> Iterator[TrainerProcess]:
+    trainer = TrainerProcess(tmp_path)
     with trainer.node, trainer.start() as process:
         try:
             yield trainer
@@ -98,89 +98,89 @@ def trainer(tmp_path: Path) -> Iterator[Trainer]:
             process.kill()
 
 
-REFUSED = "this site has not approved the study line"
+NOT_APPROVED = "this site has not approved the study line"
 
 
-def test_trainer_enforces_approval_independently_of_node(trainer: Trainer) -> None:
+def test_trainer_enforces_approval_independently_of_node(trainer: TrainerProcess) -> None:
     """The node may be compromised, so the trainer does not trust its orders (invariant 16)."""
-    with pytest.raises(OperatorError, match=REFUSED):
-        trainer.do("first")
+    with pytest.raises(OperatorError, match=NOT_APPROVED):
+        trainer.execute("first")
     assert not trainer.imported.exists(), "no code of the study ran"
     trainer.approvals.add(trainer.study, "alice")
-    base = trainer.keep(trainer.do("first"))
+    base = trainer.store_model(trainer.execute("first"))
     assert trainer.imported.exists()
     longer = msgspec.structs.replace(trainer.study, training=Training(epochs=10_000_000, batch_size=10))
-    with pytest.raises(OperatorError, match=REFUSED):
-        trainer.do("train", base, longer)
+    with pytest.raises(OperatorError, match=NOT_APPROVED):
+        trainer.execute("train", base, longer)
     trainer.approvals.add(longer, "alice")
-    under_way = trainer.node.assign(WorkOrder("train", 100, base, longer))
-    until(lambda: under_way.fraction_done > 0, "it trains")
+    assignment = trainer.node.assign(WorkOrder("train", 100, base, longer))
+    until(lambda: assignment.fraction_done > 0, "it trains")
     trainer.approvals.remove(longer)
-    with pytest.raises(OperatorError, match=REFUSED):
-        trainer.node.finished(under_way)
+    with pytest.raises(OperatorError, match=NOT_APPROVED):
+        trainer.node.wait_for_result(assignment)
 
 
-def test_trainer_runs_whole_study_and_uses_new_process_for_next(trainer: Trainer) -> None:
+def test_trainer_runs_whole_study_and_uses_new_process_for_next(trainer: TrainerProcess) -> None:
     trainer.approvals.add(trainer.study, "alice")
-    first = trainer.do("first")
+    first = trainer.execute("first")
     assert (first.task[:7], first.classes, first.samples) == ("line 1 ", 2, 0)
-    base = trainer.keep(first)
-    trained = trainer.do("train", base)
+    base = trainer.store_model(first)
+    trained = trainer.execute("train", base)
     assert (trained.samples, Counts.parse(trained.counts, 2).cases) == (40, 40)
-    model = trainer.keep(trained)
-    judged = trainer.do("judge", model)
-    assert judged.samples == 40
-    assert Counts.parse(judged.counts, 2).right > Counts.parse(trained.counts, 2).right
-    child = trainer.child
+    model = trainer.store_model(trained)
+    evaluated = trainer.execute("judge", model)
+    assert evaluated.samples == 40
+    assert Counts.parse(evaluated.counts, 2).right > Counts.parse(trained.counts, 2).right
+    child = trainer.task_pid
     # The next study starts from that model, in a new process that never held the first study's data.
     other = msgspec.structs.replace(trainer.study, name="line2")
     trainer.approvals.add(other, "alice")
-    assert trainer.keep(trainer.do("first", model, other)) == model
-    assert trainer.child != child
+    assert trainer.store_model(trainer.execute("first", model, other)) == model
+    assert trainer.task_pid != child
 
 
-def test_local_model_is_trained_between_rounds_and_stays_private(trainer: Trainer) -> None:
+def test_local_model_is_trained_between_rounds_and_stays_private(trainer: TrainerProcess) -> None:
     study = msgspec.structs.replace(trainer.study, rounds=Rounds(last=20))
     trainer.approvals.add(study, "alice")
-    trainer.node.spare(studies={"line": study.digest})
-    base = trainer.keep(trainer.do("first", study=study))
-    trained = trainer.do("train", base, study)
-    judgement = until(
-        lambda: _gained(trainer.node), "the site has compared the base with its local model", within_s=120
+    trainer.node.set_idle_policy(studies={"line": study.digest})
+    base = trainer.store_model(trainer.execute("first", study=study))
+    trained = trainer.execute("train", base, study)
+    evaluation = until(
+        lambda: _evaluation_with_gain(trainer.node), "the site has compared the base with its local model", within_s=120
     )
-    assert judgement.gain is not None
-    assert judgement.gain.model == base
-    assert judgement.gain.alone is not None
-    assert judgement.answers[base] == judgement.gain.own
-    own = (trainer.folder / "own" / "line.safetensors").read_bytes()
-    numbers = own[-24:]  # weights and bias of a line
-    assert numbers not in trainer.node.updates.weights.require(trained.digest, "the submitted model")
-    state = trainer.folder.parent
-    assert [path.name for path in state.rglob("*") if path.is_file() and numbers in path.read_bytes()] == [
+    assert evaluation.gain is not None
+    assert evaluation.gain.model == base
+    assert evaluation.gain.alone is not None
+    assert evaluation.answers[base] == evaluation.gain.own
+    local_model = (trainer.directory / "own" / "line.safetensors").read_bytes()
+    parameters = local_model[-24:]  # weights and bias of a line
+    assert parameters not in trainer.node.updates.weights.require(trained.digest, "the submitted model")
+    state = trainer.directory.parent
+    assert [path.name for path in state.rglob("*") if path.is_file() and parameters in path.read_bytes()] == [
         "line.safetensors"
     ]
 
 
-def test_long_local_only_training_yields_to_rounds_and_needs_approval(trainer: Trainer) -> None:
+def test_long_local_only_training_yields_to_rounds_and_needs_approval(trainer: TrainerProcess) -> None:
     study = msgspec.structs.replace(
         trainer.study, rounds=Rounds(last=10_000_000), training=Training(learning_rate=1e-5)
     )
     trainer.approvals.add(study, "alice")
-    trainer.node.spare(studies={"line": study.digest})
-    base = trainer.keep(trainer.do("first", study=study))
-    learning = trainer.folder / "own" / "line.trying"
+    trainer.node.set_idle_policy(studies={"line": study.digest})
+    base = trainer.store_model(trainer.execute("first", study=study))
+    attempt_marker = trainer.directory / "own" / "line.trying"
     for _ in range(3):
-        assert trainer.do("train", base, study).samples == 40
-        until(learning.exists, "local-only training starts")
-    child = trainer.child
+        assert trainer.execute("train", base, study).samples == 40
+        until(attempt_marker.exists, "local-only training starts")
+    child = trainer.task_pid
     until(lambda: _is_busy(child), "local-only training continues")
     trainer.approvals.remove(study)
     until(lambda: not _is_busy(child), "local-only training stops")
 
 
-def _gained(node: Node) -> LocalEvaluation | None:
-    found = node.judgements.get("line")
-    return found if found is not None and found.gain is not None else None
+def _evaluation_with_gain(node: Node) -> LocalEvaluation | None:
+    evaluation = node.evaluations.get("line")
+    return evaluation if evaluation is not None and evaluation.gain is not None else None
 
 
 def _is_busy(process: int) -> bool:
@@ -194,32 +194,32 @@ def _is_busy(process: int) -> bool:
     return used() > before + 1
 
 
-def test_spent_privacy_budget_blocks_training_but_not_evaluation(trainer: Trainer) -> None:
+def test_spent_privacy_budget_blocks_training_but_not_evaluation(trainer: TrainerProcess) -> None:
     limited = msgspec.structs.replace(trainer.study, rounds=Rounds(last=1), privacy=Privacy(epsilon=8.0))
     trainer.approvals.add(limited, "alice")
-    first = trainer.do("first", study=limited)
+    first = trainer.execute("first", study=limited)
     assert (first.classes, first.metrics) == (0, ())
-    base = trainer.keep(first)
-    trained = trainer.do("train", base, limited)
+    base = trainer.store_model(first)
+    trained = trainer.execute("train", base, limited)
     assert 7 < trained.epsilon < 8
-    child = trainer.child
+    child = trainer.task_pid
     with pytest.raises(PrivacyError, match="all 1 rounds are trained"):
-        trainer.do("train", base, limited)
-    assert trainer.do("judge", trainer.keep(trained), limited).epsilon <= 8
-    assert trainer.child == child, "the task process was not restarted"
+        trainer.execute("train", base, limited)
+    assert trainer.execute("judge", trainer.store_model(trained), limited).epsilon <= 8
+    assert trainer.task_pid == child, "the task process was not restarted"
 
 
 def test_missing_library_error_names_library_and_not_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "sitecustomize.py").write_text("import sys\nsys.modules['dp_accounting'] = None\n")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
-    trainer = Trainer(tmp_path)
+    trainer = TrainerProcess(tmp_path)
     limited = msgspec.structs.replace(trainer.study, rounds=Rounds(last=1), privacy=Privacy(epsilon=8.0))
     trainer.approvals.add(limited, "alice")
     message = "the library dp-accounting is not installed; install it in the Python environment of the trainer"
     with trainer.node, trainer.start() as process:
         try:
             with pytest.raises(OperatorError, match=f"^{message}$"):
-                trainer.do("first", study=limited)
+                trainer.execute("first", study=limited)
         finally:
             process.kill()
     plan = ClusterPlan(

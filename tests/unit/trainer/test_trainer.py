@@ -26,7 +26,7 @@ from appliance.trainer.optimizers import Adam
 from appliance.trainer.shards import Examples, Shard
 from appliance.trainer.trainer import Trainer, TrainingResult
 
-GO = threading.Event()
+NEVER_STOP = threading.Event()
 
 
 def digits(number: int = 0, shards: int = 5) -> Shard:
@@ -41,7 +41,7 @@ def ann(number: int = 0) -> AnnTask:
 
 def trained(trainer: Trainer, base: bytes, round_: int = 1) -> TrainingResult:
     """Return the result of an uninterrupted training."""
-    result = trainer.train(base, round=round_, stop=GO)
+    result = trainer.train(base, round=round_, stop=NEVER_STOP)
     assert result is not None
     return result
 
@@ -127,9 +127,9 @@ def test_training_loop_is_bit_identical_to_plain_pytorch() -> None:
     labels = torch.from_numpy(shard.training.labels).long()
     for epoch in range(2):
         order = torch.from_numpy(np.random.default_rng((0, 9, epoch, 0)).permutation(len(labels)))
-        for places in order.split(50):  # type: ignore[no-untyped-call]
+        for indices in order.split(50):  # type: ignore[no-untyped-call]
             optimizer.zero_grad()
-            torch.nn.functional.cross_entropy(network(images[places]), labels[places]).backward()  # type: ignore[no-untyped-call]
+            torch.nn.functional.cross_entropy(network(images[indices]), labels[indices]).backward()  # type: ignore[no-untyped-call]
             optimizer.step()
     expected = {name: tensor.numpy() for name, tensor in network.state_dict().items()}
     assert trained(trainer, base, 9).weights == serialize(expected, trainer.layout)
@@ -192,26 +192,26 @@ def test_accuracy_and_loss_match_direct_computation() -> None:
 def test_parallel_evaluation_is_bit_identical_to_serial(monkeypatch: pytest.MonkeyPatch) -> None:
     shard = digits()
     many = Shard(0, shard.training, shard.held_out.take(np.tile(np.arange(72), 60)))  # nine chunks
-    judges = set[str]()
+    thread_names = set[str]()
 
     class Watched(AnnTask):
         def inputs(self, features: torch.Tensor) -> torch.Tensor:
-            judges.add(threading.current_thread().name)
+            thread_names.add(threading.current_thread().name)
             return super().inputs(features)
 
-    def judged(cores: int, threads: int = 1) -> tuple[Metrics, int]:
+    def evaluate(cores: int, threads: int = 1) -> tuple[Metrics, int]:
         monkeypatch.setattr("os.sched_getaffinity", lambda _: set(range(cores)))
-        judges.clear()
+        thread_names.clear()
         trainer = Trainer(Training(), Watched(many), Machine(threads=threads))
-        return trainer.evaluate(trainer.initial_model()), len(judges)
+        return trainer.evaluate(trainer.initial_model()), len(thread_names)
 
-    alone, judge = judged(cores=1)
-    together, several = judged(cores=64)
-    assert alone == together
-    assert judge == 1
-    assert 1 < several <= 4
+    serial, serial_threads = evaluate(cores=1)
+    parallel, parallel_threads = evaluate(cores=64)
+    assert serial == parallel
+    assert serial_threads == 1
+    assert 1 < parallel_threads <= 4
     try:
-        assert judged(cores=64, threads=2)[1] == 1, "PyTorch's intra-op threads are used instead"
+        assert evaluate(cores=64, threads=2)[1] == 1, "PyTorch's intra-op threads are used instead"
     finally:
         torch.set_num_threads(1)
 
@@ -230,12 +230,12 @@ def test_chunked_evaluation_gives_same_metrics() -> None:
 @pytest.mark.parametrize("batch_size", [4, 7])
 def test_progress_rises_to_one_in_each_epoch(batch_size: int) -> None:
     trainer = Trainer(Training(epochs=2, batch_size=batch_size), ann())
-    told: list[tuple[int, float]] = []
-    trainer.train(trainer.initial_model(), round=1, stop=GO, progress=lambda *step: told.append(step))
-    assert told == sorted(told)
-    assert {epoch for epoch, _ in told} == {0, 1}
-    assert len(told) == 2 * (288 // batch_size), "288 samples; a single leftover sample joins the last batch"
-    assert {(0, 1.0), (1, 1.0)} <= set(told)
+    reported: list[tuple[int, float]] = []
+    trainer.train(trainer.initial_model(), round=1, stop=NEVER_STOP, progress=lambda *step: reported.append(step))
+    assert reported == sorted(reported)
+    assert {epoch for epoch, _ in reported} == {0, 1}
+    assert len(reported) == 2 * (288 // batch_size), "288 samples; a single leftover sample joins the last batch"
+    assert {(0, 1.0), (1, 1.0)} <= set(reported)
 
 
 def test_denormals_are_flushed_only_during_training() -> None:
@@ -245,7 +245,7 @@ def test_denormals_are_flushed_only_during_training() -> None:
     def a_denormal() -> float:
         return float(torch.tensor(2e-38) * 0.1)
 
-    trainer.train(trainer.initial_model(), round=1, stop=GO, progress=lambda *_: during.append(a_denormal()))
+    trainer.train(trainer.initial_model(), round=1, stop=NEVER_STOP, progress=lambda *_: during.append(a_denormal()))
     assert set(during) == {0.0}
     assert a_denormal() > 0
 
@@ -253,14 +253,14 @@ def test_denormals_are_flushed_only_during_training() -> None:
 def test_training_stops_between_batches() -> None:
     trainer = Trainer(Training(batch_size=1), ann())
     stop = threading.Event()
-    told: list[float] = []
+    reported: list[float] = []
 
-    def progress(_epoch: int, share: float) -> None:
-        told.append(share)
+    def progress(_epoch: int, fraction: float) -> None:
+        reported.append(fraction)
         stop.set()
 
     assert trainer.train(trainer.initial_model(), round=1, stop=stop, progress=progress) is None
-    assert len(told) == 1
+    assert len(reported) == 1
 
 
 def test_single_leftover_sample_is_trained_on() -> None:
@@ -273,7 +273,7 @@ def test_single_leftover_sample_is_trained_on() -> None:
 def test_divergence_error_names_learning_rate() -> None:
     trainer = Trainer(Training(learning_rate=1e30, epochs=3), ann())
     with pytest.raises(OperatorError, match=r"training of round 4 diverged.*training\.learning_rate, which is 1e\+30"):
-        trainer.train(trainer.initial_model(), round=4, stop=GO)
+        trainer.train(trainer.initial_model(), round=4, stop=NEVER_STOP)
 
 
 def test_non_finite_loss_is_reported_as_maximum_loss() -> None:
@@ -298,7 +298,7 @@ def test_strategy_state_in_model_does_not_affect_training_or_evaluation() -> Non
 
 def test_malformed_base_model_is_rejected() -> None:
     with pytest.raises(RemoteError, match="length is wrong"):
-        Trainer(Training(), ann()).train(b"", round=1, stop=GO)
+        Trainer(Training(), ann()).train(b"", round=1, stop=NEVER_STOP)
 
 
 def test_thread_count_follows_machine_settings() -> None:

@@ -31,7 +31,7 @@ def test_validator_returns_expected_verdict(name):
 @pytest.mark.parametrize(("module", "function", "line"), RULES, ids=lambda each: getattr(each, "__name__", each))
 def test_disabling_any_rule_makes_some_rejected_case_pass(monkeypatch, module, function, line):
     rule = getattr(module, function)
-    monkeypatch.setattr(module, function, lambda *what: None if sys._getframe(1).f_lineno == line else rule(*what))
+    monkeypatch.setattr(module, function, lambda *args: None if sys._getframe(1).f_lineno == line else rule(*args))
     assert any(expected != "valid" == verdict(*entries, **state) for expected, entries, state in CASES.values())
 
 

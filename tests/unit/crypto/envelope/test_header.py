@@ -41,12 +41,12 @@ def test_truncated_header_is_rejected(header: Header, data: st.DataObject) -> No
 
 @given(content=st.binary(max_size=700))
 def test_random_bytes_parse_or_raise_remote_error(content: bytes) -> None:
-    for proposed in (content, b"p2pE\x01" + content):
+    for candidate in (content, b"p2pE\x01" + content):
         try:
-            parsed = parse_header(proposed)
+            parsed = parse_header(candidate)
         except RemoteError:
             continue
-        assert format_header(parsed) == proposed[: parsed.size]
+        assert format_header(parsed) == candidate[: parsed.size]
 
 
 @pytest.mark.parametrize(

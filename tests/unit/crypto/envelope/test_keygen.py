@@ -18,7 +18,7 @@ _CHILD = "from appliance.crypto.envelope import keygen; keygen.IDLE_DELAY_S = {d
 
 
 @contextmanager
-def child(delay_s: float) -> Iterator[tuple[IO[bytes], IO[bytes]]]:
+def keygen_process(delay_s: float) -> Iterator[tuple[IO[bytes], IO[bytes]]]:
     """Start the process with the given idle delay, and yield its stdin and stdout."""
     command = [sys.executable, "-c", _CHILD.format(delay_s=delay_s), "3072"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as process:
@@ -31,38 +31,38 @@ def child(delay_s: float) -> Iterator[tuple[IO[bytes], IO[bytes]]]:
 
 
 def test_background_request_is_served_after_idle_delay() -> None:
-    with child(IDLE_DELAY_S) as (orders, keys):
-        began = time.monotonic()
-        orders.write(LONG * 2)
+    with keygen_process(IDLE_DELAY_S) as (requests, keys):
+        started_at = time.monotonic()
+        requests.write(LONG * 2)
         assert _read_key(keys)
-        assert time.monotonic() - began >= IDLE_DELAY_S
+        assert time.monotonic() - started_at >= IDLE_DELAY_S
         assert _read_key(keys)
 
 
 @pytest.mark.timeout(60)
 def test_urgent_request_skips_idle_delay_and_flushes_earlier_requests() -> None:
-    with child(3600.0) as (orders, keys):
-        orders.write(LONG.upper())
+    with keygen_process(3600.0) as (requests, keys):
+        requests.write(LONG.upper())
         assert _read_key(keys)
-        orders.write(LONG)
-        orders.write(SHORT.upper())
+        requests.write(LONG)
+        requests.write(SHORT.upper())
         assert all(_read_key(keys) for _ in range(2))
 
 
 def test_each_key_kind_has_expected_size() -> None:
-    with child(0.0) as (orders, keys):
-        orders.write(SHORT + LONG)
+    with keygen_process(0.0) as (requests, keys):
+        requests.write(SHORT + LONG)
         for kind, bits in ((SHORT, SHORT_BITS), (LONG, 3072)):
-            made = _read_key(keys)
-            assert made is not None
-            assert made[0] == kind
-            key = load_der_private_key(made[1], None)
+            generated = _read_key(keys)
+            assert generated is not None
+            assert generated[0] == kind
+            key = load_der_private_key(generated[1], None)
             assert isinstance(key, RSAPrivateKey)
             assert key.key_size == bits
 
 
 def test_process_exits_when_stdin_closes() -> None:
-    with child(3600.0) as (orders, keys):
-        orders.write(LONG)
-        orders.close()
+    with keygen_process(3600.0) as (requests, keys):
+        requests.write(LONG)
+        requests.close()
         assert _read_key(keys) is None

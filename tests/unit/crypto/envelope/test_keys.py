@@ -33,8 +33,8 @@ from appliance.crypto.envelope.keys import (
 BITS = 2048
 
 
-def _wait_for(condition: Callable[[], bool], bound_s: float = 60.0) -> None:
-    end = time.monotonic() + bound_s
+def _wait_for(condition: Callable[[], bool], timeout_s: float = 60.0) -> None:
+    end = time.monotonic() + timeout_s
     while not condition():
         assert time.monotonic() < end, "timed out waiting for the condition"
         os.sched_yield()
@@ -70,10 +70,10 @@ def test_invalid_public_keys_are_rejected() -> None:
 def test_pool_refills_and_never_returns_key_twice() -> None:
     with RsaKeyPool(3, BITS) as pool:
         _wait_for(lambda: pool.available == 3)
-        taken = [pool.acquire_reply_key() for _ in range(6)]
-        assert len({key.recipient.id for key in taken}) == 6
-        assert len({key.secret for key in taken}) == 6
-        assert all(len(key.secret) == REPLY_SECRET_BYTES for key in taken)
+        acquired = [pool.acquire_reply_key() for _ in range(6)]
+        assert len({key.recipient.id for key in acquired}) == 6
+        assert len({key.secret for key in acquired}) == 6
+        assert all(len(key.secret) == REPLY_SECRET_BYTES for key in acquired)
         _wait_for(lambda: pool.available == 3)
     assert pool.available == 0
 
@@ -83,12 +83,12 @@ class _NeverRefilled(RsaKeyPool):
 
     def __init__(self, size: int) -> None:
         super().__init__(size, BITS)
-        self.orders: list[bytes] = []
+        self.requests: list[bytes] = []
 
     def _request_keys(self, kinds: bytes) -> None:
-        if len(self.orders) < 2:
+        if len(self.requests) < 2:
             super()._request_keys(kinds)
-        self.orders.append(kinds)
+        self.requests.append(kinds)
 
 
 def test_pool_sends_urgent_requests_only_when_low() -> None:
@@ -100,7 +100,7 @@ def test_pool_sends_urgent_requests_only_when_low() -> None:
         for _ in range(2):
             pool.acquire_long_key()
     first = [LONG.upper() * 2, SHORT.upper() * 5]
-    assert pool.orders == [*first, SHORT, SHORT, *[SHORT.upper()] * 3, LONG, LONG]
+    assert pool.requests == [*first, SHORT, SHORT, *[SHORT.upper()] * 3, LONG, LONG]
 
 
 def test_only_long_keys_use_configured_key_size() -> None:
@@ -137,11 +137,11 @@ def test_pool_keeps_serving_keys_after_child_is_killed(caplog: pytest.LogCapture
 def test_pool_reports_fault_until_child_can_start(monkeypatch: pytest.MonkeyPatch) -> None:
     start = key_pool._start_child
 
-    def refuse(_: int) -> subprocess.Popen[bytes]:
+    def fail_to_start(_: int) -> subprocess.Popen[bytes]:
         raise OSError(errno.EAGAIN, "Resource temporarily unavailable")
 
     monkeypatch.setattr(key_pool, "_RESTART_DELAY_S", 0.05)
-    monkeypatch.setattr(key_pool, "_start_child", refuse)
+    monkeypatch.setattr(key_pool, "_start_child", fail_to_start)
     with RsaKeyPool(1, BITS) as pool:
         _wait_for(lambda: "not running (Resource temporarily unavailable)" in pool.fault)
         monkeypatch.setattr(key_pool, "_start_child", start)
@@ -188,14 +188,14 @@ def test_loading_random_bytes_as_key_raises_only_remote_error(content: bytes, su
 
 def test_acquire_from_empty_pool_waits_for_child() -> None:
     with RsaKeyPool(1, BITS) as pool:
-        taken = [pool.acquire_long_key() for _ in range(4)]
-        assert len({key.recipient.id for key in taken}) == 4
+        acquired = [pool.acquire_long_key() for _ in range(4)]
+        assert len({key.recipient.id for key in acquired}) == 4
         assert pool.longest_wait_s > 0.0
 
 
 def test_closing_pool_wakes_waiting_threads() -> None:
     with RsaKeyPool(1, 4096) as pool:
-        waiting = threading.Thread(target=lambda: errors.append(_error_of(pool)))
+        waiting = threading.Thread(target=lambda: errors.append(_acquire_error(pool)))
         errors: list[ApplianceError] = []
         for _ in range(2):
             pool.acquire_long_key()
@@ -204,7 +204,7 @@ def test_closing_pool_wakes_waiting_threads() -> None:
     assert not waiting.is_alive()
 
 
-def _error_of(pool: RsaKeyPool) -> ApplianceError:
+def _acquire_error(pool: RsaKeyPool) -> ApplianceError:
     try:
         pool.acquire_long_key()
     except ApplianceError as error:

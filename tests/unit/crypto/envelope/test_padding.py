@@ -35,7 +35,7 @@ def test_padded_length_fits_metadata_and_hides_its_size(weights: int) -> None:
     length = padded_length(weights)
     assert length % BLOCK_BYTES == 0
     assert length - weights >= BLOCK_BYTES
-    assert {len(_padded(length, bytes(weights + beside))) for beside in (900, 3000)} == {length}
+    assert {len(_padded(length, bytes(weights + metadata_bytes))) for metadata_bytes in (900, 3000)} == {length}
 
 
 def test_padding_oversized_message_raises_value_error() -> None:

@@ -19,7 +19,7 @@ def payload(length: int) -> bytes:
     return (b"0123456789abcdef!" * (length // 17 + 1))[:length]
 
 
-class Kept:
+class StoredEnvelope:
     """An in-memory envelope that records which ranges are read."""
 
     def __init__(self, length: int) -> None:
@@ -36,7 +36,7 @@ class Kept:
 
 @given(st.sampled_from(LENGTHS), st.data())
 def test_reader_returns_any_range_of_payload(length: int, data: st.DataObject) -> None:
-    reader = Kept(length).reader()
+    reader = StoredEnvelope(length).reader()
     for _ in range(3):
         start = data.draw(st.integers(0, length))
         stop = data.draw(st.integers(start, length))
@@ -44,11 +44,11 @@ def test_reader_returns_any_range_of_payload(length: int, data: st.DataObject) -
 
 
 def test_sequential_read_loads_each_chunk_once() -> None:
-    kept = Kept(3 * CHUNK_BYTES - 5)
-    reader = kept.reader()
+    stored = StoredEnvelope(3 * CHUNK_BYTES - 5)
+    reader = stored.reader()
     step = CHUNK_BYTES // 3
     assert b"".join(reader.read(at, min(at + step, 3 * CHUNK_BYTES - 5)) for at in range(0, 3 * CHUNK_BYTES - 5, step))
-    assert [stop - start for start, stop in kept.reads] == [
+    assert [stop - start for start, stop in stored.reads] == [
         SEALED_CHUNK_BYTES,
         SEALED_CHUNK_BYTES,
         SEALED_CHUNK_BYTES - 5,
@@ -57,9 +57,9 @@ def test_sequential_read_loads_each_chunk_once() -> None:
 
 @pytest.mark.parametrize("number", [0, 1, 2])
 def test_corrupted_chunk_is_rejected_and_other_chunks_stay_readable(number: int) -> None:
-    kept = Kept(3 * CHUNK_BYTES)
-    kept.envelope[HEADER.size + number * SEALED_CHUNK_BYTES + 99] ^= 1
-    reader = kept.reader()
+    stored = StoredEnvelope(3 * CHUNK_BYTES)
+    stored.envelope[HEADER.size + number * SEALED_CHUNK_BYTES + 99] ^= 1
+    reader = stored.reader()
     for each in range(3):
         part = slice(each * CHUNK_BYTES, (each + 1) * CHUNK_BYTES)
         if each == number:
@@ -70,14 +70,14 @@ def test_corrupted_chunk_is_rejected_and_other_chunks_stay_readable(number: int)
 
 
 def test_swapped_chunks_are_rejected() -> None:
-    kept = Kept(3 * CHUNK_BYTES)
+    stored = StoredEnvelope(3 * CHUNK_BYTES)
     start = HEADER.size
     (
-        kept.envelope[start : start + SEALED_CHUNK_BYTES],
-        kept.envelope[start + SEALED_CHUNK_BYTES : start + 2 * SEALED_CHUNK_BYTES],
+        stored.envelope[start : start + SEALED_CHUNK_BYTES],
+        stored.envelope[start + SEALED_CHUNK_BYTES : start + 2 * SEALED_CHUNK_BYTES],
     ) = (
-        kept.envelope[start + SEALED_CHUNK_BYTES : start + 2 * SEALED_CHUNK_BYTES],
-        kept.envelope[start : start + SEALED_CHUNK_BYTES],
+        stored.envelope[start + SEALED_CHUNK_BYTES : start + 2 * SEALED_CHUNK_BYTES],
+        stored.envelope[start : start + SEALED_CHUNK_BYTES],
     )
     with pytest.raises(RemoteError, match="not authentic"):
-        kept.reader().read(0, 1)
+        stored.reader().read(0, 1)

@@ -49,6 +49,6 @@ def test_resealing_with_same_key_and_header_reproduces_golden_envelope(case: dic
 
 @pytest.mark.parametrize("case", CASES["refused"], ids=lambda case: str(case["name"]))
 def test_invalid_vector_is_rejected_with_reason(case: dict[str, str]) -> None:
-    with pytest.raises(RemoteError) as refusal:
+    with pytest.raises(RemoteError) as error:
         _open(case)
-    assert refusal.value.reason == REWORDED.get(case["reason"], case["reason"])
+    assert error.value.reason == REWORDED.get(case["reason"], case["reason"])

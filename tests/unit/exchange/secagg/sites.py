@@ -30,32 +30,32 @@ ROUND = 4
 NO_BASE = compute_digest(b"")
 
 
-def agreed(
+def run_agreement(
     members: Sequence[NodeName], holders: Sequence[NodeName], threshold: int, base: Digest = NO_BASE
 ) -> dict[NodeName, MaskAgreement]:
     """Run key agreement and seed sharing; return the state of each share holder."""
     names = tuple(sorted(holders))
-    roster = Cohort("c", names[0], 1, "loans", NO_BASE, ROUND, 1, base, names, tuple(sorted(members)), names)
-    found = {name: MaskAgreement(name, roster, threshold, secrets.token_bytes) for name in names}
-    for name, asking in found.items():
-        for member in asking.missing:
-            answer = found[member].handle_keys(name, asking.advertisement)
-            assert answer is not None
-            asking.handle_share(member, answer)
-    return found
+    cohort = Cohort("c", names[0], 1, "loans", NO_BASE, ROUND, 1, base, names, tuple(sorted(members)), names)
+    agreements = {name: MaskAgreement(name, cohort, threshold, secrets.token_bytes) for name in names}
+    for name, requester in agreements.items():
+        for member in requester.missing:
+            share = agreements[member].handle_keys(name, requester.advertisement)
+            assert share is not None
+            requester.handle_share(member, share)
+    return agreements
 
 
 class Site:
     """One site's storage and secure aggregation jobs."""
 
-    def __init__(self, folder: Path, base: bytes) -> None:
-        self.models, self.updates = ModelStore(folder / "models"), UpdateStore(folder / "update")
-        prepare_directory(folder / "arriving")
-        self.work = SecAggJobs(self.models, self.updates, partial(SpoolFile, folder / "arriving"))
-        self.locks = ShareStore(folder / "locks")
+    def __init__(self, directory: Path, base: bytes) -> None:
+        self.models, self.updates = ModelStore(directory / "models"), UpdateStore(directory / "update")
+        prepare_directory(directory / "arriving")
+        self.jobs = SecAggJobs(self.models, self.updates, partial(SpoolFile, directory / "arriving"))
+        self.share_store = ShareStore(directory / "locks")
         self.models.put(base)
 
-    def keep(self, weights: bytes, samples: int, base: Digest, counts: bytes) -> None:
+    def save_update(self, weights: bytes, samples: int, base: Digest, counts: bytes) -> None:
         """Store a pending update."""
         with self.updates.weights.open_incoming() as file:
             file.write(weights)
@@ -68,67 +68,71 @@ class Sites:
 
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         count: int,
         *,
         kind: RoundKind = "train",
         aggregation: Aggregation = Aggregation(),  # noqa: B008 - frozen
-        most_samples: int = 1000,
+        max_samples: int = 1000,
         columns: int = 0,
     ) -> None:
-        self.before = weights_of(0)
-        content = serialize(self.before, LAYOUT, {MAX_SAMPLES_KEY: str(most_samples)})
+        self.base_weights = random_weights(0)
+        content = serialize(self.base_weights, LAYOUT, {MAX_SAMPLES_KEY: str(max_samples)})
         self.base = compute_digest(content)
-        self.sites = {f"node{number}": Site(folder / str(number), content) for number in range(count)}
+        self.sites = {f"node{number}": Site(directory / str(number), content) for number in range(count)}
         study = Study("loans", aggregation=aggregation, privacy=SUM)
         head = GlobalModel("loans", 3, ROUND - 1, 1, "node0", self.base, None, count, count, 1, 0.0)
-        self.agenda = RoundPlan(study, InitialModel(self.base, classes=2, columns=columns), head, ROUND, kind)
+        self.plan = RoundPlan(study, InitialModel(self.base, classes=2, columns=columns), head, ROUND, kind)
 
     def train(self, updates: Mapping[NodeName, tuple[Arrays, int]], counts: Mapping[NodeName, bytes]) -> None:
         """Store a pending update at each site."""
-        untold = Counts.none(2).encode()
+        empty_counts = Counts.none(2).encode()
         for name, (weights, samples) in updates.items():
-            self.sites[name].keep(serialize(weights, LAYOUT), samples, self.base, counts.get(name, untold))
+            self.sites[name].save_update(serialize(weights, LAYOUT), samples, self.base, counts.get(name, empty_counts))
 
-    def lock(self, members: Sequence[NodeName], threshold: int = 2) -> MaskedSum:
+    def mask_and_sum(self, members: Sequence[NodeName], threshold: int = 2) -> MaskedSum:
         """Agree on keys, mask the updates, and store the masked sum at every site."""
-        self.agreements = agreed(members, list(self.sites), threshold, self.base)
+        self.agreements = run_agreement(members, list(self.sites), threshold, self.base)
         for name, agreement in self.agreements.items():
-            held = tuple(agreement.shares[member] for member in agreement.cohort.members)
-            self.sites[name].locks.save(CohortSecrets(agreement.cohort_id, ROUND, agreement.seed, held))
+            shares = tuple(agreement.shares[member] for member in agreement.cohort.members)
+            self.sites[name].share_store.save(CohortSecrets(agreement.cohort_id, ROUND, agreement.seed, shares))
         self.masked = {name: self._mask(name) for name in sorted(members)}
-        roster = self.agreements["node0"].cohort
-        digests = {site.work.sum_masked(self.masked) for site in self.sites.values()}
+        cohort = self.agreements["node0"].cohort
+        digests = {site.jobs.sum_masked(self.masked) for site in self.sites.values()}
         [digest] = digests
-        names = roster.members, roster.holders
-        return MaskedSum("loans", ROUND, 1, "node0", self.base, roster.id, digest, *names, len(self.sites))
+        names = cohort.members, cohort.holders
+        return MaskedSum("loans", ROUND, 1, "node0", self.base, cohort.id, digest, *names, len(self.sites))
 
     def _mask(self, name: NodeName) -> memoryview:
-        masked = self.sites[name].work.mask(self.agreements[name], self.agenda)
+        masked = self.sites[name].jobs.mask(self.agreements[name], self.plan)
         assert isinstance(masked, memoryview)
         return masked
 
-    def unlock(self, locked: MaskedSum, holders: Sequence[NodeName], threshold: int = 2) -> list[bytes] | None:
+    def recover_seeds(
+        self, masked_sum: MaskedSum, holders: Sequence[NodeName], threshold: int = 2
+    ) -> list[bytes] | None:
         """Return the self-mask seeds, or None if these share holders can't reconstruct them."""
-        opening = SeedRecovery(locked, threshold)
+        recovery = SeedRecovery(masked_sum, threshold)
         for holder in holders:
-            held = self.sites[holder].locks.release_for_unmasking(locked.round, locked.roster, locked.base)
-            assert held is not None
-            opening.add_shares(holder, UnmaskShares(locked.roster, held.lock, held.shares, bytes(32)))
-        found = opening.seeds()
-        return None if found is None else list(found)
+            stored = self.sites[holder].share_store.release_for_unmasking(
+                masked_sum.round, masked_sum.roster, masked_sum.base
+            )
+            assert stored is not None
+            recovery.add_shares(holder, UnmaskShares(masked_sum.roster, stored.lock, stored.shares, bytes(32)))
+        seeds = recovery.seeds()
+        return None if seeds is None else list(seeds)
 
-    def settings(self, **changes: object) -> RoundPlan:
+    def plan_with(self, **changes: object) -> RoundPlan:
         """Return the round plan with the given fields replaced."""
-        return RoundPlan(**{name: getattr(self.agenda, name) for name in self.agenda.__slots__} | changes)
+        return RoundPlan(**{name: getattr(self.plan, name) for name in self.plan.__slots__} | changes)
 
 
-def weights_of(seed: int, spread: float = 0.1) -> Arrays:
-    random = np.random.default_rng(seed)
-    return {tensor.name: random.normal(0, spread, tensor.shape).astype(np.float32) for tensor in LAYOUT}
+def random_weights(seed: int, std: float = 0.1) -> Arrays:
+    rng = np.random.default_rng(seed)
+    return {tensor.name: rng.normal(0, std, tensor.shape).astype(np.float32) for tensor in LAYOUT}
 
 
-def held_of(agreement: MaskAgreement) -> CohortSecrets:
+def cohort_secrets(agreement: MaskAgreement) -> CohortSecrets:
     """Return the secrets that a node persists for a cohort."""
     shares = tuple(agreement.shares[member] for member in agreement.cohort.members)
     return msgspec.convert(

@@ -10,61 +10,61 @@ from appliance.common.settings import Privacy
 from appliance.exchange.secagg.aggregator import SecAggCollector
 from appliance.protocol.messages import Participation, UpdateReady
 from appliance.rounds.members import RoundParticipation
-from tests.unit.rounds.entries import agenda, chair, model
+from tests.unit.rounds.entries import leader_context, model, round_plan
 
 NOW, DEADLINE = Monotonic(0.0), Monotonic(60.0)
-QUICK = ("node0", "node1", "node2")
+FAST_SITES = ("node0", "node1", "node2")
 
 
 class Round:
     """Four sites, of which all but node3 have finished. ``sites``: the cohort of an earlier sum on the same model."""
 
     def __init__(self, sites: tuple[str, ...] | None = None) -> None:
-        study = dataclasses.replace(agenda(model(0), privacy=Privacy("sum")), required_cohort=sites)
-        leader = chair(4)
-        self.electorate = leader.membership
-        self.electorate.study = study.study
-        self.electorate.set_live(self.electorate.members)
-        self.attendance = RoundParticipation(study, NOW, DEADLINE)
-        self.gathering = SecAggCollector(study, leader)
-        for site in QUICK:
-            self.attendance.record_status(site, UpdateReady(1, 1))
+        plan = dataclasses.replace(round_plan(model(0), privacy=Privacy("sum")), required_cohort=sites)
+        leader = leader_context(4)
+        self.membership = leader.membership
+        self.membership.study = plan.study
+        self.membership.set_live(self.membership.members)
+        self.participation = RoundParticipation(plan, NOW, DEADLINE)
+        self.collector = SecAggCollector(plan, leader)
+        for site in FAST_SITES:
+            self.participation.record_status(site, UpdateReady(1, 1))
 
-    def name_sites(self, now: Monotonic = NOW) -> None:
-        self.gathering.poll(self.attendance, now)
-        assert self.gathering.cohort is not None
-        assert self.gathering.cohort.members == QUICK
+    def select_cohort(self, now: Monotonic = NOW) -> None:
+        self.collector.poll(self.participation, now)
+        assert self.collector.cohort is not None
+        assert self.collector.cohort.members == FAST_SITES
 
     @property
     def missing(self) -> dict[str, Absence]:
-        return self.gathering.missing_members(self.attendance)
+        return self.collector.missing_members(self.participation)
 
 
 def test_site_still_training_at_deadline_is_late() -> None:
     round_ = Round()
-    round_.name_sites(DEADLINE)
+    round_.select_cohort(DEADLINE)
     assert round_.missing == {"node3": "late"}
 
 
 @pytest.mark.parametrize("reason", ["approval", "trainer", "hours"])
 def test_site_that_becomes_available_during_masking_keeps_absence_reason(reason: Absence) -> None:
     round_ = Round()
-    round_.attendance.record_status("node3", Participation(1, 1, absence=reason))
-    round_.name_sites()
-    round_.attendance.record_status("node3", Participation(1, 1))
+    round_.participation.record_status("node3", Participation(1, 1, absence=reason))
+    round_.select_cohort()
+    round_.participation.record_status("node3", Participation(1, 1))
     assert round_.missing == {"node3": reason}
 
 
 def test_site_that_reconnects_during_masking_is_recorded_as_down() -> None:
     round_ = Round()
-    round_.electorate.set_live(frozenset(QUICK))
-    round_.name_sites()
-    round_.electorate.set_live(round_.electorate.members)
+    round_.membership.set_live(frozenset(FAST_SITES))
+    round_.select_cohort()
+    round_.membership.set_live(round_.membership.members)
     assert round_.missing == {"node3": "down"}
 
 
 def test_site_outside_required_cohort_is_not_recorded_as_late() -> None:
-    round_ = Round(sites=QUICK)
-    round_.attendance.record_status("node3", UpdateReady(1, 1))
-    round_.name_sites()
+    round_ = Round(sites=FAST_SITES)
+    round_.participation.record_status("node3", UpdateReady(1, 1))
+    round_.select_cohort()
     assert round_.missing == {"node3": "repeated"}

@@ -12,42 +12,42 @@ import pytest
 from appliance.common.settings import Privacy
 from appliance.common.study import Study
 
-MOST_MEMBERS = 9
+MAX_MEMBERS = 9
 
 
-def _forms(roster: int, members: Sequence[int], *, opened: bool) -> Iterator[dict[object, int]]:
+def _forms(cohort: int, members: Sequence[int], *, unmasked: bool) -> Iterator[dict[object, int]]:
     """Yield the masked updates of a cohort's honest members, as linear forms."""
     for me in members:
         form: dict[object, int] = {me: 1}
-        if not opened:
-            form["self mask", roster, me] = 1
+        if not unmasked:
+            form["self mask", cohort, me] = 1
         for peer in members:
             if peer != me:
-                form["mask", roster, min(me, peer), max(me, peer)] = 1 if me < peer else -1
+                form["mask", cohort, min(me, peer), max(me, peer)] = 1 if me < peer else -1
         yield form
 
 
-def tells_one(rosters: tuple[range, range], *, both: bool) -> bool:
+def reveals_single_update(cohorts: tuple[range, range], *, both: bool) -> bool:
     """Return whether two cohorts reveal a single honest update, when the first sum or both sums are unmasked."""
-    forms = [*_forms(0, rosters[0], opened=True), *_forms(1, rosters[1], opened=both)]
-    unknown = {name: place for place, name in enumerate(dict.fromkeys(name for form in forms for name in form))}
+    forms = [*_forms(0, cohorts[0], unmasked=True), *_forms(1, cohorts[1], unmasked=both)]
+    unknown = {name: index for index, name in enumerate(dict.fromkeys(name for form in forms for name in form))}
     view = np.zeros((len(forms), len(unknown)))
     for row, form in enumerate(forms):
         for name, factor in form.items():
             view[row, unknown[name]] = factor
     rank = np.linalg.matrix_rank(view)
-    targets = (np.eye(len(unknown))[unknown[site]] for site in {*rosters[0], *rosters[1]})
+    targets = (np.eye(len(unknown))[unknown[site]] for site in {*cohorts[0], *cohorts[1]})
     return any(np.linalg.matrix_rank(np.vstack([view, target])) == rank for target in targets)
 
 
-def is_broken(members: int, byzantine: int, least: int, threshold: int) -> bool:
+def is_broken(members: int, byzantine: int, min_updates: int, threshold: int) -> bool:
     """Return whether Byzantine nodes, including the aggregator, learn an update from any two acceptable cohorts.
 
     Each honest member helps to unmask one sum per round, and the aggregator tells each one which sum is committed.
     """
     honest, needed = members - byzantine, max(0, threshold - byzantine)
     both = 2 * needed <= honest
-    sizes = range(max(1, least - byzantine), honest + 1)
+    sizes = range(max(1, min_updates - byzantine), honest + 1)
     # By symmetry, only the number of honest sites in each cohort and the size of the overlap matter.
     pairs = (
         (range(one), range(start, start + other))
@@ -55,19 +55,19 @@ def is_broken(members: int, byzantine: int, least: int, threshold: int) -> bool:
         for other in sizes
         for start in range(min(one, honest - other) + 1)
     )
-    return any(tells_one(pair, both=both) for pair in pairs)
+    return any(reveals_single_update(pair, both=both) for pair in pairs)
 
 
 @pytest.mark.parametrize(
-    ("members", "byzantine"), [(n, byzantine) for n in range(3, MOST_MEMBERS + 1) for byzantine in range(1, n - 1)]
+    ("members", "byzantine"), [(n, byzantine) for n in range(3, MAX_MEMBERS + 1) for byzantine in range(1, n - 1)]
 )
 def test_threshold_resists_configured_colluders_and_is_minimal(members: int, byzantine: int) -> None:
     privacy = Privacy("sum", colluding=byzantine)
-    least, threshold = Study("s", privacy=privacy).updates_needed(members), privacy.threshold(members)
-    assert max(least, threshold) <= members, "the requirements can be met"
-    assert not is_broken(members, byzantine, least, threshold)
+    min_updates, threshold = Study("s", privacy=privacy).updates_needed(members), privacy.threshold(members)
+    assert max(min_updates, threshold) <= members, "the requirements can be met"
+    assert not is_broken(members, byzantine, min_updates, threshold)
     if threshold > max(byzantine, members // 2) + 1:
-        assert is_broken(members, byzantine, least, threshold - 1)
+        assert is_broken(members, byzantine, min_updates, threshold - 1)
 
 
 def test_lying_setting_changes_study_digest_but_not_threshold() -> None:

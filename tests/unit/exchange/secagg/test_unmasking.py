@@ -6,72 +6,75 @@ from appliance.common.model_metadata import MaskedSum
 from appliance.exchange.secagg.masking import COMMITMENT_BYTES, seed_commitment
 from appliance.exchange.secagg.unmasking import SeedRecovery
 from appliance.protocol.secagg_messages import UnmaskShares
-from tests.unit.exchange.secagg.sites import agreed, held_of
+from tests.unit.exchange.secagg.sites import cohort_secrets, run_agreement
 
 FIVE = [f"node{number}" for number in range(5)]
-D = "sha256:" + "0" * 64
+DIGEST = "sha256:" + "0" * 64
 
 
-def opening(
-    threshold: int = 3, *, sought: int | None = None
+def make_recovery(
+    threshold: int = 3, *, recovery_threshold: int | None = None
 ) -> tuple[SeedRecovery, dict[str, UnmaskShares], list[bytes]]:
     """``recovery_threshold``: the threshold used for recovery, if it differs from the one used for sharing."""
-    found = agreed(FIVE, FIVE, threshold)
-    locked = MaskedSum("loans", 4, 1, "node0", D, found["node0"].cohort_id, D, tuple(FIVE), tuple(FIVE), 5)
-    unlocks = {
-        name: UnmaskShares(locked.roster, each.seed, held_of(each).shares, bytes(32)) for name, each in found.items()
+    agreements = run_agreement(FIVE, FIVE, threshold)
+    masked_sum = MaskedSum(
+        "loans", 4, 1, "node0", DIGEST, agreements["node0"].cohort_id, DIGEST, tuple(FIVE), tuple(FIVE), 5
+    )
+    messages = {
+        name: UnmaskShares(masked_sum.roster, each.seed, cohort_secrets(each).shares, bytes(32))
+        for name, each in agreements.items()
     }
-    return SeedRecovery(locked, sought or threshold), unlocks, [found[name].seed for name in FIVE]
+    return SeedRecovery(masked_sum, recovery_threshold or threshold), messages, [agreements[name].seed for name in FIVE]
 
 
 def test_majority_recovers_seeds_and_minority_does_not() -> None:
-    found, unlocks, locks = opening()
+    recovery, messages, seeds = make_recovery()
     for name in ("node1", "node4"):
-        found.add_shares(name, unlocks[name])
-    assert found.seeds() is None
-    found.add_shares("node2", unlocks["node2"])
-    assert found.seeds() == locks
+        recovery.add_shares(name, messages[name])
+    assert recovery.seeds() is None
+    recovery.add_shares("node2", messages["node2"])
+    assert recovery.seeds() == seeds
 
 
 def test_seeds_shared_with_lower_threshold_are_recovered_at_that_threshold() -> None:
     """An earlier release committed the sum, and two of five sites were lost before it was unmasked."""
-    found, unlocks, locks = opening(threshold=3, sought=4)
+    recovery, messages, seeds = make_recovery(threshold=3, recovery_threshold=4)
     for name in ("node1", "node2", "node4"):
-        found.add_shares(name, unlocks[name])
-    assert found.seeds() == locks
+        recovery.add_shares(name, messages[name])
+    assert recovery.seeds() == seeds
 
 
 def test_invalid_share_is_ignored_and_holder_is_reported() -> None:
-    found, unlocks, locks = opening()
-    true = unlocks["node0"].shares[4]
-    lies = (*unlocks["node0"].shares[:4], true[:COMMITMENT_BYTES] + bytes(66))
-    found.add_shares("node0", msgspec.structs.replace(unlocks["node0"], shares=lies))
+    recovery, messages, seeds = make_recovery()
+    genuine = messages["node0"].shares[4]
+    forged_shares = (*messages["node0"].shares[:4], genuine[:COMMITMENT_BYTES] + bytes(66))
+    recovery.add_shares("node0", msgspec.structs.replace(messages["node0"], shares=forged_shares))
     for name in ("node1", "node2", "node3"):
-        found.add_shares(name, unlocks[name])
-    assert found.seeds() == locks
-    assert found.faulty_holders == {"node0"}
+        recovery.add_shares(name, messages[name])
+    assert recovery.seeds() == seeds
+    assert recovery.faulty_holders == {"node0"}
 
 
 def test_seed_that_differs_from_shared_one_is_ignored() -> None:
-    found, unlocks, locks = opening()
-    found.add_shares("node0", msgspec.structs.replace(unlocks["node0"], lock=bytes(32)))
+    recovery, messages, seeds = make_recovery()
+    recovery.add_shares("node0", msgspec.structs.replace(messages["node0"], lock=bytes(32)))
     for name in ("node1", "node2"):
-        found.add_shares(name, unlocks[name])
-    assert found.seeds() == locks
+        recovery.add_shares(name, messages[name])
+    assert recovery.seeds() == seeds
 
 
 def test_forged_seed_is_ignored_even_with_matching_own_commitment() -> None:
-    found, unlocks, locks = opening()
-    false, true = bytes(32), unlocks["node0"].shares[0]
-    shares = (seed_commitment(false) + true[COMMITMENT_BYTES:], *unlocks["node0"].shares[1:])
-    found.add_shares("node0", msgspec.structs.replace(unlocks["node0"], lock=false, shares=shares))
+    recovery, messages, seeds = make_recovery()
+    forged_seed, genuine = bytes(32), messages["node0"].shares[0]
+    shares = (seed_commitment(forged_seed) + genuine[COMMITMENT_BYTES:], *messages["node0"].shares[1:])
+    recovery.add_shares("node0", msgspec.structs.replace(messages["node0"], lock=forged_seed, shares=shares))
     for name in ("node1", "node2", "node3"):
-        found.add_shares(name, unlocks[name])
-    assert found.seeds() == locks
+        recovery.add_shares(name, messages[name])
+    assert recovery.seeds() == seeds
 
 
 def test_shares_from_non_holders_are_ignored() -> None:
-    found, unlocks, _ = opening()
+    recovery, messages, _ = make_recovery()
     for name in ("node7", "node8", "node9"):
-        found.add_shares(name, unlocks["node0"])
-    assert found.seeds() is None
+        recovery.add_shares(name, messages["node0"])
+    assert recovery.seeds() is None

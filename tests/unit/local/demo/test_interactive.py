@@ -23,10 +23,10 @@ from tests.unit.operator.fake import STATUS, FakeNode, served
 NAMES = ("node0", "node1", "node2", "node3", "node4")
 
 
-class Process:
+class FakeProcess:
     """A fake node process. The ``console`` fixture serves the real operator API for it."""
 
-    def __init__(self, name: str, others: "list[Process]") -> None:
+    def __init__(self, name: str, others: "list[FakeProcess]") -> None:
         self.name = name
         self.is_running = True
         self.config = SimpleNamespace(operator=SimpleNamespace(port=0))
@@ -53,9 +53,9 @@ class Process:
 
 
 @pytest.fixture
-def processes() -> list[Process]:
-    nodes: list[Process] = []
-    nodes += [Process(name, nodes) for name in NAMES]
+def processes() -> list[FakeProcess]:
+    nodes: list[FakeProcess] = []
+    nodes += [FakeProcess(name, nodes) for name in NAMES]
     return nodes
 
 
@@ -65,13 +65,13 @@ def messages() -> list[str]:
 
 
 @pytest.fixture
-def supervisor(processes: list[Process], messages: list[str]) -> NodeSupervisor:
+def supervisor(processes: list[FakeProcess], messages: list[str]) -> NodeSupervisor:
     return NodeSupervisor(LocalCluster(cast(Any, processes)), messages.append)
 
 
 @pytest_asyncio.fixture
 async def console(
-    supervisor: NodeSupervisor, processes: list[Process], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    supervisor: NodeSupervisor, processes: list[FakeProcess], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[aiohttp.ClientSession]:
     """Return a client of the demo console. Two nodes respond; the others appear to be starting."""
     monkeypatch.setattr(interactive, "PORT", free_ports())
@@ -95,58 +95,60 @@ async def _next_status(events: aiohttp.StreamReader) -> Any:
 
 
 async def test_demo_console_enables_kill_button(console: aiohttp.ClientSession) -> None:
-    async with console.get("/") as answer:
-        assert DEMO_META_TAG in await answer.read()
-    async with console.get("/console.js") as answer:
-        assert answer.ok
+    async with console.get("/") as response:
+        assert DEMO_META_TAG in await response.read()
+    async with console.get("/console.js") as response:
+        assert response.ok
 
 
-async def test_console_fails_over_when_its_node_dies(console: aiohttp.ClientSession, processes: list[Process]) -> None:
-    async with console.get("/v1/events") as answer:
-        assert (await _next_status(answer.content))["node"] == "node0"
+async def test_console_fails_over_when_its_node_dies(
+    console: aiohttp.ClientSession, processes: list[FakeProcess]
+) -> None:
+    async with console.get("/v1/events") as response:
+        assert (await _next_status(response.content))["node"] == "node0"
         processes[0].is_running = False
         await processes[0].api.aclose()
         async with asyncio.timeout(1):
-            while (await _next_status(answer.content))["node"] != "node1":
+            while (await _next_status(response.content))["node"] != "node1":
                 pass
-    async with console.get("/v1/status") as answer:
-        assert (await answer.json())["node"] == "node1"
+    async with console.get("/v1/status") as response:
+        assert (await response.json())["node"] == "node1"
 
 
 async def test_kill_request_from_foreign_origin_or_host_is_rejected(
-    console: aiohttp.ClientSession, processes: list[Process]
+    console: aiohttp.ClientSession, processes: list[FakeProcess]
 ) -> None:
     for foreign in ({"Origin": "http://evil.example"}, {"Host": "evil.example"}):
-        async with console.post("/demo/kill", headers=foreign) as answer:
-            assert answer.status == 403
+        async with console.post("/demo/kill", headers=foreign) as response:
+            assert response.status == 403
     assert all(process.is_running for process in processes)
 
 
 async def test_kill_button_kills_two_of_five_nodes_but_preserves_quorum(
-    console: aiohttp.ClientSession, processes: list[Process], messages: list[str]
+    console: aiohttp.ClientSession, processes: list[FakeProcess], messages: list[str]
 ) -> None:
     for victim, successor in (("node0", "node1"), ("node1", "node2")):
-        async with console.post("/demo/kill") as answer:
-            assert answer.status == 200
-            text = await answer.text()
+        async with console.post("/demo/kill") as response:
+            assert response.status == 200
+            text = await response.text()
         assert text.startswith(f"{successor} took over ")
         assert messages[-2:] == [f"killed the leader, {victim}", text]
-    async with console.post("/demo/kill") as answer:
-        assert answer.status == 409
-        assert "node2 was not killed: 3 of 5 nodes are up" in await answer.text()
-    async with console.post("/demo/start/node0") as answer:
-        assert answer.status == 202
-    async with console.post("/demo/start/nobody") as answer:
-        assert answer.status == 404
+    async with console.post("/demo/kill") as response:
+        assert response.status == 409
+        assert "node2 was not killed: 3 of 5 nodes are up" in await response.text()
+    async with console.post("/demo/start/node0") as response:
+        assert response.status == 202
+    async with console.post("/demo/start/nobody") as response:
+        assert response.status == 404
     assert [process.is_running for process in processes] == [True, False, True, True, True]
 
 
 async def test_supervisor_restarts_dead_node_after_delay(
-    supervisor: NodeSupervisor, processes: list[Process], monkeypatch: pytest.MonkeyPatch
+    supervisor: NodeSupervisor, processes: list[FakeProcess], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(interactive, "RESTART_DELAY_S", 0.2)
     monkeypatch.setattr(interactive, "POLL_INTERVAL_S", 0.01)
-    keeping = asyncio.create_task(supervisor.supervise())
+    supervising = asyncio.create_task(supervisor.supervise())
     for starts in (1, 2):
         processes[3].kill()
         await asyncio.sleep(0.1)
@@ -154,7 +156,7 @@ async def test_supervisor_restarts_dead_node_after_delay(
         async with asyncio.timeout(5):
             await processes[3].started.wait()
         processes[3].started.clear()
-    keeping.cancel()
+    supervising.cancel()
     assert [process.starts for process in processes] == [0, 0, 0, 2, 0]
     assert supervisor.running_nodes()[-1].name == "node3", "the console prefers the nodes with the longest uptime"
 

@@ -19,7 +19,7 @@ from tests.unit.operator.fake import STATUS
 ROUNDS = 6
 
 
-class Silent:
+class NullDisplay:
     """A display that shows nothing."""
 
     def log(self, text: str, *, important: bool = False) -> None: ...
@@ -30,7 +30,7 @@ class Silent:
 def test_scenario_finishes_only_when_every_node_has_last_round() -> None:
     lineage = [entry(round_, 0.9) for round_ in range(ROUNDS + 1)]
     nodes = [Node(f"node{number}", version=ROUNDS, models=lineage) for number in range(3)]
-    with closing(DemoScenario(cluster(*nodes), ROUNDS, Silent())) as demo:
+    with closing(DemoScenario(cluster(*nodes), ROUNDS, NullDisplay())) as demo:
         nodes[2].version = ROUNDS - 1
         demo.poll()
         assert not demo.is_finished(), "one node lacks the last round"
@@ -50,7 +50,7 @@ def test_wait_for_round_times_out_only_when_rounds_stop(monkeypatch: pytest.Monk
     )
     nodes = [Node(f"node{number}", version=None) for number in range(3)]
 
-    class Slow(Silent):
+    class Slow(NullDisplay):
         """Commits a round at every poll, except the last round."""
 
         def show_statuses(self, states: dict[str, Status | None]) -> None:
@@ -68,7 +68,7 @@ def test_check_lineages_accepts_prefix_and_rejects_fork() -> None:
     lineage = [entry(round_, 0.9) for round_ in range(ROUNDS + 2)]
     other = [msgspec.structs.replace(model, here=not model.here) for model in lineage[:-1]]
     nodes = [Node("node0", models=lineage), Node("node1", models=other), Node("node2", models=lineage)]
-    with closing(DemoScenario(cluster(*nodes), ROUNDS, Silent())) as demo:
+    with closing(DemoScenario(cluster(*nodes), ROUNDS, NullDisplay())) as demo:
         demo.check_lineages()
         assert demo.lineage == lineage
         nodes[1].models = [*lineage[:-2], msgspec.structs.replace(lineage[-2], digest=compute_digest(b"fork"))]
@@ -78,7 +78,7 @@ def test_check_lineages_accepts_prefix_and_rejects_fork() -> None:
 
 def test_poll_fails_when_node_retrains_for_same_round() -> None:
     node = Node("node1")
-    with closing(DemoScenario(cluster(node), ROUNDS, Silent())) as demo:
+    with closing(DemoScenario(cluster(node), ROUNDS, NullDisplay())) as demo:
         demo.poll()
         node.update = UpdateView(STATUS.round, 100, 0.9, 0.1)
         node.progress = None

@@ -19,13 +19,13 @@ def test_tenure_lasts_from_election_to_step_down() -> None:
     assert extract_tenures(changes) == [Tenure("node0", 1, 1.5, 9.1), Tenure("node1", 2, 9.0, None)]
 
 
-def _turns(order: list[int]) -> list[Tenure]:
-    return [Tenure(NODES[who], term, 100 + 5.0 * term, 105 + 5.0 * term) for term, who in enumerate(order, start=1)]
+def _tenures(order: list[int]) -> list[Tenure]:
+    return [Tenure(NODES[index], term, 100 + 5.0 * term, 105 + 5.0 * term) for term, index in enumerate(order, start=1)]
 
 
 def test_seven_periods_in_rotation_are_fair() -> None:
     lineage = [entry(round_, term=1 + round_ // 2) for round_ in range(6)]
-    result = build_result(_turns([3, 0, 1, 2, 4, 0, 1]), NODES, lineage, data="digits")
+    result = build_result(_tenures([3, 0, 1, 2, 4, 0, 1]), NODES, lineage, data="digits")
     assert result.reached
     assert "7 periods, 7 resignations; each node led 1 or 2 times" in result.findings[0]
     assert "6 global models" in result.findings[1]
@@ -48,25 +48,25 @@ def test_seven_periods_in_rotation_are_fair() -> None:
 
 def test_interrupted_tenure_is_reported_and_not_counted_as_period() -> None:
     """An overloaded machine (two cores, load average 35) can cause such an unplanned election."""
-    turns = _turns([3, 0, 1, 2])
-    turns.insert(2, Tenure("node4", 9, 113.0, 113.9))
-    assert [turn.is_full_period for turn in turns] == [True, True, False, True, True]
-    assert first_full_periods(turns, 3) == turns[:4]
-    assert first_full_periods(turns, 5) == turns
-    result = build_result(turns, NODES, [], data="digits")
+    tenures = _tenures([3, 0, 1, 2])
+    tenures.insert(2, Tenure("node4", 9, 113.0, 113.9))
+    assert [tenure.is_full_period for tenure in tenures] == [True, True, False, True, True]
+    assert first_full_periods(tenures, 3) == tenures[:4]
+    assert first_full_periods(tenures, 5) == tenures
+    result = build_result(tenures, NODES, [], data="digits")
     assert "4 periods, 4 resignations, and 1 turn cut short" in result.findings[0]
     assert result.settings["periods"] == 4
     assert [row["is_whole"] for row in result.rows] == ["yes", "yes", "no", "yes", "yes"]
 
 
 def test_leading_more_than_twice_fair_share_is_unfair() -> None:
-    unfair = build_result(_turns([0, 1] * 10), NODES, [], data="digits")
+    unfair = build_result(_tenures([0, 1] * 10), NODES, [], data="digits")
     assert unfair.findings[0].startswith("NOT fair: a node led 10 of 20")
     assert not unfair.reached
-    assert build_result(_turns([0, 1, 2, 0, 1, 3, 0, 1, 4, 0]), NODES, [], data="digits").reached
+    assert build_result(_tenures([0, 1, 2, 0, 1, 3, 0, 1, 4, 0]), NODES, [], data="digits").reached
 
 
 def test_few_periods_with_distinct_leaders_are_fair() -> None:
-    result = build_result(_turns([2, 0]), NODES, [], data="digits")
+    result = build_result(_tenures([2, 0]), NODES, [], data="digits")
     assert result.reached
     assert "led 0 or 1 times, none more than once" in result.findings[0]

@@ -24,7 +24,7 @@ from appliance.local.experiment.result import (
 )
 
 NOW = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)
-CIRCUMSTANCES: dict[str, Cell] = {"version": "0.1.0", "cores": 2}
+ENVIRONMENT: dict[str, Cell] = {"version": "0.1.0", "cores": 2}
 RESULT = Result(
     name="table1",
     title="Table I",
@@ -59,12 +59,12 @@ RESULT = Result(
 
 
 def test_json_contains_measurements_settings_and_environment() -> None:
-    content = json.loads(report.to_json(RESULT, CIRCUMSTANCES, NOW))
+    content = json.loads(report.to_json(RESULT, ENVIRONMENT, NOW))
     assert content["experiment"] == "table1"
     assert content["at"] == "2026-01-02T03:04:05+00:00"
     assert content["measured"] == RESULT.rows
     assert content["settings"] == {"data": "mnist", "batch_size": 64}
-    assert content["circumstances"] == CIRCUMSTANCES
+    assert content["circumstances"] == ENVIRONMENT
     assert content["reached"] is True
 
 
@@ -74,7 +74,7 @@ def test_csv_round_trips_special_characters() -> None:
 
 
 def test_markdown_report_is_self_contained() -> None:
-    assert report.to_markdown(RESULT, CIRCUMSTANCES, NOW, ["lines.png", "lines.svg"]) == (
+    assert report.to_markdown(RESULT, ENVIRONMENT, NOW, ["lines.png", "lines.svg"]) == (
         "# Table I\n\n"
         "- The aggregated model reaches 96.20%; paper: 96.04%.\n\n"
         "**Means**\n\n"
@@ -93,15 +93,15 @@ def test_markdown_report_is_self_contained() -> None:
 
 def test_report_without_matplotlib_skips_plots_and_prints_hint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(plots, "is_available", lambda: False)
-    files = report.write(RESULT, tmp_path, CIRCUMSTANCES, NOW)
+    files = report.write(RESULT, tmp_path, ENVIRONMENT, NOW)
     assert {file.name for file in files} == {file.name for file in tmp_path.iterdir()}
     assert {file.name for file in files} == {"table1.json", "table1.csv", "table1.md"}
     assert "pip install matplotlib" in (tmp_path / "table1.md").read_text()
-    shown = _shown(files)
-    assert shown.count("pip install matplotlib") == 1
+    text = _terminal_output(files)
+    assert text.count("pip install matplotlib") == 1
 
 
-def _shown(files: list[Path]) -> str:
+def _terminal_output(files: list[Path]) -> str:
     console = Console(file=io.StringIO(), width=80)
     report.show(RESULT, files, console)
     output = console.file
@@ -110,11 +110,11 @@ def _shown(files: list[Path]) -> str:
 
 
 def test_terminal_output_is_plain_text_within_80_columns(tmp_path: Path) -> None:
-    shown = _shown([tmp_path / f"a-rather-long-name-of-a-file-{number}.json" for number in range(5)])
-    assert "[bold]c" in shown, "a table's cells are text, not markup"
-    assert "\x1b" not in shown
-    assert max(len(line) for line in shown.splitlines()) <= 80
-    assert RESULT.findings[0] in shown
+    text = _terminal_output([tmp_path / f"a-rather-long-name-of-a-file-{number}.json" for number in range(5)])
+    assert "[bold]c" in text, "a table's cells are text, not markup"
+    assert "\x1b" not in text
+    assert max(len(line) for line in text.splitlines()) <= 80
+    assert RESULT.findings[0] in text
 
 
 def test_unwritable_output_directory_error_suggests_out_flag(tmp_path: Path) -> None:
@@ -122,7 +122,7 @@ def test_unwritable_output_directory_error_suggests_out_flag(tmp_path: Path) -> 
     with pytest.raises(OperatorError, match=r"file/results: .*\(Not a directory\); .* --out"):
         report.create_output_dir(tmp_path / "file" / "results")
     with pytest.raises(OperatorError, match=r"missing: can't be written \(No such file or directory\); .* --out"):
-        report.write(RESULT, tmp_path / "missing", CIRCUMSTANCES, NOW)
+        report.write(RESULT, tmp_path / "missing", ENVIRONMENT, NOW)
 
 
 # Matplotlib's own dependencies deprecate each other's names now and then.

@@ -13,11 +13,11 @@ from appliance.local.experiment.runner import ExperimentRunner, ProgressReporter
 
 
 def test_temporary_runner_removes_its_clusters_on_exit() -> None:
-    with ExperimentRunner.temporary(Data(), ProgressReporter(Console(file=io.StringIO()))) as laboratory:
-        first, second = (laboratory.new_cluster(ClusterPlan(nodes=1))[0] for _ in range(2))
+    with ExperimentRunner.temporary(Data(), ProgressReporter(Console(file=io.StringIO()))) as runner:
+        first, second = (runner.new_cluster(ClusterPlan(nodes=1))[0] for _ in range(2))
         assert first != second
         assert first.exists()
-    assert not laboratory.directory.exists()
+    assert not runner.directory.exists()
 
 
 def test_progress_without_terminal_prints_only_log_lines() -> None:

@@ -6,9 +6,9 @@ from appliance.local.experiment.statistics import MAX_BAR_WIDTH, DurationStats, 
 
 
 def test_summary_uses_sample_standard_deviation() -> None:
-    spread = SummaryStats.from_values([2.0, 4.0, 4.0, 4.0, 5.0, 5.0, 7.0, 9.0])
-    assert (spread.count, spread.mean, spread.least, spread.most) == (8, 5.0, 2.0, 9.0)
-    assert spread.deviation == pytest.approx((32 / 7) ** 0.5)
+    summary = SummaryStats.from_values([2.0, 4.0, 4.0, 4.0, 5.0, 5.0, 7.0, 9.0])
+    assert (summary.count, summary.mean, summary.least, summary.most) == (8, 5.0, 2.0, 9.0)
+    assert summary.deviation == pytest.approx((32 / 7) ** 0.5)
 
 
 def test_single_value_has_zero_deviation() -> None:

@@ -9,8 +9,8 @@ from appliance.operator.views import UpdateView
 from tests.unit.operator.entries import entry
 
 
-def run(seed: int, locals_: tuple[float, ...], aggregated: float) -> Run:
-    updates = {f"node{i}": UpdateView(1, 10_000, accuracy, 0.2) for i, accuracy in enumerate(locals_)}
+def run(seed: int, local_accuracies: tuple[float, ...], aggregated: float) -> Run:
+    updates = {f"node{i}": UpdateView(1, 10_000, accuracy, 0.2) for i, accuracy in enumerate(local_accuracies)}
     return Run(seed, entry(0, 0.911, 1 - 0.911), updates, entry(1, aggregated, 1 - aggregated, samples=50_000))
 
 

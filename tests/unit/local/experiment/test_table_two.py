@@ -9,17 +9,17 @@ NODES = ["node0", "node1", "node2"]
 
 def timeline(*changes: tuple[float, int, str, str, str]) -> Timeline:
     """Return a timeline of self-reported role changes: (second, term, node, before, after)."""
-    made = Timeline(NODES, 0.0)
+    result = Timeline(NODES, 0.0)
     for at, term, node, before, after in changes:
-        made.add_elections(node, [RoleChange(at, term, node, before, after)])
-    return made
+        result.add_elections(node, [RoleChange(at, term, node, before, after)])
+    return result
 
 
 ELECTED = (
     (1.0, 0, "node1", "follower", "candidate"),
     (1.1, 1, "node1", "candidate", "leader"),
 )
-HANDED_OVER = (
+TRANSFERRED = (
     (5.0, 2, "node2", "follower", "candidate"),
     (5.1, 2, "node1", "leader", "follower"),
     (5.2, 2, "node2", "candidate", "leader"),
@@ -27,7 +27,7 @@ HANDED_OVER = (
 
 
 def test_role_changes_are_labelled_with_steps_of_paper() -> None:
-    steps = label_steps(timeline(*ELECTED, *HANDED_OVER).rows())
+    steps = label_steps(timeline(*ELECTED, *TRANSFERRED).rows())
     assert [(step.name, "".join(step.row.states.values())) for step in steps] == [
         ("start", "FFF"),
         ("election", "FCF"),
@@ -45,7 +45,7 @@ def test_losing_candidate_belongs_to_same_election_step() -> None:
 
 
 def test_complete_sequence_succeeds_and_reports_reelection_time() -> None:
-    result = build_result(timeline(*ELECTED, *HANDED_OVER).rows(), data="digits")
+    result = build_result(timeline(*ELECTED, *TRANSFERRED).rows(), data="digits")
     assert result.reached
     assert "node1 is elected; when it resigns, node2 is elected" in result.findings[0]
     assert "0.20 s" in result.findings[1]
@@ -61,4 +61,4 @@ def test_result_fails_without_second_leader() -> None:
 
 
 def test_result_fails_with_two_leaders_at_end() -> None:
-    assert not build_result(timeline(*ELECTED, HANDED_OVER[0], HANDED_OVER[2]).rows(), data="digits").reached
+    assert not build_result(timeline(*ELECTED, TRANSFERRED[0], TRANSFERRED[2]).rows(), data="digits").reached

@@ -8,11 +8,11 @@ from torch.nn import functional
 from appliance.trainer.personalization.ensemble_weights import EnsembleWeights, fit_offset, fit_weights
 
 
-def _rows(count: int, seed: int, knows: float = 1.0) -> tuple[Tensor, Tensor]:
+def _logits_and_targets(count: int, seed: int, signal: float = 1.0) -> tuple[Tensor, Tensor]:
     """Return a model's logits and the targets for a binary task in which a third of the samples are positive."""
     random = torch.Generator().manual_seed(seed)
     targets = (torch.rand(count, generator=random) < 1 / 3).long()
-    odds = knows * (2.0 * targets - 1.0) + torch.randn(count, generator=random) - 0.7
+    odds = signal * (2.0 * targets - 1.0) + torch.randn(count, generator=random) - 0.7
     return torch.stack([-odds, odds], dim=1), targets
 
 
@@ -21,12 +21,14 @@ def _loss(outputs: Tensor, targets: Tensor) -> float:
 
 
 def test_ensemble_predicts_weighted_mean_of_probabilities() -> None:
-    alone, common = torch.tensor([[2.0, -1.0], [0.0, 0.0]]), torch.tensor([[-3.0, 1.0], [1.0, 5.0]])
-    part = EnsembleWeights(0.25, [0.5, -0.5])
-    wanted = 0.25 * alone.softmax(1) + 0.75 * (common + torch.tensor([0.5, -0.5])).softmax(1)
-    assert torch.allclose(part.combine(alone, common).exp(), wanted)
-    for share, only in ((0.0, common), (1.0, alone)):
-        assert torch.allclose(EnsembleWeights(share, [0.0, 0.0]).combine(alone, common).exp(), only.softmax(1))
+    local_logits, global_logits = torch.tensor([[2.0, -1.0], [0.0, 0.0]]), torch.tensor([[-3.0, 1.0], [1.0, 5.0]])
+    weights = EnsembleWeights(0.25, [0.5, -0.5])
+    expected = 0.25 * local_logits.softmax(1) + 0.75 * (global_logits + torch.tensor([0.5, -0.5])).softmax(1)
+    assert torch.allclose(weights.combine(local_logits, global_logits).exp(), expected)
+    for share, only in ((0.0, global_logits), (1.0, local_logits)):
+        assert torch.allclose(
+            EnsembleWeights(share, [0.0, 0.0]).combine(local_logits, global_logits).exp(), only.softmax(1)
+        )
 
 
 @pytest.mark.parametrize("rows", [20, 60, 2000])
@@ -34,28 +36,28 @@ def test_inverted_global_model_barely_increases_ensemble_loss(rows: int) -> None
     """Another site has flipped labels; even a small validation set detects that."""
     costs = []
     for seed in range(20):
-        alone, targets = _rows(rows, seed)
-        part = fit_weights(alone, -3 * alone, targets, torch.zeros(2))
-        new, truth = _rows(5000, 100 + seed)
-        costs.append(_loss(part.combine(new, -3 * new), truth) - _loss(new, truth))
+        local_logits, targets = _logits_and_targets(rows, seed)
+        weights = fit_weights(local_logits, -3 * local_logits, targets, torch.zeros(2))
+        new, truth = _logits_and_targets(5000, 100 + seed)
+        costs.append(_loss(weights.combine(new, -3 * new), truth) - _loss(new, truth))
     assert sum(costs) / len(costs) < 0.02
 
 
 def test_ensemble_weight_stays_near_prior_with_few_samples() -> None:
-    alone, targets = _rows(4, 0)
-    useless, many = torch.zeros(4, 2), _rows(4000, 1)
-    assert 0.2 <= fit_weights(alone, useless, targets, torch.zeros(2)).share <= 0.6
+    local_logits, targets = _logits_and_targets(4, 0)
+    useless, many = torch.zeros(4, 2), _logits_and_targets(4000, 1)
+    assert 0.2 <= fit_weights(local_logits, useless, targets, torch.zeros(2)).share <= 0.6
     assert fit_weights(many[0], torch.zeros(4000, 2), many[1], torch.zeros(2)).share > 0.9
     assert fit_weights(torch.zeros(4000, 2), many[0], many[1], torch.zeros(2)).share < 0.1
 
 
 def test_offset_matches_global_model_to_local_class_frequencies() -> None:
-    outputs, targets = _rows(3000, 2)
+    outputs, targets = _logits_and_targets(3000, 2)
     is_kept = (targets == 0) | (torch.arange(3000) % 20 == 0)  # this site hardly ever sees the second class
     outputs, targets = outputs[is_kept], targets[is_kept]
     offset = fit_offset(outputs, targets)
-    said = (outputs + offset).softmax(1).mean(0)
-    assert said[1] == pytest.approx(float(targets.float().mean()), abs=0.002)
+    predicted = (outputs + offset).softmax(1).mean(0)
+    assert predicted[1] == pytest.approx(float(targets.float().mean()), abs=0.002)
     assert _loss(outputs + offset, targets) < _loss(outputs, targets) - 0.05
 
 

@@ -43,12 +43,12 @@ def study(name: str = "points", epsilon: float | None = 8.0, last: int | None = 
     return Study(name, training=TRAINING, rounds=Rounds(last=last), privacy=Privacy(epsilon=epsilon))
 
 
-def account(folder: Path, task: Task | None = None, limit: float | None = None, **settings: Any) -> PrivacyAccount:
-    opened = open_account(folder, "points", limit, study(**settings), task or Points(points()))
+def account(directory: Path, task: Task | None = None, limit: float | None = None, **settings: Any) -> PrivacyAccount:
+    opened = open_account(directory, "points", limit, study(**settings), task or Points(points()))
     assert opened is not None
     return opened
 
 
-def trainer(folder: Path, task: Task | None = None, limit: float | None = None, **settings: Any) -> Trainer:
+def trainer(directory: Path, task: Task | None = None, limit: float | None = None, **settings: Any) -> Trainer:
     task = task or Points(points())
-    return Trainer(TRAINING, task, account=account(folder, task, limit, **settings))
+    return Trainer(TRAINING, task, account=account(directory, task, limit, **settings))

@@ -23,7 +23,7 @@ NOISE_OF_EPSILON_1 = 3.73
 """The noise multiplier for one full-batch step with delta 1e-5."""
 
 
-def moved_to_canary(features: Tensor, noise: float) -> list[float]:
+def canary_displacements(features: Tensor, noise: float) -> list[float]:
     """Return, for each trial, how far one step moves the weights of the feature that only the canary has."""
     torch.set_num_threads(1)  # as a trainer does
     layer = nn.Linear(4, 2)
@@ -31,39 +31,44 @@ def moved_to_canary(features: Tensor, noise: float) -> list[float]:
     task = Points(features, layer)
     network = Network(task, 0)
     base = network.to_bytes()
-    paid: Any = SimpleNamespace(plan=PrivacyPlan(1e-5, 1.0, len(features), 10, 1, 1, 1.0, noise), rng=SecureRandom())
-    fitting = DpSgdLoop(task, network, TRAINING, 1, paid)
-    found = []
+    fake_account: Any = SimpleNamespace(
+        plan=PrivacyPlan(1e-5, 1.0, len(features), 10, 1, 1, 1.0, noise), rng=SecureRandom()
+    )
+    loop = DpSgdLoop(task, network, TRAINING, 1, fake_account)
+    displacements = []
     for _ in range(TRIALS):
         network.load(base)
-        list(fitting.run())
-        of_canary = network.shared_tensors()["weight"][:, -1]
-        found.append(float(of_canary[1] - of_canary[0]))
-    return found
+        list(loop.run())
+        canary_weights = network.shared_tensors()["weight"][:, -1]
+        displacements.append(float(canary_weights[1] - canary_weights[0]))
+    return displacements
 
 
-def proven_epsilon(without: list[float], with_it: list[float], delta: float = 1e-5) -> float:
+def epsilon_lower_bound(without_canary: list[float], with_canary: list[float], delta: float = 1e-5) -> float:
     """Return a lower bound on epsilon, at 99.9% confidence, from how well the two sets of trials can be distinguished.
 
     The threshold is selected on the first half of the trials and evaluated on the second (Jagielski et al. 2020).
     """
     half = TRIALS // 2
-    candidates = np.linspace(min(without), max(with_it), 50)
+    candidates = np.linspace(min(without_canary), max(with_canary), 50)
     gap = [
-        np.mean(np.array(with_it[:half]) > limit) - np.mean(np.array(without[:half]) > limit) for limit in candidates
+        np.mean(np.array(with_canary[:half]) > limit) - np.mean(np.array(without_canary[:half]) > limit)
+        for limit in candidates
     ]
     limit = candidates[int(np.argmax(gap))]
-    hits, alarms = (int(np.sum(np.array(each[half:]) > limit)) for each in (with_it, without))
-    least_hits = beta.ppf(0.0005, hits, half - hits + 1) if hits else 0.0
-    most_alarms = beta.ppf(0.9995, alarms + 1, half - alarms) if alarms < half else 1.0
-    return max(0.0, math.log(max(least_hits - delta, 1e-9) / most_alarms))
+    hits, alarms = (int(np.sum(np.array(each[half:]) > limit)) for each in (with_canary, without_canary))
+    min_tpr = beta.ppf(0.0005, hits, half - hits + 1) if hits else 0.0
+    max_fpr = beta.ppf(0.9995, alarms + 1, half - alarms) if alarms < half else 1.0
+    return max(0.0, math.log(max(min_tpr - delta, 1e-9) / max_fpr))
 
 
 def audit(noise: float) -> float:
     others = points(rows=9)
     others[:, -1] = 0
     canary = torch.tensor([[1.0, 0.0, 0.0, 1000.0]])  # the worst case: its gradient is clipped to the full norm
-    return proven_epsilon(moved_to_canary(others, noise), moved_to_canary(torch.cat([others, canary]), noise))
+    return epsilon_lower_bound(
+        canary_displacements(others, noise), canary_displacements(torch.cat([others, canary]), noise)
+    )
 
 
 def test_canary_audit_stays_below_claimed_epsilon() -> None:
@@ -74,7 +79,7 @@ def test_canary_audit_detects_missing_noise() -> None:
     assert audit(noise=0.0) > 3.0
 
 
-class Squares(nn.Module):
+class ReusedLayer(nn.Module):
     """Uses one layer twice and another not at all, so ghost clipping would compute wrong norms."""
 
     def __init__(self) -> None:
@@ -109,7 +114,7 @@ class Sequences(nn.Module):
     ("module", "ghost_clipping"),
     [
         (nn.Sequential(nn.Linear(4, 8), nn.ReLU(inplace=True), nn.Linear(8, 2)), True),
-        (Squares(), False),
+        (ReusedLayer(), False),
         (Mixing(4, 2), False),
         (Sequences(), False),
     ],
@@ -117,19 +122,19 @@ class Sequences(nn.Module):
 def test_clipper_matches_naive_per_sample_clipping(module: nn.Module, ghost_clipping: bool) -> None:
     features = points(12) * torch.logspace(-2, 3, 12).unsqueeze(1)
     task = Points(features, module)
-    shortened = PerSampleClipper(task, Network(task, 0))
-    total, losses = shortened.clip_and_sum(features, task.training.targets)  # type: ignore[attr-defined]
-    assert shortened._use_ghost_clipping is ghost_clipping
-    wanted = [torch.zeros_like(parameter) for parameter in module.parameters()]
+    clipper = PerSampleClipper(task, Network(task, 0))
+    total, losses = clipper.clip_and_sum(features, task.training.targets)  # type: ignore[attr-defined]
+    assert clipper._use_ghost_clipping is ghost_clipping
+    expected = [torch.zeros_like(parameter) for parameter in module.parameters()]
     for row, target in zip(features, task.training.targets, strict=True):  # type: ignore[attr-defined]
         loss = nn.functional.cross_entropy(module(row.unsqueeze(0)), target.unsqueeze(0))
-        found = torch.autograd.grad(loss, [*module.parameters()], allow_unused=True)
-        length = math.sqrt(sum(float(gradient.square().sum()) for gradient in found if gradient is not None))
-        for part, gradient in zip(wanted, found, strict=True):
+        gradients = torch.autograd.grad(loss, [*module.parameters()], allow_unused=True)
+        norm = math.sqrt(sum(float(gradient.square().sum()) for gradient in gradients if gradient is not None))
+        for part, gradient in zip(expected, gradients, strict=True):
             if gradient is not None:
-                part.add_(gradient * (MAX_GRAD_NORM / max(length, MAX_GRAD_NORM)))
-    for part, found_part in zip(wanted, total, strict=True):
-        torch.testing.assert_close(found_part, part, rtol=1e-3, atol=1e-5)
+                part.add_(gradient * (MAX_GRAD_NORM / max(norm, MAX_GRAD_NORM)))
+    for part, actual in zip(expected, total, strict=True):
+        torch.testing.assert_close(actual, part, rtol=1e-3, atol=1e-5)
     assert losses.shape == (12,)
 
 
@@ -139,26 +144,28 @@ def test_sample_with_non_finite_gradient_is_ignored() -> None:
         *next(task.training.batches([torch.arange(4)]))
     )
     features[4] = torch.inf
-    spoilt, _ = PerSampleClipper(task, Network(task, 0)).clip_and_sum(*next(task.training.batches([torch.arange(5)])))
-    for one, other in zip(whole, spoilt, strict=True):
+    with_infinite, _ = PerSampleClipper(task, Network(task, 0)).clip_and_sum(
+        *next(task.training.batches([torch.arange(5)]))
+    )
+    for one, other in zip(whole, with_infinite, strict=True):
         torch.testing.assert_close(one, other)
 
 
 def test_secure_random_has_expected_distributions() -> None:
-    chance = SecureRandom()
-    taken = [chance.poisson_sample(1000, 0.02) for _ in range(1000)]
-    assert all((np.diff(places) > 0).all() for places in taken)
-    counts = np.bincount(np.concatenate(taken), minlength=1000)
+    rng = SecureRandom()
+    batches = [rng.poisson_sample(1000, 0.02) for _ in range(1000)]
+    assert all((np.diff(indices) > 0).all() for indices in batches)
+    counts = np.bincount(np.concatenate(batches), minlength=1000)
     assert len(counts) == 1000
     assert counts.mean() == pytest.approx(20, abs=0.9), "six standard deviations"
     assert counts.var() == pytest.approx(19.6, rel=0.3)
-    assert chance.poisson_sample(5, 1.0).tolist() == [0, 1, 2, 3, 4]
-    numbers = chance.normal(100_001)
+    assert rng.poisson_sample(5, 1.0).tolist() == [0, 1, 2, 3, 4]
+    numbers = rng.normal(100_001)
     assert abs(numbers.mean()) < 0.02
     assert numbers.std() == pytest.approx(1, abs=0.02)
 
 
-class OwnLoop(Points):
+class CustomLoop(Points):
     def fit(self, *_: Any) -> None:
         """As ``Task.fit``."""
 
@@ -167,6 +174,6 @@ def test_dp_rejects_unbounded_rounds_custom_loop_and_batchnorm(tmp_path: Path) -
     with pytest.raises(OperatorError, match=r"rounds\.last: is missing"):
         account(tmp_path, last=None)
     with pytest.raises(OperatorError, match="custom training loop"):
-        account(tmp_path, OwnLoop(points()))
+        account(tmp_path, CustomLoop(points()))
     with pytest.raises(OperatorError, match=r"BatchNorm \(1\)"):
         trainer(tmp_path, Points(points(), nn.Sequential(nn.Linear(4, 2), nn.BatchNorm1d(2))))

@@ -14,54 +14,56 @@ from appliance.trainer.privacy.ledger import _STABLE_SPENT_KEY, LedgerEntry
 from appliance.trainer.trainer import Trainer, TrainingResult
 from tests.unit.trainer.privacy.points import account, study, trainer
 
-GO = threading.Event()
+NEVER_STOP = threading.Event()
 
 
 def train(
-    here: Trainer, round_: int = 1, resume: TrainingState | None = None
+    site: Trainer, round_: int = 1, resume: TrainingState | None = None
 ) -> tuple[TrainingResult, list[TrainingState]]:
     states: list[TrainingState] = []
-    base = here.initial_model()
-    done = here.train(base, round=round_, stop=GO, resume=resume, checkpoint=lambda capture: states.append(capture()))
-    assert done is not None
-    return done, states
+    base = site.initial_model()
+    result = site.train(
+        base, round=round_, stop=NEVER_STOP, resume=resume, checkpoint=lambda capture: states.append(capture())
+    )
+    assert result is not None
+    return result, states
 
 
-def written(folder: Path) -> dict[str, LedgerEntry]:
+def read_ledger(directory: Path) -> dict[str, LedgerEntry]:
     """Return the ledger's entries by study name."""
-    entries = msgspec.json.decode((folder / "points.json").read_bytes(), type=dict[str, LedgerEntry])
+    entries = msgspec.json.decode((directory / "points.json").read_bytes(), type=dict[str, LedgerEntry])
     return {entry.study: entry for entry in entries.values()}
 
 
 def test_release_is_recorded_first_and_charged_once(tmp_path: Path) -> None:
-    here = trainer(tmp_path)
-    assert written(tmp_path)["points"].spent.rounds == 0
-    first, states = train(here)
-    entry = written(tmp_path)["points"]
+    site = trainer(tmp_path)
+    assert read_ledger(tmp_path)["points"].spent.rounds == 0
+    first, states = train(site)
+    entry = read_ledger(tmp_path)["points"]
     assert (entry.spent.rounds, entry.handed_in) == (1, compute_digest(first.weights))
-    assert 0 < here.epsilon == compute_epsilon((entry.spent,)) < 8
+    assert 0 < site.epsilon == compute_epsilon((entry.spent,)) < 8
 
     # After a restart, the same update is requested again: the last checkpoint gives the same bytes at no cost.
     again = trainer(tmp_path)
     repeated, _ = train(again, resume=states[-1])
     assert repeated == first
-    assert written(tmp_path)["points"] == entry
+    assert read_ledger(tmp_path)["points"] == entry
 
     # Resuming from an earlier checkpoint draws fresh noise, so the result is a new release and is charged.
     other, _ = train(again, resume=states[3])
     assert other.weights != first.weights
     assert other.counts == first.counts, "a repeated query returns the cached result"
-    assert written(tmp_path)["points"].spent.rounds == 2
+    assert read_ledger(tmp_path)["points"].spent.rounds == 2
 
 
 def test_training_beyond_planned_rounds_raises_privacy_error(tmp_path: Path) -> None:
-    here = trainer(tmp_path, last=2)
+    site = trainer(tmp_path, last=2)
     for _ in range(2):
-        train(here)
-    spent = here.epsilon
+        train(site)
+    spent = site.epsilon
     with pytest.raises(PrivacyError, match="has spent its privacy budget here: all 2 rounds are trained"):
-        train(here)
-    assert here.epsilon == spent <= 8
+        train(site)
+    assert site.epsilon == spent <= 8
 
 
 def test_site_limit_applies_to_all_studies_together(tmp_path: Path) -> None:
@@ -72,10 +74,13 @@ def test_site_limit_applies_to_all_studies_together(tmp_path: Path) -> None:
     second = trainer(tmp_path, limit=9.0, name="second", last=1)
     with pytest.raises(PrivacyError, match=r"the study second .* node\.toml allows 9 \(\[data\.points\]"):
         train(second)
-    assert written(tmp_path)["second"].spent.rounds == 0
-    assert written(tmp_path)["points"] == msgspec.json.decode(before, type=dict[str, LedgerEntry])[study(last=1).digest]
+    assert read_ledger(tmp_path)["second"].spent.rounds == 0
+    assert (
+        read_ledger(tmp_path)["points"]
+        == msgspec.json.decode(before, type=dict[str, LedgerEntry])[study(last=1).digest]
+    )
     train(trainer(tmp_path, limit=20.0, name="second", last=1))
-    assert written(tmp_path)["second"].spent.rounds == 1
+    assert read_ledger(tmp_path)["second"].spent.rounds == 1
 
 
 def test_study_exceeding_limit_is_rejected_before_releasing_sample_count(tmp_path: Path) -> None:
@@ -95,14 +100,14 @@ def test_corrupt_ledger_is_error_rather_than_empty(tmp_path: Path) -> None:
 
 
 def test_update_is_not_released_if_ledger_write_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    here = trainer(tmp_path)
+    site = trainer(tmp_path)
 
     def full(*_: object) -> None:
         raise StateError("the disk is full")
 
     monkeypatch.setattr("appliance.trainer.privacy.ledger.write_atomically", full)
     with pytest.raises(StateError, match="the disk is full"):
-        train(here)
+        train(site)
 
 
 def test_ledger_format_is_readable_by_version_0_1(tmp_path: Path) -> None:
@@ -113,17 +118,17 @@ def test_ledger_format_is_readable_by_version_0_1(tmp_path: Path) -> None:
     assert entry["spent"].keys() == {"plan", "rounds", "shares"}
 
 
-def told(entry: LedgerEntry) -> dict[str, bytes]:
+def legacy_answers(entry: LedgerEntry) -> dict[str, bytes]:
     """Return the cached results that version 0.1 would have written."""
     return {question: answer for question, answer in entry.answers.items() if question != _STABLE_SPENT_KEY}
 
 
 def test_legacy_spending_is_counted_conservatively_and_new_spending_exactly(tmp_path: Path) -> None:
-    here = trainer(tmp_path, last=3)
-    train(here)
-    exact, file = here.epsilon, tmp_path / "points.json"
+    site = trainer(tmp_path, last=3)
+    train(site)
+    exact, file = site.epsilon, tmp_path / "points.json"
     entries = msgspec.json.decode(file.read_bytes(), type=dict[str, LedgerEntry])
-    old = {digest: msgspec.structs.replace(entry, answers=told(entry)) for digest, entry in entries.items()}
+    old = {digest: msgspec.structs.replace(entry, answers=legacy_answers(entry)) for digest, entry in entries.items()}
     stored = msgspec.json.format(msgspec.json.encode(old))
     file.write_bytes(stored)
 
@@ -132,7 +137,7 @@ def test_legacy_spending_is_counted_conservatively_and_new_spending_exactly(tmp_
     assert file.read_bytes() == stored, "reading does not change the file"
     corrected = again.epsilon
     train(again, round_=2)
-    entry = written(tmp_path)["points"]
+    entry = read_ledger(tmp_path)["points"]
     assert (entry.stable_spent.rounds, entry.spent.rounds) == (1, 2)
     assert corrected < again.epsilon < compute_epsilon((), (entry.spent,)) + exact
     assert trainer(tmp_path, last=3).epsilon == again.epsilon

@@ -26,44 +26,44 @@ def _seeded_noise(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SecureRandom.__init__, "__defaults__", (np.random.default_rng(0).bytes,))
 
 
-def plan(rows: int, whole: float = 1.4) -> PrivacyPlan:
+def plan(rows: int, sigma: float = 1.4) -> PrivacyPlan:
     """Return a plan; a ``sigma`` of 1.4 corresponds to epsilon 3."""
-    return PrivacyPlan(1e-5, whole, rows, rows, 10, 10, 0.1, 1.0)
+    return PrivacyPlan(1e-5, sigma, rows, rows, 10, 10, 0.1, 1.0)
 
 
 def test_shared_evaluation_is_noisy_and_has_no_per_class_counts(tmp_path: Path) -> None:
-    here = trainer(tmp_path, Points(points(5000)))
-    model = here.initial_model()
-    exact, told = here.evaluate(model), here.evaluate_shared(model)
-    assert (here.classes, here.metrics, told.classes) == (0, (), 0)
-    assert told == Counts.parse(told.encode(), 0), "a node accepts it"
-    assert told == here.evaluate_shared(model), "a repeated query returns the cached result"
-    noisy = told.metrics()
+    site = trainer(tmp_path, Points(points(5000)))
+    model = site.initial_model()
+    exact, shared = site.evaluate(model), site.evaluate_shared(model)
+    assert (site.classes, site.metrics, shared.classes) == (0, (), 0)
+    assert shared == Counts.parse(shared.encode(), 0), "a node accepts it"
+    assert shared == site.evaluate_shared(model), "a repeated query returns the cached result"
+    noisy = shared.metrics()
     assert noisy is not None
     assert noisy.accuracy == pytest.approx(exact.accuracy, abs=0.03)
     assert noisy.loss == pytest.approx(exact.loss, abs=0.15)
     assert (noisy.accuracy, noisy.loss) != (exact.accuracy, exact.loss)
-    assert here.samples != 5000 or told.cases != 5000, "one of them may be exact by chance"
-    assert abs(here.samples - 5000) < 40
+    assert site.samples != 5000 or shared.cases != 5000, "one of them may be exact by chance"
+    assert abs(site.samples - 5000) < 40
 
 
 def test_site_with_few_samples_shares_no_evaluation(tmp_path: Path) -> None:
-    here = trainer(tmp_path, Points(points(50)), epsilon=1.0)
-    assert here.evaluate_shared(here.initial_model()) == Counts.none(0)
+    site = trainer(tmp_path, Points(points(50)), epsilon=1.0)
+    assert site.evaluate_shared(site.initial_model()) == Counts.none(0)
     assert not can_report_evaluation(plan(100))
     assert can_report_evaluation(plan(3000))
 
 
 def test_outlier_has_bounded_effect_on_evaluation_statistics(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SecureRandom, "normal", lambda _, count: np.zeros(count))
-    usual, strange = points(400), points(400)
-    strange[7] = torch.tensor([1e30, 1e30, 1e30, torch.nan])
-    told = []
-    for name, features in (("usual", usual), ("strange", strange)):
-        here = trainer(tmp_path / name, Points(features))
-        told.append(here.evaluate_shared(here.initial_model()))
-    assert abs(told[0].right - told[1].right) <= 1
-    assert abs(told[0].loss - told[1].loss) <= 10_000_001, "in millionths; the loss is clipped to [-5, 5]"
+    usual, outlier = points(400), points(400)
+    outlier[7] = torch.tensor([1e30, 1e30, 1e30, torch.nan])
+    shared = []
+    for name, features in (("usual", usual), ("strange", outlier)):
+        site = trainer(tmp_path / name, Points(features))
+        shared.append(site.evaluate_shared(site.initial_model()))
+    assert abs(shared[0].right - shared[1].right) <= 1
+    assert abs(shared[0].loss - shared[1].loss) <= 10_000_001, "in millionths; the loss is clipped to [-5, 5]"
 
 
 @pytest.mark.parametrize(("mean", "std"), [(0.0, 1.0), (2005.0, 8.0), (-3e6, 1e5), (0.02, 0.001)])
@@ -81,7 +81,7 @@ def test_private_column_statistics_are_accurate_at_any_scale(mean: float, std: f
 
 
 def test_column_with_too_few_values_is_reported_as_empty() -> None:
-    sums = private_column_sums(np.full((20_000, 1), np.nan, np.float32), plan(20_000, whole=0.001), SecureRandom())
+    sums = private_column_sums(np.full((20_000, 1), np.nan, np.float32), plan(20_000, sigma=0.001), SecureRandom())
     assert sums.columns == ((0, 20_000, 0, 0),)
 
 
@@ -97,13 +97,13 @@ def test_column_with_known_bounds_is_accurate_with_few_rows() -> None:
 
 def test_value_outside_bounds_is_clipped(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SecureRandom, "normal", lambda _, count: np.zeros(count))
-    usual, strange = np.full((2000, 1), 5, np.float32), np.full((2000, 1), 5, np.float32)
-    usual[7], strange[7] = 10, 1e30
-    told = [private_column_sums(table, plan(2000), SecureRandom(), (0.0, 10.0)) for table in (usual, strange)]
-    assert told[0] == told[1]
+    usual, outlier = np.full((2000, 1), 5, np.float32), np.full((2000, 1), 5, np.float32)
+    usual[7], outlier[7] = 10, 1e30
+    shared = [private_column_sums(table, plan(2000), SecureRandom(), (0.0, 10.0)) for table in (usual, outlier)]
+    assert shared[0] == shared[1]
 
 
-class Lengths(Points):
+class PointRegression(Points):
     """Regresses a point's first coordinate."""
 
     classes = 0
@@ -117,19 +117,19 @@ class Lengths(Points):
 
 
 def test_noise_does_not_create_accuracy_for_regression(tmp_path: Path) -> None:
-    here = trainer(tmp_path, Lengths())
-    for model in (here.initial_model(), here.initial_model().replace(b"\x3e", b"\x3d")):
-        metrics = here.evaluate_shared(model).metrics()
+    site = trainer(tmp_path, PointRegression())
+    for model in (site.initial_model(), site.initial_model().replace(b"\x3e", b"\x3d")):
+        metrics = site.evaluate_shared(model).metrics()
         assert metrics is not None
         assert (metrics.accuracy, metrics.has_accuracy) == (0, False)
-        assert metrics.loss == pytest.approx(here.evaluate(model).loss, abs=0.3)
+        assert metrics.loss == pytest.approx(site.evaluate(model).loss, abs=0.3)
 
 
 def test_private_regression_requires_target_range(tmp_path: Path) -> None:
     (tmp_path / "t.csv").write_text("days,cost\n" + "1,2\n3,4\n" * 50)
     settings = [{"label": "cost", "numbers": ["days"], **more} for more in ({}, {"range": [0, 10]})]
-    wanted = [replace(study(), task=TaskSettings("tabular", options=options)) for options in settings]
+    studies = [replace(study(), task=TaskSettings("tabular", options=options)) for options in settings]
     task = tabular(Data("table", tmp_path / "t.csv"), settings[1], tmp_path)
     with pytest.raises(OperatorError, match=r"^task.options.range: is missing; .* such as range = \[0, 100000\]"):
-        open_account(tmp_path, "costs", None, wanted[0], task)
-    assert open_account(tmp_path, "costs", None, wanted[1], task)
+        open_account(tmp_path, "costs", None, studies[0], task)
+    assert open_account(tmp_path, "costs", None, studies[1], task)

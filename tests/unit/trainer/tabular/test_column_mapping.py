@@ -22,8 +22,8 @@ OPTIONS: dict[str, Any] = {
     "numbers": ["age", "weight"],
     "categories": {"sex": ["f", "m"], "town": 8},
 }
-STUDY = "age,weight,sex,town,ill\n" + "41,60.5,f,Zug,yes\n52,,m,Bern,no\n33,70,m,,no\n" * 20
-OWN = "Alter;Gewicht;Geschlecht;town;krank\n" + "41;60,5;1;Zug;ja\n52;-999;2;Bern;nein\n33;70;2;;nein\n" * 20
+STUDY_CSV = "age,weight,sex,town,ill\n" + "41,60.5,f,Zug,yes\n52,,m,Bern,no\n33,70,m,,no\n" * 20
+SITE_CSV = "Alter;Gewicht;Geschlecht;town;krank\n" + "41;60,5;1;Zug;ja\n52;-999;2;Bern;nein\n33;70;2;;nein\n" * 20
 COLUMNS: dict[str, str | bool] = {"AGE": "alter", "weight": "Gewicht", "sex": "Geschlecht", "ill": "krank"}
 VALUES: dict[str, dict[str, str | int]] = {
     "sex": {"1": "f", "2": "m"},
@@ -32,8 +32,8 @@ VALUES: dict[str, dict[str, str | int]] = {
 }
 
 
-def site(folder: Path, name: str, content: str, **more: Any) -> Data:
-    path = folder / f"{name}.csv"
+def site(directory: Path, name: str, content: str, **more: Any) -> Data:
+    path = directory / f"{name}.csv"
     path.write_text(content)
     return Data("table", path, **more)
 
@@ -45,25 +45,25 @@ def rows(data: Data, **options: object) -> tuple[torch.Tensor, torch.Tensor]:
 
 
 def test_mapped_columns_and_values_give_same_samples(tmp_path: Path) -> None:
-    theirs = rows(site(tmp_path, "theirs", STUDY))
-    ours = rows(site(tmp_path, "ours", OWN, columns=COLUMNS, values=VALUES))
+    theirs = rows(site(tmp_path, "theirs", STUDY_CSV))
+    ours = rows(site(tmp_path, "ours", SITE_CSV, columns=COLUMNS, values=VALUES))
     for one, other in zip(theirs, ours, strict=True):
         assert torch.equal(one.nan_to_num(-1), other.nan_to_num(-1))
 
 
 def test_mapping_applies_to_validation_file(tmp_path: Path) -> None:
-    held_out = site(tmp_path, "tests", OWN).path
+    held_out = site(tmp_path, "tests", SITE_CSV).path
     task = tabular(
-        site(tmp_path, "ours", OWN, held_out=held_out, columns=COLUMNS, values=VALUES), OPTIONS, Path("unused")
+        site(tmp_path, "ours", SITE_CSV, held_out=held_out, columns=COLUMNS, values=VALUES), OPTIONS, Path("unused")
     )
     assert (len(task.training), len(task.held_out)) == (60, 60)
 
 
 def test_missing_column_is_error_unless_declared_absent(tmp_path: Path) -> None:
-    without = STUDY.replace("weight,", "wieght,")
-    with pytest.raises(OperatorError) as refusal:
+    without = STUDY_CSV.replace("weight,", "wieght,")
+    with pytest.raises(OperatorError) as raised:
         rows(site(tmp_path, "without", without))
-    assert str(refusal.value).endswith(
+    assert str(raised.value).endswith(
         "without.csv has no column weight; it has wieght, age, sex, town, ill. To use one of them, map it in "
         'node.toml, under this data: columns = { "weight" = "wieght" }; false instead of a name declares the column '
         "absent"
@@ -74,15 +74,15 @@ def test_missing_column_is_error_unless_declared_absent(tmp_path: Path) -> None:
 
 
 def test_predict_applies_column_mapping(tmp_path: Path) -> None:
-    theirs, ours = site(tmp_path, "theirs", STUDY), site(tmp_path, "ours", OWN, columns=COLUMNS, values=VALUES)
+    theirs, ours = site(tmp_path, "theirs", STUDY_CSV), site(tmp_path, "ours", SITE_CSV, columns=COLUMNS, values=VALUES)
     model = Trainer(Training(), tabular(theirs, OPTIONS, Path("unused"))).initial_model()
-    told = []
+    predictions = []
     for data in (theirs, ours):
         assert data.path is not None
         predict(OPTIONS, model, data.path, tmp_path / "predictions.csv", data)
         table = Table(tmp_path / "predictions.csv", ["ill_yes"], [])
-        told.append(table.numeric_column("ill_yes"))
-    assert np.array_equal(told[0], told[1])
+        predictions.append(table.numeric_column("ill_yes"))
+    assert np.array_equal(predictions[0], predictions[1])
     assert (tmp_path / "predictions.csv").read_text().splitlines()[1].startswith('"41","60,5","1","Zug","ja",')
 
 
@@ -90,7 +90,7 @@ def test_predict_applies_column_mapping(tmp_path: Path) -> None:
 
 
 def test_unmatched_codes_produce_warning_with_remedy(tmp_path: Path) -> None:
-    content = STUDY.replace(",f,", ",1,").replace(",m,", ",2,")
+    content = STUDY_CSV.replace(",f,", ",1,").replace(",m,", ",2,")
     data = site(tmp_path, "codes", content, columns={"weight": False})
     assert schema_check.match_report(TaskSettings("tabular", "x", options=OPTIONS), data) == [
         "WARNING: sex: 0 of 60 rows match, 60 have other values: 2 (40), 1 (20). The study lists f, m. If this site "
@@ -113,7 +113,7 @@ def test_report_suggests_mapping_for_stripped_leading_zeros(tmp_path: Path) -> N
 
 
 def test_report_escapes_control_characters(tmp_path: Path) -> None:
-    data = site(tmp_path, "codes", STUDY.replace(",f,", ",\x1b[31mf\u202e,").replace(",m,", ",\x07,"))
+    data = site(tmp_path, "codes", STUDY_CSV.replace(",f,", ",\x1b[31mf\u202e,").replace(",m,", ",\x07,"))
     lines = schema_check.match_report(TaskSettings("tabular", "x", options=OPTIONS), data)
     assert r"\x07 (40), \x1b[31mf\u202e (20)" in lines[0]
     assert all(line.isprintable() for line in lines)

@@ -15,7 +15,7 @@ from appliance.trainer.tabular.table import Table
 from appliance.trainer.tabular.value_matching import normalize_value
 
 Quoting = Literal[0, 1, 2]
-DOUBTFUL = re.compile(r"line \d+: income has \S+: write \d+ if that is more than a thousand, else ")
+AMBIGUOUS_NUMBER = re.compile(r"line \d+: income has \S+: write \d+ if that is more than a thousand, else ")
 """The only acceptable error: every point or comma in the column is followed by exactly three digits."""
 
 NUMBERS = st.none() | st.floats(-1e6, 1e6, width=32) | st.integers(-(10**6), 10**6) | st.sampled_from([1.234, 0.5])
@@ -60,15 +60,15 @@ def test_csv_in_any_dialect_round_trips(
     try:
         table = Table(path, ["income"], ["job", "note"])
     except OperatorError as error:
-        refusal = str(error)
+        message = str(error)
     else:
-        refusal = ""
-    if refusal:
-        assert DOUBTFUL.search(refusal)
+        message = ""
+    if message:
+        assert AMBIGUOUS_NUMBER.search(message)
         assert not any(re.search(r"[.,](\d{1,2}|\d{4,})$", str(income)) for income, *_ in rows)
         return
     expected = [np.nan if income is None else income for income, *_ in rows]
     assert np.array_equal(table.numeric_column("income"), np.array(expected, np.float32), equal_nan=True)
     for name, written in (("job", [job for _, job, _ in rows]), ("note", [note for *_, note in rows])):
-        values, places = table.categorical_column(name)
-        assert [values[each] for each in places] == [*map(normalize_value, written)]
+        values, indices = table.categorical_column(name)
+        assert [values[index] for index in indices] == [*map(normalize_value, written)]

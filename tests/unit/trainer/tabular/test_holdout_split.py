@@ -20,29 +20,31 @@ def table(rows: int = ROWS, seed: int = 0) -> tuple[np.ndarray, np.ndarray]:
 def test_removing_one_row_does_not_reassign_others() -> None:
     features, labels = table()
     whole = validation_mask(features, labels, 0.2, 0)
-    for place in (0, 17, ROWS - 1):
-        rest = validation_mask(np.delete(features, place, 0), np.delete(labels, place), 0.2, 0)
-        gone = features[place], labels[place], bool(whole[place])
-        moved = _held(features, labels, whole) - _held(np.delete(features, place, 0), np.delete(labels, place), rest)
-        assert len(moved) <= 1, gone
+    for index in (0, 17, ROWS - 1):
+        rest = validation_mask(np.delete(features, index, 0), np.delete(labels, index), 0.2, 0)
+        removed = features[index], labels[index], bool(whole[index])
+        moved = _validation_rows(features, labels, whole) - _validation_rows(
+            np.delete(features, index, 0), np.delete(labels, index), rest
+        )
+        assert len(moved) <= 1, removed
         assert abs(int(whole.sum()) - int(rest.sum())) <= 1
 
 
-def _held(features: np.ndarray, labels: np.ndarray, chosen: np.ndarray) -> set[tuple[bytes, int, int]]:
+def _validation_rows(features: np.ndarray, labels: np.ndarray, mask: np.ndarray) -> set[tuple[bytes, int, int]]:
     """Return the set of validation rows; duplicates are numbered."""
-    found = set[tuple[bytes, int, int]]()
-    for row, label in zip(features[chosen], labels[chosen], strict=True):
+    selected = set[tuple[bytes, int, int]]()
+    for row, label in zip(features[mask], labels[mask], strict=True):
         number = 0
-        while (row.tobytes(), int(label), number) in found:
+        while (row.tobytes(), int(label), number) in selected:
             number += 1
-        found.add((row.tobytes(), int(label), number))
-    return found
+        selected.add((row.tobytes(), int(label), number))
+    return selected
 
 
 def test_split_is_independent_of_row_order() -> None:
     features, labels = table()
     order = np.random.default_rng(1).permutation(ROWS)
-    assert _held(features, labels, validation_mask(features, labels, 0.2, 0)) == _held(
+    assert _validation_rows(features, labels, validation_mask(features, labels, 0.2, 0)) == _validation_rows(
         features[order], labels[order], validation_mask(features[order], labels[order], 0.2, 0)
     )
 
@@ -50,10 +52,10 @@ def test_split_is_independent_of_row_order() -> None:
 @pytest.mark.parametrize("fraction", [0.05, 0.2, 0.9])
 def test_validation_fraction_holds_per_class_and_for_duplicate_rows(fraction: float) -> None:
     features, labels = table(20_000)
-    chosen = validation_mask(features, labels, fraction, 0)
+    mask = validation_mask(features, labels, fraction, 0)
     for part in (labels == 0, labels == 1, features[:, 0] == 1):
-        assert chosen[part].mean() == pytest.approx(fraction, abs=0.02)
-    assert (chosen != validation_mask(features, labels, fraction, 1)).any(), "another seed gives another split"
+        assert mask[part].mean() == pytest.approx(fraction, abs=0.02)
+    assert (mask != validation_mask(features, labels, fraction, 1)).any(), "another seed gives another split"
 
 
 def test_both_sets_are_non_empty_with_two_or_three_rows() -> None:

@@ -43,11 +43,11 @@ def make(path: Path, data: dict[str, Any] | None = None, **options: object) -> T
 
 def trained(task: Task, epochs: int = 15) -> tuple[Trainer, bytes]:
     trainer = Trainer(Training(epochs=epochs, learning_rate=0.003, batch_size=256), task)
-    found = trainer.train(
+    result = trainer.train(
         with_statistics(trainer.initial_model(), trainer.column_sums().pooled_statistics()), round=1, stop=Event()
     )
-    assert found is not None
-    return trainer, found.weights
+    assert result is not None
+    return trainer, result.weights
 
 
 def columns(path: Path, *names: str) -> list[np.ndarray]:
@@ -57,26 +57,26 @@ def columns(path: Path, *names: str) -> list[np.ndarray]:
 
 @pytest.mark.parametrize("offset", [0.0, 1e7])
 def test_predicted_total_and_intervals_are_accurate_for_skewed_target(tmp_path: Path, offset: float) -> None:
-    new, said = write(tmp_path / "new.csv", 6000, offset, seed=1), tmp_path / "predictions.csv"
+    new, output = write(tmp_path / "new.csv", 6000, offset, seed=1), tmp_path / "predictions.csv"
     trainer, model = trained(make(write(tmp_path / "t.csv", 6000, offset), {"held_out": new}))
-    rows, figures = predict(OPTIONS, model, new, said)
+    rows, figures = predict(OPTIONS, model, new, output)
     names = "cost", "cost_predicted", "cost_low", "cost_high"
-    cost, told, low, high = (each - offset for each in columns(said, *names))
+    cost, predicted, low, high = (each - offset for each in columns(output, *names))
     assert np.median(cost) < 0.5 * cost.mean(), "skewed"
-    assert told.sum() == pytest.approx(cost.sum(), rel=0.07)
+    assert predicted.sum() == pytest.approx(cost.sum(), rel=0.07)
     assert rows == 6000
     assert figures == pytest.approx(
-        {"predicted total": (told + offset).sum(), "predicted mean": (told + offset).mean()}, rel=1e-6
+        {"predicted total": (predicted + offset).sum(), "predicted mean": (predicted + offset).mean()}, rel=1e-6
     )
-    assert ((low <= told) & (told <= high)).all()
+    assert ((low <= predicted) & (predicted <= high)).all()
     metrics, inside = trainer.evaluate(model), ((low <= cost) & (cost <= high)).mean()
     assert inside == pytest.approx(0.8, abs=0.06)
     assert not metrics.has_accuracy
     assert metrics.own == pytest.approx(
         {
-            "R2": 1 - ((cost - told) ** 2).mean() / cost.var(),
-            "absolute error": np.abs(cost - told).mean(),
-            "RMSE": ((cost - told) ** 2).mean() ** 0.5,
+            "R2": 1 - ((cost - predicted) ** 2).mean() / cost.var(),
+            "absolute error": np.abs(cost - predicted).mean(),
+            "RMSE": ((cost - predicted) ** 2).mean() ** 0.5,
             "share in range": inside,
         },
         rel=0.01,
@@ -112,9 +112,9 @@ def test_exported_program_returns_prediction_and_interval(tmp_path: Path) -> Non
     task = make(write(tmp_path / "t.csv", 200))
     _, model = trained(task, epochs=1)
     program = torch.export.load(io.BytesIO(export_program(task, model, {}))).module()
-    told, low, high = program(torch.tensor([[50.0, 5.0], [np.nan, 1.0]])).T
-    assert ((low <= told) & (told <= high)).all()
-    assert told.mean() > 50, "in the target's unit, not standardized"
+    predicted, low, high = program(torch.tensor([[50.0, 5.0], [np.nan, 1.0]])).T
+    assert ((low <= predicted) & (predicted <= high)).all()
+    assert predicted.mean() > 50, "in the target's unit, not standardized"
 
 
 def test_prediction_interval_always_contains_mean() -> None:
@@ -144,9 +144,9 @@ def test_targets_with_decimal_commas_are_parsed(tmp_path: Path) -> None:
 def test_invalid_target_is_rejected_with_line_number(tmp_path: Path, value: str, message: str) -> None:
     path = tmp_path / "t.csv"
     path.write_text(f"age,days,cost\n1,2,3\n1,2,{value}\n")
-    with pytest.raises(OperatorError) as problem:
+    with pytest.raises(OperatorError) as raised:
         make(path)
-    assert str(problem.value).startswith(f"{path}: {message}")
+    assert str(raised.value).startswith(f"{path}: {message}")
 
 
 def test_binary_target_without_classes_produces_warning(tmp_path: Path) -> None:
@@ -176,6 +176,6 @@ def test_target_outside_range_is_clipped(tmp_path: Path) -> None:
     ],
 )
 def test_invalid_regression_options_are_rejected(options: dict[str, object], message: str) -> None:
-    with pytest.raises(OperatorError) as problem:
+    with pytest.raises(OperatorError) as raised:
         parse_options(OPTIONS | options)
-    assert str(problem.value).startswith(f"task.options.{message}")
+    assert str(raised.value).startswith(f"task.options.{message}")

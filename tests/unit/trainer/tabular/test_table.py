@@ -24,22 +24,22 @@ INCOME, DEBT = [41.5, -38.0, 1200.5], [12.25, np.nan, 3.5]
 JOBS = ["clerk", "müller", ""]
 
 
-def write(folder: Path, content: str | bytes, encoding: str = "utf-8") -> Path:
-    path = folder / "t.csv"
+def write(directory: Path, content: str | bytes, encoding: str = "utf-8") -> Path:
+    path = directory / "t.csv"
     path.write_bytes(content if isinstance(content, bytes) else content.encode(encoding))
     return path
 
 
 def texts(table: Table, name: str) -> list[str]:
     """Return a column's normalized values, with an empty string for a missing one."""
-    values, places = table.categorical_column(name)
-    return ["" if is_missing(values[place]) else values[place] for place in places]
+    values, indices = table.categorical_column(name)
+    return ["" if is_missing(values[index]) else values[index] for index in indices]
 
 
-def refusal(path: Path, *numbers: str, texts: tuple[str, ...] = ()) -> str:
-    with pytest.raises(OperatorError) as problem:
+def read_error(path: Path, *numbers: str, texts: tuple[str, ...] = ()) -> str:
+    with pytest.raises(OperatorError) as raised:
         [*map(Table(path, numbers, texts).categorical_column, texts)]
-    message = str(problem.value)
+    message = str(raised.value)
     assert message.startswith(str(path))
     assert "\n" not in message
     return message.removeprefix(str(path)).lstrip(": ")
@@ -131,7 +131,7 @@ def test_equivalent_categorical_values_are_normalized(tmp_path: Path) -> None:
     ],
 )
 def test_malformed_csv_error_names_problem_and_line(tmp_path: Path, content: str | bytes, message: str) -> None:
-    assert refusal(write(tmp_path, content), "income", texts=("job",)).startswith(message)
+    assert read_error(write(tmp_path, content), "income", texts=("job",)).startswith(message)
 
 
 def test_windows_1252_is_accepted_only_when_unambiguous(tmp_path: Path) -> None:
@@ -146,8 +146,8 @@ def test_windows_1252_is_accepted_only_when_unambiguous(tmp_path: Path) -> None:
 
 
 def test_unreadable_path_error_names_cause(tmp_path: Path) -> None:
-    assert refusal(tmp_path / "no.csv") == "can't be read (No such file or directory)"
-    assert refusal(tmp_path) == "can't be read (Is a directory)"
+    assert read_error(tmp_path / "no.csv") == "can't be read (No such file or directory)"
+    assert read_error(tmp_path) == "can't be read (Is a directory)"
 
 
 def test_unambiguous_point_is_read_as_decimal_point(tmp_path: Path) -> None:
@@ -195,11 +195,11 @@ def test_parquet_types_are_converted(parquet: Path) -> None:
 
 
 def test_parquet_with_unusable_column_or_truncated_file_is_rejected(parquet: Path) -> None:
-    assert refusal(parquet, "day") == "day is date32[day], and can't be read as numbers"
-    assert refusal(parquet, texts=("list",)) == "list is list<element: int64>, and can't be read as text"
-    assert refusal(parquet, "income").startswith("has no column income; it has whole, price")
+    assert read_error(parquet, "day") == "day is date32[day], and can't be read as numbers"
+    assert read_error(parquet, texts=("list",)) == "list is list<element: int64>, and can't be read as text"
+    assert read_error(parquet, "income").startswith("has no column income; it has whole, price")
     parquet.write_bytes(parquet.read_bytes()[:-20])
-    assert refusal(parquet, "whole")
+    assert read_error(parquet, "whole")
 
 
 # --- column summaries and edge cases ----------------------------------------------------------------------------------
@@ -266,8 +266,8 @@ def test_unsupported_parquet_columns_are_skipped_unless_requested(tmp_path: Path
     table = Table(path)
     assert (table.names, table.unreadable) == (["a", "kind", "kind 6"], ["list", "town", "a.b"])
     assert np.array_equal(Table(path, ["a"], []).numeric_column("a"), np.array([np.nan, 1.5]), equal_nan=True)
-    assert refusal(path, texts=("town",)) == "town is binary, and can't be read as text"
-    assert refusal(path, texts=("kind",)) == "has 2 columns named kind"
+    assert read_error(path, texts=("town",)) == "town is binary, and can't be read as text"
+    assert read_error(path, texts=("kind",)) == "has 2 columns named kind"
     table.write(tmp_path / "out.csv", {})
     assert (tmp_path / "out.csv").read_text() == '"a","kind","kind 6"\n"NA","x","last"\n"1.5","y","one"\n'
 

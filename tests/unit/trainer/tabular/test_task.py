@@ -35,9 +35,9 @@ def write(path: Path, rows: int = 400, seed: int = 0) -> Path:
     lines = ["income,debt,job,town,repaid"]
     for number in range(rows):
         income, debt = random.normal(50_000, 10_000), random.normal(50_000, 10_000)
-        told = "" if number % 10 == 9 else f"{income:.0f}"
+        income_text = "" if number % 10 == 9 else f"{income:.0f}"
         job, town = random.choice(["clerk", "Smith", "farmer", "none", "NA"]), random.choice(["Zug", "Bern", ""])
-        lines.append(f"{told},{debt:.0f},{job},{town},{'Yes' if income > debt else 'no'}")
+        lines.append(f"{income_text},{debt:.0f},{job},{town},{'Yes' if income > debt else 'no'}")
     path.write_text("\n".join([*lines, ""]))
     return path
 
@@ -52,20 +52,20 @@ def test_encoder_standardizes_numbers_and_one_hot_encodes_categories(tmp_path: P
     options = parse_options(OPTIONS)
     encoder = Encoder(options)
     encoder.pooled[2:] = torch.tensor([[1.0, 0.0, 0.0, 0.0], [2.0, 0.0, 0.0, 0.0]])
-    seen = encoder(torch.from_numpy(feature_matrix(Table(path, options.numbers), options)))
-    assert seen.shape == (4, encoder.width) == (4, 2 * 2 + 2 + 4 + 8)
-    assert seen[:, 0].tolist() == [1.0, -1.0, 2.0, 0.0], "standardized; a missing value becomes the mean"
-    assert seen[:, 1].tolist() == [0.0, 5.0, 5.0, 5.0], "not scaled while the standard deviation is unknown"
-    assert seen[:, 4:6].tolist() == [[0, 1], [0, 0], [0, 0], [1, 0]], "missing-value indicators"
-    assert seen[:, 6:10].tolist() == [[0, 1, 0, 0], [0, 0, 0, 1], [0, 0, 1, 0], [0, 0, 0, 0]], "listed, then other"
-    towns = seen[:, 10:]
+    encoded = encoder(torch.from_numpy(feature_matrix(Table(path, options.numbers), options)))
+    assert encoded.shape == (4, encoder.width) == (4, 2 * 2 + 2 + 4 + 8)
+    assert encoded[:, 0].tolist() == [1.0, -1.0, 2.0, 0.0], "standardized; a missing value becomes the mean"
+    assert encoded[:, 1].tolist() == [0.0, 5.0, 5.0, 5.0], "not scaled while the standard deviation is unknown"
+    assert encoded[:, 4:6].tolist() == [[0, 1], [0, 0], [0, 0], [1, 0]], "missing-value indicators"
+    assert encoded[:, 6:10].tolist() == [[0, 1, 0, 0], [0, 0, 0, 1], [0, 0, 1, 0], [0, 0, 0, 0]], "listed, then other"
+    towns = encoded[:, 10:]
     assert towns.sum(1).tolist() == [1, 0, 1, 1]
     assert torch.equal(towns[0], towns[3]), "case-insensitive"
 
 
 def test_column_sums_of_subset_hide_exact_row_count(tmp_path: Path) -> None:
     task = make(write(tmp_path / "t.csv", 1000))
-    whole, part = (Trainer(Training(), task, share_subset=tells_part).column_sums() for tells_part in (False, True))
+    whole, part = (Trainer(Training(), task, share_subset=subset).column_sums() for subset in (False, True))
     assert {values + missing for values, missing, _, _ in whole.columns} == {len(task.training)}
     assert {values + missing for values, missing, _, _ in part.columns} == {round_down_count(len(task.training))}
     assert len(task.training) != round_down_count(len(task.training))
@@ -78,18 +78,18 @@ def test_trained_model_predicts_new_file(tmp_path: Path) -> None:
     trained = trainer.train(model, round=1, stop=Event())
     assert trained is not None
     assert trainer.evaluate(trained.weights).accuracy > 0.85
-    new, said = write(tmp_path / "new.csv", 300, seed=1), tmp_path / "predictions.csv"
-    counted = predict(OPTIONS, trained.weights, new, said)
-    table = Table(said, ["repaid_no", "repaid_yes"])
-    found, places = table.categorical_column("repaid_predicted")
-    assert said.read_text().splitlines()[1].startswith(f'"{new.read_text().splitlines()[1].split(",")[0]}",')
+    new, output = write(tmp_path / "new.csv", 300, seed=1), tmp_path / "predictions.csv"
+    counted = predict(OPTIONS, trained.weights, new, output)
+    table = Table(output, ["repaid_no", "repaid_yes"])
+    predicted, indices = table.categorical_column("repaid_predicted")
+    assert output.read_text().splitlines()[1].startswith(f'"{new.read_text().splitlines()[1].split(",")[0]}",')
     truth, rows = Table(new).categorical_column("repaid")
-    right = [found[place] == truth[row] for place, row in zip(places, rows, strict=True)]
-    assert np.mean(right) > 0.85
-    assert counted == (300, {name: sum(found[place] == name for place in places) for name in ("no", "yes")})
-    likely = np.stack([table.numeric_column("repaid_no"), table.numeric_column("repaid_yes")], axis=1)
-    assert np.allclose(likely.sum(1), 1, atol=1e-5)
-    assert [found[place] for place in places] == [["no", "yes"][one] for one in likely.argmax(1)]
+    correct = [predicted[index] == truth[row] for index, row in zip(indices, rows, strict=True)]
+    assert np.mean(correct) > 0.85
+    assert counted == (300, {name: sum(predicted[index] == name for index in indices) for name in ("no", "yes")})
+    probabilities = np.stack([table.numeric_column("repaid_no"), table.numeric_column("repaid_yes")], axis=1)
+    assert np.allclose(probabilities.sum(1), 1, atol=1e-5)
+    assert [predicted[index] for index in indices] == [["no", "yes"][one] for one in probabilities.argmax(1)]
 
 
 def test_rows_without_label_are_dropped(tmp_path: Path) -> None:
@@ -120,27 +120,27 @@ def test_class_weights_increase_loss_on_rare_class(tmp_path: Path) -> None:
     assert uneven > 1.5 * even
 
 
-def _refusal(path: Path, data: dict[str, Any] | None = None, **options: object) -> str:
-    with pytest.raises(OperatorError) as problem:
+def _load_error(path: Path, data: dict[str, Any] | None = None, **options: object) -> str:
+    with pytest.raises(OperatorError) as raised:
         make(path, data, **options)
-    return str(problem.value).replace(f"{path}", "FILE")
+    return str(raised.value).replace(f"{path}", "FILE")
 
 
 def test_table_that_does_not_match_study_is_rejected(tmp_path: Path) -> None:
     path = write(tmp_path / "t.csv", 40)
     path.write_text(path.read_text() + "1,2,a,b,perhaps\n")
-    assert _refusal(path) == (
+    assert _load_error(path) == (
         "FILE: line 42: repaid is 'perhaps', but the study lists only no, yes. If this site uses different "
         'codes, map them in node.toml, under this data: values."repaid" = { "perhaps" = "..." }'
     )
-    assert _refusal(path, numbers=["incom"]).startswith("FILE has no column incom; it has income, debt")
-    assert _refusal(path, label="town", classes=["Bern", "Zug"], numbers=["job"], categories={}).startswith(
+    assert _load_error(path, numbers=["incom"]).startswith("FILE has no column incom; it has income, debt")
+    assert _load_error(path, label="town", classes=["Bern", "Zug"], numbers=["job"], categories={}).startswith(
         "FILE: line 2: job is not a number: "
     )
     write(path, 1)
-    assert _refusal(path) == "FILE has 1 rows, too few for each shard's training and validation sets"
+    assert _load_error(path) == "FILE has 1 rows, too few for each shard's training and validation sets"
     path.write_text("income,debt,job,town,repaid\n1,2,a,b,\n")
-    assert _refusal(path) == "FILE: no row has a value of repaid"
+    assert _load_error(path) == "FILE: no row has a value of repaid"
 
 
 @pytest.mark.parametrize(
@@ -162,7 +162,7 @@ def test_table_that_does_not_match_study_is_rejected(tmp_path: Path) -> None:
     ],
 )
 def test_invalid_options_are_rejected(options: dict[str, object], message: str) -> None:
-    with pytest.raises(OperatorError) as problem:
+    with pytest.raises(OperatorError) as raised:
         parse_options(OPTIONS | options)
-    assert str(problem.value).startswith("task.options")
-    assert message in str(problem.value)
+    assert str(raised.value).startswith("task.options")
+    assert message in str(raised.value)
