@@ -32,7 +32,7 @@ from appliance.local import cluster
 from appliance.local.cluster import LocalCluster, find_free_base_port
 from appliance.operator.client import NodeApi
 from appliance.operator.views import LineageEntry
-from appliance.protocol.requests import SetStudyState
+from appliance.protocol.operator_requests import SetStudyState
 from bench import unencrypted_node
 from bench.isolation import exit_on_sigterm
 from bench.rounds import NODES, POLL_INTERVAL_S

@@ -30,7 +30,7 @@ from appliance.exchange.secagg.jobs import MAX_SAMPLES_KEY, SecAggJobs
 from appliance.exchange.secagg.masking import MaskAgreement, Masks
 from appliance.protocol.messages import encode
 from appliance.protocol.secagg_messages import Cohort
-from appliance.rounds.plan import RoundPlan
+from appliance.rounds.round_plan import RoundPlan
 from appliance.storage.files import prepare_directory
 from appliance.storage.models import ModelStore, PendingUpdate, UpdateStore
 from appliance.storage.temp_files import SpoolFile

@@ -9,7 +9,7 @@ from unittest.mock import patch
 from cryptography.hazmat.primitives.asymmetric import rsa
 
 from appliance.cli.main import main
-from appliance.common.buffers import BytesLike
+from appliance.common.zero_copy import BytesLike
 from appliance.crypto.envelope import seal
 from appliance.crypto.envelope.key_pool import RsaKeyPool
 from appliance.crypto.envelope.keys import PrivateKey, RecipientKey

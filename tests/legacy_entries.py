@@ -3,7 +3,7 @@
 import msgspec
 
 from appliance.common.model_metadata import GlobalModel, MaskedSum
-from appliance.protocol.requests import CommittedChange, LegacyEntryPart
+from appliance.protocol.operator_requests import CommittedChange, LegacyEntryPart
 
 MAX_ENTRY_BYTES = 1024
 _OVERHEAD_BYTES = 100

@@ -21,9 +21,9 @@ import numpy as np
 from msgspec import Meta, Struct
 from numpy.typing import NDArray
 
-from appliance.common.buffers import join
 from appliance.common.errors import RemoteError
 from appliance.common.model_metadata import ModelLayout, TensorLayout
+from appliance.common.zero_copy import join
 
 Array = NDArray[np.float32]
 Arrays = dict[str, Array]

@@ -107,7 +107,7 @@ def _run_as_user(name: str, func: Callable[[], str]) -> str:
 
 
 def _dry_run(config: Config, study: Study, initial: bytes | None) -> str:
-    from appliance.trainer.session import create_trainer  # noqa: PLC0415 - imports PyTorch (slow)
+    from appliance.trainer.study_session import create_trainer  # noqa: PLC0415 - imports PyTorch (slow)
     from appliance.trainer.tabular.schema_check import match_report  # noqa: PLC0415 - PyArrow is optional
 
     code_dir = config.studies.code

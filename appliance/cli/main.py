@@ -8,7 +8,7 @@ import click
 from appliance import __version__
 from appliance.cli.cpu_check import check_cpu
 from appliance.cli.options import PROGRAM
-from appliance.cli.stdout import install_checked_stdout
+from appliance.cli.stdout_errors import install_checked_stdout
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 

@@ -7,7 +7,7 @@ import click
 import msgspec
 
 from appliance.cli.options import config_option
-from appliance.common.absence import format_names
+from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
 from appliance.common.quorum import quorum
@@ -15,7 +15,7 @@ from appliance.common.settings import Host, Member
 from appliance.config.config import load
 from appliance.operator.client import NodeApi
 from appliance.operator.views import MembersView, Status
-from appliance.protocol.requests import AddMember, EnableBft, Finalize, RemoveMember
+from appliance.protocol.operator_requests import AddMember, EnableBft, Finalize, RemoveMember
 
 CATCH_UP_TIMEOUT_S = 60.0
 REMOVE_TIMEOUT_S = 15.0
@@ -198,7 +198,7 @@ def recover(file: Path, yes: bool) -> None:
 
     Without --yes, only print the node's log position and models, so that you can choose the most up-to-date node.
     """
-    from appliance.node.recovery import open_for_recovery  # noqa: PLC0415 - slow import that only this command needs
+    from appliance.node.disaster_recovery import open_for_recovery  # noqa: PLC0415 - slow import that only this command needs
 
     config = load(file)
     with open_for_recovery(config) as pending:

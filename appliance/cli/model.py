@@ -11,7 +11,7 @@ import msgspec
 import safetensors.numpy
 from numpy.typing import NDArray
 
-from appliance.aggregation.distance import Distance, compare_models
+from appliance.aggregation.model_diff import Distance, compare_models
 from appliance.aggregation.serialization import STATE_PREFIX
 from appliance.cli.options import config_option
 from appliance.common.errors import OperatorError
@@ -21,7 +21,7 @@ from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.config import Config, load
 from appliance.operator.client import NodeApi
 from appliance.operator.views import LineageEntry
-from appliance.protocol.requests import RollBack
+from appliance.protocol.operator_requests import RollBack
 from appliance.site.client import INSTALLED
 from appliance.storage.files import write_atomically
 

@@ -13,7 +13,7 @@ import click
 
 from appliance.cli import log_setup
 from appliance.cli.options import config_option
-from appliance.common.absence import format_names
+from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
 from appliance.config.config import load
 from appliance.local.cluster import LocalCluster, NodeProcess, cli_command, exit_on_interrupt

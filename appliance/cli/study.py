@@ -13,7 +13,7 @@ from rich.text import Text
 
 from appliance.cli.options import config_option
 from appliance.cli.rendering import console, table
-from appliance.common.absence import ABSENCE_TEXTS, STUDY_REFUSED_TEXT
+from appliance.common.absence_reasons import ABSENCE_TEXTS, STUDY_REFUSED_TEXT
 from appliance.common.ids import short_digest
 from appliance.common.settings import MIN_UPDATES, Data, TaskSettings
 from appliance.config.config import Config, load
@@ -21,7 +21,7 @@ from appliance.config.study_file import load_study_with_warning, read_initial_mo
 from appliance.operator.client import NodeApi
 from appliance.operator.formatting import format_study_metric
 from appliance.operator.views import StudyDetails
-from appliance.protocol.requests import SetStudyState
+from appliance.protocol.operator_requests import SetStudyState
 from appliance.sdk import approval
 from appliance.trainer.task_code import find_mismatches
 

@@ -16,7 +16,7 @@ from appliance.site.client import SOCKET
 from appliance.trainer.approvals import Approvals
 
 if TYPE_CHECKING:
-    from appliance.trainer.session import Session
+    from appliance.trainer.study_session import Session
 
 NICENESS = 5
 """Lowers the trainer's CPU priority, so that training and importing PyTorch don't delay the node's heartbeats."""
@@ -65,7 +65,7 @@ def trainer(files: Sequence[Path], folder: Path | None, parent: int | None) -> N
 
 def _create_session(config: Config, folder: Path, study: Study) -> "Session":
     from appliance.trainer.personalization.local_model import LocalModel  # noqa: PLC0415 - imports PyTorch (slow)
-    from appliance.trainer.session import Session, create_trainer  # noqa: PLC0415 - as above
+    from appliance.trainer.study_session import Session, create_trainer  # noqa: PLC0415 - as above
 
     log_setup.configure_logging(config.node, config.logging.level)
     study_trainer = create_trainer(study, config.data, config.trainer, folder, config.studies.code)

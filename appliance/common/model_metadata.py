@@ -5,7 +5,7 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
 
-from appliance.common.absence import Absence
+from appliance.common.absence_reasons import Absence
 from appliance.common.ids import Digest, NodeName, RequestId, Round, StudyName, Term, Version
 
 Accuracy = Annotated[float, Meta(ge=0.0, le=1.0)]

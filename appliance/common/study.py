@@ -9,6 +9,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from appliance.common.ids import Digest, StudyName
+from appliance.common.legacy_wording import display_text
 from appliance.common.metrics import BUILTIN_METRICS, REGRESSION_METRICS, display_metric_names
 from appliance.common.model_metadata import ClassCount, MetricNames
 from appliance.common.settings import (
@@ -22,7 +23,6 @@ from appliance.common.settings import (
     TaskSettings,
     Training,
 )
-from appliance.common.stored_texts import display_text
 
 MAX_STUDY_BYTES = 16 * 1024
 """The size limit of an encoded study, which is stored in the consensus log and sent to each new member."""

@@ -6,9 +6,9 @@ from typing import TypeVar
 
 import msgspec
 
+from appliance.common.config_errors import format_validation_error
 from appliance.common.errors import ConfigurationError
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.common.validation_errors import format_validation_error
 from appliance.operator.auth import permission_hint
 
 T = TypeVar("T")

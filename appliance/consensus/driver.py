@@ -17,8 +17,8 @@ from appliance.common.ids import Monotonic, NodeName, Term
 from appliance.common.log_throttle import Throttle
 from appliance.common.settings import Cluster, Consensus, Member
 from appliance.consensus.addresses import check_addresses, initial_membership, resolve_members
-from appliance.consensus.interfaces import Signer, StateMachine, Transport
-from appliance.consensus.peers import Liveness, PeerAddresses
+from appliance.consensus.driver_dependencies import Signer, StateMachine, Transport
+from appliance.consensus.peer_liveness import Liveness, PeerAddresses
 from appliance.consensus.status import ConsensusStatus, LogFaultMonitor, build_status
 from appliance.raft.core import Raft
 from appliance.raft.membership import bootstrap_alternatives

@@ -17,8 +17,8 @@ from appliance.common.errors import OperatorError, RemoteError
 from appliance.common.ids import NodeName, Term
 from appliance.common.settings import Cluster, Consensus, Member
 from appliance.consensus.addresses import initial_membership
-from appliance.consensus.interfaces import StateMachine
-from appliance.consensus.peers import Liveness
+from appliance.consensus.driver_dependencies import StateMachine
+from appliance.consensus.peer_liveness import Liveness
 from appliance.consensus.raftos_shim import JsonSerializer, TolerantCryptor, import_raftos, read_shared_secret
 from appliance.raft.membership import Membership
 from appliance.raft.messages import Entry, Index

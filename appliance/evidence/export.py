@@ -10,13 +10,19 @@ from appliance.common.ids import NodeName, RequestId
 from appliance.common.model_metadata import GlobalModel
 from appliance.common.study import Study
 from appliance.evidence.store import StoredEvidence, decode_audited_entry
-from appliance.protocol.requests import SetApproval, SignedRequest, SiteRequest, StartStudy, decode_site_request
+from appliance.protocol.operator_requests import (
+    SetApproval,
+    SignedRequest,
+    SiteRequest,
+    StartStudy,
+    decode_site_request,
+)
+from appliance.raft.disaster_recovery import RECOVERY_TERM_STEP
 from appliance.raft.hard_state import VoterHistory
 from appliance.raft.hash_chain import hash_entry
 from appliance.raft.membership import encode_membership
 from appliance.raft.messages import Entry, Hash, Index, LogPoint, QuorumCertificate
 from appliance.raft.quorum_certificates import encode_vote
-from appliance.raft.recovery import RECOVERY_TERM_STEP
 
 FORMAT = "p2pfl-node evidence 1"
 

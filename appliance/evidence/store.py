@@ -18,7 +18,7 @@ import msgspec
 from appliance.common.ids import StudyName, Version
 from appliance.common.model_metadata import GlobalModel
 from appliance.protocol.log_entries import EntryPayload, decode_entry_payload
-from appliance.protocol.requests import SetApproval, SignedRequest, StartStudy, decode_site_request
+from appliance.protocol.operator_requests import SetApproval, SignedRequest, StartStudy, decode_site_request
 from appliance.raft.hard_state import VoterHistory
 from appliance.raft.messages import Entry, Index, QuorumCertificate, Record
 from appliance.raft.ready import CertifiedEntries

@@ -4,5 +4,6 @@ With ``sealed``, each update is encrypted to the aggregator and sent anonymously
 configured as ``sum``, the aggregator learns only the sum of the updates.
 
 Each implements ``UpdateCollector`` for the aggregator and ``UpdateSubmitter`` for participants (see
-``appliance.rounds.exchange``). ``aggregator_jobs`` and ``participant_jobs`` hold the blocking work of the two roles.
+``appliance.rounds.exchange_interfaces``). ``aggregator_jobs`` and ``participant_jobs`` hold the blocking work of the
+two roles.
 """

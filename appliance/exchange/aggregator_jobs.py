@@ -17,21 +17,21 @@ from appliance.aggregation.lazy_arrays import Weights, flatten_arrays
 from appliance.aggregation.serialization import parse_model, read_network_layout, serialize_model
 from appliance.aggregation.strategy import Strategy
 from appliance.aggregation.update_validation import check_samples
-from appliance.common.buffers import BytesLike, encode_parts
 from appliance.common.errors import ApplianceError, RemoteError
 from appliance.common.ids import Digest, NodeName, Round, Term
 from appliance.common.model_metadata import MAX_SAMPLES, Encoding, ModelLayout, RoundKind
 from appliance.common.random import RandomBytes
 from appliance.common.settings import Aggregation
 from appliance.common.study import InitialModel, Study
+from appliance.common.zero_copy import BytesLike, encode_parts
 from appliance.crypto.envelope.header import EnvelopeKind, parse_header
 from appliance.crypto.envelope.keys import PrivateKey, RecipientKey, Suite, load_recipient, public_der
 from appliance.crypto.envelope.padding import padded_length, unpad
 from appliance.crypto.envelope.seal import open_content, seal_parts, seal_under_key, unwrap_content_key
-from appliance.exchange.interfaces import KeyPool
+from appliance.exchange.job_dependencies import KeyPool
 from appliance.exchange.sealed.actions import UpdateDecrypted
 from appliance.exchange.sealed.blind_tokens import Token, TokenIssuer
-from appliance.exchange.sealed.sealed_update import SealedUpdate
+from appliance.exchange.sealed.received_update_file import SealedUpdate
 from appliance.protocol.messages import (
     DirectModelRequest,
     EnvelopeMessage,

@@ -5,8 +5,8 @@ from appliance.exchange.sealed.aggregator import SealedCollector
 from appliance.exchange.sealed.participant import SealedSubmitter
 from appliance.exchange.secagg.aggregator import SecAggCollector
 from appliance.exchange.secagg.participant import SecAggSubmitter
-from appliance.rounds.exchange import LeaderContext, UpdateCollector, UpdateSubmitter
-from appliance.rounds.plan import RoundPlan
+from appliance.rounds.exchange_interfaces import LeaderContext, UpdateCollector, UpdateSubmitter
+from appliance.rounds.round_plan import RoundPlan
 from appliance.rounds.timing import TransferTimeEstimate
 
 

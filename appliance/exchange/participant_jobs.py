@@ -9,12 +9,12 @@ from dataclasses import dataclass
 
 from appliance.aggregation.column_statistics import columns_to_report
 from appliance.aggregation.counts import Counts
-from appliance.common.buffers import BytesLike, encode_parts
 from appliance.common.errors import OperatorError, RemoteError, StateError
 from appliance.common.ids import Digest, Round, Term, compute_digest
 from appliance.common.model_metadata import Encoding
 from appliance.common.random import RandomBytes
 from appliance.common.study import InitialModel
+from appliance.common.zero_copy import BytesLike, encode_parts
 from appliance.crypto.envelope.header import EnvelopeKind
 from appliance.crypto.envelope.keys import (
     PrivateKey,
@@ -26,10 +26,10 @@ from appliance.crypto.envelope.keys import (
 )
 from appliance.crypto.envelope.padding import pad, padded_length
 from appliance.crypto.envelope.seal import open_envelope, open_under_key, seal_parts
-from appliance.exchange.interfaces import KeyPool, SiteTrainer
+from appliance.exchange.job_dependencies import KeyPool, SiteTrainer
 from appliance.exchange.sealed.actions import ReceiptReceived
 from appliance.exchange.sealed.blind_tokens import Token, TokenClient
-from appliance.exchange.sealed.update_encoder import UpdateEncoder
+from appliance.exchange.sealed.update_compression import UpdateEncoder
 from appliance.protocol.messages import (
     DirectModelRequest,
     EnvelopeMessage,
@@ -42,8 +42,8 @@ from appliance.protocol.messages import (
     decode_to_participant,
     encode,
 )
-from appliance.rounds.exchange import FinishedUpdate, SubmitterEvent
-from appliance.site.work import Assignment, WorkOrder
+from appliance.rounds.exchange_interfaces import FinishedUpdate, SubmitterEvent
+from appliance.site.work_orders import Assignment, WorkOrder
 from appliance.storage.checksummed import Absent
 from appliance.storage.evaluations import EvaluationStore
 from appliance.storage.models import ModelStore, PendingUpdate, UpdateStore

@@ -13,7 +13,7 @@ from aiohttp import web
 from aiohttp.typedefs import Middleware
 
 from appliance.common.errors import OperatorError
-from appliance.http.unix import short_socket_path
+from appliance.http.unix_sockets import short_socket_path
 
 MAX_CONNECTIONS = 64
 """Per listener. Browsers and Prometheus reconnect automatically after an eviction."""

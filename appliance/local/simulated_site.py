@@ -16,7 +16,7 @@ from appliance.common.settings import Data
 from appliance.common.study import Study
 from appliance.trainer import task_loader
 from appliance.trainer.personalization.local_model import LocalModel
-from appliance.trainer.privacy.account_setup import open_account
+from appliance.trainer.privacy.study_setup import open_account
 from appliance.trainer.task import Task
 from appliance.trainer.trainer import Trainer
 

@@ -14,9 +14,9 @@ from aiohttp.abc import AbstractStreamWriter
 from aiohttp.client_proto import ResponseHandler
 from aiohttp.payload import BytesPayload
 
-from appliance.common.buffers import Parts
 from appliance.common.ids import NodeName
 from appliance.common.settings import Member
+from appliance.common.zero_copy import Parts
 from appliance.mesh.dialer import describe_connection_error
 from appliance.mesh.limits import BAN_DURATION_S
 from appliance.mesh.stream_manager import StreamManager

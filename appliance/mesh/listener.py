@@ -14,8 +14,8 @@ from aiohttp import web
 
 from appliance.common.clock import Clock
 from appliance.common.ids import NodeName
-from appliance.mesh.fault_log import THIS_NODE, UNAUTHENTICATED, PeerFaultLog
 from appliance.mesh.limits import EvictingSet, KeyedRateLimiter
+from appliance.mesh.misbehaviour_log import THIS_NODE, UNAUTHENTICATED, PeerFaultLog
 from appliance.pki.identity import ALPN_RELAY, ALPN_STREAM
 
 _KEEPALIVE_TIMEOUT_S = 90.0

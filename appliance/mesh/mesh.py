@@ -5,11 +5,11 @@ import logging
 from collections.abc import Callable, Collection, Mapping
 from typing import Self
 
-from appliance.common.buffers import encode_parts
 from appliance.common.clock import Clock, system_clock
 from appliance.common.errors import RemoteError
 from appliance.common.ids import NodeName
 from appliance.common.settings import Member
+from appliance.common.zero_copy import encode_parts
 from appliance.mesh.client import OutboundMessage, PeerClient
 from appliance.mesh.dialer import TlsDialer
 from appliance.mesh.headers import build_headers

@@ -21,7 +21,7 @@ from appliance.common.errors import RemoteError
 from appliance.common.ids import NodeName
 from appliance.common.settings import Member
 from appliance.mesh.dialer import Dialer
-from appliance.mesh.fault_log import PeerFaultLog
+from appliance.mesh.misbehaviour_log import PeerFaultLog
 from appliance.pki.identity import ALPN_HTTP, ALPN_RELAY
 
 _MAX_BUFFER_BYTES = 64 * 1024

@@ -20,7 +20,6 @@ from appliance.common.clock import Clock
 from appliance.common.errors import OperatorError, RemoteError, StateError
 from appliance.common.ids import Monotonic, NodeName
 from appliance.mesh.client import MESSAGES_PATH, transfer_timeout_s
-from appliance.mesh.fault_log import THIS_NODE, UNAUTHENTICATED, PeerFaultLog
 from appliance.mesh.headers import (
     LARGE_MESSAGE_TYPES,
     MAX_SMALL_MESSAGE_BYTES,
@@ -30,6 +29,7 @@ from appliance.mesh.headers import (
 )
 from appliance.mesh.limits import BAN_DURATION_S, EvictingSet, PeerQuota, compute_rate_limits
 from appliance.mesh.listener import Connection, TlsAcceptor
+from appliance.mesh.misbehaviour_log import THIS_NODE, UNAUTHENTICATED, PeerFaultLog
 from appliance.mesh.relay import BufferedConnection
 from appliance.mesh.stream_manager import StreamManager
 from appliance.pki.identity import ALPN_STREAM

@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Mapping
 from appliance.common.ids import NodeName
 from appliance.common.settings import Member
 from appliance.mesh.dialer import Dialer, describe_connection_error
-from appliance.mesh.fault_log import PeerFaultLog
+from appliance.mesh.misbehaviour_log import PeerFaultLog
 from appliance.mesh.peer_streams import PeerStreams
 from appliance.mesh.relay import Relay, Serve
 from appliance.mesh.stream import ConsensusStream, FrameKind

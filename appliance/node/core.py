@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable, Sequence
 import msgspec
 
 from appliance import __version__
-from appliance.common.absence import Absence, format_names
+from appliance.common.absence_reasons import Absence, format_names
 from appliance.common.errors import OperatorError, RemoteError, StateError
 from appliance.common.ids import Digest, Monotonic, NodeName, RequestId, Round, Term, Version
 from appliance.common.model_metadata import GlobalModel, MaskedSum
@@ -15,7 +15,7 @@ from appliance.common.study import Study
 from appliance.exchange.factory import create_collector, create_submitters
 from appliance.exchange.secagg.cohort_validation import LocalView, cohort_errors
 from appliance.protocol.messages import LeaderKeyAnnouncement, LeaderStatement, ModelStoredAck, RoundAnnouncement
-from appliance.protocol.requests import CommittedChange, ProtocolUpgrade
+from appliance.protocol.operator_requests import CommittedChange, ProtocolUpgrade
 from appliance.protocol.secagg_messages import Cohort
 from appliance.raft.membership import decode_membership
 from appliance.raft.messages import Entry
@@ -24,13 +24,13 @@ from appliance.rounds.actions import Action, FetchModel, FetchModelFromPeer, Log
 from appliance.rounds.aggregator import Aggregator
 from appliance.rounds.aggregator_state import AggregationResult, AggregatorPhase, MemberMessage, RollbackTarget
 from appliance.rounds.best_model import EvaluatedModel
-from appliance.rounds.exchange import CollectorEvent, FinishedUpdate, SubmitterEvent
+from appliance.rounds.exchange_interfaces import CollectorEvent, FinishedUpdate, SubmitterEvent
 from appliance.rounds.lineage import Lineage
 from appliance.rounds.participant import Participant
 from appliance.rounds.participant_state import OutsideTrainingHours, TrainerStatus
-from appliance.rounds.plan import RoundPlan
-from appliance.rounds.scheduler import AutoApprover, ModelPrefetcher, StudyScheduler, describe_change
-from appliance.rounds.studies import Studies, StudyState
+from appliance.rounds.round_plan import RoundPlan
+from appliance.rounds.study_scheduler import AutoApprover, ModelPrefetcher, StudyScheduler, describe_change
+from appliance.rounds.study_state_machine import Studies, StudyState
 from appliance.rounds.timing import TransferTimeEstimate
 
 _EMPTY_LINEAGE = Lineage()

@@ -5,12 +5,12 @@ import logging
 from collections.abc import Iterable, Mapping, Sequence
 from typing import assert_never
 
-from appliance.common.absence import ABSENCE_TEXTS
-from appliance.common.buffers import EMPTY_VIEW
+from appliance.common.absence_reasons import ABSENCE_TEXTS
 from appliance.common.errors import OperatorError, RemoteError, StateError
 from appliance.common.ids import Digest, Monotonic, NodeName, RequestId, Term, Version
 from appliance.common.log_throttle import Throttle
 from appliance.common.settings import Cluster, Member
+from appliance.common.zero_copy import EMPTY_VIEW
 from appliance.crypto.envelope.header import parse_header
 from appliance.exchange.aggregator_jobs import ExchangeInput
 from appliance.exchange.sealed.actions import (
@@ -25,12 +25,12 @@ from appliance.mesh.headers import MessageHeaders
 from appliance.node.core import NodeCore
 from appliance.node.executor import Executor
 from appliance.node.handlers.aggregator import AggregatorHandler, Proposer, StatementSender
-from appliance.node.handlers.base import ignore
+from appliance.node.handlers.callbacks import ignore
 from appliance.node.handlers.entry_validation import ValidationHandler
 from appliance.node.handlers.model_requests import ModelRequester
+from appliance.node.handlers.operator_requests import RequestHandler, RequestProcessor, is_cluster_member
 from appliance.node.handlers.participant import ParticipantHandler
 from appliance.node.handlers.protocol_upgrade import ProtocolUpgradeHandler
-from appliance.node.handlers.requests import RequestHandler, RequestProcessor, is_cluster_member
 from appliance.node.handlers.sealed import EnvelopeSender, SealedAggregatorHandler, SealedParticipantHandler
 from appliance.node.handlers.secagg_aggregator import SecAggAggregatorHandler
 from appliance.node.handlers.secagg_participant import SecAggParticipantHandler

@@ -16,7 +16,7 @@ from appliance.common.clock import Clock
 from appliance.common.errors import ApplianceError, RemoteError, StateError
 from appliance.common.ids import NodeName
 from appliance.common.log_throttle import Throttle
-from appliance.node.interfaces import Worker
+from appliance.node.service_interfaces import Worker
 
 T = TypeVar("T")
 

@@ -15,10 +15,10 @@ from appliance.common.study import Study
 from appliance.config.config import Config
 from appliance.config.reload import merge_reloadable
 from appliance.evidence.export import build_evidence
-from appliance.exchange.interfaces import KeyPool
+from appliance.exchange.job_dependencies import KeyPool
 from appliance.node.core import NodeCore
 from appliance.node.dispatcher import Dispatcher
-from appliance.node.handlers.requests import members_view
+from appliance.node.handlers.operator_requests import members_view
 from appliance.node.monitoring.history import ElectionHistory
 from appliance.node.monitoring.log_events import ProblemLogger, SlowWaitLogger
 from appliance.node.monitoring.peer_reports import build_node_report
@@ -55,9 +55,9 @@ from appliance.operator.views import (
     UpdateView,
 )
 from appliance.protocol.messages import NodeReport, ResignRequest, ShutdownNotice
-from appliance.protocol.requests import RemoveMember, Request
+from appliance.protocol.operator_requests import RemoveMember, Request
 from appliance.rounds.lineage import Lineage
-from appliance.site.work import IdlePolicy
+from appliance.site.work_orders import IdlePolicy
 from appliance.storage.checksummed import Absent
 from appliance.systemd.notify import Notifier
 

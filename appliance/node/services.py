@@ -6,12 +6,12 @@ from appliance.common.clock import Clock, WallClock
 from appliance.common.random import RandomBytes
 from appliance.evidence.store import EvidenceStore
 from appliance.exchange.aggregator_jobs import AggregatorJobs
-from appliance.exchange.interfaces import SiteTrainer
+from appliance.exchange.job_dependencies import SiteTrainer
 from appliance.exchange.participant_jobs import ParticipantJobs
 from appliance.exchange.secagg.jobs import SecAggJobs
 from appliance.exchange.secagg.share_store import ShareStore
 from appliance.node.credentials import Credentials
-from appliance.node.interfaces import ConsensusEngine, Mesh, Worker
+from appliance.node.service_interfaces import ConsensusEngine, Mesh, Worker
 from appliance.node.training_hours import TrainingHours
 from appliance.pki.consensus_signer import ConsensusSigner
 from appliance.pki.leader_statements import StatementVerifier

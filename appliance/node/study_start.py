@@ -13,11 +13,11 @@ from appliance.exchange.participant_jobs import ParticipantJobs
 from appliance.node.core import NodeCore
 from appliance.node.dispatcher import Dispatcher
 from appliance.node.executor import Executor
-from appliance.node.interfaces import Mesh, Worker
-from appliance.protocol.requests import StartStudy
+from appliance.node.service_interfaces import Mesh, Worker
+from appliance.protocol.operator_requests import StartStudy
 from appliance.protocol.versioning import downgrade_to
 from appliance.rounds.timing import Backoff
-from appliance.site.work import WorkOrder
+from appliance.site.work_orders import WorkOrder
 from appliance.storage.models import ModelStore
 
 FOLLOWER_START_DELAY_S = 10.0

@@ -17,26 +17,26 @@ from appliance.common.log_throttle import Throttle
 from appliance.common.settings import Member
 from appliance.config.config import Config
 from appliance.consensus.driver import ConsensusDriver
-from appliance.consensus.interfaces import Transport
+from appliance.consensus.driver_dependencies import Transport
 from appliance.consensus.raftos_engine import RaftosEngine
 from appliance.evidence.store import EvidenceStore
 from appliance.exchange.aggregator_jobs import AggregatorJobs
 from appliance.exchange.participant_jobs import ParticipantJobs, summarize_update
 from appliance.exchange.sealed.blind_tokens import TokenClient
-from appliance.exchange.sealed.update_encoder import UpdateEncoder
+from appliance.exchange.sealed.update_compression import UpdateEncoder
 from appliance.exchange.secagg.jobs import SecAggJobs
 from appliance.exchange.secagg.share_store import ShareStore
 from appliance.mesh.headers import MessageHeaders
 from appliance.node.core import NodeCore
 from appliance.node.credentials import Credentials
 from appliance.node.dispatcher import Dispatcher
-from appliance.node.environment import Environment, WorkerFactory
 from appliance.node.executor import Executor
 from appliance.node.full_disk import run_with_full_disk_retry
 from appliance.node.handlers.sealed import EnvelopeSender
-from appliance.node.interfaces import ConsensusEngine, Worker
+from appliance.node.injected_dependencies import Environment, WorkerFactory
 from appliance.node.monitoring.history import ElectionHistory
 from appliance.node.node import RunningNode
+from appliance.node.service_interfaces import ConsensusEngine, Worker
 from appliance.node.services import Services
 from appliance.node.study_start import StudyStarter
 from appliance.node.trainer_process import supervise
@@ -49,9 +49,9 @@ from appliance.protocol.messages import MeshMessage
 from appliance.raft.fault_detection import Equivocation
 from appliance.raft.hard_state import VoterHistory
 from appliance.raft.messages import Entry
-from appliance.raft.proposal import Objection, Proposal
 from appliance.raft.ready import CertifiedEntries, Role
-from appliance.rounds.exchange import FinishedUpdate
+from appliance.raft.validator_interface import Objection, Proposal
+from appliance.rounds.exchange_interfaces import FinishedUpdate
 from appliance.storage.checksummed import Absent
 from appliance.storage.evaluations import EvaluationStore
 from appliance.storage.files import lock_directory, prepare_directory

@@ -13,9 +13,9 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest
 from appliance.common.study import Study
 from appliance.operator.auth import peer_user
-from appliance.operator.backend import BackendSlot
+from appliance.operator.node_interface import BackendSlot
 from appliance.operator.read_routes import json_response
-from appliance.protocol.requests import (
+from appliance.protocol.operator_requests import (
     AddMember,
     EnableBft,
     Finalize,

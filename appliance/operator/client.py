@@ -10,10 +10,10 @@ import msgspec
 from appliance.common.errors import NodeGoneError, OperatorError
 from appliance.common.ids import StudyName, Version, compute_digest
 from appliance.common.study import Study
-from appliance.http.unix import UnixConnection
+from appliance.http.unix_sockets import UnixConnection
 from appliance.operator.auth import SOCKET_NAME, permission_hint
 from appliance.operator.views import LineageEntry, MembersView, ReloadedView, Status, StudyDetails
-from appliance.protocol.requests import Request
+from appliance.protocol.operator_requests import Request
 
 TIMEOUT_S = 5.0
 LONG_TIMEOUT_S = 600.0

@@ -6,7 +6,7 @@ from typing import NamedTuple, Self
 
 from msgspec.structs import replace
 
-from appliance.common.absence import ABSENCE_TEXTS, STUDY_REFUSED_TEXT, format_any_of, format_names
+from appliance.common.absence_reasons import ABSENCE_TEXTS, STUDY_REFUSED_TEXT, format_any_of, format_names
 from appliance.common.ids import NodeName
 from appliance.common.quorum import quorum
 from appliance.operator.formatting import explain_idle, format_expiry

@@ -7,7 +7,7 @@ from pathlib import Path
 import msgspec
 from aiohttp import web
 
-from appliance.operator.backend import BackendSlot
+from appliance.operator.node_interface import BackendSlot
 from appliance.operator.views import Status
 
 PAGE_DIR = Path(__file__).parent / "page"

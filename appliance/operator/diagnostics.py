@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from appliance.common.absence import ABSENCE_TEXTS, Absence, format_any_of
+from appliance.common.absence_reasons import ABSENCE_TEXTS, Absence, format_any_of
 from appliance.common.ids import Monotonic, NodeName, StudyName
 from appliance.operator.cluster_health import (
     ELECTION_GRACE_S,

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from appliance.common.absence import (
+from appliance.common.absence_reasons import (
     ABSENCE_TEXTS,
     STUDY_REFUSED_TEXT,
     format_any_of,

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from statistics import median_low
 from typing import NamedTuple
 
-from appliance.common.absence import format_names
+from appliance.common.absence_reasons import format_names
 from appliance.common.ids import NodeName
 from appliance.operator.formatting import SECONDS_PER_DAY, format_duration, format_expiry
 from appliance.operator.remedies import ABSENCE_REMEDIES, remedy_command

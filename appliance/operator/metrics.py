@@ -10,9 +10,9 @@ from prometheus_client import CollectorRegistry, ProcessCollector, generate_late
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from appliance.operator.backend import NodeBackend
 from appliance.operator.cluster_health import count_quorum
 from appliance.operator.host_diagnostics import compute_clock_skew
+from appliance.operator.node_interface import NodeBackend
 from appliance.operator.views import StudyPhase
 
 

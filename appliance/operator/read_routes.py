@@ -7,9 +7,9 @@ from aiohttp import web
 from prometheus_client import CONTENT_TYPE_LATEST
 
 from appliance.common.errors import OperatorError
-from appliance.operator.backend import BackendSlot
 from appliance.operator.console import console_routes
 from appliance.operator.metrics import render_metrics
+from appliance.operator.node_interface import BackendSlot
 
 
 def read_routes(backend: BackendSlot, state: Path) -> list[web.RouteDef]:

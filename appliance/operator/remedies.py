@@ -6,7 +6,7 @@ how other nodes were started.
 
 from typing import NamedTuple
 
-from appliance.common.absence import Absence
+from appliance.common.absence_reasons import Absence
 from appliance.common.ids import NodeName
 from appliance.operator.views import Status
 

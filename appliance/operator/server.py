@@ -17,7 +17,7 @@ from appliance.common.settings import Operator
 from appliance.http.server import serve_routes, tcp_listener, unix_listener
 from appliance.operator.admin_routes import admin_routes
 from appliance.operator.auth import SOCKET_NAME
-from appliance.operator.backend import BackendSlot
+from appliance.operator.node_interface import BackendSlot
 from appliance.operator.read_routes import monitoring_routes, read_routes
 
 LOOPBACK = "127.0.0.1"

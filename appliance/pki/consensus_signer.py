@@ -21,7 +21,7 @@ _MAX_CERTIFICATES_PER_NODE = 8
 
 
 class ConsensusSigner:
-    """Implements the signing interface of ``appliance.consensus.interfaces``. Persists the certificates that it learns.
+    """Implements the ``Signer`` interface of consensus, and persists the certificates that it learns.
 
     Expiry and revocation are deliberately ignored: nodes would otherwise disagree on whether a quorum certificate is
     valid. Revoking a node closes its connections; it loses its vote when it is removed from the cluster.

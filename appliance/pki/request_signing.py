@@ -9,7 +9,7 @@ from appliance.common.errors import RemoteError
 from appliance.pki.certificates import X509_ERRORS, get_node_name, verify_signature
 from appliance.pki.identity import NodeIdentity
 from appliance.pki.trust_store import TrustStore
-from appliance.protocol.requests import SignedRequest, SiteRequest, decode_site_request
+from appliance.protocol.operator_requests import SignedRequest, SiteRequest, decode_site_request
 
 _LABEL = b"p2pfl-node/demand/1\x00"
 

@@ -4,7 +4,7 @@ import msgspec
 
 from appliance.common.errors import RemoteError
 from appliance.common.model_metadata import GlobalModel, MaskedSum
-from appliance.protocol.requests import CommittedChange, LegacyEntryPart, ProtocolUpgrade, SignedRequest
+from appliance.protocol.operator_requests import CommittedChange, LegacyEntryPart, ProtocolUpgrade, SignedRequest
 
 EntryPayload = GlobalModel | MaskedSum | SignedRequest | CommittedChange | LegacyEntryPart | ProtocolUpgrade
 

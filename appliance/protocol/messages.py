@@ -7,7 +7,8 @@ There are three groups:
 - ``ToLeader`` and ``ToParticipant``: encrypted for one recipient and wrapped in an ``EnvelopeMessage``. Paper: "all
   messages are broadcast; an encrypted one only its recipient can read".
 
-A model-sized field is always the last one of its message, and is encoded without a copy (``appliance.common.buffers``).
+A model-sized field is always the last one of its message, and is encoded without a copy
+(``appliance.common.zero_copy``).
 """
 
 from typing import Annotated, Literal, TypeVar
@@ -15,13 +16,13 @@ from typing import Annotated, Literal, TypeVar
 import msgspec
 from msgspec import Meta, Struct, field
 
-from appliance.common.absence import Absence
-from appliance.common.buffers import EMPTY_VIEW, BytesLike
+from appliance.common.absence_reasons import Absence
 from appliance.common.errors import RemoteError
 from appliance.common.ids import Digest, Identifier, NodeName, RequestId, Round, StudyName, Term, Version
 from appliance.common.model_metadata import Encoding, Epsilon, RoundKind, SampleCount, WallTime
+from appliance.common.zero_copy import EMPTY_VIEW, BytesLike
 from appliance.protocol.base import Message, ReplySecret
-from appliance.protocol.requests import ProtocolNumber, Request, SignedRequest
+from appliance.protocol.operator_requests import ProtocolNumber, Request, SignedRequest
 from appliance.protocol.secagg_messages import (
     AdvertiseKeys,
     Cohort,

@@ -11,7 +11,7 @@ from msgspec import UNSET, Struct
 
 from appliance.common.study import Study
 from appliance.protocol.base import wire_tag
-from appliance.protocol.requests import Change, Request, StartStudy
+from appliance.protocol.operator_requests import Change, Request, StartStudy
 
 PROTOCOL_VERSION = 2
 """The protocol version of this release. Each release has its own."""

@@ -70,7 +70,7 @@ roles                transitions between follower, candidate and leader
 election             counting and granting votes and pre-votes
 timers               the election timeout and the leader's lease
 leader, follower     replication; on the leader also commitment, CheckQuorum and leadership transfer
-proposal             the interface to the validator (``appliance.validation``)
+validator_interface  the interface to the validator (``appliance.validation``)
 log, hash_chain      the in-memory log and its log points
 hard_state           the persistent state besides the log
 quorum_certificates  collecting and verifying QCs
@@ -79,5 +79,5 @@ membership           voters, learners and quorum sizes
 snapshot             snapshots and log compaction
 snapshot_fetch       fetching and comparing snapshots
 fault_detection      detection of equivocation and amnesia faults
-recovery             forcing a new cluster after a permanent loss of quorum
+disaster_recovery    forcing a new cluster after a permanent loss of quorum
 """

@@ -25,8 +25,8 @@ from appliance.raft.messages import (
     Vote,
     limit_batch,
 )
-from appliance.raft.proposal import Proposal, Validate
 from appliance.raft.quorum_certificates import SigningKeys, VoteCollector, encode_vote
+from appliance.raft.validator_interface import Proposal, Validate
 
 MAX_INFLIGHT_ENTRIES = 64
 """Flow control: entries are sent to a follower only while at most this many are unacknowledged.

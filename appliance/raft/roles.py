@@ -10,10 +10,10 @@ from appliance.raft.hard_state import HardState
 from appliance.raft.leader import LeaderState
 from appliance.raft.log import Log
 from appliance.raft.messages import QuorumCertificate, RequestVote, RequestVoteReply, TimeoutNow
-from appliance.raft.proposal import Validate
 from appliance.raft.quorum_certificates import SigningKeys, encode_vote
 from appliance.raft.ready import Outbox, Role, RoleChange
 from appliance.raft.timers import ElectionTimeout, Lease
+from appliance.raft.validator_interface import Validate
 
 
 class Roles:

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from appliance.common.ids import Digest, Monotonic, NodeName, RequestId, Round, StudyName, Term
 from appliance.common.model_metadata import GlobalModel, MaskedSum, RoundKind, WallTime
 from appliance.protocol.messages import LeaderStatement, ModelStoredAck, Participation, UpdateReady
-from appliance.protocol.requests import Change
+from appliance.protocol.operator_requests import Change
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,12 +18,12 @@ from appliance.rounds.aggregator_state import (
     RollbackTarget,
     RoundState,
 )
-from appliance.rounds.announcer import Announcer
 from appliance.rounds.best_model import EvaluatedModel
-from appliance.rounds.exchange import CollectionOutcome, CollectorEvent, CollectorFactory, LeaderContext
-from appliance.rounds.members import STALL_TIMEOUT_S, RoundMembers
+from appliance.rounds.exchange_interfaces import CollectionOutcome, CollectorEvent, CollectorFactory, LeaderContext
+from appliance.rounds.leader_broadcasts import Announcer
 from appliance.rounds.model_fetch import ModelFetcher
-from appliance.rounds.plan import RoundPlan
+from appliance.rounds.participation import STALL_TIMEOUT_S, RoundMembers
+from appliance.rounds.round_plan import RoundPlan
 from appliance.rounds.timing import RoundPacer, TransferTimeEstimate
 
 # The reason for a rollback (``GlobalModel.because``) is committed to the log, and validators recompute and compare it.

@@ -6,13 +6,13 @@ from typing import Literal
 
 import msgspec
 
-from appliance.common.absence import Absence, format_names
+from appliance.common.absence_reasons import Absence, format_names
 from appliance.common.ids import Digest, Monotonic, NodeName, RequestId, Term, Version
 from appliance.common.model_metadata import GlobalModel, MaskedSum, Metrics, SampleTotal
 from appliance.protocol.messages import ModelProposal, ModelStoredAck, Participation, UpdateReady
 from appliance.rounds.best_model import EvaluatedModel
-from appliance.rounds.exchange import UpdateCollector
-from appliance.rounds.members import RoundParticipation
+from appliance.rounds.exchange_interfaces import UpdateCollector
+from appliance.rounds.participation import RoundParticipation
 
 MemberMessage = ModelStoredAck | Participation | UpdateReady
 """The round messages that a member sends under its own name. None of them links an update to its sender."""

@@ -5,7 +5,7 @@ from collections.abc import Collection
 from msgspec import Struct
 
 from appliance.common.ids import NodeName, RequestId
-from appliance.protocol.requests import AddMember, AuthorizeRollback, Promote
+from appliance.protocol.operator_requests import AddMember, AuthorizeRollback, Promote
 
 MAX_ADDITIONS = 100
 

@@ -4,7 +4,7 @@ from collections.abc import Collection
 
 from appliance.common.ids import Digest, Monotonic, NodeName, short_digest
 from appliance.rounds.actions import FetchModelFromPeer
-from appliance.rounds.plan import RoundPlan
+from appliance.rounds.round_plan import RoundPlan
 from appliance.rounds.timing import Backoff, TransferTimeEstimate
 
 

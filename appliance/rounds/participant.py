@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
 
-from appliance.common.absence import Absence
+from appliance.common.absence_reasons import Absence
 from appliance.common.ids import Digest, Monotonic, Round, StudyName, short_digest
 from appliance.common.model_metadata import GlobalModel
 from appliance.common.settings import ExchangeName
@@ -24,7 +24,13 @@ from appliance.rounds.actions import (
     StoreProposal,
     WaitReason,
 )
-from appliance.rounds.exchange import REPLY_TIMEOUT_S, FinishedUpdate, OpenRound, SubmitterEvent, UpdateSubmitter
+from appliance.rounds.exchange_interfaces import (
+    REPLY_TIMEOUT_S,
+    FinishedUpdate,
+    OpenRound,
+    SubmitterEvent,
+    UpdateSubmitter,
+)
 from appliance.rounds.participant_state import FAILURE_RETRY_S, ActiveTraining, OutsideTrainingHours, ParticipantPhase
 from appliance.rounds.timing import Backoff, TransferTimeEstimate
 

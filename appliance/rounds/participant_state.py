@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from enum import Enum
 
-from appliance.common.absence import Absence
+from appliance.common.absence_reasons import Absence
 from appliance.common.ids import Digest, Monotonic, Round, StudyName
 from appliance.protocol.messages import RoundAnnouncement
 from appliance.rounds.actions import PauseTraining, StopTraining, Train

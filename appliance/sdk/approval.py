@@ -7,7 +7,7 @@ from appliance.common.ids import StudyName, short_digest
 from appliance.common.study import Study
 from appliance.config.config import load
 from appliance.operator.client import NodeApi
-from appliance.protocol.requests import SetApproval
+from appliance.protocol.operator_requests import SetApproval
 from appliance.trainer.approvals import Approvals, current_user
 
 

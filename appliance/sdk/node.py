@@ -24,7 +24,7 @@ from appliance.config.config import DEFAULT_PATH, load
 from appliance.config.study_file import load_study, read_initial_model, study_from_mapping
 from appliance.operator.client import NodeApi
 from appliance.operator.views import LineageEntry, StudyDetails, StudyView
-from appliance.protocol.requests import SetStudyState
+from appliance.protocol.operator_requests import SetStudyState
 from appliance.sdk import approval
 from appliance.site.client import network_in
 

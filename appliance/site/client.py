@@ -22,8 +22,8 @@ from typing import Any, Literal, Protocol, Self
 import safetensors.numpy
 
 from appliance.common.errors import NodeGoneError, OperatorError
-from appliance.http.unix import UnixConnection
-from appliance.site.dtypes import to_float32
+from appliance.http.unix_sockets import UnixConnection
+from appliance.site.float32_conversion import to_float32
 
 SOCKET = Path("site") / "site.sock"
 """Path within a node's state directory. It has its own subdirectory, whose group may train and do nothing else."""

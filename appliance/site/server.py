@@ -22,7 +22,7 @@ from appliance.common.model_metadata import ClassCount, Gain, MetricNames, Model
 from appliance.common.settings import NonNegative
 from appliance.http.server import serve_routes, unix_listener
 from appliance.site.client import SOCKET, Ending, FailureKind
-from appliance.site.work import Assignment, ValidationMetrics, WorkOrder, WorkResult
+from appliance.site.work_orders import Assignment, ValidationMetrics, WorkOrder, WorkResult
 from appliance.site.work_queue import WorkQueue
 from appliance.storage.evaluations import EvaluationStore
 from appliance.storage.files import prepare_directory

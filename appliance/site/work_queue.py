@@ -9,7 +9,7 @@ from appliance.common.clock import Clock
 from appliance.common.ids import StudyName
 from appliance.rounds.participant_state import TrainerStatus
 from appliance.site.client import Ending, FailureKind
-from appliance.site.work import Assignment, IdlePolicy, ValidationMetrics, WorkOrder, WorkResult
+from appliance.site.work_orders import Assignment, IdlePolicy, ValidationMetrics, WorkOrder, WorkResult
 from appliance.storage.evaluations import EvaluationStore
 
 IDLE_TRAINER_TIMEOUT_S = 20.0

@@ -13,8 +13,8 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from appliance.common.buffers import BytesLike
 from appliance.common.errors import DiskFullError, StateError
+from appliance.common.zero_copy import BytesLike
 
 
 def write_atomically(

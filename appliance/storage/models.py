@@ -9,10 +9,10 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct
 
-from appliance.common.buffers import EMPTY_VIEW, encode_parts
 from appliance.common.errors import ApplianceError
 from appliance.common.ids import Digest, Identifier, Round, StudyName, compute_digest
 from appliance.common.model_metadata import Epsilon, SampleCount
+from appliance.common.zero_copy import EMPTY_VIEW, encode_parts
 from appliance.protocol.messages import UpdateId
 from appliance.storage.checksummed import CHECK_DISK, Absent, read_checksummed, read_or_default, write_checksummed
 from appliance.storage.files import (

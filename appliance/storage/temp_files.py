@@ -11,9 +11,9 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
-from appliance.common.buffers import BytesLike
 from appliance.common.errors import StateError
 from appliance.common.ids import Digest
+from appliance.common.zero_copy import BytesLike
 from appliance.storage.files import fsync_directory, state_error, write_fully
 
 

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from appliance.aggregation.counts import MOST_CASES, Counts
 from appliance.common.errors import OperatorError
 from appliance.common.model_metadata import MAX_CLASSES, MAX_METRICS, MetricNames
-from appliance.trainer.samples import Batch, split_indices
+from appliance.trainer.sample_datasets import Batch, split_indices
 from appliance.trainer.task import Task
 
 MIN_VALIDATION_SAMPLES = 10

@@ -8,7 +8,7 @@ from torch import Tensor, nn
 from appliance.aggregation.serialization import Array, parse_model, serialize
 from appliance.common.errors import OperatorError
 from appliance.common.model_metadata import ModelLayout, TensorLayout
-from appliance.site.dtypes import to_float32
+from appliance.site.float32_conversion import to_float32
 from appliance.trainer.task import Task
 
 _VARIANCE_SUFFIX = "running_var"

@@ -23,7 +23,7 @@ from appliance.rounds.timing import Backoff
 from appliance.site.client import Site
 from appliance.systemd.notify import Notifier
 from appliance.trainer.approvals import Approvals
-from appliance.trainer.session import Session
+from appliance.trainer.study_session import Session
 from appliance.trainer.task_process import SharedStatus, serve
 
 HANG_TIMEOUT_S = 300.0

@@ -13,7 +13,7 @@ from torch.nn import functional
 
 from appliance.common.model_metadata import ModelLayout
 from appliance.common.settings import Training
-from appliance.trainer.samples import Rows, Samples, Stored
+from appliance.trainer.sample_datasets import Rows, Samples, Stored
 
 if TYPE_CHECKING:  # loads PyTorch's compiler: a second and 75 MB
     from torch.optim import Optimizer

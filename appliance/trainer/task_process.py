@@ -17,12 +17,12 @@ from appliance.common.errors import ApplianceError, NodeGoneError, PrivacyError,
 from appliance.common.ids import Digest, compute_digest
 from appliance.common.study import Study
 from appliance.site.client import Ending, RoundOverError, Site, Work
-from appliance.site.work import WorkOrder
+from appliance.site.work_orders import WorkOrder
 from appliance.trainer.approvals import Approvals
 from appliance.trainer.cpu_priority import set_background_priority
 from appliance.trainer.import_errors import describe_import_error
-from appliance.trainer.personalization.background import BackgroundTrainer
-from appliance.trainer.session import Session
+from appliance.trainer.personalization.background_training import BackgroundTrainer
+from appliance.trainer.study_session import Session
 
 _HEADER = struct.Struct("=Qqi")
 _REASON_BYTES = 4000

@@ -29,7 +29,6 @@ from appliance.common.settings import Machine, Training
 from appliance.trainer.checkpoint import CheckpointCallback, TrainingState, config_digest, samples_digest
 from appliance.trainer.device import select_device
 from appliance.trainer.evaluation import MIN_VALIDATION_SAMPLES, Evaluator, HeartbeatCallback
-from appliance.trainer.privacy.account_setup import reject_batch_norm
 from appliance.trainer.privacy.accounting import COLUMNS_FRACTION
 from appliance.trainer.privacy.dp_sgd import DpSgdLoop
 from appliance.trainer.privacy.ledger import PrivacyAccount
@@ -39,6 +38,7 @@ from appliance.trainer.privacy.noisy_statistics import (
     private_column_sums,
     privatize_counts,
 )
+from appliance.trainer.privacy.study_setup import reject_batch_norm
 from appliance.trainer.shared_tensors import Network
 from appliance.trainer.task import Task, fingerprint
 from appliance.trainer.training_loop import TrainingLoop, derive_seed, flush_denormals, seed_all

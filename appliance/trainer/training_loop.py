@@ -10,7 +10,7 @@ from torch import Tensor
 from appliance.common.settings import Training
 from appliance.trainer.checkpoint import TrainingState, capture_state, restore_state
 from appliance.trainer.optimizers import Adam, Gradients, LocalOptimizer, ProximalTerm, TorchOptimizer
-from appliance.trainer.samples import Batch, split_indices
+from appliance.trainer.sample_datasets import Batch, split_indices
 from appliance.trainer.shared_tensors import Network
 from appliance.trainer.task import Task
 

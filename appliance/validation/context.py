@@ -5,11 +5,11 @@ from dataclasses import dataclass
 
 from appliance.common.ids import Digest, NodeName, Term
 from appliance.common.model_metadata import Metrics, SampleTotal
-from appliance.protocol.requests import SignedRequest
+from appliance.protocol.operator_requests import SignedRequest
 from appliance.protocol.secagg_messages import Cohort
 from appliance.raft.membership import Membership
-from appliance.rounds.exchange import FinishedUpdate
-from appliance.rounds.studies import Studies
+from appliance.rounds.exchange_interfaces import FinishedUpdate
+from appliance.rounds.study_state_machine import Studies
 
 
 @dataclass(frozen=True, slots=True)

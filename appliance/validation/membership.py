@@ -6,7 +6,7 @@ from appliance.common.ids import NodeName
 from appliance.protocol.versioning import SIGNED_CHANGES_VERSION
 from appliance.raft.membership import Membership
 from appliance.validation.context import Context
-from appliance.validation.rules import require, wait_for
+from appliance.validation.verdicts import require, wait_for
 
 
 def validate_membership(new: Membership, context: Context) -> None:

@@ -12,14 +12,14 @@ from msgspec.structs import replace
 
 from appliance.common.model_metadata import GlobalModel, MaskedSum
 from appliance.common.quorum import blocking_set
-from appliance.protocol.requests import AuthorizeRollback
+from appliance.protocol.operator_requests import AuthorizeRollback
 from appliance.protocol.versioning import SIGNED_CHANGES_VERSION, downgrade_to
 from appliance.rounds.aggregator import OPERATOR_ROLLBACK_REASON
 from appliance.rounds.best_model import EvaluatedModel
-from appliance.rounds.plan import RoundPlan
-from appliance.rounds.studies import StudyState
+from appliance.rounds.round_plan import RoundPlan
+from appliance.rounds.study_state_machine import StudyState
 from appliance.validation.context import Context, UnmaskResult
-from appliance.validation.rules import InvalidEntryError, UnverifiedEntryError, require, wait_for
+from appliance.validation.verdicts import InvalidEntryError, UnverifiedEntryError, require, wait_for
 
 DEADLINE_FRACTION = 0.9
 """The fraction of a round's deadline that a follower waits. It starts its timer later than the leader does."""

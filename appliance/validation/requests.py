@@ -1,6 +1,6 @@
 """Rules for entries that carry members' signatures: requests, and the protocol upgrade."""
 
-from appliance.protocol.requests import (
+from appliance.protocol.operator_requests import (
     AcceptProtocol,
     AddMember,
     Promote,
@@ -10,7 +10,7 @@ from appliance.protocol.requests import (
 )
 from appliance.protocol.versioning import PROTOCOL_VERSION, SIGNED_CHANGES_VERSION, required_features
 from appliance.validation.context import Context
-from appliance.validation.rules import require, wait_for
+from appliance.validation.verdicts import require, wait_for
 
 
 def validate_request(signed: SignedRequest, context: Context) -> None:

@@ -6,16 +6,16 @@ from dataclasses import replace
 from appliance.common.errors import RemoteError
 from appliance.common.model_metadata import GlobalModel, MaskedSum
 from appliance.protocol.log_entries import decode_entry_payload
-from appliance.protocol.requests import CommittedChange, ProtocolUpgrade, SignedRequest
+from appliance.protocol.operator_requests import CommittedChange, ProtocolUpgrade, SignedRequest
 from appliance.raft.membership import decode_membership, encode_membership
 from appliance.raft.messages import Entry
-from appliance.raft.proposal import Objection, Proposal
-from appliance.rounds.studies import Studies
+from appliance.raft.validator_interface import Objection, Proposal
+from appliance.rounds.study_state_machine import Studies
 from appliance.validation.context import Context, Observations
 from appliance.validation.membership import validate_membership
 from appliance.validation.models import validate_masked_sum, validate_model
 from appliance.validation.requests import validate_request, validate_upgrade
-from appliance.validation.rules import InvalidEntryError, UnverifiedEntryError, require
+from appliance.validation.verdicts import InvalidEntryError, UnverifiedEntryError, require
 
 
 def is_well_formed(data: bytes, is_signed: Callable[[SignedRequest], bool]) -> bool:

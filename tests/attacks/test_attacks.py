@@ -13,7 +13,7 @@ from appliance.aggregation.serialization import parse_model
 from appliance.common.settings import Data, Privacy, Rounds, Training
 from appliance.common.study import Study
 from appliance.trainer import datasets
-from appliance.trainer.privacy.account_setup import open_account
+from appliance.trainer.privacy.study_setup import open_account
 from appliance.trainer.trainer import Trainer
 from tests.attacks.exchange import train
 from tests.attacks.members import Experiment, infer_membership

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from appliance.common.absence import ABSENCE_TEXTS, STUDY_REFUSED_TEXT, Absence, format_names
+from appliance.common.absence_reasons import ABSENCE_TEXTS, STUDY_REFUSED_TEXT, Absence, format_names
 from appliance.common.ids import Monotonic, compute_digest
 from appliance.common.model_metadata import Gain, MetricName, Metrics
 from appliance.operator.diagnostics import FirstSeenTracker, diagnose

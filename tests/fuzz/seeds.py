@@ -28,11 +28,11 @@ from appliance.exchange.sealed.blind_tokens import TokenClient
 from appliance.mesh.stream import FrameKind, Hello, encode_frame
 from appliance.pki.authority import certificate_pem, csr_pem, generate_key, key_pem
 from appliance.pki.trust_store import revoke
-from appliance.protocol.requests import Change, CommittedChange, SetApproval, SetStudyState, StartStudy
+from appliance.protocol.operator_requests import Change, CommittedChange, SetApproval, SetStudyState, StartStudy
 from appliance.raft import messages as consensus
 from appliance.raft.membership import Membership, encode_membership
 from appliance.raft.snapshot import Snapshot, encode_snapshot
-from appliance.rounds.studies import Studies
+from appliance.rounds.study_state_machine import Studies
 from appliance.storage import wal
 from appliance.storage.models import PendingUpdate, Residual
 from appliance.trainer import shards

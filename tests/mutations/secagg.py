@@ -7,7 +7,7 @@ QUANTIZATION = "appliance/exchange/secagg/quantization.py"
 SHARE_STORE = "appliance/exchange/secagg/share_store.py"
 UNMASKING = "appliance/exchange/secagg/unmasking.py"
 COHORT_VALIDATION = "appliance/exchange/secagg/cohort_validation.py"
-STUDIES = "appliance/rounds/studies.py"
+STUDIES = "appliance/rounds/study_state_machine.py"
 JOBS = "appliance/exchange/secagg/jobs.py"
 
 SECAGG = (

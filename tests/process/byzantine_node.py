@@ -22,7 +22,7 @@ from appliance.node.handlers.aggregator import AggregatorHandler
 from appliance.node.node import RunningNode
 from appliance.pki.request_signing import sign_request
 from appliance.protocol.log_entries import decode_entry_payload
-from appliance.protocol.requests import RemoveMember, SetStudyState, SiteRequest
+from appliance.protocol.operator_requests import RemoveMember, SetStudyState, SiteRequest
 from appliance.raft.core import Raft
 from appliance.raft.hash_chain import next_point
 from appliance.raft.messages import AppendEntries, Entry, Index, LogPoint, QuorumCertificate, RaftMessage

@@ -19,7 +19,7 @@ from appliance.common.study import Study
 from appliance.config import template
 from appliance.config.cluster_init import ClusterPlan, create_cluster
 from appliance.config.config import load
-from appliance.site.work import Assignment, WorkOrder, WorkResult
+from appliance.site.work_orders import Assignment, WorkOrder, WorkResult
 from appliance.trainer.approvals import Approvals
 from appliance.trainer.task_code import code_digest
 from tests.process.waiting import until
@@ -215,8 +215,7 @@ def test_hundred_forked_two_thread_trainings_all_finish() -> None:
     """PyTorch's threads don't survive a fork: so the parent must never have used any."""
     program = """
 import os, torch
-from appliance.trainer import session
-from appliance.trainer import supervisor
+from appliance.trainer import study_session, supervisor
 for number in range(100):
     child = os.fork()
     if child == 0:

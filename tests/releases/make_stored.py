@@ -24,7 +24,7 @@ import safetensors.numpy
 from numpy.typing import NDArray
 
 from appliance.common.ids import StudyName
-from appliance.http.unix import UnixConnection
+from appliance.http.unix_sockets import UnixConnection
 from tests.process.waiting import until
 from tests.releases.stored import NODES, PORT, Cluster
 

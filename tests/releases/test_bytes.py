@@ -10,18 +10,18 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from appliance.common.buffers import encode_parts
 from appliance.common.ids import Digest, StudyName
 from appliance.common.model_metadata import GlobalModel
 from appliance.common.study import Study
+from appliance.common.zero_copy import encode_parts
 from appliance.config.config import load
 from appliance.evidence import store
 from appliance.exchange.secagg import share_store
 from appliance.protocol.log_entries import decode_entry_payload
-from appliance.protocol.requests import CommittedChange, SignedRequest
+from appliance.protocol.operator_requests import CommittedChange, SignedRequest
 from appliance.raft import messages as consensus
 from appliance.raft.snapshot import decode_snapshot, encode_snapshot
-from appliance.rounds.studies import Studies, StudyState
+from appliance.rounds.study_state_machine import Studies, StudyState
 from appliance.storage import evaluations, models, wal
 from appliance.trainer import checkpoint, task_loader
 from appliance.trainer.privacy.ledger import LedgerEntry

@@ -6,7 +6,7 @@ from typing import cast
 
 import msgspec
 
-from appliance.common.absence import Absence
+from appliance.common.absence_reasons import Absence
 from appliance.common.ids import Monotonic
 from appliance.common.model_metadata import Metrics, RoundKind
 from appliance.common.settings import Delivery, Rounds

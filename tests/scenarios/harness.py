@@ -24,9 +24,9 @@ from appliance.rounds import actions as do
 from appliance.rounds.aggregator import Aggregator
 from appliance.rounds.aggregator_state import AggregatorPhase, RollbackTarget
 from appliance.rounds.best_model import EvaluatedModel
-from appliance.rounds.exchange import FinishedUpdate
+from appliance.rounds.exchange_interfaces import FinishedUpdate
 from appliance.rounds.participant import Participant
-from appliance.rounds.plan import RoundPlan
+from appliance.rounds.round_plan import RoundPlan
 from appliance.rounds.timing import TransferTimeEstimate
 from tests.scenarios.output import format_action, format_wait
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 
-from appliance.common.absence import format_names, format_participation
+from appliance.common.absence_reasons import format_names, format_participation
 from appliance.common.model_metadata import Encoding, RoundKind
 from appliance.exchange.sealed import actions as sealed
 from appliance.protocol.messages import (

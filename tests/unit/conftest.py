@@ -4,7 +4,7 @@ import itertools
 
 import pytest
 
-from appliance.exchange.interfaces import KeyPool
+from appliance.exchange.job_dependencies import KeyPool
 from tests.virtual.threads import FixedKeyPool
 
 

@@ -42,7 +42,7 @@ from appliance.protocol.messages import (
     UpgradeReply,
     UpgradeRequest,
 )
-from appliance.protocol.requests import (
+from appliance.protocol.operator_requests import (
     AddMember,
     CommittedChange,
     EnableBft,

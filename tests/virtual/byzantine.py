@@ -26,7 +26,7 @@ from appliance.common.errors import RemoteError
 from appliance.common.model_metadata import GlobalModel, MaskedSum
 from appliance.common.settings import Privacy, Rounds
 from appliance.protocol.log_entries import decode_entry_payload
-from appliance.protocol.requests import (
+from appliance.protocol.operator_requests import (
     AddMember,
     AuthorizeRollback,
     Finalize,

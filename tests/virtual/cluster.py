@@ -23,8 +23,8 @@ from appliance.common.study import Study
 from appliance.config.cluster_init import ClusterPlan, create_cluster
 from appliance.config.config import load
 from appliance.consensus.driver import SNAPSHOT_INTERVAL_ENTRIES
-from appliance.node.environment import Environment
 from appliance.node.full_disk import run_with_full_disk_retry
+from appliance.node.injected_dependencies import Environment
 from appliance.node.node import RunningNode
 from appliance.node.wiring import running_node
 from appliance.systemd.notify import Notifier

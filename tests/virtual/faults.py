@@ -5,7 +5,7 @@ from datetime import timedelta
 from random import Random
 
 from appliance.common.ids import Monotonic, NodeName
-from appliance.protocol.requests import AddMember, RollBack
+from appliance.protocol.operator_requests import AddMember, RollBack
 from appliance.rounds.aggregator_state import AggregatorPhase
 from tests.virtual.cluster import Cluster
 from tests.virtual.operators import remove_member, submit_in_background, submit_request

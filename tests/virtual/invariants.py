@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING
 from appliance.common.ids import Digest, Monotonic, NodeName, RequestId, StudyName, Term, Version
 from appliance.common.model_metadata import GlobalModel, MaskedSum, WallTime
 from appliance.node.node import RunningNode
-from appliance.protocol.requests import CommittedChange
+from appliance.protocol.operator_requests import CommittedChange
 from appliance.raft.messages import Entry, Index
 from appliance.raft.ready import Role
 from appliance.rounds.actions import Action
-from appliance.rounds.studies import Studies, StudyState
+from appliance.rounds.study_state_machine import Studies, StudyState
 from tests.virtual.request_effects import RequestEffects, hash_studies
 
 if TYPE_CHECKING:

@@ -12,13 +12,13 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Self
 
-from appliance.common.buffers import encode_parts, join
 from appliance.common.clock import Clock, WallClock
 from appliance.common.errors import RemoteError
 from appliance.common.ids import NodeName
 from appliance.common.settings import Member
-from appliance.mesh.fault_log import PeerFaultLog
+from appliance.common.zero_copy import encode_parts, join
 from appliance.mesh.headers import build_headers
+from appliance.mesh.misbehaviour_log import PeerFaultLog
 from appliance.mesh.relay import BufferedConnection
 from appliance.mesh.server import MessageFilter, OnMessage, Spool
 from appliance.mesh.stream_manager import StreamManager

@@ -23,11 +23,11 @@ from appliance.exchange.secagg.masking import MaskAgreement
 from appliance.node.node import RunningNode
 from appliance.protocol.messages import EnvelopeMessage, RoundAnnouncement
 from appliance.rounds.actions import BroadcastStatement
-from appliance.rounds.plan import RoundPlan
-from appliance.site.work import Assignment
+from appliance.rounds.round_plan import RoundPlan
+from appliance.site.work_orders import Assignment
 from appliance.storage.checksummed import Absent
 from appliance.storage.models import PendingUpdate
-from appliance.trainer.session import Session
+from appliance.trainer.study_session import Session
 from tests.virtual.threads import virtual_sleep
 from tests.virtual.trainer import VirtualTrainer
 

@@ -10,7 +10,7 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest, NodeName, StudyName
 from appliance.common.settings import Delivery, Privacy, Rounds, TaskSettings
 from appliance.common.study import Study
-from appliance.protocol.requests import RemoveMember, Request, SetApproval
+from appliance.protocol.operator_requests import RemoveMember, Request, SetApproval
 from appliance.trainer.approvals import Approvals
 from tests.virtual.cluster import TOY, Cluster
 

@@ -8,8 +8,8 @@ from typing import Literal
 from appliance.common.errors import OperatorError
 from appliance.common.ids import RequestId
 from appliance.node.node import RunningNode
-from appliance.protocol.requests import AddMember, RemoveMember, Request
-from appliance.rounds.studies import Studies
+from appliance.protocol.operator_requests import AddMember, RemoveMember, Request
+from appliance.rounds.study_state_machine import Studies
 from tests.virtual.node_process import VirtualProcess
 
 Outcome = Literal["done", "refused", "unknown"]

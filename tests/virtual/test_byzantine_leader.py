@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from appliance.common.model_metadata import MaskedSum
 from appliance.common.settings import Privacy, Rounds
 from appliance.pki.request_signing import sign_request
-from appliance.protocol.requests import RemoveMember, SiteRequest
+from appliance.protocol.operator_requests import RemoveMember, SiteRequest
 from appliance.raft.membership import Membership, encode_membership
 from tests.virtual.byzantine import UNUSED_ADDRESS, Adversary, encode_entry, run_history
 from tests.virtual.cluster import TOY, Cluster, running

@@ -11,7 +11,7 @@ from appliance.common.settings import Rounds
 from appliance.consensus.driver import ConsensusDriver
 from appliance.pki.request_signing import sign_request
 from appliance.protocol.messages import ForwardedRequest
-from appliance.protocol.requests import RemoveMember, SetStudyState, SiteRequest
+from appliance.protocol.operator_requests import RemoveMember, SetStudyState, SiteRequest
 from tests.virtual.cluster import Cluster, running
 from tests.virtual.loop import on_virtual_time
 from tests.virtual.operators import submit_request

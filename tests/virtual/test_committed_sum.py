@@ -6,7 +6,7 @@ import pytest
 
 from appliance.common.settings import Privacy, Rounds
 from appliance.evidence import check
-from appliance.protocol.requests import SetStudyState
+from appliance.protocol.operator_requests import SetStudyState
 from tests.virtual.cluster import Cluster, running
 from tests.virtual.loop import on_virtual_time
 from tests.virtual.operators import set_approval, start, submit_request, toy_study

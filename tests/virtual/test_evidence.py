@@ -17,7 +17,7 @@ import pytest
 from appliance.common.settings import Privacy, Rounds
 from appliance.config.cluster_init import ClusterPlan, create_cluster
 from appliance.evidence import check
-from appliance.protocol.requests import RemoveMember, SetStudyState
+from appliance.protocol.operator_requests import RemoveMember, SetStudyState
 from appliance.raft.fault_detection import Equivocation
 from appliance.raft.membership import Membership, encode_membership
 from appliance.raft.messages import LogPoint, QuorumCertificate, Vote

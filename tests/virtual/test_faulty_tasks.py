@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from appliance.common.settings import Rounds, TaskSettings
-from appliance.protocol.requests import SetStudyState
+from appliance.protocol.operator_requests import SetStudyState
 from tests.virtual.cluster import TOY, running
 from tests.virtual.loop import on_virtual_time
 from tests.virtual.operators import start, submit_request, toy_study

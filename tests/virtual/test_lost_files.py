@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from appliance.protocol.requests import RollBack
+from appliance.protocol.operator_requests import RollBack
 from appliance.rounds.participant_state import ParticipantPhase
 from tests.virtual.cluster import running
 from tests.virtual.loop import on_virtual_time

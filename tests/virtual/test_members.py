@@ -8,7 +8,7 @@ import pytest
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
 from appliance.common.settings import Rounds
-from appliance.protocol.requests import AddMember, RemoveMember
+from appliance.protocol.operator_requests import AddMember, RemoveMember
 from tests.virtual.cluster import Cluster, running
 from tests.virtual.loop import on_virtual_time
 from tests.virtual.operators import remove_member, submit_request

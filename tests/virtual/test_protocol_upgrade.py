@@ -5,7 +5,7 @@ import pytest
 
 from appliance.common.errors import OperatorError
 from appliance.common.settings import Privacy, Rounds
-from appliance.protocol.requests import Finalize, RollBack
+from appliance.protocol.operator_requests import Finalize, RollBack
 from tests.virtual.cluster import running
 from tests.virtual.loop import on_virtual_time
 from tests.virtual.operators import submit_request

@@ -11,9 +11,9 @@ from appliance.common.ids import NodeName
 from appliance.common.settings import Privacy, Rounds
 from appliance.config.config import Config
 from appliance.evidence import check
-from appliance.node.recovery import open_for_recovery
-from appliance.protocol.requests import AddMember
-from appliance.raft.recovery import RECOVERY_TERM_STEP
+from appliance.node.disaster_recovery import open_for_recovery
+from appliance.protocol.operator_requests import AddMember
+from appliance.raft.disaster_recovery import RECOVERY_TERM_STEP
 from appliance.storage import wal
 from tests.virtual.cluster import Cluster, running
 from tests.virtual.loop import on_virtual_time

@@ -13,7 +13,7 @@ from appliance.common.ids import NodeName
 from appliance.common.settings import Cluster as ClusterSettings
 from appliance.common.settings import Models, Rounds
 from appliance.consensus.addresses import initial_membership
-from appliance.protocol.requests import AddMember, EnableBft, RemoveMember, RollBack, SetStudyState
+from appliance.protocol.operator_requests import AddMember, EnableBft, RemoveMember, RollBack, SetStudyState
 from appliance.raft.membership import Membership
 from tests.virtual.cluster import Cluster, running
 from tests.virtual.loop import on_virtual_time

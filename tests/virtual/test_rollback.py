@@ -9,7 +9,7 @@ import pytest
 from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
 from appliance.common.settings import Models, Rounds, Training
-from appliance.protocol.requests import RollBack
+from appliance.protocol.operator_requests import RollBack
 from tests.legacy_entries import split_into_parts
 from tests.virtual.cluster import WIDE_TOY, Cluster, running
 from tests.virtual.loop import on_virtual_time

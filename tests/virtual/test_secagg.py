@@ -20,11 +20,11 @@ from appliance.common.settings import Aggregation, Consensus, Data, Privacy, Rou
 from appliance.exchange.secagg import jobs
 from appliance.node.handlers.secagg_participant import SecAggParticipantHandler
 from appliance.protocol.messages import MeshMessage
-from appliance.protocol.requests import RollBack
+from appliance.protocol.operator_requests import RollBack
 from appliance.protocol.secagg_messages import AdvertiseKeys, MaskedUpdate, SeedShare
 from appliance.rounds.actions import AggregatorAction
 from appliance.rounds.aggregator_state import AggregationResult, AggregatorPhase
-from appliance.rounds.plan import RoundPlan
+from appliance.rounds.round_plan import RoundPlan
 from appliance.storage.checksummed import Absent
 from tests.virtual.cluster import TOY, Cluster, running
 from tests.virtual.loop import on_virtual_time

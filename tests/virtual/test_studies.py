@@ -11,7 +11,7 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import RequestId, StudyName
 from appliance.common.model_metadata import GlobalModel
 from appliance.common.settings import Rounds, Training
-from appliance.protocol.requests import Request, SetStudyState, StartStudy
+from appliance.protocol.operator_requests import Request, SetStudyState, StartStudy
 from tests.virtual.cluster import TOY, Cluster, running
 from tests.virtual.loop import on_virtual_time
 from tests.virtual.operators import require_approval, set_approval, start, submit_request, toy_study

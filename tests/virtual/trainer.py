@@ -13,11 +13,11 @@ from appliance.common.study import Study
 from appliance.config.config import Config
 from appliance.rounds.participant_state import TrainerStatus
 from appliance.site.client import Ending
-from appliance.site.work import Assignment, IdlePolicy, ValidationMetrics, WorkResult
+from appliance.site.work_orders import Assignment, IdlePolicy, ValidationMetrics, WorkResult
 from appliance.storage.evaluations import EvaluationStore
 from appliance.storage.models import ModelStore, UpdateStore
 from appliance.trainer.approvals import Approvals
-from appliance.trainer.session import Session, create_trainer
+from appliance.trainer.study_session import Session, create_trainer
 from tests.virtual.threads import virtual_sleep
 
 BATCHES = 2

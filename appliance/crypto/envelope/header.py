@@ -18,8 +18,8 @@ from enum import IntEnum
 
 from msgspec import Struct
 
-from appliance.common.buffers import BytesLike
 from appliance.common.errors import RemoteError
+from appliance.common.zero_copy import BytesLike
 
 MAGIC = b"p2pE"
 FORMAT_VERSION = 1

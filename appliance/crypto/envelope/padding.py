@@ -5,8 +5,8 @@
 ...   zeros
 """
 
-from appliance.common.buffers import BytesLike
 from appliance.common.errors import RemoteError
+from appliance.common.zero_copy import BytesLike
 
 LENGTH_BYTES = 8
 BLOCK_BYTES = 4096

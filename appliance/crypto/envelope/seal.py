@@ -8,9 +8,9 @@ key. Every chunk authenticates the whole header, so an envelope cannot be replay
 import os
 from collections.abc import Sequence
 
-from appliance.common.buffers import BytesLike, allocate_buffer
 from appliance.common.errors import RemoteError
 from appliance.common.ids import Round, Term
+from appliance.common.zero_copy import BytesLike, allocate_buffer
 from appliance.crypto.envelope.header import SALT_BYTES, EnvelopeKind, Header, format_header, parse_header
 from appliance.crypto.envelope.keys import ROUND_KEY_BYTES, PrivateKey, RecipientKey, round_key_id, unwrap, wrap
 from appliance.crypto.envelope.stream import (

@@ -12,8 +12,8 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
-from appliance.common.buffers import BytesLike
 from appliance.common.errors import RemoteError
+from appliance.common.zero_copy import BytesLike
 from appliance.crypto.envelope.header import Header, format_header
 
 # From 128 KiB upwards, Python's per-chunk overhead was too small to measure. This size still fits in a core's cache.

@@ -5,8 +5,8 @@ from dataclasses import dataclass
 from appliance.common.ids import Digest, NodeName, Round, Term
 from appliance.common.model_metadata import Encoding
 from appliance.rounds.actions import AggregatorAction, ExchangeAction
-from appliance.rounds.exchange import CollectorEvent, SubmitterEvent
-from appliance.rounds.plan import RoundPlan
+from appliance.rounds.exchange_interfaces import CollectorEvent, SubmitterEvent
+from appliance.rounds.round_plan import RoundPlan
 
 
 @dataclass(frozen=True, slots=True)

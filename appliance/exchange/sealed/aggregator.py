@@ -1,6 +1,6 @@
 """The aggregator's side of the sealed exchange: issues blind tokens and accepts one anonymous update per token."""
 
-from appliance.common.absence import Absence, format_training_progress
+from appliance.common.absence_reasons import Absence, format_training_progress
 from appliance.common.ids import Monotonic, NodeName
 from appliance.common.model_metadata import SampleTotal
 from appliance.exchange.sealed.actions import (
@@ -15,15 +15,15 @@ from appliance.exchange.sealed.actions import (
 from appliance.protocol.messages import SealingParameters
 from appliance.protocol.secagg_messages import Cohort
 from appliance.rounds.actions import AggregatorAction
-from appliance.rounds.exchange import (
+from appliance.rounds.exchange_interfaces import (
     DELIVERY_MARGIN_S,
     CollectionOutcome,
     CollectionResult,
     CollectorEvent,
     LeaderContext,
 )
-from appliance.rounds.members import RoundParticipation
-from appliance.rounds.plan import RoundPlan
+from appliance.rounds.participation import RoundParticipation
+from appliance.rounds.round_plan import RoundPlan
 
 
 class SealedCollector:

@@ -3,13 +3,19 @@
 These are steps S1 to S4 of the original paper (docs/internals/protocol.md, section 4).
 """
 
-from appliance.common.absence import format_training_progress
+from appliance.common.absence_reasons import format_training_progress
 from appliance.common.ids import Monotonic
 from appliance.common.study import Study
 from appliance.exchange.sealed.actions import ReceiptReceived, RequestToken, SendUpdate, TokenReceived
 from appliance.protocol.messages import RoundAnnouncement, SealingParameters, UpdateReady
 from appliance.rounds.actions import LogMessage, ParticipantAction, SendToLeader
-from appliance.rounds.exchange import REPLY_TIMEOUT_S, FinishedUpdate, OpenRound, SubmissionResult, SubmitterEvent
+from appliance.rounds.exchange_interfaces import (
+    REPLY_TIMEOUT_S,
+    FinishedUpdate,
+    OpenRound,
+    SubmissionResult,
+    SubmitterEvent,
+)
 from appliance.rounds.participant_state import ParticipantPhase
 from appliance.rounds.timing import Backoff, TransferTimeEstimate
 

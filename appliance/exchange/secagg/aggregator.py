@@ -4,21 +4,21 @@ from collections import Counter
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
-from appliance.common.absence import Absence, format_names, format_training_progress
+from appliance.common.absence_reasons import Absence, format_names, format_training_progress
 from appliance.common.ids import Monotonic, NodeName
 from appliance.common.model_metadata import SampleTotal
 from appliance.common.quorum import blocking_set
 from appliance.protocol.secagg_messages import Cohort, SharesMissing, SharesStored
 from appliance.rounds.actions import AggregatorAction, LogMessage
-from appliance.rounds.exchange import (
+from appliance.rounds.exchange_interfaces import (
     DELIVERY_MARGIN_S,
     CollectionOutcome,
     CollectionResult,
     CollectorEvent,
     LeaderContext,
 )
-from appliance.rounds.members import RoundParticipation
-from appliance.rounds.plan import RoundPlan
+from appliance.rounds.participation import RoundParticipation
+from appliance.rounds.round_plan import RoundPlan
 from appliance.rounds.timing import TransferTimeEstimate
 
 ATTEMPT_TIMEOUT_S = 6.0

@@ -5,8 +5,8 @@ from dataclasses import dataclass
 
 from appliance.common.ids import NodeName
 from appliance.protocol.secagg_messages import Cohort
-from appliance.rounds.exchange import FinishedUpdate
-from appliance.rounds.studies import Studies
+from appliance.rounds.exchange_interfaces import FinishedUpdate
+from appliance.rounds.study_state_machine import Studies
 
 
 @dataclass(frozen=True, slots=True)

@@ -39,7 +39,7 @@ from appliance.exchange.secagg.quantization import CLIPPING_RANGE, Quantizer
 from appliance.exchange.secagg.share_store import CohortSecrets
 from appliance.protocol.messages import EnvelopeMessage, LeaderKeyAnnouncement, encode
 from appliance.protocol.secagg_messages import UnmaskShares
-from appliance.rounds.plan import RoundPlan
+from appliance.rounds.round_plan import RoundPlan
 from appliance.storage.checksummed import Absent
 from appliance.storage.models import ModelStore, PendingUpdate, UpdateStore
 from appliance.storage.temp_files import SpoolFile

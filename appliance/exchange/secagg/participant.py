@@ -2,12 +2,18 @@
 
 from dataclasses import dataclass
 
-from appliance.common.absence import format_training_progress
+from appliance.common.absence_reasons import format_training_progress
 from appliance.common.ids import Monotonic, Round
 from appliance.common.study import Study
 from appliance.protocol.messages import RoundAnnouncement, UpdateReady
 from appliance.rounds.actions import ParticipantAction, SendToLeader
-from appliance.rounds.exchange import REPLY_TIMEOUT_S, FinishedUpdate, OpenRound, SubmissionResult, SubmitterEvent
+from appliance.rounds.exchange_interfaces import (
+    REPLY_TIMEOUT_S,
+    FinishedUpdate,
+    OpenRound,
+    SubmissionResult,
+    SubmitterEvent,
+)
 from appliance.rounds.participant_state import ParticipantPhase
 from appliance.rounds.timing import Backoff
 

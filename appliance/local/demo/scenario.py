@@ -20,7 +20,7 @@ from appliance.local.cluster_checks import (
     most_complete_lineage,
     wait_until,
 )
-from appliance.local.timeline import Timeline
+from appliance.local.role_timeline import Timeline
 from appliance.operator.client import NodeApi
 from appliance.operator.views import LineageEntry, Status, UpdateView
 

@@ -7,7 +7,7 @@ from typing import Literal
 import msgspec
 from msgspec import Struct
 
-from appliance.common.absence import ABSENCE_TEXTS
+from appliance.common.absence_reasons import ABSENCE_TEXTS
 from appliance.common.ids import NodeName, Round, StudyName
 from appliance.common.settings import Aggregation, Delivery, Rounds, Training
 from appliance.config.cluster_init import ClusterPlan
@@ -17,7 +17,7 @@ from appliance.local.experiment.result import Chart, Line, ReportTable, Result
 from appliance.local.experiment.runner import NODES, ExperimentRunner
 from appliance.operator.client import NodeApi
 from appliance.operator.views import LineageEntry, UpdateView
-from appliance.protocol.requests import SetStudyState
+from appliance.protocol.operator_requests import SetStudyState
 
 LEARNING_RATES = (1e-5, 3e-5, 1e-4, 3e-4, 1e-3, 3e-3, 1e-2, 3e-2, 1e-1)
 BATCH_SIZE, DIGITS_EPOCHS = 64, 5

@@ -11,7 +11,7 @@ from appliance.local.cluster import NodeProcess
 from appliance.local.cluster_checks import agreed_leader, fetch_elections, wait_until
 from appliance.local.experiment.result import ReportTable, Result
 from appliance.local.experiment.runner import ExperimentRunner
-from appliance.local.timeline import ROLE_LETTERS, Timeline, TimelineRow
+from appliance.local.role_timeline import ROLE_LETTERS, Timeline, TimelineRow
 from appliance.operator.client import NodeApi
 
 START, ELECTION, RESIGNATION, RE_ELECTION = "start", "election", "resignation", "re-election"

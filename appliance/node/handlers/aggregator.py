@@ -6,21 +6,21 @@ from typing import assert_never
 
 import msgspec
 
-from appliance.common.buffers import BytesLike
 from appliance.common.clock import Clock, WallClock
 from appliance.common.errors import OperatorError, RemoteError, StateError
 from appliance.common.ids import NodeName, Round, Term
 from appliance.common.model_metadata import GlobalModel, MaskedSum
+from appliance.common.zero_copy import BytesLike
 from appliance.crypto.envelope.header import parse_header
 from appliance.exchange.aggregator_jobs import AggregatorJobs, ExchangeInput
 from appliance.mesh.limits import DedupCache, KeyedRateLimiter
 from appliance.node.core import NodeCore
 from appliance.node.credentials import Credentials
 from appliance.node.executor import Executor
-from appliance.node.handlers.base import DeliverStatement, Dispatch, check_model_lost, ignore
+from appliance.node.handlers.callbacks import DeliverStatement, Dispatch, check_model_lost, ignore
 from appliance.node.handlers.model_requests import ModelRequester
 from appliance.node.handlers.sealed import EnvelopeSender
-from appliance.node.interfaces import ConsensusEngine, Mesh
+from appliance.node.service_interfaces import ConsensusEngine, Mesh
 from appliance.protocol.messages import ModelProposal, ModelRequest, SignedStatement, encode
 from appliance.protocol.versioning import downgrade_to
 from appliance.rounds import actions

@@ -13,12 +13,12 @@ from appliance.node.core import NodeCore
 from appliance.node.credentials import Credentials
 from appliance.node.executor import Executor
 from appliance.node.handlers.secagg_participant import SecAggParticipantHandler
-from appliance.node.interfaces import ConsensusEngine
+from appliance.node.service_interfaces import ConsensusEngine
 from appliance.pki.request_signing import has_current_certificate, verify_request
 from appliance.protocol.log_entries import decode_entry_payload
-from appliance.protocol.requests import SignedRequest
+from appliance.protocol.operator_requests import SignedRequest
 from appliance.raft.messages import Index
-from appliance.raft.proposal import Objection, Proposal
+from appliance.raft.validator_interface import Objection, Proposal
 from appliance.validation.context import Observations
 from appliance.validation.validator import is_well_formed, validate
 

@@ -9,7 +9,7 @@ from appliance.exchange.participant_jobs import ParticipantJobs
 from appliance.node.core import NodeCore
 from appliance.node.executor import Executor
 from appliance.node.handlers.sealed import EnvelopeSender
-from appliance.node.interfaces import ConsensusEngine, Mesh
+from appliance.node.service_interfaces import ConsensusEngine, Mesh
 from appliance.protocol.messages import EnvelopeMessage
 
 log = logging.getLogger(__name__)

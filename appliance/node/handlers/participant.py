@@ -4,20 +4,20 @@ import functools
 import logging
 from typing import assert_never
 
-from appliance.common.absence import Absence
+from appliance.common.absence_reasons import Absence
 from appliance.common.clock import Clock
 from appliance.common.errors import DiskFullError, PrivacyError, RemoteError, StateError
 from appliance.common.ids import Digest, NodeName, Round, StudyName
 from appliance.exchange.participant_jobs import OpenedReceipt, ParticipantJobs
 from appliance.node.core import NodeCore
 from appliance.node.executor import Executor
-from appliance.node.handlers.base import Dispatch, check_model_lost, ignore
+from appliance.node.handlers.callbacks import Dispatch, check_model_lost, ignore
 from appliance.node.handlers.model_requests import ModelRequester
-from appliance.node.interfaces import Mesh, Worker
+from appliance.node.service_interfaces import Mesh, Worker
 from appliance.protocol.messages import LeaderStatement, ModelProposal
 from appliance.rounds import actions
-from appliance.rounds.exchange import FinishedUpdate
-from appliance.site.work import WorkOrder
+from appliance.rounds.exchange_interfaces import FinishedUpdate
+from appliance.site.work_orders import WorkOrder
 from appliance.storage.models import ModelStore
 
 log = logging.getLogger(__name__)

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from appliance.common.absence import format_names
+from appliance.common.absence_reasons import format_names
 from appliance.common.clock import Clock
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.common.ids import NodeName, Term
@@ -14,10 +14,16 @@ from appliance.common.settings import Cluster
 from appliance.node.core import NodeCore
 from appliance.node.credentials import Credentials
 from appliance.node.executor import Executor
-from appliance.node.interfaces import ConsensusEngine, Mesh
+from appliance.node.service_interfaces import ConsensusEngine, Mesh
 from appliance.pki.request_signing import sign_request
 from appliance.protocol.messages import UpgradeReply, UpgradeRequest
-from appliance.protocol.requests import AcceptProtocol, ProtocolUpgrade, SignedRequest, SiteRequest, decode_site_request
+from appliance.protocol.operator_requests import (
+    AcceptProtocol,
+    ProtocolUpgrade,
+    SignedRequest,
+    SiteRequest,
+    decode_site_request,
+)
 from appliance.protocol.versioning import PROTOCOL_VERSION
 
 COLLECT_TIMEOUT_S = 10.0

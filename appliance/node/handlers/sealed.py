@@ -20,10 +20,10 @@ from appliance.exchange.sealed.actions import RequestToken, SendUpdate, TokenRec
 from appliance.exchange.sealed.anonymous_routing import CrowdsRouter, ForwardToPeer, NextHop
 from appliance.node.core import NodeCore
 from appliance.node.executor import Executor
-from appliance.node.handlers.base import Dispatch, check_model_lost, ignore
-from appliance.node.interfaces import ConsensusEngine, Mesh
+from appliance.node.handlers.callbacks import Dispatch, check_model_lost, ignore
+from appliance.node.service_interfaces import ConsensusEngine, Mesh
 from appliance.protocol.messages import EnvelopeMessage, RelayedEnvelope, TokenReply, TokenRequest
-from appliance.rounds.plan import RoundPlan
+from appliance.rounds.round_plan import RoundPlan
 from appliance.storage.checksummed import Absent
 from appliance.storage.models import ModelStore
 

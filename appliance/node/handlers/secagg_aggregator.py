@@ -11,9 +11,9 @@ from appliance.exchange.secagg.jobs import InvalidSumError, SecAggJobs
 from appliance.exchange.secagg.unmasking import SeedRecovery
 from appliance.node.core import NodeCore
 from appliance.node.executor import Executor
-from appliance.node.handlers.base import Dispatch
+from appliance.node.handlers.callbacks import Dispatch
 from appliance.node.handlers.secagg_participant import SecAggParticipantHandler
-from appliance.node.interfaces import Mesh
+from appliance.node.service_interfaces import Mesh
 from appliance.protocol.secagg_messages import (
     MaskedUpdate,
     MaskedUpdateAck,

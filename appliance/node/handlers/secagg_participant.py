@@ -21,8 +21,8 @@ from appliance.exchange.secagg.participant import MaskedUpdateAccepted
 from appliance.exchange.secagg.share_store import CohortSecrets, ShareStore
 from appliance.node.core import NodeCore
 from appliance.node.executor import Executor
-from appliance.node.handlers.base import Dispatch
-from appliance.node.interfaces import Mesh
+from appliance.node.handlers.callbacks import Dispatch
+from appliance.node.service_interfaces import Mesh
 from appliance.protocol.messages import EnvelopeMessage
 from appliance.protocol.secagg_messages import (
     AdvertiseKeys,
@@ -34,7 +34,7 @@ from appliance.protocol.secagg_messages import (
     SharesMissing,
     SharesStored,
 )
-from appliance.rounds.plan import RoundPlan
+from appliance.rounds.round_plan import RoundPlan
 from appliance.rounds.timing import Backoff
 from appliance.storage.checksummed import Absent
 from appliance.validation.context import UnmaskResult

@@ -6,10 +6,10 @@ from collections.abc import Collection, Iterable, Iterator
 import msgspec
 from msgspec import Struct
 
-from appliance.common.absence import format_names
+from appliance.common.absence_reasons import format_names
 from appliance.common.ids import NodeName, Term
 from appliance.operator.views import EventView
-from appliance.rounds.studies import StudyState
+from appliance.rounds.study_state_machine import StudyState
 
 MAX_EVENTS = 300
 

@@ -4,7 +4,7 @@ import logging
 from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
-from appliance.common.absence import format_participation
+from appliance.common.absence_reasons import format_participation
 from appliance.common.ids import Monotonic, NodeName, StudyName, Term
 from appliance.node.monitoring.status import Component
 from appliance.operator.diagnostics import EXPIRY_KINDS

@@ -13,18 +13,18 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from appliance import __version__
-from appliance.common.absence import format_names
+from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
 from appliance.common.ids import Monotonic, NodeName
 from appliance.common.settings import Member
 from appliance.common.study import Study
 from appliance.node.core import NodeCore
 from appliance.node.executor import Executor
-from appliance.node.interfaces import Mesh
+from appliance.node.service_interfaces import Mesh
 from appliance.operator.formatting import SECONDS_PER_DAY
 from appliance.operator.views import DiskView, MembersView, NodeView
 from appliance.protocol.messages import NodeReport
-from appliance.protocol.requests import Change, Finalize, Request
+from appliance.protocol.operator_requests import Change, Finalize, Request
 from appliance.protocol.versioning import PROTOCOL_VERSION, required_features
 from appliance.site.client import INSTALLED
 

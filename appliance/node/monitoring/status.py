@@ -7,11 +7,11 @@ from types import MappingProxyType
 from typing import Literal
 
 from appliance import __version__
-from appliance.common.absence import ABSENCE_TEXTS, OFFLINE_REASONS, STUDY_REFUSED_TEXT, Absence, format_names
+from appliance.common.absence_reasons import ABSENCE_TEXTS, OFFLINE_REASONS, STUDY_REFUSED_TEXT, Absence, format_names
 from appliance.common.ids import Digest, Monotonic, NodeName
+from appliance.common.legacy_wording import display_text
 from appliance.common.metrics import ACCURACY
 from appliance.common.model_metadata import GlobalModel, Metrics
-from appliance.common.stored_texts import display_text
 from appliance.node.core import NodeCore
 from appliance.operator.cluster_health import QuorumCount
 from appliance.operator.diagnostics import diagnose
@@ -38,7 +38,7 @@ from appliance.rounds.actions import WaitReason
 from appliance.rounds.aggregator_state import AggregatorPhase
 from appliance.rounds.lineage import Lineage
 from appliance.rounds.participant_state import ParticipantPhase
-from appliance.rounds.studies import StudyState
+from appliance.rounds.study_state_machine import StudyState
 from appliance.storage.evaluations import LocalEvaluation
 
 _RECENT_ROUNDS = 3

@@ -17,11 +17,11 @@ from appliance.common.ids import Digest
 from appliance.common.model_metadata import Gain
 from appliance.common.study import Study
 from appliance.trainer.evaluation import MIN_VALIDATION_SAMPLES
-from appliance.trainer.personalization.comparison import Interrupted, compare
 from appliance.trainer.personalization.ensemble import load_local_network
+from appliance.trainer.personalization.federation_gain import Interrupted, compare
 from appliance.trainer.personalization.local_training import LocalTraining
 from appliance.trainer.personalization.store import LOCAL_MODELS_DIR, LocalModelRecord, LocalModelStore, ModelKind
-from appliance.trainer.samples import Samples
+from appliance.trainer.sample_datasets import Samples
 from appliance.trainer.trainer import Trainer
 
 MAX_ROUNDS = 50

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from appliance.common.settings import Training
 from appliance.trainer.optimizers import Gradients
 from appliance.trainer.privacy.ledger import PrivacyAccount
-from appliance.trainer.samples import Batch
+from appliance.trainer.sample_datasets import Batch
 from appliance.trainer.shared_tensors import Network
 from appliance.trainer.task import Task
 from appliance.trainer.training_loop import TrainingLoop, derive_seed, seed_all

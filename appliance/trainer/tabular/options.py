@@ -8,10 +8,10 @@ import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
 from appliance.aggregation.column_statistics import MAX_COLUMNS
+from appliance.common.config_errors import format_validation_error
 from appliance.common.errors import OperatorError
 from appliance.common.settings import Section
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.common.validation_errors import format_validation_error
 from appliance.trainer.tabular.value_matching import normalize_value
 
 _Values = Annotated[list[str], Meta(min_length=1, max_length=1000)]

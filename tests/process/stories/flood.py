@@ -34,7 +34,7 @@ from appliance.protocol.messages import (
     SignedStatement,
     encode,
 )
-from appliance.protocol.requests import SetApproval
+from appliance.protocol.operator_requests import SetApproval
 from appliance.protocol.versioning import PROTOCOL_VERSION
 
 OUTSIDER = "127.0.0.66"

@@ -15,7 +15,7 @@ import msgspec
 import pytest
 import yaml
 
-from appliance.common.absence import STUDY_REFUSED_TEXT
+from appliance.common.absence_reasons import STUDY_REFUSED_TEXT
 from appliance.common.model_metadata import Metrics
 from appliance.common.settings import Member
 from appliance.operator.diagnostics import diagnose

@@ -12,9 +12,9 @@ from aiohttp import web
 
 from appliance.common.settings import Rounds
 from appliance.operator.admin_routes import admin_routes
-from appliance.operator.backend import BackendSlot
+from appliance.operator.node_interface import BackendSlot
 from appliance.operator.read_routes import read_routes
-from appliance.protocol.requests import SetStudyState
+from appliance.protocol.operator_requests import SetStudyState
 from tests.process.cluster import NodeProcess, cli, plan
 from tests.process.conftest import MakeCluster
 from tests.process.test_cluster import LINEAGE_KEYS, STATUS_KEYS

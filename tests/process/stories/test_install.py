@@ -19,7 +19,7 @@ import pytest
 import safetensors.numpy
 
 from appliance.common.study import Study
-from appliance.site.work import WorkOrder
+from appliance.site.work_orders import WorkOrder
 from tests.unit.site.server import Node
 
 ROOT = Path(__file__).parents[3]

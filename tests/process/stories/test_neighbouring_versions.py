@@ -17,7 +17,7 @@ from appliance import __version__
 from appliance.common.ids import NodeName, StudyName
 from appliance.common.settings import Rounds
 from appliance.config.study_file import render_study
-from appliance.protocol.requests import Finalize, SetStudyState
+from appliance.protocol.operator_requests import Finalize, SetStudyState
 from appliance.protocol.versioning import PROTOCOL_VERSION
 from tests.process.cluster import Cluster, NodeProcess, cli, plan
 from tests.process.conftest import MakeCluster

@@ -11,7 +11,7 @@ from click.testing import CliRunner
 
 import appliance
 from appliance.cli.main import main
-from appliance.common.absence import ABSENCE_TEXTS
+from appliance.common.absence_reasons import ABSENCE_TEXTS
 from appliance.common.settings import Data, ExchangeName, Rounds, TaskSettings
 from tests.canary_search import found_in
 from tests.process.cluster import NodeProcess, plan

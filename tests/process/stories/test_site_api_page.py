@@ -12,7 +12,7 @@ import pytest
 import safetensors.numpy
 
 from appliance.common.study import Study
-from appliance.site.work import WorkKind, WorkOrder
+from appliance.site.work_orders import WorkKind, WorkOrder
 from tests.unit.site.server import Node
 
 PAGE = (Path(__file__).parents[3] / "docs" / "site-api.md").read_text(encoding="utf-8")

@@ -8,7 +8,7 @@ from itertools import pairwise
 import msgspec
 import pytest
 
-from appliance.common.absence import ABSENCE_TEXTS
+from appliance.common.absence_reasons import ABSENCE_TEXTS
 from appliance.common.ids import NodeName, StudyName
 from appliance.common.settings import ExchangeName, Rounds, StudiesSettings, Training
 from appliance.common.study import Study

@@ -7,8 +7,8 @@ entries, and a state in which every member has requested its own removal. tests/
 from dataclasses import replace
 
 from appliance.raft.membership import decode_membership
-from appliance.raft.proposal import Objection
-from appliance.rounds.studies import Studies
+from appliance.raft.validator_interface import Objection
+from appliance.rounds.study_state_machine import Studies
 from appliance.validation.context import Observations
 from appliance.validation.validator import validate
 

@@ -24,7 +24,7 @@ from appliance.http.server import serve_routes, unix_listener
 from appliance.operator.diagnostics import diagnose
 from appliance.operator.formatting import format_duration
 from appliance.operator.views import MembersView, Status, WaitingView
-from appliance.protocol.requests import RemoveMember, Request
+from appliance.protocol.operator_requests import RemoveMember, Request
 from tests.browser.scenes import SCENES
 from tests.ports import free_ports
 from tests.unit.operator.fake import NO_LEADER, STATUS, FakeNode, served

@@ -17,7 +17,7 @@ from appliance.config.cluster_init import ClusterPlan, create_cluster
 from appliance.config.config import load
 from appliance.config.study_file import render_study
 from appliance.operator.views import StudyDetails
-from appliance.protocol.requests import SetApproval, SetStudyState
+from appliance.protocol.operator_requests import SetApproval, SetStudyState
 from appliance.trainer.approvals import APPROVALS_DIR, Approvals
 from appliance.trainer.task_code import code_digest
 from tests.ports import free_ports

@@ -11,7 +11,7 @@ from appliance.common.clock import system_clock
 from appliance.common.ids import MAX_TERM, NodeName, Term
 from appliance.common.settings import Cluster, Consensus, Member
 from appliance.consensus.driver import SNAPSHOT_INTERVAL_ENTRIES, ConsensusDriver
-from appliance.consensus.interfaces import Signer
+from appliance.consensus.driver_dependencies import Signer
 from appliance.raft.fault_detection import Equivocation
 from appliance.raft.hard_state import VoterHistory
 from appliance.raft.hash_chain import GENESIS
@@ -52,7 +52,7 @@ async def until(condition: Callable[[], bool], timeout_s: float = 20.0) -> None:
 
 
 class CertificateFreeKeys(VirtualKeys):
-    """Keys that need no certificates. Implements ``appliance.consensus.interfaces.Signer``."""
+    """Keys that need no certificates. Implements ``appliance.consensus.driver_dependencies.Signer``."""
 
     needs_certificates = False
 

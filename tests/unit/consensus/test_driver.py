@@ -13,7 +13,7 @@ import pytest
 
 from appliance.common.errors import ApplianceError, StateError
 from appliance.common.ids import NodeName
-from appliance.consensus.peers import LIVENESS_INTERVALS, PING_INTERVAL_RANGE_S
+from appliance.consensus.peer_liveness import LIVENESS_INTERVALS, PING_INTERVAL_RANGE_S
 from appliance.raft.hash_chain import GENESIS
 from appliance.raft.messages import AppendEntries, Entry, encode
 from appliance.raft.ready import Role

@@ -9,7 +9,7 @@ from appliance.common.errors import OperatorError, RemoteError
 from appliance.common.ids import Monotonic
 from appliance.common.settings import Cluster, Member
 from appliance.consensus.addresses import initial_membership, resolve_members
-from appliance.consensus.peers import REMOVAL_GRACE_S, PeerAddresses
+from appliance.consensus.peer_liveness import REMOVAL_GRACE_S, PeerAddresses
 from appliance.raft.membership import Membership, encode_membership
 from appliance.raft.messages import Entry
 from appliance.storage.wal import ConsensusLog

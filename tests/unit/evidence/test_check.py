@@ -28,7 +28,14 @@ from appliance.evidence.check import RootOfTrust, VerificationError, check
 from appliance.operator.client import NodeApi
 from appliance.pki.authority import NODE_LIFETIME, Authority, certificate_pem, generate_key
 from appliance.pki.trust_store import revoke
-from appliance.protocol.requests import Change, SetApproval, SetStudyState, SignedRequest, SiteRequest, StartStudy
+from appliance.protocol.operator_requests import (
+    Change,
+    SetApproval,
+    SetStudyState,
+    SignedRequest,
+    SiteRequest,
+    StartStudy,
+)
 from appliance.raft.membership import Membership, make_membership
 from appliance.raft.messages import LogPoint, Vote
 from appliance.raft.quorum_certificates import encode_vote

@@ -13,11 +13,11 @@ from appliance.aggregation.serialization import Array, parse, serialize
 from appliance.common.errors import ApplianceError, StateError
 from appliance.common.model_metadata import Encoding, TensorLayout
 from appliance.common.settings import Aggregation, Delivery
-from appliance.exchange.interfaces import KeyPool
+from appliance.exchange.job_dependencies import KeyPool
 from appliance.exchange.participant_jobs import OpenedReceipt
 from appliance.exchange.sealed.actions import UpdateDecrypted
 from appliance.protocol.messages import EnvelopeMessage
-from appliance.rounds.exchange import FinishedUpdate
+from appliance.rounds.exchange_interfaces import FinishedUpdate
 from appliance.storage import checksummed, files, models
 from appliance.storage.checksummed import Absent
 from appliance.storage.models import PendingUpdate, Residual

@@ -20,20 +20,20 @@ from appliance.common.settings import SERVER_OPTIMIZERS, Aggregation, Data, Deli
 from appliance.common.study import InitialModel, Study
 from appliance.crypto.envelope.header import parse_header
 from appliance.exchange.aggregator_jobs import AggregatorJobs
-from appliance.exchange.interfaces import KeyPool
+from appliance.exchange.job_dependencies import KeyPool
 from appliance.exchange.participant_jobs import OpenedReceipt, ParticipantJobs
 from appliance.exchange.sealed.actions import UpdateDecrypted
 from appliance.exchange.sealed.blind_tokens import TokenClient
-from appliance.exchange.sealed.update_encoder import UpdateEncoder
+from appliance.exchange.sealed.update_compression import UpdateEncoder
 from appliance.protocol.messages import EnvelopeMessage, LeaderKeyAnnouncement, ModelRequest
-from appliance.rounds.exchange import FinishedUpdate
-from appliance.site.work import WorkKind, WorkOrder
+from appliance.rounds.exchange_interfaces import FinishedUpdate
+from appliance.site.work_orders import WorkKind, WorkOrder
 from appliance.storage.evaluations import EvaluationStore
 from appliance.storage.models import ModelStore, PendingUpdate, ResidualStore, UpdateStore
 from appliance.trainer import datasets
 from appliance.trainer.approvals import Approvals
 from appliance.trainer.image_tasks import AnnTask
-from appliance.trainer.session import Session
+from appliance.trainer.study_session import Session
 from appliance.trainer.task import Task
 from appliance.trainer.trainer import Trainer
 from tests.unit.storage.test_models import save_update

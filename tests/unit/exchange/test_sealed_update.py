@@ -9,7 +9,7 @@ import pytest
 
 from appliance.common.errors import ApplianceError, DiskFullError, StateError
 from appliance.common.settings import Aggregation, StrategyName
-from appliance.exchange.interfaces import KeyPool
+from appliance.exchange.job_dependencies import KeyPool
 from appliance.storage import temp_files
 from tests.unit.exchange.test_jobs import Pair, add_updates, modified_base
 

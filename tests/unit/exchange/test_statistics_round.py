@@ -8,7 +8,7 @@ import pytest
 from appliance.aggregation.column_statistics import ColumnSums, columns_to_report
 from appliance.aggregation.serialization import parse_model, read_network_layout, serialize
 from appliance.common.settings import Data
-from appliance.exchange.interfaces import KeyPool
+from appliance.exchange.job_dependencies import KeyPool
 from appliance.protocol.messages import EnvelopeMessage
 from appliance.trainer.tabular.task import tabular
 from tests.unit.exchange.test_jobs import Pair

@@ -19,7 +19,7 @@ from appliance.protocol.messages import (
     RoundAnnouncement,
     SealingParameters,
 )
-from appliance.protocol.requests import Change, CommittedChange, SetApproval, StartStudy
+from appliance.protocol.operator_requests import Change, CommittedChange, SetApproval, StartStudy
 from appliance.raft.messages import Entry
 from appliance.raft.ready import Role
 from appliance.rounds import actions as do

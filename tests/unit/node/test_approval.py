@@ -6,7 +6,7 @@ from appliance.common.ids import Monotonic
 from appliance.exchange.sealed import actions as sealed
 from appliance.node.core import NodeCore
 from appliance.protocol.messages import LeaderKeyAnnouncement, Participation, RoundAnnouncement, SealingParameters
-from appliance.protocol.requests import SetApproval, StartStudy
+from appliance.protocol.operator_requests import SetApproval, StartStudy
 from appliance.rounds import actions as do
 from appliance.rounds.participant_state import ParticipantPhase
 from tests.unit.node.cores import START, STUDY, change_entry, commit, follow, lead, new_core, opened_rounds

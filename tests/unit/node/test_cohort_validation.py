@@ -20,8 +20,8 @@ from appliance.protocol.messages import (
 from appliance.protocol.secagg_messages import Cohort
 from appliance.raft.messages import Entry
 from appliance.rounds.actions import LogMessage, SendToLeader, StoreProposal
-from appliance.rounds.exchange import FinishedUpdate
-from appliance.rounds.studies import Studies
+from appliance.rounds.exchange_interfaces import FinishedUpdate
+from appliance.rounds.study_state_machine import Studies
 from tests.unit.node.cores import START, STUDY, commit, follow, new_core
 from tests.unit.rounds.entries import model
 

@@ -11,7 +11,7 @@ from appliance.raft.messages import Entry
 from appliance.raft.ready import Role
 from appliance.rounds import actions as do
 from appliance.rounds.aggregator_state import AggregatorPhase
-from appliance.rounds.exchange import FinishedUpdate
+from appliance.rounds.exchange_interfaces import FinishedUpdate
 from appliance.rounds.participant_state import ParticipantPhase
 from tests.unit.node.cores import START, at, commit, first_entry, follow, lead, new_core, statements
 from tests.unit.rounds.entries import model

@@ -4,9 +4,9 @@ from appliance.common.ids import compute_digest
 from appliance.common.model_metadata import GlobalModel
 from appliance.common.study import InitialModel, Study
 from appliance.node.monitoring.history import MAX_EVENTS, History
-from appliance.protocol.requests import Change, CommittedChange, SetApproval, SetStudyState, StartStudy
-from appliance.rounds.scheduler import describe_change
-from appliance.rounds.studies import StudyState
+from appliance.protocol.operator_requests import Change, CommittedChange, SetApproval, SetStudyState, StartStudy
+from appliance.rounds.study_scheduler import describe_change
+from appliance.rounds.study_state_machine import StudyState
 
 DIGEST = compute_digest(b"first")
 STUDY = Study("loans")

@@ -6,7 +6,7 @@ from appliance.common.errors import OperatorError
 from appliance.common.settings import Aggregation, Cluster, Member, Privacy, Rounds
 from appliance.common.study import Study
 from appliance.consensus.addresses import initial_membership
-from appliance.node.handlers.requests import check_addition, check_removal, is_cluster_member, members_view
+from appliance.node.handlers.operator_requests import check_addition, check_removal, is_cluster_member, members_view
 from appliance.operator.views import MembersView
 from appliance.raft.membership import Membership, make_membership
 

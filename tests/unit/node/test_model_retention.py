@@ -6,7 +6,7 @@ from appliance.common.ids import Digest
 from appliance.common.model_metadata import Metrics
 from appliance.common.settings import Models
 from appliance.common.study import InitialModel
-from appliance.protocol.requests import SetStudyState, StartStudy
+from appliance.protocol.operator_requests import SetStudyState, StartStudy
 from appliance.rounds.aggregator_state import AggregatorPhase
 from tests.unit.node.cores import (
     START,

@@ -14,7 +14,7 @@ from appliance.node.monitoring import peer_reports
 from appliance.node.monitoring.peer_reports import PeerReports, PeerVersions
 from appliance.protocol import versioning
 from appliance.protocol.messages import NodeReport
-from appliance.protocol.requests import StartStudy
+from appliance.protocol.operator_requests import StartStudy
 
 NOW = datetime(2026, 5, 4, 12, tzinfo=UTC)
 NEWEST = 3

@@ -9,7 +9,7 @@ from appliance.common.settings import Rounds
 from appliance.exchange.sealed import actions as sealed
 from appliance.node.core import NodeCore
 from appliance.protocol.messages import Participation
-from appliance.protocol.requests import SetApproval, SetStudyState, StartStudy
+from appliance.protocol.operator_requests import SetApproval, SetStudyState, StartStudy
 from appliance.rounds import actions as do
 from appliance.rounds.aggregator_state import AggregatorPhase
 from tests.unit.node.cores import (

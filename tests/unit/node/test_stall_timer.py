@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from appliance.common.absence import ABSENCE_TEXTS
+from appliance.common.absence_reasons import ABSENCE_TEXTS
 from appliance.common.ids import Monotonic
 from appliance.common.settings import Rounds
 from appliance.node.monitoring.stall_detection import StallTimer, is_leader_stalled

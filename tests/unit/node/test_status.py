@@ -18,7 +18,7 @@ from appliance.node.monitoring.status import (
     waiting_view,
 )
 from appliance.operator.views import NetworkView, Status, WaitingView
-from appliance.protocol.requests import SetApproval, SetStudyState, StartStudy
+from appliance.protocol.operator_requests import SetApproval, SetStudyState, StartStudy
 from appliance.raft.ready import Role
 from appliance.rounds.actions import WaitReason
 from tests.unit.node.cores import START, STUDY, change_entry, commit, first_entry, follow, lead, new_core

@@ -2,7 +2,7 @@
 
 import msgspec
 
-from appliance.common.absence import ABSENCE_TEXTS
+from appliance.common.absence_reasons import ABSENCE_TEXTS
 from appliance.common.ids import compute_digest
 from appliance.common.model_metadata import Metrics
 from appliance.common.settings import Rounds, TaskSettings

@@ -26,7 +26,7 @@ from appliance.operator.views import (
     UpdateView,
     WaitingView,
 )
-from appliance.protocol.requests import AddMember, RemoveMember, Request, RollBack
+from appliance.protocol.operator_requests import AddMember, RemoveMember, Request, RollBack
 from tests.ports import free_ports
 from tests.unit.operator.entries import details, entry
 

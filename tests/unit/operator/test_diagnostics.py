@@ -5,7 +5,7 @@ import time
 import pytest
 from msgspec.structs import replace
 
-from appliance.common.absence import ABSENCE_TEXTS, Absence
+from appliance.common.absence_reasons import ABSENCE_TEXTS, Absence
 from appliance.common.ids import Monotonic
 from appliance.common.model_metadata import Gain, Metrics
 from appliance.operator.diagnostics import FirstSeenTracker, diagnose

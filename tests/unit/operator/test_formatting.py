@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from appliance.common.absence import ABSENCE_TEXTS, STUDY_REFUSED_TEXT
+from appliance.common.absence_reasons import ABSENCE_TEXTS, STUDY_REFUSED_TEXT
 from appliance.operator.views import ProblemView, SiteView, Status, StudyView
 from tests.browser.scenes import NODES, healthy, study
 

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from appliance.common.absence import STUDY_REFUSED_TEXT
+from appliance.common.absence_reasons import STUDY_REFUSED_TEXT
 from appliance.common.model_metadata import Metrics
 from appliance.common.settings import Member
 from appliance.operator.diagnostics import diagnose

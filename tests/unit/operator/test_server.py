@@ -16,7 +16,7 @@ from appliance.common.errors import OperatorError
 from appliance.common.settings import Operator
 from appliance.common.study import MAX_STUDY_BYTES
 from appliance.operator.server import operator_api
-from appliance.protocol.requests import RemoveMember, Request, RollBack
+from appliance.protocol.operator_requests import RemoveMember, Request, RollBack
 from tests.ports import free_ports
 from tests.unit.operator.entries import LOANS, details
 from tests.unit.operator.fake import DIGEST, NO_LEADER, WEIGHTS, FakeNode, served

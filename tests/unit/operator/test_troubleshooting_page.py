@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from appliance.common.absence import ABSENCE_TEXTS, STUDY_REFUSED_TEXT
+from appliance.common.absence_reasons import ABSENCE_TEXTS, STUDY_REFUSED_TEXT
 from appliance.rounds.aggregator_state import AggregatorPhase
 from appliance.rounds.participant_state import ParticipantPhase
 

@@ -14,7 +14,7 @@ from appliance.common.errors import RemoteError
 from appliance.protocol import base, messages
 from appliance.protocol.base import wire_tag
 from appliance.protocol.log_entries import decode_entry_payload
-from appliance.protocol.requests import Request, SetApproval, SetStudyState, SignedRequest, StartStudy
+from appliance.protocol.operator_requests import Request, SetApproval, SetStudyState, SignedRequest, StartStudy
 from tests.vectors.make_messages import FILE, MESSAGES, Message, vector_name
 
 VECTORS: dict[str, dict[str, str]] = json.loads(FILE.read_text())

@@ -8,7 +8,7 @@ import msgspec
 from hypothesis import given
 from hypothesis import strategies as st
 
-from appliance.common.absence import ABSENCE_TEXTS
+from appliance.common.absence_reasons import ABSENCE_TEXTS
 from appliance.common.errors import RemoteError
 from appliance.common.ids import Digest
 from appliance.common.model_metadata import Encoding, RoundKind
@@ -42,7 +42,14 @@ from appliance.protocol.messages import (
     Update,
     UpdateReady,
 )
-from appliance.protocol.requests import AddMember, RemoveMember, RollBack, SetApproval, SetStudyState, StartStudy
+from appliance.protocol.operator_requests import (
+    AddMember,
+    RemoveMember,
+    RollBack,
+    SetApproval,
+    SetStudyState,
+    StartStudy,
+)
 from appliance.protocol.secagg_messages import (
     AdvertiseKeys,
     Cohort,

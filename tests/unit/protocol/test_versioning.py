@@ -10,7 +10,7 @@ from appliance.common.settings import Privacy, TaskSettings
 from appliance.common.study import Study
 from appliance.protocol import versioning
 from appliance.protocol.messages import ForwardedRequest, ModelStoredAck, RoundAnnouncement, SealingParameters
-from appliance.protocol.requests import CommittedChange, RollBack
+from appliance.protocol.operator_requests import CommittedChange, RollBack
 from appliance.protocol.versioning import downgrade_to, is_supported, required_features
 
 SEEDS = range(50)

@@ -6,7 +6,7 @@ from typing import get_args
 
 from appliance.protocol.log_entries import EntryPayload
 from appliance.protocol.messages import LeaderStatement, MeshMessage, ToLeader, ToParticipant
-from appliance.protocol.requests import Change, Request
+from appliance.protocol.operator_requests import Change, Request
 
 SOURCE = Path(__file__).parents[3] / "appliance"
 

@@ -25,10 +25,10 @@ from appliance.raft.messages import (
     SignedVote,
     Vote,
 )
-from appliance.raft.proposal import Objection
 from appliance.raft.quorum_certificates import encode_vote
 from appliance.raft.ready import Role, RoleChange
 from appliance.raft.snapshot import PersistedLog, Snapshot
+from appliance.raft.validator_interface import Objection
 from tests.simulation.raft.disk import Disk
 from tests.simulation.raft.keys import VirtualKeys
 

@@ -8,12 +8,12 @@ from appliance.common.ids import Monotonic, NodeName, StudyName, compute_digest
 from appliance.common.model_metadata import GlobalModel, Metrics
 from appliance.common.settings import Delivery, Models, Privacy
 from appliance.common.study import InitialModel, Study
-from appliance.protocol.requests import Change, CommittedChange, SetApproval, SetStudyState, StartStudy
+from appliance.protocol.operator_requests import Change, CommittedChange, SetApproval, SetStudyState, StartStudy
 from appliance.rounds.aggregator_state import RoundState
-from appliance.rounds.exchange import LeaderContext
-from appliance.rounds.members import RoundMembers
-from appliance.rounds.plan import RoundPlan
-from appliance.rounds.studies import Studies
+from appliance.rounds.exchange_interfaces import LeaderContext
+from appliance.rounds.participation import RoundMembers
+from appliance.rounds.round_plan import RoundPlan
+from appliance.rounds.study_state_machine import Studies
 from appliance.rounds.timing import TransferTimeEstimate
 
 STUDY = Study("digits", delivery=Delivery(window_s=0.0), privacy=Privacy(trusted_sites=True))

@@ -20,7 +20,7 @@ from appliance.rounds import actions
 from appliance.rounds.aggregator import Aggregator
 from appliance.rounds.aggregator_state import AggregationResult, AggregatorPhase, RollbackTarget
 from appliance.rounds.best_model import EvaluatedModel
-from appliance.rounds.plan import RoundPlan
+from appliance.rounds.round_plan import RoundPlan
 from tests.unit.rounds.entries import model, round_plan
 
 MEMBERS = frozenset({"node0", "node1", "node2"})

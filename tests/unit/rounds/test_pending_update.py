@@ -6,7 +6,7 @@ from appliance.common.ids import Monotonic, compute_digest
 from appliance.common.model_metadata import GlobalModel
 from appliance.exchange.factory import create_submitters
 from appliance.rounds.actions import DiscardUpdate
-from appliance.rounds.exchange import FinishedUpdate
+from appliance.rounds.exchange_interfaces import FinishedUpdate
 from appliance.rounds.participant import Participant
 from appliance.rounds.timing import TransferTimeEstimate
 from tests.unit.rounds.entries import model

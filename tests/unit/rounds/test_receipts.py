@@ -4,7 +4,7 @@ from appliance.common.ids import Monotonic, compute_digest
 from appliance.exchange.factory import create_submitters
 from appliance.exchange.sealed.actions import ReceiptReceived
 from appliance.rounds.actions import LogMessage
-from appliance.rounds.exchange import FinishedUpdate
+from appliance.rounds.exchange_interfaces import FinishedUpdate
 from appliance.rounds.participant import Participant
 from appliance.rounds.timing import TransferTimeEstimate
 

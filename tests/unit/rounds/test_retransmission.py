@@ -8,7 +8,7 @@ from appliance.exchange.factory import create_submitters
 from appliance.exchange.sealed import actions as sealed
 from appliance.protocol.messages import LeaderKeyAnnouncement, ModelProposal, RoundAnnouncement, SealingParameters
 from appliance.rounds.actions import FetchModel, ParticipantAction
-from appliance.rounds.exchange import REPLY_TIMEOUT_S, FinishedUpdate
+from appliance.rounds.exchange_interfaces import REPLY_TIMEOUT_S, FinishedUpdate
 from appliance.rounds.participant import Participant
 from appliance.rounds.timing import TransferTimeEstimate
 

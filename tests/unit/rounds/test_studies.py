@@ -6,8 +6,8 @@ from msgspec.structs import replace
 from appliance.common.ids import compute_digest
 from appliance.common.model_metadata import GlobalModel, RoundKind
 from appliance.common.settings import Delivery, Models, Privacy, Rounds, Training
-from appliance.protocol.requests import CommittedChange, SetApproval, SetStudyState, StartStudy
-from appliance.rounds.studies import Studies
+from appliance.protocol.operator_requests import CommittedChange, SetApproval, SetStudyState, StartStudy
+from appliance.rounds.study_state_machine import Studies
 from tests.unit.rounds.entries import INITIAL_MODEL, STUDY, Log, observable_state
 
 START = CommittedChange(bytes(16), "node0", 5.0, StartStudy(STUDY, INITIAL_MODEL))

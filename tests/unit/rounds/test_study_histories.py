@@ -8,8 +8,8 @@ from msgspec.structs import replace
 
 from appliance.common.model_metadata import GlobalModel
 from appliance.common.settings import Rounds
-from appliance.protocol.requests import CommittedChange, SetApproval, SetStudyState, StartStudy
-from appliance.rounds.studies import Studies
+from appliance.protocol.operator_requests import CommittedChange, SetApproval, SetStudyState, StartStudy
+from appliance.rounds.study_state_machine import Studies
 from tests.unit.rounds.entries import INITIAL_MODEL, STUDY, Log, observable_state
 
 NAMES = st.sampled_from(["a", "b", "c"])

@@ -23,7 +23,7 @@ from appliance.config.cluster_init import ClusterPlan, create_cluster
 from appliance.config.config import load
 from appliance.config.study_file import render_study
 from appliance.operator.views import EvaluationView
-from appliance.protocol.requests import SetApproval, SetStudyState
+from appliance.protocol.operator_requests import SetApproval, SetStudyState
 from appliance.trainer.approvals import Approvals
 from p2pfl_node import Node
 from tests.ports import free_ports
@@ -273,6 +273,6 @@ def test_permission_error_suggests_sudo(file: Path, monkeypatch: pytest.MonkeyPa
     def refuse(*_: object) -> None:
         raise PermissionError(13, "Permission denied")
 
-    monkeypatch.setattr("appliance.http.unix.UnixConnection.connect", refuse)
+    monkeypatch.setattr("appliance.http.unix_sockets.UnixConnection.connect", refuse)
     with pytest.raises(OperatorError, match=r"^permission denied .*sudo"):
         Node(file).studies()

@@ -13,7 +13,7 @@ from appliance.common.clock import Clock, system_clock
 from appliance.rounds.participant_state import TrainerStatus
 from appliance.site.client import SOCKET, Ending
 from appliance.site.server import serve_site_api
-from appliance.site.work import Assignment, IdlePolicy, WorkOrder, WorkResult
+from appliance.site.work_orders import Assignment, IdlePolicy, WorkOrder, WorkResult
 from appliance.site.work_queue import WorkQueue
 from appliance.storage.evaluations import EvaluationStore
 from appliance.storage.models import ModelStore, UpdateStore

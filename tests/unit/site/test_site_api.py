@@ -20,7 +20,7 @@ from appliance.common.ids import Digest, Monotonic, Round
 from appliance.common.study import Study
 from appliance.site import Site, client
 from appliance.site.client import RoundOverError, Work
-from appliance.site.work import ValidationMetrics, WorkKind, WorkOrder
+from appliance.site.work_orders import ValidationMetrics, WorkKind, WorkOrder
 from appliance.storage.models import PendingUpdate
 from tests.process.waiting import until
 from tests.unit.site.server import MAX_BYTES, Node

@@ -21,9 +21,9 @@ from appliance.common.errors import OperatorError
 from appliance.common.settings import SERVER_OPTIMIZERS, Aggregation, Training
 from appliance.common.study import Study
 from appliance.site.client import Ending
-from appliance.site.work import WorkOrder
+from appliance.site.work_orders import WorkOrder
 from appliance.trainer.checkpoint import TrainingState
-from appliance.trainer.session import Session
+from appliance.trainer.study_session import Session
 from appliance.trainer.task import Rows, Samples, Task
 from appliance.trainer.trainer import Trainer
 

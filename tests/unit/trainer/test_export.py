@@ -13,7 +13,7 @@ from appliance.common.errors import OperatorError
 from appliance.trainer.export import export_program
 from appliance.trainer.personalization.ensemble import PersonalizedModel
 from appliance.trainer.personalization.ensemble_weights import EnsembleWeights
-from appliance.trainer.samples import Samples, Stored
+from appliance.trainer.sample_datasets import Samples, Stored
 from appliance.trainer.shared_tensors import Network
 from appliance.trainer.tabular import boosting
 from appliance.trainer.tabular.options import parse_options

@@ -13,7 +13,7 @@ from appliance.common.clock import system_clock
 from appliance.common.study import Study
 from appliance.trainer import supervisor
 from appliance.trainer.approvals import Approvals
-from appliance.trainer.session import Session
+from appliance.trainer.study_session import Session
 from tests.process.waiting import pass_time
 
 
@@ -44,7 +44,7 @@ class Refusing(TorchDispatchMode):
         raise AssertionError(f"{operation} at import")
 
 with Refusing():
-    import appliance.trainer.personalization.local_model, appliance.trainer.session, appliance.trainer.supervisor
+    import appliance.trainer.personalization.local_model, appliance.trainer.study_session, appliance.trainer.supervisor
     import appliance.trainer.tabular.task, appliance.trainer.tabular.boosting
 """
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)

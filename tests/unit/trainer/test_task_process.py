@@ -16,7 +16,7 @@ from appliance.common.study import Study
 from appliance.config import template
 from appliance.config.cluster_init import ClusterPlan, create_cluster
 from appliance.config.config import load
-from appliance.site.work import WorkKind, WorkOrder, WorkResult
+from appliance.site.work_orders import WorkKind, WorkOrder, WorkResult
 from appliance.storage.evaluations import LocalEvaluation
 from appliance.trainer.approvals import Approvals
 from appliance.trainer.task_code import code_digest

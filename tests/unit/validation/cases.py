@@ -11,7 +11,7 @@ from appliance.common.ids import compute_digest
 from appliance.common.model_metadata import GlobalModel, MaskedSum, Metrics
 from appliance.common.settings import Privacy, Rounds
 from appliance.common.study import InitialModel, Study
-from appliance.protocol.requests import (
+from appliance.protocol.operator_requests import (
     AcceptProtocol,
     AddMember,
     AuthorizeRollback,
@@ -29,11 +29,11 @@ from appliance.protocol.requests import (
 from appliance.protocol.secagg_messages import Cohort
 from appliance.raft.membership import Membership, encode_membership, make_membership
 from appliance.raft.messages import Entry
-from appliance.raft.proposal import Proposal
+from appliance.raft.validator_interface import Proposal
 from appliance.rounds.aggregator import OPERATOR_ROLLBACK_REASON
 from appliance.rounds.best_model import EvaluatedModel
-from appliance.rounds.exchange import FinishedUpdate
-from appliance.rounds.studies import Studies
+from appliance.rounds.exchange_interfaces import FinishedUpdate
+from appliance.rounds.study_state_machine import Studies
 from appliance.validation.context import Observations, UnmaskResult
 from appliance.validation.validator import validate
 

@@ -19,7 +19,7 @@ from appliance.exchange.secagg.masking import MaskAgreement
 from appliance.exchange.secagg.share_store import CohortSecrets, ShareStore
 from appliance.exchange.secagg.unmasking import SeedRecovery
 from appliance.protocol.secagg_messages import Cohort, UnmaskShares
-from appliance.rounds.plan import RoundPlan
+from appliance.rounds.round_plan import RoundPlan
 from appliance.storage.files import prepare_directory
 from appliance.storage.models import ModelStore, PendingUpdate, UpdateStore
 from appliance.storage.temp_files import SpoolFile

@@ -4,12 +4,12 @@ import dataclasses
 
 import pytest
 
-from appliance.common.absence import Absence
+from appliance.common.absence_reasons import Absence
 from appliance.common.ids import Monotonic
 from appliance.common.settings import Privacy
 from appliance.exchange.secagg.aggregator import SecAggCollector
 from appliance.protocol.messages import Participation, UpdateReady
-from appliance.rounds.members import RoundParticipation
+from appliance.rounds.participation import RoundParticipation
 from tests.unit.rounds.entries import leader_context, model, round_plan
 
 NOW, DEADLINE = Monotonic(0.0), Monotonic(60.0)

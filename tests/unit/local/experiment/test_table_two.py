@@ -1,7 +1,7 @@
 """The paper's Table II: assigning role changes to its steps."""
 
 from appliance.local.experiment.table_two import build_result, label_steps
-from appliance.local.timeline import Timeline
+from appliance.local.role_timeline import Timeline
 from appliance.node.monitoring.history import RoleChange
 
 NODES = ["node0", "node1", "node2"]

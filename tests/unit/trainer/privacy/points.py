@@ -9,8 +9,8 @@ from torch.optim import SGD
 
 from appliance.common.settings import Privacy, Rounds, Training
 from appliance.common.study import Study
-from appliance.trainer.privacy.account_setup import open_account
 from appliance.trainer.privacy.ledger import PrivacyAccount
+from appliance.trainer.privacy.study_setup import open_account
 from appliance.trainer.task import Samples, Task
 from appliance.trainer.trainer import Trainer
 

@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from appliance.aggregation.serialization import parse, read_layout, serialize
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.common.model_metadata import TensorLayout
-from appliance.trainer.samples import Samples
+from appliance.trainer.sample_datasets import Samples
 from appliance.trainer.tabular.boosting import fit_trees, is_available
 from appliance.trainer.tabular.options import parse_options
 from appliance.trainer.tabular.task import TabularTask

@@ -9,7 +9,7 @@ import torch
 
 from appliance.common.errors import OperatorError
 from appliance.common.settings import Data, TaskSettings, Training
-from appliance.trainer.samples import Samples
+from appliance.trainer.sample_datasets import Samples
 from appliance.trainer.tabular import schema_check
 from appliance.trainer.tabular.predict import predict
 from appliance.trainer.tabular.table import Table

@@ -8,9 +8,9 @@ from appliance.common.settings import Member
 from appliance.raft.fault_detection import Equivocation
 from appliance.raft.hard_state import VoterHistory
 from appliance.raft.messages import Entry
-from appliance.raft.proposal import Objection, Proposal
 from appliance.raft.quorum_certificates import SigningKeys
 from appliance.raft.ready import CertifiedEntries, Role
+from appliance.raft.validator_interface import Objection, Proposal
 
 
 class StateMachine(Protocol):

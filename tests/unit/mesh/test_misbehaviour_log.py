@@ -3,7 +3,7 @@
 import pytest
 
 from appliance.common.ids import Monotonic
-from appliance.mesh.fault_log import UNAUTHENTICATED, PeerFaultLog
+from appliance.mesh.misbehaviour_log import UNAUTHENTICATED, PeerFaultLog
 
 
 class Clock:

@@ -18,9 +18,9 @@ from appliance.config import template
 from appliance.config.config import load
 from appliance.raft import membership
 from appliance.raft.core import Raft
+from appliance.raft.disaster_recovery import RECOVERY_TERM_STEP
 from appliance.raft.ready import Role
-from appliance.raft.recovery import RECOVERY_TERM_STEP
-from appliance.rounds.studies import Studies
+from appliance.rounds.study_state_machine import Studies
 from appliance.storage.files import lock_directory
 from appliance.storage.wal import ConsensusLog
 from tests.releases.stored import unpack

@@ -16,7 +16,7 @@ from appliance.trainer.personalization.ensemble_weights import (
     fit_weights,
     is_worse_than_prior,
 )
-from appliance.trainer.samples import Rows, split_indices
+from appliance.trainer.sample_datasets import Rows, split_indices
 from appliance.trainer.trainer import Trainer
 from appliance.trainer.training_loop import flush_denormals
 

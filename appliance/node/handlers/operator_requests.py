@@ -24,12 +24,12 @@ from appliance.node.credentials import Credentials
 from appliance.node.executor import Executor
 from appliance.node.handlers.entry_validation import ValidationHandler
 from appliance.node.handlers.protocol_upgrade import ProtocolUpgradeHandler
-from appliance.node.interfaces import ConsensusEngine, Mesh
 from appliance.node.monitoring.peer_reports import PeerVersions
+from appliance.node.service_interfaces import ConsensusEngine, Mesh
 from appliance.operator.views import MembersView
 from appliance.pki.request_signing import sign_request
 from appliance.protocol.messages import ForwardedReply, ForwardedRequest
-from appliance.protocol.requests import (
+from appliance.protocol.operator_requests import (
     AddMember,
     AuthorizeRollback,
     Change,
@@ -47,7 +47,7 @@ from appliance.protocol.requests import (
 from appliance.protocol.versioning import PROTOCOL_VERSION, SIGNED_CHANGES_VERSION, downgrade_to
 from appliance.raft.membership import Membership
 from appliance.rounds.actions import SubmitRequest
-from appliance.rounds.studies import MAX_RESULTS
+from appliance.rounds.study_state_machine import MAX_RESULTS
 from appliance.validation.membership import may_remove
 
 

@@ -8,6 +8,7 @@ import pytest
 from appliance.common.settings import Consensus
 from appliance.raft import membership
 from appliance.raft.core import Raft
+from appliance.raft.disaster_recovery import RECOVERY_TERM_STEP, build_initial_state, force_new_cluster, recover_log
 from appliance.raft.hard_state import HardState, VoterHistory
 from appliance.raft.hash_chain import GENESIS, next_point
 from appliance.raft.log import Log
@@ -15,7 +16,6 @@ from appliance.raft.membership import Membership
 from appliance.raft.messages import Entry, LogPoint, QuorumCertificate, Vote
 from appliance.raft.quorum_certificates import encode_vote
 from appliance.raft.ready import Role
-from appliance.raft.recovery import RECOVERY_TERM_STEP, build_initial_state, force_new_cluster, recover_log
 from appliance.raft.snapshot import Compaction, PersistedLog
 from tests.simulation.raft.keys import VirtualKeys
 from tests.unit.raft.harness import T0

@@ -8,8 +8,8 @@ from numpy.typing import NDArray
 
 from appliance.aggregation.compression import EncodedUpdate
 from appliance.aggregation.lazy_arrays import Weights
-from appliance.common.buffers import BytesLike
 from appliance.common.errors import RemoteError, StateError
+from appliance.common.zero_copy import BytesLike
 from appliance.crypto.envelope.header import Header
 from appliance.crypto.envelope.stream import PayloadReader
 from appliance.storage.temp_files import SpooledBuffer

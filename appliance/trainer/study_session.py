@@ -13,13 +13,13 @@ from appliance.common.ids import DataName
 from appliance.common.settings import Data, Machine
 from appliance.common.study import Study
 from appliance.site.client import Ending
-from appliance.site.work import WorkOrder
+from appliance.site.work_orders import WorkOrder
 from appliance.storage.checksummed import Absent
 from appliance.trainer import task_loader
 from appliance.trainer.checkpoint import Checkpoint, CheckpointHeader, CheckpointStore, TrainingId, TrainingState
 from appliance.trainer.datasets import described
 from appliance.trainer.personalization.local_model import LocalModel
-from appliance.trainer.privacy.account_setup import open_account
+from appliance.trainer.privacy.study_setup import open_account
 from appliance.trainer.trainer import Trainer, TrainingResult
 
 REPORT_INTERVAL_S = 0.25

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from appliance.common.errors import OperatorError
 from appliance.site.client import _encode_weights
-from appliance.site.dtypes import to_float32
+from appliance.site.float32_conversion import to_float32
 
 
 def round_trip(value: Any) -> NDArray[np.float32]:

@@ -4,9 +4,9 @@ import msgspec
 import pytest
 from hypothesis import given
 
-from appliance.common.buffers import encode_parts
 from appliance.common.ids import Digest
 from appliance.common.model_metadata import Metrics
+from appliance.common.zero_copy import encode_parts
 from appliance.protocol.messages import (
     EnvelopeMessage,
     MeshMessage,

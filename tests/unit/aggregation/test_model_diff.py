@@ -5,7 +5,7 @@ import math
 import numpy as np
 import pytest
 
-from appliance.aggregation.distance import Distance, compare_models
+from appliance.aggregation.model_diff import Distance, compare_models
 
 
 def test_distance_is_reported_per_tensor_and_overall() -> None:

@@ -7,7 +7,7 @@ from cryptography.hazmat.primitives.asymmetric.rsa import RSAPrivateKey
 
 from appliance.crypto.envelope.keys import PrivateKey
 from appliance.rounds.participant_state import TrainerStatus
-from appliance.site.work import Assignment, IdlePolicy, WorkResult
+from appliance.site.work_orders import Assignment, IdlePolicy, WorkResult
 
 
 class KeyPool(Protocol):

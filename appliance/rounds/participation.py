@@ -3,12 +3,12 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from appliance.common.absence import OFFLINE_REASONS, Absence
+from appliance.common.absence_reasons import OFFLINE_REASONS, Absence
 from appliance.common.ids import Monotonic, NodeName, Round
 from appliance.common.quorum import quorum
 from appliance.common.study import Study
 from appliance.protocol.messages import Participation, UpdateReady
-from appliance.rounds.plan import RoundPlan
+from appliance.rounds.round_plan import RoundPlan
 
 
 @dataclass(slots=True)

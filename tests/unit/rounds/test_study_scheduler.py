@@ -2,11 +2,11 @@
 
 from appliance.common.ids import Monotonic, StudyName
 from appliance.common.settings import Aggregation, Rounds
-from appliance.protocol.requests import CommittedChange, SetApproval
+from appliance.protocol.operator_requests import CommittedChange, SetApproval
 from appliance.rounds.actions import SubmitRequest
-from appliance.rounds.plan import RoundPlan
-from appliance.rounds.scheduler import DEFER_S, PREFETCH_INTERVAL_S, AutoApprover, ModelPrefetcher, StudyScheduler
-from appliance.rounds.studies import Studies
+from appliance.rounds.round_plan import RoundPlan
+from appliance.rounds.study_scheduler import DEFER_S, PREFETCH_INTERVAL_S, AutoApprover, ModelPrefetcher, StudyScheduler
+from appliance.rounds.study_state_machine import Studies
 from appliance.rounds.timing import TransferTimeEstimate
 from tests.unit.rounds.entries import Log
 

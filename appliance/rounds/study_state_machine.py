@@ -12,13 +12,13 @@ from typing import Literal
 import msgspec
 from msgspec import UNSET, Struct, UnsetType
 
-from appliance.common.absence import ABSENCE_TEXTS, STUDY_REFUSED_TEXT
+from appliance.common.absence_reasons import ABSENCE_TEXTS, STUDY_REFUSED_TEXT
 from appliance.common.ids import Digest, NodeName, RequestId, Round, StudyName
 from appliance.common.model_metadata import GlobalModel, MaskedSum, RoundKind, WallTime
 from appliance.common.settings import Models
 from appliance.common.study import InitialModel, Study, stored_study_error
 from appliance.protocol.log_entries import decode_entry_payload, decode_reassembled
-from appliance.protocol.requests import (
+from appliance.protocol.operator_requests import (
     AcceptProtocol,
     AddMember,
     AuthorizeRollback,
@@ -35,7 +35,7 @@ from appliance.protocol.requests import (
 )
 from appliance.rounds.authorized_requests import AuthorizedRequests
 from appliance.rounds.lineage import RETAINED_ENTRIES, Lineage
-from appliance.rounds.plan import RoundPlan
+from appliance.rounds.round_plan import RoundPlan
 
 State = Literal["open", "paused", "finished"]
 """An ``open`` study is training or queued."""

@@ -9,7 +9,7 @@ from aiohttp import web
 from appliance.common.ids import Digest, StudyName
 from appliance.common.study import Study
 from appliance.operator.views import EventView, LineageEntry, MembersView, ReloadedView, Status, StudyDetails
-from appliance.protocol.requests import Request
+from appliance.protocol.operator_requests import Request
 
 
 class NodeBackend(Protocol):

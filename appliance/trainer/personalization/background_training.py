@@ -17,9 +17,9 @@ from appliance.common.ids import Digest, StudyName, compute_digest
 from appliance.common.model_metadata import Gain
 from appliance.common.study import Study
 from appliance.site.client import Site
-from appliance.site.work import IdlePolicy
+from appliance.site.work_orders import IdlePolicy
 from appliance.trainer.approvals import Approvals
-from appliance.trainer.personalization.comparison import Interrupted
+from appliance.trainer.personalization.federation_gain import Interrupted
 from appliance.trainer.personalization.local_model import LocalModel
 from appliance.trainer.personalization.store import LocalModelRecord, LocalModelStore
 

@@ -1,7 +1,7 @@
 """Peer liveness tracking."""
 
 from appliance.common.ids import Monotonic
-from appliance.consensus.peers import LIVENESS_INTERVALS, PING_INTERVAL_RANGE_S, Liveness
+from appliance.consensus.peer_liveness import LIVENESS_INTERVALS, PING_INTERVAL_RANGE_S, Liveness
 
 T0 = Monotonic(100.0)
 

@@ -5,7 +5,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Set
 
 from appliance.common.ids import Digest, Monotonic, NodeName, Round, StudyName
-from appliance.protocol.requests import (
+from appliance.protocol.operator_requests import (
     AcceptProtocol,
     AddMember,
     AuthorizeRollback,
@@ -17,8 +17,8 @@ from appliance.protocol.requests import (
     StartStudy,
 )
 from appliance.rounds.actions import SubmitRequest
-from appliance.rounds.plan import RoundPlan
-from appliance.rounds.studies import Studies, StudyState
+from appliance.rounds.round_plan import RoundPlan
+from appliance.rounds.study_state_machine import Studies, StudyState
 from appliance.rounds.timing import Backoff, TransferTimeEstimate
 
 DEFER_S = 60.0

@@ -11,10 +11,10 @@ from appliance.common.errors import OperatorError, StateError
 from appliance.common.ids import Monotonic, Term
 from appliance.config.config import Config
 from appliance.node.core import NodeCore
+from appliance.raft.disaster_recovery import build_initial_state, force_new_cluster, recover_log
 from appliance.raft.membership import Membership
 from appliance.raft.messages import EntryId
-from appliance.raft.recovery import build_initial_state, force_new_cluster, recover_log
-from appliance.rounds.studies import Studies
+from appliance.rounds.study_state_machine import Studies
 from appliance.storage.files import chown_like, fsync_directory, lock_directory, swap_directories, unused_path
 from appliance.storage.wal import ConsensusLog
 

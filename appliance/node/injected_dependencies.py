@@ -16,10 +16,10 @@ from appliance.common.ids import NodeName
 from appliance.common.settings import Member
 from appliance.crypto.envelope import key_pool
 from appliance.crypto.envelope.keys import Suite
-from appliance.exchange.interfaces import KeyPool, SiteTrainer
+from appliance.exchange.job_dependencies import KeyPool, SiteTrainer
 from appliance.mesh import mesh
 from appliance.mesh.server import MessageFilter, OnMessage, Spool
-from appliance.node import interfaces
+from appliance.node import service_interfaces
 from appliance.node.executor import WorkerThread
 from appliance.pki.identity import NodeIdentity
 from appliance.site import server
@@ -42,7 +42,7 @@ class MeshFactory(Protocol):
         wants: MessageFilter,
         spool: Spool,
         cluster: str,
-    ) -> interfaces.Mesh: ...
+    ) -> service_interfaces.Mesh: ...
 
 
 class TrainerFactory(Protocol):
@@ -63,7 +63,7 @@ class TrainerFactory(Protocol):
 class WorkerFactory(Protocol):
     """Starts a worker thread. Implemented by ``appliance.node.executor.WorkerThread``."""
 
-    def __call__(self, name: str) -> interfaces.Worker: ...
+    def __call__(self, name: str) -> service_interfaces.Worker: ...
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,10 +9,10 @@ import pytest
 from appliance.common.clock import system_clock
 from appliance.common.ids import compute_digest
 from appliance.common.study import Study
-from appliance.site.work import WorkOrder
+from appliance.site.work_orders import WorkOrder
 from appliance.trainer.approvals import Approvals
-from appliance.trainer.personalization import background
-from appliance.trainer.personalization.background import BackgroundTrainer
+from appliance.trainer.personalization import background_training
+from appliance.trainer.personalization.background_training import BackgroundTrainer
 from appliance.trainer.personalization.local_model import LocalModel
 from appliance.trainer.personalization.store import LocalModelRecord, LocalModelStore
 from appliance.trainer.trainer import Trainer
@@ -53,7 +53,7 @@ class FakeTaskProcess:
 @pytest.fixture
 def process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeTaskProcess]:
     for name, seconds in (("POLL_INTERVAL_S", 0.05), ("RETRY_INTERVAL_S", 0.02), ("DELETION_GRACE_S", 0.2)):
-        monkeypatch.setattr(background, name, seconds)
+        monkeypatch.setattr(background_training, name, seconds)
     process = FakeTaskProcess(tmp_path)
     with process.node:
         process.background.start()

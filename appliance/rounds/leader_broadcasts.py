@@ -4,8 +4,8 @@ from appliance.common.ids import Monotonic, NodeName, Term
 from appliance.protocol.messages import LeaderKeyAnnouncement, RoundAnnouncement
 from appliance.rounds.actions import BroadcastStatement, GenerateLeaderKey
 from appliance.rounds.aggregator_state import RoundState
-from appliance.rounds.exchange import UpdateCollector
-from appliance.rounds.members import RoundMembers
+from appliance.rounds.exchange_interfaces import UpdateCollector
+from appliance.rounds.participation import RoundMembers
 from appliance.rounds.timing import Backoff, TransferTimeEstimate
 
 ANNOUNCE_INTERVAL_S = 1.0

@@ -9,16 +9,16 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Protocol
 
-from appliance.common.absence import Absence
+from appliance.common.absence_reasons import Absence
 from appliance.common.ids import Digest, Monotonic, NodeName, Round, StudyName, Term
 from appliance.common.model_metadata import SampleTotal
 from appliance.common.study import Study
 from appliance.protocol.messages import RoundAnnouncement, SealingParameters
 from appliance.protocol.secagg_messages import Cohort
 from appliance.rounds.actions import AggregatorAction, ParticipantAction
-from appliance.rounds.members import RoundMembers, RoundParticipation
 from appliance.rounds.participant_state import ParticipantPhase
-from appliance.rounds.plan import RoundPlan
+from appliance.rounds.participation import RoundMembers, RoundParticipation
+from appliance.rounds.round_plan import RoundPlan
 from appliance.rounds.timing import TransferTimeEstimate
 
 DELIVERY_MARGIN_S = 5.0

@@ -6,7 +6,7 @@ from typing import Protocol, Self, TypeVar
 
 from appliance.common.ids import NodeName, Term
 from appliance.common.settings import Member
-from appliance.consensus.interfaces import Transport
+from appliance.consensus.driver_dependencies import Transport
 from appliance.pki.identity import NodeIdentity
 from appliance.protocol.messages import MeshMessage
 from appliance.raft.membership import Membership
