@@ -17,9 +17,9 @@ from appliance.common.errors import RemoteError
 from appliance.common.metrics import derive_display_metrics
 from appliance.common.model_metadata import Metrics
 
-MOST_CASES = 10_000_000
+MAX_EVALUATED_SAMPLES = 10_000_000
 """Maximum samples per site. The total over 100,000 sites fits in 64 bits, whatever they report."""
-MOST_LOSS = 10**15
+MAX_LOSS = 10**15
 """Maximum absolute loss per sample. A NaN loss is replaced by this value."""
 
 _MILLION = 1_000_000
@@ -121,7 +121,7 @@ class Counts:
         own = {name: _read_sum(offset, content) for name, offset in zip(template.own, offsets, strict=True)}
         loss, rest = _read_sum(0, content), content[_SUM_BYTES:length]
         counters = np.frombuffer(rest, "<u8", 2 + sum(rows * columns for rows, columns in shapes[:2]))
-        if counters.max() > MOST_CASES * _MILLION:
+        if counters.max() > MAX_EVALUATED_SAMPLES * _MILLION:
             raise RemoteError("a count is too large")
         cases, right = counters[:2].tolist()
         rows = np.frombuffer(content[sums_end:], "<u8").tolist() or [cases] * len(template.own)
@@ -193,9 +193,9 @@ class Counts:
     def encode(self) -> bytes:
         """Encode one site's statistics. The length is the same for all sites.
 
-        Raises ValueError for more than ``MOST_CASES`` samples.
+        Raises ValueError for more than ``MAX_EVALUATED_SAMPLES`` samples.
         """
-        if self.cases > MOST_CASES:
+        if self.cases > MAX_EVALUATED_SAMPLES:
             raise ValueError(f"{self.cases} samples are too many for one site")
         counters = np.concatenate([[self.cases, self.right], self.answers.ravel(), self.levels.ravel()])
         loss, *own = (total.to_bytes(_SUM_BYTES, "little", signed=True) for total in (self.loss, *self.own.values()))
@@ -249,9 +249,9 @@ def _arrays(counts: Counts) -> tuple[NDArray[np.int64], NDArray[np.int64], NDArr
 def _total_millionths(mean: float, samples: int) -> int:
     """Return the total loss in millionths, given the mean loss and the number of samples."""
     return (
-        MOST_LOSS * _MILLION * samples
+        MAX_LOSS * _MILLION * samples
         if math.isnan(mean)
-        else round(min(max(mean, -MOST_LOSS), MOST_LOSS) * _MILLION * samples)
+        else round(min(max(mean, -MAX_LOSS), MAX_LOSS) * _MILLION * samples)
     )
 
 
@@ -263,7 +263,7 @@ def _find_inconsistency(counts: Counts, sites: int = 1) -> str | None:  # noqa: 
     """Name the statistics that are inconsistent, or return None. The caller has ruled out negative counts."""
     samples = counts.cases
     sums = map(abs, (counts.loss, *counts.own.values()))
-    if samples > MOST_CASES * sites or counts.right > samples or max(sums) > MOST_LOSS * _MILLION * samples:
+    if samples > MAX_EVALUATED_SAMPLES * sites or counts.right > samples or max(sums) > MAX_LOSS * _MILLION * samples:
         return "samples, correct predictions and loss"
     if any(rows > samples or (counts.own[name] and not rows) for name, rows in counts.defined.items()):
         return "custom metrics"

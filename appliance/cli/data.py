@@ -59,7 +59,7 @@ def describe(file: Path, name: str | None) -> None:
         )
 
 
-@data.command()
+@data.command(short_help="Show column statistics pooled across all sites.")
 @config_option
 @click.option("--study", help="Study name.  [default: the most recently trained study]")
 def statistics(file: Path, study: str | None) -> None:

@@ -37,7 +37,7 @@ def member() -> None:
     """Manage cluster membership."""
 
 
-@member.command(name="list")
+@member.command(name="list", short_help="List the members and their addresses.")
 @config_option
 def list_(file: Path) -> None:
     """List the members with their addresses, and whether each votes or is still catching up."""
@@ -91,7 +91,7 @@ def _explain_not_caught_up(status: Status, node: NodeName) -> str:
     )
 
 
-@member.command()
+@member.command(short_help="Remove a node from the cluster.")
 @config_option
 @click.argument("node")
 @click.option("--take-back", is_flag=True, help="Withdraw this site's request to remove NODE.")
@@ -190,7 +190,7 @@ def guard(file: Path) -> None:
     )
 
 
-@member.command()
+@member.command(short_help="Form a new cluster after a permanent loss of quorum.")
 @config_option
 @click.option("--yes", is_flag=True, help="Perform the recovery. Without it, this is a dry run.")
 def recover(file: Path, yes: bool) -> None:

@@ -96,7 +96,7 @@ def _format_entry(entry: LineageEntry, metric: MetricSpec) -> str:
     )
 
 
-@model.command()
+@model.command(short_help="Export a model version to a file.")
 @config_option
 @click.argument("version", type=VERSION)
 @click.option("--out", type=click.Path(path_type=Path), required=True, help="Output file; metadata goes to FILE.json.")
@@ -221,7 +221,7 @@ def _load_personalized_model(config: Config, entry: LineageEntry) -> tuple["Pers
         return None, f"the global model only: {error}"
 
 
-@model.command()
+@model.command(short_help="Compare two model versions.")
 @config_option
 @click.argument("first", metavar="A", type=VERSION)
 @click.argument("second", metavar="B", type=VERSION)
@@ -253,7 +253,7 @@ def _format_distance(distance: Distance) -> str:
     return f"{distance.norm:12.6g}  {distance.relative:9.3g}  {distance.max_abs:9.3g}"
 
 
-@model.command()
+@model.command(short_help="Roll the active study back to a model version.")
 @config_option
 @click.argument("version", type=VERSION)
 def rollback(file: Path, version: Version) -> None:

@@ -30,7 +30,7 @@ def pki() -> None:
     """Manage the CA and node certificates."""
 
 
-@pki.command()
+@pki.command(short_help="Show the node's certificate and trusted CAs.")
 @config_option
 def show(file: Path) -> None:
     """Show the node's certificate and trusted CAs, with their expiry dates."""
@@ -72,7 +72,7 @@ def create(cluster: str, folder: Path, after: Path | None) -> None:
     )
 
 
-@pki.command()
+@pki.command(short_help="Generate a private key and a signing request.")
 @click.argument("node")
 @click.argument("folder", metavar="DIR", type=_FILE)
 def csr(node: str, folder: Path) -> None:
@@ -110,7 +110,7 @@ def issue(folder: Path, host: str, out: Path | None, request: Path, *, renew: bo
     click.echo(f"{out}: {get_node_name(certificate)}, valid until {certificate.not_valid_after_utc:%Y-%m-%d}")
 
 
-@pki.command(name="list")
+@pki.command(name="list", short_help="List the certificates that the CA has issued.")
 @_ca_option
 def list_(folder: Path) -> None:
     """List the certificates that the CA has issued, and their status."""
@@ -125,7 +125,7 @@ def list_(folder: Path) -> None:
         click.echo(f"{get_node_name(certificate)}: {state}, serial {certificate.serial_number:x}")
 
 
-@pki.command()
+@pki.command(short_help="Revoke a node's certificates.")
 @_ca_option
 @click.argument("what", metavar="NODE_OR_FILE", nargs=-1, required=True)
 def revoke(folder: Path, what: tuple[str, ...]) -> None:
@@ -141,7 +141,7 @@ def revoke(folder: Path, what: tuple[str, ...]) -> None:
     click.echo(f"{path}: distribute it from any one node: p2pfl-node pki distribute {path}")
 
 
-@pki.command()
+@pki.command(short_help="Send the CA's revocation list to all nodes.")
 @config_option
 @click.argument("revoked", type=_FILE)
 def distribute(file: Path, revoked: Path) -> None:

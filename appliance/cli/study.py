@@ -57,7 +57,7 @@ def start(file: Path, study_file: Path) -> None:
         click.echo(notice, err=True)
     click.echo(f"testing the study on this site's trainer{suffix}", err=True)
     approval.approve_and_start(file, new_study, initial)
-    click.echo(f"started the study {new_study.name}: {api.study(new_study.name).view.text}")
+    click.echo(f"started the study {new_study.name}; it {api.study(new_study.name).view.text}")
 
 
 @study.command(name="list")
@@ -83,7 +83,7 @@ def list_(file: Path, *, as_json: bool) -> None:
     console().print(listing)
 
 
-@study.command()
+@study.command(short_help="Show a study's settings and requirements.")
 @config_option
 @name_argument
 def show(file: Path, name: str) -> None:
@@ -166,10 +166,10 @@ def _column_report(task: TaskSettings, data_config: Data | None) -> list[str]:
 def approve(file: Path, name: str, digest: str) -> None:
     """Allow a study to use this site's data. Review it first: p2pfl-node study show NAME."""
     approval.set_approval(file, name, approves=True, digest=digest)
-    click.echo(f"this site approved {name}: {NodeApi(load(file).state).study(name).view.text}")
+    click.echo(f"this site approved {name}; it {NodeApi(load(file).state).study(name).view.text}")
 
 
-@study.command()
+@study.command(short_help="Deny a study access to this site's data.")
 @config_option
 @name_argument
 def refuse(file: Path, name: str) -> None:

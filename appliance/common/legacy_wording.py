@@ -13,6 +13,9 @@ _DISPLAYED = {
     " in one another at most; a date is a text in quotes": " deep; write a date as a quoted string",
     "compares single updates": "compares individual updates",
     "nobody sees any; take mean": "(secure aggregation) they stay hidden; use mean",
+    "is another one than its operator saw: look at it again, and decide again": (
+        "has changed since it was reviewed: review it again"
+    ),
     "the sites tell only": "the sites report only",
 }
 

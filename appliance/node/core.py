@@ -101,7 +101,7 @@ class NodeCore:
         self.leader: NodeName | None = None
         self.leader_since = now
         """When ``leader`` last changed: the start of its leadership, or of the time without a leader."""
-        self._rejected_round = -1
+        self._rejected_attempt: tuple[Term, Round] | None = None
         self.advanced_at = now
         """When this node applied the latest model or masked sum."""
         self._resigning = False
@@ -268,7 +268,8 @@ class NodeCore:
         """Abandon this leader's model or masked sum, which has become invalid (say, its study is being deleted)."""
         if self.aggregator.phase is not AggregatorPhase.COMMITTING:
             return []
-        is_repeated, self._rejected_round = self._rejected_round == self.studies.next_round, self.studies.next_round
+        attempt = self.term, self.studies.next_round
+        is_repeated, self._rejected_attempt = self._rejected_attempt == attempt, attempt
         text = f"not proposing the result of round {self.studies.next_round}: {reason}"
         message = LogMessage("warning" if is_repeated else "info", text)
         switched = self.aggregator.switch_study(self._next_plan(now), now)

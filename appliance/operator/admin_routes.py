@@ -37,7 +37,7 @@ log = logging.getLogger(__name__)
 def admin_routes(backend: BackendSlot) -> list[web.RouteDef]:
     """Return the privileged routes."""
 
-    async def get_latest_model(request: web.Request) -> web.Response:
+    async def get_served_model(request: web.Request) -> web.Response:
         try:
             latest = await backend.node.model(request.query.get("study"))
         except OperatorError as error:
@@ -97,7 +97,7 @@ def admin_routes(backend: BackendSlot) -> list[web.RouteDef]:
         return web.Response(status=202)
 
     return [
-        web.get("/v1/model", get_latest_model),
+        web.get("/v1/model", get_served_model),
         web.get("/v1/models/{which}", get_model),
         web.get("/v1/evidence", evidence),
         web.post("/v1/models", upload_model),

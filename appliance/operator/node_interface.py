@@ -47,7 +47,7 @@ class NodeBackend(Protocol):
         """Return the role changes that this node has observed, as a JSON array."""
 
     async def model(self, study: StudyName | None = None) -> tuple[Digest, bytes] | None:
-        """Return the latest committed model stored on this node, or None if there is none."""
+        """Return the best evaluated model, or else the latest one stored on this node; None if there is none."""
 
     async def find_model(self, which: str, study: StudyName | None = None) -> tuple[Digest, bytes]:
         """Return a committed model by version or digest. Raises OperatorError if this node does not store it."""

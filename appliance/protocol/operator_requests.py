@@ -113,7 +113,7 @@ class SignedRequest(Struct, frozen=True, forbid_unknown_fields=True, tag="Demand
     """A ``SiteRequest`` with its signature, as stored in the consensus log. A leader can't forge it.
 
     Attributes:
-        at: the leader's wall-clock time; informational, never compared.
+        at: the leader's wall-clock time, which the signature does not cover; 0 within a ``ProtocolUpgrade``.
         content: the encoded ``SiteRequest``.
         certificate: the certificate of the site's node (DER).
     """

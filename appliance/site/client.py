@@ -28,10 +28,10 @@ from appliance.site.float32_conversion import to_float32
 SOCKET = Path("site") / "site.sock"
 """Path within a node's state directory. It has its own subdirectory, whose group may train and do nothing else."""
 INSTALLED = Path("/var/lib/p2pfl-node")
-ANSWERS_WITHIN_S = 60.0
+RESPONSE_TIMEOUT_S = 60.0
 """Default response timeout. It is longer than the node's long poll for work."""
 RETRY_S = 0.5
-SAID_AFTER_S = 10.0
+WARNING_DELAY_S = 10.0
 """Delay before an unreachable node is logged. A restarting node is back sooner."""
 STRATEGY_PREFIX = "aggregation."
 """Tensors whose names begin with this belong to the aggregation strategy, not to the network."""
@@ -58,7 +58,7 @@ class RoundOverError(OperatorError):
 class Site:
     """A trainer's connection to the local node. Every method raises OperatorError if the node rejects the request."""
 
-    def __init__(self, socket: Path | str | None = None, answers_within_s: float = ANSWERS_WITHIN_S) -> None:
+    def __init__(self, socket: Path | str | None = None, answers_within_s: float = RESPONSE_TIMEOUT_S) -> None:
         """
         Args:
             socket: the node's site socket. Defaults to P2PFL_SITE, then to the installed service's socket.
@@ -91,7 +91,7 @@ class Site:
                 down_since = None
             except NodeGoneError as error:
                 down_since = down_since or time.monotonic()
-                if time.monotonic() > down_since + SAID_AFTER_S:
+                if time.monotonic() > down_since + WARNING_DELAY_S:
                     log.warning("%s; retrying", error)
                     down_since = float("inf")
                 time.sleep(RETRY_S)

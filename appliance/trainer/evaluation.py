@@ -11,7 +11,7 @@ import msgspec
 import torch
 from torch import Tensor, nn
 
-from appliance.aggregation.counts import MOST_CASES, Counts
+from appliance.aggregation.counts import MAX_EVALUATED_SAMPLES, Counts
 from appliance.common.errors import OperatorError
 from appliance.common.model_metadata import MAX_CLASSES, MAX_METRICS, MetricNames
 from appliance.trainer.sample_datasets import Batch, split_indices
@@ -87,7 +87,7 @@ class Evaluator:
         """
         network.train(mode=False)
         if indices is None:
-            indices = torch.arange(min(len(self._task.held_out), MOST_CASES))
+            indices = torch.arange(min(len(self._task.held_out), MAX_EVALUATED_SAMPLES))
         evaluate_batch = functools.partial(self._evaluate_batch, network, stop)
         total = self.empty
         for index, counts in enumerate(

@@ -19,7 +19,7 @@ from appliance.aggregation.column_statistics import (
     with_statistics,
 )
 from appliance.aggregation.count_rounding import subset_indices
-from appliance.aggregation.counts import MOST_CASES, Counts
+from appliance.aggregation.counts import MAX_EVALUATED_SAMPLES, Counts
 from appliance.aggregation.serialization import data_size, parse_model, serialize
 from appliance.aggregation.update_validation import is_finite
 from appliance.common.errors import OperatorError, RemoteError
@@ -104,7 +104,7 @@ class Trainer:
         self._account = account
         self.evaluator = Evaluator(task, self.device, machine.threads, settings.batch_size)
         self._share_subset = share_subset and account is None  # differential privacy already protects samples better
-        validation_size = min(len(task.held_out), MOST_CASES)
+        validation_size = min(len(task.held_out), MAX_EVALUATED_SAMPLES)
         shared_indices = (
             torch.from_numpy(subset_indices(validation_size)) if self._share_subset else torch.arange(validation_size)
         )
@@ -342,7 +342,7 @@ class Trainer:
         """
         if not self._share_subset:
             return b""
-        is_withheld = torch.ones(min(len(self.task.held_out), MOST_CASES), dtype=torch.bool)
+        is_withheld = torch.ones(min(len(self.task.held_out), MAX_EVALUATED_SAMPLES), dtype=torch.bool)
         is_withheld[self._shared_indices] = False
         return self.evaluator.evaluate(self.network.module, stop, heartbeat, is_withheld.nonzero()[:, 0]).encode()
 

@@ -248,7 +248,7 @@ async def test_site_dropout_reveals_neither_exact_sample_count_nor_class_counts(
 @on_virtual_time
 async def test_leader_cannot_commit_model_that_differs_from_sum(tmp_path: Path) -> None:
     rounds = Rounds(interval_s=0.0, deadline_s=5.0)
-    async with running(tmp_path, privacy=SUM, rounds=rounds, consensus=Consensus()) as cluster:
+    async with running(tmp_path, privacy=SUM, rounds=rounds) as cluster:
         await cluster.wait_for_round(2)
         leader = await cluster.wait_for_leader()
         core, models = cluster[leader]._core, cluster[leader]._services.models

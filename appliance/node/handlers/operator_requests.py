@@ -13,6 +13,7 @@ import msgspec
 from appliance.common.clock import Clock, WallClock
 from appliance.common.errors import OperatorError, StateError
 from appliance.common.ids import NodeName, RequestId, Version
+from appliance.common.legacy_wording import display_text
 from appliance.common.log_throttle import Throttle
 from appliance.common.model_metadata import MAX_WALL_TIME
 from appliance.common.random import RandomBytes
@@ -191,7 +192,8 @@ class RequestProcessor:
             entry = msgspec.structs.replace(signed, at=now)
             if await self._consensus.propose(msgspec.msgpack.encode(entry)) is None:
                 return None
-        return await self._wait_for_result(lambda: self._core.studies.results.get(id_))
+        rejection = await self._wait_for_result(lambda: self._core.studies.results.get(id_))
+        return rejection and display_text(rejection)
 
     async def _finalize(self) -> str | None:
         if self._core.studies.protocol < PROTOCOL_VERSION and not await self._upgrade.finalize():

@@ -116,7 +116,7 @@ class ProtocolUpgradeHandler:
             return
         request = decode_site_request(message.signed)
         expected = peer, AcceptProtocol(PROTOCOL_VERSION, message.term)
-        if (request.by, request.change) != expected or not self._is_signed(message.signed):
+        if (request.by, request.change) != expected or message.signed.at != 0 or not self._is_signed(message.signed):
             raise RemoteError("upgrade: not a valid signature of the sender for this protocol version")
         self._signatures[peer] = message.signed
 

@@ -13,7 +13,7 @@ from hypothesis.extra.numpy import arrays
 from numpy.typing import NDArray
 from sklearn.metrics import average_precision_score, f1_score, log_loss, roc_auc_score
 
-from appliance.aggregation.counts import MOST_CASES, MOST_LOSS, Counts, encoded_length
+from appliance.aggregation.counts import MAX_EVALUATED_SAMPLES, MAX_LOSS, Counts, encoded_length
 from appliance.common.errors import RemoteError
 from appliance.common.model_metadata import Metrics
 
@@ -177,7 +177,7 @@ def test_custom_metric_above_loss_limit_is_rejected() -> None:
 
 
 def test_non_finite_loss_is_clamped_to_limit() -> None:
-    for loss, expected in ((float("nan"), MOST_LOSS), (float("inf"), MOST_LOSS), (float("-inf"), -MOST_LOSS)):
+    for loss, expected in ((float("nan"), MAX_LOSS), (float("inf"), MAX_LOSS), (float("-inf"), -MAX_LOSS)):
         metrics = Counts.of(3, 0, loss).metrics()
         assert metrics is not None
         assert metrics.loss == expected
@@ -259,8 +259,8 @@ def with_offset(name: str, index: tuple[int, ...], add: int) -> Counts:
     [
         (with_fields(cases=301), "by class"),
         (with_fields(right=301), "and loss"),
-        (with_fields(loss=301 * MOST_LOSS * 10**6), "and loss"),
-        (with_fields(loss=-301 * MOST_LOSS * 10**6), "and loss"),
+        (with_fields(loss=301 * MAX_LOSS * 10**6), "and loss"),
+        (with_fields(loss=-301 * MAX_LOSS * 10**6), "and loss"),
         (with_offset("answers", (0, 0), 300), "by class"),
         (with_offset("answers", (1, 0), 1), "by class"),
         (with_offset("answers", (2, 0), -1), "by class"),
@@ -281,7 +281,7 @@ def test_negative_and_oversized_counts_are_rejected() -> None:
     with pytest.raises(RemoteError, match="too large"):
         Counts.parse(with_offset("answers", (0, 0), -1000).encode(), 3)
     with pytest.raises(ValueError, match="too many for one site"):
-        with_fields(cases=MOST_CASES + 1).encode()
+        with_fields(cases=MAX_EVALUATED_SAMPLES + 1).encode()
 
 
 @given(st.data())
@@ -299,14 +299,14 @@ def test_corrupted_bytes_are_rejected_or_parse_to_valid_statistics(data: st.Data
 
 
 def test_sum_of_100000_maximal_reports_does_not_overflow() -> None:
-    logit = np.full(MOST_CASES // 100_000, 1e30, np.float32)
+    logit = np.full(MAX_EVALUATED_SAMPLES // 100_000, 1e30, np.float32)
     small = Counts.of_classes(np.stack([-logit, logit], 1), np.ones(len(logit), np.int64), len(logit), float("inf"))
     largest = functools.reduce(lambda counts, _: _times(counts, 10), range(5), small)
-    assert Counts.parse(largest.encode(), 2).cases == MOST_CASES
+    assert Counts.parse(largest.encode(), 2).cases == MAX_EVALUATED_SAMPLES
     total = functools.reduce(lambda counts, _: _times(counts, 10), range(5), largest)
     metrics = total.metrics()
     assert metrics is not None
-    assert (metrics.samples, metrics.accuracy, metrics.loss) == (MOST_CASES * 100_000, 1.0, MOST_LOSS)
+    assert (metrics.samples, metrics.accuracy, metrics.loss) == (MAX_EVALUATED_SAMPLES * 100_000, 1.0, MAX_LOSS)
     assert metrics.calibration_error == 0.0
 
 

@@ -175,7 +175,7 @@ async def test_start_uploads_initial_model_and_approves_study_locally(
     assert not _is_approved(folder, study)
     (tmp_path / "start.safetensors").write_bytes(b"model")
     result = await _invoke(folder, fake, "study", "start", file)
-    assert result.stdout == "started the study loans2: trains: round 13\n"
+    assert result.stdout == "started the study loans2; it trains: round 13\n"
     assert fake.started == [(study, compute_digest(b"model"))]
     assert fake.bytes == {compute_digest(b"model"): b"model"}
     assert _is_approved(folder, study)
@@ -189,13 +189,13 @@ async def test_start_warns_if_exchange_defaults_to_sealed(fake: FakeNode, tmp_pa
     for text, notices in (('name = "loans"\n', 1), ('name = "loans"\nprivacy.exchange = "sum"\n', 0)):
         file.write_text(text)
         result = await _invoke(folder, fake, "study", "start", file)
-        assert result.stdout == "started the study loans: trains: round 13\n"
+        assert result.stdout == "started the study loans; it trains: round 13\n"
         assert result.stderr.count("defaults to sealed") == notices
 
 
 async def test_approve_and_refuse_are_stored_locally_and_sent_to_cluster(folder: Path, fake: FakeNode) -> None:
     result = await _invoke(folder, fake, "study", "approve", "loans")
-    assert result.stdout == "this site approved loans: trains: round 13\n"
+    assert result.stdout == "this site approved loans; it trains: round 13\n"
     assert _is_approved(folder, LOANS)
     assert (await _invoke(folder, fake, "study", "refuse", "loans")).exit_code == 0
     assert not _is_approved(folder, LOANS)

@@ -12,7 +12,7 @@ import pytest
 import safetensors.numpy
 import torch
 
-from appliance.aggregation.counts import MOST_LOSS
+from appliance.aggregation.counts import MAX_LOSS
 from appliance.aggregation.fedavg import FedAvg
 from appliance.aggregation.lazy_arrays import flatten_arrays
 from appliance.aggregation.serialization import parse, serialize, serialize_model, state_name
@@ -280,7 +280,7 @@ def test_non_finite_loss_is_reported_as_maximum_loss() -> None:
     trainer = Trainer(Training(), ann())
     huge = {tensor.name: np.full(tensor.shape, 1e30, np.float32) for tensor in trainer.layout}
     metrics = trainer.evaluate(serialize(huge, trainer.layout))
-    assert metrics.loss == MOST_LOSS
+    assert metrics.loss == MAX_LOSS
     assert msgspec.json.decode(msgspec.json.encode(metrics), type=type(metrics)) == metrics
 
 
