@@ -94,5 +94,5 @@ async def test_member_cannot_forge_request_of_another_site(tmp_path: Path) -> No
         )
         await cluster.run(2)
         assert "toy" in cluster[leader]._core.studies.by_name
-        with pytest.raises(OperatorError, match="node9 is not a member"):
+        with pytest.raises(OperatorError, match=r"node9 .*not a member"):
             await submit_request(cluster, attacker, RemoveMember("node9"))

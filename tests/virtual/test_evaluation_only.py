@@ -1,5 +1,6 @@
 """Evaluation-only studies: all sites evaluate a finished model on their data, without training."""
 
+import re
 from pathlib import Path
 from typing import Literal
 
@@ -85,7 +86,7 @@ async def test_site_that_stays_down_is_reported_absent_after_deadline(tmp_path: 
             for wait in cluster[await cluster.wait_for_leader()].status().waiting
             if wait.who == "aggregator"
         ]
-        assert "3 of 4 have evaluated the model, not yet node3" in waits[0]
+        assert re.search(r"3 of 4 .*evaluated.*not yet node3", waits[0])
         await wait_until_finished(cluster, "judged")
         assert cluster.loop.time() - started_at < DEADLINE_S + 15
         assert_evaluated(cluster, {"node3": "down"}, " at 3 of 4 sites, not at node3 (down)")

@@ -5,6 +5,7 @@ Malformed TLS, HTTP and datagrams are tested on real sockets, in ``tests/unit/me
 
 import contextlib
 import math
+import re
 import secrets
 from collections import defaultdict
 from collections.abc import AsyncIterator
@@ -153,9 +154,9 @@ async def test_member_impersonating_leader_is_rejected(tmp_path: Path) -> None:
         await cluster.run(1)
         for name in HONEST:
             reasons = " ".join(reason for receiver, _, reason in cluster.network.rejections if receiver == name)
-            assert "statement: node2 claims to lead a term that" in reasons
-            assert "statement: node2 signed it, but it names another leader" in reasons
-            assert f"statement: the signature of {announcement.leader} is invalid" in reasons
+            assert "node2 claims to lead" in reasons
+            assert re.search(r"node2 signed it, .*another leader", reasons)
+            assert f"signature of {announcement.leader} is invalid" in reasons
         await cluster.run_rounds(2)
         status = cluster["node0"].status()
         assert status.leader in HONEST

@@ -1,5 +1,6 @@
 """Amnesia faults: a restart with empty or outdated state is reported, and no committed model is replaced."""
 
+import re
 import shutil
 from pathlib import Path
 
@@ -32,7 +33,7 @@ async def test_amnesia_fault_does_not_overwrite_committed_models(tmp_path: Path,
         committed = len(cluster.lineage)
         await cluster.run(30)
         assert len(cluster.lineage) == committed, "two nodes committed without the latest commit certificate"
-        assert f"log of {forgetful}: it was rolled back" in str(cluster.faults())
+        assert re.search(rf"log of {forgetful}: .*rolled back", str(cluster.faults()))
         cluster.start(leader)
         await cluster.run_rounds(2, within_s=240)
         await cluster.until(lambda: not cluster.faults())

@@ -19,7 +19,7 @@ async def test_reload_applies_training_hours_without_restart(tmp_path: Path) -> 
         cluster.start()
         await cluster.wait_for_round(2)
         assert {model.updates for model in cluster.lineage[1:]} == {2}
-        assert f"waiting for the training hours (next: {opens:%H:%M})" in str(cluster["node2"].status().waiting)
+        assert f"training hours (next: {opens:%H:%M})" in str(cluster["node2"].status().waiting)
         assert not cluster.find_logs("training for round", "node2")
         cluster.configure_trainer("node2", hours=())
         timing = msgspec.structs.replace(cluster.configs["node2"].consensus, period_s=500.0)

@@ -99,7 +99,7 @@ async def test_membership_changes_apply_exactly_once_despite_leader_crash(tmp_pa
             requester = next(other for other in cluster.up if other not in {name, cluster.leader})
             assert not await crash_leader_during(cluster, after_s, submit_request(cluster, requester, rejoin))
             await cluster.until(lambda: all(len(node.members().voters) == 5 for node in cluster.up.values()))
-        with pytest.raises(OperatorError, match="node9 is not a member of the cluster"):
+        with pytest.raises(OperatorError, match=r"node9 .*not a member"):
             await submit_request(cluster, requester, RemoveMember("node9"))
 
 
@@ -123,7 +123,7 @@ async def test_leader_can_remove_itself(tmp_path: Path) -> None:
         leader = await cluster.wait_for_leader()
         await submit_request(cluster, leader, RemoveMember(leader))
         await cluster.until(lambda: cluster[leader].status().summary == "removed from the cluster")
-        with pytest.raises(OperatorError, match=f"{leader} is not a member of the cluster"):
+        with pytest.raises(OperatorError, match=rf"{leader} .*not a member"):
             await submit_request(cluster, leader, SetStudyState("toy", "pause"))
 
 

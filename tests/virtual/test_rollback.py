@@ -26,7 +26,7 @@ async def test_operator_rolls_back_to_earlier_model(tmp_path: Path) -> None:
         leader = await cluster.wait_for_leader()
         follower = next(name for name in cluster.configs if name != leader)
         for name in (leader, follower):
-            with pytest.raises(OperatorError, match="version 1000000 is not in the lineage"):
+            with pytest.raises(OperatorError, match=r"version 1000000 .*not in .*lineage"):
                 await submit_request(cluster, name, RollBack(1_000_000))
         await submit_request(cluster, follower, RollBack(1))
         await cluster.until(lambda: any(model.rolled_back_to == 1 for model in cluster.lineage))

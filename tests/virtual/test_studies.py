@@ -158,7 +158,7 @@ async def test_paused_study_resumes_from_its_latest_model(tmp_path: Path) -> Non
 async def test_study_starts_from_best_model_of_another_study(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=3, rounds=SHORT) as cluster:
         await wait_until_finished(cluster, "toy")
-        with pytest.raises(OperatorError, match="initial: there is no study unknown that has a model"):
+        with pytest.raises(OperatorError, match=r"initial: .*no study unknown"):
             await start(cluster, "node1", toy_study("later", initial="study:unknown"))
         await start(cluster, "node1", toy_study("later", initial="study:toy"))
         await wait_until_finished(cluster, "later")

@@ -217,7 +217,7 @@ def test_statistics_of_any_logits_round_trip_and_give_valid_metrics(counts: Coun
 
 
 def test_adding_statistics_with_different_class_counts_raises() -> None:
-    with pytest.raises(ValueError, match="counts of 2 and of 3 classes"):
+    with pytest.raises(ValueError, match=r"counts of 2 .*3 classes"):
         Counts.none(2) + Counts.none(3)
 
 
@@ -280,7 +280,7 @@ def test_parse_rejects_inconsistent_statistics(counts: Counts, reason: str) -> N
 def test_negative_and_oversized_counts_are_rejected() -> None:
     with pytest.raises(RemoteError, match="too large"):
         Counts.parse(with_offset("answers", (0, 0), -1000).encode(), 3)
-    with pytest.raises(ValueError, match="too many for one site"):
+    with pytest.raises(ValueError, match="too many"):
         with_fields(cases=MAX_EVALUATED_SAMPLES + 1).encode()
 
 

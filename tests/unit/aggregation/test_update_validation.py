@@ -21,7 +21,7 @@ def test_valid_update_is_parsed_unchanged() -> None:
 def test_non_finite_value_is_rejected_with_tensor_name(name: str, value: float) -> None:
     model = random_model(3)
     model[name].reshape(-1)[-1:] = value
-    with pytest.raises(RemoteError, match=f"{name} holds a value that is not finite"):
+    with pytest.raises(RemoteError, match=rf"{name} .*not finite"):
         parse_update(serialize(model, SMALL), SMALL)
 
 

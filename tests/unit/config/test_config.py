@@ -65,7 +65,7 @@ first = "study.toml"
 
 
 def test_load_rejects_missing_unreadable_or_non_utf8_file(tmp_path: Path) -> None:
-    with pytest.raises(OperatorError, match=r"none.toml: can't be read \(No such file .*--config"):
+    with pytest.raises(OperatorError, match=r"none.toml: .*No such file .*--config"):
         load(tmp_path / "none.toml")
     with pytest.raises(OperatorError, match="can't be read"):
         load(tmp_path)

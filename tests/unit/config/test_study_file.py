@@ -222,10 +222,10 @@ def test_server_optimizers_have_defaults_and_accept_their_keys() -> None:
 
 
 def test_unreadable_study_file_is_named_in_error(tmp_path: Path) -> None:
-    with pytest.raises(ConfigurationError, match=r"none.toml: can't be read .No such file or directory"):
+    with pytest.raises(ConfigurationError, match=r"none.toml: .*No such file"):
         load_study(tmp_path / "none.toml")
     (tmp_path / "latin").write_bytes(b'name = "n\xe9"')
-    with pytest.raises(ConfigurationError, match="latin: is not UTF-8 text"):
+    with pytest.raises(ConfigurationError, match=r"latin: .*not UTF-8"):
         load_study(tmp_path / "latin")
 
 

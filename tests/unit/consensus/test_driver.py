@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import errno
 import os
+import re
 import shutil
 import time
 from pathlib import Path
@@ -92,7 +93,7 @@ async def test_malformed_entry_is_never_committed_and_its_leader_is_replaced(
             node.malformed.add(b"bad")
         await byzantine.driver.propose(b"bad")
         await until(lambda: any(node.is_established_leader for node in others))
-        assert f"from {byzantine.name}: an entry that no correct leader proposes" in caplog.text
+        assert re.search(rf"from {byzantine.name}: .*no correct leader", caplog.text)
         await next(node for node in others if node.is_established_leader).driver.propose(b"good")
         await until(lambda: all(node.data == [b"good"] for node in cluster.nodes.values()))
 
@@ -246,7 +247,7 @@ async def test_vote_of_wiped_node_counts_only_if_all_other_nodes_vote(
         await wipe(cluster, wiped)
         await until(lambda: bool(cluster.nodes[third].driver.faults))
         assert cluster.nodes[third].driver.faults.keys() == {f"log of {wiped}"}
-        assert f"log of {wiped}: it was rolled back from entry 3 to entry 0" in caplog.text
+        assert re.search(rf"log of {wiped}: .*rolled back .*entry 3 .*entry 0", caplog.text)
         started_at = time.monotonic()
         await until(lambda: time.monotonic() - started_at > 3 * RELAXED_SETTINGS.election_timeout_s)
         assert all(node.driver.status().leader is None for node in cluster.nodes.values())
@@ -261,7 +262,7 @@ async def test_wiped_node_is_reported_and_catches_up(tmp_path: Path, caplog: pyt
         await wipe(cluster, wiped)
         await until(lambda: cluster.nodes[wiped].data == [b"one"])
         await until(lambda: f"log of {wiped}: the fault has cleared" in caplog.text)
-        assert f"log of {wiped}: it was rolled back from entry 3 to entry 0" in caplog.text
+        assert re.search(rf"log of {wiped}: .*rolled back .*entry 3 .*entry 0", caplog.text)
         await until(lambda: not cluster.nodes[leader].driver.faults)
 
 

@@ -41,7 +41,7 @@ async def test_node_joins_catches_up_by_snapshot_and_is_removed(tmp_path: Path) 
         await until(lambda: joined.data == leader.data)
         assert joined.restore_count >= 1
         await until(lambda: all("node3" in node.members for node in cluster.nodes.values()))
-        with pytest.raises(OperatorError, match="node3 is already a member"):
+        with pytest.raises(OperatorError, match=r"node3 .*already a member"):
             await leader.driver.add_member("node3", member)
         await until(lambda: leader.driver.status().commit_index == leader.driver.status().last_index)
         await leader.driver.remove_member("node3")

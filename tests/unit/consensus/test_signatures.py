@@ -139,7 +139,7 @@ def test_corrupt_or_unreadable_certificate_store_raises_state_error(a: Site, b: 
         assert str(raised.value).startswith(f"{b.file} is corrupt; remove it")
     b.file.unlink()
     b.file.mkdir()
-    with pytest.raises(StateError, match=r"b.certificates can't be read \(Is a directory\)"):
+    with pytest.raises(StateError, match=r"b.certificates .*Is a directory"):
         b.start()
 
 

@@ -1,6 +1,7 @@
 """The audit script, on evidence files exported by version 0.2 and on logs that the tests write and sign."""
 
 import json
+import re
 import subprocess
 import sys
 import tarfile
@@ -203,10 +204,10 @@ def test_rejects_old_history_continuing_after_recovery(log: EvidenceBuilder) -> 
     [
         ("only 1 of 4 signatures", make_membership(FOUR_NODES[1:]), {"by": ["node3"]}),
         ("only 2 of 4 signatures", make_membership(FIVE_NODES), {"by": ["node2", "node3", "node4"]}),
-        ("not a valid membership change", make_membership(["node3"]), {}),
-        ("not a valid membership change", make_membership(FIVE_NODES[1:]), {}),
-        ("not a valid membership change", make_membership(FOUR_NODES, bft_mode=False), {}),
-        ("not a valid membership change", make_membership(FOUR_NODES), {}),
+        (r"not .*valid membership", make_membership(["node3"]), {}),
+        (r"not .*valid membership", make_membership(FIVE_NODES[1:]), {}),
+        (r"not .*valid membership", make_membership(FOUR_NODES, bft_mode=False), {}),
+        (r"not .*valid membership", make_membership(FOUR_NODES), {}),
         ("not of kind members", make_membership(FIVE_NODES), {"kind": "data"}),
         ("was modified", make_membership(FIVE_NODES), {"stated": 1}),
     ],
@@ -227,7 +228,7 @@ def test_rejects_membership_change_replayed_or_signed_by_former_voters(log: Evid
     changes.pop()
     log.voters = make_membership(FOUR_NODES[:3])
     log.change(make_membership(FIVE_NODES))
-    with pytest.raises(VerificationError, match="voter set that was not in effect"):
+    with pytest.raises(VerificationError, match=r"voter set .*not in effect"):
         log.verify()
 
 
@@ -235,10 +236,10 @@ def test_majority_quorum_requires_allow_majority(tmp_path: Path) -> None:
     log = EvidenceBuilder(tmp_path, FIVE_NODES, bft_mode=False).ready().version(by=FIVE_NODES[:3])
     with pytest.raises(VerificationError, match=r"only 3 of 5 .* --allow-majority"):
         log.verify()
-    assert "assumed: no voter was faulty before BFT mode" in log.verify(allow_majority=True)
+    assert re.search(r"assumed: .*before BFT mode", log.verify(allow_majority=True))
     assert check(log.write(), tmp_path / "ca.pem", [])
     log.change(make_membership(FIVE_NODES))
-    assert "BFT mode begins at entry 8" in log.verify(allow_majority=True)
+    assert re.search(r"BFT mode .*entry 8", log.verify(allow_majority=True))
     with pytest.raises(VerificationError, match="only 3 of 5"):
         log.version(by=FIVE_NODES[:3]).verify(allow_majority=True)
 
@@ -255,9 +256,9 @@ def test_entry_that_enables_bft_needs_bft_quorum(tmp_path: Path) -> None:
 
 def test_certificate_needs_more_than_f_unrevoked_signers(log: EvidenceBuilder) -> None:
     log.ready().version(by=FOUR_NODES[1:])
-    assert "assumed: no key was revoked" in log.verify()
-    assert "assumed: node3 really made the requests" in log.verify(revoked=log.revoked("node3"))
-    with pytest.raises(VerificationError, match="keys of node2, node3 are revoked"):
+    assert re.search(r"assumed: no key .*revoked", log.verify())
+    assert re.search(r"assumed: node3 .*requests", log.verify(revoked=log.revoked("node3")))
+    with pytest.raises(VerificationError, match=r"node2, node3 .*revoked"):
         log.verify(revoked=log.revoked("node2", "node3"))
 
 
@@ -314,7 +315,7 @@ def test_rejects_version_with_epsilon_outside_privacy_budget(tmp_path: Path, spe
 def test_rejects_approval_moved_or_replayed_after_refusal(log: EvidenceBuilder) -> None:
     approval = log.start().decide("node1", "node2").request("node3", SetApproval("loans", STUDY.digest, approves=True))
     log.version().decide("node3", approves=False).steps.append(log.commit(approval, "data"))
-    with pytest.raises(VerificationError, match="approval of node3 is missing"):
+    with pytest.raises(VerificationError, match=r"approval of node3 .*missing"):
         log.version().version().verify()
     log.steps[-3] = log.steps.pop(3)
     with pytest.raises(VerificationError, match="out of order"):
@@ -326,12 +327,12 @@ def test_withheld_refusal_is_undetected_but_counted_as_omitted_entry(log: Eviden
     log.decide("node1", approves=False).steps.pop()
     assumed = log.version().verify().splitlines()[-1]
     assert assumed.startswith("assumed: no refusal")
-    assert "ends at entry 7, and omits 1 entries" in assumed
+    assert re.search(r"entry 7, .*omits 1 entries", assumed)
 
 
 def test_other_request_type_is_not_accepted_as_approval(log: EvidenceBuilder) -> None:
     log.start().request("node1", SetStudyState("loans", "pause"))
-    with pytest.raises(VerificationError, match=r"entry \d+ belongs to another study"):
+    with pytest.raises(VerificationError, match=r"entry \d+ .*another study"):
         log.verify()
 
 

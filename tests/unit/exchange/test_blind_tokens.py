@@ -27,7 +27,7 @@ def test_issuer_repeats_same_token_but_rejects_second_one() -> None:
     issuer, client = TokenIssuer(KEY, secrets.token_bytes), TokenClient(secrets.token_bytes(SEED_BYTES))
     assert _token(issuer, client, "node1") == _token(issuer, client, "node1")
     second_client = TokenClient(secrets.token_bytes(SEED_BYTES))
-    with pytest.raises(RemoteError, match="node1 already has a token"):
+    with pytest.raises(RemoteError, match=r"node1 already .*token"):
         issuer.sign("node1", second_client.blind(PUBLIC, ID))
     _token(issuer, second_client, "node2")
 

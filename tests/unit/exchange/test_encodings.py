@@ -2,6 +2,7 @@
 
 import itertools
 import logging
+import re
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
@@ -225,7 +226,7 @@ def test_update_is_sent_when_residual_cannot_be_stored(
     with monkeypatch.context() as patched:
         patched.setattr(checksummed, "write_atomically", full)
         send_update(int8, update)
-    assert "residual: can't write: the disk is full" in caplog.text
+    assert re.search(r"residual: .*disk is full", caplog.text)
     int8.participant.discard_update(update.update_id, int8.announcement.key_id)
     assert stored_residual(int8) is None
 

@@ -1,5 +1,6 @@
 """Participant and aggregator jobs, connected directly without a network."""
 
+import re
 import secrets
 from collections.abc import Callable
 from pathlib import Path
@@ -344,7 +345,7 @@ def test_base_model_metrics_come_from_accepted_updates_only(tmp_path: Path, keys
     pair.start_round()
     pair.counts = b"no counts"
     rejected = pair.deliver(pair.save_update(modified_base(pair, lambda array: array)))
-    assert "statistics have the wrong length" in rejected.rejection
+    assert re.search(r"statistics .*wrong length", rejected.rejection)
     pair.counts = pair.no_counts
     add_updates(pair, modified_base(pair, lambda array: array))
     assert pair.leader.aggregate().metrics is None

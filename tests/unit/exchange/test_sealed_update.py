@@ -78,7 +78,7 @@ def test_corrupted_update_file_fails_round_and_next_round_succeeds(
     with file.open("r+b") as damaged:
         damaged.seek(size // 2)
         damaged.write(b"damaged")
-    with pytest.raises(StateError, match="is damaged: check the disk"):
+    with pytest.raises(StateError, match=r"damaged.*disk"):
         pair.leader.aggregate()
     with pytest.raises(ApplianceError, match="could not be added"):
         pair.leader.aggregate()

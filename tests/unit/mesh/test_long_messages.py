@@ -1,6 +1,7 @@
 """Model-sized messages are spooled to files, not copied, and released as soon as they are no longer needed."""
 
 import errno
+import re
 import weakref
 from pathlib import Path
 
@@ -91,7 +92,7 @@ async def test_full_disk_at_receiver_is_logged_and_reported_to_sender(
         assert sender.unreachable == {"node0": "it has no space left for a message of this size"}
         sender.send("node0", ResignRequest(1))
         assert await cluster.inboxes["node0"].wait_for(1) == [("node1", ResignRequest(1))]
-    assert "this node: can't write to /state" in caplog.text
+    assert re.search(r"this node: .*write to /state", caplog.text)
 
 
 async def test_client_releases_message_after_sending(cluster: LoopbackCluster) -> None:

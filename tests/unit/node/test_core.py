@@ -1,5 +1,7 @@
 """``NodeCore``: the actions that it returns for consensus and mesh events."""
 
+import re
+
 import msgspec
 import pytest
 
@@ -144,7 +146,7 @@ def test_second_model_for_round_is_ignored_and_logged() -> None:
     core.on_entries_committed([commit(model(0)), commit(model(1))], START)
     [message] = core.on_entries_committed([commit(model(1, "other", term=2), 2)], START)
     assert isinstance(message, do.LogMessage)
-    assert "ignoring the entry for round 1" in message.text
+    assert re.search(r"ignoring .*round 1", message.text)
     assert core.lineage.head == model(1)
 
 

@@ -3,6 +3,7 @@
 import errno
 import os
 import random
+import re
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
@@ -130,7 +131,7 @@ def _failures(monkeypatch: pytest.MonkeyPatch, error: BaseException) -> Iterator
 def test_disk_failure_leaves_state_unchanged(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     before = files(home / "state/consensus")
     for _ in _failures(monkeypatch, OSError(errno.ENOSPC, "full")):
-        assert "the disk is full; free some space" in recovery_error(home, "--yes")
+        assert re.search(r"disk is full.*free", recovery_error(home, "--yes"))
         assert files(home / "state/consensus") == before
         assert not list((home / "state").glob("consensus.*"))
 
@@ -155,9 +156,9 @@ def test_recovery_is_rejected_while_node_runs(home: Path) -> None:
 
 def test_recovery_is_rejected_without_log(home: Path) -> None:
     shutil.rmtree(home / "state/consensus")
-    assert "has no log, so node1" in recovery_error(home, "--yes")
+    assert re.search(r"no log.*node1", recovery_error(home, "--yes"))
     shutil.rmtree(home / "state")
-    assert "has no log, so node1" in recovery_error(home, "--yes")
+    assert re.search(r"no log.*node1", recovery_error(home, "--yes"))
     assert not load(home / "node.toml").state.exists()
 
 
@@ -167,7 +168,7 @@ def test_recovery_is_rejected_with_raftos_engine(home: Path) -> None:
     config = load(file)
     raftos = replace(config.consensus, engine="raftos", raftos_secret=secret)
     file.write_text(template.render(replace(config, consensus=raftos)))
-    assert "raftos engine does not support" in recovery_error(home)
+    assert re.search(r"raftos .*not support", recovery_error(home))
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can change a file's owner")

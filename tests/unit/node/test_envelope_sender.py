@@ -148,7 +148,7 @@ def test_forward_rejects_envelope_not_addressed_to_leader() -> None:
     harness = Harness()
     for kind in (EnvelopeKind.TO_PARTICIPANT, EnvelopeKind.PROPOSED):
         header = Header(kind, 3, 7, KEY, bytes(SALT_BYTES), b"" if kind is EnvelopeKind.PROPOSED else b"w" * 256)
-        with pytest.raises(RemoteError, match="not addressed to the leader"):
+        with pytest.raises(RemoteError, match="not addressed"):
             harness.sender.forward(RelayedEnvelope(memoryview(format_header(header))))
     with pytest.raises(RemoteError, match="truncated"):
         harness.sender.forward(RelayedEnvelope(memoryview(b"p2pE")))

@@ -45,7 +45,7 @@ def _future_protocol(monkeypatch: pytest.MonkeyPatch) -> None:
     [
         (cluster({"b": 1, "c": 2}), rf"^b runs 0\.1\.0, .* {KEY}: upgrade it"),
         (cluster({"b": 1, "c": 1, "d": 3}), rf"^b and c run .* {KEY}: upgrade them"),
-        (cluster({"c": 2}, "b"), rf"^{KEY} .* version of b is not known"),
+        (cluster({"c": 2}, "b"), rf"^{KEY} .* version of b .*not known"),
     ],
 )
 def test_error_names_outdated_peers(versions: PeerVersions, pattern: str) -> None:

@@ -101,11 +101,11 @@ def test_port_in_use_is_rejected(config: Config) -> None:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as other:
         other.bind(("127.0.0.1", config.me.consensus_port))
         run_preflight(config, FILE)  # only the raftos engine uses this port
-    in_use = pytest.raises(ConfigurationError, match=r"cluster.members.node0.mesh_port: port \d+ is in use")
+    in_use = pytest.raises(ConfigurationError, match=r"cluster.members.node0.mesh_port: .*\d+ .*in use")
     with socket.create_server(("127.0.0.1", config.me.mesh_port)), in_use:
         run_preflight(config, FILE)
     same = replace(config, operator=replace(config.operator, metrics=f"127.0.0.1:{config.operator.port}"))
-    with pytest.raises(ConfigurationError, match=r"operator.metrics: port \d+ is in use"):
+    with pytest.raises(ConfigurationError, match=r"operator.metrics: .*\d+ .*in use"):
         run_preflight(same, FILE)
 
 

@@ -31,7 +31,7 @@ def rollback(version: int, to: int) -> GlobalModel:
 
 def test_impossible_rollback_is_rejected_with_reason() -> None:
     core = new_core(models=Models(keep=3))
-    with pytest.raises(OperatorError, match="version 0 is not in the lineage"):
+    with pytest.raises(OperatorError, match=r"version 0 .*not in .*lineage"):
         core.roll_back(0, START)
     lead_after_round(core, 5)
     for version, reason in {

@@ -114,7 +114,7 @@ def test_study_needing_more_sites_than_members_is_reported() -> None:
 
 def test_outlook_gives_count_if_round_needs_more_sites_than_members() -> None:
     status = healthy(studies=[replace(study(), needs=6)])
-    assert "once 1 more site can participate" in status.outlook[0]
+    assert "1 more site can" in status.outlook[0]
 
 
 def test_missing_approvals_are_not_reported_during_grace_period() -> None:

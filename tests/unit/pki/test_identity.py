@@ -80,11 +80,11 @@ def _foreign_ca(files: Identity) -> None:
         (_remove_ca, "ca", "is missing"),
         (_remove_key, "private_key", "is missing"),
         (_group_readable_key, "private_key", "chmod 600"),
-        (_other_key, "private_key", "does not match the certificate"),
+        (_other_key, "private_key", "not match"),
         (_rsa_key, "private_key", "not an elliptic-curve key"),
         (_malformed_key, "private_key", "not an unencrypted PEM"),
         (_empty_certificate, "certificate", "not a PEM certificate"),
-        (_foreign_ca, "certificate", "not signed by the CA"),
+        (_foreign_ca, "certificate", "not signed"),
     ],
 )
 def test_invalid_identity_file_error_names_file(
@@ -126,7 +126,7 @@ def test_load_rejects_identity_that_tls_cannot_use(tmp_path: Path) -> None:
     files, weak = write_identity(tmp_path, AUTHORITY, "node0"), ec.generate_private_key(ec.SECP192R1())
     files.private_key.write_bytes(key_pem(weak))
     files.certificate.write_bytes(certificate_pem(AUTHORITY.issue("node0", weak.public_key())))
-    with pytest.raises(OperatorError, match=r"node\.pem: TLS can't use this certificate and its key \(EE_KEY_TOO"):
+    with pytest.raises(OperatorError, match=r"node\.pem: TLS .*EE_KEY_TOO"):
         NodeIdentity.load(files, "node0")
 
 

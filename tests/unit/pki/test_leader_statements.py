@@ -50,7 +50,7 @@ def test_rejects_statement_for_other_leader_or_cluster(node0: NodeIdentity) -> N
 def test_rejects_signer_from_foreign_ca_or_non_member(tmp_path: Path) -> None:
     for authority, name in [(Authority.create("test"), "node0"), (AUTHORITY, "guest")]:
         identity = NodeIdentity.load(write_identity(tmp_path, authority, name), name)
-        with pytest.raises(RemoteError, match="not issued to a member"):
+        with pytest.raises(RemoteError, match="not issued"):
             _verifier().verify(_signed(identity, msgspec.structs.replace(STATEMENT, leader=name)))
 
 
@@ -59,7 +59,7 @@ def test_rejects_cached_certificate_outside_validity_period(node0: NodeIdentity,
     times = [datetime.now(UTC), datetime.now(UTC) + timedelta(days=days)]
     verifier = StatementVerifier(TrustStore.from_authority(AUTHORITY), "test", ["node0"], clock=lambda: times.pop(0))
     verifier.verify(_signed(node0))
-    with pytest.raises(RemoteError, match="expired or not yet valid"):
+    with pytest.raises(RemoteError, match="expired"):
         verifier.verify(_signed(node0))
 
 

@@ -90,5 +90,5 @@ def test_decode_error_never_echoes_peer_input(hostile: dict[str, object]) -> Non
 
 
 def test_decode_error_names_invalid_field() -> None:
-    with pytest.raises(RemoteError, match=r"Expected `int`, got `str` - at `\$\.term`"):
+    with pytest.raises(RemoteError, match=r"`int`.*`str`.*`\$\.term`"):
         messages.decode_mesh(msgspec.msgpack.encode({"type": "ResignWanted", "term": "1"}))

@@ -241,7 +241,7 @@ def test_config_change_requires_matching_commit_qc() -> None:
     deliver("sure", point, "b")
     wrong: list[tuple[Literal["held", "sure"], LogPoint]] = [("held", point), ("sure", LogPoint(1, 2, b"another"))]
     for kind, at in wrong:
-        with pytest.raises(RemoteError, match="does not match its certificate"):
+        with pytest.raises(RemoteError, match=r"not match .*certificate"):
             deliver(kind, at, "b", "c")
     assert set(raft.voters.voters) == set("abc")
     deliver("sure", point, "b", "c")

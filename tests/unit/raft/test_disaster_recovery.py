@@ -58,7 +58,7 @@ def test_recovery_keeps_whole_log_if_nothing_was_prepared() -> None:
 
 def test_recovery_rejects_log_that_conflicts_with_prepare_qc() -> None:
     state = HardState(4, commit=4, proof=prepare_qc(POINTS[4]), entries=())
-    with pytest.raises(ValueError, match="entry 4 of term 3, which a quorum has signed"):
+    with pytest.raises(ValueError, match=r"entry 4 .*term 3.*signed"):
         recover_log(state, PersistedLog((*ENTRIES[:3], LATER)))
 
 

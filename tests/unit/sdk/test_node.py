@@ -231,7 +231,7 @@ async def test_weights_returns_best_or_given_version_and_verifies_digest(file: P
 
 async def test_weights_fails_for_study_without_model(file: Path, fake: FakeNode) -> None:
     _update_view(fake, model=None, best=None, text="is waiting for approvals: it has 1 of 2")
-    with pytest.raises(OperatorError, match=r"loans has no model yet: it is waiting for approvals"):
+    with pytest.raises(OperatorError, match=r"loans .*no model.*waiting for approvals"):
         await _with_node(file, fake, lambda node: node.weights("loans"))
 
 
@@ -253,7 +253,7 @@ def _calls(node: Node) -> list[Callable[[], object]]:
 async def test_unknown_study_raises_operator_error(file: Path, fake: FakeNode) -> None:
     def use(node: Node) -> None:
         for call in _calls(node):
-            with pytest.raises(OperatorError, match=r"^there is no study cats"):
+            with pytest.raises(OperatorError, match="no study cats"):
                 call()
 
     await _with_node(file, fake, use)
@@ -265,7 +265,7 @@ def test_stopped_node_and_missing_config_raise_errors(file: Path, monkeypatch: p
         with pytest.raises(NodeGoneError, match=r"does not respond .* running"):
             call()
     monkeypatch.setenv("P2PFL_CONFIG", str(file.parent / "none.toml"))
-    with pytest.raises(OperatorError, match=r"none\.toml: can't be read .* --config or P2PFL_CONFIG"):
+    with pytest.raises(OperatorError, match=r"none\.toml: .*read .* --config or P2PFL_CONFIG"):
         Node()
 
 

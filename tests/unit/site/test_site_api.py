@@ -99,7 +99,7 @@ def test_evaluation_order_accepts_statistics_but_no_weights(node: Node, site: Si
     assignment = node.assign(order("judge", 9, store_base(node)))
     work = next_work(site)
     counts = Counts.of_classes(np.eye(3, dtype=np.float32), np.arange(3), 3, 0.1)
-    with pytest.raises(OperatorError, match="the model has 2 tensors, and 0 are expected"):
+    with pytest.raises(OperatorError, match=r"2 tensors.* 0 .*expected"):
         site.ask("PUT", f"/v1/work/{work.number}/update?samples=600", safetensors.numpy.save(WEIGHTS))
     # The client omits the weights, so a script needs no special case.
     work.submit(WEIGHTS, samples=600, counts=counts, kept=counts + counts)

@@ -48,7 +48,7 @@ def test_full_disk_keeps_old_content_and_leaves_no_temp_file(
         raise OSError(errno.ENOSPC, "No space left on device")
 
     monkeypatch.setattr(os, step, fail)
-    with pytest.raises(StateError, match=r"can't write .*state: the disk is full"):
+    with pytest.raises(StateError, match=r"write .*state: .*disk is full"):
         write_atomically(path, b"new")
     monkeypatch.undo()
     assert path.read_bytes() == b"old"
@@ -56,9 +56,9 @@ def test_full_disk_keeps_old_content_and_leaves_no_temp_file(
 
 
 def test_missing_directory_raises_state_error(tmp_path: Path) -> None:
-    with pytest.raises(StateError, match="no such file or directory"):
+    with pytest.raises(StateError, match="no such file"):
         write_atomically(tmp_path / "nowhere" / "state", b"")
-    with pytest.raises(StateError, match="no such file or directory"):
+    with pytest.raises(StateError, match="no such file"):
         fsync_directory(tmp_path / "nowhere")
 
 

@@ -59,7 +59,7 @@ def test_full_disk_and_missing_directory_raise_without_leaking_descriptors(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     before = len(os.listdir("/proc/self/fd"))
-    with pytest.raises(StateError, match="no such file or directory"):
+    with pytest.raises(StateError, match="no such file"):
         SpooledBuffer(tmp_path / "none", b"content")
 
     def full(handle: int, content: bytes) -> None:

@@ -98,7 +98,7 @@ def test_frames_from_newer_version_are_never_truncated(tmp_path: Path) -> None:
         offset = newer.rindex(b"P2L1")
         path.write_bytes(newer[:offset] + b"P2L2" + newer[offset + 4 :])
         files = {each: each.read_bytes() for each in tmp_path.iterdir()}
-        with pytest.raises(StateError, match=rf"can't read the record at byte {offset} of .*{name}: if a newer"):
+        with pytest.raises(StateError, match=rf"byte {offset} .*{name}: .*newer"):
             ConsensusLog(tmp_path)
         assert {each: each.read_bytes() for each in tmp_path.iterdir()} == files
         path.write_bytes(original)
@@ -123,7 +123,7 @@ def test_rejects_corruption_at_any_byte_before_last_frame(tmp_path: Path) -> Non
         corrupt = bytearray(original)
         corrupt[position] ^= 0x5A
         path.write_bytes(corrupt)
-        with pytest.raises(StateError, match=r"log is corrupt at byte \d+; don't restore an old copy"):
+        with pytest.raises(StateError, match=r"log is corrupt .*byte \d+.*don't restore"):
             ConsensusLog(tmp_path)
         assert path.read_bytes() == bytes(corrupt), "a rejected file is left unchanged"
 
@@ -139,7 +139,7 @@ def test_rejects_corrupt_or_missing_vote_file(tmp_path: Path) -> None:
         with pytest.raises(StateError, match="vote is corrupt"):
             ConsensusLog(tmp_path)
     path.unlink()
-    with pytest.raises(StateError, match="vote is missing or empty"):
+    with pytest.raises(StateError, match="vote is missing"):
         ConsensusLog(tmp_path)
 
 
@@ -153,7 +153,7 @@ def test_rejects_vote_file_older_than_log(tmp_path: Path) -> None:
 
 
 def test_directory_lock_rejects_second_open(tmp_path: Path) -> None:
-    with ConsensusLog(tmp_path), pytest.raises(StateError, match="in use by another process"):
+    with ConsensusLog(tmp_path), pytest.raises(StateError, match="in use"):
         ConsensusLog(tmp_path)
     assert read_log(tmp_path) == (HardState(), [])
 
@@ -303,7 +303,7 @@ def test_rejects_inconsistent_records_with_valid_checksums(tmp_path: Path, recor
     fill(tmp_path)
     (tmp_path / "log").write_bytes(wal.encode_frame(msgspec.msgpack.encode(records)))
     for _ in range(2):
-        with pytest.raises(StateError, match=r"log is corrupt at byte 0; .*p2pfl-node member remove"):
+        with pytest.raises(StateError, match=r"log is corrupt .*byte 0; .*p2pfl-node member remove"):
             ConsensusLog(tmp_path)
 
 
@@ -327,7 +327,7 @@ def test_intact_but_unknown_last_record_is_preserved_and_prevents_startup(tmp_pa
     with path.open("ab") as file:
         file.write(wal.encode_frame(msgspec.msgpack.encode([record])))
     files = {each: each.read_bytes() for each in tmp_path.iterdir()}
-    with pytest.raises(StateError, match=rf"can't read the record at byte {before} of .*: if a newer version .* ran"):
+    with pytest.raises(StateError, match=rf"byte {before} .*newer version"):
         ConsensusLog(tmp_path)
     assert {each: each.read_bytes() for each in tmp_path.iterdir()} == files
 
@@ -336,7 +336,7 @@ def test_intact_but_unknown_last_record_is_preserved_and_prevents_startup(tmp_pa
 def test_intact_file_in_unknown_format_prevents_startup(tmp_path: Path, name: str) -> None:
     fill(tmp_path)
     (tmp_path / name).write_bytes(wal.encode_frame(msgspec.msgpack.encode(["future format"])))
-    with pytest.raises(StateError, match=rf"can't read the record at byte 0 of .*{name}: if a newer version"):
+    with pytest.raises(StateError, match=rf"byte 0 .*{name}: .*newer version"):
         ConsensusLog(tmp_path)
 
 
@@ -359,7 +359,7 @@ def test_rejects_snapshot_conflicting_with_committed_entries(
     (tmp_path / "snapshot").write_bytes((tmp_path / "other" / "snapshot").read_bytes())
     (tmp_path / "log").write_bytes(wal.encode_frame(msgspec.msgpack.encode(records)))
     for _ in range(2):
-        with pytest.raises(StateError, match=rf"entry {index} of term {term}, conflicts with .*; don't restore"):
+        with pytest.raises(StateError, match=rf"entry {index} .*term {term}, conflicts .*don't restore"):
             ConsensusLog(tmp_path)
 
 

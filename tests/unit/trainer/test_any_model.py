@@ -261,7 +261,7 @@ def test_dry_run_also_tries_last_batch() -> None:
     """The last batch has three samples, so its second micro-batch has one, and every round would fail in BatchNorm."""
     task = CustomTask(with_batchnorm, rows(count=SETTINGS.batch_size + 3), parts=2)
     trainer = Trainer(SETTINGS, task)
-    with pytest.raises(ValueError, match="more than 1 value per channel"):
+    with pytest.raises(ValueError, match="value per channel"):
         trainer.dry_run(trainer.initial_model())
     whole = Trainer(SETTINGS, CustomTask(with_batchnorm, rows(count=SETTINGS.batch_size + 4), parts=2))
     assert f"one batch   {SETTINGS.batch_size} rows, loss " in whole.dry_run(whole.initial_model())

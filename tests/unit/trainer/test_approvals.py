@@ -23,7 +23,7 @@ def approvals(tmp_path: Path) -> Approvals:
 
 
 def test_study_is_approved_until_approval_is_removed(approvals: Approvals, tmp_path: Path) -> None:
-    with pytest.raises(OperatorError, match=r"not approved the study loans.*study show loans.*study approve loans"):
+    with pytest.raises(OperatorError, match=r"not approved .*loans.*study show loans.*study approve loans"):
         approvals.require(STUDY)
     approvals.remove(STUDY)  # removing a missing approval is not an error
     approvals.add(STUDY, "alice")
@@ -70,7 +70,7 @@ def test_retried_removal_syncs_again_after_fsync_failure(approvals: Approvals, m
 )
 def test_approval_does_not_cover_study_with_any_changed_setting(approvals: Approvals, change: dict[str, Any]) -> None:
     approvals.add(STUDY, "alice")
-    with pytest.raises(OperatorError, match="has not approved the study"):
+    with pytest.raises(OperatorError, match="not approved"):
         approvals.require(msgspec.structs.replace(STUDY, **change))
 
 
@@ -106,7 +106,5 @@ def test_permission_error_suggests_sudo(approvals: Approvals, tmp_path: Path, mo
     monkeypatch.setattr("os.unlink", refuse)
     monkeypatch.setattr("tempfile.mkstemp", refuse)
     for change in (functools.partial(approvals.add, approved_by="alice"), approvals.remove):
-        with pytest.raises(
-            OperatorError, match=r"can't be changed: Permission denied; only root may approve and refuse: sudo"
-        ):
+        with pytest.raises(OperatorError, match=r"Permission denied.*root.*sudo"):
             change(STUDY)

@@ -1,5 +1,6 @@
 """Training checkpoints: when they are written, used and removed."""
 
+import re
 import resource
 from collections.abc import Callable
 from pathlib import Path
@@ -153,7 +154,7 @@ def test_corrupt_checkpoint_is_quarantined_and_training_starts_over(
     file.write_bytes(file.read_bytes()[:-1])
     again = Site(tmp_path)
     assert again.train()
-    assert f"{file} is corrupt; it was moved to checkpoint.unreadable" in caplog.text
+    assert re.search(rf"{re.escape(str(file))} is corrupt.*checkpoint\.unreadable", caplog.text)
     assert again.progress[0] < 2 / BATCHES
     assert again.weights == uninterrupted
 

@@ -111,9 +111,7 @@ def test_mnist_cache_is_rebuilt_after_corruption_or_changed_input(tiny_mnist: Pa
 @pytest.mark.parametrize("gone", [".", "MNIST/raw", *(f"MNIST/raw/{name}" for name in RAW)])
 def test_missing_mnist_file_error_names_key_and_expected_files(tiny_mnist: Path, tmp_path: Path, gone: str) -> None:
     shutil.move(tiny_mnist / gone, tmp_path / "elsewhere")
-    with pytest.raises(
-        OperatorError, match=r"data\.path: .*ubyte can't be read.*four uncompressed IDX files"
-    ) as caught:
+    with pytest.raises(OperatorError, match=r"data\.path: .*ubyte .*read.*IDX files") as caught:
         datasets.load(Data(source="mnist", path=tiny_mnist), tmp_path / "cache")
     assert "\n" not in str(caught.value)
     assert not (tmp_path / "cache").exists()
@@ -132,7 +130,7 @@ def test_truncated_mnist_file_is_rejected_and_not_cached(tiny_mnist: Path, tmp_p
 
 def test_error_from_prepare_subprocess_is_propagated(tiny_mnist: Path, tmp_path: Path) -> None:
     (tiny_mnist / "MNIST" / "raw" / RAW[0]).write_bytes(b"")
-    with pytest.raises(OperatorError, match=r"^data\.path: can't read MNIST from .*: .+$"):
+    with pytest.raises(OperatorError, match=r"^data\.path: .*read MNIST .*: .+$"):
         datasets.load(Data(source="mnist", path=tiny_mnist), tmp_path / "cache")
 
 

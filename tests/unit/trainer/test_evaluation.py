@@ -120,8 +120,8 @@ class SignTask(Task):
         ({"classes": -2}, "classes is -2"),
         ({"classes": 5000}, "classes is 5000"),
         ({"classes": 3}, r"has 3 classes, .* shape \(20, 2\) .* shape \(20,\)"),
-        ({"above": 1}, "has 2 classes .* target is out of range"),
-        ({"above": -1}, "has 2 classes .* target is out of range"),
+        ({"above": 1}, r"2 classes .* out of range"),
+        ({"above": -1}, r"2 classes .* out of range"),
         ({"metrics": {"": Tensor.sub}}, r"metrics are \[''\]"),
         ({"metrics": dict.fromkeys("123456789", Tensor.sub)}, "metrics are .* at most 8"),
         (

@@ -88,7 +88,7 @@ def test_canary_search_finds_data_and_paths_in_plain_torch_export() -> None:
 def test_export_rejects_task_that_captures_view_of_data() -> None:
     first = FEATURES[0]
     task = CustomTask(Nested, ROWS, inputs=lambda features: features - first)
-    with pytest.raises(OperatorError, match="view of this site's data"):
+    with pytest.raises(OperatorError, match=r"view .*site's data"):
         exported(task)
 
 

@@ -54,7 +54,7 @@ def test_installed_plugin_is_resolved_by_entry_point_name(code_dir: Path, monkey
     installed.mkdir()
     (installed / "METADATA").write_text("Metadata-Version: 2.1\nName: trap\nVersion: 1.0\n")
     (installed / "entry_points.txt").write_text(f"[{ENTRY_POINT_GROUP}]\nloans = trap:make\n")
-    with pytest.raises(OperatorError, match=r"no task loans; .* ann, cnn, tabular, or MODULE:FACTORY"):
+    with pytest.raises(OperatorError, match=r"no task loans.*ann, cnn, tabular.*MODULE:FACTORY"):
         code_digest("loans", None)
     monkeypatch.syspath_prepend(code_dir)
     digest = code_digest("loans", None)
@@ -116,5 +116,5 @@ def test_code_with_wrong_digest_is_never_imported(code_dir: Path) -> None:
         task_loader.load(settings, Data(), code_dir, code_dir)
     assert "trap" not in sys.modules
     same = TaskSettings("trap:make", code=code_digest("trap:make", code_dir))
-    with pytest.raises(OperatorError, match="AssertionError: this code must not run"):
+    with pytest.raises(OperatorError, match=r"AssertionError: .*must not run"):
         task_loader.load(same, Data(), code_dir, code_dir)

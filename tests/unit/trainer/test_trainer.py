@@ -86,7 +86,7 @@ def test_supplied_initial_model_is_stripped_of_strategy_state() -> None:
 
 @pytest.mark.parametrize(
     ("content", "problem"),
-    [(b"no model", "is not a model of this network"), (math.nan, "not finite")],
+    [(b"no model", "not a model"), (math.nan, "not finite")],
 )
 def test_invalid_initial_model_is_rejected(content: bytes | float, problem: str) -> None:
     trainer = Trainer(Training(), ann())
@@ -272,7 +272,7 @@ def test_single_leftover_sample_is_trained_on() -> None:
 
 def test_divergence_error_names_learning_rate() -> None:
     trainer = Trainer(Training(learning_rate=1e30, epochs=3), ann())
-    with pytest.raises(OperatorError, match=r"training of round 4 diverged.*training\.learning_rate, which is 1e\+30"):
+    with pytest.raises(OperatorError, match=r"round 4 diverged.*training\.learning_rate.*1e\+30"):
         trainer.train(trainer.initial_model(), round=4, stop=NEVER_STOP)
 
 

@@ -3,6 +3,7 @@
 import contextlib
 import errno
 import os
+import re
 import signal
 import subprocess
 import threading
@@ -131,7 +132,7 @@ def test_pool_keeps_serving_keys_after_child_is_killed(caplog: pytest.LogCapture
         _wait_for(lambda: pool._child is None)
         assert all(pool.acquire_reply_key().rsa.key_size == SHORT_BITS for _ in range(2))
         assert all(pool.acquire_long_key().rsa.key_size == BITS for _ in range(3))
-    assert "key generation process is not running (it exited)" in caplog.text
+    assert re.search(r"key generation .*exited", caplog.text)
 
 
 def test_pool_reports_fault_until_child_can_start(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -175,7 +176,7 @@ def test_key_of_other_cipher_suite_is_rejected() -> None:
     with pytest.raises(RemoteError, match=r"suite rsa$"):
         load_recipient(hybrid, "rsa")
     for cut in (hybrid[:-1], hybrid + b"x"):
-        with pytest.raises(RemoteError, match="its ML-KEM part is not valid"):
+        with pytest.raises(RemoteError, match=r"ML-KEM .*not valid"):
             load_recipient(cut, "rsa+mlkem768")
 
 

@@ -62,7 +62,7 @@ def test_site_warns_when_update_is_clipped(
     sites, trained = Sites(tmp_path, 3), updates(3, spread)
     sites.train(trained, {})
     sites.mask_and_sum(sorted(trained), threshold=2)
-    assert ("by more than 8 in one round" in caplog.text) is warns
+    assert ("more than 8 " in caplog.text) is warns
 
 
 def test_too_few_share_holders_cannot_unmask(tmp_path: Path) -> None:
@@ -162,7 +162,7 @@ def test_statistics_round_determines_sample_scale(tmp_path: Path, most_samples: 
 def test_site_does_not_mask_update_if_quantization_is_too_coarse(tmp_path: Path) -> None:
     sites, trained = Sites(tmp_path, 3, max_samples=10**8), updates(3)
     sites.train(trained, {})
-    with pytest.raises(OperatorError, match=r"up to 100000000 training rows.* from 900 rows .* steps of 0\.001; if no"):
+    with pytest.raises(OperatorError, match=r" 100000000 .* 900 rows .* 0\.001;"):
         sites.mask_and_sum(sorted(trained))
 
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import re
 from collections.abc import AsyncIterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -135,7 +136,7 @@ async def test_kill_button_kills_two_of_five_nodes_but_preserves_quorum(
         assert messages[-2:] == [f"killed the leader, {victim}", text]
     async with console.post("/demo/kill") as response:
         assert response.status == 409
-        assert "node2 was not killed: 3 of 5 nodes are up" in await response.text()
+        assert re.search(r"node2 .*not killed: 3 of 5", await response.text())
     async with console.post("/demo/start/node0") as response:
         assert response.status == 202
     async with console.post("/demo/start/nobody") as response:

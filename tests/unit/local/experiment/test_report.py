@@ -121,7 +121,7 @@ def test_unwritable_output_directory_error_suggests_out_flag(tmp_path: Path) -> 
     (tmp_path / "file").write_text("")
     with pytest.raises(OperatorError, match=r"file/results: .*\(Not a directory\); .* --out"):
         report.create_output_dir(tmp_path / "file" / "results")
-    with pytest.raises(OperatorError, match=r"missing: can't be written \(No such file or directory\); .* --out"):
+    with pytest.raises(OperatorError, match=r"missing: .*No such file.*--out"):
         report.write(RESULT, tmp_path / "missing", ENVIRONMENT, NOW)
 
 

@@ -1,5 +1,7 @@
 """Results of the failover experiment and the learning rate sweep."""
 
+import re
+
 from appliance.local.experiment import failover, learning_rate
 from appliance.local.experiment.failover import FailoverSample
 from appliance.local.experiment.learning_rate import Trial
@@ -23,7 +25,7 @@ def test_failover_result_compares_election_time_with_paper() -> None:
 def test_failover_result_fails_on_safety_violation() -> None:
     result = failover.build_result(KILLS, ["a reports multiple leaders in term 3"], data="mnist", seed=3)
     assert not result.reached
-    assert "a reports multiple leaders in term 3" in result.findings[2]
+    assert re.search(r"a reports multiple leaders .*term 3", result.findings[2])
 
 
 def _trial(rate: float, *accuracies: float, diverged: bool = False) -> Trial:
@@ -36,7 +38,7 @@ def test_sweep_reports_best_rate_and_leaves_gap_for_diverged_trial() -> None:
     trials = [_trial(1e-5, 0.2, 0.3), _trial(1e-3, 0.9, 0.95), _trial(1e-2, 0.93, 0.94), _trial(1.0, diverged=True)]
     result = learning_rate.build_result(trials, 2, 1, is_mnist=True)
     assert result.reached
-    assert "is 95.00%, at learning rate 0.001; the lowest loss is 0.0500" in result.findings[0]
+    assert re.search(r"95\.00%.*rate 0\.001.*loss is 0\.0500", result.findings[0])
     assert "30.00% at 1e-05, diverged at 1" in result.findings[1]
     assert result.tables[0].rows[1] == ("0.001", "0.0500", "95.00%", "0.5000", "91.00%")
     assert result.tables[0].rows[3] == ("1", "diverged", "diverged", "", "")

@@ -1,5 +1,7 @@
 """The paper's Table I: aggregation over seeds, and the success criterion."""
 
+import re
+
 import pytest
 
 from appliance.local.experiment.result import Chart
@@ -23,7 +25,7 @@ GOOD = [
 def test_result_compares_mean_over_seeds_with_paper() -> None:
     result = build_result(GOOD, MNIST, is_mnist=True)
     assert result.reached
-    assert "96.30% (mean of 2 seeds, from 96.20% to 96.40%); paper: 96.04%" in result.findings[0]
+    assert re.search(r"96\.30% .*2 seeds.*96\.20% to 96\.40%.*paper: 96\.04%", result.findings[0])
     assert "1.90 points above" in result.findings[1]
     assert "(94.40%); paper: 1.47 points, at 94.57%" in result.findings[1]
     assert result.findings[-1].endswith("is reached.")

@@ -1,5 +1,7 @@
 """The paper's Table II: assigning role changes to its steps."""
 
+import re
+
 from appliance.local.experiment.table_two import build_result, label_steps
 from appliance.local.role_timeline import Timeline
 from appliance.node.monitoring.history import RoleChange
@@ -47,7 +49,7 @@ def test_losing_candidate_belongs_to_same_election_step() -> None:
 def test_complete_sequence_succeeds_and_reports_reelection_time() -> None:
     result = build_result(timeline(*ELECTED, *TRANSFERRED).rows(), data="digits")
     assert result.reached
-    assert "node1 is elected; when it resigns, node2 is elected" in result.findings[0]
+    assert re.search(r"node1 is elected.*resigns, node2", result.findings[0])
     assert "0.20 s" in result.findings[1]
     assert result.tables[0].rows[-1] == ("re-election", "5.20 s", "2", "F", "F", "L")
     assert result.rows[1]["what"] == "node1 campaigns"

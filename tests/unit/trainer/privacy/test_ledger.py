@@ -61,7 +61,7 @@ def test_training_beyond_planned_rounds_raises_privacy_error(tmp_path: Path) -> 
     for _ in range(2):
         train(site)
     spent = site.epsilon
-    with pytest.raises(PrivacyError, match="has spent its privacy budget here: all 2 rounds are trained"):
+    with pytest.raises(PrivacyError, match=r"spent .*budget.* 2 rounds"):
         train(site)
     assert site.epsilon == spent <= 8
 

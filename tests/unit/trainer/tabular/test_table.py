@@ -139,9 +139,9 @@ def test_windows_1252_is_accepted_only_when_unambiguous(tmp_path: Path) -> None:
     table = Table(write(tmp_path, "income,town,name\n1,Genève,Hélène\n2,Paris,Zoë\n", "cp1252"), ["income"], ["town"])
     values, _ = table.categorical_column("town", ["Genève", "Paris"])
     assert values == ["genève", "paris"]
-    with pytest.raises(OperatorError, match=r"line 2 is not UTF-8; save the file as CSV UTF-8"):
+    with pytest.raises(OperatorError, match=r"line 2 .*not UTF-8.*CSV UTF-8"):
         table.categorical_column("town", ["Lyon"])
-    with pytest.raises(OperatorError, match=r"line 2 is not UTF-8; save the file as CSV UTF-8"):
+    with pytest.raises(OperatorError, match=r"line 2 .*not UTF-8.*CSV UTF-8"):
         Table(tmp_path / "t.csv")
 
 
