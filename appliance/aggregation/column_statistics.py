@@ -72,7 +72,7 @@ class ColumnSums:
 
     @classmethod
     def from_digit_sums(cls, sums: Digits, columns: int) -> "ColumnSums":
-        """Decode the total of several sites, whose encodings were added digit by digit."""
+        """Decode the total of several sites, which secure aggregation added as 16-bit digits (``wide_integers``)."""
         numbers = iter(signed_totals(sums, _INT_BYTES))
         return cls(tuple((next(numbers), next(numbers), next(numbers), next(numbers)) for _ in range(columns)))
 

@@ -1,7 +1,7 @@
 """Rounding of the row counts that a site reports under secure aggregation.
 
-When a site misses a round, the totals drop by exactly its contribution (a differencing attack). A site therefore rounds
-its row count down to a coarse grid, and computes all other statistics on a subset of that size.
+When a site misses a round, the totals drop by exactly its contribution and so reveal it (a differencing attack). A site
+therefore rounds its row count down to a coarse grid, and computes all other statistics on a subset of that size.
 """
 
 import numpy as np

@@ -37,10 +37,12 @@ class Counts:
         cases: the number of samples evaluated.
         right: the number of correct predictions, as the task defines them.
         loss: the sum of the losses, in millionths.
-        answers: int64 [3, classes]: true positives, predicted samples and actual samples of each class.
-        levels: int64 [3, 10]: for each confidence bin, the sum of confidences in millionths, the number of correct
-            top-1 predictions, and the number of samples. The shape is [3, 0] if there are no classes.
-        histograms: int64 score histograms; see ``score_histograms.histogram_shape``.
+        answers: int64 [3, classes]: for each class, the number of true positives, of samples predicted as that class,
+            and of samples labelled with it.
+        levels: int64 [3, 10], for the expected calibration error: for each confidence bin, the sum of confidences in
+            millionths, the number of correct top-1 predictions, and the number of samples. The shape is [3, 0] if
+            there are no classes.
+        histograms: int64 score histograms for AUROC and average precision; see ``score_histograms.histogram_shape``.
         own: the sum of each custom metric of the task, in millionths, by name.
         defined: the number of samples for which each custom metric is defined.
     """
@@ -113,7 +115,7 @@ class Counts:
         """Decode one site's statistics. Raises RemoteError if they are malformed or inconsistent."""
         template, length = cls.none(classes, metrics), encoded_length(classes)
         sums_end = length + _SUM_BYTES * len(template.own)
-        # Updates stored or sent by commit b76272b lack ``defined``; their metrics are defined for all samples.
+        # An older encoding (git commit b76272b) lacks ``defined``; its metrics are defined for all samples.
         if len(content) not in (sums_end, sums_end + _ROWS_BYTES * len(template.own)):
             raise RemoteError("the evaluation statistics have the wrong length")
         shapes = [array.shape for array in _arrays(template)]
@@ -135,9 +137,10 @@ class Counts:
 
     @classmethod
     def summed(cls, sums: Digits, none: "Counts", sites: int) -> "Counts":
-        """Decode the total of several sites, whose encodings were added digit by digit.
+        """Decode the total of several sites, which secure aggregation added as 16-bit digits (``wide_integers``).
 
-        ``none`` supplies the classes and metric names. Raises RemoteError if the total is inconsistent.
+        ``none`` is an empty ``Counts`` that supplies the classes and metric names, and ``sites`` is the number of sites
+        in the total. Raises RemoteError if the total is inconsistent.
         """
         counter_count = 2 + none.answers.size + none.levels.size
         lengths = _SUM_BYTES, 8 * counter_count, 4 * none.histograms.size, _SUM_BYTES * len(none.own)

@@ -3,14 +3,14 @@
 Let x be the base model, and d the sample-weighted mean of the updates' deltas from x, as in FedAvg:
 
 - FedAvgM (Hsu et al. 2019, "Measuring the Effects of Non-Identical Data Distribution for Federated Visual
-  Classification"): m = beta1 m + d; x = x + eta m. The paper uses eta = 1.
+  Classification"): m = beta1 m + d; x = x + eta m. Hsu et al. use eta = 1.
 - FedAdam and FedYogi (Reddi et al. 2021, "Adaptive Federated Optimization", Algorithm 2): m = beta1 m + (1 - beta1) d;
   x = x + eta m / (sqrt(v) + tau), element-wise, where v is
 
   - for FedAdam: beta2 v + (1 - beta2) d^2
   - for FedYogi: v - (1 - beta2) d^2 sign(v - d^2)
 
-m starts at 0 and v at tau^2, the smallest value that the paper allows. As in the paper, there is no bias correction.
+m starts at 0 and v at tau^2, the smallest value that Reddi et al. allow. Like them, we apply no bias correction.
 Both moments are stored in the global model (see ``serialization``). Results are clipped to the float32 range.
 
 BatchNorm running statistics are not trained parameters. They are averaged, and their m and v stay unchanged.

@@ -1,5 +1,7 @@
 """Multi-Krum (Blanchard et al. 2017, "Machine Learning with Adversaries: Byzantine Tolerant Gradient Descent").
 
+Let n be the number of updates, of which at most f are Byzantine.
+
 An update's score is the sum of its squared distances to its n - f - 2 nearest neighbours. Krum selects the update with
 the lowest score, and Multi-Krum averages the m best. We use m = n - f - 2, which is as robust as m = 1 (Damaskinos et
 al. 2019, "AggregaThor") and does not discard the training of all other sites. It requires n >= 2f + 3.
@@ -20,7 +22,7 @@ class Krum:
     """The mean of the n - f - 2 updates with the lowest Krum scores."""
 
     def __init__(self, layout: ModelLayout, attackers: int) -> None:
-        """``attackers`` is f. At least 2f + 3 updates are required."""
+        """``attackers`` is f, the number of Byzantine updates to tolerate. At least 2f + 3 updates are required."""
         self._updates = UpdateBuffer(layout, 2 * attackers + 3)
         self._attackers = attackers
 

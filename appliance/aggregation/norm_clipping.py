@@ -26,7 +26,11 @@ class NormClipping:
     """The weighted mean of the updates after clipping their deltas."""
 
     def __init__(self, layout: ModelLayout, attackers: int, base: Weights) -> None:
-        """``base`` is the round's base model. More than 2 * ``attackers`` updates are required."""
+        """
+        Args:
+            attackers: f, the number of Byzantine updates to tolerate. More than 2f updates are required.
+            base: the global model that the round started from.
+        """
         self._updates = UpdateBuffer(layout, 2 * attackers + 1)
         self._base = base
 

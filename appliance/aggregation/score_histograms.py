@@ -17,7 +17,7 @@ _TOTAL_BINS, _MIN_BINS = 5000, 200
 10,000 samples are positive.
 """
 _SCALE = 2.0
-"""Distance from chance level, in log-odds, at which bins are 2.8 times as wide."""
+"""Sets how fast bins widen: at this distance from chance level, in log-odds, they are 2.8 times the narrowest."""
 _SUB_BINS = 8
 """Number of sub-bins over which the count of a bin is interpolated."""
 

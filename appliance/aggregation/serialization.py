@@ -210,11 +210,11 @@ STATE_PREFIX = "aggregation."
 """Name prefix of optimizer state tensors. Model tensors must not use it."""
 
 _STATES: tuple[tuple[Moment, ...], ...] = ((), ("first",), ("first", "second"))
-"""The combinations of moments that a model can carry."""
+"""The server optimizer states that a model can carry: none, momentum (FedAvgM), or both moments (FedAdam, FedYogi)."""
 
 
 def state_name(moment: Moment, tensor: str) -> str:
-    """Return the name of the tensor that stores one moment of a model tensor."""
+    """Return the name of the tensor that stores the server optimizer's first or second moment for a model tensor."""
     return f"{STATE_PREFIX}{moment}/{tensor}"
 
 
@@ -250,7 +250,7 @@ def serialize_model(arrays: Mapping[str, Array], layout: ModelLayout, metadata: 
 
 
 def has_state(arrays: Mapping[str, Array], moments: tuple[Moment, ...], layout: ModelLayout) -> bool:
-    """Return whether a model from ``parse_model`` carries exactly these moments."""
+    """Return whether a model from ``parse_model`` carries server optimizer state with exactly these moments."""
     return len(arrays) == len(_layout_with_state(moments, layout))
 
 

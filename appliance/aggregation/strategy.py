@@ -55,7 +55,7 @@ def check_update(update: Weights, samples: int, layout: ModelLayout) -> None:
 
 @dataclass(frozen=True, slots=True)
 class BufferedUpdate:
-    """A reference to one update.
+    """One update's weights (not copied) and sample count, as held by ``UpdateBuffer``.
 
     Attributes:
         digest: SHA-256 of its content. Updates are sorted by digest, so that arrival order cannot affect the result

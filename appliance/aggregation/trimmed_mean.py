@@ -23,7 +23,7 @@ class TrimmedMean:
     """The mean of each coordinate after dropping its f smallest and f largest values."""
 
     def __init__(self, layout: ModelLayout, attackers: int) -> None:
-        """``attackers`` is f. More than 2f updates are required."""
+        """``attackers`` is f, the number of Byzantine updates to tolerate. More than 2f updates are required."""
         self._updates = UpdateBuffer(layout, 2 * attackers + 1)
         self._attackers = attackers
 

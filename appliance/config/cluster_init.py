@@ -69,16 +69,19 @@ class ClusterPlan(Struct, frozen=True, kw_only=True):
     Attributes:
         nodes: the number of nodes, which are named node0, node1 and so on.
         hosts: one address for all nodes, or one per node.
-        base_port: the mesh port. The next port is for consensus, the one after for the operator API. Each further
-            node on the same host adds 10 to all three.
+        base_port: the first node's port for traffic between nodes (the mesh). The next port is for the raftos consensus
+            engine, the one after for the operator API. Each further node on the same host adds 10 to all three.
         name: the cluster name.
         protocol: the protocol version that the cluster starts with.
         data: the nodes' data source. Node i gets shard ``data.shard`` + i. The number of shards is ``data.shards``,
             or the number of nodes if that is larger.
         each: per-node data settings, used instead of sharding one dataset. All must have the same source.
-        consensus, envelopes, machine, code: settings shared by all nodes.
+        consensus, envelopes: these sections of every node's ``node.toml``.
+        machine: every node's ``[trainer]`` section.
+        code: the directory of task modules that are not installed (``studies.code``).
         task, training, rounds, aggregation, delivery, privacy, initial: settings of the first study, which starts
-            automatically. ``privacy`` defaults to the paper's sealed exchange; new clusters use ``default_privacy``.
+            automatically. ``initial`` is the file of its initial model. ``privacy`` defaults to the scheme of Behera et
+            al., in which the aggregator decrypts each update (``sealed``); new clusters use ``default_privacy``.
     """
 
     nodes: int = 5
@@ -209,7 +212,7 @@ def _write_cluster(staging_dir: Path, plan: ClusterPlan) -> None:
         config.load(file)
         parse_study(
             (directory / STUDY_FILE).read_text(encoding="utf-8"), directory / STUDY_FILE
-        )  # tabular options are added later
+        )  # not load_study, which would require the tabular task's options; they are added later
         fsync_directory(directory)
     fsync_directory(staging_dir)
 

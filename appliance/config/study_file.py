@@ -28,7 +28,7 @@ def load_study(path: Path) -> Study:
 
 
 def load_study_with_warning(path: Path, member_count: int) -> tuple[Study, str]:
-    """Read a study file. Return the study, and a warning if it omits secure aggregation without saying so.
+    """Read a study file. Return the study, and a warning if it leaves secure aggregation off only by default.
 
     The warning is empty if the file sets ``privacy.exchange``, or if this study can't use secure aggregation with
     this many members.

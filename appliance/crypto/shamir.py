@@ -31,7 +31,7 @@ def interpolate(x: int, shares: Mapping[int, bytes]) -> int:
 
 
 def combine_shares(shares: Mapping[int, bytes]) -> bytes | None:
-    """Reconstruct the secret from at least ``threshold`` shares. Return None if the result is too large to be one."""
+    """Reconstruct the secret from at least ``threshold`` shares. Return None if the result exceeds 32 bytes."""
     secret = interpolate(0, shares)
     return secret.to_bytes(SECRET_BYTES, "big") if secret >> (8 * SECRET_BYTES) == 0 else None
 

@@ -26,8 +26,10 @@ from appliance.http.unix_sockets import UnixConnection
 from appliance.site.float32_conversion import to_float32
 
 SOCKET = Path("site") / "site.sock"
-"""Path within a node's state directory. It has its own subdirectory, whose group may train and do nothing else."""
+"""The site API's socket, relative to a node's state directory. It has its own subdirectory, so that a Unix group can be
+given access to this API and to nothing else."""
 INSTALLED = Path("/var/lib/p2pfl-node")
+"""The state directory of the installed service."""
 RESPONSE_TIMEOUT_S = 60.0
 """Default response timeout. It is longer than the node's long poll for work."""
 RETRY_S = 0.5
@@ -40,7 +42,8 @@ STRATEGY_PREFIX = "aggregation."
 log = logging.getLogger(__name__)
 
 Ending = Literal["", "pause", "stop"]
-"""Early end of training: ``pause`` (it will resume), ``stop`` (no longer needed), or empty (keep going)."""
+"""The node's reply to a progress report: ``pause`` (stop for now; training will resume), ``stop`` (the result is no
+longer needed), or empty (keep going)."""
 FailureKind = Literal["task", "privacy"]
 """Failure category that other sites see: ``task`` (the task failed) or ``privacy`` (the privacy budget is spent)."""
 
@@ -61,7 +64,7 @@ class Site:
     def __init__(self, socket: Path | str | None = None, answers_within_s: float = RESPONSE_TIMEOUT_S) -> None:
         """
         Args:
-            socket: the node's site socket. Defaults to P2PFL_SITE, then to the installed service's socket.
+            socket: the node's site socket. Defaults to $P2PFL_SITE, then to the installed service's socket.
             answers_within_s: the response timeout.
         """
         self._socket = Path(socket or os.environ.get("P2PFL_SITE") or INSTALLED / SOCKET)
@@ -109,12 +112,15 @@ class Site:
         return self.ask("GET", f"/v1/models/{digest}")
 
     def spare_time(self) -> dict[str, Any]:
-        """Return the idle policy: the local work that the trainer may do while the node has none for it."""
+        """Return whether the trainer may train its local model while idle, as the JSON fields of ``IdlePolicy``."""
         policy: dict[str, Any] = json.loads(self.ask("GET", "/v1/spare-time"))
         return policy
 
     def gained(self, study: str, gain: bytes) -> None:
-        """Report this site's gain from a global model, as JSON of ``model_metadata.Gain``. It stays at this site."""
+        """Report how much a global model improves on this site's local model. The report stays at this site.
+
+        ``gain`` is a JSON-encoded ``model_metadata.Gain``.
+        """
         self.ask("PUT", f"/v1/studies/{study}/gain", gain)
 
     def fail(self, reason: str, number: int | None = None, why: FailureKind = "task") -> None:
@@ -146,14 +152,17 @@ class Work:
     """One unit of work requested by the node.
 
     Attributes:
-        kind: ``first``: submit the study's untrained initial model. ``train``: train from the base model.
-            ``judge``: evaluate the base model and submit only ``counts``. ``describe``: a statistics round; submit
-            only the number of samples. Training anyway for ``judge`` and ``describe`` is harmless.
+        kind: the type of work. Training anyway for ``judge`` and ``describe`` is harmless.
+
+            - ``first``: submit the study's untrained initial model.
+            - ``train``: train from the base model.
+            - ``judge``: evaluate the base model, and submit only the evaluation statistics (``counts``).
+            - ``describe``: a statistics round; submit only the number of samples.
         number: an ID that is unique on this node.
         round: the round that the work belongs to. For an initial model, the next round.
-        base: the digest of the model to start from, or None if there is no model yet.
+        base: the digest of the base model, which is the global model to start from; None if there is no model yet.
         study: the contents of the study file. ``study["training"]`` has the hyperparameters.
-        task: the fingerprint of the study's task.
+        task: the fingerprint of the study's task: its name, version and a hash of its tensor layout.
         classes: the number of classes, or 0 if the task is not classification.
         metrics: the names of the task's custom metrics, which ``counts`` must include.
     """

@@ -136,7 +136,7 @@ class _Handlers:
         return web.Response(status=204)
 
     def _received_counts(self, assignment: Assignment) -> dict[str, bytes]:
-        """Return the ``counts`` and ``kept`` that the trainer has sent for this work."""
+        """Return the statistics uploaded for this work, by route: ``counts`` (shared) and ``kept`` (site-only)."""
         return self._counts[1] if self._counts and self._counts[0] is assignment else {}
 
     async def _put_update(self, request: web.Request) -> web.Response:

@@ -19,17 +19,23 @@ class WorkOrder(Struct, frozen=True):
     """A unit of work for the trainer.
 
     Attributes:
-        kind: ``first``: create the study's untrained initial model. ``train``: evaluate the base model, then train
-            from it. ``judge``: only evaluate the base model. ``describe``: return this site's column statistics.
-        round: the open round, or the next one.
-        base: the model to start from. None only with ``first``, for a new network.
+        kind: the type of work.
+
+            - ``first``: create the study's untrained initial model.
+            - ``train``: evaluate the base model, then train from it.
+            - ``judge``: only evaluate the base model.
+            - ``describe``: return this site's column statistics.
+        round: the round that the work belongs to. For an initial model, the next round.
+        base: the digest of the base model, which is the model to start from. None only with ``first``, for a newly
+            initialized network.
         study: the complete study definition.
         task: the fingerprint of the study's task, or empty if unknown. A site with a different one must not train.
         classes: the number of classes, or 0 if the task is not classification.
         columns: the number of columns for which ``describe`` returns statistics.
         metrics: the names of the task's custom metrics.
-        number: an ID that is unique on this node, assigned when the work is queued. The round is not unique: it may
-            be reopened for another study, and a study's initial model is created while a round is open.
+        number: an ID that is unique on this node, assigned when the work is queued. The round number can't serve
+            as the ID: a round may be reopened for another study, and a study's initial model is created while a round
+            is open.
     """
 
     kind: WorkKind
@@ -51,7 +57,8 @@ class WorkResult(Struct, frozen=True):
         samples: the number of training samples.
         counts: evaluation statistics of the base model on this site's validation set (``aggregation.counts``).
         kept: statistics on the held-out samples that ``counts`` omits, or empty if none. They never leave this site.
-        task, classes, metrics: as in ``WorkOrder``. Only set for an initial model.
+        task, classes, metrics: the task's fingerprint, its number of classes, and the names of its custom metrics. Only
+            set for an initial model.
         epsilon: the privacy budget that the study has spent at this site, or 0 without differential privacy.
     """
 

@@ -15,7 +15,8 @@ from appliance.storage.evaluations import EvaluationStore
 IDLE_TRAINER_TIMEOUT_S = 20.0
 """Time without contact after which an idle trainer is reported as missing. A restart takes less."""
 BUSY_TRAINER_TIMEOUT_S = 300.0
-"""The same for a busy trainer, which reports after each mini-batch. No mini-batch takes this long."""
+"""Time without contact after which a busy trainer is reported as missing. It reports progress between mini-batches, and
+no mini-batch takes this long."""
 
 _NO_TRAINER_MESSAGE = (
     "no trainer is connected: see systemctl status p2pfl-trainer, or start one with p2pfl-node trainer"

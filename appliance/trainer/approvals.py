@@ -1,8 +1,9 @@
-"""A site's study approvals, stored as files that the operator can write but the node cannot (invariant 16).
+"""A site's study approvals, stored as files that the operator can write but the node cannot.
 
     approved/<64 hex digits>      named by the study's digest; contains its name, the approver and the time
 
-The directory is next to the node's configuration, which is read-only for the services.
+The directory is next to the node's configuration, which is read-only for the services. A node therefore can't approve a
+study on the operator's behalf.
 """
 
 import contextlib

@@ -49,7 +49,8 @@ _SEPARATOR = "\0"
 """Separates name, dtype and shape of a packed tensor. It does not occur in PyTorch's tensor names."""
 
 CheckpointCallback = Callable[[Callable[[], TrainingState]], None]
-"""Called on the training thread after each mini-batch, with a capture function that is valid only during the call."""
+"""Called on the training thread after each mini-batch. Its argument is a function that takes a snapshot of the run, and
+that may be used only during the call."""
 
 
 def config_digest(
@@ -58,7 +59,7 @@ def config_digest(
     """Return a digest of all inputs that determine a run's result, except the round and the base model.
 
     Args:
-        samples: the result of ``samples_digest``.
+        samples: the digest of the task and the training set (``samples_digest``).
         plan: the privacy plan, if the study has a privacy budget.
     """
     return compute_digest(msgspec.json.encode((settings, threads, device, samples, plan)))
@@ -132,7 +133,8 @@ class TrainingId(Struct, frozen=True, forbid_unknown_fields=True):
     """Identifies a training run by its inputs: runs with the same id produce the same bytes.
 
     Attributes:
-        round, base: the round and its base model.
+        round: the round number.
+        base: the digest of the base model, which is the global model that training starts from.
         origin: a digest of the settings and the training data (``config_digest``).
     """
 

@@ -21,8 +21,10 @@ _KEEP_POLICY = 8
 def set_background_priority(niceness: int) -> None:
     """Lower the calling thread's priority, and request time slices of ``TIME_SLICE_S``.
 
-    Custom slices need Linux 6.12. RHEL 8 has an older kernel, so the service's system call filter denies the call. The
-    node's other threads have shorter slices, so they preempt this thread as soon as they wake up.
+    The node's other threads have shorter slices, so they preempt this thread as soon as they wake up.
+
+    Custom time slices need Linux 6.12. On RHEL 8, which has an older kernel, the service's system call filter denies
+    the request, and only the priority changes.
 
     Args:
         niceness: added to the current niceness. Only a privileged process may decrease it.

@@ -30,7 +30,7 @@ def load(data: Data, cache: Path) -> Shard:
     """Return this node's shard.
 
     Args:
-        data: must be identical on every node except for ``shard``; otherwise the shards overlap.
+        data: the dataset's settings. Except for ``shard``, they must be identical on every node, or the shards overlap.
         cache: directory in which the shard is cached on first use; created if missing.
 
     Raises:
@@ -110,7 +110,7 @@ def _cache_path(data: Data, cache: Path) -> Path:
 
 
 def _source_fingerprint(directory: Path | None) -> bytes:
-    """Return the sizes and modification times of the MNIST files, which invalidate stale cache entries.
+    """Return the sizes and modification times of the MNIST files. They are part of the cache key.
 
     Raises OperatorError if the files are missing, even if the shard is cached.
     """

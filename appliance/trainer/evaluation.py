@@ -23,10 +23,11 @@ MIN_VALIDATION_SAMPLES = 10
 _MAX_BATCH_SIZE = 500
 """Samples per forward pass, which gives 4 MB of activations. Larger batches need more memory and are no faster."""
 _BATCH_SIZE_FACTOR = 8
-"""Maximum ratio of evaluation to training batch size. Training keeps all layers' activations; evaluation, only one."""
+"""Evaluation batches may be this many times as large as training batches. They need less memory per sample, because no
+activations are kept for a backward pass."""
 
 _MAX_THREADS = 4
-"""Each thread needs memory for the activations of its batch."""
+"""Limit on evaluation threads, each of which needs memory for the activations of its batch."""
 
 HeartbeatCallback = Callable[[], object]
 """Called periodically during long operations to signal liveness."""
@@ -36,7 +37,7 @@ class Evaluator:
     """Computes evaluation statistics (``Counts``) on a task's validation set. Thread-safe.
 
     Attributes:
-        empty: the statistics of zero samples.
+        empty: all-zero statistics with the task's classes and metrics, the starting value for summing batches.
         batch_size: the maximum number of samples per forward pass.
     """
 

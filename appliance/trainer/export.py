@@ -18,7 +18,7 @@ TORCH_VERSION = str(torch.__version__)
 _VERIFY_BATCH_SIZES = (1, 2, 7)
 """Batch sizes with which the exported program is verified."""
 _MAX_BATCH_SIZE = 2**40
-"""Without an upper bound, PyTorch 2.5 can't export a slice of a batch."""
+"""Upper bound of the dynamic batch dimension. Without one, PyTorch 2.5 can't export a network that slices its batch."""
 
 
 def export_program(
@@ -35,7 +35,8 @@ def export_program(
     The archive is meant to be shared, so it contains neither this site's samples nor local paths.
 
     The program is verified by reloading it and comparing its outputs with the network's on validation samples. Loading
-    unpickles parts of the archive, which is safe because this process has just produced the bytes (invariant 8).
+    unpickles parts of the archive, which is safe because this process has just produced the bytes. Data from other
+    nodes is never unpickled.
 
     Args:
         task: provides the network.
@@ -53,7 +54,7 @@ def export_program(
         local_network = load_local_network(personalized.kind, personalized.model, Network(task, seed).load)
         predictor = EnsembleModule(predictor, local_network, personalized.weights)
     network = _Program(task, predictor).train(mode=False)
-    # Zeros, because the archive stores the example. An example of one sample would fix the batch size at 1.
+    # The archive stores the example input, so use zeros, not real data. A single sample would fix the batch size at 1.
     example = torch.zeros_like(_validation_features(task, 3))
     try:
         # The default of ``strict`` depends on PyTorch's version.

@@ -1,4 +1,4 @@
-"""The built-in tasks for 28x28 images in ten classes: ``ann`` (the paper's MLP) and ``cnn`` (a small CNN)."""
+"""The built-in tasks for 28x28 images in ten classes: ``ann`` (the MLP of Behera et al.) and ``cnn`` (a small CNN)."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -16,7 +16,7 @@ from appliance.trainer.task import Samples, Task
 
 
 class Ann(nn.Module):
-    """The paper's multilayer perceptron: 784 -> 128 -> 2096 -> 10 with ReLU activations; 391,834 parameters."""
+    """The multilayer perceptron of Behera et al.: 784 -> 128 -> 2096 -> 10 with ReLU; 391,834 parameters."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -70,7 +70,7 @@ class ImageTask(Task):
 
 
 class AnnTask(ImageTask):
-    """Image classification with the paper's multilayer perceptron."""
+    """Image classification with the multilayer perceptron of Behera et al."""
 
     name = "ann"
 

@@ -32,7 +32,7 @@ class LocalOptimizer(Protocol):
 
 
 class Adam:
-    """Adam (Kingma and Ba 2015) with the paper's defaults: betas 0.9 and 0.999, epsilon 1e-8, no weight decay.
+    """Adam (Kingma and Ba 2015) with its standard defaults: betas 0.9 and 0.999, epsilon 1e-8, no weight decay.
 
     The two moment estimates take twice the memory of the parameters.
     """

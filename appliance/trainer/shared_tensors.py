@@ -21,7 +21,7 @@ class Network:
     Attributes:
         module: the PyTorch module.
         parameters: the trainable parameters. Tied parameters appear once, as in PyTorch.
-        layout: the names and shapes of the shared tensors, sorted by name.
+        layout: the names and shapes of the tensors that sites exchange, sorted by name.
         is_fresh: whether the module still has its initial weights.
     """
 

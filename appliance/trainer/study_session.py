@@ -26,7 +26,7 @@ REPORT_INTERVAL_S = 0.25
 """Interval between progress reports. The node's reply says whether to continue."""
 
 _ReportProgress = Callable[[float, str], Ending]
-"""Takes the completed fraction and a problem (or ""); returns whether and how training must stop."""
+"""Reports the completed fraction and a warning for the operator (or ""). Returns "pause", "stop", or "" to continue."""
 
 log = logging.getLogger(__name__)
 
@@ -67,7 +67,8 @@ class Session:
     """Executes the work orders of one study, one at a time.
 
     Attributes:
-        local_model: this site's local model for the study, if any.
+        local_model: the model that this site trains on its own data only, for personalization; None for an
+            evaluation-only study.
     """
 
     def __init__(
@@ -201,7 +202,7 @@ class _ProgressReporter:
         self.stop = threading.Event()
 
     def __call__(self) -> Ending:
-        """Send a report if one is due; return whether and how the work must stop."""
+        """Send a report if one is due. Return "pause" or "stop" if the work must end, otherwise ""."""
         if self._clock() < self._next_report_at:
             return ""
         ending = self._report(self.fraction, self.problem)

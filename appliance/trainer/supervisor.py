@@ -27,12 +27,14 @@ from appliance.trainer.study_session import Session
 from appliance.trainer.task_process import SharedStatus, serve
 
 HANG_TIMEOUT_S = 300.0
-"""Longer than any single step: a mini-batch, fetching the base model, an evaluation batch, or submitting an update."""
+"""Time without a heartbeat after which a busy task process is killed. It is longer than any single step: a mini-batch,
+fetching the base model, an evaluation batch, or submitting an update."""
 SHUTDOWN_TIMEOUT_S = 15.0
 """Time allowed for writing a checkpoint after SIGTERM."""
 POLL_INTERVAL_S = 2.0
 REPORT_TIMEOUT_S = 5.0
-"""A hung node must not block this process: systemd would kill it, and the tasks of other nodes would stall."""
+"""Timeout for reporting a failure to the node. A hung node must not block this process: systemd's watchdog would kill
+it, and the task processes of any other nodes that it serves would stall."""
 _PR_SET_PDEATHSIG = 1  # prctl(2)
 _TERMINATION_SIGNALS = {signal.SIGTERM, signal.SIGINT}
 _SIGNALS = {signal.SIGCHLD, *_TERMINATION_SIGNALS}

@@ -28,8 +28,9 @@ class Task(ABC):
     Adam.
 
     Attributes:
-        name, version: change the version whenever existing weights become incompatible. Together with the shapes of the
-            shared tensors, they form the task's fingerprint, which must match at all sites of a study.
+        name, version: identify the task. Together with the shapes of the tensors that sites exchange, they form the
+            task's fingerprint, which must match at all sites of a study. Change the version whenever existing weights
+            become incompatible.
         training: this site's training set.
         held_out: this site's validation set. Metrics are pooled over all sites, so validation sets should be disjoint.
         classes: the number of classes, identical at every site. The network returns one logit per class, and targets
@@ -40,7 +41,8 @@ class Task(ABC):
             number their classes independently (``ImageFolder``, label encoders), a site that lacks a class would train
             on shifted labels. With names, such a site is rejected.
         notes: messages about the data, shown only to this site's operator.
-        shard: part of the random seed, so that each site draws different numbers.
+        shard: the index of this site's data partition. It is mixed into the random seed, so that sites with different
+            indices draw different numbers.
         largest_gradient: the maximum gradient norm, to which gradients are clipped before each step; None to disable.
         table_ends: the minimum and maximum of the last column of ``table``, if the study specifies them and no value is
             missing. Under differential privacy, they make its mean and standard deviation more accurate.

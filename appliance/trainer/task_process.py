@@ -179,7 +179,7 @@ class _Worker:
             except NodeGoneError as error:
                 log.info("%s; training resumes when it is back", error)
             self._status.current_work = None  # from here on, SIGTERM exits immediately
-            if self._stopping or os.getpid() != self._pid:  # or this is a child that the task forked
+            if self._stopping or os.getpid() != self._pid:  # the pid differs in a child that the task forked
                 os._exit(0)
             self._background.start()
 

@@ -54,8 +54,8 @@ class TrainingResult(Struct, frozen=True):
         weights: safetensors bytes.
         samples: the number of training samples.
         counts: the base model's encoded evaluation statistics (``Trainer.evaluate_shared``).
-        kept: the statistics of the remaining validation samples, which never leave this site
-            (``Trainer.evaluate_withheld``).
+        kept: the base model's encoded statistics on the validation samples that ``counts`` omits. They never leave
+            this site (``Trainer.evaluate_withheld``).
     """
 
     weights: bytes
@@ -74,8 +74,8 @@ class Trainer:
     The constructor sets PyTorch's thread count, which is process-wide.
 
     Attributes:
-        layout: the shared tensors, identical for every model of this task.
-        fingerprint: see ``task.fingerprint``.
+        layout: the names and shapes of the tensors that sites exchange, identical for every model of this task.
+        fingerprint: the task's name, version and hash, which must match at all sites (``task.fingerprint``).
         samples: the size of the training set; noisy if the study has a privacy budget.
     """
 
@@ -93,7 +93,8 @@ class Trainer:
 
         Args:
             min_validation_samples: with fewer validation samples, no evaluation statistics are shared.
-            share_subset: compute shared statistics on a subset of the samples only (``aggregation.count_rounding``).
+            share_subset: compute the statistics for other sites on a subset of the samples, to hide the exact sample
+                count under secure aggregation (``aggregation.count_rounding``).
             account: the privacy account, which is charged for everything that is shared with other sites.
         """
         torch.set_num_threads(machine.threads)
@@ -127,7 +128,7 @@ class Trainer:
 
     @property
     def classes(self) -> int:
-        """The number of classes in shared statistics; 0 without classes or with a privacy budget."""
+        """The number of classes in the statistics for other sites; 0 without classes or with a privacy budget."""
         return 0 if self._account else self.task.classes
 
     @property
@@ -196,16 +197,18 @@ class Trainer:
         """Evaluate the base model, then train from it.
 
         Args:
-            base: safetensors bytes that match ``layout``. Any aggregation strategy state in them is ignored.
+            base: the global model to start from, as safetensors bytes that match ``layout``. Any server optimizer
+                state in them is ignored.
             round: seeds all randomness, together with the study's seed, the epoch and the shard.
             stop: when set, training stops after the current mini-batch (a few milliseconds).
             resume: the state to resume from. Base model, round and ``config_digest`` must be unchanged. Without
                 DP-SGD, the result is bit-identical to that of an uninterrupted run.
             checkpoint: may capture the state after each mini-batch; not called by a custom training loop.
-            heartbeat: called where ``checkpoint`` is not: during evaluation, and by a custom training loop.
+            heartbeat: signals liveness during evaluation and in a custom training loop, where ``checkpoint`` is not
+                called.
 
         Returns:
-            None if it was stopped.
+            The trained weights and the base model's evaluation statistics, or None if training was stopped.
 
         Raises:
             RemoteError: the base doesn't have this layout.
@@ -215,7 +218,7 @@ class Trainer:
         if self._account is not None and resume is None:
             self._account.check_round_budget()
         network, query_key = self.network.load(base), self._query_key(base)
-        del base  # frees as much memory as the network needs
+        del base  # the weights are loaded, so free their serialized copy
         counts = self._shared_counts(query_key, stop, heartbeat)
         withheld_counts = self.evaluate_withheld(stop, heartbeat)
         if stop.is_set():

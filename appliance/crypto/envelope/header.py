@@ -29,14 +29,20 @@ KEM_BYTES = 1088
 """Length of an ML-KEM-768 ciphertext (FIPS 203, table 3)."""
 
 WRAPPED_LENGTHS = (256, 384, 512, 256 + KEM_BYTES, 384 + KEM_BYTES, 512 + KEM_BYTES)
-"""For RSA-2048, RSA-3072 and RSA-4096. The hybrid suite appends an ML-KEM-768 ciphertext."""
+"""Valid lengths of a wrapped key, for RSA-2048, -3072 and -4096. The hybrid suite appends an ML-KEM-768 ciphertext."""
 
 _FIXED = struct.Struct(f">4sBBHQQ{KEY_ID_BYTES}s{SALT_BYTES}s")
 _COUNTER_LIMIT = 2**62
 
 
 class EnvelopeKind(IntEnum):
-    """The intended recipient of an envelope."""
+    """The intended recipient of an envelope.
+
+    Attributes:
+        TO_LEADER: the round's aggregator.
+        TO_PARTICIPANT: one participant, as the reply to its request.
+        PROPOSED: every holder of the symmetric round key, which encrypts the proposed global model.
+    """
 
     TO_LEADER = 1
     TO_PARTICIPANT = 2
@@ -47,9 +53,11 @@ class Header(Struct, frozen=True):
     """An envelope header. It is the associated data of every chunk, so all of it is authenticated.
 
     Attributes:
+        term: the consensus term that the message belongs to.
         key_id: the 32-byte id of the recipient's public key, or of the round key.
         salt: 16 random bytes, fresh for each envelope.
-        wrapped: the wrapped content key. Empty for a proposed model, because both sides have the round key.
+        wrapped: the content key, encrypted to the recipient's public key. Empty for a proposed model, because both
+            sides already have the round key.
     """
 
     kind: EnvelopeKind

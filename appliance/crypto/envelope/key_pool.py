@@ -34,16 +34,20 @@ _CLOSE_TIMEOUT_S = 5.0
 _LOW_WATERMARK = {LONG: 0, SHORT: 3}
 """At or below this number of keys, the pool is refilled immediately."""
 _LONG_KEYS = 2
-"""Few are needed, because an aggregator uses one for many rounds."""
+"""The number of long keys in the pool. Few are needed, because an aggregator uses one for many rounds."""
 
 
 class RsaKeyPool:
     """A thread-safe pool of RSA keys, used as a context manager.
 
-    **Long keys** have ``bits`` bits and are the only protection of the data sealed to them. **Short keys** have 2048
-    bits, last for one round or one reply, and are never the only protection of a secret. A reply is also sealed under
-    a secret from the request, and a token key protects no secret (RFC 9578 uses the same size). Every node needs a
-    short key in each round, which costs a quarter of a long key. The pool holds ``size`` short keys.
+    **Long keys** have ``bits`` bits, and are used where the key alone protects the data, as the aggregator's key does.
+
+    **Short keys** have 2048 bits and take a quarter of the time to generate, which matters because every node needs one
+    in each round. The pool holds ``size`` of them. They have two uses, for which that length is enough:
+
+    - A reply key decrypts one reply from the aggregator. The reply's encryption also depends on a secret that was sent
+      in the encrypted request.
+    - A token key blind-signs one round's anonymous tokens, and protects no secret (RFC 9578 uses the same size).
 
     No key is returned twice. Callers block while the pool is empty. On a busy machine, the wait depends on the child's
     niceness. With four busy processes on two cores, an RSA-3072 key took 1.2 s (at worst 2.6) at niceness 5, 4.6 s

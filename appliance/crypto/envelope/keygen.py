@@ -18,7 +18,8 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
 
 NICENESS = 5
-"""The same as for training: heartbeats take priority, but a round still gets its key in time (see ``key_pool``)."""
+"""The same niceness as the trainer's: heartbeats take priority, but a round still gets its key in time (see
+``key_pool``)."""
 LONG, SHORT = b"l", b"s"
 SHORT_BITS = 2048
 IDLE_DELAY_S = 1.0

@@ -6,8 +6,9 @@ appends the 1184 bytes of the ML-KEM key (FIPS 203).
 In the hybrid suite, HKDF derives the content key from an RSA secret and an ML-KEM secret, bound to the recipient's key
 and the ciphertexts. It stays secure if either a quantum computer breaks RSA or a flaw is found in the newer ML-KEM.
 
-Likewise, the content key of a reply also depends on the reply secret, which the recipient sent in its sealed request.
-To read a reply, an attacker must break both the reply key and the aggregator's key.
+A participant's encrypted request to the aggregator contains a single-use public key (the reply key) and 32 random bytes
+(the reply secret). The content key of the reply depends on both. To read a reply, an attacker must therefore break both
+the reply key and the aggregator's key.
 """
 
 import hashlib
@@ -43,7 +44,8 @@ class RecipientKey:
     """A recipient's public key.
 
     Attributes:
-        secret: for a reply key, a secret shared by both sides that is also needed for decryption. Otherwise empty.
+        kem: the ML-KEM key in the hybrid suite, otherwise None.
+        secret: for a reply key, the reply secret, which both sides know and decryption also needs. Otherwise empty.
     """
 
     rsa: RSAPublicKey

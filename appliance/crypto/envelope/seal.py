@@ -33,7 +33,7 @@ def seal_parts(
     """Encrypt the concatenated parts to a recipient's public key, and return the envelope.
 
     Args:
-        kind: TO_LEADER or TO_PARTICIPANT.
+        kind: TO_LEADER (the recipient is the aggregator) or TO_PARTICIPANT.
     """
     content_key, wrapped = wrap(recipient)
     salt = os.urandom(SALT_BYTES)

@@ -24,17 +24,19 @@ from appliance.trainer.personalization.local_model import LocalModel
 from appliance.trainer.personalization.store import LocalModelRecord, LocalModelStore
 
 POLL_INTERVAL_S, RETRY_INTERVAL_S = 60.0, 2.0
-"""The retry interval applies while the node does not yet know the list of studies."""
+"""Intervals between checks for pending work. The shorter one applies after a failed check, and while the node does not
+yet know the list of studies."""
 PERMISSION_CHECK_INTERVAL_S = 2.0
 """Local-only training stops within this time after the study's approval is revoked."""
 STOP_TIMEOUT_S = 20.0
-"""A mini-batch that takes longer than this must not delay a round."""
+"""Maximum wait for the background thread to stop. After that the task process restarts, so the round is not delayed."""
 CPU_SAMPLE_INTERVAL_S = 0.02
 MIN_CPU_FRACTION, THROTTLE_FACTOR = 0.8, 5.0
-"""A thread that gets less than this fraction of a core is competing with others, and sleeps for this multiple of the
-CPU time that it used."""
+"""If the background thread gets less than ``MIN_CPU_FRACTION`` of a core, other work needs the CPU. The thread then
+sleeps for ``THROTTLE_FACTOR`` times the CPU time that it used."""
 DELETION_GRACE_S = 60.0
-"""Long enough for a node that has lost its disk to recover the list of studies."""
+"""Time for which a study must be absent from the node's list before its local model is deleted. It is long enough for a
+node that has lost its disk to recover the list."""
 
 log = logging.getLogger(__name__)
 
@@ -70,7 +72,7 @@ class BackgroundTrainer:
         self._missing_since: dict[StudyName, float] = {}
 
     def on_study_loaded(self, study: Study, local_model: LocalModel | None) -> None:
-        """Record the study whose data this process has loaded. It never loads a second one."""
+        """Record the study whose data this process has loaded. A process never loads a second study."""
         self._study, self._local_model = study, local_model
 
     def start(self) -> None:
@@ -79,7 +81,7 @@ class BackgroundTrainer:
         self._future = self._executor.submit(self._run, self._preempted)
 
     def stop(self) -> bool:
-        """Stop background training for the node's work; return whether the thread released the network in time."""
+        """Stop background training so that a work order can run; return whether the thread stopped in time."""
         self._preempted.set()
         try:
             if self._future is not None:

@@ -20,6 +20,8 @@ class PersonalizedModel:
 
     Attributes:
         model: the serialized local model.
+        kind: whether the local model is the study's neural network or gradient-boosted trees.
+        weights: the mixing weight and the logit bias with which the two models' predictions are combined.
     """
 
     model: bytes

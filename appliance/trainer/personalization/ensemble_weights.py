@@ -56,10 +56,10 @@ def fit_weights(local_logits: Tensor, global_logits: Tensor, targets: Tensor, of
 
 
 def is_worse_than_prior(outputs: Tensor, targets: Tensor) -> bool:
-    """Return whether a model's loss is significantly higher than that of predicting the class frequencies.
+    """Return whether a model's loss is significantly higher than that of always predicting the class frequencies.
 
-    Takes the bias-corrected logits for all of the site's samples. This detects swapped labels, which a small validation
-    set alone would reveal only late.
+    This detects swapped labels. ``outputs`` are the bias-corrected logits for the site's training and validation
+    samples together, because a small validation set alone would reveal the problem only late.
     """
     frequencies = (torch.bincount(targets, minlength=outputs.shape[1]) / len(targets)).clamp(min=1e-9)
     excess_loss = functional.cross_entropy(outputs, targets, reduction="none") + frequencies.log()[targets]

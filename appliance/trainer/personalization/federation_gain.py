@@ -21,15 +21,15 @@ from appliance.trainer.trainer import Trainer
 from appliance.trainer.training_loop import flush_denormals
 
 _MAX_LOGITS = 4_000_000
-"""Limit on a model's logits in a comparison (16 MB). Larger datasets are subsampled with a fixed stride."""
+"""Maximum number of logits per model and dataset (16 MB). Larger datasets are subsampled with a fixed stride."""
 _MAX_PER_SAMPLE_LOSSES = 500
-"""The number of samples whose individual losses are computed, for tasks without classes."""
+"""For tasks without classes, the gain is estimated from the per-sample losses of at most this many samples."""
 
 LocalModelLoader = Callable[[], nn.Module]
 """Loads the local model. It may reuse the trainer's network, so the global model must be evaluated first."""
 
 
-class Interrupted(Exception):  # noqa: N818 - not an error: a round needs the network
+class Interrupted(Exception):  # noqa: N818 - not an error: a round has preempted the operation
     """The operation was stopped without a result and can be retried later."""
 
 

@@ -32,18 +32,22 @@ _MAX_CRASHES = 2
 _FetchModel = Callable[[Digest], bytes | None]
 """Returns a global model, or None if the node has deleted it. Raises Interrupted if the node is unreachable."""
 _ReportGain = Callable[[Gain], None]
-"""Reports to this site's node only. Raises Interrupted if the node is unreachable."""
+"""Reports a global model's gain to this site's node only. Raises Interrupted if the node is unreachable."""
 
 log = logging.getLogger(__name__)
 
 
 class LocalModel:
-    """The local model of one study. Only the thread that currently owns the trainer's network may use it."""
+    """The local model of one study. It shares the trainer's ``Network``, so it must not run during a work order."""
 
     def __init__(
         self, trainer: Trainer, study: Study, directory: Path, *, save_interval_s: float, clock: Clock
     ) -> None:
-        """``directory`` is the trainer's state directory; for ``save_interval_s``, see the key ``checkpoint_s``."""
+        """
+        Args:
+            directory: the trainer's state directory.
+            save_interval_s: the minimum time between periodic checkpoints (``trainer.checkpoint_s``); 0 disables them.
+        """
         self._trainer = trainer
         self._study = study
         self._store = LocalModelStore(directory)
@@ -63,7 +67,10 @@ class LocalModel:
             log.warning("study %s: can't save the local model: %s", self._study.name, error)
 
     def run(self, stop: Event, fetch: _FetchModel, report: _ReportGain) -> None:
-        """Train and compare until done or ``stop`` is set. A failure discards the local model but fails no round."""
+        """Train the local model and compare it with the queued global models, until done or ``stop`` is set.
+
+        A failure discards the local model, but does not affect the study's rounds.
+        """
         name = self._study.name
         try:
             record = self._load_record()

@@ -19,7 +19,7 @@ from appliance.trainer.training_loop import TrainingLoop
 PATIENCE = 10
 """Early stopping: the number of epochs without improvement after which training ends."""
 _MAX_IN_MEMORY_BYTES = 64 * 2**20
-"""A larger model or training state is spilled to disk while a round uses the network."""
+"""A larger model or training state is kept on disk instead of in memory while local-only training is paused."""
 
 
 class LocalTraining:

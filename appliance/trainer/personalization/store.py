@@ -34,12 +34,12 @@ class LocalModelRecord(Struct, frozen=True, forbid_unknown_fields=True, omit_def
 
     Attributes:
         study: the study that the model belongs to.
-        rows: the digest of the data last used for training; None before the first training.
+        rows: the digest of the training set last used (``Trainer.data_digest``); None before the first training.
         model: the digest of the local model; None until the first training has finished.
-        kind: the model type.
+        kind: whether the local model is the study's neural network or gradient-boosted trees.
         why: the reason why there is no local model, or empty.
         parts: the ensemble weights for each global model, by that model's digest.
-        waiting: the global models queued for comparison, newest last.
+        waiting: the digests of the global models that are queued for comparison with the local model, newest last.
     """
 
     study: Study

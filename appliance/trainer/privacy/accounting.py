@@ -1,4 +1,9 @@
-"""Noise calibration and privacy accounting, with the PLD accountant of Google's ``dp-accounting``."""
+"""Noise calibration and privacy accounting, with Google's ``dp-accounting`` (privacy loss distributions, PLD).
+
+A study's budget pays for DP-SGD and for queries, which are noisy releases of dataset sizes, column statistics and
+evaluation statistics. Gaussian queries compose by adding 1 / sigma^2, so their costs are expressed as fractions of the
+1 / sigma^2 of a single query that would spend the entire budget.
+"""
 
 import functools
 import math
@@ -23,9 +28,10 @@ class PrivacyPlan(Struct, frozen=True, forbid_unknown_fields=True):
     """The allocation of a study's privacy budget at one site.
 
     Attributes:
-        delta: the study's delta.
+        delta: the delta of the study's (epsilon, delta) guarantee.
         whole: the sigma at which a single Gaussian query of sensitivity 1 spends the entire budget.
-        rows, cases: the noisy sizes of the training and validation sets, as released by this site.
+        rows: the noisy size of the training set, as released by this site.
+        cases: the noisy size of the validation set, as released by this site.
         rounds: the number of training rounds.
         steps: the number of DP-SGD steps per round.
         rate: the Poisson sampling rate.
@@ -58,8 +64,9 @@ class PrivacySpent(Struct, frozen=True, forbid_unknown_fields=True):
     """The privacy budget that one study has spent at a site.
 
     Attributes:
-        rounds: the number of rounds trained.
-        shares: the budget fraction spent on all other queries.
+        plan: the allocation of the study's budget.
+        rounds: the number of rounds trained with DP-SGD.
+        shares: the fraction of the budget spent on queries: dataset sizes, column statistics and evaluations.
     """
 
     plan: PrivacyPlan
@@ -79,7 +86,7 @@ class PrivacySpent(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def full_budget_sigma(study: Study) -> float:
-    """Return ``PrivacyPlan.whole`` of a study with a budget."""
+    """Return the sigma at which one Gaussian query of sensitivity 1 spends the study's entire budget."""
     import dp_accounting  # noqa: PLC0415 - loads SciPy, which takes a second and which most trainers don't need
 
     return float(dp_accounting.get_sigma_gaussian(study.privacy.epsilon, study.privacy.delta))

@@ -119,7 +119,7 @@ def _clip_factor(norms: Tensor) -> Tensor:
 
 
 _MAX_ROUNDING_ERROR = 0.005
-"""Bound on the L2 error that rounding adds to the gradient sum."""
+"""Bound on the L2 error from rounding the gradient sum to a fixed grid (see ``DpSgdLoop._add_noise``)."""
 
 
 class DpSgdLoop(TrainingLoop):
@@ -156,8 +156,8 @@ class DpSgdLoop(TrainingLoop):
     def _add_noise(self, total: Tensor, parameter: Tensor) -> Tensor:
         """Return the noisy mean gradient.
 
-        Both the sum and the noise are rounded to a fixed grid, because the low-order bits of floats could otherwise
-        separate the two (Mironov 2012).
+        Both the sum and the noise are rounded to a fixed grid, because the low-order bits of a floating-point result
+        could otherwise reveal the sum without the noise (Mironov 2012).
         """
         noise = torch.from_numpy(self._rng.normal(total.numel())).mul_(self._plan.noise / self._grid_step).round_()
         units = (total.double() / self._grid_step).round_().add_(noise.view(total.shape).to(self._device))

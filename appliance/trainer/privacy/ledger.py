@@ -31,15 +31,18 @@ from appliance.trainer.privacy.secure_random import SecureRandom
 _MIN_FRACTION = 1e-12
 """Smaller budget fractions are rounding errors."""
 _STABLE_SPENT_KEY = "spent since each row is dealt out for itself"
-"""A key in ``answers``, not a field: version 0.1 rejects unknown fields but preserves all keys. Never change it."""
+"""The key under which ``LedgerEntry.answers`` stores ``stable_spent``. It is on disk, so never change it. A new field
+would not work, because version 0.1 rejects unknown fields, whereas it preserves all keys of ``answers``."""
 
 
 class LedgerEntry(Struct, frozen=True, forbid_unknown_fields=True):
     """One study's entry in the ledger.
 
     Attributes:
-        handed_in: the digest of the most recently released weights.
-        answers: the cached results of all other queries, by query key.
+        study: the study's name.
+        spent: the budget that the study has spent so far.
+        handed_in: the digest of the weights most recently submitted, so that submitting them again costs nothing.
+        answers: the cached results of noisy queries (column statistics and evaluations), by query key.
     """
 
     study: StudyName

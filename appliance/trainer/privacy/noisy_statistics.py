@@ -99,7 +99,7 @@ def _estimate_bounded(
     scaled = ((values.astype(np.float64) - middle) / half_width).clip(-1, 1)
     sigma = plan.sigma_for(fraction) * math.sqrt(2)
     sums = np.array([scaled.sum(), np.square(scaled).sum()])
-    # Rounded to a fixed grid, as in ``DpSgdLoop``.
+    # Round the sums and the noise to a fixed grid, so that low-order bits leak nothing (see ``DpSgdLoop._add_noise``).
     total, squares = (
         np.rint(_FIXED_POINT_SCALE * sums) + np.rint(_FIXED_POINT_SCALE * sigma * rng.normal(2))
     ) / _FIXED_POINT_SCALE
@@ -133,7 +133,7 @@ def _estimate_from_quantiles(
 def _synthetic_sums(
     mean: NDArray[np.float64], std: NDArray[np.float64], value_counts: NDArray[np.float64], plan: PrivacyPlan
 ) -> ColumnSums:
-    """Return the sums of synthetic columns with the given means, standard deviations and value counts."""
+    """Return the ``ColumnSums`` that a table would have with these means, standard deviations and value counts."""
     block_sums = ColumnSums.from_table(np.stack([mean - std, mean + std] * (MIN_ROWS // 2))).columns
     return ColumnSums(
         tuple(

@@ -42,6 +42,7 @@ class TextEncoding(NamedTuple):
 
     Attributes:
         name: UTF-8, UTF-16 with a byte order mark, or cp1252 (Windows, Western Europe).
+        has_quotes: whether the file contains a double quote.
         ambiguous_line: the first line with bytes that mean different letters in other code pages, if any.
     """
 
@@ -157,7 +158,10 @@ def _unclosed_quote_message(value: str) -> str:
 
 
 def _contains_rows(value: str, separator: str, width: int) -> bool:
-    """Return whether a field looks like swallowed rows rather than multi-line prose, where spaces follow commas."""
+    """Return whether a field seems to contain whole rows, as after an unclosed quote.
+
+    Multi-line prose does not qualify, because its commas are followed by spaces.
+    """
     newlines, separators = value.count("\n"), value.count(separator)
     if not newlines or not separators or separators != newlines * (width - 1):
         return False
@@ -351,7 +355,7 @@ def _detect_separator(sample: str) -> str:
 
 
 def _consistency(sample: str, separator: str) -> float:
-    """Return the fraction of rows that have the most common field count, ignoring counts of one."""
+    """Return the fraction of rows that have the most common field count. Rows with a single field never count."""
     rows = [row for row in csv.reader(io.StringIO(sample, newline=""), delimiter=separator) if "".join(row).strip()]
     if len(sample) == _SAMPLE_CHARS and len(rows) > 1:
         del rows[-1]  # may be truncated

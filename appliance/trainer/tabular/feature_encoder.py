@@ -27,8 +27,9 @@ class Encoder(nn.Module):
     An input row is float32 [numeric values..., category codes...]. NaN is a missing number, code 0 a missing category.
 
     Attributes:
-        pooled: statistics over all sites (``aggregation.column_statistics``) of the numeric features, their logarithms
-            and a regression target. They are part of the model, so no separate file is needed.
+        pooled: [4, columns]: each column's value count, missing count, mean and standard deviation over all sites
+            (``aggregation.column_statistics``). The columns are the numeric features, their logarithms and, for
+            regression, the target. The buffer is part of the model, so no separate file is needed.
         width: the number of output features.
     """
 
@@ -95,7 +96,11 @@ def feature_matrix(table: Table, options: Options) -> NDArray[np.float32]:
 def _category_codes(
     values: Sequence[str], indices: NDArray[np.int64], vocabulary: Sequence[str] | int
 ) -> NDArray[np.float32]:
-    """Return each row's category code: 0 if missing, otherwise from 1. Values listed by the study are never missing."""
+    """Return each row's category code: 0 for a missing value, otherwise 1 or more.
+
+    ``vocabulary`` is the study's list of values, or a number of hash buckets. A listed value never counts as missing,
+    even if it looks like a missing-value marker such as "NA".
+    """
     if isinstance(vocabulary, int):
         codes = [0 if is_missing(value) else 1 + zlib.crc32(value.encode()) % vocabulary for value in values]
     else:

@@ -16,7 +16,7 @@ class NotANumberError(ValueError):
     """A value in a numeric column can't be parsed.
 
     Attributes:
-        column: the column's key.
+        column: the column's key in the mapping that was passed to ``parse_numbers``.
         row: the zero-based row index.
     """
 

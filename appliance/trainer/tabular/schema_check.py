@@ -30,7 +30,7 @@ class ColumnMatch:
 
     Attributes:
         rows: the number of labelled rows.
-        matching: the number of those with a value that the study can use.
+        matching: the number of labelled rows with a value that the study can use.
         unexpected: values that the study does not list, with their counts, most frequent first.
         listed: the values that the study lists; empty if it accepts any.
         is_present: whether this site has the column.

@@ -30,6 +30,7 @@ class ColumnSummary:
     """Statistics of a column.
 
     Attributes:
+        missing: the number of rows without a value.
         distinct: the number of distinct values.
         minimum, mean, maximum: set for a numeric column only.
     """

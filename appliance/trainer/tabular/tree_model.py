@@ -21,7 +21,8 @@ _NUM_LEAVES = 2**MAX_DEPTH
 _ZERO_THRESHOLD = 1e-35
 """LightGBM treats values up to this magnitude as 0."""
 _MAX_LOOKUP_CELLS = 2**28
-"""Limit on the category lookup table (sets times codes, one byte each). 3,000 trees with 4,096 codes need less."""
+"""Size limit of the lookup table for categorical splits, which has one byte per category set and category code. 3,000
+trees with 4,096 codes need less."""
 _TREES_PER_CHUNK = 64
 """The number of trees evaluated together. Larger chunks need more memory and are slower."""
 
