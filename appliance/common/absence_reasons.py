@@ -59,7 +59,10 @@ def format_participation(members: int, updates: int, absent: Mapping[NodeName, A
 
 
 def format_training_progress(expected: int, training: Collection[NodeName], kind: str = "train") -> str:
-    """Return a summary such as "4 of 5 have finished training, not yet node3". ``kind`` is a ``RoundKind``."""
+    """Return a summary such as "4 of 5 have finished training, not yet node3".
+
+    ``training`` holds the sites that have not finished yet. ``kind`` is a ``RoundKind``.
+    """
     done = "evaluated the model" if kind == "judge" else "finished training"
     text = f"{expected - len(training)} of {expected} have {done}"
     return f"{text}, not yet {format_names(training)}" if training else text

@@ -8,11 +8,11 @@ from typing import Protocol
 from appliance.common.ids import Monotonic
 
 WallClock = Callable[[], datetime]
-"""Returns the timezone-aware wall time. For display and certificates, never for measuring durations (invariant 10)."""
+"""Returns timezone-aware wall time, for display and certificates. It can jump, so never measure durations with it."""
 
 
 class Clock(Protocol):
-    """A monotonic clock, in seconds (invariant 10)."""
+    """A monotonic clock, in seconds. Timeouts use it, so that adjusting the system time does not affect them."""
 
     def __call__(self) -> Monotonic:
         """Return the current time, which never decreases."""

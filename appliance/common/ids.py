@@ -27,7 +27,7 @@ RequestId = Annotated[bytes, Meta(min_length=16, max_length=16)]
 """The random id of an operator's request. Retries reuse it, so that the request is executed only once."""
 
 Monotonic = NewType("Monotonic", float)
-"""Seconds on the monotonic clock of one process (invariant 10); never comparable to wall time."""
+"""Seconds on the monotonic clock of one process; never comparable to wall time."""
 
 
 def compute_digest(content: bytes | bytearray | memoryview) -> Digest:

@@ -1,4 +1,4 @@
-"""Current wording for texts of release 0.2 that are part of the replicated state, and so can't change there."""
+"""Rewords messages from the replicated state for display. The stored texts must stay as release 0.2 wrote them."""
 
 _DISPLAYED = {
     "it has judged its model": "it has evaluated its model",
@@ -21,7 +21,7 @@ _DISPLAYED = {
 
 
 def display_text(stored: str) -> str:
-    """Return a stored reason or error in the terms of the docs."""
+    """Return a stored reason or error message with its legacy phrases replaced by the terms that the docs use."""
     for phrase, displayed in _DISPLAYED.items():
         stored = stored.replace(phrase, displayed)
     return stored

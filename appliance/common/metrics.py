@@ -71,7 +71,11 @@ REGRESSION_MEANS: tuple[MetricName, ...] = (
     "squared label in spreads",
     "logarithm of spread",
 )
-"""The means that sites report. Exactly this set marks a task as regression. The last one is equal for all rows."""
+"""The names of the per-sample means that sites report for regression. A task with exactly these metrics is regression.
+
+"Spread" is the target's standard deviation, "label in spreads" the standardized target, and "rows in range" the
+coverage of the prediction interval. The last value is the same for all rows, and converts errors to the target's units.
+"""
 
 REGRESSION_METRICS: dict[MetricName, MetricDirection] = {
     "R2": "higher",
@@ -79,12 +83,16 @@ REGRESSION_METRICS: dict[MetricName, MetricDirection] = {
     "RMSE": "lower",
     "share in range": "higher",
 }
-"""The displayed regression metrics, which ``rounds.watch`` may name. R2 is the fraction of variance explained."""
+"""The displayed regression metrics, which ``rounds.watch`` may name.
+
+R2 is the fraction of variance explained, "absolute error" the MAE, and "share in range" the coverage of the prediction
+interval.
+"""
 
 _MAX_LOG_SCALE = 100.0
-"""Bound on the absolute logarithm of the scale. Every float32 is within it, but a site may report any value."""
+"""Bound on the absolute logarithm of the target's scale. Any float32 scale is within it, but a site may report more."""
 _MIN_VARIANCE = 1e-6
-"""Relative to the mean square. A smaller variance has too few significant digits."""
+"""The smallest target variance for which R2 is computed, relative to the mean square. Below it, rounding dominates."""
 
 
 def display_metric_names(metrics: Iterable[MetricName]) -> tuple[MetricName, ...]:

@@ -14,7 +14,7 @@ Loss = Annotated[float, Meta(ge=-1.7976931348623157e308, le=1.7976931348623157e3
 MAX_SAMPLES = 10**12
 SampleCount = Annotated[int, Meta(ge=0, le=MAX_SAMPLES)]
 SampleTotal = Annotated[int, Meta(ge=0, le=MAX_SAMPLES * 100_000)]
-"""The total over a model's updates. The bound is wide enough for any counts that the updates may claim."""
+"""The total sample count of a model's updates. The bound is wide enough for any counts that the updates may claim."""
 MAX_WALL_TIME = 1e12
 """In seconds since the Unix epoch; later than any system clock can be set to."""
 WallTime = Annotated[float, Meta(ge=0.0, le=MAX_WALL_TIME)]
@@ -24,7 +24,7 @@ Epsilon = Annotated[float, Meta(ge=0.0, le=1e9)]
 """The epsilon of differential privacy: a bound on what the models reveal about any single row."""
 
 MAX_CLASSES = 1000
-"""With more classes, a site's evaluation statistics would be larger than many models."""
+"""The limit on a task's classes. With more, a site's evaluation statistics would be larger than many models."""
 ClassCount = Annotated[int, Meta(ge=0, le=MAX_CLASSES)]
 
 MetricName = Annotated[str, Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9 %._/()-]{0,39}\Z")]
@@ -81,10 +81,10 @@ class Metrics(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tru
 
 
 class GlobalModel(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True, tag="GlobalModel"):
-    """A committed global model: one entry of a study's lineage (``/v1/lineage``).
+    """A committed global model: one entry of a study's lineage, the history of its models (``/v1/lineage``).
 
     Sites evaluate a model in the following round, before they train it. An entry therefore holds the metrics of its
-    *base* model, and its own metrics are in the next entry.
+    *base* model (the one that its round started from), and its own metrics are in the next entry.
 
     Attributes:
         version: 0 for the initial model, incremented for each later one.
@@ -97,17 +97,18 @@ class GlobalModel(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
         samples: the total number of training samples of those updates.
         committed_at: Unix time on the leader's wall clock; informational, never compared.
         duration_s: the time from the start of the round to the proposal, on the leader's monotonic clock.
-        task: the task's fingerprint.
+        task: the fingerprint that identifies the learning task.
         classes: the number of classes; 0 if the task is not classification.
         judged: the base model's metrics, from the evaluation statistics of all sites; None if there were none.
         absent: the members that did not contribute, with their reasons.
         rolled_back_to: for a rollback, the version that is restored; otherwise None.
         because: the reason for the rollback, such as an operator's request or a drop in the base model's metrics.
         request: the id of the operator's rollback request.
-        key_id: the id of the leader key to which the updates were sealed. A round can be opened more than once, and
-            this identifies the attempt whose updates were aggregated. Empty if none were.
-        is_tally: marks the final evaluation. The round produced no model, and the entry repeats the study's last one.
-        roster: the cohort id of the masked sum behind this model; empty without secure aggregation.
+        key_id: the id of the leader's public key to which the updates were encrypted. A round can be opened more than
+            once, and this identifies the attempt whose updates were aggregated. Empty if none were.
+        is_tally: whether this entry records the final evaluation round. That round produces no model, so the entry
+            repeats the study's last one.
+        roster: the id of the secure aggregation cohort whose sum produced this model; empty without secure aggregation.
         epsilon: the privacy budget that the study has spent so far; 0 without differential privacy.
         study_digest: binds the entry to its study, since study names can be reused. Present from protocol 2.
     """
@@ -156,7 +157,7 @@ class MaskedSum(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=T
         voters: the cluster size.
         absent: the members whose updates are not in the sum, with their reasons.
         duration_s: the time from the start of the round to this sum.
-        epsilon: as in ``GlobalModel``.
+        epsilon: the privacy budget that the study has spent so far; 0 without differential privacy.
     """
 
     study: StudyName
@@ -190,6 +191,7 @@ class Gain(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """A site's benefit from federated training, measured on its validation set. It is never sent to other sites.
 
     Attributes:
+        model: the digest of the global model that was compared.
         together: the metrics of the global model.
         alone: the metrics of the local model, trained on this site's data only; None if there is none.
         own: the metrics of the personalized ensemble of both models; None if only the global model predicts.

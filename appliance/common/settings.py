@@ -74,7 +74,7 @@ class Consensus(Section, frozen=True):
         engine: ``p2pfl`` is the built-in engine. ``raftos`` is the upstream package: unsafe, and installed separately.
         heartbeat_interval_s: the time between two heartbeats of the leader.
         election_timeout_s: a follower campaigns after a random time without heartbeats, between this and twice this.
-        period_s: the time after which a leader resigns (24 h in the paper).
+        period_s: the time after which a leader resigns, so that leadership rotates (24 h in Behera et al.).
         raftos_secret: only for ``raftos``: the file with its encryption key. It holds 32 random bytes, is identical on
             all nodes, and must be readable by its owner only.
     """
@@ -124,8 +124,8 @@ class Aggregation(Section, frozen=True):
     """The aggregation strategy and its parameters.
 
     Attributes:
-        strategy: ``mean`` is FedAvg, as in the paper. It and the server optimizers (``fedavgm``, ``fedadam``,
-            ``fedyogi``) trust every update. The others are robust to a number of poisoned updates.
+        strategy: ``mean`` is FedAvg, as in Behera et al. It and the server optimizers (``fedavgm``, ``fedadam``,
+            ``fedyogi``) trust every update. The others tolerate up to ``attackers`` poisoned updates.
         attackers: the number of poisoned updates per round to tolerate. Only robust strategies use it.
         most_samples: an update that claims more training samples than this is rejected.
         server_learning_rate: the server optimizer's step size; None selects the strategy's default.
@@ -160,7 +160,7 @@ class Aggregation(Section, frozen=True):
 
     @property
     def effective_server_learning_rate(self) -> float:
-        """The server learning rate. Defaults to 1 for FedAvgM (its paper has none), and to 0.01 otherwise."""
+        """The server learning rate. Defaults to 1 for FedAvgM (as originally published), and to 0.01 otherwise."""
         return self.server_learning_rate or (1.0 if self.strategy == "fedavgm" else 0.01)
 
     @property
@@ -178,7 +178,7 @@ class Models(Section, frozen=True):
     The best and the newest model are always retained. A rollback can only target a retained model.
 
     Attributes:
-        keep: the number of most recent models; at least the head and one rollback target.
+        keep: the number of most recent models to retain; at least 2, the newest model and one rollback target.
         hourly: retain one model per hour, for this many hours.
         daily: retain one model per day, for this many days.
     """
@@ -223,7 +223,8 @@ class TaskSettings(Section, frozen=True):
     """The learning task of a study.
 
     Attributes:
-        name: ``ann`` (the paper's network), ``cnn``, ``tabular``, an installed plug-in's name, or ``module:factory``.
+        name: ``ann`` (the network of Behera et al.), ``cnn``, ``tabular``, an installed plug-in's name, or
+            ``module:factory``.
         data: the dataset's name, which each site maps to its own data in ``node.toml`` (``[data.NAME]``).
         code: the SHA-256 of a plug-in's source. A site's trainer runs no other code. Built-in tasks need none.
         packages: the required versions of the Python packages that affect the result, by name.
@@ -270,13 +271,14 @@ class Data(Section, frozen=True):
 
 
 class Envelopes(Section, frozen=True):
-    """Settings for envelope encryption.
+    """Settings for envelopes: messages encrypted with a content key, which is wrapped for one recipient's public key.
 
     Attributes:
         seal: the scheme that wraps an envelope's content key; must be the same on every node. The hybrid
             ``rsa+mlkem768`` is secure unless both RSA and ML-KEM-768 are broken, which protects traffic recorded today
             against future quantum computers.
-        rsa_bits: the size of the leader key. Reply keys and per-round token keys have 2048 bits.
+        rsa_bits: the size of the leader's RSA key, to which updates are encrypted. The single-use keys for replies and
+            the per-round keys that sign blind tokens have 2048 bits.
         key_rounds: the number of rounds after which the leader rotates its key.
         pool: the number of reply keys and token keys that are generated in advance.
         max_message_mib: the size limit for mesh messages, both sent and received.
@@ -294,7 +296,7 @@ class Delivery(Section, frozen=True):
 
     Attributes:
         mode: the last peer on the anonymous route sends the envelope to the leader only (``direct``), or to all nodes
-            (``broadcast``, as in the paper).
+            (``broadcast``, as in Behera et al.).
         window_s: once all nodes have finished training, or shortly before the deadline, each update is sent at a random
             time within this window. With 0, it is sent as soon as it is ready, and its timing may reveal its sender.
         compression: the encoding of updates. ``float32`` is lossless. The others quantize the difference to the base
@@ -320,7 +322,8 @@ class Privacy(Section, frozen=True):
         trusted_sites: the sites trust each other, so a round may close with one or two updates.
         colluding: with ``sum``, the number of members that may collude to recover another member's update. One of them
             may be the leader, and may equivocate.
-        lying: ignored, since ``colluding`` covers it. It occurs in studies stored by earlier releases.
+        lying: an obsolete count of Byzantine members, ignored because ``colluding`` covers them. It occurs in studies
+            stored by earlier releases.
         epsilon: the differential privacy budget per row for all models of the study; None disables it.
         delta: the delta of (epsilon, delta)-differential privacy.
     """

@@ -97,12 +97,12 @@ def supports_secure_aggregation(study: Study, members: int) -> bool:
 
 
 def find_study_error(study: Study, members: int | None = None) -> str:
-    """Return the first semantic error of a well-typed study in a cluster of ``members``; empty if it is valid."""
+    """Return the first semantic error in a study's settings; empty if it is valid. ``members`` is the cluster size."""
     return display_text(next(_study_errors(study, members), ""))
 
 
 def stored_study_error(study: Study) -> str:
-    """Like ``find_study_error``, in the wording that enters the replicated state."""
+    """Like ``find_study_error``, but return the message in the legacy wording that the replicated state stores."""
     return next(_study_errors(study, None), "")
 
 

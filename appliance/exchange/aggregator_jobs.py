@@ -52,7 +52,7 @@ from appliance.storage.models import ModelStore
 ROUND_KEY_BYTES = 32
 
 ExchangeInput = UpdateDecrypted | UnmaskShares
-"""The contents of an envelope that are handled by an exchange protocol, as opposed to model requests."""
+"""The decrypted messages that go to an exchange protocol. The only other kind is a model request."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,7 +113,7 @@ class AggregatorJobs:
         self._site_statistics: list[Counts | ColumnSums] = []
 
     def begin_term(self, term: Term) -> tuple[bytes, bytes]:
-        """Acquire a fresh key pair for a term. Return its id and the encoded public key."""
+        """Acquire a fresh leader key pair, to which sites encrypt their updates. Return its id and its public key."""
         self._term = term
         self._private_key = self._keys.acquire_long_key()
         recipient = self._private_key.recipient
@@ -134,10 +134,12 @@ class AggregatorJobs:
     def start_round(
         self, round_: Round, base: Digest, study: Study, initial_model: InitialModel, *, kind: RoundKind = "train"
     ) -> bytes:
-        """Start a round with a fresh round key and token key, and return the public token key.
+        """Start a round with fresh keys, and return the public token key.
 
-        Updates must be trained from ``base``, with the statistics that ``initial_model`` specifies. In evaluation and
-        statistics rounds, updates carry no weights, only evaluation statistics or column sums.
+        The token key signs the members' blind tokens. The symmetric round key encrypts the proposed model.
+
+        Updates must be trained from ``base``, and report the statistics that ``initial_model`` specifies. In evaluation
+        and statistics rounds, updates carry no weights, only evaluation statistics or column sums.
 
         Raises:
             ApplianceError: the base model is missing or corrupt. The round then cannot be aggregated.
@@ -256,10 +258,12 @@ class AggregatorJobs:
         return self._seal_model(request.digest, reply_to, self._term, self._round)
 
     def serve_model_directly(self, request: DirectModelRequest, term: Term) -> EnvelopeMessage | None:
-        """Encrypt a model for a leader that lacks it. Return None if it is not stored here. May run on any thread.
+        """Answer an unencrypted model request with the encrypted model, or None if it is not stored here.
+
+        May run on any thread.
 
         Raises:
-            RemoteError: the request's key does not use the cluster's suite.
+            RemoteError: the request's key does not use the cluster's encryption scheme (``envelopes.seal``).
         """
         return self._seal_model(request.digest, load_recipient(request.public_key, self._suite), term, 0)
 

@@ -55,7 +55,10 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class ReplyKey:
-    """A private reply key, and the id of the aggregator key that its request was sealed to (empty if unsealed)."""
+    """A single-use private key for decrypting the reply to one request.
+
+    ``leader_key_id`` is the aggregator key that the request was encrypted to; empty if it was sent unencrypted.
+    """
 
     private_key: PrivateKey
     leader_key_id: bytes
@@ -63,7 +66,7 @@ class ReplyKey:
 
 @dataclass(frozen=True, slots=True)
 class OpenedReceipt:
-    """A decrypted receipt, and the id of the aggregator key that its update was sealed to."""
+    """The aggregator's decrypted receipt for an update, and the id of the key that the update was encrypted to."""
 
     receipt: Receipt
     leader_key_id: bytes
@@ -103,8 +106,8 @@ class ParticipantJobs:
 
     Attributes:
         evaluations: the metrics of the studies' models on this site's validation set.
-        assignment: the most recent assignment, other than creating an initial model.
-        latest: this process's last finished training and its sample count, as of ``publish_latest``.
+        assignment: the most recent job given to the trainer, not counting jobs that create an initial model.
+        latest: the last training job that finished in this process, and its sample count. Set by ``publish_latest``.
     """
 
     def __init__(
@@ -158,7 +161,7 @@ class ParticipantJobs:
             self.assignment.cancel("pause")
 
     def pause_all(self) -> None:
-        """Interrupt all outstanding assignments, because they cannot be run. Training can resume later."""
+        """Pause all unfinished assignments, as when the trainer is unavailable or the node stops. They can resume."""
         for assignment in self._outstanding:
             assignment.cancel("pause")
 
@@ -168,7 +171,10 @@ class ParticipantJobs:
         return 0.0 if self.assignment is None else self.assignment.fraction_done
 
     def publish_latest(self) -> None:
-        """Set ``latest`` to the finished training. Any earlier, ``status`` would list it as both done and running."""
+        """Expose the finished training job as ``latest``.
+
+        Call it only when the core learns of the result, or ``status`` would show the job as both done and running.
+        """
         self.latest = self._finished
 
     # --- on the participant's thread ---------------------------------------------------------------------------------
@@ -205,7 +211,7 @@ class ParticipantJobs:
         if metrics is not None:
             self.evaluations.add(order.study.name, order.base, metrics)
         if order.kind == "judge":
-            with contextlib.suppress(StateError):  # not worth evaluating again; essential writes report disk errors
+            with contextlib.suppress(StateError):  # not worth failing the round; other writes report disk errors
                 self.evaluations.save()
 
     def create_initial_model(self, assignment: Assignment) -> InitialModel:
@@ -229,8 +235,8 @@ class ParticipantJobs:
     def discard_update(self, update_id: bytes, key_id: bytes) -> None:
         """Delete the pending update after its round is committed, unless a newer update has replaced it.
 
-        ``key_id`` is the aggregator key under which the committed updates were sealed. The residual is committed first,
-        so that after a crash the update is still there and both steps are repeated.
+        ``key_id`` is the aggregator key to which the committed updates were encrypted. The update's compression
+        residual is committed first, so that after a crash the update is still there and both steps are repeated.
         """
         self._encoder.commit_residual(update_id, key_id)
         with self._update_lock:
@@ -291,9 +297,10 @@ class ParticipantJobs:
         return self._seal(pad(padded_length(0), encode(request)), announcement, 0)
 
     def build_direct_model_request(self, digest: Digest) -> DirectModelRequest:
-        """Build an unsealed model request, for use when no aggregator key is available.
+        """Build an unencrypted model request, for use when no aggregator key is available.
 
-        The reply key is a long key, because an unsealed request cannot carry a reply secret.
+        An ordinary reply key is short, and is strengthened by a secret sent inside the encrypted request. This request
+        cannot carry a secret, so it uses a full-size key.
         """
         return DirectModelRequest(digest, self.reply_keys.add(self._keys.acquire_long_key(), b"").encoding)
 

@@ -65,7 +65,8 @@ class NodeCore:
         """Start as a follower from the persisted state: the term, the pending update and the stored models.
 
         Args:
-            model_bytes: size of the stored models.
+            key_rounds: the number of rounds after which the leader rotates its encryption key.
+            model_bytes: the size of the largest stored model, from which transfer times are estimated.
             models: the retention policy for models on disk.
             auto_approve: whether this site approves every study.
             is_joining: whether this node is joining an existing cluster.
@@ -114,7 +115,7 @@ class NodeCore:
 
     @property
     def lineage(self) -> Lineage:
-        """The lineage of the most recently trained study; empty before the first study."""
+        """The lineage (model history) of the most recently trained study; empty before the first study."""
         return _EMPTY_LINEAGE if self.studies.current is None else self.studies.current.lineage
 
     @property
@@ -194,11 +195,11 @@ class NodeCore:
             raise StateError(f"can't read the consensus snapshot ({error}); {_UPGRADE_HINT}") from None
         models = [model for study_state in self.studies.by_name.values() for model in study_state.lineage.entries]
         self._mark_decided(max((model.term for model in models), default=0), {model.digest for model in models})
-        # Replay the model of the pending update's round: its ``key_id`` shows whether the update was included.
+        # Replay the commit of the pending update's round: its ``key_id`` shows whether the update was aggregated.
         update = self.participant.pending_update
         same_round = [model for model in models if update is not None and model.round == update.round]
         actions = [action for model in same_round for action in self.participant.on_model_committed(model, now)]
-        # The latest round may belong to a deleted study.
+        # Finish the latest round explicitly: if its study was deleted, no lineage has a model for it.
         actions += self.participant.on_round_finished(self.studies.next_round - 1, b"", now)
         return [*actions, self._prune_models()]
 
@@ -259,7 +260,7 @@ class NodeCore:
         try:
             return self.studies.decode_entry(entry.data)
         except RemoteError as error:
-            # Skipping an entry that other nodes may be able to decode would fork the lineage (invariant 2).
+            # Skipping an entry that other nodes may be able to decode would make this node's state diverge from theirs.
             raise StateError(
                 f"can't read entry {entry.index} of the consensus log ({error}); {_UPGRADE_HINT}"
             ) from None
@@ -273,7 +274,8 @@ class NodeCore:
         text = f"not proposing the result of round {self.studies.next_round}: {reason}"
         message = LogMessage("warning" if is_repeated else "info", text)
         switched = self.aggregator.switch_study(self._next_plan(now), now)
-        # A leader that keeps computing an invalid result is faulty, and no follower would notice an entry to reject.
+        # A leader that keeps computing an invalid result is faulty. It must resign by itself, because it proposes
+        # nothing that followers could reject.
         return [message, *switched, *(self.resign(now) if is_repeated else ()), self._prune_models()]
 
     def _apply_change(self, entry: CommittedChange, now: Monotonic) -> list[Action]:
@@ -314,7 +316,7 @@ class NodeCore:
         """Stop tracking models that are committed, or were stored before ``term`` and so never will be.
 
         A model stored in term T is proposed in term T. Once an entry of a later term is committed, an entry of T that
-        does not precede it can never be committed (Raft, section 5.4: terms in a log never decrease).
+        does not precede it can never be committed (Raft paper, section 5.4: terms in a log never decrease).
         """
         self._undecided = {d: t for d, t in self._undecided.items() if t >= term and d not in committed}
 
@@ -330,7 +332,7 @@ class NodeCore:
     # --- mesh and operator events ------------------------------------------------------------------------------------
 
     def on_leader_statement(self, statement: LeaderStatement, now: Monotonic, *, with_body: bool) -> list[Action]:
-        """Handle a statement with a verified signature. Ignore it unless it is from the current term's leader."""
+        """Handle a signed announcement or proposal, already verified. Ignore it unless the current leader made it."""
         if (statement.leader, statement.term) != (self.leader, self.term):
             return []
         if isinstance(statement, LeaderKeyAnnouncement):
@@ -374,9 +376,9 @@ class NodeCore:
         ]
 
     def _retain_acknowledged(self, actions: Sequence[Action]) -> list[Action]:
-        """Retain each model that this node acknowledges until its proposal is decided, even an old model.
+        """Protect each model that this node acknowledges as stored from pruning, until its proposal is decided.
 
-        Otherwise, entries that this node has not applied yet could cause a rollback target to be pruned.
+        This matters for a rollback, which proposes an old model: applying earlier entries could otherwise prune it.
         """
         for action in actions:
             if isinstance(action, SendToLeader) and isinstance(action.message, ModelStoredAck):
@@ -398,7 +400,7 @@ class NodeCore:
         self.aggregator.on_models_dropped(digests)
 
     def _rollback_for_quality(self, head: EvaluatedModel) -> RollbackTarget | None:
-        """Return the best model as a rollback target if the just evaluated head is worse than the study allows."""
+        """Return the best model as a rollback target if the latest one is worse by more than ``most_drop``."""
         plan = self.aggregator.plan
         state = None if plan is None else self.studies.by_name.get(plan.study.name)
         best = None if state is None else state.lineage.best
@@ -408,9 +410,10 @@ class NodeCore:
         return RollbackTarget(best[0], reason) if reason else None
 
     def _rollback_for_missing_sites(self, available: Collection[NodeName]) -> RollbackTarget | None:
-        """Return the newest model that the available sites may train on, if missing sites rule out the head.
+        """Return a rollback target if missing sites keep secure aggregation from continuing with the latest model.
 
-        Two sums on the same base model, with and without a site, would reveal that site's contribution.
+        Every sum on one base model must have the same sites: two sums, with and without a site, would reveal its
+        update. The target is the newest stored model whose earlier cohort, if it had one, is fully available.
         """
         plan = self.aggregator.plan
         missing = set() if plan is None else set(plan.required_cohort or ()) - set(available)
@@ -446,7 +449,7 @@ class NodeCore:
         return target
 
     def resign(self, now: Monotonic) -> list[Action]:
-        """Transfer leadership at the next safe point: the period ended, an operator asked, or the node is stopping."""
+        """Transfer leadership at the next safe point: on leader rotation, on request, or when the node is stopping."""
         if self._resigning or self.role is not Role.LEADER:
             return []
         self._resigning = True
@@ -455,7 +458,7 @@ class NodeCore:
         return list(self.aggregator.begin_leadership_transfer(now))
 
     def on_leadership_transfer_failed(self, now: Monotonic) -> list[Action]:
-        """Lead for another period, because consensus found no node to transfer leadership to."""
+        """Stay leader for another ``period_s``, because consensus found no node to transfer leadership to."""
         if not self.is_leading:
             return []
         self._resigning = False
@@ -565,7 +568,7 @@ class NodeCore:
         return list(self.participant.on_sum_unmasked(digest, now))
 
     def on_proposal_unreadable(self, digest: Digest, now: Monotonic) -> list[Action]:
-        """Handle a proposed model whose attached body could not be decrypted or stored."""
+        """Handle a proposal whose attached model could not be decrypted or stored."""
         return list(self.participant.on_proposal_unreadable(digest, now))
 
     def on_store_failed(self, absence: Absence, now: Monotonic) -> list[Action]:

@@ -101,7 +101,10 @@ class Credentials:
         return [Revocations(crl.der) for crl in self.trust.crls if crl.serials]
 
     def _activate(self, identity: NodeIdentity, trust: TrustStore) -> None:
-        """Activate both or neither. A CRL that can't be stored stays unknown, so it is accepted when it is resent."""
+        """Switch to a new identity and trust store, or to neither if the trust store can't be written to disk.
+
+        A CRL that could not be stored thus still counts as new when a peer resends it.
+        """
         identity.use_trust_store(trust, self._store)
         self.identity, self.trust = identity, trust
 

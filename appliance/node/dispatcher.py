@@ -273,7 +273,7 @@ class Dispatcher:
         self._advance_secagg()
 
     def on_certified(self, certified: CertifiedEntries, voter_history: VoterHistory) -> None:
-        """Consensus callback: store committed entries and their certificate as audit evidence."""
+        """Consensus callback: store committed entries and their quorum certificate as audit evidence."""
         self._services.evidence.add(certified, voter_history)
         self._executor.run_in_pool(self._services.evidence.flush, ignore)
 
@@ -486,7 +486,7 @@ class Dispatcher:
     def _check_statement_sender(self, peer: NodeName, statement: LeaderStatement) -> None:
         """Accept a statement only from its author. Signatures do not expire, so a peer could replay an old one.
 
-        Also reject a node that claims another leader's term: each term has one leader (invariant 1).
+        Also reject a node that claims another leader's term: each term has at most one leader.
         """
         if peer != statement.leader:
             raise RemoteError(f"statement: signed by {statement.leader} but replayed by {peer}")
@@ -508,7 +508,7 @@ class Dispatcher:
             self._participant.on_reply(peer, envelope, key_id)
 
     def _on_direct_model_request(self, peer: NodeName, request: DirectModelRequest) -> None:
-        """Serve an unencrypted request for a stored model: from the leader, or any peer while no leader key exists."""
+        """Serve an unencrypted model request if it is from the leader, or from any peer while no leader key exists."""
         has_key = self._core.participant.key_announcement is not None
         if (peer == self._core.leader or not has_key) and request.digest in self._core.stored:
             seal = functools.partial(self._services.aggregator_jobs.serve_model_directly, request, self._core.term)

@@ -31,7 +31,7 @@ class _Job(Generic[T]):
 class WorkerThread:
     """A named thread that runs queued jobs in order and reports back on the event loop. Uses no CPU when idle.
 
-    A node has two: one for the participant and one for the aggregator, as in the paper.
+    A node has two: one for the participant and one for the aggregator, as in Behera et al.
     """
 
     def __init__(self, name: str) -> None:
@@ -113,7 +113,8 @@ class Executor:
     """Runs jobs on the aggregator thread or in the thread pool, owns background tasks, and tracks local faults.
 
     Attributes:
-        faults: the active local faults by area. ``status`` shows each until it is cleared.
+        faults: the message of each active local fault, by area (such as ``training``). ``status`` shows each until it
+            is cleared.
     """
 
     def __init__(self, aggregator: Worker, clock: Clock) -> None:
@@ -166,8 +167,8 @@ class Executor:
     def report_fault(self, area: str, error: Exception) -> None:
         """Record a local fault: log it once, and show it in ``status`` until it is cleared.
 
-        All storage errors share the area ``state``, which is cleared when a model is next stored. Training is the
-        exception, because its update and its checkpoint are separate files.
+        Storage errors are recorded under the area ``state``, which is cleared when a model is next stored. Those of
+        ``training`` and ``checkpoint`` keep their areas, because they concern other files than the models.
         """
         if isinstance(error, StateError) and area not in {"training", "checkpoint"}:
             area = "state"

@@ -17,7 +17,7 @@ from appliance.systemd.notify import Notifier
 
 PROBE_INTERVAL_S = 5.0
 PROBE_BYTES = 8 * 2**20
-"""Free space required for a restart: more than one of the paper's models plus the next log entries."""
+"""Free space required for a restart: enough for a model of the size in Behera et al. and the next log entries."""
 
 log = logging.getLogger(__name__)
 

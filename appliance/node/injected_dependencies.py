@@ -46,7 +46,7 @@ class MeshFactory(Protocol):
 
 
 class TrainerFactory(Protocol):
-    """Serves the API that this site's trainer connects to. Implemented by ``appliance.site.server.site_api``."""
+    """Serves the API that this site's trainer connects to. Implemented by ``appliance.site.server.serve_site_api``."""
 
     def __call__(
         self,

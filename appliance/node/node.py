@@ -357,7 +357,7 @@ class RunningNode:
                 self._tick(notifier)
                 await asyncio.wait((stopped, consensus), timeout=TICK_S, return_when=asyncio.FIRST_COMPLETED)
             if consensus.done():
-                consensus.result()  # raise before reporting a stop, or systemd would kill a node that waits for space
+                consensus.result()  # raise first: once told of a stop, systemd would kill a node that waits for space
             notifier.stopping()
             await self._transfer_leadership()
             self._services.mesh.broadcast(ShutdownNotice("stopped"))
@@ -421,7 +421,7 @@ class RunningNode:
             log.warning(text, self._core.leader)
 
     def _idle_policy(self, now: Monotonic) -> IdlePolicy:
-        """Return the policy for the trainer's idle time. Without a leader, the studies may be stale and are omitted."""
+        """Return what the trainer may do between rounds. Without a leader, the studies may be stale and are omitted."""
         studies = self._core.studies.by_name
         return IdlePolicy(
             may_train=self._services.training_hours.blocked_until(now) is None,

@@ -120,7 +120,7 @@ class ConsensusEngine(Protocol):
 
     @property
     def faults(self) -> Mapping[str, str]:
-        """Faults detected in the consensus logs of the cluster's nodes, by area."""
+        """Descriptions of the faults detected in the nodes' consensus logs, keyed like ``Executor.faults``."""
 
     def revoke_lease(self) -> None:
         """Stop honouring the lease of a leader that seems stalled. If enough nodes do so, they elect a new leader."""

@@ -58,7 +58,7 @@ class StudyStarter:
         self._pending_models: set[asyncio.Future[InitialModel]] = set()
 
     def close(self) -> None:
-        """Fail all pending initial models, because the node is stopping or pausing for a full disk."""
+        """Fail all waits for an initial model, because the node is stopping or pausing for a full disk."""
         for future in self._pending_models:
             _set_exception(
                 future, OperatorError("this node stopped before it created the study's initial model; try again")

@@ -19,7 +19,7 @@ class LocalEvaluation(Struct, frozen=True, forbid_unknown_fields=True, omit_defa
 
     Attributes:
         model, metrics: the most recently evaluated model, and its metrics.
-        gain: the comparison of the latest compared global model with this site's local model.
+        gain: the most recent comparison of a global model with this site's local model.
         answers: the metrics of this site's (possibly personalized) predictions for each global model, newest last.
     """
 
@@ -35,7 +35,8 @@ _decoder = msgspec.msgpack.Decoder(dict[StudyName, LocalEvaluation])
 class EvaluationStore:
     """A thread-safe store of the latest evaluation of each study.
 
-    Each training round replaces a study's evaluation. The last one must be saved: that model is not evaluated again.
+    Each training round replaces a study's evaluation in memory. The final one must be written with ``save``, because
+    the final model is not evaluated again.
     """
 
     _MAGIC = b"p2pfl-node judgements 1\n"
@@ -56,7 +57,7 @@ class EvaluationStore:
             previous = self._latest.get(study)
             by_model = {} if previous is None else previous.answers
             gain = None if previous is None else previous.gain
-            # If the model was evaluated before, keep any metrics of the personalized predictions with it.
+            # If this model was evaluated before, keep its entry: it may hold the metrics of personalized predictions.
             self._put(study, LocalEvaluation(model, metrics, gain, {**by_model, model: by_model.get(model, metrics)}))
 
     def add_gain(self, study: StudyName, gain: Gain) -> None:

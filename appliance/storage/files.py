@@ -1,6 +1,7 @@
 """Crash-safe file operations, and the lock on a state directory.
 
-A durable write goes to a temporary file, followed by fsync, an atomic rename and fsync of the directory (invariant 9).
+A node may crash at any write. A durable write therefore goes to a temporary file, followed by fsync, an atomic rename
+and fsync of the directory.
 """
 
 import contextlib

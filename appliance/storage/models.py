@@ -1,4 +1,4 @@
-"""Stores for content-addressed models (invariant 3), the pending update (invariant 5) and its compression residual."""
+"""Durable stores for content-addressed models, the pending update and its compression residual."""
 
 import mmap
 import re
@@ -125,7 +125,7 @@ class PendingUpdate(Struct, frozen=True, forbid_unknown_fields=True):
     """A trained update, retained until its round is committed so that it can be resent to a new leader.
 
     Attributes:
-        update_id: 16 random bytes, by which the aggregator counts the update only once (invariant 4).
+        update_id: 16 random bytes, by which the aggregator recognizes a resent update and counts it only once.
         study, round, base: the study and round that it is for, and the model that training started from.
         samples: the number of training samples.
         counts: the base model's evaluation statistics on the local validation set (``appliance.aggregation.counts``).
@@ -157,7 +157,7 @@ class UpdateStore:
     """Durably stores at most one pending update in its own directory, which is created if missing. Raises StateError.
 
     Attributes:
-        weights: receives the trainer's weights before ``save`` turns them into a pending update.
+        weights: the store to which the trainer's weights are written, before ``save`` makes them the pending update.
     """
 
     _MAGIC = b"p2pfl-node kept update 2\n"

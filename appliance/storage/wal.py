@@ -1,4 +1,4 @@
-"""The consensus write-ahead log (WAL). Whatever ``save`` stores survives a crash (Raft paper, figure 2; invariant 9).
+"""The consensus write-ahead log (WAL). Whatever ``save`` stores survives a crash (Raft paper, figure 2).
 
 The state consists of four files in one directory, which a single process locks (``lock``):
 
@@ -7,9 +7,9 @@ The state consists of four files in one directory, which a single process locks 
 - ``voters``: the voter set and the certificate of each membership change (``VoterHistory``). Replaced atomically.
 - ``snapshot``: the state after the compacted entries. Replaced atomically.
 - ``log``: each save appends one frame. Its msgpack payload is a sequence of records: truncations, entries, a commit
-  index, the latest prepared point, and the highest point that each member has signed. Truncation is itself a record,
-  so nothing is ever overwritten. Compaction replaces the whole file atomically, and the new file's first record names
-  the entry after which it starts.
+  index, the latest prepared point (the log position with a prepare quorum certificate, as in PBFT), and the highest
+  such point that each member has signed. Truncation is itself a record, so nothing is ever overwritten. Compaction
+  replaces the whole file atomically, and the new file's first record names the entry after which it starts.
 
 Each file consists of frames: a header (magic, length, CRC-32 of length and payload) followed by the payload. Frames are
 only ever appended, so a torn write can be distinguished from corruption.
@@ -103,7 +103,7 @@ class _StartRecord(_BaseRecord, frozen=True, tag="begins"):
     after: Index
     term: Term
     chain: Hash = b""
-    """The chain hash. Empty in records written by version 0.1."""
+    """The log's hash chain value at index ``after``, after which the file starts. Empty if written by version 0.1."""
 
     @property
     def start(self) -> LogPoint:
@@ -123,14 +123,14 @@ class _CommitRecord(_BaseRecord, frozen=True, tag="commit"):
 
 
 class _PreparedRecord(_BaseRecord, frozen=True, tag="proven"):
-    """The latest prepared point and the entries that lead to it; see ``HardState``."""
+    """The latest prepared point, as its quorum certificate (``proof``), and the entries that lead to it."""
 
     proof: QuorumCertificate
     entries: tuple[Entry, ...]
 
     @property
     def is_consistent(self) -> bool:
-        """Whether the entries are contiguous and end at the prepared point. Empty if it was already committed."""
+        """Whether the entries are contiguous and end at the prepared point. There are none if it is committed."""
         point = self.proof.claim.mark
         first = point.index - len(self.entries) + 1
         is_contiguous = [entry.index for entry in self.entries] == list(range(first, point.index + 1))
@@ -225,7 +225,7 @@ class ConsensusLog:
         truncate_from: Index | None,
         entries: Sequence[Entry],
     ) -> None:
-        """Persist the changes of a ``Ready`` in order. They are durable when this returns.
+        """Persist, in order, one ``Ready`` batch of changes from the Raft core. They are durable when this returns.
 
         Raises StateError on an I/O error. The state of the file's tail is then unknown, so every later save raises the
         same error until the log is reopened.

@@ -59,7 +59,7 @@ class SendUpdate(ExchangeAction):
     """Seal the pending update to the announced key, with a fresh reply key, and send it.
 
     Attributes:
-        token_key: identifies the token to include.
+        token_key: the public key that signs this round's blind tokens; selects the token to include.
         max_delay_s: send after a random delay of up to this long, so that timing reveals little about the sender.
     """
 
@@ -109,14 +109,14 @@ class UpdateDecrypted(CollectorEvent):
 
 @dataclass(frozen=True, slots=True)
 class TokenReceived(SubmitterEvent):
-    """This node has its token for the round with this token key."""
+    """This node has received and unblinded its token for the round that uses ``token_key``."""
 
     token_key: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class ReceiptReceived(SubmitterEvent):
-    """A receipt has been decrypted.
+    """The aggregator's receipt, which accepts or rejects this node's update, has arrived and been decrypted.
 
     Attributes:
         key_id: the aggregator key that the update was sealed to.

@@ -49,12 +49,12 @@ class SealedCollector:
 
     @property
     def is_ready(self) -> bool:
-        """Whether the token key exists, so that the round can be announced."""
+        """Whether the key that signs this round's blind tokens exists, so that the round can be announced."""
         return bool(self._token_key)
 
     @property
     def sealing_parameters(self) -> SealingParameters | None:
-        """The sealing parameters for the round announcement."""
+        """The announcement's fields for this exchange: the token key, whether updates may be sent, their encoding."""
         encoding = "float32" if self._plan.kind != "train" else self._plan.study.delivery.compression
         return SealingParameters(self._token_key, self._delivery_allowed, encoding)
 
@@ -89,7 +89,7 @@ class SealedCollector:
         return []
 
     def _handle_update(self, update: UpdateDecrypted, *, is_open: bool) -> list[AggregatorAction]:
-        """Accept or reject an update, and send a receipt. Each token counts at most once (invariant 4)."""
+        """Accept or reject an update, and send a receipt. Each token, and so each member, counts at most once."""
         rejection, actions = self._rejection_reason(update, is_open=is_open), list[AggregatorAction]()
         if is_open and update.round == self._plan.round:
             if not rejection and update.token not in self.accepted:
@@ -102,7 +102,7 @@ class SealedCollector:
         return [*actions, SendReceipt(update.handle, accepted=not rejection, reason=rejection)]
 
     def _rejection_reason(self, update: UpdateDecrypted, *, is_open: bool) -> str:
-        """Return the reason to reject an update, or an empty string to accept it (invariant 4)."""
+        """Return the reason to reject an update, or an empty string to accept it."""
         open_round = self._plan.round
         if update.round != open_round:
             return f"it is for round {update.round}, but round {open_round} is open"
@@ -116,7 +116,7 @@ class SealedCollector:
         return update.rejection
 
     def poll(self, round_: RoundParticipation, now: Monotonic) -> CollectionResult:
-        """Allow delivery once training has ended or the deadline is near, and check whether the round can close."""
+        """Let sites send their updates once all have trained or the deadline is near; check if the round can close."""
         membership = self._context.membership
         if not self._delivery_allowed and (
             now >= self._training_cutoff(round_) or not membership.still_training(round_)
@@ -141,8 +141,8 @@ class SealedCollector:
     def missing_members(self, round_: RoundParticipation) -> dict[NodeName, Absence]:
         """Return the members whose updates are missing, with a reason for each.
 
-        Updates are anonymous, and a node may have sent its update before it failed. So each group of candidates is
-        named only if the total does not exceed the number of missing updates.
+        Updates are anonymous, and a node may have sent its update before it failed, so the missing members can only be
+        inferred. Groups of candidates are added, most certain first, while they do not outnumber the missing updates.
         """
         membership = self._context.membership
         missing_count = len(membership.members) - self.received_count

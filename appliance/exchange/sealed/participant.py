@@ -1,6 +1,6 @@
 """The participant's side of the sealed exchange: get a token, send the update after a random delay, await a receipt.
 
-These are steps S1 to S4 of the original paper (docs/internals/protocol.md, section 4).
+These are steps S1 to S4 of Behera et al. (docs/internals/protocol.md, section 4).
 """
 
 from appliance.common.absence_reasons import format_training_progress
@@ -24,7 +24,7 @@ class SealedSubmitter:
     """The ``UpdateSubmitter`` of the sealed exchange."""
 
     def __init__(self, transfer: TransferTimeEstimate) -> None:
-        """``transfer`` delays retries, so that an update is not resent while it may still be in transit."""
+        """``transfer``, the estimated transfer time, delays retries so that an update in transit is not resent."""
         self._window_s = 0.0
         self._receipt: ReceiptReceived | None = None
         self._token_key = b""
@@ -47,7 +47,7 @@ class SealedSubmitter:
         self._receipt = None
 
     def prepare(self, announcement: RoundAnnouncement, now: Monotonic) -> list[ParticipantAction]:
-        """Request the round's token regardless of training progress, so that its timing reveals nothing."""
+        """Request the round's blind token at once, so that the request's timing reveals nothing about training."""
         key = _sealing_parameters(announcement).token_key
         if self._token_key == key or not self._token_retry.try_attempt(key, now):
             return []
@@ -65,7 +65,8 @@ class SealedSubmitter:
         if self._token_key != sealing.token_key:
             return SubmissionResult(ParticipantPhase.AWAITING_TOKEN)
         target, actions = (pending.update_id, announcement.key_id), list[ParticipantAction]()
-        # Report readiness while delivery is on hold. Without a window, the update's own timing reveals as much.
+        # Report "training finished" while the aggregator is holding updates back. Also do so if there is no random
+        # delay, because the update's arrival time then reveals the same.
         if (not sealing.deliver or self._window_s == 0) and self._ready_retry.try_attempt(target, now):
             actions.append(
                 SendToLeader(announcement.leader, UpdateReady(announcement.term, announcement.round, pending.epsilon))

@@ -1,4 +1,4 @@
-"""Compresses the pending update, and carries its residual over to the next round (error feedback)."""
+"""Compresses the pending update, and adds its compression error (the residual) to the next one: error feedback."""
 
 import logging
 import threading
@@ -64,7 +64,7 @@ class UpdateEncoder:
         return memoryview(content)
 
     def stage_residual(self, update_id: bytes, key_id: bytes) -> None:
-        """Stage the residual of an update that the aggregator has accepted, next to the active residual."""
+        """Store an accepted update's residual as tentative. ``commit_residual`` later activates or discards it."""
         with self._lock:
             last = self._last
             if last is None or (last.update_id, last.key_id) != (update_id, key_id):

@@ -1,7 +1,7 @@
 """Secure aggregation (``exchange = "sum"``): the cluster learns the sum of a round's updates, but no individual update.
 
 The protocol is a variant of SecAgg, from Bonawitz et al. 2017, "Practical Secure Aggregation for Privacy-Preserving
-Machine Learning". The aggregator is the paper's server. Each member u of a cohort sends, modulo 2^32,
+Machine Learning". The aggregator has the role of their server. Each member u of a cohort sends, modulo 2^32,
 
     y_u = x_u + PRG(b_u) + (sum of PRG(s_uv) for v > u) - (sum of PRG(s_uv) for v < u)
 
@@ -15,7 +15,7 @@ Phases
 ------
 
 After training, the aggregator announces a ``Cohort``: the members whose updates are summed, and the share holders. Each
-node validates it against its own log. The paper's rounds follow:
+node validates it against its own log. The rounds of Bonawitz et al. follow:
 
 0. AdvertiseKeys: each share holder sends fresh public keys to each member (``AdvertiseKeys``).
 1. ShareKeys: each member replies with an encrypted share of its seed (``SeedShare``). This exchange also establishes
@@ -26,8 +26,8 @@ node validates it against its own log. The paper's rounds follow:
 4. Unmasking: holders send their shares (``UnmaskShares``). The aggregator reconstructs the seeds and sends them to the
    nodes (``SelfMaskSeeds``), which unmask the sum and compute the next global model.
 
-Deviations from the paper
--------------------------
+Deviations from Bonawitz et al.
+-------------------------------
 
 - Pairwise keys are not secret-shared, so a dropout before the commit is not repaired. The aggregator announces a new
   cohort instead, and members mask the same updates with fresh keys. A cross-silo cluster is small enough for this, and

@@ -22,7 +22,10 @@ from appliance.rounds.round_plan import RoundPlan
 from appliance.rounds.timing import TransferTimeEstimate
 
 ATTEMPT_TIMEOUT_S = 6.0
-"""Timeout of an attempt, in addition to transfer time. Unresponsive members are excluded from the next cohort."""
+"""The time that a cohort has to deliver its masked updates, in addition to transfer time.
+
+Members that have not responded by then are excluded from the next cohort.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,8 +76,8 @@ class _Attempt:
         """Return the nodes to exclude from the next cohort.
 
         Holders that are down are excluded. A report of a missing share implicates both nodes, since either could be
-        Byzantine, so the most implicated nodes are excluded until no report remains. Failing that, silent holders are
-        excluded, unless no update has arrived at all, which suggests that the fault is this aggregator's.
+        Byzantine, so the most implicated nodes are excluded until no report remains. If that excludes nobody, silent
+        holders are, unless no update has arrived at all, which suggests that the fault is this aggregator's.
         """
         down = frozenset(self.cohort.holders) - frozenset(live)
         pairs = {frozenset((holder, other)) for holder, others in self.missing.items() for other in others - {holder}}

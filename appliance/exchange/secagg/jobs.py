@@ -1,7 +1,8 @@
 """The blocking work of secure aggregation: masking an update, summing masked updates, and unmasking the sum.
 
-An input vector consists of integers modulo 2^32. Its header holds, as 16-bit digits, the update's weight in samples, a
-1 that counts the contributors, and the site's statistics. The quantized deltas follow. Jobs may run on any thread.
+An input vector consists of integers modulo 2^32: a header, then the quantized deltas. The header holds the update's
+weight in samples, the constant 1 (whose sum counts the contributors), and the site's statistics. Its values are split
+into 16-bit digits, one per element, so that their sums do not overflow. Jobs may run on any thread.
 """
 
 import logging
@@ -53,7 +54,7 @@ MAX_QUANTIZATION_STEP = 1e-4
 _MAGNITUDES = len(str(MAX_SAMPLES))
 """Size of the one-hot vector in which a site reports the order of magnitude of its sample count."""
 _WEIGHT_DIGITS, _CONTRIBUTOR_DIGITS = 4, 1
-"""The number of digits in the first two fields of a vector."""
+"""The number of 16-bit digits in the first two header fields: the update's weight and the contributor count."""
 
 log = logging.getLogger(__name__)
 
@@ -131,7 +132,7 @@ class SecAggJobs:
         else:
             statistics = (
                 _empty_counts(plan).parsed(record.counts).encode()
-            )  # re-encode: commit b76272b wrote a shorter format
+            )  # re-encode: an update stored by an earlier build (commit b76272b) has a shorter format
         yield wide_integers.to_digits(
             weight.to_bytes(2 * _WEIGHT_DIGITS, "little") + (1).to_bytes(2 * _CONTRIBUTOR_DIGITS, "little") + statistics
         )

@@ -13,7 +13,7 @@ from appliance.storage.checksummed import read_or_default, write_checksummed
 from appliance.storage.files import prepare_directory
 
 MAX_STORED_COHORTS = 8
-"""Cohorts stored per round. Only the last can be committed, but a Byzantine leader may announce more."""
+"""The limit on stored cohorts per round. Only the last can be committed, but a Byzantine leader may announce more."""
 
 
 class CohortSecrets(Struct, frozen=True):
@@ -49,7 +49,7 @@ _decoder = msgspec.msgpack.Decoder(_StoredState)
 
 
 class ShareStore:
-    """Stores the state in one file that only its owner can read, and creates the directory if necessary.
+    """Stores this node's seeds and shares in one file that only its owner can read. Creates the directory if needed.
 
     Thread-safe. Raises StateError on disk errors.
     """

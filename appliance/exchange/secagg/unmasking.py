@@ -11,7 +11,7 @@ from appliance.exchange.secagg.masking import COMMITMENT_BYTES, seed_commitment
 from appliance.protocol.secagg_messages import UnmaskShares
 
 _MAX_SUBSETS = 200
-"""Subsets of shares to try per seed, since some shares may be invalid, before waiting for more holders."""
+"""The number of subsets of shares to try per seed before waiting for more holders. Some shares may be invalid."""
 
 
 class SeedRecovery:

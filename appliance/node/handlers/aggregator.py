@@ -37,7 +37,7 @@ MODEL_BURST, MODELS_PER_S = 4.0, 0.1
 
 
 class StatementSender:
-    """Signs this leader's statements and sends them to the members. Runs on the event loop.
+    """Signs this leader's statements (announcements, proposals) and sends them to the members. Runs on the event loop.
 
     Args:
         deliver_locally: delivers a broadcast statement to this node's own participant.
@@ -168,7 +168,7 @@ class AggregatorHandler:
         """
         if self._executor.aggregator_backlog >= MAX_QUEUED_ENVELOPES_PER_MEMBER * (len(self._mesh.peers) + 1):
             raise RemoteError("too many envelopes are waiting to be decrypted")
-        # Deduplicate per peer. Otherwise a peer could submit a salt first to get another peer's envelope dropped.
+        # Deduplicate per peer. Otherwise a peer could copy the salt of another's envelope, to get that one dropped.
         if not self._seen_envelopes.add_if_new(peer, peer.encode() + parse_header(envelope).salt):
             return
         self._executor.run_on_aggregator(

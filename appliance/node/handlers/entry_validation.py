@@ -24,8 +24,10 @@ from appliance.validation.validator import is_well_formed, validate
 
 FETCH_INTERVAL_S = 5.0
 COMMIT_TIMEOUT_S = 15.0
-"""Added to the time for two model transfers. After this timeout the leader is replaced, and its successor drops the
-entries that have no quorum certificate."""
+"""The time within which an entry must be committed, in addition to the time for two model transfers.
+
+After it, the leader is replaced, and its successor drops the entries that have no quorum certificate.
+"""
 REPORT_DELAY_S = 5.0
 LOG_INTERVAL_S = 60.0
 
@@ -69,7 +71,7 @@ class ValidationHandler:
         self._stalled_since = clock()
 
     def accepts(self, data: bytes) -> bool:
-        """Implement ``StateMachine.is_well_formed``."""
+        """Return whether an entry passes the stateless checks to enter the log (``StateMachine.is_well_formed``)."""
         return is_well_formed(data, self.has_valid_signature)
 
     def has_valid_signature(self, request: SignedRequest) -> bool:
@@ -88,7 +90,7 @@ class ValidationHandler:
         return self.has_valid_signature(request) and self._is_current(request)
 
     def validate(self, proposal: Proposal) -> Objection | None:
-        """Implement ``StateMachine.validate``."""
+        """Return this node's objection to the proposed entries, or None to sign them (``StateMachine.validate``)."""
         core, now = self._core, self._clock()
         observations = Observations(
             node=core.node,

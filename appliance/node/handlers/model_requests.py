@@ -38,7 +38,7 @@ class ModelRequester:
         self._sender = sender
 
     def request(self, digest: Digest) -> None:
-        """Request a model from the leader, encrypted to its key; from a live peer if it has announced no key."""
+        """Request a model from the leader, encrypted to its key. If it has announced no key yet, ask a live peer."""
         announcement = self._core.participant.key_announcement
         if announcement is not None:
             log.debug("requesting model %s from the leader", short_digest(digest))

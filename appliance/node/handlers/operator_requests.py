@@ -63,7 +63,8 @@ def members_view(membership: Membership, cluster: Cluster) -> MembersView:
 def is_cluster_member(node: NodeName, latest: Collection[NodeName], committed: Membership) -> bool:
     """Return whether a node is a member. An addition counts once it is in the log, a removal once it is committed.
 
-    While no membership is committed, as on a joining node, ``latest`` holds the configured members.
+    ``latest`` holds the members of the newest membership entry, committed or not. While no membership is committed, as
+    on a joining node, it holds the configured members, and the result is False.
     """
     return bool(committed.names) and (node in latest or node in committed.names)
 
@@ -179,7 +180,8 @@ class RequestProcessor:
         if not isinstance(request.change, RemoveMember):
             return await self._commit(id_, signed, is_new=is_new)
         node, wanted = request.change.node, request.change.wanted
-        # Serialize removals: if a site withdrew its request between the count and the removal, no node would sign it.
+        # Handle one removal request at a time. If a site withdrew its request after the requests were counted, no node
+        # would sign the membership change.
         async with self._removal_lock:
             if is_new and wanted:
                 self._check_removal(node)

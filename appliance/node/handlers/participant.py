@@ -64,7 +64,7 @@ class ParticipantHandler:
         self._buffered_proposal = None
 
     def on_statement(self, statement: LeaderStatement, body: memoryview) -> None:
-        """Buffer the body of a model proposal, if the leader attached one."""
+        """Buffer the model that the leader attached to a proposal, if any, until the core asks to store it."""
         if statement.leader == self._core.leader and isinstance(statement, ModelProposal) and body:
             self._buffered_proposal = statement, body
 
@@ -86,7 +86,7 @@ class ParticipantHandler:
             case actions.FetchModel(digest):
                 self._requester.request(digest)
             case actions.DiscardUpdate():
-                # Run on the training thread, so that this update's residual is settled before the next update exists.
+                # Run on the training thread, so that the compression residual is updated before the next training.
                 discard = functools.partial(jobs.discard_update, action.update_id, action.key_id)
                 self._thread.submit(discard, ignore, functools.partial(self._executor.report_fault, "state"))
             case actions.StoreProposal():

@@ -107,7 +107,7 @@ class ProtocolUpgradeHandler:
         return position is not None
 
     def on_message(self, peer: NodeName, message: UpgradeRequest | UpgradeReply) -> None:
-        """Sign at the leader's request, or record a member's signature. Raises RemoteError if that is invalid."""
+        """Sign the upgrade if the leader asks, or record a member's signature. Raises RemoteError for a bad one."""
         if message.term != self._core.term:
             return
         if isinstance(message, UpgradeRequest):

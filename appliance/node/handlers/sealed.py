@@ -173,7 +173,7 @@ class SealedAggregatorHandler:
 
     def on_update(self, update: actions.UpdateDecrypted) -> None:
         """Pass a decrypted update to the aggregator."""
-        # An update for a past round is a duplicate or comes from a restarted node, so only its author is told.
+        # An update for a past round is a duplicate or comes from a restarted node, so its rejection is not logged.
         if update.rejection and update.round >= self._core.studies.next_round:
             # Omit the delivering peer: the log must not reveal an update's author.
             self._executor.log_rejection("an update", update.rejection)

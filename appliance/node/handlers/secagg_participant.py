@@ -40,7 +40,7 @@ from appliance.storage.checksummed import Absent
 from appliance.validation.context import UnmaskResult
 
 MAX_UNANSWERED_REQUESTS = 2
-"""Unanswered requests to a cohort member, after which the leader is told that its share is missing."""
+"""The number of unanswered requests for a member's share, after which this node reports it to the leader as missing."""
 MAX_REPLY_SECRETS = 8
 
 log = logging.getLogger(__name__)
@@ -84,7 +84,7 @@ class SecAggParticipantHandler:
         self._reply_secrets: OrderedDict[bytes, bytes] = OrderedDict()
         self._unmasking_id: bytes = b""
         self._unverified_id: bytes = b""
-        """The cohort id of a sum whose seeds this node should verify as a share holder, but has no shares for."""
+        """The cohort id of a sum whose seeds this node could not verify: it is a share holder, but lacks the shares."""
         self.last_result: tuple[MaskedSum, UnmaskedSum | InvalidSumError] | None = None
         """The latest masked sum that this node has unmasked, and the result."""
 
@@ -304,7 +304,7 @@ class SecAggParticipantHandler:
 
     @property
     def verified_cohort(self) -> Cohort | None:
-        """The value of ``Observations.cohort``."""
+        """The latest cohort that this node has validated; None on a share holder until key agreement is done."""
         cohort, agreement = self._cohort, self._agreement
         if cohort is None or self._core.node not in cohort.holders:
             return cohort
@@ -312,7 +312,7 @@ class SecAggParticipantHandler:
 
     @property
     def unmasked(self) -> UnmaskResult | None:
-        """The value of ``Observations.unmasked``."""
+        """This node's own result of unmasking the latest sum; None if it has none, or could not verify the seeds."""
         if self.last_result is None or self.last_result[0].roster == self._unverified_id:
             return None
         masked_sum, result = self.last_result

@@ -68,7 +68,7 @@ class RoleChange(Struct, frozen=True, rename={"before": "from", "after": "to"}):
 
 
 class ElectionHistory:
-    """The last 1,000 role changes seen by this node, oldest first, for ``/v1/elections`` (paper: Table II).
+    """The last 1,000 role changes seen by this node, oldest first, for ``/v1/elections`` (Behera et al., Table II).
 
     Its own changes are observed directly. Those of other nodes are inferred from changes of the leader.
     """

@@ -14,7 +14,7 @@ from appliance.rounds.aggregator import OPERATOR_ROLLBACK_REASON
 from appliance.rounds.lineage import Lineage
 
 PROBLEM_LOG_DELAY_S = 10.0
-"""Shorter problems are not logged: a restarted node is back within this time."""
+"""A problem is logged only after it has lasted this long. A restarted node is back within this time."""
 
 _LOGGED_ELSEWHERE = frozenset({*EXPIRY_KINDS, "site-stopped"})
 
@@ -53,7 +53,7 @@ class ProblemLogger:
 
 
 def _is_logged_elsewhere(problem: ProblemView, local_node: NodeName) -> bool:
-    """Return whether a problem is already logged, in full detail, where it is detected, as local faults are."""
+    """Return whether the code that detects a problem already logs it in full, as it does for local faults."""
     is_own_absence = problem.node == local_node and problem.kind.startswith("site-")
     return problem.kind in _LOGGED_ELSEWHERE or problem.kind.startswith("fault-") or is_own_absence
 
@@ -112,7 +112,7 @@ class SlowWaitLogger:
 
 
 PERIOD_TOLERANCE_S = 1.0
-"""A follower learns of a new leader up to this much later, and so measures a shorter period."""
+"""Tolerance for deciding that a leader served its full ``period_s``. Followers learn of a new leader a little late."""
 
 
 class LeaderChangeLogger:

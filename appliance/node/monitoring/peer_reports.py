@@ -1,7 +1,7 @@
 """Node reports (version, clock, disk, certificate) for the operators of all sites, and checks on peers.
 
-Reports are unverified and are shown as the peer's own claims. Only ``lacks`` affects a decision: whether a leader could
-complete a round.
+Reports are unverified and are shown as the peer's own claims. Only the field ``lacks`` (the site's trainer or task is
+unavailable) affects a decision: whether a leader could complete a round, and so whether to replace a stalled one.
 """
 
 import os
@@ -34,7 +34,8 @@ REPORT_INTERVAL_S = 60.0
 def is_service(state: Path) -> bool:
     """Return whether systemd runs this process as the installed service.
 
-    A container has the same state directory, and a shell may have inherited one of the variables, but not both.
+    Both the state directory and systemd's two environment variables must match: a container uses the same directory,
+    and a shell may have inherited one of the variables.
     """
     return state == INSTALLED and {"NOTIFY_SOCKET", "INVOCATION_ID"} <= os.environ.keys()
 
@@ -63,7 +64,7 @@ def build_node_report(
 
 @dataclass(frozen=True, slots=True)
 class _ReceivedReport:
-    """A peer's latest report. ``ahead_s``: its clock offset, measured from the last two reports."""
+    """A peer's latest report. ``ahead_s``: the seconds by which its clock was ahead in each of the last two reports."""
 
     report: NodeReport
     ahead_s: tuple[float, ...]
@@ -94,9 +95,10 @@ class PeerReports:
     def due_recipients(
         self, own_report: NodeReport, peers: Collection[NodeName], came_up: Collection[NodeName], now: Monotonic
     ) -> Collection[NodeName]:
-        """Return the peers that are due a report: all of them periodically, and when trainer availability changes.
+        """Return the peers to which this node should send its report now.
 
-        Otherwise only those that came up, or were upgraded too quickly to be seen as down: they have no reports yet.
+        All peers get it periodically, and when this site's trainer availability changes. In between, it goes only to
+        peers that have lost it in a restart: those that came up, or were upgraded too quickly to be seen as down.
         """
         self._received = {peer: received for peer, received in self._received.items() if peer in peers}
         upgraded, self._upgraded = self._upgraded.intersection(peers), set()
@@ -148,7 +150,7 @@ def check_duplicate_identities(mesh: Mesh, executor: Executor) -> None:
 
 
 class PeerVersions:
-    """Gates features on the committed protocol version. The versions that peers report only refine the error."""
+    """Rejects features that the cluster's committed protocol version lacks, naming the peers that need an upgrade."""
 
     def __init__(self, core: NodeCore, mesh: Mesh, reports: PeerReports) -> None:
         self._core = core

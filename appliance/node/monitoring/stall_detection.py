@@ -10,9 +10,9 @@ from appliance.operator.formatting import explain_idle
 from appliance.operator.views import Status
 
 CONSENSUS_HANG_TIMEOUT_S = 60.0
-"""Consensus wakes on every heartbeat, so only a disk write that takes this long can block it."""
+"""The consensus loop wakes on every heartbeat, so it is silent for this long only if a disk write hangs."""
 AGGREGATOR_HANG_TIMEOUT_S = 120.0
-"""Aggregator jobs normally take seconds at most."""
+"""An aggregator job that runs this long counts as hung. Jobs normally take seconds at most."""
 
 
 class HangDetector:
@@ -39,7 +39,7 @@ class StallTimer:
         self._trainable_s = 0.0
 
     def observe(self, status: Status, rounds: Rounds, now: Monotonic) -> float:
-        """Return the seconds beyond the round deadline plus the interval. ``rounds``: the current study's settings."""
+        """Update the timer, and return the seconds by which it exceeds ``rounds.interval_s + rounds.deadline_s``."""
         latest_model = status.study, status.model and status.model.version
         elapsed_s, self._observed_at = now - self._observed_at, now
         if latest_model != self._latest_model or explain_idle(status) is not None:

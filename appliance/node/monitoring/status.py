@@ -229,7 +229,7 @@ def _study_view(
     peers: PeerLiveness,
     wall_now: datetime,
 ) -> StudyView:
-    """``round_sites``: the sites' states in the open round; None unless this is the current study."""
+    """Build a study's view. ``round_sites``: the sites' states in the open round; None except for the current study."""
     members = sorted((core.node, *peers.states()))
     lineage, needed, voters = study_state.lineage, core.required_sites(study_state), core.aggregator.membership.members
     missing_approvals = max(0, needed - len(study_state.approvers(voters))) if study_state.state == "open" else 0
