@@ -42,12 +42,12 @@ def printable(text: str) -> str:
 
 
 class RootOfTrust(NamedTuple):
-    """The auditor's trust anchors, in addition to the CA certificate.
+    """The facts that the auditor supplies and trusts, in addition to the CA certificate.
 
     Attributes:
         founders: the cluster's initial voter set, and the initial voter set after each disaster recovery.
         revoked: paths of the CA's CRLs (PEM).
-        allow_majority: accept a simple majority as a quorum where the log says that BFT mode was off.
+        allow_majority: accept a simple majority as a quorum where the log says that Byzantine fault tolerance was off.
     """
 
     founders: Sequence[Collection[str]]
@@ -122,7 +122,7 @@ class KeyRing:
     def verify_signature(
         self, node: str, label: str, content: bytes, signature: bytes, at: float | None = None
     ) -> bool:
-        """Verify a node's signature. With ``at``, its certificate must be unrevoked, and unexpired at that time."""
+        """Verify a node's signature. Given a Unix time ``at``, its certificate must be unrevoked and unexpired then."""
         signed = f"p2pfl-node/{label}/1\0{self._cluster}\0".encode() + content
         for certificate in reversed(self._certificates.get(node, {}).values()):
             if at is None or (
@@ -134,7 +134,7 @@ class KeyRing:
         return False
 
     def signers(self, qc: Json, at: float | None = None) -> set[str]:
-        """Return the nodes with a valid signature in a quorum certificate."""
+        """Return the nodes with a valid signature on the vote (the key "claim") of a quorum certificate."""
         vote, signatures = b64decode(qc["claim"]), qc["signatures"].items()
         return {
             node for node, each in signatures if self.verify_signature(node, "consensus", vote, b64decode(each), at)
@@ -148,7 +148,7 @@ class Segment:
 
     Attributes:
         disclosed: the index and decoded payload of each entry that is not redacted.
-        voters_hash: the hash of the voter set that the certificate refers to.
+        voters_hash: the hash of the voter set that the commit certificate names as its eligible signers.
     """
 
     def __init__(self, raw: Json, kind: str) -> None:
@@ -174,7 +174,7 @@ class Segment:
 
 
 class VoterSet(NamedTuple):
-    """The voter set in effect from log index ``since``. ``bft``: whether the cluster is in BFT mode."""
+    """The voters in effect from log index ``since``, and whether Byzantine fault tolerance (``bft``) is on."""
 
     since: int
     names: list[str]
@@ -226,7 +226,7 @@ class VoterHistory:
         # Only the auditor may lower the quorum: the BFT flag of the initial voter set is not signed.
         has_quorum = self._root.allow_majority or len(signers) > (len(voters) + max_faulty) // 2
         require(f"{message}; if version 0.1 founded this cluster, pass --allow-majority", ok=has_quorum)
-        # A revoked or expired key may be in anyone's hands. Of f + 1 signers with valid keys, at least one is honest.
+        # A revoked or expired key may be in anyone's hands. Any max_faulty + 1 valid keys include an honest one.
         current = self._keys.signers(segment.raw, at) & voters
         message = (
             f"entry {segment.last_index}: the keys of {', '.join(sorted(signers - current))} are revoked, "
@@ -247,10 +247,10 @@ class Audit:
     """Replays and verifies the signed entries of one study in log order.
 
     Attributes:
-        decisions: each site's latest signed approval (True) or refusal (False).
-        versions: the signed model versions.
-        indexes: the log indexes of all disclosed entries.
-        stale_signers: the sites with a request that is signed with a revoked or expired key.
+        decisions: each site's latest signed decision on the study: approval (True) or refusal (False).
+        versions: the log entries of the study's global models that a quorum has signed.
+        indexes: the log indexes of all entries that are not redacted.
+        stale_signers: the sites that signed a request with a revoked or expired key.
     """
 
     def __init__(self, evidence: Json, keys: KeyRing, root: RootOfTrust | None) -> None:
@@ -350,7 +350,7 @@ class Audit:
         self._approved_in_round.clear()
 
     def _verify_budget(self) -> None:
-        """Reject versions from a study of the same name that had no privacy budget, or spent more than this one's."""
+        """Verify that the reported epsilon fits the study's privacy budget, to expose models of a same-named study."""
         budget = self.study["privacy"]["epsilon"]
         # With secure aggregation ("sum"), the first round only counts samples.
         untrained = int(self.study["privacy"]["exchange"] == "sum")
@@ -361,9 +361,9 @@ class Audit:
 
 
 def verify_lineage(signed: list[Json], unsigned: list[Json], retained: int) -> list[Json]:
-    """Return all versions in order. Raise VerificationError unless each extends its predecessor."""
+    """Return all model versions in order. Raise VerificationError unless each is based on its predecessor."""
     versions = sorted([*unsigned, *signed], key=lambda each: (each["version"], each.get("is_tally", False)))
-    # A recovery advances the term to the next million. Unsigned versions may only fill a gap at such a boundary.
+    # Disaster recovery advances the term to the next million. Unsigned versions may only fill a gap at such a boundary.
     adjacent_signed = [(a, b) for a, b in pairwise(signed) if a["term"] // 10**6 == b["term"] // 10**6 or not unsigned]
     for last, each in [*adjacent_signed, *pairwise(versions)]:
         follows = (each["version"] - last["version"], each["base"]) == (not each.get("is_tally"), last["digest"])
@@ -452,7 +452,7 @@ def _report_lines(
 def check(
     evidence: Path, ca_path: Path, models: list[Path], retained: int = 10_000, root: RootOfTrust | None = None
 ) -> list[str]:
-    """Return the report's lines, or raise VerificationError. A node keeps at least ``retained`` versions."""
+    """Return the report's lines, or raise VerificationError. Old versions may be missing if ``retained`` remain."""
     try:
         document = json.loads(evidence.read_bytes(), object_pairs_hook=reject_duplicate_keys)
         return [printable(line) for line in _report_lines(document, ca_path, models, retained, root)]

@@ -44,7 +44,8 @@ def build_evidence(
         sites: the sites that approved (True) or refused (False) the study.
         stored: the contents of the ``EvidenceStore``. Entries of other studies are redacted to hashes.
         certificates: all certificates known to the node (DER).
-        started: the site that started the study, and when. Distinguishes it from a deleted study with equal settings.
+        started: the site that started the study, and the Unix time. They distinguish the study from a deleted one that
+            had the same settings.
     """
     models = {_version_key(model): model for model in lineage}
     start = _find_start(stored, study, started)
@@ -98,9 +99,10 @@ def build_evidence(
 
 
 def _inherited_versions(lineage: Sequence[GlobalModel], signed: Container[tuple[int, bool]]) -> list[GlobalModel]:
-    """Return the versions inherited at a cluster's bootstrap: created by 0.1, or uncommitted when nodes were lost.
+    """Return the versions that are legitimately unsigned, because the cluster inherited them when it was bootstrapped.
 
-    Any other version without signatures will reach the store soon or has lost them, and an auditor must see the gap.
+    Release 0.1 created them, or they were uncommitted when a disaster recovery began. Any other unsigned version is
+    left out: it will either reach the store soon, or has lost its signatures, and then an auditor must see the gap.
     """
     inherited: list[GlobalModel] = []
     gap: list[GlobalModel] = []

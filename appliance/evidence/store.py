@@ -27,7 +27,7 @@ from appliance.storage import wal
 from appliance.storage.files import quarantine, read_if_exists, state_error, write_atomically, write_fully
 
 TRIM_AFTER = MAX_ENTRIES
-"""Number of appended frames after which the oldest versions are removed."""
+"""The number of frames appended between two trims of the file. A trim removes the oldest model versions."""
 
 _log = logging.getLogger(__name__)
 
@@ -36,9 +36,9 @@ class _Frame(Record, frozen=True):
     """One frame of the file. The field names are part of the format.
 
     Attributes:
-        roll: the voter history, if it has changed since the previous frame.
-        stretch: committed entries with their commit certificate.
-        contradiction: a proof of equivocation.
+        roll: the history of voter sets, which says who may sign ``stretch``. None if unchanged since the last one.
+        stretch: consecutive committed log entries, with their commit certificate.
+        contradiction: a proof of equivocation: two conflicting quorum certificates.
     """
 
     roll: VoterHistory | None = None
@@ -162,7 +162,7 @@ class EvidenceStore:
         return stored
 
     def _trim(self) -> None:
-        """Remove versions that are too old to be retained in their study's lineage."""
+        """Rewrite the file without the model versions that are so old that their study's lineage has dropped them."""
         stored = self.read()
         newest: dict[StudyName, Version] = {}
         for _, certified in stored.segments:

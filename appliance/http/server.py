@@ -16,7 +16,7 @@ from appliance.common.errors import OperatorError
 from appliance.http.unix_sockets import short_socket_path
 
 MAX_CONNECTIONS = 64
-"""Per listener. Browsers and Prometheus reconnect automatically after an eviction."""
+"""The connection limit of each listener. Browsers and Prometheus reconnect automatically after an eviction."""
 IDLE_TIMEOUT_S = 60.0
 BODY_LIMIT = 4096
 _BACKLOG = 64
@@ -33,7 +33,7 @@ _server_log.addFilter(_is_not_shutdown_race)
 
 
 def tcp_listener(key: str, host: str, port: int) -> socket.socket:
-    """Return a listening TCP socket. Raises OperatorError, which names the configuration key ``key``."""
+    """Return a listening TCP socket. Raises OperatorError, citing ``key`` as the configuration key to correct."""
     try:
         family, _, _, _, sockaddr = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
         return socket.create_server(sockaddr, family=family, backlog=_BACKLOG)
@@ -49,7 +49,7 @@ def tcp_listener(key: str, host: str, port: int) -> socket.socket:
 def unix_listener(socket_path: Path) -> Iterator[socket.socket]:
     """Yield a listening Unix socket that is accessible to its owner and group.
 
-    The caller holds the lock on the node's state, so an existing socket file is stale and is replaced.
+    The caller must hold the lock on the node's state directory, so an existing socket file is stale and is replaced.
     """
     listener = socket.socket(socket.AF_UNIX)
     try:

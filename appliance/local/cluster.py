@@ -24,7 +24,7 @@ PORTS_PER_NODE = 10
 
 
 def find_free_base_port(nodes: int, host: str = "127.0.0.1") -> int:
-    """Return a base port for which the ports of all nodes are free.
+    """Return a base port such that the ports derived from it for ``nodes`` nodes are all free.
 
     The choice is random to avoid collisions: until the nodes bind them, the ports look free to other processes too.
 
@@ -137,7 +137,7 @@ class NodeProcess:
 
 def cli_command(*arguments: object) -> list[str]:
     """Return the command line that runs p2pfl-node with these arguments in a subprocess."""
-    # Both flags prevent imports from the current directory.
+    # Either interpreter flag, -I or -P, prevents imports from the current directory.
     isolation = "-I" if sys.flags.isolated else "-P"
     return [sys.executable, isolation, "-m", "appliance.cli.main", *map(str, arguments)]
 

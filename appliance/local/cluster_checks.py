@@ -50,7 +50,7 @@ def all_have_version(version: Version, reports: Iterable[Status | None]) -> bool
 
 
 def most_complete_lineage(lineages: Iterable[list[LineageEntry]]) -> list[LineageEntry]:
-    """Return the most complete lineage. Models and their metrics reach nodes at different times."""
+    """Return the lineage with the most models, then the most metrics. Both reach the nodes at different times."""
     return max(lineages, key=lambda models: (len(models), sum(model.metrics is not None for model in models)))
 
 
@@ -65,7 +65,7 @@ def fetch_elections(node: NodeProcess) -> list[RoleChange]:
 
 
 def agreed_leader(cluster: LocalCluster, version: Version | None = None) -> NodeProcess | None:
-    """Return the leader if every node follows it, sees no peer down, and has at least ``version``; else None."""
+    """Return the leader if all nodes follow it, see no peer down, and have at least model ``version``; else None."""
     reports = fetch_statuses(cluster.nodes)
     leaders = {status.leader for status in reports}
     leader = leaders.pop() if len(leaders) == 1 else None
@@ -76,7 +76,7 @@ def agreed_leader(cluster: LocalCluster, version: Version | None = None) -> Node
 
 
 class SafetyChecker:
-    """Checks the nodes' reports for safety violations: forked lineages, and two leaders in one term.
+    """Checks the nodes' reports for safety violations: diverging model lineages, and two leaders in one term.
 
     A node's election history is lost when it is killed, so call ``check`` before each kill.
 

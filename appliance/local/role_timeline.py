@@ -1,4 +1,4 @@
-"""Merged timeline of all nodes' role changes, for the paper's Table II."""
+"""Merged timeline of all nodes' role changes, in the form of Table II of Behera et al."""
 
 from dataclasses import dataclass
 
@@ -10,7 +10,7 @@ ROLE_LETTERS = {"follower": "F", "candidate": "C", "leader": "L", "dead": "-"}
 
 @dataclass(frozen=True, slots=True)
 class TimelineRow:
-    """One row of Table II.
+    """The roles of all nodes after one event.
 
     Attributes:
         after_s: seconds since the start.

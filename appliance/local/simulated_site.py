@@ -42,7 +42,7 @@ class SimulatedSite:
         return Counts.none(trainer.classes, trainer.metrics), trainer.initial_model()
 
     def column_sums(self) -> ColumnSums:
-        """Return the site's column statistics."""
+        """Return the per-column sums of the site's data, from which the pooled column statistics are computed."""
         return _trainer(self).column_sums()
 
     def evaluate(self, model: bytes) -> Counts:
@@ -65,7 +65,7 @@ class SimulatedSite:
         return base
 
     def gain(self, global_model: bytes) -> tuple[Gain, int]:
-        """Return the site's gain from a global model over local-only training, and its number of training samples."""
+        """Compare a global model with the site's local-only model. Return the result and the training set size."""
         trainer, gains = _trainer(self), list[Gain]()
         local_model = LocalModel(trainer, _study(self), self.cache, save_interval_s=0, clock=system_clock)
         local_model.enqueue(compute_digest(global_model))
@@ -75,7 +75,7 @@ class SimulatedSite:
 
 @functools.lru_cache(maxsize=16)
 def _trainer(site: SimulatedSite) -> Trainer:
-    # No minimum sample count: nothing leaves this machine, so even a tiny validation set may be reported.
+    # A real node reports no metrics for a tiny validation set, for privacy. Here nothing leaves the machine.
     study, task = _study(site), _task(site)
     account = open_account(site.cache / "privacy", study.task.data, None, study, task)
     return Trainer(study.training, task, min_validation_samples=1, account=account)

@@ -65,9 +65,10 @@ class Simulation:
         self.best_model = self.initial_model
 
     def run(self, rounds: int, aggregation: Aggregation) -> Iterator[Metrics]:
-        """Train, and yield the metrics of each round's base model on all validation sets, then of the final model.
+        """Train for ``rounds`` rounds. Yield the metrics of the model that each round starts from, then of the last.
 
-        As in a cluster, training rolls back to the best model if a model is much worse. See ``rollbacks``.
+        Metrics cover the validation sets of all sites. As in a cluster, training rolls back to the best model if a
+        model is much worse. See ``rollbacks``.
 
         Raises OperatorError if a site can't train.
         """
@@ -98,7 +99,7 @@ class Simulation:
         yield evaluated.metrics
 
     def gains(self) -> list[tuple[Gain, int]]:
-        """Return each site's gain from the best model, and its number of training samples."""
+        """Return, for each site, how the best model compares with its local-only model, and its training set size."""
         return self._map_ordered("gain", self._sites, self.best_model)
 
     def train_local_only(self, rounds: int) -> list[Metrics]:

@@ -29,7 +29,8 @@ class OutboundMessage:
     Attributes:
         headers: its HTTP headers.
         on_failure: called if delivery fails.
-        fallback_tls: the TLS context for a peer whose certificate is rejected, or None if such a peer must not get it.
+        fallback_tls: a more lenient TLS context, for a second attempt if this node rejects the peer's certificate. It
+            is used to send the CRL to a revoked peer. None for messages that such a peer must not receive.
     """
 
     headers: Mapping[str, str]
@@ -153,7 +154,7 @@ class _Connector(aiohttp.TCPConnector):
 class PeerClient:
     """Sends messages to one peer, in order. A message may be lost, or delivered twice after a broken connection.
 
-    Whoever opens the client must close it. Only changes of reachability are logged, not each failed message.
+    The caller of ``open`` must also call ``close``. Only changes of reachability are logged, not each failed message.
 
     Attributes:
         member: the peer's address.

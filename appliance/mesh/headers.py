@@ -32,8 +32,9 @@ class MessageHeaders(Struct, frozen=True, omit_defaults=True):
     """The headers of a message. They are untrusted, and only a hint until the body has been decoded.
 
     Attributes:
-        term: for a ``SignedStatement``, the term of the statement.
-        key_id: for a message with an envelope, the ID of the key that decrypts it.
+        type: the wire tag of the message's class.
+        term: for a ``SignedStatement``, the Raft term in which the leader signed it.
+        key_id: for a message with an encrypted envelope, the ID of the key that decrypts it.
     """
 
     type: Annotated[str, Meta(pattern=r"^[A-Za-z]{1,32}$")] = field(name="p2pfl-type")

@@ -14,7 +14,7 @@ from appliance.common.ids import Monotonic, NodeName
 GRACE_PERIOD_S = 10.0
 """A peer that exceeds its rate limit for this long is assumed to do so deliberately."""
 BAN_DURATION_S = 10.0
-"""Such a peer is then rejected for this long."""
+"""The time for which a peer is rejected after it has exceeded its rate limit for ``GRACE_PERIOD_S``."""
 
 _BURST_S = 10.0
 _SUSTAINABLE_BYTES_PER_S = 64 * 1024 * 1024
@@ -46,7 +46,7 @@ class TokenBucket:
         return max(0.0, -self._level / self._per_second)
 
     def try_spend(self, now: Monotonic) -> bool:
-        """Consume one token if available, and return whether it was."""
+        """Consume one token and return True, or return False if none is available."""
         if self.level(now) < 1:
             return False
         self._level -= 1
@@ -65,11 +65,12 @@ class RateLimits(Struct, frozen=True):
 def compute_rate_limits(members: int, max_message_bytes: int) -> RateLimits:
     """Return per-peer limits for a cluster of this size, high enough that an honest round is never throttled.
 
-    In one round a peer may send one model per member (as the aggregator to those that fetch it, or when forwarding
-    others' envelopes) and two of its own (update, proposed model). With receipts, tokens, round announcements and
-    replies, that is about four messages per member. The burst size covers two such rounds with maximum-size messages.
-    The sustained rate is one such round per second, capped at what a machine can receive alongside its other work, but
-    at least one message per second.
+    In one training round, a peer may send one model-sized message per member (as the aggregator, to those that fetch
+    the model, or when forwarding others' encrypted updates) and two of its own (its update and a proposed model). With
+    acknowledgements, blind-signature tokens, round announcements and replies, that is about four messages per member.
+
+    The burst size covers two such rounds with maximum-size messages. The sustained rate is one such round per second,
+    capped at what a machine can receive alongside its other work, but at least one maximum-size message per second.
     """
     messages_per_s = 20.0 + 4.0 * members
     round_bytes = (members + 2) * max_message_bytes
@@ -102,7 +103,7 @@ class PeerQuota:
         return wait_s
 
     def spend_received(self, size: int, now: Monotonic, *, messages: int) -> float:
-        """Like ``spend``, for a batch that was already read. A wait over ``GRACE_PERIOD_S`` counts as a flood."""
+        """Like ``spend``, for data that was already read. A pause over ``GRACE_PERIOD_S`` bans the peer at once."""
         wait_s = self.spend(size, now, messages=messages)
         if wait_s > GRACE_PERIOD_S:
             self._ban(now)
@@ -145,12 +146,13 @@ Item = TypeVar("Item", bound=Hashable)
 class EvictingSet(Generic[Item]):
     """A size-bounded set with per-group limits. Adding to a full set evicts the oldest items.
 
-    Honest clients finish quickly while an attacker's linger, so the oldest item is evicted first. If the new item's
-    group is full, the oldest item of that group is evicted.
+    Items are connections, grouped by client. Honest clients finish quickly while an attacker's connections linger, so
+    the oldest item is evicted first. If the new item's group is full, the oldest item of that group is evicted.
 
     Attributes:
-        per_group: the limit on the total size of one group, or None. An item that exceeds it is admitted alone.
-        total: the same limit across all groups.
+        per_group: the limit on the summed item sizes of one group, or None for no limit. An item that is larger than
+            the limit is still added, after the rest of its group has been evicted.
+        total: the limit on the summed sizes of all items, applied in the same way.
     """
 
     def __init__(self, *, per_group: int | None = None, total: int | None = None) -> None:

@@ -53,7 +53,7 @@ class Connection(web.RequestHandler):
         names: the DNS names in the client's certificate; empty before the handshake.
         serial: the certificate's serial number.
         is_closed: whether the connection has ended or was aborted.
-        via: the relay node; empty for a direct connection.
+        via: the member that relays the connection; empty for a direct connection.
     """
 
     def __init__(
@@ -64,7 +64,7 @@ class Connection(web.RequestHandler):
         observer: ConnectionObserver,
         via: NodeName = "",
     ) -> None:
-        """``sock`` is None for a connection that is already established."""
+        """``sock`` is None for a reverse or relayed connection, whose TLS handshake has already completed."""
         super().__init__(
             http,
             loop=asyncio.get_running_loop(),
@@ -143,9 +143,9 @@ class Connection(web.RequestHandler):
 
 
 AUTH_TIMEOUT_S = 5.0
-"""A handshake takes milliseconds; this allows for bad networks. Non-members are also disconnected after this time."""
+"""The time a client has to authenticate as a member. A handshake takes milliseconds; this allows for bad networks."""
 HANDSHAKES_PER_S = 10.0
-"""Per address, after a burst that is large enough for all members. A handshake costs one or two milliseconds."""
+"""The sustained limit per address; the burst allows all members to connect at once. A handshake costs 1 to 2 ms."""
 
 _BACKLOG = 128
 _ACCEPT_BATCH_SIZE = 16

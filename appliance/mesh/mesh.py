@@ -39,8 +39,9 @@ class HttpMesh:
         spool: creates files for large inbound messages. None keeps them in memory.
         cluster: the cluster name. Consensus streams are only established with nodes that have the same one.
 
-    The endpoint also holds the protocol version that all peers support, and sends nothing newer
-    (``appliance.protocol.versioning``).
+    Attributes:
+        protocol_version: the protocol version that all peers support. Messages are downgraded to it, and those that
+            it lacks are not sent (see ``appliance.protocol.versioning``).
     """
 
     def __init__(
@@ -133,8 +134,8 @@ class HttpMesh:
     def send(self, peer: NodeName, message: MeshMessage, undelivered: Callable[[], None] | None = None) -> None:
         """Queue a message for one peer, or deliver it locally if ``peer`` is this node.
 
-        The optional callback runs on the event loop if the peer was unreachable or turned this node away. It does not
-        run for a message that was dropped on queue overflow, or whose peer is no longer a member.
+        ``undelivered`` is called on the event loop if the peer was unreachable or rejected this node. It is not called
+        for a message that was dropped on queue overflow, or whose peer is no longer a member.
         """
         if not is_supported(message, self.protocol_version):
             return
@@ -171,7 +172,7 @@ class HttpMesh:
 
     @property
     def duplicate_identities(self) -> Collection[NodeName]:
-        """The nodes, possibly including this one, whose identity is used by two processes (a copied directory)."""
+        """The nodes, possibly this one, that run twice with one identity because their directory was copied."""
         return self.streams.duplicate_nodes
 
     @property

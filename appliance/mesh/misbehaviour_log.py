@@ -11,16 +11,20 @@ _INTERVAL_S = 60.0
 _MAX_REASONS_PER_MINUTE = 30
 
 UNAUTHENTICATED = "strangers"
-"""Stands for all clients without a member certificate, since they can choose their addresses. A journal field value."""
+"""The peer name for all clients without a member certificate. They share one, since they can vary their addresses.
+
+The value appears in the journal field ``P2PFL_PEER``, so it must not change.
+"""
 THIS_NODE = "this node"
-"""Stands for faults of the local node. Their reasons include the remedy."""
+"""The peer name for faults of the local node. The reason given for such a fault must include its remedy."""
 _REMEDIES = {UNAUTHENTICATED: "block their access to the mesh port in the firewall"}
 
 
 class PeerFaultLog:
     """Logs each fault of a peer at most once a minute.
 
-    The number of distinct faults per peer is limited too, because a peer can vary the numbers in a reason.
+    The number of distinct faults per peer is limited too: a peer could otherwise evade the limit by varying a number
+    that appears in the logged reason.
     """
 
     def __init__(self, clock: Clock) -> None:
@@ -33,7 +37,7 @@ class PeerFaultLog:
 
         Args:
             peer: a member's name, ``UNAUTHENTICATED`` or ``THIS_NODE``.
-            latest: the most recent client, if ``peer`` stands for many.
+            latest: the address of the most recent client, if ``peer`` is ``UNAUTHENTICATED``.
         """
         now = self._clock()
         if self._throttle.allows((peer, reason), now) and self._peer_limiter.allow(peer, now):

@@ -1,6 +1,7 @@
 """Maintains the two consensus streams to one peer, and detects duplicate node identities.
 
-Whichever side can dial opens the streams, and reopens them when they close.
+The streams are redundant: each consensus message is sent on both. They occupy slots 0 and 1, and each node normally
+opens one. If only one node can dial the other, it opens both. A stream is reopened when it closes.
 """
 
 import asyncio
@@ -21,7 +22,7 @@ from appliance.protocol.versioning import PROTOCOL_VERSION
 
 DUPLICATE_WINDOW_S = 60.0
 DUPLICATE_THRESHOLD = 3
-"""The number of reappearances of an earlier boot ID, within the window, that indicates a duplicate."""
+"""A node counts as duplicated once its boot ID has reverted to an earlier one this often within the window."""
 _MAX_BOOT_IDS = 8
 
 
@@ -64,7 +65,7 @@ STABLE_AFTER_S = 5.0
 """The backoff is reset only if a stream stayed open for this long."""
 _MAX_PENDING_STREAMS = 4
 _MAX_RELAY_ATTEMPTS = 2
-"""The number of relay nodes tried per attempt."""
+"""The maximum number of relay nodes to try each time a stream is opened."""
 
 STREAM_RATE_LIMITS = RateLimits(
     messages_per_s=500.0, messages_at_once=10_000.0, bytes_per_s=8.0 * 2**20, bytes_at_once=64.0 * 2**20
@@ -77,7 +78,7 @@ class PeerStreamsHost(Protocol):
 
     @property
     def boot_id(self) -> bytes:
-        """The random ID of this start of the node (``Hello``)."""
+        """The random ID that this node chose at startup. It is sent in ``HELLO`` frames."""
 
     @property
     def cluster(self) -> str:
@@ -190,7 +191,7 @@ class PeerStreams:
             stream.send(kind, content)
 
     def request_dial_back(self, content: bytes) -> None:
-        """Ask the peer to dial this node. Uses only one stream, because a ticket is single-use."""
+        """Ask the peer to dial this node. The request goes on one stream only, since its ticket is single-use."""
         self.streams[0].send(FrameKind.DIAL_BACK, content)
 
     # --- stream lifecycle --------------------------------------------------------------------------------------------
@@ -357,5 +358,5 @@ class PeerStreams:
             error, is_rejected = os_error, isinstance(os_error, ssl.SSLCertVerificationError)
             stream.abort(os_error)
         if is_rejected and not stream.via:
-            self.abort_streams()  # open streams must not mask the fact that new connections are impossible
+            self.abort_streams()  # a certificate was rejected: don't let older streams make the peer look reachable
         return "" if error is None else self._host.describe_error(self.peer, error)

@@ -1,6 +1,7 @@
-"""Reaches outbound-only peers, by a reverse connection or through a relay node.
+"""Reaches outbound-only peers, which accept no inbound connections, by a reverse connection or through a relay node.
 
-A node that needs a connection sends a one-time ticket on a consensus stream. The other side dials back and presents it:
+A node that needs a connection sends a one-time random ticket on a consensus stream. The other side dials back and
+presents it. Below, ``a`` wants to reach the outbound-only peer ``b``, and ``r`` is a relay node:
 
     reverse:  a -> b: DIAL_BACK(ticket).  b dials a and sends the ticket. They proceed as if a had dialed b.
     relayed:  a dials r and sends (ticket, b).  r -> b: DIAL_BACK(ticket, relayed).  b dials r and sends the ticket.
@@ -137,10 +138,10 @@ class _Pipe(asyncio.Protocol):
 
 
 class Relay:
-    """Requests, answers and relays reverse connections. All methods must run on the event loop.
+    """Sets up reverse and relayed connections, as requester, target or relay. All methods must run on the event loop.
 
     Args:
-        serve: see ``Serve``.
+        serve: called with each connection that this node opened by dialing back, to serve the peer's requests on it.
     """
 
     def __init__(self, host: RelayHost, dialer: Dialer, fault_log: PeerFaultLog, serve: Serve) -> None:

@@ -80,16 +80,17 @@ class BodyBuffer:
 
 _log = logging.getLogger(__name__)
 _MAX_CONNECTIONS_PER_MEMBER = 4
-"""A member normally has one, and briefly two when it restarts. Above the limit, its oldest is closed."""
+"""A member normally has one HTTP connection, and briefly two after a restart. Above the limit, its oldest is closed."""
 _STOP_TIMEOUT_S = 1.0
 _LINGER_S = 1.0
 
 OnMessage = Callable[[NodeName, MeshMessage], None]
 MessageFilter = Callable[[NodeName, MessageHeaders], str | None]
-"""Filters a message by its sender and headers. Returns None to accept it, or a reason for the debug log to ignore it.
+"""Filters a message by its sender and headers. Returns None to accept it, or the reason to ignore it (for debug logs).
 
-An ignored message is still read in full, and gets the same response as an accepted one: an early response would cost
-the connection, and would reveal an envelope's recipient to a network observer. Raising RemoteError rejects the message.
+An ignored message is still read in full, and gets the same response as an accepted one. An early response would force
+the connection to close, and would show a network observer which node an encrypted envelope is meant for. Raising
+RemoteError rejects the message.
 """
 
 
@@ -113,7 +114,7 @@ class Server:
         max_message_bytes: a message with a larger declared length is rejected before it is read.
         on_message: called on the event loop, in arrival order for each peer. It may raise RemoteError to reject the
             message.
-        wants: see ``MessageFilter``. None accepts all messages.
+        wants: filters messages by sender and headers (``MessageFilter``). None accepts all.
         spool: creates files for large messages. None keeps them in memory.
 
     Attributes:
@@ -286,8 +287,8 @@ class Server:
         if length is None or length > self._max_message_bytes:
             limit = self._max_message_bytes
             raise _Rejection(413, f"sent a message larger than {limit} bytes, or without a Content-Length")
-        # A connection has one message in flight. If the member's other partial messages exceed its budget, they were
-        # either abandoned or are excessive.
+        # A connection has one message in flight. If a member's partly received messages together exceed the maximum
+        # message size, the older ones were abandoned or the member is sending too much, so abort their connections.
         for oldest in self._in_flight.add(connection, peer, length):
             oldest.abort()
         try:

@@ -69,7 +69,7 @@ class StreamManager:
         await self.relay.close()
 
     def reauthenticate(self, revoked: Collection[int]) -> None:
-        """Handle a certificate change: abort streams with a revoked certificate, and reopen this node's other ones."""
+        """Handle a certificate change: abort streams with a revoked certificate, and reopen those this node dialed."""
         for peer_streams in self._peers.values():
             peer_streams.abort_streams(frozenset(revoked))
             peer_streams.renew()
@@ -80,7 +80,7 @@ class StreamManager:
             self._peers[peer].send(FrameKind.CONSENSUS, content)
 
     def accept(self, names: Collection[str], transport: asyncio.Transport, via: NodeName = "") -> None:
-        """Accept an inbound stream from a client with a certificate from the CA, or abort it if it is not a peer."""
+        """Accept an inbound stream. Abort it if the certificate's ``names`` match no peer, or the peer is banned."""
         peer = next((name for name in names if name in self._peers), None)
         stream = None if peer is None else self._peers[peer].accept(via)
         if stream is None:
@@ -122,7 +122,7 @@ class StreamManager:
 
     @property
     def duplicate_nodes(self) -> Collection[NodeName]:
-        """The nodes, possibly including this one, whose identity is used by two processes (a copied directory)."""
+        """The nodes, possibly this one, that run twice with one identity because their directory was copied."""
         duplicates = {peer for peer, peer_streams in self._peers.items() if peer_streams.is_duplicate}
         return (
             duplicates | {self._node}
@@ -172,7 +172,7 @@ class StreamManager:
         self._message_callback(peer, content)
 
     def on_dial_back_request(self, peer: NodeName, content: bytes) -> None:
-        """Pass a peer's dial-back request to the relay."""
+        """Pass a peer's dial-back request to this node's ``Relay`` object."""
         self.relay.on_dial_back_request(peer, content)
 
     def on_protocol_error(self, peer: NodeName, reason: str) -> None:

@@ -16,7 +16,7 @@ from appliance.protocol.versioning import PROTOCOL_VERSION
 
 
 class QuorumCount(NamedTuple):
-    """Counts of voters: up, needed for a quorum, and in total. Learners are not counted."""
+    """Numbers of voters: those that are up, those needed for a quorum, and all (``members``). Learners don't count."""
 
     up: int
     needed: int
@@ -77,7 +77,7 @@ def has_quorum(status: Status) -> bool:
 
 
 def spare_sites(status: Status) -> float:
-    """Return how many more sites a round can lose. If negative, the number of sites that it is waiting for."""
+    """Return how many more sites can drop out before a round has too few. If negative, how many it is short of."""
     required = next((study.needs for study in status.studies if study.state == "training"), None)
     return math.inf if required is None else len(set(status.voters) - _absent_sites(status)) - required
 

@@ -44,7 +44,7 @@ _HEADERS = {
 
 
 class EventFeed:
-    """Events computed once and shared by all clients. Each client only tracks the last sequence number it received."""
+    """The console's events, computed once for all clients. A client tracks only its last sequence number."""
 
     def __init__(self, backend: BackendSlot) -> None:
         self._backend = backend
@@ -55,7 +55,7 @@ class EventFeed:
         self._status_sequence = 0
         self._history, self._history_sequence = b"", 0
         self._models: dict[int, tuple[int, bytes]] = {}
-        """For each version: the sequence number at which it last changed, and its JSON."""
+        """For each model version: the sequence number at which its lineage entry last changed, and its JSON."""
         self.sequence = 0
         """Sequence number of the latest event."""
 

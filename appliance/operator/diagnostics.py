@@ -1,4 +1,4 @@
-"""Diagnoses cluster problems and suggests remedies, for the console, ``status`` and the metrics.
+"""Diagnoses cluster problems and suggests remedies, for the web console, ``p2pfl-node status`` and the metrics.
 
 Everything here is a pure function of a status, except ``FirstSeenTracker``, which takes the time from its caller. Each
 message names the machine that it concerns. If this node cannot determine a cause, the message reports the symptom.
@@ -47,7 +47,7 @@ EXPIRY_KINDS = frozenset({"certificate", "authority"})
 
 _ABSENCE_BY_TEXT: dict[str, Absence] = {text: absence for absence, text in ABSENCE_TEXTS.items()}
 _AREAS_WITH_REMEDY = frozenset({"connection", "copy", "trainer"})
-"""Fault areas whose message already ends with a remedy."""
+"""Fault areas whose message already ends with a remedy. Each item of ``Status.faults`` has the form "area: message"."""
 STARTUP_GRACE_S = 60.0
 """Time allowed after startup for the nodes to connect to each other."""
 _RELAY_PREFIX = "through "
@@ -56,7 +56,7 @@ _LOG_FAULT_PREFIX = "log of "
 
 
 def diagnose(status: Status) -> Status:
-    """Return the status with its derived fields filled in: summary, node states, trend, problems and resilience."""
+    """Return the status with its derived fields filled in, such as ``verdict``, ``nodes`` and ``problems``."""
     problems = sorted(_find_problems(status), key=lambda problem: not problem.stops)
     return replace(
         status,

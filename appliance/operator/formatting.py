@@ -141,7 +141,7 @@ def _compare_with_best(status: Status) -> str:
     model, evaluated, best = status.model, status.judged, status.best
     if model is not None and model.rolled_back_to is not None:
         return f"Rolled back to version {model.rolled_back_to}: {as_sentence(model.because)}"
-    # Version 1 may be untrained too, if it is the result of the statistics round.
+    # Version 1 may be untrained too, if the first round only collected statistics of the sites' data.
     if evaluated is None or (best is None and evaluated.version <= 1):
         return "No trained model has been evaluated yet."
     if best is None or best.version == evaluated.version:
@@ -161,7 +161,7 @@ def _compare_with_best(status: Status) -> str:
 
 
 def build_quality_view(status: Status) -> QualityView | None:
-    """Summarize the watched metric, along with F1: a model that misses a rare class can still have high accuracy."""
+    """Summarize the metric that selects the best model, plus F1: accuracy can be high despite missing a rare class."""
     if status.judged is None:
         return None
     metrics = status.judged.metrics
@@ -205,7 +205,7 @@ def _describe_gain(gain: Gain, metric: MetricSpec) -> str:
 
 
 def select_metric(metrics: Metrics, watched: MetricSpec) -> MetricSpec:
-    """Return the watched metric if ``metrics`` includes it, otherwise accuracy, otherwise loss."""
+    """Return ``watched`` if ``metrics`` has a value for it, otherwise accuracy, otherwise loss."""
     if watched.get_value(metrics) is not None:
         return watched
     return ACCURACY if metrics.has_accuracy else LOSS
@@ -224,7 +224,7 @@ def format_metric_value(metric: MetricSpec, value: float) -> str:
 
 
 def format_study_metric(study: StudyView) -> str:
-    """Format the watched metric of a study's latest evaluated model, e.g. "AUROC: 95.9 %"; "" if there is none."""
+    """Format a study's model selection metric for its last evaluated model, e.g. "AUROC: 95.9 %"; "" if it has none."""
     if study.metrics is None:
         return ""
     metric = select_metric(study.metrics, MetricSpec(study.watch, study.better))

@@ -1,7 +1,7 @@
 """Diagnoses host problems: low disk space, clock skew, expiring certificates and mismatched cluster names.
 
-A node's self-report is only used to diagnose that node. If nodes disagree, the majority is assumed to be correct;
-without a majority, no single node is blamed.
+Each node reports on its own host, and its report is only used to diagnose that node. If nodes disagree, the majority is
+assumed to be correct; without a majority, no single node is blamed.
 """
 
 from collections import Counter
@@ -20,7 +20,7 @@ CA_WARNING_DAYS = 90.0
 LOW_DISK_BYTES = 1_000_000_000
 """Low disk threshold in bytes. It leaves room for many models, so the operator has time to react."""
 MAX_CLOCK_SKEW_S = 120.0
-"""Smaller differences are harmless, and may just be message latency."""
+"""The largest clock offset that is not reported. Smaller ones are harmless, and may just be message latency."""
 
 
 def is_disk_low(disk: DiskView | None) -> bool:
@@ -78,7 +78,7 @@ class ClockSkew(NamedTuple):
 
     @property
     def skewed(self) -> dict[NodeName, float]:
-        """The offset of each skewed clock. Without a majority, every node is mapped to the largest difference."""
+        """The offset of each skewed clock. If no majority agrees, every node maps to the spread of all clocks."""
         if self.majority_agrees:
             return {node: offset for node, offset in self.offsets_s.items() if abs(offset) > MAX_CLOCK_SKEW_S}
         return dict.fromkeys(

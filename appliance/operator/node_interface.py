@@ -1,4 +1,4 @@
-"""The interface between the operator API and the node, and the slot that holds the running node."""
+"""The interface between the operator API and the node, and a holder for the node, which may not be running."""
 
 import contextlib
 from collections.abc import Iterator

@@ -76,12 +76,18 @@ FAULT_REMEDIES = {
     "validation": Remedy("If too few members sign, they elect a new leader. If this recurs, check the leader's log."),
     "study": Remedy("Fix the file named by studies.first. {node} retries automatically.", CHECK_COMMAND),
 }
-"""The remedy for each fault area. The advice is empty if the fault message already includes a remedy."""
+"""The remedy for each fault area, the prefix of a message in ``Status.faults``.
+
+The advice is empty if the message already includes a remedy, as for "copy" (two processes with one node identity).
+"""
 DEFAULT_FAULT_REMEDY = Remedy("See the log of {node} for details.", "", NODE_LOG_COMMAND)
 
 
 def remedy_command(status: Status, node: NodeName, remedy: Remedy) -> str:
-    """Return the remedy's command for a node. If it has not reported how it runs, assume that it runs like this one."""
+    """Return the remedy's command for a node, depending on whether it runs as a systemd service.
+
+    If the node has not reported that, assume that it runs in the same way as this node.
+    """
     reported = [status.nodes[name].is_service for name in (node, status.node) if name in status.nodes]
     is_service = next((flag for flag in reported if flag is not None), False)
     return (remedy.service_command if is_service and remedy.service_command else remedy.command).format(

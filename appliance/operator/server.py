@@ -27,7 +27,7 @@ Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 @contextlib.asynccontextmanager
 async def operator_api(settings: Operator, state: Path) -> AsyncIterator[BackendSlot]:
-    """Serve the API for the duration of the context, and yield the slot to which the caller attaches a node.
+    """Serve the API for the duration of the context. Yield the ``BackendSlot`` to which the caller attaches its node.
 
     Args:
         state: the node's state directory, which the caller has locked.

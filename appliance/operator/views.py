@@ -68,7 +68,8 @@ class SiteView(Struct, frozen=True):
     """A member's participation in the current round, or in the last one if none is open.
 
     Attributes:
-        state: ``missing`` means that it does not participate; ``reason`` then holds a text from ``common.absence``.
+        state: ``missing`` means that the site does not participate.
+        reason: the reason why it is missing, as a text from ``appliance.common.absence_reasons``.
     """
 
     state: Literal["waiting", "training", "finished", "missing"]
@@ -83,16 +84,17 @@ class DiskView(Struct, frozen=True):
 
 
 class NodeView(Struct, frozen=True):
-    """The state of one node, for display. The fields after ``address`` come from its latest self-report, if any.
+    """The state of one node, for display. The fields after ``address`` come from the node's latest report, if any.
 
     Attributes:
-        state: its participation; ``resting`` means a planned absence.
-        text: a predicate that follows the node's name, e.g. "is missing: its disk is full".
+        state: its participation in the round. ``missing`` is an unplanned absence, and ``resting`` a planned one.
+        text: the state as a phrase to print after the node's name, e.g. "is missing: its disk is full".
         since_s: seconds for which it has been missing.
         address: host and mesh port.
         cluster: the cluster name in its configuration.
+        version: its software version.
         clock_ahead_s: its clock offset from the responding node; positive if ahead.
-        lacks: the unavailable component that prevents its site from training.
+        lacks: the reason why it can't train: its ``trainer`` process is not running, or its ``task`` has failed.
         is_service: whether it runs as the installed systemd service.
     """
 
@@ -144,8 +146,12 @@ class LineageEntry(Struct, frozen=True):
     """A committed global model in ``GET /v1/lineage``: the fields of ``GlobalModel``, plus local information.
 
     Attributes:
-        metrics: on the validation sets of all sites; None until the next round has evaluated the model.
+        base: the digest of the previous model; None for the initial model.
+        members, updates, samples: the cluster size, the number of aggregated updates, and their total training samples.
+        metrics: measured on the validation sets of all sites; None until the next round has evaluated the model.
         absent: the members that did not participate, each with the reason as text.
+        rolled_back_to, because: the restored version and the reason, if this model is a rollback.
+        task: the fingerprint of the study's task.
         here: whether this node stores the model file.
         epsilon: the largest privacy budget spent by any site up to this model; None without differential privacy.
         answer: the metrics of this site's predictions with this model, on its own validation set.
@@ -232,7 +238,7 @@ class StudyDetails(Struct, frozen=True):
     Attributes:
         by, at: the site whose operator started it, and when.
         digest: the study digest, to which approvals are bound.
-        columns: the number of columns for which each site reports sums in the statistics round.
+        columns: the number of data columns for which each site reports sums before training, in the statistics round.
     """
 
     view: StudyView
@@ -244,7 +250,14 @@ class StudyDetails(Struct, frozen=True):
 
 
 class WaitingView(Struct, frozen=True):
-    """A pending wait: the component, the reason, the time elapsed, and the time until its timeout or retry."""
+    """Something that a component of the node is waiting for.
+
+    Attributes:
+        who: the component that is waiting.
+        reason: a description of what it is waiting for.
+        since_s: seconds for which it has been waiting.
+        until_s: seconds until it times out or retries, if it does.
+    """
 
     who: Literal["node", "participant", "aggregator"]
     reason: str
@@ -253,7 +266,7 @@ class WaitingView(Struct, frozen=True):
 
 
 class UpdateView(Struct, frozen=True):
-    """This node's latest completed update, with the per-participant metrics of the paper's Table I."""
+    """This node's latest completed update, with the per-participant metrics shown in Table I of Behera et al."""
 
     round: Round
     samples: int
@@ -275,8 +288,10 @@ class NetworkView(Struct, frozen=True):
     Attributes:
         unreachable: the peers to which the last mesh message could not be delivered, each with the reason.
         messages_lost: mesh messages dropped since startup, per peer.
-        datagrams_refused: consensus messages rejected since startup, per peer; ``strangers`` counts all other senders.
-        ways: the route to each peer (``direct``, ``it dials us``, ``through node1``), or why it is unreachable.
+        datagrams_refused: consensus messages rejected since startup, per peer. The key ``strangers`` counts those from
+            all other senders.
+        ways: the route to each peer, or the reason why there is none. A route is ``direct``, ``it dials us`` (the peer
+            accepts no connections from this node) or ``through node1`` (relayed by node1).
     """
 
     unreachable: dict[NodeName, str]
@@ -290,31 +305,35 @@ class Status(Struct, frozen=True):
 
     Attributes:
         role, leader, term: this node's consensus state.
-        round: the current round, or the next one if none is open.
+        participant, aggregator: this node's roles in training. Every node participates, and the leader also aggregates.
+        round: the current training round, or the next one if none is open.
         model: the latest committed model.
+        period_left_s: seconds until this node resigns as leader, on schedule; None if it is not the leader.
         ready: whether the node is the leader or follows one.
-        summary: a one-line description.
+        version: this node's software version.
+        summary: a one-line description of this node's state.
         progress: the completed fraction of the current local training; None if not training.
         update: this node's latest completed update since startup; None before the first.
-        waiting: all pending waits.
-        turns: the number of times each node was elected, from the consensus log.
-        reply_keys_ready: the number of pre-generated RSA keys.
-        faults: this node's own faults, one message each.
+        waiting: everything that this node's components are currently waiting for.
+        turns: the number of times each node was elected leader, from the consensus log.
+        reply_keys_ready: the number of pre-generated RSA keys for encrypting the aggregator's replies to this node.
+        faults: this node's own faults, each as "area: message", where the area names the affected component.
         judged: the latest evaluated model. A model is evaluated in the round after the one that produced it.
         best: the best evaluated model.
-        here: the latest model that this site has compared with its local model; until then, the latest it evaluated.
+        here: metrics on this site's own validation set, for the latest model that it has compared with its local-only
+            model. Before the first comparison, for the latest model that it has evaluated.
         sites: the participation of every member, including this node.
         is_member: whether this node is in the consensus membership.
         at: this node's wall clock as Unix time, since a client's clock may differ.
         leader_since_s: seconds since this node saw the current leader elected, or since it has had no leader.
-        disk: None if the operating system does not report it.
+        disk: the space on the state directory's file system; None if the operating system does not report it.
         cluster: the cluster name in this node's configuration.
         voters: the voting members. A learner becomes a voter once it has caught up.
         liars: the number of Byzantine voters tolerated (f).
         protocol: the protocol version that the cluster has committed.
-        engine: ``consensus.engine``.
-        nodes: every node, including this one.
-        must_be_zero: problem counts, such as the number of nodes that are down.
+        engine: the consensus implementation in use (configuration key ``consensus.engine``).
+        nodes: the state of every node, including this one.
+        must_be_zero: problem counts by display label, such as "nodes down". All are zero in a healthy cluster.
         underway: one sentence about the current or next round.
         verdict: one sentence about the cluster's health.
         trend: one sentence about whether the model is improving.
@@ -395,7 +414,7 @@ class MembersView(Struct, frozen=True):
     Attributes:
         learners: new nodes that become voters once they have caught up.
         removals: for each member, the sites that have requested its removal.
-        askers_needed: the number of requests needed to remove a member, unless the member requests it itself.
+        askers_needed: the number of sites that must request a member's removal, unless the member requests it itself.
     """
 
     voters: dict[NodeName, Member]

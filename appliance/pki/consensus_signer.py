@@ -17,11 +17,11 @@ from appliance.storage.files import write_atomically
 
 _LABEL = b"p2pfl-node/consensus/1\x00"
 _MAX_CERTIFICATES_PER_NODE = 8
-"""Certificates retained per node (the newest): older quorum certificates were signed with earlier keys."""
+"""The number of recent X.509 certificates kept per node. Older ones verify votes signed before a key renewal."""
 
 
 class ConsensusSigner:
-    """Implements the ``Signer`` interface of consensus, and persists the certificates that it learns.
+    """Implements the ``Signer`` interface of consensus, and persists the node certificates that it receives from peers.
 
     Expiry and revocation are deliberately ignored: nodes would otherwise disagree on whether a quorum certificate is
     valid. Revoking a node closes its connections; it loses its vote when it is removed from the cluster.

@@ -28,7 +28,7 @@ ALPN_STREAM, ALPN_RELAY, ALPN_HTTP = "p2pfl-lane/1", "p2pfl-pass/1", "http/1.1"
 
 
 class NodeIdentity:
-    """The credentials with which a node authenticates. Create it with ``load``, which rejects what peers would reject.
+    """The credentials with which a node authenticates. Create it with ``load``, which checks them as a peer would.
 
     The certificate and key are held in memory, because their files may be replaced at any time, and not atomically.
     """
@@ -97,7 +97,10 @@ class NodeIdentity:
         return identity
 
     def sign(self, payload: bytes) -> bytes:
-        """Sign an encoded leader statement (ECDSA P-256, SHA-256; docs/internals/protocol.md)."""
+        """Sign an encoded ``LeaderStatement``, such as a round announcement (ECDSA P-256, SHA-256).
+
+        The format is specified in docs/internals/protocol.md.
+        """
         return self.sign_raw(signed_content(payload))
 
     def sign_raw(self, content: bytes) -> bytes:

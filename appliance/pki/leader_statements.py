@@ -1,4 +1,7 @@
-"""Verifies leader statements. The leader signs its broadcasts with its node key, so no peer can impersonate it."""
+"""Verifies leader statements: the leader's broadcasts, such as round announcements and model proposals.
+
+The leader signs them with its node key, so no peer can impersonate it.
+"""
 
 from collections import OrderedDict
 from collections.abc import Iterable

@@ -113,7 +113,7 @@ class TrustStore:
 
     @classmethod
     def read(cls, path: Path) -> "TrustStore":
-        """Read a file in the format of ``pem``. Raises OperatorError."""
+        """Read a PEM bundle of CA certificates and their CRLs, as produced by ``pem``. Raises OperatorError."""
         content = read_file(path)
         try:
             authorities = tuple(x509.load_pem_x509_certificates(content))

@@ -75,7 +75,7 @@ def _metric_columns(metrics: Metrics | None) -> Row:
 
 
 LOOK_S = 0.5
-"""Poll interval of ``Node.watch``."""
+"""The interval at which ``Node.watch`` polls the node, in seconds."""
 
 log = logging.getLogger(__name__)
 
@@ -145,7 +145,8 @@ class Node:
     def watch(self, study: str) -> Iterator[Row]:
         """Yield each row of ``models`` as soon as the model has been evaluated, until the study is finished.
 
-        The first row is the first evaluated model, which is not version 0 if the study starts with a statistics round.
+        The first row is the first evaluated model. That is not version 0 if the study starts with a statistics round,
+        which only collects statistics of the sites' data.
         A warning is logged when the study is waiting or the node is restarting.
         """
         last_version, last_reason = -1, ""

@@ -1,1 +1,1 @@
-"""The demo: five real nodes on loopback, a leader failover, and the paper's two tables."""
+"""The demo: five real nodes on loopback, a leader failover, and Tables I and II of Behera et al."""

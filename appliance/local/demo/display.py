@@ -79,7 +79,7 @@ def _node_cells(name: NodeName, state: Status | None) -> tuple[Text | ProgressBa
 def table_one(
     start: LineageEntry, updates: dict[NodeName, UpdateView], aggregated: LineageEntry, *, is_mnist: bool
 ) -> Table:
-    """Build the paper's Table I for one round: each participant's update, and the aggregated global model."""
+    """Build Table I of Behera et al. for one round: the metrics of each update, and of the aggregated global model."""
     table = Table(box=SIMPLE_HEAD, title=f"Table I: round {aggregated.round}", title_justify="left")
     table.add_column("model")
     for heading in ("samples", "accuracy", "loss", "paper (MNIST)"):
@@ -113,7 +113,7 @@ def table_one(
 
 
 def table_two(rows: list[TimelineRow]) -> Table:
-    """Build the paper's Table II: each node's role after each event, as follower (F), candidate (C) or leader (L)."""
+    """Build Table II of Behera et al.: each node's role after each event: follower (F), candidate (C) or leader (L)."""
     table = Table(box=SIMPLE_HEAD, title="Table II: F follower, C candidate, L leader, - dead", title_justify="left")
     table.add_column("time", justify="right")
     table.add_column("event")

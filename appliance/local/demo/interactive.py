@@ -109,7 +109,7 @@ class NodeSupervisor:
 
 
 PORT = 7070
-"""The preferred port. If it is in use, the OS picks another."""
+"""The preferred port for the demo's web console. If it is in use, the OS picks another."""
 RETRY_INTERVAL_S = 0.05
 READ_TIMEOUT_S = 4.0
 """A node sends an event every two seconds, so it is considered dead after this long without one."""
@@ -181,7 +181,7 @@ class _NodeProxy:
             await asyncio.sleep(RETRY_INTERVAL_S)
 
     async def _node_events(self, node: NodeProcess) -> AsyncGenerator[bytes]:
-        """Yield a node's events until it dies. Drop a partial event, which would corrupt the next node's first."""
+        """Yield a node's events until it dies. Drop a truncated event, which would corrupt the next node's stream."""
         with contextlib.suppress(aiohttp.ClientError, TimeoutError):
             async with self._session.get(f"{_node_url(node)}/v1/events") as upstream:
                 while upstream.ok and (event := await upstream.content.readuntil(b"\n\n")).endswith(b"\n\n"):

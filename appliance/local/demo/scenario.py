@@ -25,7 +25,7 @@ from appliance.operator.client import NodeApi
 from appliance.operator.views import LineageEntry, Status, UpdateView
 
 PAPER_PRIVACY = Privacy("sealed", trusted_sites=True)
-"""The paper's sealed exchange, in which the aggregator can read every update."""
+"""The update exchange of Behera et al.: each update is encrypted to the aggregator, which can read it."""
 
 
 def demo_plan(nodes: int, mnist: Path | None = None, *, interactive: bool = False) -> ClusterPlan:
@@ -34,7 +34,8 @@ def demo_plan(nodes: int, mnist: Path | None = None, *, interactive: bool = Fals
     Args:
         mnist: the MNIST directory, or None to use the bundled digits.
         interactive: tune for the interactive demo: a round takes about three seconds, and accuracy keeps rising for
-            minutes. It uses secure aggregation, like clusters from ``init``. Otherwise the paper's exchange is used.
+            minutes. It uses secure aggregation, like clusters from ``p2pfl-node init``. The scripted demo uses
+            ``PAPER_PRIVACY`` instead.
     """
     rounds = Rounds(interval_s=0.0, deadline_s=60.0)
     privacy, delivery = PAPER_PRIVACY, Delivery(window_s=0.2)
@@ -83,7 +84,7 @@ class DemoScenario:
     """One run of the scripted demo. ``run`` raises OperatorError as soon as a step fails."""
 
     def __init__(self, cluster: LocalCluster, rounds: int, display: Display) -> None:
-        """``rounds`` is the number of rounds to commit, including those with the kill and the resignation."""
+        """``rounds`` is the total number of rounds, including those in which a leader is killed or resigns."""
         self._cluster = cluster
         self._rounds = rounds
         self._display = display
@@ -181,11 +182,11 @@ class DemoScenario:
         self._display.log(f"{new_leader} is the new leader")
 
     def is_finished(self) -> bool:
-        """Return whether every node has committed all rounds, and Table I is complete for one of them."""
+        """Return whether every node has committed all rounds, and ``table_round`` has found a round to display."""
         return all_have_version(self._rounds, self._statuses.values()) and self.table_round() is not None
 
     def table_round(self) -> Round | None:
-        """Return the round for Table I: the latest evaluated round for which every node's update was observed."""
+        """Return the latest evaluated round in which every node's update was observed, for Table I of Behera et al."""
         self._newest_model()
         evaluated = {model.round for model in self.lineage if model.metrics is not None}
         complete = {round_ for round_, updates in self.updates.items() if len(updates) == len(self._cluster.nodes)}
@@ -212,7 +213,7 @@ class DemoScenario:
     # --- polling -----------------------------------------------------------------------------------------------------
 
     def wait_for_round(self, last: Round) -> None:
-        """Wait until this round is committed. The timeout is per round, since the total depends on the machine."""
+        """Wait until round ``last`` is committed. The timeout is per round, since the total depends on the machine."""
         while self._version < last:
             next_round = self._version + 1
             self._wait_until(f"round {next_round}", lambda: self._version >= next_round)  # noqa: B023 - called immediately

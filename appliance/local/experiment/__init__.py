@@ -1,1 +1,1 @@
-"""Reproductions of the paper's experiments on real nodes, with reports and plots that compare the results."""
+"""Reproductions of the experiments of Behera et al. on real nodes, with reports and plots that compare the results."""

@@ -20,7 +20,7 @@ LEADER_BIN_WIDTH_S, MODEL_BIN_WIDTH_S = 0.1, 0.25
 
 
 class FailoverSample(Struct, frozen=True):
-    """One failover: seconds from the kill to a new leader, and to the next committed global model."""
+    """One failover: the killed leader, and the seconds until a new leader and until the next committed global model."""
 
     victim: NodeName
     leader_s: float

@@ -1,4 +1,7 @@
-"""Leader rotation experiment: the paper's seven-day run with one leader per day, using shorter periods."""
+"""Leader rotation experiment: a shortened version of the seven-day run of Behera et al., with one leader per day.
+
+A period is the time after which a leader resigns. Here it lasts seconds instead of a day.
+"""
 
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
@@ -17,12 +20,12 @@ from appliance.operator.views import LineageEntry
 
 PERIOD_S = 5.0
 DIGITS_EPOCHS = 5
-"""Few enough epochs that several rounds fit in one period."""
+"""Epochs per round on the bundled digits dataset: few enough that several rounds fit in one period."""
 POLL_INTERVAL_S = 0.5
 TIMEOUT_FACTOR = 4
 """The timeout, as a multiple of the expected time."""
 FULL_PERIOD_FRACTION = 0.9
-"""A tenure of at least this fraction of a period counts as ended by resignation. Measured on the leader's clock."""
+"""A leader that lasts at least this fraction of a period, by its own clock, is assumed to have resigned on schedule."""
 MAX_SHARE_FACTOR = 2
 """Fairness limit: no node may be leader more than this many times as often as the average."""
 

@@ -1,4 +1,4 @@
-"""Learning rate sweep (the paper's Figures 5 and 6): loss and accuracy of the global model with Adam."""
+"""Learning rate sweep (Figures 5 and 6 of Behera et al.): loss and accuracy of the global model with Adam."""
 
 from collections import defaultdict
 from collections.abc import Sequence

@@ -1,4 +1,4 @@
-"""Pretrains the initial global model. The paper's had 91.03 % accuracy before federated training began."""
+"""Pretrains the initial global model. In Behera et al., it had 91.03 % accuracy before federated training began."""
 
 from pathlib import Path
 from threading import Event
@@ -14,12 +14,12 @@ MAX_EPOCHS = 100
 
 
 def pretrain_initial_model(runner: ExperimentRunner, data: Data, training: Training) -> Path:
-    """Train a new network on one shard, epoch by epoch, until it reaches the paper's initial accuracy.
+    """Train a new network on one shard, epoch by epoch, until it reaches the initial accuracy of Behera et al.
 
     It is evaluated on all held-out images, because a single node's share is only a few hundred.
 
     Args:
-        data: the shard. It must differ from every participant's, so that their training data does not overlap.
+        data: selects the shard. It must differ from every participant's, so that their training data does not overlap.
 
     Returns:
         the path of the model, a safetensors file.

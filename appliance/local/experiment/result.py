@@ -27,7 +27,7 @@ class Line(Struct, frozen=True):
 
 
 class Chart(Struct, frozen=True, kw_only=True):
-    """A line chart, with the paper's values as horizontal reference lines."""
+    """A line chart. ``references`` are labelled horizontal lines, for the values reported by Behera et al."""
 
     name: str
     title: str
@@ -58,7 +58,7 @@ class Histogram(Struct, frozen=True, kw_only=True):
 
 
 class Span(Struct, frozen=True):
-    """A bar in a row, from ``begin`` to ``end`` on the axis."""
+    """A bar of a ``GanttChart``, in the row named ``row``, from ``begin`` to ``end`` on the x axis."""
 
     row: str
     begin: float
@@ -84,7 +84,7 @@ class Result(Struct, frozen=True, kw_only=True):
     Attributes:
         name: the experiment's name, also used for its files.
         method: paragraphs that describe the method.
-        findings: sentences that compare the results with the paper's, the most important first.
+        findings: sentences that compare the results with those of Behera et al., the most important first.
         reached: whether the experiment met its success criterion.
         settings: the parameters needed to reproduce it.
         rows: the measurements, for the CSV file; all rows have the same keys.

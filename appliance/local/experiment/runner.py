@@ -90,11 +90,11 @@ class ExperimentRunner:
 
     @property
     def is_mnist(self) -> bool:
-        """Whether the data is MNIST, as in the paper."""
+        """Whether the dataset is MNIST, as in Behera et al."""
         return self.data.source == "mnist"
 
     def shards(self, *, first: int, count: int, seed: int) -> Data:
-        """Return data settings that assign shard ``first`` + i to node i."""
+        """Return data settings that split the dataset into ``count`` shards, of which node i gets ``first`` + i."""
         return msgspec.structs.replace(self.data, shard=first, shards=count, seed=seed)
 
     def continuous_training_plan(self, digits_epochs: int = 30) -> ClusterPlan:

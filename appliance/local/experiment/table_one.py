@@ -1,4 +1,4 @@
-"""The paper's Table I: five participants train from one global model, and the aggregate outperforms each of them."""
+"""Table I of Behera et al.: five participants train from one global model, and the aggregate outperforms each."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -20,7 +20,7 @@ from appliance.operator.views import LineageEntry, UpdateView
 
 TIMEOUT_S = 300.0
 COMPARABLE_ACCURACY_RANGE = (0.94, 0.95)
-"""Range of local accuracies in which the gain is comparable with the paper's. Weaker local models gain more."""
+"""The participants' mean accuracy must be in this range to compare with Behera et al.: weaker models gain more."""
 
 
 class Settings(Struct, frozen=True):
@@ -28,7 +28,9 @@ class Settings(Struct, frozen=True):
 
     Attributes:
         shards: the number of equal shards of the training images. Each participant gets one.
-        start_shards: the number of shards for pretraining, which uses the last one.
+        training: the participants' hyperparameters.
+        start_shards: the number of shards into which the images are split for pretraining, which uses the last one.
+        start_training: the hyperparameters for pretraining.
     """
 
     shards: int
@@ -53,7 +55,7 @@ DIGITS = Settings(
 
 
 class Run(Struct, frozen=True):
-    """Results for one seed: the initial model, each participant's update, and the aggregated model."""
+    """Results for one seed: the initial model (``start``), each participant's update, and the aggregated model."""
 
     seed: int
     start: LineageEntry
@@ -165,7 +167,7 @@ def build_result(runs: Sequence[Run], settings: Settings, *, is_mnist: bool) -> 
 
 
 def _matches_paper(accuracy: SummaryStats, local: SummaryStats, gain: SummaryStats) -> bool:
-    """Return whether the results match or exceed the paper's, at the paper's precision."""
+    """Return whether the results match or exceed those of Behera et al., when rounded to the same precision."""
     meets_targets = round(accuracy.mean, 4) >= paper_results.AGGREGATED_ACCURACY and round(gain.mean, 4) >= round(
         paper_results.GAIN, 4
     )

@@ -1,4 +1,4 @@
-"""The paper's Table II: each node's role at startup and during an election, a resignation and a re-election."""
+"""Table II of Behera et al.: each node's role at startup and during an election, a resignation and a re-election."""
 
 import time
 from collections.abc import Sequence
@@ -20,7 +20,7 @@ STEP_COUNT = 3
 
 
 class TableRow(Struct, frozen=True):
-    """An event, with the name of the step in the paper's table that it belongs to."""
+    """A row of the role timeline, with the ``name`` of its step in Table II of Behera et al., such as "election"."""
 
     name: str
     row: TimelineRow
@@ -56,7 +56,7 @@ def table_two(runner: ExperimentRunner) -> Result:
 
 
 def label_steps(rows: Sequence[TimelineRow]) -> list[TableRow]:
-    """Label each row with its step in the paper's table."""
+    """Label each row with its step: start, election, resignation or re-election."""
     steps = [TableRow(START, rows[0])]
     elected = False  # True once there has been a leader and no candidate
     for before, after in pairwise(rows):

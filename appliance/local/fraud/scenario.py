@@ -1,4 +1,4 @@
-"""The fraud demo: five banks train a global model while two leaders are killed, then baselines are compared."""
+"""The fraud demo: five banks train a global model despite two leader kills, and it is compared with baselines."""
 
 import contextlib
 import time
@@ -83,7 +83,7 @@ def train_federated(directory: Path, banks: Sequence[Data], report: _Report) -> 
     with LocalCluster.running(create_cluster(directory, plan)) as cluster:
         report(f"{BANKS} banks with one node each; no payment data leaves a bank")
         for round_ in range(1, ROUNDS + 1):
-            # Version 1 comes from the statistics round, so training round n produces version n + 1.
+            # Version 1 comes from the round that pools column statistics, so training round n produces version n + 1.
             wait_until(lambda: _is_round_committed(cluster, round_), f"round {round_}")  # noqa: B023 - called in this iteration
             model = _lineage(cluster)[round_ + 1]
             report(f"{time.monotonic() - started_at:5.1f} s  round {round_}: {model.updates} banks have trained")
