@@ -59,7 +59,7 @@ class ConsensusDriver:
     Args:
         cluster: this node's configuration. The current members may differ; the log defines them.
         directory: holds the write-ahead log. No other process may use it.
-        compact_after: see ``SNAPSHOT_INTERVAL_ENTRIES``.
+        compact_after: the number of committed entries between snapshots.
         signer: signs this node's votes, and verifies those of others.
         joins: this node is joining a running cluster, and waits until the leader adds it.
 
@@ -179,11 +179,17 @@ class ConsensusDriver:
         await self._call(lambda now: self._raft.add_learner(node, member.address, now))
 
     async def remove_member(self, node: NodeName) -> None:
-        """Remove a member, which may be this node. Only the leader can; it returns and raises as adding one does."""
+        """Remove a member, which may be this node. Only the leader can do this.
+
+        Returns once the change is durable here. Raises OperatorError if the change is rejected.
+        """
         await self._call(lambda now: self._raft.remove_member(node, now))
 
     async def enable_bft(self) -> None:
-        """Enable BFT mode. Only the leader can; it returns and raises as adding a member does."""
+        """Enable Byzantine fault tolerance (BFT mode), irreversibly. Only the leader can do this.
+
+        Returns once the change is durable here. Raises OperatorError if the change is rejected.
+        """
         await self._call(self._raft.enable_bft)
 
     async def transfer_leadership(self, target: NodeName | None = None) -> bool:
@@ -211,7 +217,7 @@ class ConsensusDriver:
 
     @property
     def faults(self) -> dict[str, str]:
-        """The current consensus faults, as messages keyed by subject."""
+        """The current consensus faults, as messages for operators, keyed by a subject such as "log of node2"."""
         mismatched_leader = self._raft.mismatched_leader
         mismatch = (
             {}
@@ -298,17 +304,17 @@ class ConsensusDriver:
             _log.warning(text, sender, reason, extra={"peer": sender})
 
     def revoke_lease(self) -> None:
-        """Stop honouring the leader's lease; see ``Raft.revoke_lease``."""
+        """Stop honouring the leader's lease, so that this node may vote for another candidate despite heartbeats."""
         self._inbox.append(lambda _: self._raft.revoke_lease())
         self._wakeup.set()
 
     def restore_lease(self) -> None:
-        """Honour the leader's lease again."""
+        """Undo ``revoke_lease``: deny votes to other candidates again while the leader sends heartbeats."""
         self._inbox.append(lambda _: self._raft.restore_lease())
         self._wakeup.set()
 
     def announce_certificate(self) -> None:
-        """Send all known certificates to all peers, after this node's own was renewed."""
+        """Send all known X.509 certificates to all peers. Call it after this node's certificate is renewed."""
         for peer in self._peer_addresses.addresses.keys() - {self._node}:
             self._send_certificates(peer)
 
@@ -399,7 +405,7 @@ class ConsensusDriver:
             self._state_machine.fetch_snapshot(nodes)
 
     def _apply(self, entries: tuple[Entry, ...]) -> None:
-        """Apply committed entries, and take a snapshot at each index where all nodes do."""
+        """Apply committed entries, and take a snapshot at each checkpoint index. These are the same on all nodes."""
         log, applied = self._raft.log, 0
         for count, entry in enumerate(entries, 1):
             if log.is_checkpoint(entry.index, self._compact_after):

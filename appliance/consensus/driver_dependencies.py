@@ -25,11 +25,15 @@ class StateMachine(Protocol):
     def on_committed(self, entries: tuple[Entry, ...]) -> None:
         """Apply committed entries. They arrive in order, each once per process, and are replayed at startup.
 
-        They include consensus' own entries (kinds ``leads`` and ``members``).
+        They include the entries that consensus appends itself: the first of each term (kind ``leads``), and membership
+        changes (kind ``members``).
         """
 
     def on_certified(self, certified: CertifiedEntries, voter_history: VoterHistory) -> None:
-        """Record committed entries with their QC, and the voter history, for audit. Some repeat after a restart."""
+        """Record committed entries, their quorum certificate and the voter history, for offline audit.
+
+        After a restart, some entries are delivered again.
+        """
 
     def on_equivocation(self, equivocation: Equivocation) -> None:
         """Handle evidence that members have signed conflicting votes."""
@@ -41,7 +45,10 @@ class StateMachine(Protocol):
         """Return whether an entry's data passes the stateless checks. The result must be the same on every node."""
 
     def validate(self, proposal: Proposal) -> Objection | None:
-        """Return why this node must not sign the entries, or None. It is called again with each heartbeat."""
+        """Return why this node must not sign the proposed entries, or None if it may.
+
+        It is called again with each heartbeat, so an objection may be temporary.
+        """
 
     def snapshot(self) -> bytes:
         """Return the serialized state after all entries applied so far."""

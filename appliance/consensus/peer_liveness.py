@@ -9,7 +9,7 @@ PING_INTERVAL_RANGE_S = 0.5, 2.0
 """The idle time after which a peer is pinged: the minimum, for small clusters, and the maximum, for large ones."""
 
 MAX_PINGS_PER_S = 20
-"""A node's ping rate limit, which holds for up to 40 peers. A cluster's pings grow with the square of its size."""
+"""A node's target ping rate, since a cluster's pings grow with the square of its size. Exceeded above 40 peers."""
 
 LIVENESS_INTERVALS = 4
 """A peer counts as live for this many ping intervals after its last message, so three pings may be lost."""
@@ -61,7 +61,10 @@ class Liveness:
 
 
 REMOVAL_GRACE_S = 60.0
-"""How long a removed node stays a peer. If it missed its removal, it requests votes, and gets the certified change."""
+"""The time for which a removed node stays a peer, so that it can learn of its removal.
+
+A node that missed its removal requests votes, and receives the committed membership change in reply.
+"""
 
 
 class PeerAddresses:

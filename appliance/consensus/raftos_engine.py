@@ -1,4 +1,6 @@
-"""An adapter for unmodified upstream raftos 0.2.6, with the driver's interface. Unsafe: docs/internals/consensus.md.
+"""An adapter that gives the unmodified raftos 0.2.6 library the interface of ``ConsensusDriver``.
+
+This engine is unsafe: it can elect two leaders in a term and lose committed entries (docs/internals/consensus.md).
 
 raftos keeps process-global state, so a process can run only one instance.
 """
@@ -28,12 +30,12 @@ _log = logging.getLogger(__name__)
 
 
 class RaftosStatus(NamedTuple):
-    """The term, the membership, and how often each member has led according to the committed entries."""
+    """The consensus status under raftos. ``turns`` is the number of terms that each member has led."""
 
     term: Term
     membership: Membership
     turns: dict[NodeName, int]
-    # Upstream signs nothing, so no entry waits for signatures.
+    # raftos signs nothing, so no entry waits for signatures, and both indexes stay 0.
     commit_index: Index = 0
     last_index: Index = 0
 
@@ -139,15 +141,15 @@ class RaftosEngine:
         return True
 
     async def add_member(self, node: NodeName, member: Member) -> None:  # noqa: ARG002 - part of the interface
-        """Raise OperatorError."""
+        """Always raise OperatorError, because raftos does not support membership changes."""
         raise OperatorError(f"{node} can't be added: the raftos engine does not support membership changes")
 
     async def remove_member(self, node: NodeName) -> None:
-        """Raise OperatorError."""
+        """Always raise OperatorError, because raftos does not support membership changes."""
         raise OperatorError(f"{node} can't be removed: the raftos engine does not support membership changes")
 
     async def enable_bft(self) -> None:
-        """Raise OperatorError."""
+        """Always raise OperatorError, because raftos has no Byzantine fault tolerance to enable."""
         raise OperatorError("the raftos engine trusts every member, and has no Byzantine fault tolerance")
 
     def snapshot(self) -> None:
@@ -217,7 +219,7 @@ class RaftosEngine:
         self._state_machine.on_committed((entry,))
 
     def _report_role_change(self) -> None:
-        """Report a change of role, term or leader. raftos reports few, so each message and heartbeat calls this."""
+        """Report a change of role, term or leader. raftos lacks callbacks for most changes, so this method polls."""
         current = (self._role, self._node.state.storage.term, self._names.get(self._raftos.get_leader()))
         if current != self._reported_role:
             self._reported_role = current

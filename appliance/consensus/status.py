@@ -1,4 +1,4 @@
-"""The consensus status of a node, and the reporting of amnesia faults and equivocation to operators."""
+"""The consensus status of a node, and the reporting of amnesia faults (lost log entries) and equivocation."""
 
 import logging
 from dataclasses import dataclass
@@ -16,10 +16,10 @@ class ConsensusStatus:
     """A point-in-time view of consensus on this node.
 
     Attributes:
-        first_index: the first entry that is not compacted.
+        first_index: the index of the first entry that is not compacted.
         is_established_leader: this node leads and has committed an entry of its term, so it may act as the leader.
-        membership: the latest committed one.
-        turns: how often each member has led.
+        membership: the latest committed membership.
+        turns: the number of terms that each member has led.
     """
 
     role: Role
@@ -55,14 +55,14 @@ class LogFaultMonitor:
     """Tracks amnesia faults and equivocations for ``status``, and logs each when it appears and when it clears.
 
     Attributes:
-        faults: one message per affected node, keyed by subject.
+        faults: one message for operators per affected node, under the key "log of NODE".
     """
 
     def __init__(self) -> None:
         self.faults: dict[str, str] = {}
 
     def update(self, raft: Raft) -> None:
-        """Update the faults from the core's detectors."""
+        """Refresh ``faults`` from the Raft core, and log those that have appeared or cleared."""
         faults = {f"log of {fault.node}": _describe_amnesia(fault) for fault in raft.amnesia_faults}
         faults |= {
             f"log of {node}": _EQUIVOCATION_FAULT for equivocation in raft.equivocations for node in equivocation.nodes

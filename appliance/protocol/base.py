@@ -5,7 +5,10 @@ from typing import Annotated
 from msgspec import Meta, Struct
 
 ReplySecret = Annotated[bytes, Meta(min_length=32, max_length=32)]
-"""A random secret under which the reply is encrypted, in addition to any reply key. Sent only in leader envelopes."""
+"""A random secret that the requester chooses, and sends to the leader only inside an encrypted envelope.
+
+The leader encrypts its reply under this secret, in addition to the requester's public reply key if there is one.
+"""
 ExchangeKey = Annotated[bytes, Meta(min_length=32, max_length=32)]
 """An ephemeral X25519 public key (RFC 7748), used for one key agreement."""
 

@@ -1,11 +1,11 @@
-"""Mesh messages and their msgpack encoding.
+"""The messages of the mesh (the node-to-node network), and their msgpack encoding.
 
 There are three groups:
 
 - ``MeshMessage``: readable by any node that receives it.
 - ``LeaderStatement``: a broadcast of the leader, signed with its node key and wrapped in a ``SignedStatement``.
-- ``ToLeader`` and ``ToParticipant``: encrypted for one recipient and wrapped in an ``EnvelopeMessage``. Paper: "all
-  messages are broadcast; an encrypted one only its recipient can read".
+- ``ToLeader`` and ``ToParticipant``: encrypted for one recipient and wrapped in an ``EnvelopeMessage``. Behera et al.:
+  "all messages are broadcast; an encrypted one only its recipient can read".
 
 A model-sized field is always the last one of its message, and is encoded without a copy
 (``appliance.common.zero_copy``).
@@ -39,7 +39,7 @@ T = TypeVar("T")
 
 Key = Annotated[bytes, Meta(min_length=32, max_length=32)]
 PublicKey = Annotated[bytes, Meta(min_length=256, max_length=2048)]
-"""In the encoding of ``appliance.crypto.envelope.keys``."""
+"""A public key, in the encoding of ``appliance.crypto.envelope.keys``."""
 Count = Annotated[int, Meta(ge=0, le=100_000)]
 Reason = Annotated[str, Meta(max_length=300)]
 Seconds = Annotated[float, Meta(ge=0.0, le=1e9)]
@@ -56,7 +56,7 @@ Nonce = Annotated[bytes, Meta(min_length=32, max_length=32)]
 
 
 class LeaderKeyAnnouncement(Message, frozen=True, tag="Announcement"):
-    """The leader's current public key, to which all envelopes for the leader are sealed."""
+    """The leader's current public key. Other nodes use it to encrypt (seal) their envelopes for the leader."""
 
     cluster: str
     leader: NodeName
@@ -66,10 +66,10 @@ class LeaderKeyAnnouncement(Message, frozen=True, tag="Announcement"):
 
 
 class SealingParameters(Struct, frozen=True, forbid_unknown_fields=True):
-    """A round's parameters for the sealed exchange.
+    """A round's parameters for the sealed exchange, in which sites send anonymous updates encrypted to the leader.
 
     Attributes:
-        token_key: the leader's RSA key for this round's blind tokens.
+        token_key: the leader's RSA key for blindly signing this round's tokens. A token authorizes one update.
         deliver: whether finished updates may be sent. False while other sites still train, because the timing of an
             update would reveal its sender.
         encoding: the encoding that all updates of the round must use, so that their sizes reveal nothing.
@@ -84,6 +84,8 @@ class RoundAnnouncement(Message, frozen=True, tag="Opening"):
     """Announces an open round and its base model. Rebroadcast about once per second, with the round's progress.
 
     Attributes:
+        base_version, base: the version and digest of the global model that the round starts from.
+        key_id: the id of the leader's current key; see ``LeaderKeyAnnouncement``.
         accepted: the number of updates accepted so far.
         expected: the total number of updates that the leader expects.
         absent: the members that can't send an update, with their reasons.
@@ -91,6 +93,7 @@ class RoundAnnouncement(Message, frozen=True, tag="Opening"):
         quorum: the number of updates needed to close the round at its deadline.
         deadline_s: the time left until the deadline when this message was sent.
         sealed: the parameters of the sealed exchange; None with secure aggregation.
+        kind: ``train``, ``describe`` (the statistics round) or ``judge`` (the final evaluation).
     """
 
     cluster: str
@@ -112,10 +115,10 @@ class RoundAnnouncement(Message, frozen=True, tag="Opening"):
 
 
 class ModelProposal(Message, frozen=True, tag="Proposed"):
-    """Proposes an aggregated model or a masked sum, which a quorum must store before it is committed (invariant 3).
+    """Proposes an aggregated model or a masked sum, which a quorum must store before it is committed.
 
-    The bytes may be attached as ``SignedStatement.body``. A model is encrypted under the round key from the receipts;
-    a masked sum is not encrypted. A node that can't use the attached bytes fetches them by digest.
+    The bytes may be attached as ``SignedStatement.body``. A model is encrypted under ``Receipt.round_key``; a masked
+    sum is not encrypted. A node that can't use the attached bytes fetches them by digest.
 
     Attributes:
         kind: ``model``: the leader's aggregate of the round's updates. ``sum``: their masked sum. ``opened``: the model
@@ -168,7 +171,11 @@ class ModelStoredAck(Message, frozen=True, tag="Stored"):
 
 
 class Participation(Message, frozen=True, tag="Participation"):
-    """The reply to each ``RoundAnnouncement``. ``absence`` is None if the leader should expect the sender's update."""
+    """A member's reply to each ``RoundAnnouncement``, which tells the leader whether to expect its update.
+
+    Attributes:
+        absence: the reason why the member can't take part in the round; None if it can.
+    """
 
     term: Term
     round: Round
@@ -176,7 +183,7 @@ class Participation(Message, frozen=True, tag="Participation"):
 
 
 class UpdateReady(Message, frozen=True, tag="Finished"):
-    """Reports that the sender's update for a round is ready, and is held until delivery begins.
+    """Reports that the sender has finished its update for a round, and holds it until the leader asks for delivery.
 
     Attributes:
         epsilon: the privacy budget that the study has spent at this site, including this update; 0 without a budget.
@@ -188,7 +195,7 @@ class UpdateReady(Message, frozen=True, tag="Finished"):
 
 
 class ShutdownNotice(Message, frozen=True, tag="Leaving"):
-    """Reports that the sender is shutting down, with the reason."""
+    """Reports that the sender is shutting down, because it was stopped or because its disk is full."""
 
     reason: Literal["stopped", "disk"]
 
@@ -198,9 +205,9 @@ class NodeReport(Message, frozen=True, tag="Condition"):
 
     Attributes:
         cluster: the cluster name in the node's configuration.
-        version: its software version.
-        at: its wall-clock time.
-        certificate_ends: the expiry time of its certificate.
+        version: the node's software version.
+        at: the node's wall-clock time when it made the report.
+        certificate_ends: the expiry time of the node's certificate.
         disk_free, disk_total: bytes on the disk that holds its state directory; 0 if unavailable.
         lacks: the component whose failure keeps the site from training, whether or not a round is open. If too many
             sites report one, no leader could complete a round, so the members do not replace the current leader.
@@ -218,9 +225,10 @@ class NodeReport(Message, frozen=True, tag="Condition"):
 
 
 class DirectModelRequest(Message, frozen=True, tag="ModelWanted"):
-    """Requests a model from a peer. The sender is the leader, or a member that a new leader needs in order to commit.
+    """Requests a model directly from a peer, unlike ``ModelRequest``, which goes to the leader in an envelope.
 
-    A peer that has the model seals it to the ephemeral ``public_key``.
+    The sender is the leader, or a member that a new leader needs in order to commit. A peer that has the model encrypts
+    it to the ephemeral ``public_key``.
     """
 
     digest: Digest
@@ -255,7 +263,7 @@ class UpgradeRequest(Message, frozen=True, tag="UpgradeWanted"):
 
 
 class UpgradeReply(Message, frozen=True, tag="UpgradeSigned"):
-    """A member's signed ``AcceptProtocol``."""
+    """The reply to an ``UpgradeRequest``, with the member's signed ``AcceptProtocol``."""
 
     term: Term
     signed: SignedRequest
@@ -281,7 +289,7 @@ class RelayedEnvelope(Message, frozen=True, tag="HandedOn"):
 
 
 class TokenRequest(Message, frozen=True, tag="TokenWanted"):
-    """Requests the leader's blind signature on the member's token, which authorizes one update in this round."""
+    """Requests the leader's blind signature (RFC 9474) on a token that authorizes one anonymous update in a round."""
 
     term: Term
     round: Round
@@ -297,7 +305,7 @@ class TokenReply(Message, frozen=True, tag="TokenSigned"):
 
 
 class Revocations(Message, frozen=True, tag="Revocations"):
-    """The newest X.509 CRL of the cluster's CA that the sender has (DER)."""
+    """The newest certificate revocation list (X.509 CRL, in DER) that the sender has from the cluster's CA."""
 
     content: Annotated[bytes, Meta(max_length=65_536)]
 
@@ -313,7 +321,7 @@ ExchangeMessage = (
     | MaskedUpdateAck
     | SelfMaskSeeds
 )
-"""Messages that are specific to one exchange (``appliance.exchange``)."""
+"""Messages that belong to only one way of exchanging updates: sealed updates, or secure aggregation."""
 
 MeshMessage = (
     SignedStatement
@@ -343,8 +351,12 @@ class Update(Message, frozen=True, tag="Update"):
     """A participant's trained weights for a round. No field identifies the sender.
 
     Attributes:
-        nonce, token: the sender's single token for this round (``appliance.exchange.sealed.blind_tokens``).
+        nonce, token: the blindly signed token that authorizes this update. Each member gets one per round
+            (``appliance.exchange.sealed.blind_tokens``).
+        base: the digest of the global model that training started from.
+        samples: the number of training samples.
         counts: the base model's evaluation statistics on the site's validation set (``appliance.aggregation.counts``).
+        reply_key, reply_secret: the public key and the secret under which the leader encrypts its ``Receipt``.
         encoding: the encoding of ``weights``. The update is rejected unless it matches the ``RoundAnnouncement``.
     """
 
@@ -362,7 +374,11 @@ class Update(Message, frozen=True, tag="Update"):
 
 
 class ModelRequest(Message, frozen=True, tag="ModelRequest"):
-    """A participant's request for a model from the leader (paper: model fetch initiated by a follower)."""
+    """A participant's request for a model from the leader (Behera et al.: model fetch initiated by a follower).
+
+    Attributes:
+        reply_key, reply_secret: the public key and the secret under which the leader encrypts its ``ModelReply``.
+    """
 
     digest: Digest
     reply_key: PublicKey

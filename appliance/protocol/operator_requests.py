@@ -19,14 +19,18 @@ class _Request(Struct, frozen=True, forbid_unknown_fields=True, tag=True):
 
 
 class StartStudy(_Request, frozen=True, tag="StartStudy"):
-    """Append a study to the queue."""
+    """Append a study (a federated training job) to the queue. ``first`` describes its initial model."""
 
     study: Study
     first: InitialModel
 
 
 class SetApproval(_Request, frozen=True, tag="Decide"):
-    """Approve a study for a site, or refuse or leave it. ``digest`` identifies the study that the operator reviewed."""
+    """Approve a study on behalf of a site, or refuse it, which also withdraws an earlier approval.
+
+    Attributes:
+        digest: the digest of the study as the operator reviewed it. The request is rejected if the study differs.
+    """
 
     study: StudyName
     digest: Digest
@@ -34,17 +38,19 @@ class SetApproval(_Request, frozen=True, tag="Decide"):
 
 
 class SetStudyState(_Request, frozen=True, tag="Steer"):
-    """Pause, resume or stop a study, or delete it with its models."""
+    """Pause, resume or stop a study, or delete it with its models. ``to`` selects the operation."""
 
     study: StudyName
     to: Literal["pause", "resume", "stop", "delete"]
 
 
 class RemoveMember(_Request, frozen=True, omit_defaults=True, tag="RemoveMember"):
-    """Remove a node. This takes its own request, or requests from f + 1 other members (f may be Byzantine).
+    """Remove a node from the cluster. The node itself must request it, or f + 1 voters, since f may be Byzantine.
+
+    For a learner, one voter is enough.
 
     Attributes:
-        wanted: False withdraws this site's earlier request.
+        wanted: True requests the removal; False withdraws this site's earlier request.
     """
 
     node: NodeName
@@ -70,7 +76,13 @@ class Promote(_Request, frozen=True, tag="Promote"):
 
 
 class AuthorizeRollback(_Request, frozen=True, tag="AuthorizeRollback"):
-    """A member's authorization of the rollback with the id ``request``. ``study`` is the study's digest."""
+    """A member's authorization to roll a study back to an earlier model.
+
+    Attributes:
+        request: the id of the operator's ``RollBack`` request.
+        study: the study's digest.
+        version: the version of the model to restore.
+    """
 
     request: RequestId
     study: Digest
@@ -81,7 +93,10 @@ ProtocolNumber = Annotated[int, Meta(ge=1, le=1000)]
 
 
 class AcceptProtocol(_Request, frozen=True, tag="AcceptProtocol"):
-    """A member's confirmation that it supports a protocol version. Valid for one term, since it may be downgraded."""
+    """A member's confirmation that it supports a protocol version.
+
+    It is valid only in the consensus term ``term``, because the member's software may be downgraded later.
+    """
 
     protocol: ProtocolNumber
     term: Term
@@ -97,6 +112,8 @@ class SiteRequest(Struct, frozen=True, forbid_unknown_fields=True):
     """A change requested by a site's operators, in the form that the site's node signs.
 
     Attributes:
+        request: the request id.
+        by: the requesting site.
         number: a per-site sequence number. It prevents replays of requests whose ids are no longer remembered.
     """
 
@@ -144,9 +161,12 @@ class ProtocolUpgrade(Struct, frozen=True, forbid_unknown_fields=True, tag="Prot
 
 
 class CommittedChange(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True, tag="Committed"):
-    """A committed change. Release 0.1 wrote changes to the log in this form, without a signature.
+    """A site's requested change, as the state machine applies it once it is committed.
+
+    It is decoded from a ``SignedRequest``. Release 0.1 wrote it to the log directly, without a signature.
 
     Attributes:
+        request: the request id.
         by: the node whose operator requested it.
         at: the leader's wall-clock time; informational, never compared.
         number: the sequence number of the ``SiteRequest``; 0 if there was none.
@@ -160,7 +180,9 @@ class CommittedChange(Struct, frozen=True, forbid_unknown_fields=True, omit_defa
 
 
 class LegacyEntryPart(Struct, frozen=True, forbid_unknown_fields=True, tag="Part"):
-    """A fragment of an encoded ``CommittedChange`` or ``GlobalModel`` in the log of an earlier release. Never written.
+    """A fragment of an encoded ``CommittedChange`` or ``GlobalModel`` that an earlier release split across log entries.
+
+    This release reads such fragments, but never writes them.
 
     Attributes:
         request: the request id; 16 zero bytes for a model, since a leader proposes one model at a time.

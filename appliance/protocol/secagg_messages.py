@@ -21,13 +21,14 @@ ShareWithHash = Annotated[bytes, Meta(min_length=98, max_length=98)]
 
 
 class Cohort(Message, frozen=True, tag="Roster"):
-    """The sites whose updates are summed, and the holders of shares of their self-mask seeds.
+    """The leader's announcement of a secure aggregation: the sites to be summed, and who holds their seed shares.
 
     All names are sorted.
 
     Attributes:
         study_digest: the digest of the study's settings.
-        attempt: counts from 1 in each term. A member that drops out is excluded from the next attempt.
+        attempt: the cohort's sequence number in the term, from 1. A member that drops out is excluded from the next.
+        base: the digest of the global model that the round starts from.
         voters: the cluster's voting members, as known to the leader.
         members: the sites whose updates are summed.
         holders: the share holders, which can help to unmask the sum: ``members``, and all other live members.
@@ -55,6 +56,8 @@ class AdvertiseKeys(Message, frozen=True, tag="SumKey"):
     """The sender's public keys for one cohort. Each cohort member replies with a ``SeedShare``.
 
     Attributes:
+        roster: the cohort id.
+        public_key: an ephemeral X25519 key.
         kem_key: an ML-KEM-768 key (FIPS 203), which protects traffic recorded today against future quantum computers.
     """
 
@@ -67,8 +70,9 @@ class SeedShare(Message, frozen=True, tag="SumShare"):
     """The reply to ``AdvertiseKeys``: the receiver's share of the sender's self-mask seed.
 
     Attributes:
-        public_key: the sender's key, as in its own ``AdvertiseKeys``.
-        kem: a secret encapsulated to the receiver's ``kem_key``.
+        roster: the cohort id.
+        public_key: the sender's X25519 key, as in its own ``AdvertiseKeys``.
+        kem: the ML-KEM ciphertext of a secret that is encapsulated to the receiver's ``kem_key``.
         sealed: the encrypted share, with the SHA-256 that verifies the reconstructed seed.
     """
 
@@ -79,7 +83,10 @@ class SeedShare(Message, frozen=True, tag="SumShare"):
 
 
 class SharesStored(Message, frozen=True, tag="SumHeld"):
-    """Reports that a share holder without an update in the sum has durably stored a share of every self-mask seed."""
+    """Reports that the sender has durably stored a share of every self-mask seed of the cohort with the id ``roster``.
+
+    It is sent by share holders that contribute no update to the sum.
+    """
 
     term: Term
     round: Round
@@ -87,7 +94,7 @@ class SharesStored(Message, frozen=True, tag="SumHeld"):
 
 
 class SharesMissing(Message, frozen=True, tag="SumStuck"):
-    """Reports the members from which the sender has no seed share, or an invalid one."""
+    """Reports the members of the cohort with the id ``roster`` from which the sender has no valid seed share."""
 
     term: Term
     round: Round
@@ -96,20 +103,30 @@ class SharesMissing(Message, frozen=True, tag="SumStuck"):
 
 
 class MaskedUpdate(Message, frozen=True, tag="Masked"):
-    """A member's masked update. It looks random; only the sum of all masked updates can be unmasked."""
+    """A member's masked update. It looks random; only the sum of all masked updates can be unmasked.
+
+    Attributes:
+        roster: the cohort id.
+        numbers: the masked values.
+    """
 
     roster: CohortId
     numbers: memoryview
 
 
 class MaskedUpdateAck(Message, frozen=True, tag="Taken"):
-    """The leader's acknowledgement of a ``MaskedUpdate``."""
+    """The leader's acknowledgement of a ``MaskedUpdate``. ``roster`` is the cohort id."""
 
     roster: CohortId
 
 
 class SelfMaskSeeds(Message, frozen=True, tag="Locks"):
-    """A committed sum's self-mask seeds, concatenated in member order and encrypted under the holder's reply secret."""
+    """The leader's reply to ``UnmaskShares``: the self-mask seeds with which a share holder unmasks a committed sum.
+
+    Attributes:
+        roster: the cohort id.
+        sealed: the seeds, concatenated in member order and encrypted under ``UnmaskShares.reply_secret``.
+    """
 
     roster: CohortId
     sealed: Annotated[bytes, Meta(max_length=65_536)]
@@ -119,6 +136,7 @@ class UnmaskShares(Message, frozen=True, tag="Unlock"):
     """A share holder's contribution to unmasking a committed sum.
 
     Attributes:
+        roster: the cohort id.
         lock: the sender's own self-mask seed; empty if its update is not in the sum.
         shares: its share of each member's seed, in member order, as received in ``SeedShare.sealed``.
         reply_secret: the secret under which the ``SelfMaskSeeds`` reply is encrypted.

@@ -31,8 +31,11 @@ FEATURE_VERSIONS: dict[str, int] = {
 }
 """The features added after protocol 1, each with the version that introduced it. Older nodes can't decode them.
 
-A study key is written ``privacy.xyz``, and a value ``privacy.exchange = "xyz"``. A message or request type is written
-as its wire tag, ``Xyz``, and a field of a message, request or log entry as ``Stored.xyz`` or ``Opening.sealed.xyz``.
+The name of a feature has one of these forms:
+
+- a study key, ``privacy.xyz``, or one of its values, ``privacy.exchange = "xyz"``;
+- a message or request type, by its wire tag, ``Xyz``;
+- a field of a message, request or log entry, after the wire tag: ``Stored.xyz``, or nested, ``Opening.sealed.xyz``.
 """
 
 UPGRADE_HANDSHAKE_TAGS = frozenset({"UpgradeWanted", "UpgradeSigned"})

@@ -6,8 +6,8 @@ docs/internals/consensus.md has the details.
 
 References
 ----------
-- "paper": Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm" (extended version, 2014).
-- "thesis": Ongaro, "Consensus: Bridging Theory and Practice" (2014).
+- Raft paper: Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm" (extended version, 2014).
+- Raft thesis: Ongaro, "Consensus: Bridging Theory and Practice" (2014).
 - PBFT: Castro and Liskov, "Practical Byzantine Fault Tolerance" (1999).
 
 Terms, elections, the log, snapshots and single-server membership changes follow Raft. Commitment follows PBFT.
@@ -22,10 +22,10 @@ Phases
 ------
 The string in parentheses is the ``Vote.kind`` on the wire.
 
-1. Pre-vote (``trial``; thesis, 9.6). A node whose election timeout expires asks whether it could win the next term.
-   Only a QC moves nodes to that term.
-2. Election (``vote``; paper, 5.2). A QC elects the candidate. Nodes follow only a leader that presents it.
-3. Replication (paper, 5.3). ``AppendEntries`` serves as PBFT's pre-prepare.
+1. Pre-vote (``trial``; Raft thesis, 9.6). A node whose election timeout expires asks whether it could win the next
+   term. Only a QC moves nodes to that term.
+2. Election (``vote``; Raft paper, 5.2). A QC elects the candidate. Nodes follow only a leader that presents it.
+3. Replication (Raft paper, 5.3). ``AppendEntries`` serves as PBFT's pre-prepare.
 4. Prepare (``held``). A voter validates the entries, and signs the log point that the leader names. With a QC the
    point is *prepared*: every later leader must have it in its log.
 5. Commit (``sure``). A voter signs that it has stored the prepare QC. A QC commits the log up to that point.
@@ -34,9 +34,9 @@ Deviations from Raft
 --------------------
 - Commitment has two signed phases. With one, a Byzantine leader could send different entries to two halves of the
   cluster, and the next leader could overwrite a committed entry.
-- The election restriction (paper, 5.4.1) compares prepared points, because a Byzantine node can claim any log. Logs
-  are compared only while nothing is prepared. The latest prepared point and its entries are stored outside the log,
-  because a later leader may overwrite them before it has prepared anything.
+- The election restriction (Raft paper, 5.4.1) compares prepared points, because a Byzantine node can claim any log.
+  Logs are compared only while nothing is prepared. The latest prepared point and its entries are stored outside the
+  log, because a later leader may overwrite them before it has prepared anything.
 - A new leader truncates its log after the prepared point. The rest is uncommitted, and may never gather a quorum.
 - The consistency check of ``AppendEntries`` includes the hash, because a Byzantine leader can issue two entries with
   the same term and index. A follower abandons a leader that overwrites entries within its term.
@@ -44,16 +44,19 @@ Deviations from Raft
   term in a failed election can't sign for the leader, and sends its pre-vote QC to request a leadership transfer.
 - A node grants pre-votes to one candidate at a time, to avoid split votes. Safety does not depend on this.
 - A candidate retransmits its requests with exponential backoff, because a connection may drop them.
-- The leader's lease (thesis, 4.2.3) ends after two leadership periods, or when the application sees no progress, so
-  that a leader can't stay in office by heartbeats alone. Elections prefer the node that has led least often, so that
+- The leader's lease is the time in which its followers deny votes to other candidates (Raft thesis, 4.2.3). It ends
+  after twice the time at which a leader must resign (``period_s``), or when the application sees no progress, so that a
+  leader can't stay in office by heartbeats alone. Elections prefer the node that has led least often, so that
   leadership rotates.
 - A membership change takes effect when it is committed, by the previous voters, so that a chain of QCs leads from the
   first membership to the current one. It waits for the first commit of the term (Ongaro, raft-dev, 10 July 2015).
 - A follower fetches snapshots, and installs one only if f + 1 voters return the same, so that one source is correct.
-- Nodes track each other's prepared points to detect amnesia faults, because operators erase or restore disks.
+- Nodes track each other's prepared points to detect amnesia faults (the loss of durable state), because operators erase
+  or restore disks.
 - A leader sends heartbeats while it writes to disk, so that a slow disk causes no election.
 - The commit index alone is not fsynced, because a leader recovers it.
-- Release 0.1 ran Raft without signatures. Its entries are *unchained*, and its terms have no QC.
+- Release 0.1 ran Raft without signatures. Its entries are *unchained* (not covered by the hash chain), and its terms
+  have no QC.
 
 Deviations from PBFT
 --------------------

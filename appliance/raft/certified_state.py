@@ -15,8 +15,10 @@ from appliance.raft.ready import CertifiedEntries
 class CertifiedState:
     """The latest prepared point, the committed voters, and the rules for signing across membership changes.
 
+    A *prepared point* is a log position for which a quorum has signed prepare votes, as in PBFT.
+
     Args:
-        alternatives: see ``Voters``.
+        alternatives: other possible initial voter sets, for a new node; see ``Voters``.
 
     Attributes:
         prepared_qc: the QC of the latest prepared point; None before the first.
@@ -28,7 +30,7 @@ class CertifiedState:
     def __init__(self, log: Log, keys: SigningKeys, state: HardState, alternatives: Iterable[Membership]) -> None:
         self._log = log
         is_new = log.membership_index == 0 and state.proof is None
-        # In release 0.1 the latest membership applied, committed or not.
+        # Without a stored voter history, use the log's latest membership, committed or not, as release 0.1 did.
         self.voters = Voters(state.roll or VoterHistory(log.membership), keys, alternatives if is_new else ())
         self.equivocation_detector = EquivocationDetector(self.voters)
         self.amnesia_detector = AmnesiaDetector(state.signed)
@@ -48,7 +50,10 @@ class CertifiedState:
 
     @property
     def _first_blocked_change(self) -> Index | None:
-        """The index of the first voter change that must not be signed yet. The same holds for all later entries."""
+        """The index of the first voter change that this node must not sign yet, nor any entry after it; None if none.
+
+        Only the first uncommitted change may be signed, and only if it is a valid step from the current voters.
+        """
         first, *later = [*self._log.voter_change_indexes(self._voters_commit_index, self._log.last_index), None]
         if first is None or self.voters.latest.can_transition_to(self._log.membership_at(first)):
             return later[0] if later else None
@@ -73,7 +78,7 @@ class CertifiedState:
         return index
 
     def may_sign(self, voters_key: Hash, point: LogPoint) -> bool:
-        """Return whether this node may sign a point of its log under the membership with this key."""
+        """Return whether this node may sign a point of its log for the voter set with this ``Membership.key``."""
         if self._log.voter_change_indexes(self._voters_commit_index, point.index):
             blocked = self._first_blocked_change
             return voters_key == self.voters.latest.key and (blocked is None or point.index < blocked)

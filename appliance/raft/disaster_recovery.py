@@ -49,7 +49,10 @@ def force_new_cluster(log: Log, current_term: Term, members: Membership) -> None
 
 
 def build_initial_state(log: Log, state: bytes) -> tuple[HardState, Compaction]:
-    """Compact the log, and return what the new cluster's first node persists. ``state`` has all entries applied."""
+    """Compact the log, and return what the new cluster's first node persists.
+
+    ``state`` is the application's serialized state after applying all entries.
+    """
     log.compact(log.commit, state, keep=0)
     compaction, _, _ = log.drain_unstable()
     assert compaction is not None  # noqa: S101 - the log was just compacted

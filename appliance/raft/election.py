@@ -1,4 +1,4 @@
-"""Elections: counting votes as a candidate, and granting votes (paper, 5.2 and 5.4.1) and pre-votes (thesis, 9.6)."""
+"""Elections: counting and granting votes (Raft paper, 5.2 and 5.4.1) and pre-votes (Raft thesis, 9.6)."""
 
 import enum
 from collections import Counter
@@ -28,7 +28,7 @@ class Tally:
     def __init__(self, membership: Membership) -> None:
         self._membership = membership
         self.granted: dict[NodeName, bytes] = {}
-        """The voters' signatures."""
+        """The signature of each voter that has granted its vote."""
         self._rejected: set[NodeName] = set()
         self._amnesiac: set[NodeName] = set()
 
@@ -70,7 +70,7 @@ class Tally:
 
 
 PRE_VOTE_GRANT_TIMEOUTS = 0.5
-"""Election timeouts for which a node grants pre-votes to only one candidate, unless a higher-priority one asks."""
+"""The time, in election timeouts, for which a node reserves its pre-vote for one candidate; see ``PreVoteGrant``."""
 
 
 class Campaign:
@@ -114,7 +114,7 @@ class Campaign:
         return sorted(self._tally.missing)
 
     def on_reply(self, voter: NodeName, reply: RequestVoteReply, *, amnesiac: bool) -> None:
-        """Count a reply if it belongs to this campaign. For ``amnesiac``, see ``Tally.record``."""
+        """Count a reply if it belongs to this campaign. ``amnesiac`` means that the voter has lost log entries."""
         if reply.trial != self.is_pre_vote or (reply.granted and reply.term != self.request.term):
             return
         if reply.granted and not self._keys.verify(voter, encode_vote(self._vote), reply.signature):
@@ -186,13 +186,13 @@ class PreVoteGrant:
 
 
 COOLDOWN_TIMEOUTS = 2
-"""Election timeouts for which a node is denied pre-votes after it received a vote or sent a message as the leader.
+"""The time, in election timeouts, for which a node is denied pre-votes after it got a vote or acted as the leader.
 
 This keeps a member that collects votes without leading, or leads without progress, from winning the next election too.
 """
 
 MAX_LEGACY_TERM_JUMP = 1000
-"""The largest jump between terms of release 0.1, which have no QC."""
+"""The largest step by which a node raises a term inherited from release 0.1. Such terms have no QC to justify them."""
 
 
 class Ballot:
@@ -201,7 +201,8 @@ class Ballot:
     Attributes:
         term: the latest term that this node has entered.
         voted_for: the candidate that it voted for in this term.
-        term_qc: the QC that justifies this term; see ``HardState.risen``.
+        term_qc: the pre-vote QC or election QC that justifies this term; None on a new node, and for a term of
+            release 0.1.
     """
 
     def __init__(
@@ -227,7 +228,7 @@ class Ballot:
     # --- term changes -------------------------------------------------------------------------------------------------
 
     def enter_term(self, term: Term, term_qc: QuorumCertificate | None) -> None:
-        """Enter a term if it is later, or if it is certified and replaces a term of release 0.1."""
+        """Enter a later term, or an earlier one if it has a QC and may replace this node's term from release 0.1."""
         if term > self.term:
             self.term, self.voted_for, self.term_qc = term, None, term_qc
         elif term_qc is not None and self._may_return_to(term):
@@ -253,7 +254,7 @@ class Ballot:
         return has_signed_nothing and self._log.last_term <= term < self.term
 
     def catch_up_legacy_term(self, term: Term) -> bool:
-        """Move towards a voter's later term if this node's own is uncertified, and return whether the term changed."""
+        """Move towards a voter's later term if this node's own is from release 0.1. Return whether the term changed."""
         if not self._is_legacy_term or term <= self.term:
             return False
         self.enter_term(min(term, self.term + MAX_LEGACY_TERM_JUMP), None)
@@ -270,12 +271,12 @@ class Ballot:
     def is_voter(self) -> bool:
         """Whether this node may vote and campaign."""
         voters = self._voters.latest
-        # If a quorum needs every voter, the other voter holds every committed entry.
+        # A joining node may vote only if a quorum needs every voter: another voter then has every committed entry.
         return self._node in voters.voters and (not self._is_joining or voters.quorum == len(voters.voters))
 
     @property
     def _is_joining(self) -> bool:
-        """Whether this node was started to join, and no leader has replicated a certified entry to it yet.
+        """Whether this node was started to join a cluster, and no leader has replicated an entry with a QC to it yet.
 
         A QC that names it as a voter may predate the erasure of its state, so a QC alone does not admit it.
         """
@@ -332,7 +333,7 @@ class Ballot:
     def _is_up_to_date(self, request: RequestVote) -> bool:
         """Return whether the candidate's prepared point equals this node's, or is later and has a valid QC.
 
-        This replaces Raft's comparison of logs (paper, 5.4.1), because a Byzantine node can claim any log.
+        This replaces Raft's comparison of logs (Raft paper, 5.4.1), because a Byzantine node can claim any log.
         """
         own_point, voters = self._certified.prepared_point, self._voters.latest
         if request.members != voters.key and (voters.guarded or own_point != GENESIS):

@@ -13,12 +13,15 @@ from appliance.raft.messages import NULL_ENTRY_ID, EntryId, Index, Ping, QuorumC
 from appliance.raft.quorum_certificates import Voters
 
 MAX_TRACKED_QCS = 100
-"""The number of recent QCs to keep. Where two histories fork, each side has a QC for the same slot."""
+"""The number of recent quorum certificates (QCs) that are kept for comparison with incoming ones."""
 
 
 @dataclass(frozen=True, slots=True)
 class Equivocation:
-    """Two conflicting QCs, and the nodes that signed both. Too many nodes are Byzantine, or an old log was restored."""
+    """Evidence of equivocation: two conflicting quorum certificates, and the nodes that signed both.
+
+    Either more nodes are Byzantine than the cluster tolerates, or a node was restored from an old copy of its log.
+    """
 
     first: QuorumCertificate
     second: QuorumCertificate
@@ -40,7 +43,10 @@ class EquivocationDetector:
         self.detected: list[Equivocation] = []
 
     def check(self, qc: QuorumCertificate) -> None:
-        """Compare a QC with the recorded one for the same slot. Verify its signatures only if they conflict."""
+        """Record an equivocation if a QC conflicts with a recorded one for the same election or log position.
+
+        Its signatures are verified only if there is a conflict.
+        """
         slot = _slot(qc.claim)
         recorded = None if slot is None else self._qcs_by_slot.get(slot)
         if slot is None or recorded is None or _signed_value(recorded.claim) == _signed_value(qc.claim):
@@ -61,7 +67,10 @@ class EquivocationDetector:
 
 
 def _slot(vote: Vote) -> tuple[int, ...] | None:
-    """Return the slot in which a correct node signs only one value; None for a pre-vote, where it may sign several."""
+    """Return the key under which a correct node signs only one value: an election's term, or a term and an index.
+
+    Returns None for a pre-vote, because a node may sign several.
+    """
     match vote.kind:
         case "vote":
             return (vote.term,)
@@ -76,7 +85,7 @@ def _signed_value(vote: Vote) -> object:
 
 @dataclass(frozen=True, slots=True)
 class LostEntries:
-    """An amnesia fault: a node's prepared point fell from ``previous_index`` to ``current_index``."""
+    """An amnesia fault: a node has lost log entries, as its prepared point fell to a lower index after a restart."""
 
     node: NodeName
     previous_index: Index
@@ -84,7 +93,11 @@ class LostEntries:
 
 
 class AmnesiaDetector:
-    """Tracks each member's highest prepared point, from the commit QCs that it signed and from its own reports."""
+    """Detects members that have lost log entries.
+
+    It tracks each member's highest prepared point, from the commit QCs that the member signed and from its own reports.
+    A member that reports a lower point after a restart has an amnesia fault.
+    """
 
     def __init__(self, high_water_marks: Mapping[NodeName, EntryId]) -> None:
         self.high_water_marks = dict(high_water_marks)
@@ -104,7 +117,7 @@ class AmnesiaDetector:
         }
 
     def is_intact(self, node: NodeName, prepared: EntryId) -> bool:
-        """Return whether a node that reports this prepared point can still have everything that it signed."""
+        """Return whether a node's reported prepared point is at least the highest one recorded for it."""
         return prepared >= self.high_water_marks.get(node, NULL_ENTRY_ID)
 
     def on_ping(self, node: NodeName, ping: Ping) -> None:

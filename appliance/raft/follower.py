@@ -1,4 +1,4 @@
-"""The follower's side of log replication (paper, 5.3)."""
+"""The follower's side of log replication (Raft paper, 5.3)."""
 
 from collections.abc import Callable
 
@@ -51,7 +51,7 @@ def handle_append_entries(
 
 
 def _conflict_hint(log: Log, previous: EntryId) -> EntryId:
-    """Return the last entry that may still match the leader's log (paper, end of 5.3)."""
+    """Return the last entry that may still match the leader's log (Raft paper, end of 5.3)."""
     term, index = previous
     # Same term and index but another hash: that term's leader equivocated, so fall back to the commit index.
     hash_differs = log.term_at(index) == term

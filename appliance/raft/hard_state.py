@@ -11,7 +11,8 @@ class VoterHistory(Record, frozen=True):
     """The chain of voter sets, from the first that this node knew to the current one.
 
     Attributes:
-        changes: in order; each was committed by the voters before it.
+        first: the initial voter set.
+        changes: the later voter changes, in order. Each was committed by the voters before it.
     """
 
     first: Membership
@@ -19,15 +20,16 @@ class VoterHistory(Record, frozen=True):
 
 
 class HardState(Record, frozen=True):
-    """State that must be durable before any message that depends on it is sent (paper, figure 2, "persistent state").
+    """State that must be durable before a message that depends on it is sent (Raft paper, figure 2).
 
     Attributes:
-        risen: the term QC, a pre-vote QC or election QC that justifies ``term``. None on a new node, and after an
-            upgrade from 0.1.
+        risen: the quorum certificate (QC) of the pre-vote or election that justifies ``term``. None on a new node, and
+            after an upgrade from release 0.1.
         commit: the commit index at the time of writing, and so a lower bound.
-        proof, entries: the QC of the latest prepared point, and the entries up to it that were uncommitted then.
-        roll: the voter history. None on a new node, and after an upgrade from 0.1.
-        signed: each member's highest prepared point, for ``AmnesiaDetector``. It may lag.
+        proof: the QC of the latest prepared point; None if nothing is prepared yet.
+        entries: the entries up to that point that were uncommitted when it was prepared.
+        roll: the voter history. None on a new node, and after an upgrade from release 0.1.
+        signed: each member's highest known prepared point, to detect lost entries (``AmnesiaDetector``). It may lag.
     """
 
     term: Term = 0

@@ -27,7 +27,10 @@ def is_unchained(point: LogPoint) -> bool:
 
 
 def next_point(point: LogPoint, entry: Entry) -> LogPoint:
-    """Return the point of the entry that follows a point. The first ``leads`` entry starts the chain."""
+    """Return the log point of the entry that follows ``point``.
+
+    The chain starts at the first entry of kind ``leads``, which opens a leader's term. Earlier ones are of release 0.1.
+    """
     if entry.kind != "leads" and is_unchained(point):
         return unchained_point((entry.term, entry.index))
     return LogPoint(entry.term, entry.index, extend_chain(point.chain, [hash_entry(entry)]))

@@ -38,20 +38,21 @@ were cut at the window, each reply would trigger a batch with only as many entri
 
 @dataclass(slots=True)
 class FollowerProgress:
-    """The leader's view of one follower (paper, figure 2, "volatile state on leaders").
+    """The leader's view of one follower (Raft paper, figure 2, "volatile state on leaders").
 
     Attributes:
         match: the highest index that the follower reports as replicated. Commitment depends on signatures instead.
         next: the index of the next entry to send.
         probing: the point where the logs diverge is unknown, or a message was lost; send one message at a time.
-        last_reply_at: None if it has not replied in this term.
-        window: at most ``MAX_INFLIGHT_ENTRIES``. A rejection halves it and each acknowledgement adds one, as in TCP.
-            Without this, most messages arrive out of order on a network that reorders them.
+        last_reply_at: the time of the follower's last reply; None if it has not replied in this term.
+        window: the flow control window, in entries; at most ``MAX_INFLIGHT_ENTRIES``. A rejection halves it and each
+            acknowledgement adds one, as in TCP. Without this, most messages arrive out of order on a network that
+            reorders them.
         match_at_heartbeat: ``match`` at the last heartbeat. No progress since then indicates a lost message.
-        certified_index: the index that it reports as both prepared and committed.
-        election_qc_sent: the election QC was sent to it since the last heartbeat.
-        election_qc_rejections: how often it did not follow although the election QC had been sent.
-        is_ahead: it has entered a later term, and can't sign.
+        certified_index: the index up to which the follower reports its log as both prepared and committed.
+        election_qc_sent: the quorum certificate (QC) of this leader's election was sent since the last heartbeat.
+        election_qc_rejections: how often the follower did not accept this leader although that QC had been sent.
+        is_ahead: the follower has entered a later term, so it can't sign votes in this one.
     """
 
     next: Index
@@ -74,13 +75,14 @@ MAX_ELECTION_QC_REJECTIONS = 3
 
 @dataclass(slots=True)
 class LeadershipTransfer:
-    """A leadership transfer in progress (thesis, 3.10).
+    """A leadership transfer in progress (Raft thesis, 3.10).
 
     Attributes:
-        target: None while no live follower is up to date. Only a resignation waits for one.
-        resign: at the deadline the leader steps down. Otherwise it aborts the transfer, and continues to lead.
-        announced: the other followers were told to release the lease. That happens one round trip before the target
-            campaigns.
+        target: the node that is to take over; None while no live follower is up to date. Only a resignation waits for
+            one.
+        resign: if True, the leader steps down at the deadline. Otherwise it aborts the transfer, and continues to lead.
+        announced: the other followers were sent ``TimeoutNow``, so that they release the lease and can vote for the
+            target. That happens one round trip before the target campaigns.
     """
 
     target: NodeName | None
@@ -127,7 +129,7 @@ class LeaderState:
         """Send the election QC to all followers, and append the first entries of this term."""
         for name, follower in self._followers.items():
             self._send_election_qc(name, follower)
-        # Entries of earlier terms are committed only through an entry of this term (paper, figure 8; thesis, 6.4).
+        # Entries of earlier terms are committed only through one of this term (Raft paper, figure 8; Raft thesis, 6.4).
         self.append("leads", self._node.encode())
         if not self._log.membership_index:
             # From here on the log defines the membership, instead of each node's configuration.
@@ -164,7 +166,7 @@ class LeaderState:
 
     @property
     def quorum_lost_at(self) -> Monotonic:
-        """The time at which the leader steps down unless more followers reply (CheckQuorum; thesis, 6.2)."""
+        """The time at which the leader steps down unless more followers reply (CheckQuorum; Raft thesis, 6.2)."""
 
         def last_contact(follower: FollowerProgress) -> float:
             return self.elected_at if follower.last_reply_at is None or follower.is_ahead else follower.last_reply_at
@@ -194,7 +196,7 @@ class LeaderState:
         self._followers = {name: self._followers[name] for name in sorted(peers)}
 
     def _promotable_learner(self, now: Monotonic) -> NodeName | None:
-        """Return a live learner that has all committed entries and whose promotion is valid, if any (thesis, 4.2.1)."""
+        """Return a live learner that has all committed entries and may be promoted, if any (Raft thesis, 4.2.1)."""
         live = self._live_followers(now)
         members = self._log.membership
         caught_up = (
@@ -209,10 +211,13 @@ class LeaderState:
             None,
         )
 
-    # --- proposals and membership changes (thesis, 4) -----------------------------------------------------------------
+    # --- proposals and membership changes (Raft thesis, 4) ------------------------------------------------------------
 
     def propose(self, data: bytes, now: Monotonic) -> tuple[Index, Term] | None:
-        """Append a data entry and return its index and term, or None. Raises OperatorError if it is invalid."""
+        """Append a data entry and return its index and term; None during a leadership transfer or without a quorum.
+
+        Raises OperatorError if the validator rejects the entry.
+        """
         position = None
         if self._accepts_proposals(now):
             if reason := self._rejection_reason("data", data):
@@ -245,8 +250,8 @@ class LeaderState:
     def propose_membership(self, membership: Membership, now: Monotonic) -> None:
         """Append a membership change, one at a time. Call it only after this term's first entry is committed.
 
-        That condition fixes a bug in the thesis (Ongaro, raft-dev, 10 July 2015): without it, changes by two leaders
-        could be pending with disjoint majorities. Raises OperatorError if the change is rejected.
+        That condition fixes a bug in the Raft thesis (Ongaro, raft-dev, 10 July 2015): without it, changes by two
+        leaders could be pending with disjoint majorities. Raises OperatorError if the change is rejected.
         """
         if not self._accepts_proposals(now):
             raise OperatorError("this node is transferring leadership, or has no quorum; retry, or ask the next leader")
@@ -273,7 +278,7 @@ class LeaderState:
         self.append("members", encode_membership(log.membership.with_promoted(learner)))
         return True
 
-    # --- commitment (paper, 5.4.2) ------------------------------------------------------------------------------------
+    # --- commitment (Raft paper, 5.4.2) -------------------------------------------------------------------------------
 
     def on_signed_vote(self, name: NodeName, vote: Vote, signature: Signature) -> None:
         """Handle a prepare or commit vote. A quorum of them prepares or commits the log up to its point.
@@ -294,7 +299,7 @@ class LeaderState:
             self._cast_own_prepare()
 
     def _is_replicated_to_new_voters(self, vote: Vote) -> bool:
-        """Return whether, if the voters change, a quorum of the new voters reports the log as replicated.
+        """Return whether a quorum of the new voters has the log up to the vote's point; True if no voter changes.
 
         The old voters alone commit the change, but the log must not depend on a voter that is leaving.
         """
@@ -322,7 +327,7 @@ class LeaderState:
             for name, follower in self._followers.items():
                 self._send_append(name, follower)
 
-    # --- replication (paper, 5.3) -------------------------------------------------------------------------------------
+    # --- replication (Raft paper, 5.3) --------------------------------------------------------------------------------
 
     def broadcast_heartbeat(self, now: Monotonic) -> None:
         """Send a heartbeat to every follower, and retransmit whatever appears to be lost."""
@@ -396,7 +401,7 @@ class LeaderState:
                 follower.probing = follower.next <= self._log.compacted_index
                 self._fill_window(name, follower)
         elif not follower.probing or reply.index == follower.next - 1:
-            # Fast back-off (paper, end of 5.3): skip our entries whose term is later than the hint's.
+            # Fast back-off (Raft paper, end of 5.3): skip our entries whose term is later than the hint's.
             possible_match = self._log.find_conflict_by_term(reply.hint)
             follower.next = min(reply.index - 1, possible_match) + 1 if reply.index else 1
             follower.match = min(follower.match, follower.next - 1)  # it may have lost entries
@@ -428,7 +433,7 @@ class LeaderState:
         assert point is not None  # noqa: S101 - the caller checked the index
         return AppendEntries(self._term, point, self._voters.latest.key, entries, self._collector.target_index)
 
-    # --- leadership transfer (thesis, 3.10) ---------------------------------------------------------------------------
+    # --- leadership transfer (Raft thesis, 3.10) ----------------------------------------------------------------------
 
     @property
     def is_resigning(self) -> bool:

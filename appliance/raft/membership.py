@@ -1,4 +1,4 @@
-"""Cluster membership. It changes one node at a time (thesis, 4.1), and new nodes join as learners (thesis, 4.2.1).
+"""Cluster membership. It changes one node at a time, and new nodes join as learners (Raft thesis, 4.1 and 4.2.1).
 
 A change takes effect once the previous voters have committed it. No node signs a second change, or anything after it,
 until it knows that the first is committed. So any two quorums that could certify conflicting entries share a correct
@@ -33,7 +33,8 @@ class Membership(Record, frozen=True):
     Attributes:
         voters: vote in elections, and sign entries.
         learners: receive the log, but count towards no quorum until they have caught up and are promoted.
-        guarded: BFT mode. The cluster tolerates Byzantine nodes, which needs larger quorums. Release 0.1 lacked it.
+        guarded: whether BFT mode is enabled, in which the cluster tolerates Byzantine nodes and needs larger quorums.
+            Release 0.1 had no such mode.
     """
 
     voters: dict[NodeName, Address]
@@ -51,7 +52,7 @@ class Membership(Record, frozen=True):
         return quorum(len(self.voters), self.max_faulty)
 
     def quorum_for(self, latest: "Membership") -> int:
-        """Return the quorum of these voters for an entry at which the log's membership is ``latest``.
+        """Return how many of these voters must sign an entry. ``latest`` is the log's membership at that entry.
 
         The entry that enables BFT mode and all later ones need a BFT quorum, whichever voters certify them.
         """
@@ -72,7 +73,10 @@ class Membership(Record, frozen=True):
         return self.voters[node] if node in self.voters else self.learners[node]
 
     def with_learner(self, node: NodeName, address: Address) -> "Membership":
-        """Return a copy with one more learner. Raises OperatorError if it is a member already, or does not fit."""
+        """Return a copy with one more learner.
+
+        Raises OperatorError if the node is a member already, or if the result does not fit in a log entry.
+        """
         if node in self.names:
             raise OperatorError(f"{node} is already a member of the cluster")
         return check_size(Membership(self.voters, {**self.learners, node: address}, self.guarded))
@@ -100,7 +104,7 @@ class Membership(Record, frozen=True):
         return Membership(self.voters, self.learners, True)
 
     def can_transition_to(self, other: "Membership") -> bool:
-        """Return whether another voter set is at most one change away (thesis, 4.1), and does not disable BFT mode."""
+        """Return whether ``other`` is at most one change away (Raft thesis, 4.1), and does not disable BFT mode."""
         changes = len(self.voters.keys() ^ other.voters.keys()) + (self.guarded != other.guarded)
         return changes <= 1 and other.guarded >= self.guarded
 
@@ -117,7 +121,8 @@ def make_membership(names: Iterable[NodeName], *, bft_mode: bool = True) -> Memb
 def bootstrap_alternatives(configured: Membership, node: NodeName, address: Address) -> list[Membership]:
     """Return the voter sets that a running cluster may have, given a joining node's configuration.
 
-    They are with and without the joining node, and with and without BFT mode. The node's first QC decides.
+    They are with and without the joining node, and with and without BFT mode. The node adopts the one that matches the
+    first valid quorum certificate that it receives.
     """
     others = {name: peer_address for name, peer_address in configured.voters.items() if name != node}
     voter_sets = [{**others, node: address}, others]

@@ -44,7 +44,9 @@ def verify_qc(
 
 
 class Voters:
-    """The committed voter sets that this node knows. Its log may still end before the latest change.
+    """The committed voter sets that this node knows, against which it verifies quorum certificates (QCs).
+
+    This node may know of a voter change that its log does not contain yet.
 
     Args:
         alternatives: other possible initial voter sets, if this node knows the voters only from its configuration. The
@@ -89,7 +91,7 @@ class Voters:
         )
 
     def is_mismatch(self, key: Hash) -> bool:
-        """Return whether this new node was configured with other voters, and so can't verify QCs under this key."""
+        """Return whether this node is new, and no voter set that its configuration allows has this key."""
         return bool(self._alternatives) and all(
             membership.key != key for membership in (self.latest, *self._alternatives)
         )
@@ -97,7 +99,7 @@ class Voters:
     def verify(self, qc: QuorumCertificate, latest: Membership | None = None) -> QuorumCertificate | None:
         """Return a QC with only its valid signatures, or None if this node can't verify that a quorum has signed.
 
-        For ``latest``, see ``Membership.quorum_for``.
+        ``latest`` is the log's membership at the QC's point. If it is in BFT mode, the larger BFT quorum is required.
         """
         voters = self.find(qc.claim.members)
         if voters is not None:
@@ -146,7 +148,7 @@ class VoteCollector:
     Attributes:
         target_index: the index that all voters are asked to sign. Under load each follower's batches end at different
             indexes, so without a common target their votes would seldom form a QC.
-        qcs: the latest QC of each kind.
+        qcs: the latest prepare QC and commit QC, keyed by ``Vote.kind``.
     """
 
     def __init__(self, *, node: NodeName, term: Term, log: Log, voters: Voters, keys: SigningKeys) -> None:
@@ -178,7 +180,7 @@ class VoteCollector:
     def add_vote(self, name: NodeName, vote: Vote, signature: Signature) -> QuorumCertificate | None:
         """Add a vote. Return a QC if its point is later than the last QC's and a quorum has signed it.
 
-        Only entries of this term count (paper, figure 8). Raises RemoteError if the signature is invalid.
+        Only entries of this term count (Raft paper, figure 8). Raises RemoteError if the signature is invalid.
         """
         log, point, last_qc = self._log, vote.mark, self.qcs.get(vote.kind)
         certified_index = log.commit if last_qc is None else last_qc.claim.mark.index

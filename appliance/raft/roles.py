@@ -1,4 +1,4 @@
-"""Transitions between follower, candidate and leader (paper, 5.2 and figure 4)."""
+"""Transitions between follower, candidate and leader (Raft paper, 5.2 and figure 4)."""
 
 import random
 
@@ -122,11 +122,11 @@ class Roles:
             self.lease.renew(now)
             self.reset_election_timer(now)
 
-    # --- granting votes (paper, 5.2 and 5.4.1; thesis, 9.6) -----------------------------------------------------------
+    # --- granting votes (Raft paper, 5.2 and 5.4.1; Raft thesis, 9.6) -------------------------------------------------
 
     @property
     def is_voter(self) -> bool:
-        """Whether this node may vote. One that is being removed may until the removal is committed (thesis, 4.2.2)."""
+        """Whether this node may vote. A node that is being removed may until that is committed (Raft thesis, 4.2.2)."""
         return self.ballot.is_voter
 
     def _in_lease(self, now: Monotonic) -> bool:
@@ -237,7 +237,7 @@ class Roles:
         self._report_role()
 
     def step_down_if_removed(self, now: Monotonic) -> None:
-        """Step down if this leader's removal is committed (thesis, 4.2.2)."""
+        """Step down if this leader's removal is committed (Raft thesis, 4.2.2)."""
         if self.leader_state is not None and not self.is_voter:
             self._step_down(now)
 
@@ -259,8 +259,9 @@ class Roles:
     def on_pre_vote_qc(self, qc: QuorumCertificate, now: Monotonic) -> None:
         """Enter the term of a pre-vote QC. A leader that still has its quorum transfers leadership instead.
 
-        A node that entered that term can sign again only after an election. A leader starts at most one such transfer
-        per term, and only for a valid QC, so that a Byzantine node can't keep it from proposing.
+        A follower sends this QC if it entered that term in a failed election, because it can sign again only after a
+        new one. A leader starts at most one such transfer per term, and only for a valid QC, so that a Byzantine node
+        can't keep it from proposing.
         """
         if not self._in_lease(now) and self.ballot.enter_certified_term(qc):
             self.become_follower(now)

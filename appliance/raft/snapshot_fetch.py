@@ -1,4 +1,4 @@
-"""Fetching of snapshots by a follower that needs entries which its leader has compacted (paper, 7)."""
+"""Fetching of snapshots by a follower that needs entries which its leader has compacted (Raft paper, 7)."""
 
 import random
 
@@ -9,7 +9,7 @@ from appliance.raft.snapshot import Snapshot, hash_snapshot
 
 
 class FetchedSnapshots:
-    """The hash of the latest snapshot from each voter. Any voter may be Byzantine, so f + 1 must match."""
+    """Compares the snapshots that a follower fetches. Any voter may be Byzantine, so f + 1 must send the same one."""
 
     def __init__(self, node: NodeName, voters: Voters, random: random.Random) -> None:
         self._node = node

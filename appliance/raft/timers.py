@@ -1,4 +1,4 @@
-"""The election timeout (paper, 5.2), and the leader's lease (leader stickiness; thesis, 4.2.3)."""
+"""The election timeout (Raft paper, 5.2), and the leader's lease (leader stickiness; Raft thesis, 4.2.3)."""
 
 import random
 
@@ -9,16 +9,16 @@ from appliance.raft.log import Log
 from appliance.raft.messages import Vote
 
 ABSTAIN_TIMEOUTS = 4
-"""Election timeouts for which a node does not campaign after resigning. The others need about two to elect a leader."""
+"""The time, in election timeouts, for which a node does not campaign after resigning. An election takes about two."""
 
 LAST_LEADER_DELAY_TIMEOUTS = 0.5
-"""Extra election timeouts that the previous leader waits, so that leadership rotates."""
+"""The extra time, in election timeouts, that the previous leader waits before it campaigns, so leadership rotates."""
 
 DISCONNECT_GRACE_TIMEOUTS = 0.1
-"""Election timeouts between losing the leader's connection and the first campaign, in case the leader reconnects."""
+"""The time, in election timeouts, for which followers wait for a disconnected leader to reconnect."""
 
 STAGGER_TIMEOUTS = 0.1
-"""Election timeouts between successive candidates, because all followers notice a leader's crash at the same time."""
+"""The delay, in election timeouts, between successive candidates, since all followers notice a crash at once."""
 
 
 class ElectionTimeout:
@@ -60,7 +60,7 @@ class ElectionTimeout:
 
 
 MAX_LEASE_PERIODS = 2
-"""Leadership periods (``period_s``) after which followers stop honouring the lease of a leader that does not resign."""
+"""The maximum duration of a lease, in multiples of ``consensus.period_s``, the time after which a leader resigns."""
 
 
 class Lease:
@@ -88,7 +88,7 @@ class Lease:
         """The term and name of the last leader that this node caught violating the protocol."""
 
     def holds(self, now: Monotonic) -> bool:
-        """Return whether the leader was heard from recently, and its lease is not released, revoked or exhausted."""
+        """Return whether the leader was heard from recently, and its lease is not released, revoked or too old."""
         is_fresh = now < self._renewed_at + self._settings.election_timeout_s
         return self.leader is not None and now >= self._released_until and is_fresh and not self._is_exhausted(now)
 
@@ -114,7 +114,7 @@ class Lease:
         self._renewed_at = now
 
     def renew(self, now: Monotonic) -> bool:
-        """Renew the lease on a message from the leader. Return False if it is revoked or exhausted."""
+        """Renew the lease on a message from the leader. Return False if it is revoked or past its maximum duration."""
         if self._is_exhausted(now):
             return False
         self._renewed_at = now

@@ -14,7 +14,8 @@ class Proposal:
     """Entries to validate, with their context in the log.
 
     Attributes:
-        membership: the latest one before ``entries``, committed or not.
+        term, leader: the term in which the entries are proposed, and its leader.
+        membership: the latest membership before ``entries``, committed or not.
         is_bootstrap: ``membership`` is from this node's configuration, because the log has none yet.
         unapplied: the entries between the state machine's applied index and ``entries``. They need no validation.
     """
@@ -38,7 +39,8 @@ class Objection:
     """The validator's reason for not signing an entry.
 
     Attributes:
-        is_invalid: no correct leader proposes the entry. Otherwise this node can't verify it yet.
+        index: the entry's log index.
+        is_invalid: True if no correct leader would propose the entry; False if this node can't verify it yet.
     """
 
     index: Index

@@ -24,7 +24,7 @@ class WaitReason:
 
 
 class ExchangeAction:
-    """Base class of the actions that are specific to one exchange (``appliance.exchange``)."""
+    """Base class of the actions that only one exchange uses: sealed updates, or secure aggregation."""
 
 
 # --- aggregator actions -----------------------------------------------------------------------------------------------
@@ -41,7 +41,8 @@ class GenerateLeaderKey:
 class BroadcastStatement:
     """Sign a statement and send it to the nodes in ``to``, or to all nodes including this one if that is None.
 
-    ``with_body`` attaches the bytes of a proposal. A model is encrypted under the round key.
+    ``with_body`` attaches the proposed model or masked sum to a ``ModelProposal``. An attached model is encrypted under
+    ``Receipt.round_key``.
     """
 
     statement: LeaderStatement
@@ -59,7 +60,9 @@ class FetchModelFromPeer:
 
 @dataclass(frozen=True, slots=True)
 class Aggregate:
-    """Aggregate the updates into a model and the base model's metrics, or into a masked sum, and store it durably.
+    """Aggregate the round's updates, and store the result durably.
+
+    The result is a new model together with the base model's metrics, or, with secure aggregation, a masked sum.
 
     Completes with ``Aggregator.on_aggregated``.
     """
@@ -101,14 +104,14 @@ class ReleaseLeadership:
 
 @dataclass(frozen=True, slots=True)
 class FetchModel:
-    """Send the leader a sealed request for a model. Completes with ``Participant.on_model_stored``."""
+    """Send the leader an encrypted request for a model. Completes with ``Participant.on_model_stored``."""
 
     digest: Digest
 
 
 @dataclass(frozen=True, slots=True)
 class StoreProposal:
-    """Decrypt the body attached to a proposal, and store it durably.
+    """Decrypt the model attached to a ``ModelProposal``, and store it durably. A masked sum is stored as it is.
 
     Completes with ``Participant.on_model_stored`` or ``Participant.on_proposal_unreadable``.
     """
@@ -128,8 +131,8 @@ class SendToLeader:
 class Train:
     """Train on the base model, resuming from a checkpoint if there is one, and store the update durably.
 
-    Depending on ``kind``, only compute statistics or evaluate. Completes with ``Participant.on_trained`` or
-    ``Participant.on_training_failed``.
+    If ``kind`` is ``describe``, only compute the data's statistics; if it is ``judge``, only evaluate the base model.
+    Completes with ``Participant.on_trained`` or ``Participant.on_training_failed``.
     """
 
     round: Round
@@ -145,7 +148,10 @@ class StopTraining:
 
 @dataclass(frozen=True, slots=True)
 class PauseTraining:
-    """Suspend the current training so that it can resume. Completes with ``on_training_stopped`` or ``on_trained``."""
+    """Suspend the current training so that it can resume.
+
+    Completes with ``Participant.on_training_stopped`` or ``Participant.on_trained``.
+    """
 
 
 @dataclass(frozen=True, slots=True)

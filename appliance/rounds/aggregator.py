@@ -59,9 +59,10 @@ class Aggregator:
             stored: the digests of the models that are durable on this node. The caller keeps the set up to date.
             transfer: extends timeouts, so that a model that may still be in transit is not resent or requested again.
             key_rounds: the number of rounds after which the leader key is rotated.
-            rollback_for_metrics: given the evaluated head, returns a rollback target if the metrics call for one.
-            rollback_for_cohort: given the available sites, returns a rollback target if the head is restricted to a
-                cohort that is not available.
+            rollback_for_metrics: given the newest global model with its metrics, returns an earlier model to roll back
+                to if the metrics call for it.
+            rollback_for_cohort: given the available sites, returns an earlier model to roll back to if secure
+                aggregation needs a site that is not among them; see ``RoundPlan.required_cohort``.
             collector_factory: creates the ``UpdateCollector`` for each round.
         """
         self._node = node
@@ -83,7 +84,10 @@ class Aggregator:
         self.rollback: RollbackTarget | None = None
         """The rollback that an operator requested, until it is committed or abandoned."""
         self._first_proposals: dict[bytes, Monotonic] = {}
-        """When this node first proposed a model for the latest masked sum, by cohort id. It outlives a term."""
+        """The time at which this node first proposed a model for the latest masked sum, keyed by cohort id.
+
+        It is kept across terms.
+        """
         self._pacer = RoundPacer(0.0)
         self._transferring_leadership = False
         self._actions: list[actions.AggregatorAction] = []
@@ -190,7 +194,7 @@ class Aggregator:
             self._transfer.observe_size(plan.initial.model_bytes)
 
     def stop(self, now: Monotonic) -> list[actions.AggregatorAction]:
-        """Abandon all work in progress and become inactive, because this node has lost leadership (invariant 6)."""
+        """Abandon all work in progress and become inactive, because only the current leader may publish a model."""
         self.plan = self._current = self.rollback = self._announcer.announcement = None
         self._transferring_leadership = False
         self._enter(AggregatorPhase.INACTIVE, now)
@@ -230,7 +234,10 @@ class Aggregator:
     def on_members_changed(
         self, members: frozenset[NodeName], now: Monotonic, byzantine: int = 0
     ) -> list[actions.AggregatorAction]:
-        """Handle a change of the voting members. Removed members are neither counted nor waited for."""
+        """Handle a change of the voting members. Removed members are neither counted nor waited for.
+
+        ``byzantine`` is the number of Byzantine members that consensus tolerates.
+        """
         self.membership.set_members(members, byzantine)
         if self._current is not None:
             self._current.absent = {node: absence for node, absence in self._current.absent.items() if node in members}
@@ -246,7 +253,7 @@ class Aggregator:
     def begin_leadership_transfer(self, now: Monotonic) -> list[actions.AggregatorAction]:
         """Stop opening rounds, and emit ``ReleaseLeadership`` once no commit is in progress.
 
-        An open round is suspended: the participants keep their updates for the next leader (invariant 5).
+        An open round is suspended: the participants keep their updates for the next leader, so no training is lost.
         """
         self._transferring_leadership = True
         return self._advance(now)
@@ -298,7 +305,7 @@ class Aggregator:
         return self._advance(now)
 
     def on_models_dropped(self, digests: frozenset[Digest]) -> None:
-        """Record that models have left this node's disk. If the head is among them, it is fetched again."""
+        """Record that models have left this node's disk. If the base model is among them, it is fetched again."""
         if self.plan is not None and self.plan.base in digests:
             self._fetcher.reset()
         if self._current is not None and self._current.digest in digests:
@@ -511,7 +518,7 @@ class Aggregator:
     def _on_quorum_missed(self, current: RoundState, now: Monotonic) -> None:
         """Reopen a round that missed its quorum at the deadline, under new keys, so that updates are sent again.
 
-        A node that lost its state can't get a second token under the old key, and the quorum may need its update.
+        A node that lost its state can't get a second blind token under the old key, and the quorum may need its update.
         """
         if (rollback := self._rollback_for_cohort(self.membership.available(current))) is not None:
             self._restore_model(current.plan, rollback.model.digest, now, rollback)

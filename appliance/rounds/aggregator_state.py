@@ -65,7 +65,7 @@ class RoundState(RoundParticipation):
         members: the cluster size when the round closed.
         missing: the members that had not contributed when the round closed, with their reasons.
         base_metrics: the metrics of the round's base model.
-        rollback: if set, the updates are discarded and this earlier model becomes the head.
+        rollback: if set, the updates are discarded and this earlier model becomes the current global model again.
         samples: the total number of training samples in an unmasked sum.
     """
 
@@ -137,7 +137,7 @@ class RoundState(RoundParticipation):
 
     @property
     def version(self) -> Version:
-        """The version that the round produces; the head's version for a final evaluation, which produces none."""
+        """The version that the round produces. A final evaluation produces none, and repeats the newest version."""
         head = self.plan.head
         return 0 if head is None else head.version + (0 if self.is_final_evaluation else 1)
 

@@ -1,4 +1,4 @@
-"""Committed signed requests that authorize a later log entry: an addition, a promotion or a rollback."""
+"""Committed signed requests that authorize a later log entry: a new member, a learner's promotion, or a rollback."""
 
 from collections.abc import Collection
 
@@ -11,7 +11,9 @@ MAX_ADDITIONS = 100
 
 
 class AuthorizedRequests(Struct, forbid_unknown_fields=True):
-    """The authorizations that have not been used yet. Part of the replicated state.
+    """The committed requests that permit the leader to add a node, promote a learner or roll back, until it does so.
+
+    They are part of the replicated state.
 
     Attributes:
         additions: the requested address of each node to be added.

@@ -23,7 +23,7 @@ from appliance.common.model_metadata import Metrics
 MAX_VALIDATION_SET_DIFFERENCE = 0.1
 """Evaluations are not compared if their validation sets differ by more than this fraction."""
 RECENT_EVALUATIONS = 9
-"""The reference validation set is the most frequent one among this many latest evaluations."""
+"""The number of recent evaluations whose most frequent validation set is the one on which the best model is chosen."""
 MAX_GROUPS = 16
 
 
@@ -81,8 +81,9 @@ class _EvaluationGroup:
     """The models that were evaluated on nearly the same validation set.
 
     Attributes:
-        representative: the first of them.
-        beats_baseline: whether any of them was significantly more accurate than the majority-class baseline.
+        representative: the group's first model. A later model joins the group if it is comparable to this one.
+        by_monitored, by_loss: the group's best model by the monitored metric, and by the loss.
+        beats_baseline: whether any model was significantly more accurate than the majority-class baseline.
         initial_metrics: the metrics of the study's untrained initial model.
     """
 
@@ -195,7 +196,7 @@ class BestModelTracker:
             self.record(evaluation[0], is_trained=evaluation[1])
 
     def rollback_reason(self, head: EvaluatedModel, max_drop: float) -> str:
-        """Return the reason to roll back from the head to the best model; empty if no rollback is due.
+        """Return the reason to roll back from ``head``, the newest model, to the best one; empty if none is due.
 
         The cluster never rolls back twice to the same model. A drop in a proportion, such as the accuracy, is tolerated
         as long as the loss is no higher than the best model's.

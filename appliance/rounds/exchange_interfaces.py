@@ -30,7 +30,8 @@ class LeaderContext:
     """The per-term state that the aggregator shares with its collectors.
 
     Attributes:
-        attempts: yields the attempt numbers for the term's cohorts.
+        transfer: the estimated time to transfer a model, by which timeouts are extended.
+        attempts: yields the next ``Cohort.attempt`` number of this term, for secure aggregation.
     """
 
     cluster: str
@@ -127,7 +128,12 @@ REPLY_TIMEOUT_S = 3.0
 
 @dataclass(frozen=True, slots=True)
 class FinishedUpdate:
-    """Metadata of the finished update on disk, which identifies its round."""
+    """Metadata of this site's finished update on disk.
+
+    Attributes:
+        base: the digest of the global model that training started from.
+        epsilon: the privacy budget that the study has spent at this site, including this update.
+    """
 
     update_id: bytes
     study: StudyName
@@ -170,7 +176,7 @@ class UpdateSubmitter(Protocol):
         """Clear the submission state, after a leader change or when the pending update is discarded."""
 
     def prepare(self, announcement: RoundAnnouncement, now: Monotonic, /) -> list[ParticipantAction]:
-        """Obtain what the submission will need. Called repeatedly once the round opens, independently of training."""
+        """Obtain what the submission will need, such as a blind token. Called repeatedly while the round is open."""
 
     def needs_base(self, announcement: RoundAnnouncement) -> bool:
         """Return whether submitting the update requires the base model on this node."""

@@ -20,7 +20,7 @@ class Announcer:
     """
 
     def __init__(self, cluster: str, node: NodeName, key_rounds: int, transfer: TransferTimeEstimate) -> None:
-        """See ``Aggregator`` for the arguments."""
+        """Start without a key. The key is rotated after ``key_rounds`` rounds; ``transfer`` extends retry intervals."""
         self.cluster = cluster
         self._node = node
         self._key_rounds = key_rounds

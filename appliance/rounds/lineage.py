@@ -17,7 +17,7 @@ _HOUR_S, _DAY_S = 3600, 86_400
 
 
 class Lineage:
-    """An append-only sequence of the most recent committed global models, oldest first (invariant 2).
+    """An append-only sequence of a study's most recent committed global models, oldest first.
 
     Every node applies the same log entries in the same order. Whether an entry extends the lineage depends only on the
     entries before it, so all nodes accept and ignore the same ones. Two leaders that both proposed a model for the same
@@ -31,7 +31,8 @@ class Lineage:
 
         Args:
             metric: the metric by which models are compared.
-            untrained_versions: the number of initial versions that are untrained.
+            untrained_versions: the number of versions at the start of the study that are untrained, and so can't be
+                the best model.
         """
         entries = list(models)
         self._final_evaluation = entries.pop() if entries and entries[-1].is_tally else None

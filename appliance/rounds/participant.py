@@ -1,4 +1,4 @@
-"""The participant's state machine: fetch the base model, train, submit, await the commit (paper: S1 to S4)."""
+"""The participant's state machine: fetch the base model, train, submit, await the commit (Behera et al., S1 to S4)."""
 
 from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
@@ -49,7 +49,7 @@ class Participant:
     """Takes part in rounds on behalf of one site. Sans-I/O: it consumes events and returns actions.
 
     Any message may be duplicated or lost. Requests are retried with exponential backoff, and the pending update is
-    retained, until the round is committed or replaced (invariant 5).
+    retained, until the round is committed or replaced. Finished training therefore survives a leader change.
     """
 
     def __init__(
@@ -81,7 +81,7 @@ class Participant:
         self._proposal: ModelProposal | None = None
         self._has_body = False
         self._reported_absence: tuple[Absence | None] | None = None
-        """The ``absence`` last reported to the leader, as a 1-tuple; None if a report is due."""
+        """The ``absence`` last reported to the leader; None if a report is due. A 1-tuple, as None can be reported."""
         self._failure: Absence = "task"
         self.exclusion_reason = ""
         """The reason why this node is excluded from the current study; empty if it takes part."""
@@ -181,7 +181,7 @@ class Participant:
         return self._advance(now)
 
     def on_proposal(self, proposal: ModelProposal, now: Monotonic, *, with_body: bool) -> list[ParticipantAction]:
-        """Handle the leader's request to store a proposed model durably (invariant 3)."""
+        """Handle the leader's request to store a proposed model, which a quorum must have before it is committed."""
         if problem := self._check_proposal(proposal):
             self._actions.append(LogMessage("error", problem))
             return self._advance(now)
@@ -202,7 +202,8 @@ class Participant:
     def _check_proposal(self, proposal: ModelProposal) -> str:
         """Return the reason not to acknowledge a proposal; empty if it is acceptable.
 
-        With secure aggregation each node computes the model itself, so a Byzantine leader gets no quorum for another.
+        With secure aggregation each node computes the model itself, so a Byzantine leader can't get a quorum for a
+        different model.
         """
         uses_secagg = self._round_announcement is not None and self._round_announcement.sealed is None
         is_mismatch = proposal.kind == "opened" and self._unmasked_digest not in {None, proposal.digest}

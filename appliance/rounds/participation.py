@@ -95,7 +95,7 @@ class RoundMembers:
 
     @property
     def self_if_member(self) -> frozenset[NodeName]:
-        """The leader as a set, for counting replicas; empty if it is being removed from the cluster."""
+        """A set that holds only the leader, for counting replicas; empty if it is being removed from the cluster."""
         return self.members & {self._node}
 
     @property
@@ -116,7 +116,10 @@ class RoundMembers:
         return max(len(self._awaited(round_)), received)
 
     def describe_privacy_shortfall(self, round_: RoundParticipation, received: int) -> str:
-        """Return a status suffix if fewer updates are possible than the study's privacy needs; otherwise empty."""
+        """Return an explanation for ``status`` if too few sites can train to meet the study's privacy minimum.
+
+        Returns an empty string otherwise, and also if they are too few for the consensus quorum.
+        """
         min_updates = 1 if self.study is None else self.study.privacy.min_updates
         if self.quorum <= self._possible_updates(round_, received) < min_updates:
             return f"; it needs updates from {min_updates} sites, or one site could derive another's"

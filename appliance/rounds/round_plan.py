@@ -9,19 +9,29 @@ from appliance.common.study import InitialModel, Study
 
 @dataclass(frozen=True, slots=True)
 class RoundPlan:
-    """The aggregator's input for a round, derived from the replicated state after each commit.
+    """The description of a study's next round: the model that it starts from, and the work to be done.
+
+    Each node can derive it from the replicated state (``Studies.build_plan``). The aggregator runs the round from it,
+    and the validator checks the leader's entries against it.
 
     Attributes:
-        initial: the study's initial model. Its commit uses up a round number.
-        head: the study's newest model; None until the initial model is committed.
-        round: the number of the next round.
-        kind: the kind of round. ``judge`` is the final evaluation of the study's last model.
-        producer: the node that produced the head or the initial model, and should therefore have it.
-        refused: the sites that refused an evaluation-only study. Its round waits for all others.
-        masked_sum: the round's committed sum, which is yet to be unmasked; None if updates are yet to be collected.
-        known_metrics: the last model's metrics, if it was evaluated before a rollback to it. It is not evaluated again.
-        required_cohort: the sites of an earlier masked sum on this head. Another sum on it must have the same sites.
-            None if there was no such sum.
+        study: the settings of the study (the federated training job).
+        initial: the model that the study begins with. It is committed first, in a round of its own without training.
+        head: the study's newest global model; None until the initial model is committed.
+        round: the round's number. Rounds are numbered across all studies.
+        kind: the work that sites do. ``train``: evaluate the base model, then train it. ``describe``: report statistics
+            of their data, before the first training. ``judge``: only evaluate the study's last model.
+        producer: the node to ask first for the base model if it is missing: the leader that committed ``head``, or the
+            site that started the study.
+        masked_sum: with secure aggregation, the round's sum of masked updates once it is committed. The round then only
+            has to unmask it. None otherwise.
+        refused: for a study that only evaluates a model, the sites that declined to take part. The round waits for all
+            other sites. Empty for any other study.
+        known_metrics: for the final evaluation, the last model's metrics if they are already known, as after a rollback
+            to an evaluated model. The sites then need not evaluate it again. None otherwise.
+        required_cohort: with secure aggregation, the sites whose updates were summed in an earlier round that also
+            started from ``head``. This round must sum the same sites, or the difference of the two sums could reveal a
+            site's update. None if there is no such restriction.
     """
 
     study: Study
@@ -37,7 +47,7 @@ class RoundPlan:
 
     @property
     def base(self) -> Digest:
-        """The digest of the next round's base model."""
+        """The digest of the base model, which the round starts from: ``head``, or else the initial model."""
         return self.initial.digest if self.head is None else self.head.digest
 
     @property

@@ -24,7 +24,7 @@ from appliance.rounds.timing import Backoff, TransferTimeEstimate
 DEFER_S = 60.0
 """The time for which a stalled study is deferred in favour of others."""
 PREFETCH_INTERVAL_S = 20.0
-"""A node prefetches once per round, and again at this interval during a long round.
+"""The interval between prefetches of initial models during a long round. A node also prefetches once in each round.
 
 The leader limits the number of models that it sends to each member per round.
 """

@@ -43,7 +43,7 @@ State = Literal["open", "paused", "finished"]
 MAX_RESULTS = 1000
 """The number of recent requests whose results are retained, for deduplication."""
 MAX_PARTIAL_ENTRIES = 100
-"""The number of partly received changes that are retained: as many as a leader processes concurrently."""
+"""The maximum number of incomplete multi-part entries (``LegacyEntryPart``): as many as a leader processed at once."""
 MAX_STUDIES = 1000
 
 _STATE_TRANSITIONS: dict[str, tuple[State, str]] = {
@@ -61,7 +61,10 @@ class StudyState:
         started_by, started_at: the site that started it, and the leader's wall time at that moment.
         approvals: the sites that have approved it (True) or refused it (False).
         state_reason: the reason why it is paused or finished.
-        cohorts: for each base model, by digest, the sites of the masked sum that was committed on it.
+        cohorts: with secure aggregation, the sites whose updates were summed, keyed by the digest of the round's base
+            model. A later round from the same model must sum the same sites.
+        lineage: the study's committed global models, restored from ``models``.
+        digest: the digest of the study's settings.
     """
 
     study: Study
@@ -109,7 +112,11 @@ class StudyState:
 
 
 class _StudySnapshot(Struct, frozen=True, forbid_unknown_fields=True):
-    """The serialized form of a ``StudyState``."""
+    """The serialized form of a ``StudyState``.
+
+    The field names are frozen: ``first`` is its ``initial``, ``by`` and ``at`` are ``started_by`` and ``started_at``,
+    ``why`` is ``state_reason``, ``sites`` is ``approvals``, and ``summed`` is ``cohorts``.
+    """
 
     study: Study
     first: InitialModel
@@ -123,6 +130,12 @@ class _StudySnapshot(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class _Snapshot(Struct, frozen=True, forbid_unknown_fields=True):
+    """The serialized form of ``Studies``.
+
+    The field names are frozen: ``answers`` is its ``results``, ``locked`` is ``masked_sum``, ``numbers`` is
+    ``_sequence_numbers``, and ``forgotten`` is ``_evicted_numbers``.
+    """
+
     studies: list[_StudySnapshot]
     latest: StudyName | None
     next_round: Round
@@ -140,7 +153,7 @@ _decoder = msgspec.msgpack.Decoder(_Snapshot)
 
 
 class Studies:
-    """Applies committed log entries, with the same result on every node.
+    """The replicated state of all studies. It applies committed log entries, with the same result on every node.
 
     Attributes:
         by_name: all studies, in the order in which they were started.
@@ -177,7 +190,7 @@ class Studies:
         return bool(self.by_name or self.results or self.next_round)
 
     def awaits_protocol(self, founding_protocol: int) -> bool:
-        """Return whether this is a new cluster whose log does not record its founding protocol version yet."""
+        """Return whether this is a new cluster whose log does not record its initial protocol version yet."""
         return self.protocol < founding_protocol and not self.has_history
 
     def encode(self) -> bytes:
@@ -379,7 +392,7 @@ class Studies:
         return True
 
     def apply_model(self, model: GlobalModel) -> bool:
-        """Apply a committed model or final evaluation if it extends the lineage; return whether it does (invariant 2).
+        """Apply a committed model or final evaluation if it extends the study's lineage, and return whether it does.
 
         An entry that does not extend it comes from a deposed leader, or belongs to a deleted study.
         """

@@ -36,9 +36,9 @@ class Backoff:
         """Wait ``initial_s`` seconds after the first attempt, and double the delay each time, up to ``max_s``.
 
         Args:
-            transfer: for operations that wait for a model: its estimate is added to both bounds.
-            fast_start: do not add it to ``initial_s``. For retries that go to another node, since not every node has
-                the model.
+            transfer: for operations that wait for a model. The estimated transfer time is added to both delays.
+            fast_start: add the transfer time only to ``max_s``. For requests that are retried at another node, since
+                the previous one may not have the model at all.
         """
         self._transfer = transfer or TransferTimeEstimate()
         self._fast_start = fast_start

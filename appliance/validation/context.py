@@ -19,6 +19,7 @@ class UnmaskResult:
     Attributes:
         cohort: the id of the sum's ``Cohort``.
         digest: the resulting model's digest; None if the sum is invalid.
+        samples: the total number of training samples in the sum.
         metrics: the evaluation metrics of the round's base model.
     """
 
@@ -38,7 +39,9 @@ class Observations:
         bootstrap_protocol: the protocol version that this node's configuration sets for a new cluster.
         stored: the digests of the models and masked sums on this node's disk.
         live: the peers that recently sent an authenticated message.
-        cohort: the latest one that this node has verified. If the node is a share holder, it also has its shares.
+        cohort: the latest secure aggregation cohort that this node has verified. If the node is one of its share
+            holders, it also has its shares.
+        unmasked: the result of this node's own unmasking of a committed sum, if any.
         update: this site's pending update.
         waited_s: the time since this node applied the latest model or masked sum.
     """
@@ -57,7 +60,14 @@ class Observations:
 
 @dataclass(frozen=True, slots=True)
 class Context:
-    """The state after all earlier entries, committed or not, and the leader that proposes the next one."""
+    """The context in which an entry is validated: its proposer, and the state after all earlier entries.
+
+    Attributes:
+        term, leader: the term in which the entry is proposed, and its leader.
+        membership, studies: the state after all earlier entries, committed or not.
+        is_bootstrap: ``membership`` is from this node's configuration, because the log has none yet.
+        local: the facts that this node knows independently of the leader.
+    """
 
     term: Term
     leader: NodeName

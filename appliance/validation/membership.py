@@ -1,4 +1,4 @@
-"""Rules for membership changes."""
+"""Validation rules for membership changes."""
 
 from collections.abc import Collection
 

@@ -1,4 +1,4 @@
-"""Rules for masked sums and global models.
+"""Validation rules for the log entries of masked sums and global models.
 
 A node builds the entry that it expects, and compares all fields. A field is taken from the leader's entry only where a
 rule copies it explicitly, so a new field is rejected until it has a rule.
@@ -22,7 +22,10 @@ from appliance.validation.context import Context, UnmaskResult
 from appliance.validation.verdicts import InvalidEntryError, UnverifiedEntryError, require, wait_for
 
 DEADLINE_FRACTION = 0.9
-"""The fraction of a round's deadline that a follower waits. It starts its timer later than the leader does."""
+"""The fraction of a round's deadline after which a follower considers the round overdue.
+
+It is below 1 because a follower starts its timer later than the leader does.
+"""
 
 
 def validate_masked_sum(entry: MaskedSum, context: Context) -> None:
@@ -128,7 +131,10 @@ def _expect_unmasked(expected: GlobalModel, masked_sum: MaskedSum, context: Cont
 
 
 def _expect_sealed(entry: GlobalModel, expected: GlobalModel, plan: RoundPlan, context: Context) -> GlobalModel:
-    """Check bounds only. Followers never see sealed updates, so they can't verify the values derived from them."""
+    """Return the expected entry for a round of the sealed exchange, after checking the leader's values against bounds.
+
+    Followers never see sealed updates, so they can't recompute the values derived from them.
+    """
     required = plan.study.updates_needed(expected.members)
     # A site that refuses the study during a round may have sent its update before.
     max_updates = len(context.membership.voters.keys() & context.studies.by_name[entry.study].approvals.keys())

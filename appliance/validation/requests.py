@@ -1,4 +1,4 @@
-"""Rules for entries that carry members' signatures: requests, and the protocol upgrade."""
+"""Validation rules for entries that carry members' signatures: requests, and the protocol upgrade."""
 
 from appliance.protocol.operator_requests import (
     AcceptProtocol,

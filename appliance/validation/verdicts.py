@@ -2,7 +2,7 @@
 
 
 class InvalidEntryError(Exception):
-    """No correct leader proposes this entry."""
+    """The entry is invalid: no correct leader would propose it."""
 
 
 class UnverifiedEntryError(Exception):
@@ -16,6 +16,6 @@ def require(condition: object, reason: str) -> None:
 
 
 def wait_for(condition: object, reason: str) -> None:
-    """Withhold this node's signature until the condition holds."""
+    """Raise UnverifiedEntryError unless the condition holds. This node then withholds its signature for now."""
     if not condition:
         raise UnverifiedEntryError(reason)
