@@ -31,7 +31,7 @@ def test_aggregator_activates_when_first_entry_of_term_commits() -> None:
     assert not core.is_leading
 
 
-def test_first_entry_of_other_term_does_not_activate_aggregator() -> None:
+def test_aggregator_starts_only_when_leader_commits_first_entry_of_own_term() -> None:
     core = new_core()
     core.on_role_changed(Role.LEADER, 2, "node0", START)
     assert core.on_entries_committed([first_entry(1)], START) == []

@@ -263,7 +263,7 @@ def test_non_member_reports_reason_and_is_not_ready() -> None:
     assert status.waiting[0] == WaitingView("node", "removed from the cluster", 3.0, None)
 
 
-def test_live_peer_that_was_removed_is_not_reported_as_coming_up() -> None:
+def test_removed_peer_that_is_still_connected_triggers_no_peer_up_event() -> None:
     peers = _liveness("node1", "node2")
     for second in (1.0, 2.0):
         peers.set_peers(("node1",), _at(second))

@@ -25,7 +25,7 @@ def _tenures(order: list[int]) -> list[Tenure]:
     return [Tenure(NODES[index], term, 100 + 5.0 * term, 105 + 5.0 * term) for term, index in enumerate(order, start=1)]
 
 
-def test_seven_periods_in_rotation_are_fair() -> None:
+def test_report_counts_leadership_turns_per_node_and_finds_rotation_fair() -> None:
     lineage = [entry(round_, term=1 + round_ // 2) for round_ in range(6)]
     result = build_result(_tenures([3, 0, 1, 2, 4, 0, 1]), NODES, lineage, data="digits")
     assert result.reached
