@@ -41,7 +41,7 @@ async def test_negative_loss_is_accepted(tmp_path: Path) -> None:
 )
 @on_virtual_time
 async def test_faulty_task_at_one_site_does_not_affect_other_sites(tmp_path: Path, fault: str, message: str) -> None:
-    async with running(tmp_path, task=faulty_task(fault, options=[2])) as cluster:
+    async with running(tmp_path, task=faulty_task(fault, at=[2])) as cluster:
         await cluster.wait_for_round(4)
         await cluster.until(lambda: cluster.faults().keys() == {"node2"})
         assert message in cluster.faults()["node2"][0]
