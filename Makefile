@@ -109,7 +109,7 @@ nightly: $(READY)
 	$(BIN)/pytest -n 2 --dist worksteal --hypothesis-profile nightly --timeout 1200 tests/unit
 	$(BIN)/python -m tests.fuzz --all --seconds 600 --at-once 2
 	$(BIN)/python -m tests.mutations
-	$(BIN)/pytest -m nightly tests/process tests/virtual
+	$(BIN)/pytest -m nightly tests/process tests/anonymity
 	@! command -v podman >/dev/null || P2PFL_CONTAINERS=1 $(BIN)/pytest --timeout 3600 $(STORIES)/test_containers.py
 
 # Needs root and the packages of tests/system/packages.txt. Caches its builds in .system/.

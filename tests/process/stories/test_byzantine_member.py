@@ -2,6 +2,8 @@
 
 import contextlib
 
+import pytest
+
 from appliance.common.errors import OperatorError
 from appliance.common.settings import Rounds
 from appliance.node.node import HEALTH_CHECK_INTERVAL_S
@@ -20,6 +22,7 @@ NEW_VERSIONS = 2
 PROGRESS_WITHIN_S = DEPOSED_WITHIN_S + ELECTED_WITHIN_S + NEW_VERSIONS * ROUNDS.deadline_s
 
 
+@pytest.mark.alone
 def test_correct_nodes_make_progress_after_each_byzantine_attack(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(plan(4, rounds=ROUNDS))
     byzantine, *honest = cluster.nodes.values()

@@ -86,6 +86,7 @@ def test_example_trainer_participates_in_study(tmp_path: Path, name: str, privac
     assert len({model.digest for model in lineage}) == len(lineage)
 
 
+@pytest.mark.nightly
 def test_torchrun_example_trains_with_two_workers(tmp_path: Path) -> None:
     distributed = [*TORCHRUN, str(free_ports()), str(EXAMPLES / "torchrun.py")]
     single = [str(EXAMPLES / "plain_pytorch.py")]

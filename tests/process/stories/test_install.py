@@ -78,7 +78,7 @@ def environment(folder: Path, borrowed: Path) -> Path:
     return python
 
 
-@pytest.mark.parametrize("form", ["wheel", "git"])
+@pytest.mark.parametrize("form", ["wheel", pytest.param("git", marks=pytest.mark.nightly)])
 def test_pip_installs_working_node(form: str, address: str, tmp_path: Path, empty: Path) -> None:
     python = environment(tmp_path / "new", INSTALLED)
     requirement = address

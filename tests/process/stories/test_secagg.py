@@ -9,7 +9,9 @@ from tests.process.conftest import MakeCluster
 
 
 @pytest.mark.parametrize(
-    ("nodes", "privacy"), [(5, Privacy("sum")), (3, Privacy("sum", trusted_sites=True))], ids=["five", "quick-start"]
+    ("nodes", "privacy"),
+    [pytest.param(5, Privacy("sum"), marks=pytest.mark.nightly), (3, Privacy("sum", trusted_sites=True))],
+    ids=["five", "quick-start"],
 )
 def test_secure_aggregation_continues_after_leader_is_killed(
     make_cluster: MakeCluster, nodes: int, privacy: Privacy

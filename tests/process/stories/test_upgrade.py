@@ -148,6 +148,7 @@ def story(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[UpgradeClu
 
 
 @pytest.mark.skipif(not has_code(RELEASE), reason=f"needs the repository's history back to {RELEASE}")
+@pytest.mark.nightly
 def test_rolling_upgrade_from_0_1_and_downgrade_from_backup(story: UpgradeCluster) -> None:
     fourth, third, second, first = story.nodes
     story.start_trainer(OLD, story.nodes)
