@@ -13,7 +13,7 @@ _MAX_REASONS_PER_MINUTE = 30
 UNAUTHENTICATED = "strangers"
 """The peer name for all clients without a member certificate. They share one, since they can vary their addresses.
 
-The value appears in the journal field ``P2PFL_PEER``, so it must not change.
+The value appears in a journal field, so it must not change.
 """
 THIS_NODE = "this node"
 """The peer name for faults of the local node. The reason given for such a fault must include its remedy."""
