@@ -86,6 +86,7 @@ def _find_invalid_key(content: Mapping[str, object], path: Sequence[str], root: 
     key_type, value_type = get_args(_type_at(path, root))
     for key, value in _value_at(path, content).items():
         try:
+            # The type is built at run time.
             msgspec.convert({key: value}, dict[key_type, value_type], dec_hook=hook)  # type: ignore[valid-type]
         except msgspec.ValidationError:
             return str(key)
@@ -114,4 +115,4 @@ def _type_at(path: Sequence[str], root: type) -> type:
             current = next(field.type for field in msgspec.structs.fields(current) if field.name == part)
         if msgspec.UnsetType in get_args(current):  # an optional key
             current = get_args(current)[0]
-    return current  # type: ignore[no-any-return]
+    return current  # type: ignore[no-any-return]  # introspection returns Any

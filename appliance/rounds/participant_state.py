@@ -18,7 +18,7 @@ class ParticipantPhase(Enum):
     FETCHING = "waiting for the base model"
     NO_TRAINER = "waiting for this site's trainer"
     TRAINING = "training"
-    AWAITING_TOKEN = "waiting for the leader's token"  # noqa: S105
+    AWAITING_TOKEN = "waiting for the leader's token"  # noqa: S105 - a status text, not a secret
     FINISHED = "waiting for the others to finish training"
     DELIVERING = "waiting for a receipt"
     DELIVERED = "waiting for the round to close"

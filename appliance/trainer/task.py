@@ -93,6 +93,7 @@ class Task(ABC):
             return 0
         return int((outputs.argmax(1) == targets).sum())
 
+    # Subclasses use the arguments.
     def optimizer(self, parameters: Sequence[nn.Parameter], settings: Training) -> "Optimizer | None":  # noqa: ARG002
         """Return a new ``torch.optim`` optimizer for each round, or None for the built-in Adam."""
         return None

@@ -24,9 +24,11 @@ def declare_operators() -> None:
     spec = importlib.util.find_spec("torchvision")
     if spec is not None and spec.origin is not None:
         with contextlib.suppress(OSError):
+            # Untyped in PyTorch.
             torch.ops.load_library(Path(spec.origin).with_name("_C.so"))  # type: ignore[no-untyped-call]
     for name, schema in _OPERATORS.items():
         if not hasattr(torch.ops.torchvision, name):
+            # Untyped in PyTorch.
             library = torch.library.Library("torchvision", "FRAGMENT")  # type: ignore[no-untyped-call]
-            library.define(schema)  # type: ignore[no-untyped-call]
+            library.define(schema)  # type: ignore[no-untyped-call]  # untyped in PyTorch
             _declared.append(library)

@@ -180,6 +180,7 @@ class RsaKeyPool:
 def _start_child(bits: int) -> subprocess.Popen[bytes]:
     # Run it by path and with -P, so that it imports nothing from this package or the working directory.
     command = [sys.executable, "-P", keygen.__file__, str(bits)]
+    # The command is this interpreter with our own script.
     return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0)  # noqa: S603
 
 

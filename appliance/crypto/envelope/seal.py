@@ -58,6 +58,7 @@ def unwrap_content_key(header: Header, private_key: PrivateKey) -> bytes:
     return unwrap(header.wrapped, private_key)
 
 
+# The parameter is named after the header field.
 def seal_under_key(payload: BytesLike, key: bytes, *, term: Term, round: Round) -> bytes:  # noqa: A002
     """Encrypt a proposed model under the symmetric round key (32 bytes), and return the envelope."""
     if len(key) != ROUND_KEY_BYTES:

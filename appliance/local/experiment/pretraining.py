@@ -28,10 +28,10 @@ def pretrain_initial_model(runner: ExperimentRunner, data: Data, training: Train
         OperatorError: the accuracy was not reached.
     """
     # Imported lazily: PyTorch takes seconds to import, and other commands don't need it.
-    from appliance.trainer import datasets  # noqa: PLC0415
-    from appliance.trainer.image_tasks import AnnTask  # noqa: PLC0415
-    from appliance.trainer.shards import Shard  # noqa: PLC0415
-    from appliance.trainer.trainer import Trainer  # noqa: PLC0415
+    from appliance.trainer import datasets  # noqa: PLC0415 - imports PyTorch (slow)
+    from appliance.trainer.image_tasks import AnnTask  # noqa: PLC0415 - imports PyTorch (slow)
+    from appliance.trainer.shards import Shard  # noqa: PLC0415 - imports PyTorch (slow)
+    from appliance.trainer.trainer import Trainer  # noqa: PLC0415 - imports PyTorch (slow)
 
     cache_dir = runner.directory / "start"
     shard = datasets.load(data, cache_dir)
