@@ -9,8 +9,8 @@ import hypothesis
 import pytest
 
 # No deadline: timing depends on the machine's load, and pytest has its own timeout.
-hypothesis.settings.register_profile("short", deadline=None, max_examples=25)
-hypothesis.settings.register_profile("nightly", deadline=None, max_examples=2000)
+hypothesis.settings.register_profile("short", deadline=None, max_examples=25, derandomize=True)
+hypothesis.settings.register_profile("nightly", deadline=None, max_examples=2000, derandomize=False)
 hypothesis.settings.load_profile("short")
 
 NEEDS_TORCH = "needs PyTorch; make test runs it"
@@ -26,6 +26,8 @@ def pytest_configure(config: pytest.Config) -> None:
     # A shell starts background jobs with SIGINT ignored. Processes that tests start and interrupt would inherit that.
     if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
+    # gc.freeze, below, hides the referrers of Hypothesis's own generator, so on Python 3.14 it seems unused.
+    config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed an object")
     if config.getoption("--without-torch") and importlib.util.find_spec("torch"):
         raise pytest.UsageError("--without-torch is for an environment without PyTorch, and this one has it")
 

@@ -4,8 +4,8 @@ import os
 import random
 import socket
 
-FIRST, END = 10_000, 17_000
-"""Below the ports of the demo, and far below the ephemeral range."""
+FIRST, END = 10_100, 17_000
+"""Above 10080, the highest port that browsers block; below the ports of the demo, and far below the ephemeral range."""
 
 
 class _PortAllocator:
