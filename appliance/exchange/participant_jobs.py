@@ -160,10 +160,14 @@ class ParticipantJobs:
         if self.assignment is not None:
             self.assignment.cancel("pause")
 
-    def pause_all(self) -> None:
-        """Pause all unfinished assignments, as when the trainer is unavailable or the node stops. They can resume."""
+    def pause_all(self, *, keep_initial: bool = False) -> None:
+        """Pause all unfinished assignments, as when the trainer is unavailable or the node stops. They can resume.
+
+        With ``keep_initial``, the creation of an initial model continues to wait for the trainer.
+        """
         for assignment in self._outstanding:
-            assignment.cancel("pause")
+            if not (keep_initial and assignment.order.kind == "first"):
+                assignment.cancel("pause")
 
     @property
     def progress(self) -> float:

@@ -92,6 +92,8 @@ from appliance.rounds.participant_state import TrainerStatus
 
 RESIGN_REQUEST_INTERVAL_S = 300.0
 """Minimum time between two resignations requested by the same peer."""
+TRAINER_START_TIMEOUT_S = 60.0
+"""How long starting a study waits for a trainer that is reported as missing. It may still be importing PyTorch."""
 
 log = logging.getLogger(__name__)
 
@@ -119,7 +121,7 @@ class Dispatcher:
         self._create_round_handlers()
         self._create_cluster_handlers(cluster)
         self.history = History()
-        self._trainer_status = TrainerStatus()
+        self._trainer_status, self._trainer_status_since = TrainerStatus(), self._now()
         self._check_training_hours()  # before any event can start training
 
     def _create_round_handlers(self) -> None:
@@ -459,7 +461,7 @@ class Dispatcher:
         else:
             self._executor.clear_fault("checkpoint")
         if status != self._trainer_status:
-            self._trainer_status = status
+            self._trainer_status, self._trainer_status_since = status, self._now()
             for area in ("trainer", "task"):
                 if status.absence == area:
                     self._executor.report_fault(area, OperatorError(status.reason))
@@ -467,7 +469,8 @@ class Dispatcher:
                     self._executor.clear_fault(area)
             self._dispatch(self._core.on_trainer_changed(status, self._now()))
         if status.absence is not None:
-            jobs.pause_all()
+            is_recent = self._now() < self._trainer_status_since + TRAINER_START_TIMEOUT_S
+            jobs.pause_all(keep_initial=status.absence == "trainer" and is_recent)
 
     def on_model_stored(self, digest: Digest) -> None:
         """Tell the core that the initial model of a study that this node is starting is durably stored."""

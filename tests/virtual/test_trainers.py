@@ -3,11 +3,15 @@
 from pathlib import Path
 from typing import NoReturn
 
+import pytest
+
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
+from appliance.common.settings import Rounds
 from appliance.common.study import Study
 from tests.virtual.cluster import Cluster, running
 from tests.virtual.loop import on_virtual_time
+from tests.virtual.operators import start, toy_study
 from tests.virtual.trainer import VirtualTrainer
 
 
@@ -48,3 +52,16 @@ async def test_initial_model_comes_from_site_with_working_trainer(tmp_path: Path
         _trainer(cluster, "node1")._make = _fail
         await cluster.wait_for_round(0, within_s=300)
         assert {info.by for info in cluster["node0"].studies()} == {"node2"}
+
+
+@on_virtual_time
+async def test_starting_study_waits_for_slow_trainer_but_not_for_ever(tmp_path: Path) -> None:
+    async with running(tmp_path, nodes=1, rounds=Rounds(last=1, interval_s=0.0)) as cluster:
+        await cluster.until(lambda: cluster.lineage and cluster.lineage[-1].is_tally)
+        trainer = _trainer(cluster, "node0")
+        trainer.gone = True
+        cluster.loop.call_later(30, setattr, trainer, "gone", False)
+        await start(cluster, "node0", toy_study("slow", 1))
+        trainer.gone = True
+        with pytest.raises(OperatorError, match="trainer is not running"):
+            await start(cluster, "node0", toy_study("missing", 1))
