@@ -72,7 +72,7 @@ class ColumnSums:
 
     @classmethod
     def from_digit_sums(cls, sums: Digits, columns: int) -> "ColumnSums":
-        """Decode the total of several sites, which secure aggregation added as 16-bit digits (``wide_integers``)."""
+        """Decode the total of several sites, which protocol 1 added as 16-bit digits (``wide_integers``)."""
         numbers = iter(signed_totals(sums, _INT_BYTES))
         return cls(tuple((next(numbers), next(numbers), next(numbers), next(numbers)) for _ in range(columns)))
 
@@ -81,6 +81,10 @@ class ColumnSums:
         return b"".join(
             number.to_bytes(_INT_BYTES, "little", signed=True) for column in self.columns for number in column
         )
+
+    def word_widths(self) -> list[int]:
+        """Return the width of each integer of ``encode``, in 32-bit words."""
+        return [_INT_BYTES // 4] * 4 * len(self.columns)
 
     def __add__(self, other: "ColumnSums") -> "ColumnSums":
         """Add column by column."""

@@ -111,8 +111,8 @@ class Counts:
         return replace(self, own=own, defined=rows)
 
     @classmethod
-    def parse(cls, content: bytes, classes: int, metrics: Iterable[str] = ()) -> "Counts":
-        """Decode one site's statistics. Raises RemoteError if they are malformed or inconsistent."""
+    def parse(cls, content: bytes, classes: int, metrics: Iterable[str] = (), sites: int = 1) -> "Counts":
+        """Decode the statistics of one site, or the total of ``sites``. Raises RemoteError if they are invalid."""
         template, length = cls.none(classes, metrics), encoded_length(classes)
         sums_end = length + _SUM_BYTES * len(template.own)
         # An older encoding (git commit b76272b) lacks ``defined``; its metrics are defined for all samples.
@@ -123,7 +123,7 @@ class Counts:
         own = {name: _read_sum(offset, content) for name, offset in zip(template.own, offsets, strict=True)}
         loss, rest = _read_sum(0, content), content[_SUM_BYTES:length]
         counters = np.frombuffer(rest, "<u8", 2 + sum(rows * columns for rows, columns in shapes[:2]))
-        if counters.max() > MAX_EVALUATED_SAMPLES * _MILLION:
+        if counters.max() > MAX_EVALUATED_SAMPLES * _MILLION * sites:
             raise RemoteError("a count is too large")
         cases, right = counters[:2].tolist()
         rows = np.frombuffer(content[sums_end:], "<u8").tolist() or [cases] * len(template.own)
@@ -131,13 +131,13 @@ class Counts:
         histograms = np.frombuffer(rest, "<u4", offset=counters.nbytes).astype(np.int64)
         arrays = (array.reshape(shape) for array, shape in zip((answers, levels, histograms), shapes, strict=True))
         counts = cls(cases, right, loss, *arrays, own=own, defined=dict(zip(own, rows, strict=True)))
-        if problem := _find_inconsistency(counts):
+        if problem := _find_inconsistency(counts, sites):
             raise RemoteError(f"inconsistent evaluation statistics: {problem}")
         return counts
 
     @classmethod
     def summed(cls, sums: Digits, none: "Counts", sites: int) -> "Counts":
-        """Decode the total of several sites, which secure aggregation added as 16-bit digits (``wide_integers``).
+        """Decode the total of several sites, which protocol 1 added as 16-bit digits (``wide_integers``).
 
         ``none`` is an empty ``Counts`` that supplies the classes and metric names, and ``sites`` is the number of sites
         in the total. Raises RemoteError if the total is inconsistent.
@@ -204,6 +204,11 @@ class Counts:
         loss, *own = (total.to_bytes(_SUM_BYTES, "little", signed=True) for total in (self.loss, *self.own.values()))
         rows = np.array([*self.defined.values()], "<u8").tobytes()
         return b"".join([loss, counters.astype("<u8").tobytes(), self.histograms.astype("<u4").tobytes(), *own, rows])
+
+    def word_widths(self) -> list[int]:
+        """Return the width of each integer of ``encode``, in 32-bit words."""
+        counters, custom = 2 + self.answers.size + self.levels.size, len(self.own)
+        return [4, *[2] * counters, *[1] * self.histograms.size, *[4] * custom, *[2] * custom]
 
     def metrics(self) -> Metrics | None:
         """Compute the metrics over all samples, or return None if there are no samples."""

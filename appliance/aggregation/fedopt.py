@@ -27,7 +27,7 @@ from numpy.typing import NDArray
 
 from appliance.aggregation.fedavg import FedAvg
 from appliance.aggregation.lazy_arrays import Weights, chunk_slices
-from appliance.aggregation.serialization import Array, Arrays, Moment, has_state, state_name
+from appliance.aggregation.serialization import Array, Arrays, Moment, has_state, is_batch_norm_statistic, state_name
 from appliance.aggregation.update_validation import is_finite
 from appliance.common.model_metadata import ModelLayout, TensorLayout
 from appliance.common.settings import Aggregation
@@ -35,7 +35,6 @@ from appliance.common.settings import Aggregation
 _Float64Array = NDArray[np.float64]
 
 _FLOAT32_MAX = float(np.finfo(np.float32).max)
-_BATCH_NORM_STATISTICS = ("running_mean", "running_var")
 
 
 class _ServerOptimizer(ABC):
@@ -68,9 +67,7 @@ class _ServerOptimizer(ABC):
         for tensor in self._layout:
             before = [self._base[tensor.name], *(self._moment(moment, tensor) for moment in self.moments)]
             mean = self._mean.tensor_mean(tensor)
-            after = (
-                [mean, *before[1:]] if tensor.name.endswith(_BATCH_NORM_STATISTICS) else self._apply_step(mean, before)
-            )
+            after = [mean, *before[1:]] if is_batch_norm_statistic(tensor.name) else self._apply_step(mean, before)
             names = [tensor.name, *(state_name(moment, tensor.name) for moment in self.moments)]
             result.update(zip(names, after, strict=True))
         return result

@@ -127,6 +127,11 @@ def element_count(tensor: TensorLayout) -> int:
     return int(np.prod(tensor.shape, dtype=np.int64))
 
 
+def is_batch_norm_statistic(name: str) -> bool:
+    """Return whether a tensor holds BatchNorm running statistics, which follow the data and are not trained."""
+    return name.endswith(("running_mean", "running_var"))
+
+
 def data_size(layout: ModelLayout) -> int:
     """Return the total size of a model's tensor data in bytes."""
     return sum(map(_tensor_size, layout))

@@ -1,6 +1,6 @@
 """Wide integers split into 16-bit digits, each stored in a uint32 that leaves headroom for carries.
 
-This lets secure aggregation, which adds vectors modulo 2^32, sum integers of any width across many sites.
+Secure aggregation in protocol 1 sums its statistics this way. Later protocols use ``wide_ring``.
 """
 
 import numpy as np

@@ -1,6 +1,6 @@
 """Model metadata: evaluation metrics, lineage entries, masked sums and tensor layouts."""
 
-from typing import Annotated, Literal
+from typing import Annotated, Final, Literal
 
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
@@ -80,6 +80,35 @@ class Metrics(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tru
         return f"{accuracy}loss {self.loss:.4f}{custom}"
 
 
+Norm = Annotated[float, Meta(ge=0.0, le=1e50)]
+
+
+class Norms(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """The L2 norms of an update's delta from its base model: of its parameters, and of its BatchNorm statistics."""
+
+    parameters: Norm = 0.0
+    batch_norm: Norm = 0.0
+
+
+class SiteReport(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """The summary statistics that a site shares by name in one round, with ``privacy.site_metrics = "shared"``.
+
+    Attributes:
+        samples: its number of training samples.
+        metrics: the metrics of the round's base model on its validation set; None if it can't share any.
+        norms: the norms of its update before any limit is applied, rounded up.
+    """
+
+    samples: Annotated[int, Meta(ge=1, le=MAX_SAMPLES)]
+    metrics: Metrics | None = None
+    norms: Norms = Norms()
+
+
+SiteReports = Annotated[dict[NodeName, SiteReport], Meta(max_length=1000)]
+EXACT_ENCODING: Final = 2
+"""Identifies the secure aggregation encoding of protocol 2 (``appliance.exchange.secagg.encoding``)."""
+
+
 class GlobalModel(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True, tag="GlobalModel"):
     """A committed global model: one entry of a study's lineage, the history of its models (``/v1/lineage``).
 
@@ -111,6 +140,7 @@ class GlobalModel(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
         roster: the id of the secure aggregation cohort whose sum produced this model; empty without secure aggregation.
         epsilon: the privacy budget that the study has spent so far; 0 without differential privacy.
         study_digest: binds the entry to its study, since study names can be reused. Present from protocol 2.
+        is_better: the sites' vote on whether the base model is better than the best so far; unset without a vote.
     """
 
     study: StudyName
@@ -137,6 +167,7 @@ class GlobalModel(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
     roster: Annotated[bytes, Meta(max_length=32)] = b""
     epsilon: Epsilon = 0.0
     study_digest: Digest | UnsetType = UNSET
+    is_better: bool | UnsetType = UNSET
 
     def with_timestamp(self, now: float) -> "GlobalModel":
         """Return a copy with ``committed_at`` set to ``now``, clamped to the range that all nodes accept."""
@@ -158,6 +189,7 @@ class MaskedSum(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=T
         absent: the members whose updates are not in the sum, with their reasons.
         duration_s: the time from the start of the round to this sum.
         epsilon: the privacy budget that the study has spent so far; 0 without differential privacy.
+        encoding, reports: as in the ``Cohort``.
     """
 
     study: StudyName
@@ -173,6 +205,12 @@ class MaskedSum(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=T
     absent: Annotated[dict[NodeName, Absence], Meta(max_length=1000)] = {}
     duration_s: Annotated[float, Meta(ge=0.0, le=1e9)] = 0.0
     epsilon: Epsilon = 0.0
+    encoding: Literal[2] | UnsetType = UNSET
+    reports: SiteReports | UnsetType = UNSET
+
+    @property
+    def is_exact(self) -> bool:
+        return self.encoding == EXACT_ENCODING
 
 
 class TensorLayout(Struct, frozen=True, forbid_unknown_fields=True):

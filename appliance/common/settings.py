@@ -126,7 +126,8 @@ class Aggregation(Section, frozen=True):
     Attributes:
         strategy: ``mean`` is FedAvg, as in Behera et al. It and the server optimizers (``fedavgm``, ``fedadam``,
             ``fedyogi``) trust every update. The others tolerate up to ``attackers`` poisoned updates.
-        attackers: the number of poisoned updates per round to tolerate. Only robust strategies use it.
+        attackers: the number of poisoned updates per round to tolerate. The robust strategies use it, and so do
+            the norm limits of ``privacy.site_metrics``.
         most_samples: an update that claims more training samples than this is rejected.
         server_learning_rate: the server optimizer's step size; None selects the strategy's default.
         momentum: the decay rate of the server optimizer's first moment (beta 1).
@@ -326,6 +327,8 @@ class Privacy(Section, frozen=True):
             stored by earlier releases.
         epsilon: the differential privacy budget per row for all models of the study; None disables it.
         delta: the delta of (epsilon, delta)-differential privacy.
+        site_metrics: with ``sum``, ``shared`` publishes each site's row count, validation metrics and update norm to
+            the members, by name. That permits exact weights, norm limits and a vote on the best model.
     """
 
     exchange: ExchangeName = "sealed"
@@ -334,6 +337,11 @@ class Privacy(Section, frozen=True):
     lying: Annotated[int, Meta(ge=0, le=1000)] = 0
     epsilon: Positive | None = None
     delta: Annotated[float, Meta(gt=0, lt=1)] = 1e-5
+    site_metrics: Literal["shared"] | UnsetType = UNSET
+
+    @property
+    def shares_site_metrics(self) -> bool:
+        return self.site_metrics == "shared"
 
     @property
     def min_updates(self) -> int:

@@ -125,6 +125,8 @@ def _study_errors(study: Study, members: int | None) -> Iterator[str]:
         )
     if privacy.exchange == "sum":
         yield from _secagg_errors(study, members)
+    elif privacy.shares_site_metrics:
+        yield 'privacy.site_metrics: needs privacy.exchange = "sum", because sealed updates are anonymous'
     if privacy.epsilon is not None:
         yield from _privacy_budget_errors(rounds)
     yield from _metric_errors(rounds)

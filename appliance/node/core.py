@@ -9,7 +9,7 @@ from appliance import __version__
 from appliance.common.absence_reasons import Absence, format_names
 from appliance.common.errors import OperatorError, RemoteError, StateError
 from appliance.common.ids import Digest, Monotonic, NodeName, RequestId, Round, Term, Version
-from appliance.common.model_metadata import GlobalModel, MaskedSum
+from appliance.common.model_metadata import GlobalModel, MaskedSum, SiteReport
 from appliance.common.settings import Consensus, Models
 from appliance.common.study import Study
 from appliance.exchange.factory import create_collector, create_submitters
@@ -17,6 +17,7 @@ from appliance.exchange.secagg.cohort_validation import LocalView, cohort_errors
 from appliance.protocol.messages import LeaderKeyAnnouncement, LeaderStatement, ModelStoredAck, RoundAnnouncement
 from appliance.protocol.operator_requests import CommittedChange, ProtocolUpgrade
 from appliance.protocol.secagg_messages import Cohort
+from appliance.protocol.versioning import EXACT_ROUNDS_VERSION
 from appliance.raft.membership import decode_membership
 from appliance.raft.messages import Entry
 from appliance.raft.ready import Role
@@ -30,7 +31,8 @@ from appliance.rounds.participant import Participant
 from appliance.rounds.participant_state import OutsideTrainingHours, TrainerStatus
 from appliance.rounds.round_plan import RoundPlan
 from appliance.rounds.study_scheduler import AutoApprover, ModelPrefetcher, StudyScheduler, describe_change
-from appliance.rounds.study_state_machine import Studies, StudyState
+from appliance.rounds.study_state import StudyState
+from appliance.rounds.study_state_machine import Studies
 from appliance.rounds.timing import TransferTimeEstimate
 
 _EMPTY_LINEAGE = Lineage()
@@ -360,6 +362,8 @@ class NodeCore:
         """Return the reason why a cohort is invalid, None if it is valid, or "" if this node can't tell yet."""
         if cohort.study not in self.studies.by_name or cohort.round > self.studies.next_round:
             return ""
+        if cohort.is_exact and self.studies.protocol < EXACT_ROUNDS_VERSION:
+            return ""
         voters, max_faulty = frozenset(self._scheduler.members), self.aggregator.membership.byzantine
         local_view = LocalView(self.node, voters, self.studies, self.participant.pending_update, max_faulty)
         return next(cohort_errors(cohort, local_view), None)
@@ -404,9 +408,9 @@ class NodeCore:
         plan = self.aggregator.plan
         state = None if plan is None else self.studies.by_name.get(plan.study.name)
         best = None if state is None else state.lineage.best
-        if state is None or best is None or best[0].digest not in self._stored:
+        if plan is None or state is None or best is None or best[0].digest not in self._stored:
             return None
-        reason = state.lineage.tracker.rollback_reason(head, state.study.aggregation.most_drop)
+        reason = state.rollback_reason(head, plan.vote)
         return RollbackTarget(best[0], reason) if reason else None
 
     def _rollback_for_missing_sites(self, available: Collection[NodeName]) -> RollbackTarget | None:
@@ -414,10 +418,11 @@ class NodeCore:
 
         Every sum on one base model must have the same sites: two sums, with and without a site, would reveal its
         update. The target is the newest stored model whose earlier cohort, if it had one, is fully available.
+        Only protocol 1 does this, because it can undo an operator's rollback.
         """
         plan = self.aggregator.plan
-        missing = set() if plan is None else set(plan.required_cohort or ()) - set(available)
-        if plan is None or plan.head is None or plan.kind == "judge" or not missing:
+        missing = set() if plan is None else set(plan.first_cohort or ()) - set(available)
+        if plan is None or plan.head is None or plan.kind == "judge" or plan.has_exact_rules or not missing:
             return None
         state = self.studies.by_name[plan.study.name]
         for model in reversed(state.lineage.models):
@@ -546,6 +551,10 @@ class NodeCore:
     def on_trained(self, update: FinishedUpdate, now: Monotonic) -> list[Action]:
         """Handle the completion of training. The update is already durable."""
         return list(self.participant.on_trained(update, now))
+
+    def on_report_ready(self, update_id: bytes, report: SiteReport, now: Monotonic) -> list[Action]:
+        """Handle the completion of ``PrepareReport``."""
+        return list(self.participant.on_report_ready(update_id, report, now))
 
     def on_training_stopped(self, now: Monotonic) -> list[Action]:
         """Handle training that ended without an update, because it was stopped or paused."""

@@ -21,6 +21,7 @@ from appliance.exchange.sealed.actions import (
     SignToken,
     StartCollecting,
 )
+from appliance.exchange.secagg.participant import PrepareReport
 from appliance.mesh.headers import MessageHeaders
 from appliance.node.core import NodeCore
 from appliance.node.executor import Executor
@@ -66,8 +67,10 @@ from appliance.protocol.messages import (
 from appliance.protocol.secagg_messages import (
     AdvertiseKeys,
     Cohort,
+    MaskedRanges,
     MaskedUpdate,
     MaskedUpdateAck,
+    Ranges,
     SeedShare,
     SelfMaskSeeds,
     SharesMissing,
@@ -378,11 +381,13 @@ class Dispatcher:
                 self._sealed_aggregator.on_token_request(peer, message)
             case TokenReply():
                 self._sealed_participant.on_token_reply(peer, message)
+            case MaskedRanges():
+                self._secagg_aggregator.on_masked_ranges(peer, message)
             case MaskedUpdate():
                 self._secagg_aggregator.on_masked_update(peer, message)
             case SharesStored() | SharesMissing():
                 self._secagg_aggregator.on_share_status(peer, message)
-            case AdvertiseKeys() | SeedShare() | MaskedUpdateAck() | SelfMaskSeeds():
+            case AdvertiseKeys() | SeedShare() | Ranges() | MaskedUpdateAck() | SelfMaskSeeds():
                 self._secagg_participant.on_message(peer, message)
             case _:
                 assert_never(message)
@@ -551,6 +556,8 @@ class Dispatcher:
             self._sealed_participant.execute(action)
         elif isinstance(action, StartCollecting | SignToken | AddUpdate | SendReceipt):
             self._sealed_aggregator.execute(action)
+        elif isinstance(action, PrepareReport):
+            self._secagg_participant.prepare_report(action.update)
         else:
             raise TypeError(f"no handler for {action}")
 

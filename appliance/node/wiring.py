@@ -261,7 +261,7 @@ async def running_node(
                 directory=config.state / "collected",
                 suite=suite,
             ),
-            secagg_jobs=SecAggJobs(models, updates, spool, suite),
+            secagg_jobs=SecAggJobs(models, updates, spool, environment.random.randbytes, suite),
             share_store=ShareStore(config.state / "locks"),
             evidence=EvidenceStore(config.state / "evidence"),
             trainer=trainer,

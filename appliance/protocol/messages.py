@@ -14,20 +14,22 @@ A model-sized field is always the last one of its message, and is encoded withou
 from typing import Annotated, Literal, TypeVar
 
 import msgspec
-from msgspec import Meta, Struct, field
+from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from appliance.common.absence_reasons import Absence
 from appliance.common.errors import RemoteError
 from appliance.common.ids import Digest, Identifier, NodeName, RequestId, Round, StudyName, Term, Version
-from appliance.common.model_metadata import Encoding, Epsilon, RoundKind, SampleCount, WallTime
+from appliance.common.model_metadata import Encoding, Epsilon, RoundKind, SampleCount, SiteReport, WallTime
 from appliance.common.zero_copy import EMPTY_VIEW, BytesLike
 from appliance.protocol.base import Message, ReplySecret
 from appliance.protocol.operator_requests import ProtocolNumber, Request, SignedRequest
 from appliance.protocol.secagg_messages import (
     AdvertiseKeys,
     Cohort,
+    MaskedRanges,
     MaskedUpdate,
     MaskedUpdateAck,
+    Ranges,
     SeedShare,
     SelfMaskSeeds,
     SharesMissing,
@@ -187,11 +189,13 @@ class UpdateReady(Message, frozen=True, tag="Finished"):
 
     Attributes:
         epsilon: the privacy budget that the study has spent at this site, including this update; 0 without a budget.
+        report: the site's summary statistics, if the study shares them.
     """
 
     term: Term
     round: Round
     epsilon: Epsilon = 0.0
+    report: SiteReport | UnsetType = UNSET
 
 
 class ShutdownNotice(Message, frozen=True, tag="Leaving"):
@@ -317,6 +321,8 @@ ExchangeMessage = (
     | SeedShare
     | SharesStored
     | SharesMissing
+    | MaskedRanges
+    | Ranges
     | MaskedUpdate
     | MaskedUpdateAck
     | SelfMaskSeeds

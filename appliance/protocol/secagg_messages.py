@@ -5,12 +5,13 @@ mesh messages. In field names, ``roster`` is a cohort id and ``lock`` is a self-
 """
 
 import hashlib
-from typing import Annotated
+from typing import Annotated, Literal
 
 import msgspec
-from msgspec import Meta
+from msgspec import UNSET, Meta, UnsetType
 
 from appliance.common.ids import Digest, NodeName, Round, StudyName, Term
+from appliance.common.model_metadata import EXACT_ENCODING, SiteReports
 from appliance.protocol.base import ExchangeKey, Message, ReplySecret
 
 CohortId = Annotated[bytes, Meta(min_length=32, max_length=32)]
@@ -18,6 +19,7 @@ CohortId = Annotated[bytes, Meta(min_length=32, max_length=32)]
 NodeNames = Annotated[tuple[NodeName, ...], Meta(max_length=1000)]
 ShareWithHash = Annotated[bytes, Meta(min_length=98, max_length=98)]
 """The SHA-256 of a self-mask seed, and a Shamir share of that seed."""
+MAX_TOTAL_WEIGHT = 2**53
 
 
 class Cohort(Message, frozen=True, tag="Roster"):
@@ -32,6 +34,9 @@ class Cohort(Message, frozen=True, tag="Roster"):
         voters: the cluster's voting members, as known to the leader.
         members: the sites whose updates are summed.
         holders: the share holders, which can help to unmask the sum: ``members``, and all other live members.
+        encoding: ``EXACT_ENCODING`` from protocol 2; unset before.
+        reports: each member's report if the study shares site metrics. A member sends no seed share unless its own
+            report is unchanged, and shares are bound to the cohort's id, so every share holder knows all to be genuine.
     """
 
     cluster: str
@@ -45,6 +50,12 @@ class Cohort(Message, frozen=True, tag="Roster"):
     voters: NodeNames
     members: NodeNames
     holders: NodeNames
+    encoding: Literal[2] | UnsetType = UNSET
+    reports: SiteReports | UnsetType = UNSET
+
+    @property
+    def is_exact(self) -> bool:
+        return self.encoding == EXACT_ENCODING
 
     @property
     def id(self) -> CohortId:
@@ -100,6 +111,27 @@ class SharesMissing(Message, frozen=True, tag="SumStuck"):
     round: Round
     roster: CohortId
     missing: NodeNames
+
+
+class MaskedRanges(Message, frozen=True, tag="MaskedRanges"):
+    """A member's masked input to range agreement (``appliance.exchange.secagg.ranges``), sent to the leader."""
+
+    roster: CohortId
+    numbers: bytes
+
+
+class Ranges(Message, frozen=True, tag="Ranges"):
+    """The leader's reply to ``MaskedRanges``, once it has those of all members.
+
+    Attributes:
+        roster: the cohort id.
+        weight: the total weight of the members' updates.
+        levels: one byte for each tensor, which encodes a bound on its largest change at any member.
+    """
+
+    roster: CohortId
+    weight: Annotated[int, Meta(ge=0, le=MAX_TOTAL_WEIGHT)]
+    levels: bytes
 
 
 class MaskedUpdate(Message, frozen=True, tag="Masked"):

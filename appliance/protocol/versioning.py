@@ -19,15 +19,27 @@ PROTOCOL_VERSION = 2
 SIGNED_CHANGES_VERSION = 2
 """The first protocol version in which additions, promotions and rollbacks need a signed request."""
 
+EXACT_ROUNDS_VERSION = 2
+"""The first protocol version with exact secure aggregation, and with an exit from every rule that delays a study."""
+
 FEATURE_VERSIONS: dict[str, int] = {
     "AcceptProtocol": 2,
     "AuthorizeRollback": 2,
     "Finalize": 2,
+    "Finished.report": 2,
+    "GlobalModel.is_better": 2,
     "GlobalModel.study_digest": 2,
+    "LockedSum.encoding": 2,
+    "LockedSum.reports": 2,
+    "MaskedRanges": 2,
     "Promote": 2,
     "ProtocolUpgrade": 2,
+    "Ranges": 2,
+    "Roster.encoding": 2,
+    "Roster.reports": 2,
     "UpgradeSigned": 2,
     "UpgradeWanted": 2,
+    "privacy.site_metrics": 2,
 }
 """The features added after protocol 1, each with the version that introduced it. Older nodes can't decode them.
 

@@ -23,13 +23,9 @@ from appliance.rounds.exchange_interfaces import CollectionOutcome, CollectorEve
 from appliance.rounds.leader_broadcasts import Announcer
 from appliance.rounds.model_fetch import ModelFetcher
 from appliance.rounds.participation import STALL_TIMEOUT_S, RoundMembers
+from appliance.rounds.rollback_reasons import NOT_UNMASKED_REASON, NOT_VERIFIED_REASON, OPERATOR_ROLLBACK_REASON
 from appliance.rounds.round_plan import RoundPlan
 from appliance.rounds.timing import RoundPacer, TransferTimeEstimate
-
-# The reason for a rollback (``GlobalModel.because``) is committed to the log, and validators recompute and compare it.
-# This text must stay byte for byte.
-OPERATOR_ROLLBACK_REASON = "an operator asked for it"
-"""The reason recorded for a rollback that an operator requested."""
 
 
 class Aggregator:
@@ -62,7 +58,7 @@ class Aggregator:
             rollback_for_metrics: given the newest global model with its metrics, returns an earlier model to roll back
                 to if the metrics call for it.
             rollback_for_cohort: given the available sites, returns an earlier model to roll back to if secure
-                aggregation needs a site that is not among them; see ``RoundPlan.required_cohort``.
+                aggregation needs a site that is not among them. Only in protocol 1.
             collector_factory: creates the ``UpdateCollector`` for each round.
         """
         self._node = node
@@ -117,6 +113,8 @@ class Aggregator:
     def stall_reason(self, now: Monotonic) -> str:
         """Return the reason why the current study is stalled while another one might run; otherwise an empty string."""
         if current := self._round_in(AggregatorPhase.COLLECTING):
+            if current.plan.first_cohort and current.missed_deadlines and self.membership.lacks_sites(current):
+                return "it needs the sites that were summed on its model before"
             lacks_willing_sites = self.membership.lacks_willing_sites(current, current.received_count, now)
             return "too few sites are able and willing to train it" if lacks_willing_sites else ""
         is_late = now >= self._phase_since + STALL_TIMEOUT_S + self._transfer.seconds
@@ -408,8 +406,7 @@ class Aggregator:
             if self._phase is AggregatorPhase.IDLE and self._is_ready and not self._blocked_plan:
                 self._maybe_open(now)
             if (current := self._round_in(AggregatorPhase.UNMASKING)) and now >= current.deadline:
-                # This text is committed to the log as the reason for a rollback, and must stay byte for byte.
-                self._abandon_sum(current, "too few members could help to open the sum in time", now)
+                self._abandon_sum(current, NOT_UNMASKED_REASON, now)
             if current := self._round_in(AggregatorPhase.COLLECTING):
                 self._collect(current, now)
             if current := self._round_in(AggregatorPhase.REPLICATING):
@@ -443,7 +440,7 @@ class Aggregator:
             self._enter(AggregatorPhase.UNMASKING, now)
             # Voters that have lost their shares never sign the model, however often it is proposed.
             if now >= self._first_proposals.get(plan.masked_sum.roster, now) + plan.study.rounds.deadline_s:
-                self._abandon_sum(self._current, "too few members could verify the unmasked sum in time", now)
+                self._abandon_sum(self._current, NOT_VERIFIED_REASON, now)
             return
         if plan is None or now < self._pacer.next_round_at:
             return
@@ -488,7 +485,7 @@ class Aggregator:
 
         If the round was the final evaluation, the study's last model remains unevaluated.
         """
-        plan, rollback = replace(current.plan, masked_sum=None), None
+        plan, rollback = replace(current.plan, masked_sum=None, vote=None), None
         if plan.kind == "judge":
             self._actions.append(actions.LogMessage("warning", f"the study's final model can't be evaluated: {reason}"))
         elif plan.head is not None:
@@ -520,6 +517,9 @@ class Aggregator:
 
         A node that lost its state can't get a second blind token under the old key, and the quorum may need its update.
         """
+        if current.plan.may_skip_evaluation and self.membership.lacks_sites(current):
+            self._abandon_sum(current, "sites are missing at the deadline", now)
+            return
         if (rollback := self._rollback_for_cohort(self.membership.available(current))) is not None:
             self._restore_model(current.plan, rollback.model.digest, now, rollback)
             return

@@ -5,6 +5,7 @@ from enum import Enum
 from typing import Literal
 
 import msgspec
+from msgspec import UNSET
 
 from appliance.common.absence_reasons import Absence, format_names
 from appliance.common.ids import Digest, Monotonic, NodeName, RequestId, Term, Version
@@ -168,6 +169,8 @@ class RoundState(RoundParticipation):
             absent=self.missing,
             duration_s=now - self.opened_at,
             epsilon=self.epsilon,
+            encoding=cohort.encoding,
+            reports=cohort.reports,
         )
 
     def build_global_model(self, term: Term, leader: NodeName, now: Monotonic, key_id: bytes = b"") -> GlobalModel:
@@ -198,6 +201,7 @@ class RoundState(RoundParticipation):
             key_id=key_id if self.accepted_count and not rollback else b"",
             is_tally=self.is_final_evaluation,
             epsilon=max(self.epsilon, head_epsilon),
+            is_better=UNSET if plan.vote is None or self.base_metrics is None else plan.vote.is_better,
         )
         return model if masked_sum is None else _with_sum_metadata(model, masked_sum, self.samples)
 

@@ -7,6 +7,8 @@ Models are compared:
 - only on nearly the same validation set, which changes when a site is absent;
 - only if they are trained: a newly initialized network is never the best model.
 
+If the study shares site metrics, the sites' vote decides instead (``appliance.rounds.site_metrics``).
+
 An operator who rolls back to a model has information that the metrics lack. From then on, only that model and the ones
 committed after the rollback are candidates.
 """
@@ -25,6 +27,8 @@ MAX_VALIDATION_SET_DIFFERENCE = 0.1
 RECENT_EVALUATIONS = 9
 """The number of recent evaluations whose most frequent validation set is the one on which the best model is chosen."""
 MAX_GROUPS = 16
+MAX_FAILED_ROUNDS = 3
+"""The number of invalid sums and automatic rollbacks without a better model, after which a study is paused."""
 
 
 class EvaluatedModel(Struct, frozen=True):
@@ -33,6 +37,7 @@ class EvaluatedModel(Struct, frozen=True):
     Attributes:
         absent: the members that did not take part in the evaluation; None if unknown.
         members: the cluster size at the time.
+        is_better: the sites' vote on whether it is better than the best model; None without a vote.
     """
 
     version: Version
@@ -40,6 +45,7 @@ class EvaluatedModel(Struct, frozen=True):
     metrics: Metrics
     absent: frozenset[NodeName] | None = None
     members: int = 1
+    is_better: bool | None = None
 
     def is_comparable_to(self, other: "EvaluatedModel") -> bool:
         """Return whether both models were evaluated on nearly the same validation set."""
@@ -66,13 +72,16 @@ class _Ranking:
 
     def record(self, evaluated: EvaluatedModel) -> None:
         value = self.metric.get_value(evaluated.metrics)
-        if value is None:
+        if value is None and evaluated.is_better is None:
             return
         best = None if self.best is None else self.metric.get_value(self.best.metrics)
-        if best is not None:
+        if best is not None and value is not None:
             self.varies = self.varies or value != best
         self.since_best += 1
-        if best is None or self.metric.improvement(value, best) > 0:
+        is_better = evaluated.is_better
+        if is_better is None:
+            is_better = best is None or value is None or self.metric.improvement(value, best) > 0
+        if is_better or self.best is None:
             self.best, self.since_best = evaluated, 0
 
 
@@ -96,10 +105,7 @@ class _EvaluationGroup:
     def record(self, evaluated: EvaluatedModel) -> None:
         self.by_monitored.record(evaluated)
         self.by_loss.record(evaluated)
-        metrics = evaluated.metrics
-        if metrics.usual is not None:
-            threshold = metrics.usual + margin_of_error(metrics.usual, metrics.samples)
-            self.beats_baseline = self.beats_baseline or metrics.accuracy > threshold
+        self.beats_baseline = self.beats_baseline or beats_baseline(evaluated.metrics)
 
     @property
     def ranking(self) -> _Ranking:
@@ -124,7 +130,7 @@ class BestModelTracker:
         self._recent: deque[int] = deque(maxlen=RECENT_EVALUATIONS)
         self._reference_group = 0
         self._evaluations: dict[Digest, tuple[EvaluatedModel, bool]] = {}
-        self._rollback_targets: set[Digest] = set()
+        self._rollback_targets: Counter[Digest] = Counter()
 
     @property
     def _ranking(self) -> _Ranking:
@@ -156,6 +162,8 @@ class BestModelTracker:
             (index for index, group in enumerate(self._groups) if evaluated.is_comparable_to(group.representative)),
             None,
         )
+        if evaluated.is_better is not None and self._groups:
+            index = self._reference_group  # each site has compared the models on its own validation set
         if index is None:
             self._groups.append(_EvaluationGroup(evaluated, _Ranking(self._monitored)))
             index = len(self._groups) - 1
@@ -185,8 +193,13 @@ class BestModelTracker:
         self._reference_group = new_indices[self._reference_group]
 
     def on_automatic_rollback(self, digest: Digest) -> None:
-        """Record an automatic rollback. Each model is the target of at most one."""
-        self._rollback_targets.add(digest)
+        """Record an automatic rollback."""
+        self._rollback_targets[digest] += 1
+
+    def may_restore_best(self, head: Digest) -> bool:
+        """Return whether the sites' vote may roll back from ``head``. A study that is resumed moves on instead."""
+        best = self.best
+        return best is not None and best.digest != head and self._rollback_targets[best.digest] < MAX_FAILED_ROUNDS
 
     def on_operator_rollback(self, digest: Digest) -> None:
         """Record an operator's rollback, which removes all other models from the candidates."""
@@ -198,8 +211,7 @@ class BestModelTracker:
     def rollback_reason(self, head: EvaluatedModel, max_drop: float) -> str:
         """Return the reason to roll back from ``head``, the newest model, to the best one; empty if none is due.
 
-        The cluster never rolls back twice to the same model. A drop in a proportion, such as the accuracy, is tolerated
-        as long as the loss is no higher than the best model's.
+        Pooled metrics never cause two rollbacks to the same model.
         """
         # The returned text is committed to the log as ``GlobalModel.because``, and validators recompute and compare it,
         # including those of other releases. It must stay byte for byte.
@@ -208,28 +220,43 @@ class BestModelTracker:
         )
         group = next((group for group in groups if head.is_comparable_to(group.representative)), None)
         best = None if group is None else group.ranking.best
-        if group is None or best is None or best is not self.best or max_drop >= 1:
+        if group is None or best is None or best is not self.best:
             return ""
         if best.digest == head.digest or best.digest in self._rollback_targets:
             return ""
         metric = group.ranking.metric
         best_value, head_value = metric.get_value(best.metrics), metric.get_value(head.metrics)
-        if best_value is None or head_value is None:
+        if not is_much_worse(metric, head.metrics, best.metrics, group.initial_metrics, max_drop):
             return ""
         text = (
             f"{metric.name} went from {best_value:.4g} (version {best.version}) to {head_value:.4g} (version "
             f"{head.version})"
         )
         if not metric.is_proportion:
-            initial_value = None if group.initial_metrics is None else metric.get_value(group.initial_metrics)
-            lost_all_progress = initial_value is not None and metric.improvement(
-                head_value, initial_value
-            ) <= 0 < metric.improvement(best_value, initial_value)
-            return f"{text}, which is no better than at the study's beginning" if lost_all_progress else ""
-        noise = 2**0.5 * margin_of_error(best_value, _effective_sample_size(best.metrics))
-        if best_value - head_value <= max_drop + noise or head.metrics.loss <= best.metrics.loss:
-            return ""
+            return f"{text}, which is no better than at the study's beginning"
         return f"{text}, by more than aggregation.most_drop = {max_drop:g}"
+
+
+def beats_baseline(metrics: Metrics) -> bool:
+    """Return whether a model is significantly more accurate than always predicting the majority class."""
+    usual = metrics.usual
+    return usual is not None and metrics.accuracy > usual + margin_of_error(usual, metrics.samples)
+
+
+def is_much_worse(metric: MetricSpec, head: Metrics, best: Metrics, initial: Metrics | None, max_drop: float) -> bool:
+    """Return whether the drop from ``best`` to ``head`` justifies a rollback.
+
+    A proportion, such as the accuracy, must drop by more than ``max_drop`` and the sampling error while the loss rises.
+    Any other metric must be no better than that of the untrained model, ``initial``.
+    """
+    best_value, head_value = metric.get_value(best), metric.get_value(head)
+    if best_value is None or head_value is None or max_drop >= 1:
+        return False
+    if not metric.is_proportion:
+        start = None if initial is None else metric.get_value(initial)
+        return start is not None and metric.improvement(head_value, start) <= 0 < metric.improvement(best_value, start)
+    noise = 2**0.5 * margin_of_error(best_value, _effective_sample_size(best))
+    return best_value - head_value > max_drop + noise and head.loss > best.loss
 
 
 def _effective_sample_size(metrics: Metrics) -> float:

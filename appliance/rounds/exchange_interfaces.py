@@ -11,7 +11,7 @@ from typing import Protocol
 
 from appliance.common.absence_reasons import Absence
 from appliance.common.ids import Digest, Monotonic, NodeName, Round, StudyName, Term
-from appliance.common.model_metadata import SampleTotal
+from appliance.common.model_metadata import SampleTotal, SiteReport
 from appliance.common.study import Study
 from appliance.protocol.messages import RoundAnnouncement, SealingParameters
 from appliance.protocol.secagg_messages import Cohort
@@ -133,6 +133,7 @@ class FinishedUpdate:
     Attributes:
         base: the digest of the global model that training started from.
         epsilon: the privacy budget that the study has spent at this site, including this update.
+        report: this site's report on the update, once it is computed. Only if the study shares site metrics.
     """
 
     update_id: bytes
@@ -140,6 +141,7 @@ class FinishedUpdate:
     round: Round
     base: Digest
     epsilon: float = 0.0
+    report: SiteReport | None = None
 
 
 @dataclass(frozen=True, slots=True)

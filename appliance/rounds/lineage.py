@@ -3,6 +3,8 @@
 from collections.abc import Iterable, Sequence
 from itertools import pairwise
 
+from msgspec import UNSET
+
 from appliance.common.ids import Digest, Version
 from appliance.common.metrics import ACCURACY, MetricSpec
 from appliance.common.model_metadata import GlobalModel, Metrics
@@ -54,15 +56,24 @@ class Lineage:
         """Record the evaluation of ``model`` that ``successor`` carries, and the rollback if ``successor`` is one."""
         if model.version < self._untrained_versions:
             self._untrained.add(model.digest)
-        if successor.judged is not None:
-            self._last_evaluated = model, successor.judged
+        metrics = successor.judged
+        if metrics is not None:
+            self._last_evaluated = model, metrics
+        elif successor.updates and successor.digest == model.digest and successor.study_digest is not UNSET:
+            metrics = self.tracker.get_metrics(model.digest)  # a converged study runs out of patience in any case
+        if metrics is not None:
             absent = frozenset(successor.absent) if successor.updates else None
-            evaluated = EvaluatedModel(model.version, model.digest, successor.judged, absent, successor.members)
-            self.tracker.record(evaluated, is_trained=model.digest not in self._untrained)
+            vote = None if successor.is_better is UNSET else successor.is_better
+            evaluated = EvaluatedModel(model.version, model.digest, metrics, absent, successor.members, vote)
+            self.tracker.record(evaluated, is_trained=self.is_trained(model.digest))
         if successor.rolled_back_to is not None and successor.request is not None:
             self.tracker.on_operator_rollback(successor.digest)
         elif successor.rolled_back_to is not None and successor.digest != successor.base:
             self.tracker.on_automatic_rollback(successor.digest)
+
+    def is_trained(self, digest: Digest) -> bool:
+        """Return whether a model that has a successor is more than a newly initialized network."""
+        return digest not in self._untrained
 
     @property
     def best(self) -> tuple[GlobalModel, Metrics] | None:

@@ -2,10 +2,11 @@
 
 from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
+from dataclasses import replace
 
 from appliance.common.absence_reasons import Absence
 from appliance.common.ids import Digest, Monotonic, Round, StudyName, short_digest
-from appliance.common.model_metadata import GlobalModel
+from appliance.common.model_metadata import GlobalModel, SiteReport
 from appliance.common.settings import ExchangeName
 from appliance.common.study import Study
 from appliance.protocol.messages import (
@@ -248,6 +249,12 @@ class Participant:
         self._training.retry.reset()
         if pending.round <= self._committed_round:
             self._discard_update(pending, b"")
+        return self._advance(now)
+
+    def on_report_ready(self, update_id: bytes, report: SiteReport, now: Monotonic) -> list[ParticipantAction]:
+        """Attach this site's report to the pending update."""
+        if self._pending_update is not None and self._pending_update.update_id == update_id:
+            self._pending_update = replace(self._pending_update, report=report)
         return self._advance(now)
 
     def on_update_lost(self, update_id: bytes, reason: str, now: Monotonic) -> list[ParticipantAction]:

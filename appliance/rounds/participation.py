@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 
 from appliance.common.absence_reasons import OFFLINE_REASONS, Absence
 from appliance.common.ids import Monotonic, NodeName, Round
+from appliance.common.model_metadata import SiteReport
 from appliance.common.quorum import quorum
 from appliance.common.study import Study
 from appliance.protocol.messages import Participation, UpdateReady
@@ -22,6 +23,7 @@ class RoundParticipation:
         absent: the nodes that can't take part, with their reasons.
         finished: the nodes that have reported a finished update. This does not link any update to its sender.
         epsilon: the largest spent privacy budget that any site has reported.
+        reports: the reports of the finished sites, if the study shares site metrics.
     """
 
     plan: RoundPlan
@@ -32,6 +34,7 @@ class RoundParticipation:
     absent: dict[NodeName, Absence] = field(default_factory=dict)
     finished: set[NodeName] = field(default_factory=set)
     epsilon: float = 0.0
+    reports: dict[NodeName, SiteReport] = field(default_factory=dict)
 
     @property
     def round(self) -> Round:
@@ -45,7 +48,10 @@ class RoundParticipation:
                 self.responded.add(member)
                 self.absent.pop(member, None)
                 self.absent |= {member: absence} if absence else {}
-            case UpdateReady(epsilon=epsilon):
+            case UpdateReady(epsilon=epsilon, report=report):
+                if isinstance(report, SiteReport) != self.plan.study.privacy.shares_site_metrics:
+                    return
+                self.reports |= {member: report} if isinstance(report, SiteReport) else {}
                 self.finished.add(member)
                 # No correct site exceeds the budget, and a committed sum has the epsilon of its cohort.
                 if self.plan.masked_sum is None:
@@ -134,6 +140,14 @@ class RoundMembers:
         expected = self._possible_updates(round_, received)
         grace_period_over = round_.missed_deadlines or now >= round_.opened_at + STALL_TIMEOUT_S
         return bool(grace_period_over) and expected < self.updates_needed <= expected + unwilling
+
+    def lacks_sites(self, round_: RoundParticipation) -> bool:
+        """Return whether the round can't close even once all sites have finished, inside their training hours."""
+        resting = {member for member, absence in round_.absent.items() if absence == "hours"}
+        possible, required = self.available(round_) | resting, round_.plan.required_cohort(self.members)
+        if required is None:
+            return len(possible) < self.updates_needed
+        return len(required) < self.updates_needed or not possible.issuperset(required)
 
     def still_training(self, round_: RoundParticipation) -> frozenset[NodeName]:
         """Return the awaited nodes that have not finished their updates."""

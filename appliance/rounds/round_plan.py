@@ -1,10 +1,13 @@
 """The plan for a study's next round."""
 
+from collections.abc import Collection
 from dataclasses import dataclass
 
 from appliance.common.ids import Digest, NodeName, Round
 from appliance.common.model_metadata import GlobalModel, MaskedSum, Metrics, RoundKind
 from appliance.common.study import InitialModel, Study
+from appliance.protocol.versioning import EXACT_ROUNDS_VERSION
+from appliance.rounds.site_metrics import Vote
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,13 +28,14 @@ class RoundPlan:
             site that started the study.
         masked_sum: with secure aggregation, the round's sum of masked updates once it is committed. The round then only
             has to unmask it. None otherwise.
-        refused: for a study that only evaluates a model, the sites that declined to take part. The round waits for all
-            other sites. Empty for any other study.
+        refused: the sites that have refused the study, as far as that affects the round. A study that only evaluates a
+            model waits for all other sites.
         known_metrics: for the final evaluation, the last model's metrics if they are already known, as after a rollback
             to an evaluated model. The sites then need not evaluate it again. None otherwise.
-        required_cohort: with secure aggregation, the sites whose updates were summed in an earlier round that also
-            started from ``head``. This round must sum the same sites, or the difference of the two sums could reveal a
-            site's update. None if there is no such restriction.
+        first_cohort: with secure aggregation, the sites whose updates were summed in the first round that started from
+            this base model; see ``required_cohort``. None if there was none, or the sites trust each other.
+        protocol: the cluster's protocol version.
+        vote: the sites' vote on the base model, once ``masked_sum`` is committed; None without one.
     """
 
     study: Study
@@ -43,7 +47,29 @@ class RoundPlan:
     masked_sum: MaskedSum | None = None
     refused: frozenset[NodeName] = frozenset()
     known_metrics: Metrics | None = None
-    required_cohort: tuple[NodeName, ...] | None = None
+    first_cohort: tuple[NodeName, ...] | None = None
+    protocol: int = 1
+    vote: Vote | None = None
+
+    @property
+    def has_exact_rules(self) -> bool:
+        """Whether the round follows the rules of ``EXACT_ROUNDS_VERSION``."""
+        return self.protocol >= EXACT_ROUNDS_VERSION
+
+    @property
+    def may_skip_evaluation(self) -> bool:
+        """Whether the study may end without this round, its final evaluation, if sites are missing at the deadline."""
+        return self.has_exact_rules and self.kind == "judge" and not self.study.is_evaluation_only
+
+    def required_cohort(self, voters: Collection[NodeName]) -> tuple[NodeName, ...] | None:
+        """Return the sites that this round must sum; None if any may be.
+
+        Two sums on one base model over different sites could reveal a site's update. A site is released only once the
+        log shows that it was removed or has refused the study. Its silence is not enough: a leader can fake that.
+        """
+        if self.first_cohort is None or not self.has_exact_rules:
+            return self.first_cohort
+        return tuple(site for site in self.first_cohort if site in voters and site not in self.refused)
 
     @property
     def base(self) -> Digest:

@@ -18,7 +18,8 @@ from appliance.protocol.operator_requests import (
 )
 from appliance.rounds.actions import SubmitRequest
 from appliance.rounds.round_plan import RoundPlan
-from appliance.rounds.study_state_machine import Studies, StudyState
+from appliance.rounds.study_state import StudyState
+from appliance.rounds.study_state_machine import Studies
 from appliance.rounds.timing import Backoff, TransferTimeEstimate
 
 DEFER_S = 60.0

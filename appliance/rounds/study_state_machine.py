@@ -6,15 +6,14 @@ it must therefore stay byte for byte: the rejections in ``Studies.results``, and
 
 import copy
 from collections.abc import Collection, Iterable
-from dataclasses import InitVar, dataclass, field, replace
-from typing import Literal
+from dataclasses import replace
 
 import msgspec
 from msgspec import UNSET, Struct, UnsetType
 
 from appliance.common.absence_reasons import ABSENCE_TEXTS, STUDY_REFUSED_TEXT
 from appliance.common.ids import Digest, NodeName, RequestId, Round, StudyName
-from appliance.common.model_metadata import GlobalModel, MaskedSum, RoundKind, WallTime
+from appliance.common.model_metadata import GlobalModel, MaskedSum, WallTime
 from appliance.common.settings import Models
 from appliance.common.study import InitialModel, Study, stored_study_error
 from appliance.protocol.log_entries import decode_entry_payload, decode_reassembled
@@ -33,12 +32,11 @@ from appliance.protocol.operator_requests import (
     StartStudy,
     decode_site_request,
 )
+from appliance.protocol.versioning import EXACT_ROUNDS_VERSION
 from appliance.rounds.authorized_requests import AuthorizedRequests
-from appliance.rounds.lineage import RETAINED_ENTRIES, Lineage
+from appliance.rounds.lineage import RETAINED_ENTRIES
 from appliance.rounds.round_plan import RoundPlan
-
-State = Literal["open", "paused", "finished"]
-"""An ``open`` study is training or queued."""
+from appliance.rounds.study_state import Progress, State, StudyState
 
 MAX_RESULTS = 1000
 """The number of recent requests whose results are retained, for deduplication."""
@@ -51,64 +49,7 @@ _STATE_TRANSITIONS: dict[str, tuple[State, str]] = {
     "resume": ("open", ""),
     "stop": ("finished", "stopped"),
 }
-
-
-@dataclass(slots=True)
-class StudyState:
-    """The replicated state of one study.
-
-    Attributes:
-        started_by, started_at: the site that started it, and the leader's wall time at that moment.
-        approvals: the sites that have approved it (True) or refused it (False).
-        state_reason: the reason why it is paused or finished.
-        cohorts: with secure aggregation, the sites whose updates were summed, keyed by the digest of the round's base
-            model. A later round from the same model must sum the same sites.
-        lineage: the study's committed global models, restored from ``models``.
-        digest: the digest of the study's settings.
-    """
-
-    study: Study
-    initial: InitialModel
-    started_by: NodeName
-    started_at: WallTime
-    state: State = "open"
-    state_reason: str = ""
-    approvals: dict[NodeName, bool] = field(default_factory=dict)
-    cohorts: dict[Digest, tuple[NodeName, ...]] = field(default_factory=dict)
-    models: InitVar[Iterable[GlobalModel]] = ()
-    lineage: Lineage = field(init=False)
-    digest: Digest = field(init=False)
-
-    def __post_init__(self, models: Iterable[GlobalModel]) -> None:
-        untrained_versions = 0 if self.study.initial else 1 + self.has_statistics_round
-        self.lineage = Lineage(models, self.study.rounds.monitored_metric, untrained_versions=untrained_versions)
-        self.digest = self.study.digest
-
-    def approvers(self, members: Collection[NodeName]) -> frozenset[NodeName]:
-        """Return the members that have approved the study."""
-        return frozenset(member for member in members if self.approvals.get(member))
-
-    @property
-    def has_statistics_round(self) -> bool:
-        """Whether the study begins with a statistics round, in which sites report column sums or row counts."""
-        if self.study.is_evaluation_only:
-            return False
-        return bool(self.initial.columns) or self.study.privacy.exchange == "sum"
-
-    @property
-    def stop_reason(self) -> str:
-        """The reason why training has ended; empty while it continues. The text enters the replicated state."""
-        rounds, head, tracker = self.study.rounds, self.lineage.head, self.lineage.tracker
-        if head is None:
-            return ""
-        if self.study.is_evaluation_only:
-            return "it has judged its model"
-        trained = head.version - self.has_statistics_round
-        if rounds.last is not None and trained >= rounds.last:
-            return f"it has trained {_format_rounds(rounds.last)}"
-        if rounds.patience and tracker.since_best >= rounds.patience:
-            return f"{tracker.metric.name} has not improved for {_format_rounds(rounds.patience)}"
-        return ""
+_NOT_EVALUATED = "; its last model could not be evaluated"
 
 
 class _StudySnapshot(Struct, frozen=True, forbid_unknown_fields=True):
@@ -127,6 +68,7 @@ class _StudySnapshot(Struct, frozen=True, forbid_unknown_fields=True):
     sites: dict[NodeName, bool]
     models: list[GlobalModel]
     summed: dict[Digest, tuple[NodeName, ...]] = {}
+    progress: Progress | UnsetType = UNSET
 
 
 class _Snapshot(Struct, frozen=True, forbid_unknown_fields=True):
@@ -206,6 +148,7 @@ class Studies:
                 s.approvals,
                 s.lineage.entries,
                 s.cohorts,
+                UNSET if s.progress == Progress() else s.progress,
             )
             for s in self.by_name.values()
         ]
@@ -222,6 +165,7 @@ class Studies:
         snapshot, studies = _decoder.decode(content), cls()
         for s in snapshot.studies:
             state = StudyState(s.study, s.first, s.by, s.at, s.state, s.why, dict(s.sites), dict(s.summed), s.models)
+            state.progress = s.progress or Progress()
             studies.by_name[s.study.name] = state
         studies.latest, studies.next_round = snapshot.latest, snapshot.next_round
         studies.results, studies._parts, studies.masked_sum = (
@@ -370,6 +314,7 @@ class Studies:
         if study.state in ("finished", state):
             return f"the study {name} is {study.state} already"
         study.state, study.state_reason = state, verb and f"an operator at {by} {verb} it"
+        study.progress = msgspec.structs.replace(study.progress, failures=0)
         return ""
 
     def apply_masked_sum(self, masked_sum: MaskedSum) -> bool:
@@ -383,11 +328,19 @@ class Studies:
         head = state.lineage.head
         if state.study.privacy.exchange != "sum" or head is None or head.digest != masked_sum.base:
             return False
+        required = self.build_plan(state).required_cohort({*masked_sum.members, *masked_sum.absent})
+        if required not in (None, masked_sum.members):
+            return False
         if not state.study.privacy.trusted_sites:
-            if state.cohorts.setdefault(masked_sum.base, masked_sum.members) != masked_sum.members:
-                return False
+            state.cohorts.setdefault(masked_sum.base, masked_sum.members)
             if len(state.cohorts) > RETAINED_ENTRIES:
                 del state.cohorts[next(iter(state.cohorts))]
+        if masked_sum.reports:
+            best = state.lineage.tracker.best
+            sites = state.progress.sites.with_reports(
+                head.version, masked_sum.reports, None if best is None else best.version
+            )
+            state.progress = msgspec.structs.replace(state.progress, sites=sites)
         self.masked_sum = masked_sum
         return True
 
@@ -403,9 +356,12 @@ class Studies:
             return False  # it belongs to a deleted study with the same name
         if model.updates and not self._matches_exchange(state.study, model):
             return False
-        stop_reason = state.stop_reason
+        stop_reason, plan, previous_best = state.stop_reason, self.build_plan(state), state.lineage.tracker.best
         if not state.lineage.apply(model):
             return False
+        if plan.has_exact_rules:
+            state.record_progress(model, plan, previous_best)
+            stop_reason += "" if model.updates or model.judged else _NOT_EVALUATED
         self.latest, self.next_round, self.masked_sum = model.study, model.round + 1, None
         if model.request is not None:
             self._record_result(model.request, "")
@@ -424,7 +380,9 @@ class Studies:
         masked_sum, lineage = self.masked_sum, self.by_name[study.name].lineage
         if masked_sum is None or (masked_sum.study, masked_sum.roster) != (model.study, model.roster):
             return False
-        # Only a rollback may repeat an earlier model. After one to the initial model, its successor may repeat as well.
+        if self.protocol >= EXACT_ROUNDS_VERSION:
+            return True  # training may reproduce an earlier model; the round and the version rule out a replay
+        # In protocol 1 only a rollback may repeat a model, or the statistics round after one to the initial model.
         earlier_digests = {entry.digest for entry in lineage.models[:-1]}
         return (
             model.is_tally
@@ -445,17 +403,16 @@ class Studies:
         """Build the plan for a study's next round."""
         head = state.lineage.head
         producer = state.started_by if head is None else head.leader
-        kind: RoundKind = "judge" if state.stop_reason else "train"
-        if (
-            head is not None and head.digest == state.initial.digest and state.has_statistics_round
-        ):  # also after a rollback
-            kind = "describe"
+        kind = state.next_round_kind
         masked_sum = (
             self.masked_sum if self.masked_sum is not None and self.masked_sum.study == state.study.name else None
         )
-        refused = {
-            site for site, approves in state.approvals.items() if state.study.is_evaluation_only and not approves
-        }
+        first_cohort = None if head is None else state.cohorts.get(head.digest)
+        # Any change of the plan reopens the round, so it omits the refusals that do not affect it.
+        relevant = state.approvals if state.study.is_evaluation_only else first_cohort or ()
+        vote = None
+        if masked_sum is not None and masked_sum.reports:
+            vote = state.progress.sites.vote(masked_sum.reports, state.study, masked_sum.voters)
         return RoundPlan(
             state.study,
             state.initial,
@@ -464,11 +421,13 @@ class Studies:
             kind,
             producer,
             masked_sum,
-            frozenset(refused),
+            frozenset(site for site in relevant if state.approvals.get(site) is False),
             known_metrics=state.lineage.tracker.get_metrics(head.digest)
             if head is not None and kind == "judge"
             else None,
-            required_cohort=None if head is None else state.cohorts.get(head.digest),
+            first_cohort=first_cohort,
+            protocol=self.protocol,
+            vote=vote,
         )
 
     # --- per-node queries ---------------------------------------------------------------------------------------------
@@ -506,10 +465,6 @@ def _summarize_evaluation(state: StudyState, evaluation: GlobalModel) -> str:
     }
     names = ", ".join(f"{site} ({reason})" for site, reason in sorted(reasons.items()))
     return f"{text} at {evaluation.updates} of {evaluation.members} sites{names and f', not at {names}'}"
-
-
-def _format_rounds(count: int) -> str:
-    return "one round" if count == 1 else f"{count} rounds"
 
 
 def _unknown_study_error(name: StudyName) -> str:

@@ -7,17 +7,17 @@ rule copies it explicitly, so a new field is rejected until it has a rule.
 import math
 
 import msgspec
-from msgspec import Struct
+from msgspec import UNSET, Struct, UnsetType
 from msgspec.structs import replace
 
 from appliance.common.model_metadata import GlobalModel, MaskedSum
 from appliance.common.quorum import blocking_set
 from appliance.protocol.operator_requests import AuthorizeRollback
 from appliance.protocol.versioning import SIGNED_CHANGES_VERSION, downgrade_to
-from appliance.rounds.aggregator import OPERATOR_ROLLBACK_REASON
 from appliance.rounds.best_model import EvaluatedModel
+from appliance.rounds.rollback_reasons import OPERATOR_ROLLBACK_REASON
 from appliance.rounds.round_plan import RoundPlan
-from appliance.rounds.study_state_machine import StudyState
+from appliance.rounds.study_state import StudyState
 from appliance.validation.context import Context, UnmaskResult
 from appliance.validation.verdicts import InvalidEntryError, UnverifiedEntryError, require, wait_for
 
@@ -42,6 +42,8 @@ def validate_masked_sum(entry: MaskedSum, context: Context) -> None:
     # Only share holders can verify the seeds that unmask the sum, so every quorum must contain a correct one.
     required = blocking_set(len(context.membership.voters), context.membership.max_faulty)
     require(len(context.membership.voters.keys() & cohort.holders) >= required, "it has too few share holders")
+    required_cohort = plan.required_cohort(context.membership.voters)
+    require(required_cohort in (None, cohort.members), "other sites were already summed on its base model")
     expected = MaskedSum(
         study=cohort.study,
         round=cohort.round,
@@ -56,8 +58,11 @@ def validate_masked_sum(entry: MaskedSum, context: Context) -> None:
         absent=entry.absent,
         duration_s=entry.duration_s,
         epsilon=entry.epsilon,
+        encoding=cohort.encoding,
+        reports=cohort.reports,
     )
     _require_equal(entry, expected)
+    require(tuple(entry.reports or ()) == tuple(cohort.reports or ()), "its site reports are out of order")
     require(entry.absent.keys() == {*cohort.voters} - {*cohort.members}, "it lists the wrong sites as absent")
     update = local.update if local.node in cohort.members else None
     _validate_epsilon(entry.epsilon, 0.0 if update is None else min(update.epsilon, _epsilon_budget(plan)), plan)
@@ -97,9 +102,11 @@ def validate_model(entry: GlobalModel, context: Context) -> None:
     elif entry.rolled_back_to is not None:
         expected = _expect_rollback(entry, expected, study, plan, context)
     elif plan.masked_sum is not None and (entry.updates or not is_final):
-        expected = _expect_unmasked(expected, plan.masked_sum, context)
+        expected = _expect_unmasked(expected, plan.masked_sum, plan, context)
     elif plan.masked_sum is not None:
         _validate_abandoned(plan.masked_sum, plan, context)
+    elif plan.known_metrics is None and plan.may_skip_evaluation and not entry.updates:
+        wait_for(_is_overdue(plan, context), "the final evaluation's deadline has not passed on this node")
     elif plan.known_metrics is None:
         require(not plan.uses_secagg, "no masked sum is committed for it")
         expected = _expect_sealed(entry, expected, plan, context)
@@ -113,7 +120,7 @@ def _get_study(name: str, context: Context) -> StudyState:
     return context.studies.by_name[name]
 
 
-def _expect_unmasked(expected: GlobalModel, masked_sum: MaskedSum, context: Context) -> GlobalModel:
+def _expect_unmasked(expected: GlobalModel, masked_sum: MaskedSum, plan: RoundPlan, context: Context) -> GlobalModel:
     result = _get_unmask_result(masked_sum, context)
     if result.digest is None:
         raise InvalidEntryError("the round's sum is invalid")
@@ -127,7 +134,12 @@ def _expect_unmasked(expected: GlobalModel, masked_sum: MaskedSum, context: Cont
         absent=masked_sum.absent,
         roster=masked_sum.roster,
         epsilon=max(masked_sum.epsilon, expected.epsilon),
+        is_better=_expect_vote(plan, result),
     )
+
+
+def _expect_vote(plan: RoundPlan, result: UnmaskResult) -> bool | UnsetType:
+    return UNSET if plan.vote is None or result.metrics is None else plan.vote.is_better
 
 
 def _expect_sealed(entry: GlobalModel, expected: GlobalModel, plan: RoundPlan, context: Context) -> GlobalModel:
@@ -172,9 +184,10 @@ def _expect_rollback(
         _validate_abandoned(plan.masked_sum, plan, context)
         return replace(expected, because=entry.because)
     if plan.uses_secagg and plan.masked_sum is None:
-        # Only the same cohort may train on a model again, so the study needs another base model if a site is gone.
-        dropped_sites = {*(plan.required_cohort or ())} - {*study.cohorts.get(target.digest, ())}
-        require(dropped_sites and plan.kind != "judge", "neither a request nor the metrics justify a rollback")
+        # Protocol 1 never releases a site from a cohort, so the study needs another base model if a site is gone.
+        dropped_sites = {*(plan.first_cohort or ())} - {*study.cohorts.get(target.digest, ())}
+        is_allowed = dropped_sites and plan.kind != "judge" and not plan.has_exact_rules
+        require(is_allowed, "neither a request nor the metrics justify a rollback")
         wait_for(_is_overdue(plan, context), "the round's deadline has not passed on this node")
         return replace(expected, because=entry.because)
     return _expect_rollback_to_best(entry, expected, study, plan, context)
@@ -188,14 +201,15 @@ def _expect_rollback_to_best(
         _validate_epsilon(entry.epsilon, expected.epsilon, plan)
         expected = replace(expected, judged=entry.judged, epsilon=entry.epsilon)
     else:
-        expected = replace(expected, judged=_get_unmask_result(masked_sum, context).metrics)
+        result = _get_unmask_result(masked_sum, context)
+        expected = replace(expected, judged=result.metrics, is_better=_expect_vote(plan, result))
         if context.studies.protocol == 1 and entry.members == 0:  # as version 0.2 writes it
             expected = replace(expected, members=0)
     reason = ""
     if entry.judged is not None and plan.kind != "judge":
         absent, members = (None, 1) if masked_sum is None else (frozenset(masked_sum.absent), masked_sum.voters)
         head = EvaluatedModel(expected.version - 1, plan.base, entry.judged, absent, members)
-        reason = tracker.rollback_reason(head, plan.study.aggregation.most_drop)
+        reason = study.rollback_reason(head, plan.vote)
     is_best = tracker.best is not None and tracker.best.version == entry.rolled_back_to
     require(reason and is_best, "the metrics do not justify a rollback to this version")
     return replace(expected, because=reason)

@@ -7,12 +7,12 @@ from itertools import combinations
 from threading import Event
 
 import numpy as np
+from appliance.exchange.secagg.quantization import Quantizer
 from numpy.typing import NDArray
 
 from appliance.aggregation.serialization import Arrays
 from appliance.aggregation.update_validation import parse_update
 from appliance.exchange.secagg.masking import Masks, RingVector
-from appliance.exchange.secagg.quantization import Quantizer
 from appliance.trainer.trainer import Trainer
 
 Delta = dict[str, NDArray[np.float64]]

@@ -21,7 +21,8 @@ from appliance.protocol.log_entries import decode_entry_payload
 from appliance.protocol.operator_requests import CommittedChange, SignedRequest
 from appliance.raft import messages as consensus
 from appliance.raft.snapshot import decode_snapshot, encode_snapshot
-from appliance.rounds.study_state_machine import Studies, StudyState
+from appliance.rounds.study_state import StudyState
+from appliance.rounds.study_state_machine import Studies
 from appliance.storage import evaluations, models, wal
 from appliance.trainer import checkpoint, task_loader
 from appliance.trainer.privacy.ledger import LedgerEntry

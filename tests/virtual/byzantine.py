@@ -39,7 +39,7 @@ from appliance.protocol.operator_requests import (
 )
 from appliance.raft.membership import Membership, decode_membership, encode_membership
 from appliance.raft.messages import Entry
-from appliance.rounds.aggregator import OPERATOR_ROLLBACK_REASON
+from appliance.rounds.rollback_reasons import OPERATOR_ROLLBACK_REASON
 from tests.virtual.chaos import _tmpfs_directory
 from tests.virtual.cluster import SLOW_HEARTBEATS, running
 from tests.virtual.forgery import change_field

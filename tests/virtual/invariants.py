@@ -11,7 +11,8 @@ from appliance.protocol.operator_requests import CommittedChange
 from appliance.raft.messages import Entry, Index
 from appliance.raft.ready import Role
 from appliance.rounds.actions import Action
-from appliance.rounds.study_state_machine import Studies, StudyState
+from appliance.rounds.study_state import StudyState
+from appliance.rounds.study_state_machine import Studies
 from tests.virtual.request_effects import RequestEffects, hash_studies
 
 if TYPE_CHECKING:

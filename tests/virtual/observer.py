@@ -270,9 +270,9 @@ class Observer:
         jobs = node._services.secagg_jobs
         mask, open_ = jobs.mask, jobs.unmask
 
-        def watched_mask(agreement: MaskAgreement, plan: RoundPlan) -> memoryview | Absent:
+        def watched_mask(agreement: MaskAgreement, plan: RoundPlan, ranges=None) -> memoryview | Absent:
             record = node._services.participant_jobs._updates.get()
-            masked = mask(agreement, plan)
+            masked = mask(agreement, plan, ranges)
             if isinstance(record, PendingUpdate):
                 self._masked.setdefault(agreement.cohort_id, {})[name] = record.update_id
             return masked

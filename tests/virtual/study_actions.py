@@ -8,7 +8,7 @@ import msgspec
 from appliance.common.ids import NodeName, StudyName
 from appliance.common.study import Study
 from appliance.protocol.operator_requests import SetStudyState
-from appliance.rounds.study_state_machine import StudyState
+from appliance.rounds.study_state import StudyState
 from tests.virtual.cluster import TOY, Cluster
 from tests.virtual.faults import NOTHING, ChaosAction
 from tests.virtual.operators import set_approval, start, submit_in_background, submit_request, toy_study

@@ -52,9 +52,10 @@ def send_shares_until(is_over: Callable[[], bool]) -> Callable[..., None]:
     return send_unmask_shares
 
 
+@pytest.mark.parametrize("privacy", [SUM, Privacy("sum", site_metrics="shared")])
 @on_virtual_time
-async def test_rounds_commit_and_lineage_records_their_cohorts(tmp_path: Path) -> None:
-    async with running(tmp_path, privacy=SUM, rounds=Rounds(interval_s=0.0, last=3)) as cluster:
+async def test_rounds_commit_and_lineage_records_their_cohorts(tmp_path: Path, privacy: Privacy) -> None:
+    async with running(tmp_path, privacy=privacy, rounds=Rounds(interval_s=0.0, last=3)) as cluster:
         await cluster.wait_for_round(5)
         assert [model.updates for model in cluster.lineage] == [0, 5, 5, 5, 5, 5]
         assert len({model.roster for model in cluster.lineage[1:]}) == 5

@@ -4,9 +4,11 @@ from collections import Counter
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
+from msgspec import UNSET
+
 from appliance.common.absence_reasons import Absence, format_names, format_training_progress
 from appliance.common.ids import Monotonic, NodeName
-from appliance.common.model_metadata import SampleTotal
+from appliance.common.model_metadata import EXACT_ENCODING, SampleTotal
 from appliance.common.quorum import blocking_set
 from appliance.protocol.secagg_messages import Cohort, SharesMissing, SharesStored
 from appliance.rounds.actions import AggregatorAction, LogMessage
@@ -24,13 +26,21 @@ from appliance.rounds.timing import TransferTimeEstimate
 ATTEMPT_TIMEOUT_S = 6.0
 """The time that a cohort has to deliver its masked updates, in addition to transfer time.
 
-Members that have not responded by then are excluded from the next cohort.
+Members that have not responded by then are excluded from the next cohort, as long as enough others remain.
 """
 
 
 @dataclass(frozen=True, slots=True)
 class MaskedUpdateReceived(CollectorEvent):
     """A member's masked update has arrived."""
+
+    member: NodeName
+    cohort_id: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class MaskedRangesReceived(CollectorEvent):
+    """A member's input to range agreement has arrived."""
 
     member: NodeName
     cohort_id: bytes
@@ -51,6 +61,7 @@ class _Attempt:
     Attributes:
         deadline: the time at which the attempt fails.
         absent: the reasons why sites were absent when the cohort was chosen. They may have recovered since.
+        sent_ranges: members whose inputs to range agreement have arrived.
         arrived: members whose masked updates have arrived.
         confirmed: holders that have confirmed their shares.
         missing: for each holder, the members whose shares it reports as missing.
@@ -59,6 +70,7 @@ class _Attempt:
     cohort: Cohort
     deadline: Monotonic
     absent: dict[NodeName, Absence]
+    sent_ranges: set[NodeName] = field(default_factory=set)
     arrived: set[NodeName] = field(default_factory=set)
     confirmed: set[NodeName] = field(default_factory=set)
     missing: dict[NodeName, frozenset[NodeName]] = field(default_factory=dict)
@@ -86,8 +98,10 @@ class _Attempt:
             blamed = Counter(node for pair in pairs for node in pair)
             max_count = max(blamed.values())
             excluded |= {node for node, count in blamed.items() if count == max_count}
-        silent = frozenset(self.cohort.holders) - self.arrived - self.confirmed
-        return frozenset(excluded) or (silent if self.arrived else frozenset())
+        # No member can mask its update until all have sent their ranges.
+        responded = self.arrived if self.sent_ranges >= set(self.cohort.members) else self.arrived | self.sent_ranges
+        silent = frozenset(self.cohort.holders) - responded - self.confirmed
+        return frozenset(excluded) or (silent if responded else frozenset())
 
 
 class SecAggCollector:
@@ -130,6 +144,8 @@ class SecAggCollector:
         match event:
             case MaskedUpdateReceived(member, cohort_id) if cohort_id == attempt.cohort.id:
                 attempt.arrived.add(member)
+            case MaskedRangesReceived(member, cohort_id) if cohort_id == attempt.cohort.id:
+                attempt.sent_ranges.add(member)
             case ShareStatus(member, SharesStored(roster=cohort_id)) if cohort_id == attempt.cohort.id:
                 attempt.confirmed.add(member)
             case ShareStatus(member, SharesMissing(roster=cohort_id, missing=missing)) if (
@@ -148,7 +164,7 @@ class SecAggCollector:
             excluded = attempt.nodes_to_exclude(live)
             without = f", without {format_names(excluded)}" if excluded else ""
             actions.append(LogMessage("info", f"round {round_.round}: retrying secure aggregation{without}"))
-            self._excluded |= excluded
+            self._excluded |= excluded.intersection(live)  # a node that is down may take part once it is back
             self._attempt = None
         return self._start_attempt(round_, now, actions) if self._attempt is None else CollectionResult()
 
@@ -156,27 +172,48 @@ class SecAggCollector:
         self, round_: RoundParticipation, now: Monotonic, actions: list[AggregatorAction]
     ) -> CollectionResult:
         """Choose a cohort once all sites have finished training or the deadline is near."""
-        membership, study = self._context.membership, self._plan.study
-        members = membership.available(round_) & round_.finished - self._excluded
-        holders = self._holders
-        if len(members) < membership.updates_needed or len(holders) < self._min_holders:
-            return CollectionResult(
-                CollectionOutcome.TOO_FEW if now >= round_.deadline else CollectionOutcome.WAITING, actions=actions
-            )
-        if (required_sites := self._plan.required_cohort) is not None:
-            if not members.issuperset(required_sites):
-                return CollectionResult(
-                    CollectionOutcome.TOO_FEW if now >= round_.deadline else CollectionOutcome.WAITING, actions=actions
-                )
-            members = frozenset(required_sites)
-        elif membership.still_training(round_) - self._excluded and now < self._training_cutoff(round_):
+        context, plan = self._context, self._plan
+        membership, members = context.membership, self._possible_cohort(round_)
+        is_overdue = now >= round_.deadline
+        if members is None and self._excluded and not is_overdue and not self._awaits_training(round_, now):
+            self._excluded = frozenset()  # the round can't do without them, so they get another chance
+            members = self._possible_cohort(round_)
+        if members is None:
+            outcome = CollectionOutcome.TOO_FEW if is_overdue else CollectionOutcome.WAITING
+            return CollectionResult(outcome, actions=actions)
+        if plan.first_cohort is None and self._awaits_training(round_, now):
             return CollectionResult(actions=actions)
-        context = self._context
-        fields = study.name, study.digest, self._plan.round, next(context.attempts), self._plan.base
-        names = (tuple(sorted(group)) for group in (membership.members, members, holders))
-        cohort = Cohort(context.cluster, context.node, context.term, *fields, *names)
+        shares_site_metrics = plan.study.privacy.shares_site_metrics
+        cohort = Cohort(
+            cluster=context.cluster,
+            leader=context.node,
+            term=context.term,
+            study=plan.study.name,
+            study_digest=plan.study.digest,
+            round=plan.round,
+            attempt=next(context.attempts),
+            base=plan.base,
+            voters=tuple(sorted(membership.members)),
+            members=members,
+            holders=tuple(sorted(self._holders)),
+            encoding=EXACT_ENCODING if plan.has_exact_rules else UNSET,
+            reports={member: round_.reports[member] for member in members} if shares_site_metrics else UNSET,
+        )
         self._attempt = _Attempt(cohort, _attempt_deadline(context.transfer, now), self._absence_reasons(round_))
         return CollectionResult(should_announce=True, actions=actions)
+
+    def _possible_cohort(self, round_: RoundParticipation) -> tuple[NodeName, ...] | None:
+        """Return the members of a valid cohort of the sites that have finished; None if there is none."""
+        membership = self._context.membership
+        ready = membership.available(round_) & round_.finished & self._holders
+        required = self._plan.required_cohort(membership.members)
+        members = tuple(sorted(ready)) if required is None else required
+        is_enough = len(members) >= membership.updates_needed and len(self._holders) >= self._min_holders
+        return members if is_enough and ready.issuperset(members) else None
+
+    def _awaits_training(self, round_: RoundParticipation, now: Monotonic) -> bool:
+        training = self._context.membership.still_training(round_) - self._excluded
+        return bool(training) and now < self._training_cutoff(round_)
 
     @property
     def _holders(self) -> frozenset[NodeName]:
@@ -199,7 +236,7 @@ class SecAggCollector:
         attempt = self._attempt
         absent = self._context.membership.members - set(() if attempt is None else attempt.cohort.members)
         reasons = ({} if attempt is None else attempt.absent) | self._absence_reasons(round_)
-        default_reason: Absence = "late" if self._plan.required_cohort is None else "repeated"
+        default_reason: Absence = "late" if self._plan.first_cohort is None else "repeated"
         return {member: reasons.get(member, default_reason) for member in absent}
 
     def _absence_reasons(self, round_: RoundParticipation) -> dict[NodeName, Absence]:
@@ -217,6 +254,8 @@ class SecAggCollector:
         text = f"round {round_.round}: {text} (quorum {membership.updates_needed})"
         if (available := len(self._holders)) < (needed := self._min_holders):
             text += f"; unmasking needs {needed} members, and {available} are up"
+        if awaited := set(self._plan.required_cohort(membership.members) or ()) - membership.available(round_):
+            text += f"; it needs {format_names(awaited)}, as in the first sum on this model"
         return text
 
 

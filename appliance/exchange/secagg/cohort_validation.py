@@ -3,6 +3,8 @@
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+from msgspec import UNSET
+
 from appliance.common.ids import NodeName
 from appliance.protocol.secagg_messages import Cohort
 from appliance.rounds.exchange_interfaces import FinishedUpdate
@@ -29,7 +31,7 @@ class LocalView:
 def cohort_errors(cohort: Cohort, view: LocalView) -> Iterator[str]:
     """Yield each reason to reject a cohort. Its study must be known to this node."""
     state = view.studies.by_name[cohort.study]
-    head, privacy = state.lineage.head, state.study.privacy
+    plan, head, privacy = view.studies.build_plan(state), state.lineage.head, state.study.privacy
     members, holders = set(cohort.members), set(cohort.holders)
     if privacy.exchange != "sum" or cohort.round != view.studies.next_round or view.studies.masked_sum is not None:
         yield "its round is not the next secure aggregation round"
@@ -37,8 +39,10 @@ def cohort_errors(cohort: Cohort, view: LocalView) -> Iterator[str]:
         yield "its study definition differs from this node's"
     if head is None or head.digest != cohort.base:
         yield "its base is not the study's latest model"
-    if state.cohorts.get(cohort.base, cohort.members) != cohort.members:
+    if plan.required_cohort(view.voters) not in (None, cohort.members):
         yield "a different set of sites was already summed on this base model"
+    if cohort.is_exact != plan.has_exact_rules:
+        yield "its encoding is not that of the cluster's protocol"
     if cohort.voters != tuple(sorted(view.voters)):
         yield "its voters differ from this node's configuration"
     if not members <= holders <= view.voters:
@@ -48,7 +52,11 @@ def cohort_errors(cohort: Cohort, view: LocalView) -> Iterator[str]:
     needed = state.study.updates_needed(len(view.voters))
     if len(members) < needed or len(holders) < privacy.threshold(len(view.voters), view.max_faulty):
         yield f"{len(members)} members and {len(holders)} share holders are too few"
-    update = view.update
+    yield from _update_errors(cohort, view, shares_site_metrics=privacy.shares_site_metrics)
+
+
+def _update_errors(cohort: Cohort, view: LocalView, *, shares_site_metrics: bool) -> Iterator[str]:
+    members, update = cohort.members, view.update
     has_update = update is not None and (update.study, update.round, update.base) == (
         cohort.study,
         cohort.round,
@@ -56,3 +64,8 @@ def cohort_errors(cohort: Cohort, view: LocalView) -> Iterator[str]:
     )
     if view.node in members and not has_update:
         yield "this node has no finished update for it"
+    reporting = None if cohort.reports is UNSET else tuple(cohort.reports)
+    if reporting != (members if shares_site_metrics else None):
+        yield "its site reports do not match its members or the study's settings"
+    elif cohort.reports and view.node in members and cohort.reports[view.node] != (update and update.report):
+        yield "it has another report than this site sent"

@@ -1,162 +1,158 @@
 """The blocking work of secure aggregation: masking an update, summing masked updates, and unmasking the sum.
 
-An input vector consists of integers modulo 2^32: a header, then the quantized deltas. The header holds the update's
-weight in samples, the constant 1 (whose sum counts the contributors), and the site's statistics. Its values are split
-into 16-bit digits, one per element, so that their sums do not overflow. Jobs may run on any thread.
+Jobs may run on any thread.
 """
 
-import logging
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
 
-from appliance.aggregation import wide_integers
-from appliance.aggregation.column_statistics import ColumnSums, find_statistics_tensor
-from appliance.aggregation.count_rounding import round_down_count
 from appliance.aggregation.counts import Counts
-from appliance.aggregation.factory import create_strategy
-from appliance.aggregation.lazy_arrays import chunk_slices, flatten_arrays
-from appliance.aggregation.serialization import (
-    Array,
-    element_count,
-    parse_model,
-    read_metadata,
-    read_network_layout,
-    serialize_model,
-)
-from appliance.aggregation.update_validation import parse_update
-from appliance.common.errors import ApplianceError, OperatorError, RemoteError
+from appliance.aggregation.lazy_arrays import chunk_slices
+from appliance.aggregation.update_size import CHUNK_SIZE, UpdateSize
+from appliance.aggregation.wide_ring import WORD_BYTES, WideRing, to_words
+from appliance.common.errors import ApplianceError
 from appliance.common.ids import Digest, NodeName
-from appliance.common.model_metadata import MAX_SAMPLES, MaskedSum, Metrics, SampleTotal
+from appliance.common.model_metadata import MaskedSum, Metrics, SampleTotal, SiteReport
+from appliance.common.random import RandomBytes
 from appliance.crypto.envelope.header import EnvelopeKind
 from appliance.crypto.envelope.keys import Suite, load_recipient
 from appliance.crypto.envelope.padding import pad, padded_length
 from appliance.crypto.envelope.seal import seal_parts
-from appliance.exchange.secagg.masking import ELEMENT_BYTES, MaskAgreement, Masks, RingVector
-from appliance.exchange.secagg.quantization import CLIPPING_RANGE, Quantizer
+from appliance.exchange.secagg import legacy_encoding
+from appliance.exchange.secagg.decoding import InvalidSumError, decode_sum
+from appliance.exchange.secagg.encoding import InputEncoder, LocalResult, VectorLayout
+from appliance.exchange.secagg.masking import MaskAgreement, Masks, RingVector
+from appliance.exchange.secagg.ranges import range_ring
 from appliance.exchange.secagg.share_store import CohortSecrets
 from appliance.protocol.messages import EnvelopeMessage, LeaderKeyAnnouncement, encode
-from appliance.protocol.secagg_messages import UnmaskShares
+from appliance.protocol.secagg_messages import Ranges, UnmaskShares
 from appliance.rounds.round_plan import RoundPlan
 from appliance.storage.checksummed import Absent
 from appliance.storage.models import ModelStore, PendingUpdate, UpdateStore
 from appliance.storage.temp_files import SpoolFile
 
-CHUNK_SIZE = 64 * 1024
-"""Elements per chunk, small enough for the chunks of all mask streams to stay in the CPU cache."""
-MAX_SAMPLES_KEY = "most_samples"
-"""The model metadata key for the next round's maximum sample count. The model's digest covers it."""
-MAX_QUANTIZATION_STEP = 1e-4
-"""The coarsest quantization step that a site accepts. Training changes a weight by about this much."""
-_MAGNITUDES = len(str(MAX_SAMPLES))
-"""Size of the one-hot vector in which a site reports the order of magnitude of its sample count."""
-_WEIGHT_DIGITS, _CONTRIBUTOR_DIGITS = 4, 1
-"""The number of 16-bit digits in the first two header fields: the update's weight and the contributor count."""
-
-log = logging.getLogger(__name__)
-
 
 @dataclass(frozen=True, slots=True)
 class UnmaskedSum:
-    """The result of unmasking a sum.
+    """The result of unmasking a sum. For the other attributes, see ``DecodedSum``.
 
     Attributes:
         digest: the resulting model, stored durably; the base model if the round produces none.
-        samples: the total weight of the updates.
-        metrics: the metrics of the round's base model; None if no valid statistics were reported.
     """
 
     digest: Digest
     samples: SampleTotal
     metrics: Metrics | None
+    counts: Counts | None = None
+    has_invalid_statistics: bool = False
 
 
-class InvalidSumError(ApplianceError):
-    """The unmasked sum cannot be a sum of honest updates. Every node reaches the same verdict.
+@dataclass(frozen=True, slots=True)
+class VectorShape:
+    """What the aggregator must know to add a round's masked vectors.
 
-    The message can be committed to the log, as the reason why the round kept its base model.
+    Attributes:
+        size: their length in bytes.
+        header: the layout of their first words; None in the encoding of protocol 1, which has no wide integers.
+        tensors: the number of tensors in range agreement.
     """
+
+    size: int
+    header: WideRing | None = None
+    tensors: int = 0
 
 
 class SecAggJobs:
-    """Masks, sums and unmasks vectors. All state is on disk."""
+    """Masks, sums and unmasks vectors. All state is on disk.
+
+    The methods that read the pending update return ``Absent`` if it is lost, and raise ApplianceError if it belongs to
+    another round or the base model is missing.
+    """
 
     def __init__(
-        self, models: ModelStore, updates: UpdateStore, spool: Callable[[], SpoolFile], suite: Suite = "rsa"
+        self,
+        models: ModelStore,
+        updates: UpdateStore,
+        spool: Callable[[], SpoolFile],
+        random: RandomBytes,
+        suite: Suite = "rsa",
     ) -> None:
         """``spool`` creates a temporary file for a masked update."""
         self._suite = suite
         self._models = models
         self._updates = updates
         self._spool = spool
+        self._random = random
+        self._measured: dict[bytes, UpdateSize] = {}
+        """The size of the latest update, by its id."""
 
-    def mask(self, agreement: MaskAgreement, plan: RoundPlan) -> memoryview | Absent:
-        """Mask the pending update into a temporary file and return its content, or ``Absent`` if the update is lost.
+    def report(self, plan: RoundPlan) -> SiteReport | Absent:
+        """Return this site's report on the pending update."""
+        record = self._pending_update(plan)
+        return record if isinstance(record, Absent) else self._encoder(record, plan).report()
 
-        Raises:
-            ApplianceError: the update belongs to another round, or the base model is missing.
-            OperatorError: another site claims so many samples that quantization would erase this update.
-        """
+    def mask_ranges(self, agreement: MaskAgreement, plan: RoundPlan) -> bytes | Absent:
+        """Return this site's masked input to range agreement."""
+        record = self._pending_update(plan)
+        if isinstance(record, Absent):
+            return record
+        encoder = self._encoder(record, plan)
+        vector = encoder.range_vector(agreement.node, agreement.cohort.reports or {}, self._random)
+        return agreement.create_range_masks().apply(vector, range_ring(len(encoder.size.max_changes))).tobytes()
+
+    def mask(self, agreement: MaskAgreement, plan: RoundPlan, ranges: Ranges | None = None) -> memoryview | Absent:
+        """Mask the pending update into a temporary file, and return its content. ``ranges``: as the cohort agreed."""
+        record = self._pending_update(plan)
+        if isinstance(record, Absent):
+            return record
+        chunks = self.input_vector(record, plan, agreement, ranges)
+        masks, file = agreement.create_masks(ranges), self._spool()
+        header = self.vector_shape(plan, is_exact=agreement.cohort.is_exact).header
+        file.write(masks.apply(next(chunks), header).tobytes())
+        for chunk in chunks:
+            file.write(masks.apply(chunk).tobytes())
+        return file.content()
+
+    def input_vector(
+        self, record: PendingUpdate, plan: RoundPlan, agreement: MaskAgreement, ranges: Ranges | None
+    ) -> Iterator[RingVector]:
+        """Return an update's unmasked input: the header, then the rest chunk by chunk."""
+        cohort, site = agreement.cohort, agreement.node
+        base = self._models.require(plan.base, "the base model")
+        if not cohort.is_exact:
+            legacy_encoding.check_scale(record, plan, base, len(cohort.members))
+            return legacy_encoding.input_vector(record, plan, base, len(cohort.members))
+        encoder, reports = self._encoder(record, plan, base), cohort.reports or {}
+        if ranges is not None and not encoder.fits(site, reports, ranges):
+            # Invalidate the sum. A refusal would tell a Byzantine leader the size of this update, and zeros would leave
+            # it a sum of the other members alone.
+            return self._random_vector(VectorLayout(plan, base))
+        # The difference from the first sum on this base model would be the exact statistics of the sites that left.
+        is_first_cohort = plan.first_cohort in (None, cohort.members)
+        return encoder.vector(site, reports, ranges, with_evaluation=is_first_cohort)
+
+    def _random_vector(self, layout: VectorLayout) -> Iterator[RingVector]:
+        noise = Masks(added=[self._random(32)])
+        yield noise.apply(np.zeros(layout.header.size, np.uint32))
+        for chunk in chunk_slices(layout.words - layout.header.size, CHUNK_SIZE):
+            yield noise.apply(np.zeros(chunk.stop - chunk.start, np.uint32))
+
+    def _pending_update(self, plan: RoundPlan) -> PendingUpdate | Absent:
         record = self._updates.get()
         if isinstance(record, Absent):
             return record
         if (record.study, record.round, record.base) != (plan.study.name, plan.round, plan.base):
             raise ApplianceError("the finished update belongs to another round")
-        if plan.kind == "train":
-            self._check_scale(record, plan, len(agreement.cohort.members))
-        masks, file = agreement.create_masks(), self._spool()
-        for chunk in self.input_vector(record, plan, len(agreement.cohort.members)):
-            file.write(masks.apply(chunk).tobytes())
-        return file.content()
+        return record
 
-    def _check_scale(self, record: PendingUpdate, plan: RoundPlan, sites: int) -> None:
-        max_samples = read_max_samples(self._models.view(plan.base))
-        step = Quantizer(sites, max_samples).step(record.samples)
-        if step > MAX_QUANTIZATION_STEP:
-            raise OperatorError(
-                f"this site is not taking part in {plan.study.name}: a site reports up to {max_samples} training rows, "
-                f"so this update from {record.samples} rows would be quantized in steps of {step:.1g}; if no "
-                "site has that many, stop the study, and start it again with aggregation.most_samples"
-            )
-
-    def input_vector(self, record: PendingUpdate, plan: RoundPlan, sites: int) -> Iterator[RingVector]:
-        """Yield an update's unmasked input vector, chunk by chunk."""
-        base = self._models.require(plan.base, "the base model")
-        quantizer = Quantizer(sites, read_max_samples(base))
-        weight = round_down_count(record.samples) if plan.kind != "train" else quantizer.weight(record.samples)
-        if plan.kind == "describe":
-            statistics = _encode_magnitude(weight) + record.counts
-        else:
-            statistics = (
-                _empty_counts(plan).parsed(record.counts).encode()
-            )  # re-encode: an update stored by an earlier build (commit b76272b) has a shorter format
-        yield wide_integers.to_digits(
-            weight.to_bytes(2 * _WEIGHT_DIGITS, "little") + (1).to_bytes(2 * _CONTRIBUTOR_DIGITS, "little") + statistics
-        )
-        if plan.kind == "train":
-            layout = read_network_layout(base)
-            weights, base_weights = parse_update(record.weights, layout), parse_model(base, layout)
-            clipped = dict[str, int]()
-            for tensor in layout:
-                trained, initial = weights[tensor.name].reshape(-1), base_weights[tensor.name].reshape(-1)
-                for chunk in chunk_slices(trained.size, CHUNK_SIZE):
-                    if count := np.count_nonzero(np.abs(trained[chunk] - initial[chunk]) > CLIPPING_RANGE):
-                        clipped[tensor.name] = clipped.get(tensor.name, 0) + int(count)
-                    yield quantizer.quantize(trained[chunk], initial[chunk], record.samples)
-            if clipped:
-                names = ", ".join(sorted(clipped)[:3])
-                log.warning(
-                    "%s: %d parameters of the model (in %s) changed by more than %g in one round, and were "
-                    "clipped; scale the inputs, or lower training.learning_rate",
-                    plan.study.name,
-                    sum(clipped.values()),
-                    names,
-                    CLIPPING_RANGE,
-                    extra={"is_news": True},
-                )
+    def _encoder(self, record: PendingUpdate, plan: RoundPlan, base: bytes | None = None) -> InputEncoder:
+        layout = VectorLayout(plan, base or self._models.require(plan.base, "the base model"))
+        result = LocalResult(record.weights, record.samples, record.counts)
+        encoder = InputEncoder(layout, result, self._measured.get(record.update_id))
+        self._measured = {record.update_id: encoder.size}
+        return encoder
 
     def seal_unmask_shares(
         self, secrets: CohortSecrets, secret: bytes, announcement: LeaderKeyAnnouncement
@@ -170,18 +166,21 @@ class SecAggJobs:
         )
         return EnvelopeMessage(memoryview(envelope))
 
-    def vector_bytes(self, plan: RoundPlan) -> int:
-        """Return the size in bytes of a round's masked updates. Raises ApplianceError if the base is missing."""
-        header = _WEIGHT_DIGITS + _CONTRIBUTOR_DIGITS + _statistics_digits(plan)
-        weights = (
-            sum(map(element_count, read_network_layout(self._models.view(plan.base)))) if plan.kind == "train" else 0
-        )
-        return ELEMENT_BYTES * (header + weights)
+    def vector_shape(self, plan: RoundPlan, *, is_exact: bool) -> VectorShape:
+        """Return the shape of a round's masked vectors. Raises ApplianceError if the base model is missing."""
+        base = self._models.view(plan.base) if plan.kind == "train" else b""
+        if not is_exact:
+            return VectorShape(WORD_BYTES * legacy_encoding.vector_words(plan, base))
+        layout = VectorLayout(plan, base)
+        return VectorShape(WORD_BYTES * layout.words, layout.header, len(layout.tensors))
 
-    def sum_masked(self, masked: Mapping[NodeName, memoryview]) -> Digest:
-        """Sum masked updates of equal length, and store the masked sum durably. Raises StateError."""
-        vectors = [np.frombuffer(content, "<u4") for content in masked.values()]
+    def sum_masked(self, masked: Mapping[NodeName, memoryview], shape: VectorShape) -> Digest:
+        """Sum masked updates, and store the masked sum durably. Raises StateError."""
+        vectors = [to_words(content) for content in masked.values()]
         with self._models.open_incoming() as file:
+            if (header := shape.header) is not None:
+                file.write(header.add(vector[: header.size] for vector in vectors).tobytes())
+                vectors = [vector[header.size :] for vector in vectors]
             for chunk in chunk_slices(vectors[0].size, CHUNK_SIZE):
                 total = vectors[0][chunk].copy()
                 for vector in vectors[1:]:
@@ -200,35 +199,17 @@ class SecAggJobs:
         """
         sites = len(masked_sum.members)
         content = self._models.require(masked_sum.digest, "the masked sum")
-        if len(content) != self.vector_bytes(plan):
-            raise InvalidSumError("the sum has another length than its round's updates")
-        total, masks = np.frombuffer(content, "<u4"), Masks(subtracted=seeds)
-        header_size = _WEIGHT_DIGITS + _CONTRIBUTOR_DIGITS + _statistics_digits(plan)
-        header = masks.apply(total[:header_size])
-        samples = int(wide_integers.unsigned_totals(header[:_WEIGHT_DIGITS], 2 * _WEIGHT_DIGITS)[0])
-        if header[_WEIGHT_DIGITS] != sites or not 0 < samples <= sites * MAX_SAMPLES:
-            raise InvalidSumError(f"it is not the sum of {sites} updates")
-        statistics = header[_WEIGHT_DIGITS + _CONTRIBUTOR_DIGITS :]
         base = self._models.require(plan.base, "the base model")
-        if plan.kind == "describe":
-            return UnmaskedSum(self._models.put(_apply_statistics(base, statistics, plan)), samples, None)
-        metrics = _decode_metrics(statistics, plan, sites)
-        if plan.kind == "judge":
-            return UnmaskedSum(plan.base, samples, metrics)
-        mean = _decode_mean(
-            base, _UnmaskingReader(total[header_size:], masks), Quantizer(sites, read_max_samples(base)), samples
-        )
-        layout = read_network_layout(base)
-        strategy = create_strategy(plan.study.aggregation, layout, lambda: parse_model(base, layout))
-        strategy.add(mean, samples)
-        model = serialize_model(strategy.result(), layout, read_metadata(base))
-        return UnmaskedSum(self._models.put(model), samples, metrics)
-
-
-def read_max_samples(model: bytes | memoryview) -> int:
-    """Read the maximum sample count, which sets the quantization scale of the round that starts from this model."""
-    text = read_metadata(model).get(MAX_SAMPLES_KEY, "")
-    return int(text) if text.isdecimal() and len(text) <= _MAGNITUDES else MAX_SAMPLES
+        if len(content) != self.vector_shape(plan, is_exact=masked_sum.is_exact).size:
+            raise InvalidSumError("the sum has another length than its round's updates")
+        read = _UnmaskingReader(to_words(content), Masks(subtracted=seeds)).read
+        if masked_sum.is_exact:
+            layout = VectorLayout(plan, base)
+            result = decode_sum(layout, read(layout.header.size, layout.header), read, sites, masked_sum.reports or {})
+        else:
+            result = legacy_encoding.decode_sum(plan, base, read, sites)
+        digest = plan.base if result.model is None else self._models.put(result.model)
+        return UnmaskedSum(digest, result.samples, result.metrics, result.counts, result.has_invalid_statistics)
 
 
 class _UnmaskingReader:
@@ -239,62 +220,8 @@ class _UnmaskingReader:
         self._masks = masks
         self._offset = 0
 
-    def read(self, count: int) -> RingVector:
+    def read(self, count: int, ring: WideRing | None = None) -> RingVector:
         """Return the next ``count`` elements, unmasked."""
         chunk = self._vector[self._offset : self._offset + count]
         self._offset += count
-        return self._masks.apply(chunk)
-
-
-def _decode_mean(base: bytes, reader: _UnmaskingReader, quantizer: Quantizer, samples: int) -> dict[str, Array]:
-    """Return the weighted mean of the updates as flat tensors."""
-    layout = read_network_layout(base)
-    base_weights = flatten_arrays(parse_model(base, layout))
-    mean = {tensor.name: np.empty(element_count(tensor), np.float32) for tensor in layout}
-    for name, values in mean.items():
-        for chunk in chunk_slices(values.size, CHUNK_SIZE):
-            delta = quantizer.dequantize_mean(reader.read(chunk.stop - chunk.start), samples)
-            if np.abs(delta).max() > CLIPPING_RANGE * (1 + 1e-3):
-                raise InvalidSumError("its mean is further from the base than any honest update")
-            values[chunk] = base_weights[name][chunk] + delta
-    return mean
-
-
-def _apply_statistics(base: bytes, statistics: RingVector, plan: RoundPlan) -> bytes:
-    """Return the base model with the results of a statistics round: column statistics and maximum sample count."""
-    layout = read_network_layout(base)
-    arrays = parse_model(base, layout)
-    if plan.initial.columns:
-        tensor = find_statistics_tensor(layout)
-        pooled = ColumnSums.from_digit_sums(statistics[_MAGNITUDES:], plan.initial.columns).pooled_statistics()
-        if tensor is None or tensor.shape != pooled.shape:
-            raise InvalidSumError("the model has no place for what is known of the columns")
-        arrays = {**arrays, tensor.name: pooled}
-    magnitudes = np.flatnonzero(statistics[:_MAGNITUDES])
-    reported_max = 10 ** int(magnitudes.max()) if magnitudes.size else MAX_SAMPLES
-    max_samples = min(reported_max, plan.study.aggregation.most_samples)
-    return serialize_model(arrays, layout, {**read_metadata(base), MAX_SAMPLES_KEY: str(max_samples)})
-
-
-def _encode_magnitude(samples: int) -> bytes:
-    """One-hot encode the exponent of the smallest power of ten that is at least ``samples``."""
-    magnitudes = np.zeros(_MAGNITUDES, "<u2")
-    magnitudes[len(str(samples - 1)) if samples > 1 else 0] = 1
-    return magnitudes.tobytes()
-
-
-def _empty_counts(plan: RoundPlan) -> Counts:
-    return Counts.none(plan.initial.classes, plan.initial.metrics)
-
-
-def _statistics_digits(plan: RoundPlan) -> int:
-    if plan.kind == "describe":
-        return _MAGNITUDES + len(ColumnSums.zeros(plan.initial.columns).encode()) // 2
-    return len(_empty_counts(plan).encode()) // 2
-
-
-def _decode_metrics(statistics: NDArray[Any], plan: RoundPlan, sites: int) -> Metrics | None:
-    try:
-        return Counts.summed(statistics, _empty_counts(plan), sites).metrics()
-    except RemoteError:
-        return None  # a site reported invalid statistics, but its update may still be valid
+        return self._masks.apply(chunk, ring)

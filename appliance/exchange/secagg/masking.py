@@ -7,7 +7,7 @@ share no keys.
 
 import hashlib
 from collections.abc import Iterable
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 from cryptography.exceptions import InvalidTag
@@ -21,15 +21,15 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from numpy.typing import NDArray
 
+from appliance.aggregation.wide_ring import WORD_BYTES, WideRing
 from appliance.common.errors import RemoteError
 from appliance.common.ids import NodeName
 from appliance.common.random import RandomBytes
 from appliance.crypto.shamir import SECRET_BYTES, create_shares
-from appliance.protocol.secagg_messages import AdvertiseKeys, Cohort, SeedShare
+from appliance.protocol.secagg_messages import AdvertiseKeys, Cohort, Ranges, SeedShare
 
 RingVector = NDArray[np.uint32]
 """A vector of integers modulo 2**32: addition wraps around."""
-ELEMENT_BYTES = 4
 
 
 class Masks:
@@ -40,15 +40,15 @@ class Masks:
         self._added = [_prg(key) for key in added]
         self._subtracted = [_prg(key) for key in subtracted]
 
-    def apply(self, chunk: RingVector) -> RingVector:
-        """Apply the masks to the next chunk of the vector, and return the result."""
-        zeros = bytes(ELEMENT_BYTES * chunk.size)
-        masked = chunk.copy()
+    def apply(self, chunk: RingVector, ring: WideRing | None = None) -> RingVector:
+        """Apply the masks to the next chunk of the vector. ``ring`` is its layout if it has wide integers."""
+        zeros = bytes(WORD_BYTES * chunk.size)
+        masked: NDArray[Any] = chunk.astype(np.uint32 if ring is None else np.int64)
         for stream in self._added:
             masked += np.frombuffer(stream.update(zeros), "<u4")
         for stream in self._subtracted:
             masked -= np.frombuffer(stream.update(zeros), "<u4")
-        return masked
+        return masked if ring is None else ring.reduce(masked)
 
 
 def _prg(key: bytes) -> CipherContext:
@@ -88,7 +88,7 @@ class MaskAgreement:
     def __init__(self, node: NodeName, cohort: Cohort, threshold: int, random: RandomBytes) -> None:
         self.cohort = cohort
         self.cohort_id = cohort.id
-        self._node = node
+        self.node = node
         self._private_key = X25519PrivateKey.from_private_bytes(random(32))
         self._kem_key = MLKEM768PrivateKey.generate()
         self._public_key = self._private_key.public_key().public_bytes_raw()
@@ -101,7 +101,7 @@ class MaskAgreement:
         self._replies: dict[NodeName, tuple[AdvertiseKeys, SeedShare]] = {}
         self._encapsulated: dict[NodeName, _Encapsulation] = {}
         self._decapsulated: dict[NodeName, tuple[bytes, _Encapsulation]] = {}
-        self._is_used = False
+        self._is_used = self._has_masked_ranges = False
         if node in cohort.members:
             self.seed = random(SECRET_BYTES)
             commitment, shares = (
@@ -132,7 +132,7 @@ class MaskAgreement:
             RemoteError: the keys are invalid, or differ from those that the peer sent before. A pairwise key must never
                 mask two updates.
         """
-        if peer not in self._outgoing_shares or peer == self._node:
+        if peer not in self._outgoing_shares or peer == self.node:
             return None
         if peer in self._replies:
             previous, reply = self._replies[peer]
@@ -144,7 +144,7 @@ class MaskAgreement:
         except ValueError:
             raise RemoteError("sum: not a valid ML-KEM key") from None
         kem = _Encapsulation(secret, keys.kem_key + ciphertext)
-        share_key = self._derive_key(b"share", (self._node, self._public_key), (peer, keys.public_key), kem)
+        share_key = self._derive_key(b"share", (self.node, self._public_key), (peer, keys.public_key), kem)
         reply = SeedShare(
             self.cohort_id,
             self._public_key,
@@ -159,39 +159,58 @@ class MaskAgreement:
         if member not in self.missing:
             return
         kem = _Encapsulation(self._kem_key.decapsulate(share.kem), self.advertisement.kem_key + share.kem)
-        share_key = self._derive_key(b"share", (member, share.public_key), (self._node, self._public_key), kem)
+        share_key = self._derive_key(b"share", (member, share.public_key), (self.node, self._public_key), kem)
         try:
             self.shares[member] = AESGCM(share_key).decrypt(_NONCE, share.sealed, self.cohort_id)
         except InvalidTag:
             raise RemoteError("sum: its share can't be decrypted") from None
         self._decapsulated[member] = share.public_key, kem
 
-    def create_masks(self) -> Masks:
-        """Return the self-mask and the pairwise masks. Works only once, because masks must not be reused."""
-        if not self.seed or not self.is_ready or self._is_used:
-            raise ValueError("the masks are not ready, or have already been used")
-        added, subtracted, local = [self.seed], [], (self._node, self._public_key)
-        for peer in sorted(self._other_members()):
-            public, received = self._decapsulated[peer]
-            if self._node < peer:
-                added.append(self._derive_key(b"mask", local, (peer, public), self._encapsulated[peer], received))
-            else:
-                subtracted.append(self._derive_key(b"mask", (peer, public), local, received, self._encapsulated[peer]))
+    def create_range_masks(self) -> Masks:
+        """Return the pairwise masks for range agreement. Works only once, and only before ``create_masks``."""
+        if self._has_masked_ranges:
+            raise ValueError("the range masks have already been used")
+        self._has_masked_ranges = True
+        return Masks(*self._pairwise_keys(b"range"))
+
+    def create_masks(self, ranges: Ranges | None = None) -> Masks:
+        """Return the self-mask and the pairwise masks. Works only once, because masks must not be reused.
+
+        The pairwise masks cancel only between members with equal ``ranges``. Otherwise a leader could isolate one
+        update, by giving all other members ranges in which theirs are rounded to zero.
+        """
+        binding = b"" if ranges is None else hashlib.sha256(ranges.weight.to_bytes(8, "big") + ranges.levels).digest()
+        added, subtracted = self._pairwise_keys(b"mask", binding)
         self._is_used = True
         self._encapsulated.clear()  # so that the pairwise keys cannot be derived again
-        return Masks(added, subtracted)
+        return Masks([self.seed, *added], subtracted)
+
+    def _pairwise_keys(self, label: bytes, binding: bytes = b"") -> tuple[list[bytes], list[bytes]]:
+        """Return the keys of the masks that this node adds, and of those that it subtracts."""
+        if not self.seed or not self.is_ready or self._is_used:
+            raise ValueError("the masks are not ready, or have already been used")
+        added, subtracted, local = [], [], (self.node, self._public_key)
+        for peer in sorted(self._other_members()):
+            (public, received), sent = self._decapsulated[peer], self._encapsulated[peer]
+            if self.node < peer:
+                added.append(self._derive_key(label, local, (peer, public), sent, received, binding=binding))
+            else:
+                subtracted.append(self._derive_key(label, (peer, public), local, received, sent, binding=binding))
+        return added, subtracted
 
     def _other_members(self) -> set[NodeName]:
-        return set(self.cohort.members) - {self._node}
+        return set(self.cohort.members) - {self.node}
 
-    def _derive_key(self, label: bytes, first: _Party, second: _Party, *kems: _Encapsulation) -> bytes:
+    def _derive_key(
+        self, label: bytes, first: _Party, second: _Party, *kems: _Encapsulation, binding: bytes = b""
+    ) -> bytes:
         """Derive a pairwise key for ``label`` from X25519 and ML-KEM. Both nodes must use the same argument order."""
-        peer_key = second[1] if first[0] == self._node else first[1]
+        peer_key = second[1] if first[0] == self.node else first[1]
         try:
             shared = self._private_key.exchange(X25519PublicKey.from_public_bytes(peer_key))
         except ValueError:
             raise RemoteError("sum: not a valid X25519 key") from None
         names = b"".join(len(name).to_bytes(2, "big") + name.encode() for name, _ in (first, second))
         transcript = b"".join((first[1], second[1], *(kem.transcript for kem in kems)))
-        info = b"p2pfl-node/sum-" + label + b"/1\0" + self.cohort_id + names + transcript
+        info = b"p2pfl-node/sum-" + label + b"/1\0" + self.cohort_id + names + transcript + binding
         return HKDF(SHA256(), 32, salt=None, info=info).derive(b"".join((shared, *(kem.secret for kem in kems))))

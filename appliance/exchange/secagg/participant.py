@@ -2,11 +2,13 @@
 
 from dataclasses import dataclass
 
+from msgspec import UNSET
+
 from appliance.common.absence_reasons import format_training_progress
 from appliance.common.ids import Monotonic, Round
 from appliance.common.study import Study
 from appliance.protocol.messages import RoundAnnouncement, UpdateReady
-from appliance.rounds.actions import ParticipantAction, SendToLeader
+from appliance.rounds.actions import ExchangeAction, ParticipantAction, SendToLeader
 from appliance.rounds.exchange_interfaces import (
     REPLY_TIMEOUT_S,
     FinishedUpdate,
@@ -30,6 +32,13 @@ class MaskedUpdateAccepted(SubmitterEvent):
     key_id: bytes
 
 
+@dataclass(frozen=True, slots=True)
+class PrepareReport(ExchangeAction):
+    """Compute this site's report on its pending update. Completes with ``Participant.on_report_ready``."""
+
+    update: FinishedUpdate
+
+
 class SecAggSubmitter:
     """The ``UpdateSubmitter`` of secure aggregation."""
 
@@ -38,9 +47,11 @@ class SecAggSubmitter:
     def __init__(self) -> None:
         self._ready_retry = Backoff(initial_s=REPLY_TIMEOUT_S, max_s=30.0)
         self._acknowledgement: MaskedUpdateAccepted | None = None
+        self._needs_report = False
 
-    def set_study(self, _: Study) -> None:
-        """Do nothing: no study setting is needed."""
+    def set_study(self, study: Study) -> None:
+        """Note whether the study shares site metrics."""
+        self._needs_report = study.privacy.shares_site_metrics
 
     def reset(self) -> None:
         """Discard the acknowledgement."""
@@ -59,16 +70,12 @@ class SecAggSubmitter:
         announcement = round_.announcement
         if self._acknowledgement == MaskedUpdateAccepted(announcement.round, announcement.key_id):
             return SubmissionResult(ParticipantPhase.AWAITING_SUM)
-        if self._ready_retry.try_attempt((pending.update_id, announcement.key_id), now):
-            return SubmissionResult(
-                ParticipantPhase.FINISHED,
-                [
-                    SendToLeader(
-                        announcement.leader, UpdateReady(announcement.term, announcement.round, pending.epsilon)
-                    )
-                ],
-            )
-        return SubmissionResult(ParticipantPhase.FINISHED)
+        if not self._ready_retry.try_attempt((pending, announcement.key_id), now):
+            return SubmissionResult(ParticipantPhase.FINISHED)
+        if self._needs_report and pending.report is None:
+            return SubmissionResult(ParticipantPhase.FINISHED, [PrepareReport(pending)])
+        ready = UpdateReady(announcement.term, announcement.round, pending.epsilon, pending.report or UNSET)
+        return SubmissionResult(ParticipantPhase.FINISHED, [SendToLeader(announcement.leader, ready)])
 
     def handle_event(self, event: SubmitterEvent, _: FinishedUpdate | None) -> list[ParticipantAction]:
         """Record the acknowledgement of the masked update."""

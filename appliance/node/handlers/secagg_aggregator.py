@@ -2,12 +2,15 @@
 
 import functools
 
+from appliance.aggregation.wide_ring import WORD_BYTES, to_words
 from appliance.common.clock import Clock
 from appliance.common.errors import ApplianceError, RemoteError
 from appliance.common.ids import Digest, NodeName, Round
 from appliance.crypto.envelope.seal import seal_under_key
-from appliance.exchange.secagg.aggregator import MaskedUpdateReceived, ShareStatus
-from appliance.exchange.secagg.jobs import InvalidSumError, SecAggJobs
+from appliance.exchange.secagg.aggregator import MaskedRangesReceived, MaskedUpdateReceived, ShareStatus
+from appliance.exchange.secagg.decoding import InvalidSumError
+from appliance.exchange.secagg.jobs import SecAggJobs, VectorShape
+from appliance.exchange.secagg.ranges import agree_on_ranges, range_ring
 from appliance.exchange.secagg.unmasking import SeedRecovery
 from appliance.node.core import NodeCore
 from appliance.node.executor import Executor
@@ -15,8 +18,11 @@ from appliance.node.handlers.callbacks import Dispatch
 from appliance.node.handlers.secagg_participant import SecAggParticipantHandler
 from appliance.node.service_interfaces import Mesh
 from appliance.protocol.secagg_messages import (
+    Cohort,
+    MaskedRanges,
     MaskedUpdate,
     MaskedUpdateAck,
+    Ranges,
     SelfMaskSeeds,
     SharesMissing,
     SharesStored,
@@ -49,28 +55,50 @@ class SecAggAggregatorHandler:
         self._participant = participant
         self._dispatch = dispatch
         self._cohort_id = b""
-        self._update_bytes = 0
+        self._shape = VectorShape(0)
+        self._masked_ranges: dict[NodeName, bytes] = {}
+        self._ranges: Ranges | None = None
         self._masked_updates: dict[NodeName, memoryview] = {}
         self._recovery: SeedRecovery | None = None
         self._reply_secrets: dict[NodeName, bytes] = {}
         self._seeds: list[bytes] = []
 
+    def _current_cohort(self, peer: NodeName, cohort_id: bytes) -> Cohort | None:
+        """Return the current cohort if a member's message belongs to it. Drops the inputs of any earlier one."""
+        cohort, plan = self._core.aggregator.cohort, self._core.aggregator.plan
+        if cohort is None or plan is None or cohort_id != cohort.id or peer not in cohort.members:
+            return None  # for an earlier cohort; the member will receive the current one
+        if self._cohort_id != cohort_id:
+            try:
+                self._shape = self._jobs.vector_shape(plan, is_exact=cohort.is_exact)
+            except ApplianceError:
+                return None  # the base model is missing and is being fetched
+            self._cohort_id, self._masked_ranges, self._ranges, self._masked_updates = cohort_id, {}, None, {}
+        return cohort
+
+    def on_masked_ranges(self, peer: NodeName, message: MaskedRanges) -> None:
+        """Accept a member's input to range agreement, and reply once all have arrived. Raises RemoteError."""
+        cohort = self._current_cohort(peer, message.roster)
+        if cohort is None:
+            return
+        if self._ranges is not None:
+            self._mesh.send(peer, self._ranges)
+            return
+        _check_length("masked range vector", len(message.numbers), WORD_BYTES * range_ring(self._shape.tensors).size)
+        self._masked_ranges.setdefault(peer, message.numbers)
+        if len(self._masked_ranges) == len(cohort.members):
+            vectors = map(to_words, self._masked_ranges.values())
+            self._ranges = agree_on_ranges(message.roster, vectors, self._shape.tensors)
+            for member in cohort.members:
+                self._mesh.send(member, self._ranges)
+        self._dispatch(self._core.on_collector_event(MaskedRangesReceived(peer, message.roster), self._clock()))
+
     def on_masked_update(self, peer: NodeName, message: MaskedUpdate) -> None:
         """Accept a cohort member's masked update. Raises RemoteError if it has the wrong length."""
-        cohort, plan = self._core.aggregator.cohort, self._core.aggregator.plan
-        if cohort is None or plan is None or message.roster != cohort.id or peer not in cohort.members:
-            return  # for an earlier cohort; the member will receive the current one
-        if self._cohort_id != cohort.id:
-            try:
-                self._update_bytes = self._jobs.vector_bytes(plan)
-            except ApplianceError:
-                return  # the base model is missing and is being fetched
-            self._cohort_id = cohort.id
-            self._masked_updates.clear()
-        if len(message.numbers) != self._update_bytes:
-            raise RemoteError(
-                f"sum: the masked update has {len(message.numbers)} bytes instead of {self._update_bytes}"
-            )
+        cohort = self._current_cohort(peer, message.roster)
+        if cohort is None:
+            return
+        _check_length("masked update", len(message.numbers), self._shape.size)
         self._masked_updates.setdefault(peer, message.numbers)
         self._mesh.send(peer, MaskedUpdateAck(cohort.id))
         self._dispatch(self._core.on_collector_event(MaskedUpdateReceived(peer, cohort.id), self._clock()))
@@ -101,7 +129,9 @@ class SecAggAggregatorHandler:
             self._executor.report_fault("aggregation", error)
             self._dispatch(self._core.on_aggregation_failed(action.term, action.round, str(error), self._clock()))
 
-        self._executor.run_on_aggregator(functools.partial(self._jobs.sum_masked, updates), on_done, on_error)
+        self._executor.run_on_aggregator(
+            functools.partial(self._jobs.sum_masked, updates, self._shape), on_done, on_error
+        )
 
     def on_unmask_shares(self, holder: NodeName, message: UnmaskShares) -> None:
         """Handle a share holder's shares for the committed masked sum."""
@@ -158,3 +188,8 @@ class SecAggAggregatorHandler:
         else:
             result = AggregationResult(unmasked.digest, unmasked.metrics, unmasked.samples)
             self._dispatch(self._core.on_aggregated(*term_and_round, result, self._clock()))
+
+
+def _check_length(subject: str, length: int, expected: int) -> None:
+    if length != expected:
+        raise RemoteError(f"sum: the {subject} has {length} bytes instead of {expected}")

@@ -7,15 +7,16 @@ from collections import OrderedDict
 from collections.abc import Callable, Sequence
 
 from appliance.common.clock import Clock
-from appliance.common.errors import RemoteError
+from appliance.common.errors import OperatorError, RemoteError
 from appliance.common.ids import Monotonic, NodeName, Term
-from appliance.common.model_metadata import MaskedSum
+from appliance.common.model_metadata import MaskedSum, SiteReport
 from appliance.common.random import RandomBytes
 from appliance.crypto.envelope.header import parse_header
 from appliance.crypto.envelope.keys import round_key_id
 from appliance.crypto.envelope.seal import open_under_key
 from appliance.crypto.shamir import SECRET_BYTES
-from appliance.exchange.secagg.jobs import InvalidSumError, SecAggJobs, UnmaskedSum
+from appliance.exchange.secagg.decoding import InvalidSumError
+from appliance.exchange.secagg.jobs import SecAggJobs, UnmaskedSum
 from appliance.exchange.secagg.masking import COMMITMENT_BYTES, MaskAgreement, seed_commitment
 from appliance.exchange.secagg.participant import MaskedUpdateAccepted
 from appliance.exchange.secagg.share_store import CohortSecrets, ShareStore
@@ -27,13 +28,16 @@ from appliance.protocol.messages import EnvelopeMessage
 from appliance.protocol.secagg_messages import (
     AdvertiseKeys,
     Cohort,
+    MaskedRanges,
     MaskedUpdate,
     MaskedUpdateAck,
+    Ranges,
     SeedShare,
     SelfMaskSeeds,
     SharesMissing,
     SharesStored,
 )
+from appliance.rounds.exchange_interfaces import FinishedUpdate
 from appliance.rounds.round_plan import RoundPlan
 from appliance.rounds.timing import Backoff
 from appliance.storage.checksummed import Absent
@@ -42,6 +46,10 @@ from appliance.validation.context import UnmaskResult
 MAX_UNANSWERED_REQUESTS = 2
 """The number of unanswered requests for a member's share, after which this node reports it to the leader as missing."""
 MAX_REPLY_SECRETS = 8
+_INVALID_STATISTICS_TEXT = (
+    "a site sent invalid evaluation statistics, so metrics are missing; the sum does not show which site: "
+    "ask the operators to check their nodes and any custom training code"
+)
 
 log = logging.getLogger(__name__)
 
@@ -78,7 +86,8 @@ class SecAggParticipantHandler:
         self._early_keys: dict[NodeName, AdvertiseKeys] = {}
         self._share_backoff = Backoff(initial_s=1.0, max_s=10.0)
         self._persist_started = False
-        self._masked_update: MaskedUpdate | None = None
+        self._outgoing: MaskedRanges | MaskedUpdate | None = None
+        """The message that is resent to the leader until it replies."""
         self._submit_backoff = Backoff(initial_s=3.0, max_s=30.0, transfer=core.transfer)
         self._unmask_backoff = Backoff(initial_s=1.0, max_s=10.0)
         self._reply_secrets: OrderedDict[bytes, bytes] = OrderedDict()
@@ -89,6 +98,23 @@ class SecAggParticipantHandler:
         """The latest masked sum that this node has unmasked, and the result."""
 
     # --- before the sum is committed ---------------------------------------------------------------------------------
+
+    def prepare_report(self, update: FinishedUpdate) -> None:
+        """Compute this site's report on its pending update."""
+
+        def on_done(report: SiteReport | Absent) -> None:
+            if isinstance(report, Absent):
+                self._on_update_lost(report)
+            else:
+                self._dispatch(self._core.on_report_ready(update.update_id, report, self._clock()))
+
+        def on_error(error: Exception) -> None:
+            if self._core.participant.pending_update == update:
+                self._executor.report_fault("aggregation", error)
+
+        plan = self._plan_for(update.study)
+        if plan is not None and plan.round == update.round:
+            self._executor.run_in_pool(functools.partial(self._jobs.report, plan), on_done, on_error)
 
     def on_cohort(self, cohort: Cohort) -> None:
         """Handle the leader's announcement of the cohort, which it repeats periodically."""
@@ -105,13 +131,13 @@ class SecAggParticipantHandler:
             return
         self._cohort, self._latest_attempt = cohort, (cohort.term, cohort.attempt)
         if self._core.node not in cohort.holders:
-            self._agreement = self._masked_update = None
+            self._agreement = self._outgoing = None
             return
         state = self._core.studies.by_name[cohort.study]
         max_faulty = self._core.aggregator.membership.byzantine
         threshold = state.study.privacy.threshold(len(cohort.voters), max_faulty)
         self._agreement = MaskAgreement(self._core.node, cohort, threshold, self._random)
-        self._masked_update, self._persist_started = None, False
+        self._outgoing, self._persist_started = None, False
         for backoff in (self._share_backoff, self._submit_backoff):
             backoff.reset()
         early_keys, self._early_keys = self._early_keys, {}
@@ -120,7 +146,9 @@ class SecAggParticipantHandler:
                 self.on_message(peer, key)
         self.advance()
 
-    def on_message(self, peer: NodeName, message: AdvertiseKeys | SeedShare | MaskedUpdateAck | SelfMaskSeeds) -> None:
+    def on_message(
+        self, peer: NodeName, message: AdvertiseKeys | SeedShare | Ranges | MaskedUpdateAck | SelfMaskSeeds
+    ) -> None:
         """Handle a peer's secure aggregation message. Raises RemoteError if it is invalid."""
         agreement = self._agreement
         if isinstance(message, SelfMaskSeeds):
@@ -135,8 +163,12 @@ class SecAggParticipantHandler:
                 self._mesh.send(peer, reply)
         elif isinstance(message, SeedShare):
             self._on_share(agreement, peer, message)
+        elif isinstance(message, Ranges):
+            if peer == self._core.leader and isinstance(self._outgoing, MaskedRanges):
+                self._outgoing = None
+                self._mask(agreement, message)
         elif peer == self._core.leader:
-            self._masked_update = None
+            self._outgoing = None
             announcement = self._core.participant.key_announcement
             if announcement is not None:
                 event = MaskedUpdateAccepted(agreement.cohort.round, announcement.key_id)
@@ -154,7 +186,7 @@ class SecAggParticipantHandler:
         """Take the next protocol step, or retry one that is due. Also called on every tick."""
         now = self._clock()
         if (masked_sum := self._core.studies.masked_sum) is not None:
-            self._agreement = self._masked_update = None
+            self._agreement = self._outgoing = None
             self._send_unmask_shares(masked_sum, now)
             return
         agreement = self._agreement
@@ -162,7 +194,7 @@ class SecAggParticipantHandler:
             return
         cohort = agreement.cohort
         if cohort.round != self._core.studies.next_round or cohort.term != self._core.term:
-            self._agreement = self._masked_update = None
+            self._agreement = self._outgoing = None
         elif not agreement.is_ready:
             if self._share_backoff.is_due(now):
                 self._share_backoff.record_attempt(now)
@@ -171,8 +203,8 @@ class SecAggParticipantHandler:
             self._persist_secrets(agreement)
         elif self._submit_backoff.is_due(now):
             self._submit_backoff.record_attempt(now)
-            if self._masked_update is not None:
-                self._mesh.send(cohort.leader, self._masked_update)
+            if self._outgoing is not None:
+                self._mesh.send(cohort.leader, self._outgoing)
             elif not agreement.seed:
                 self._mesh.send(cohort.leader, SharesStored(cohort.term, cohort.round, agreement.cohort_id))
 
@@ -199,27 +231,41 @@ class SecAggParticipantHandler:
         )
 
         def on_persisted(_: None) -> None:
-            plan = self._plan_for(cohort.study)
-            if agreement is not self._agreement or plan is None:
+            if agreement is not self._agreement:
                 return
             if agreement.seed:
-                mask = functools.partial(self._jobs.mask, agreement, plan)
-                # A failure appears in this node's status, and the leader continues without this node.
-                on_error = functools.partial(self._executor.report_fault, "aggregation")
-                self._executor.run_in_pool(mask, functools.partial(self._on_masked, agreement), on_error)
+                self._mask(agreement)
             else:
                 self._start_submitting()
 
         self._executor.run_in_pool(functools.partial(self._share_store.save, secrets), on_persisted)
 
-    def _on_masked(self, agreement: MaskAgreement, masked_values: memoryview | Absent) -> None:
-        update = self._core.participant.pending_update
-        if isinstance(masked_values, Absent):
-            if update is not None:
-                self._dispatch(self._core.on_update_lost(update.update_id, masked_values.reason, self._clock()))
-        elif agreement is self._agreement:
-            self._masked_update = MaskedUpdate(agreement.cohort_id, masked_values)
-            self._start_submitting()
+    def _mask(self, agreement: MaskAgreement, ranges: Ranges | None = None) -> None:
+        """Mask the update, or this node's input to range agreement if the ranges are still needed."""
+        plan = self._plan_for(agreement.cohort.study)
+        if plan is None:
+            return
+
+        def mask() -> MaskedRanges | MaskedUpdate | Absent:
+            if ranges is None and agreement.cohort.is_exact and plan.kind == "train":
+                vector = self._jobs.mask_ranges(agreement, plan)
+                return vector if isinstance(vector, Absent) else MaskedRanges(agreement.cohort_id, vector)
+            values = self._jobs.mask(agreement, plan, ranges)
+            return values if isinstance(values, Absent) else MaskedUpdate(agreement.cohort_id, values)
+
+        def on_masked(message: MaskedRanges | MaskedUpdate | Absent) -> None:
+            if isinstance(message, Absent):
+                self._on_update_lost(message)
+            elif agreement is self._agreement:
+                self._outgoing = message
+                self._start_submitting()
+
+        # A failure appears in this node's status, and the leader continues without this node.
+        self._executor.run_in_pool(mask, on_masked, functools.partial(self._executor.report_fault, "aggregation"))
+
+    def _on_update_lost(self, absent: Absent) -> None:
+        if (update := self._core.participant.pending_update) is not None:
+            self._dispatch(self._core.on_update_lost(update.update_id, absent.reason, self._clock()))
 
     def _start_submitting(self) -> None:
         self._submit_backoff.reset()
@@ -285,6 +331,10 @@ class SecAggParticipantHandler:
         def on_done(result: UnmaskedSum) -> None:
             self._unmasking_id = b""
             self.last_result = masked_sum, result
+            if result.has_invalid_statistics:
+                self._executor.report_fault("metrics", OperatorError(_INVALID_STATISTICS_TEXT))
+            else:
+                self._executor.clear_fault("metrics")
             self._dispatch(self._core.on_sum_unmasked(result.digest, self._clock()))
             self._dispatch(self._core.on_model_stored(result.digest, self._clock()))
             self._on_unmasked()

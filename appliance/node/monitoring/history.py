@@ -9,7 +9,7 @@ from msgspec import Struct
 from appliance.common.absence_reasons import format_names
 from appliance.common.ids import NodeName, Term
 from appliance.operator.views import EventView
-from appliance.rounds.study_state_machine import StudyState
+from appliance.rounds.study_state import StudyState
 
 MAX_EVENTS = 300
 

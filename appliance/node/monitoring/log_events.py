@@ -10,8 +10,8 @@ from appliance.node.monitoring.status import Component
 from appliance.operator.diagnostics import EXPIRY_KINDS
 from appliance.operator.views import ProblemView, Status
 from appliance.rounds.actions import WaitReason
-from appliance.rounds.aggregator import OPERATOR_ROLLBACK_REASON
 from appliance.rounds.lineage import Lineage
+from appliance.rounds.rollback_reasons import OPERATOR_ROLLBACK_REASON
 
 PROBLEM_LOG_DELAY_S = 10.0
 """A problem is logged only after it has lasted this long. A restarted node is back within this time."""

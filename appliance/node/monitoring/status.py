@@ -38,7 +38,7 @@ from appliance.rounds.actions import WaitReason
 from appliance.rounds.aggregator_state import AggregatorPhase
 from appliance.rounds.lineage import Lineage
 from appliance.rounds.participant_state import ParticipantPhase
-from appliance.rounds.study_state_machine import StudyState
+from appliance.rounds.study_state import StudyState
 from appliance.storage.evaluations import LocalEvaluation
 
 _RECENT_ROUNDS = 3

@@ -6,7 +6,7 @@ from appliance.common.study import InitialModel, Study
 from appliance.node.monitoring.history import MAX_EVENTS, History
 from appliance.protocol.operator_requests import Change, CommittedChange, SetApproval, SetStudyState, StartStudy
 from appliance.rounds.study_scheduler import describe_change
-from appliance.rounds.study_state_machine import StudyState
+from appliance.rounds.study_state import StudyState
 
 DIGEST = compute_digest(b"first")
 STUDY = Study("loans")

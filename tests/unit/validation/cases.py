@@ -30,9 +30,9 @@ from appliance.protocol.secagg_messages import Cohort
 from appliance.raft.membership import Membership, encode_membership, make_membership
 from appliance.raft.messages import Entry
 from appliance.raft.validator_interface import Proposal
-from appliance.rounds.aggregator import OPERATOR_ROLLBACK_REASON
 from appliance.rounds.best_model import EvaluatedModel
 from appliance.rounds.exchange_interfaces import FinishedUpdate
+from appliance.rounds.rollback_reasons import OPERATOR_ROLLBACK_REASON
 from appliance.rounds.study_state_machine import Studies
 from appliance.validation.context import Observations, UnmaskResult
 from appliance.validation.validator import validate

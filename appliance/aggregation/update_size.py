@@ -1,0 +1,58 @@
+"""Measures how far an update is from its base model: the largest change in each tensor, and the L2 norms."""
+
+import math
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+import numpy as np
+from numpy.typing import NDArray
+
+from appliance.aggregation.lazy_arrays import chunk_slices
+from appliance.aggregation.serialization import Array, Arrays, is_batch_norm_statistic
+from appliance.common.model_metadata import ModelLayout, Norms
+
+CHUNK_SIZE = 64 * 1024
+"""Elements per chunk, small enough for the chunks of all mask streams to stay in the CPU cache."""
+
+
+@dataclass(frozen=True, slots=True)
+class UpdateSize:
+    """The size of an update's delta from its base model.
+
+    Attributes:
+        max_changes: the largest absolute change in each tensor, by name.
+    """
+
+    max_changes: dict[str, float]
+    norms: Norms
+
+
+class NormAccumulator:
+    """Computes the ``Norms`` of a delta chunk by chunk."""
+
+    def __init__(self) -> None:
+        self._squares = [0.0, 0.0]
+
+    def add(self, tensor: str, delta: NDArray[np.float64]) -> None:
+        self._squares[is_batch_norm_statistic(tensor)] += float(np.square(delta).sum())
+
+    @property
+    def norms(self) -> Norms:
+        return Norms(*map(math.sqrt, self._squares))
+
+
+def delta_chunks(update: Array, base: Array) -> Iterator[NDArray[np.float64]]:
+    """Yield ``update - base`` in float64, flattened, chunk by chunk."""
+    update, base = update.reshape(-1), base.reshape(-1)
+    return (np.subtract(update[chunk], base[chunk], dtype=np.float64) for chunk in chunk_slices(base.size, CHUNK_SIZE))
+
+
+def measure_update(update: Arrays, base: Arrays, layout: ModelLayout) -> UpdateSize:
+    """Measure an update in one pass."""
+    max_changes, accumulator = {tensor.name: 0.0 for tensor in layout}, NormAccumulator()
+    for tensor in layout:
+        name = tensor.name
+        for delta in delta_chunks(update[name], base[name]):
+            max_changes[name] = max(max_changes[name], float(delta.max()), -float(delta.min()))
+            accumulator.add(name, delta)
+    return UpdateSize(max_changes, accumulator.norms)

@@ -1,0 +1,54 @@
+"""Vectors of integers of different widths, each added modulo its own power of two.
+
+An integer is stored as little-endian 32-bit words. Carries propagate within it, so a sum reveals only each total, and
+not, for example, how many of its terms were negative.
+"""
+
+from collections.abc import Iterable
+
+import numpy as np
+from numpy.typing import ArrayLike, NDArray
+
+Words = NDArray[np.uint32]
+WORD_BYTES = 4
+_WORD_BITS = 32
+
+
+class WideRing:
+    """The layout of such a vector.
+
+    Attributes:
+        size: the total number of words.
+    """
+
+    def __init__(self, widths: ArrayLike) -> None:
+        """``widths`` has the number of words of each integer."""
+        ends = np.cumsum(np.asarray(widths, np.int64))
+        self.size = int(ends[-1])
+        self._has_next_word = np.ones(self.size, np.bool_)
+        self._has_next_word[ends - 1] = False
+
+    def reduce(self, sums: NDArray[np.int64]) -> Words:
+        """Propagate the carries of word-by-word sums or differences."""
+        words = sums.copy()
+        while (carries := (words >> _WORD_BITS) * self._has_next_word).any():
+            words &= 2**_WORD_BITS - 1
+            words[1:] += carries[:-1]
+        return words.astype(np.uint32)
+
+    def add(self, vectors: Iterable[Words]) -> Words:
+        """Return the sum of vectors with this layout."""
+        sums = np.zeros(self.size, np.int64)
+        for vector in vectors:
+            sums += vector
+        return self.reduce(sums)
+
+
+def to_words(content: bytes | memoryview) -> Words:
+    """View little-endian integers as words."""
+    return np.frombuffer(content, "<u4")
+
+
+def to_integer(words: Words) -> int:
+    """Return the value of one unsigned integer."""
+    return int.from_bytes(words.tobytes(), "little")

@@ -1,0 +1,142 @@
+"""Checks the sum of a cohort's inputs (``encoding``), and computes the round's model and metrics from it."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+import numpy as np
+
+from appliance.aggregation.column_statistics import ColumnSums, find_statistics_tensor
+from appliance.aggregation.counts import Counts
+from appliance.aggregation.factory import create_strategy
+from appliance.aggregation.lazy_arrays import chunk_slices
+from appliance.aggregation.norm_limits import exceeds_limits, site_weights
+from appliance.aggregation.serialization import (
+    Arrays,
+    parse_model,
+    read_metadata,
+    read_network_layout,
+    serialize_model,
+)
+from appliance.aggregation.site_reports import agrees_with, pool_reports
+from appliance.aggregation.update_size import CHUNK_SIZE, NormAccumulator
+from appliance.aggregation.wide_ring import Words, to_integer
+from appliance.common.errors import ApplianceError, RemoteError
+from appliance.common.model_metadata import MAX_SAMPLES, Metrics, SampleTotal
+from appliance.exchange.secagg.encoding import SCALE, Reports, VectorLayout
+from appliance.exchange.secagg.ranges import MAX_LEVEL, bound_of
+from appliance.rounds.round_plan import RoundPlan
+
+MAX_SAMPLES_KEY = "most_samples"
+"""The model metadata that the statistics round sets. It makes that round's model differ from the initial one, so that
+the first training round is free to have another cohort."""
+_FLOAT32_MAX = float(np.finfo(np.float32).max)
+
+ReadWords = Callable[[int], Words]
+"""Returns the next words of the unmasked sum."""
+
+
+class InvalidSumError(ApplianceError):
+    """The unmasked sum cannot be a sum of honest updates. Every node reaches the same verdict.
+
+    The message can be committed to the log, as the reason why the round kept its base model.
+    """
+
+
+@dataclass(frozen=True, slots=True)
+class DecodedSum:
+    """The result of a round of secure aggregation.
+
+    Attributes:
+        model: the new global model; None if the round only evaluates.
+        samples: the total weight of the updates.
+        metrics: the base model's metrics; None if there are none.
+        counts: the base model's pooled evaluation statistics; None if there are none, or they are invalid.
+        has_invalid_statistics: a site has sent evaluation statistics that can't be true.
+    """
+
+    model: bytes | None
+    samples: SampleTotal
+    metrics: Metrics | None = None
+    counts: Counts | None = None
+    has_invalid_statistics: bool = False
+
+
+def decode_sum(layout: VectorLayout, header: Words, read: ReadWords, sites: int, reports: Reports) -> DecodedSum:
+    """Decode the sum of ``sites`` inputs. The result is bit-identical on every node. Raises InvalidSumError."""
+    plan = layout.plan
+    weight, inputs, agreed_weight, level_sums, statistics = layout.split_header(header)
+    samples = to_integer(weight)
+    if to_integer(inputs) != sites or not sites <= samples <= sites * MAX_SAMPLES:
+        raise InvalidSumError(f"it is not the sum of {sites} updates")
+    if reports and samples != sum(site_weights(reports, plan.study.aggregation).values()):
+        raise InvalidSumError("its weight differs from the row counts that the sites reported")
+    empty = layout.empty_statistics
+    if isinstance(empty, ColumnSums):
+        try:
+            sums = empty.parsed(statistics.tobytes())
+        except RemoteError:
+            raise InvalidSumError("its column statistics are invalid") from None
+        return DecodedSum(with_column_sums(layout.base, sums, plan.study.aggregation.most_samples), samples)
+    model = None
+    if plan.kind == "train":
+        levels, remainders = np.divmod(level_sums, sites)
+        if to_integer(agreed_weight) != sites * samples or remainders.any() or (levels > MAX_LEVEL).any():
+            raise InvalidSumError("its members did not agree on the weights and ranges")
+        model = apply_strategy(plan, layout.base, _decode_mean(layout, levels.tolist(), read, sites, reports))
+    return DecodedSum(model, samples, *_decode_evaluation(statistics, empty, sites, reports))
+
+
+def _decode_mean(layout: VectorLayout, levels: list[int], read: ReadWords, sites: int, reports: Reports) -> Arrays:
+    """Return the weighted mean of the updates as flat tensors."""
+    base, mean, accumulator = parse_model(layout.base, layout.tensors), Arrays(), NormAccumulator()
+    for tensor, level in zip(layout.tensors, levels, strict=True):
+        initial = base[tensor.name].reshape(-1)
+        values = mean[tensor.name] = np.empty(initial.size, np.float32)
+        for chunk in chunk_slices(values.size, CHUNK_SIZE):
+            delta = read(chunk.stop - chunk.start).view(np.int32).astype(np.float64)
+            if max(delta.max(), -delta.min()) > SCALE + sites:
+                raise InvalidSumError("its mean is further from the base than any honest update")
+            delta *= bound_of(level) / SCALE
+            if reports:
+                accumulator.add(tensor.name, delta)
+            delta += initial[chunk]
+            # The mean of float32 values is in their range, but its rounding error may not be.
+            values[chunk] = np.clip(delta, -_FLOAT32_MAX, _FLOAT32_MAX, out=delta)
+    if reports and exceeds_limits(accumulator.norms, reports, layout.plan.study.aggregation):
+        raise InvalidSumError("its norm exceeds the limits of its members")
+    return mean
+
+
+def _decode_evaluation(
+    statistics: Words, empty: Counts, sites: int, reports: Reports
+) -> tuple[Metrics | None, Counts | None, bool]:
+    """Return the metrics, the statistics, and whether those are invalid. The update may be valid in any case."""
+    reported = pool_reports(reports.values())
+    try:
+        counts = Counts.parse(statistics.tobytes(), empty.classes, empty.own, sites)
+    except RemoteError:
+        return reported, None, True
+    metrics = counts.metrics()
+    if metrics is None:
+        return reported, None, False
+    return (reported, None, True) if reports and not agrees_with(metrics, reported) else (metrics, counts, False)
+
+
+def apply_strategy(plan: RoundPlan, base: bytes | memoryview, mean: Arrays) -> bytes:
+    """Return the next global model, given the weighted mean of the updates as flat tensors."""
+    layout = read_network_layout(base)
+    strategy = create_strategy(plan.study.aggregation, layout, lambda: parse_model(base, layout))
+    strategy.add(mean, 1)
+    return serialize_model(strategy.result(), layout, read_metadata(base))
+
+
+def with_column_sums(base: bytes | memoryview, sums: ColumnSums, max_samples: int) -> bytes:
+    """Return the model that results from a statistics round. Raises InvalidSumError."""
+    layout = read_network_layout(base)
+    arrays = parse_model(base, layout)
+    if sums.columns:
+        tensor, pooled = find_statistics_tensor(layout), sums.pooled_statistics()
+        if tensor is None or tensor.shape != pooled.shape:
+            raise InvalidSumError("the model has no place for what is known of the columns")
+        arrays = {**arrays, tensor.name: pooled}
+    return serialize_model(arrays, layout, {**read_metadata(base), MAX_SAMPLES_KEY: str(max_samples)})

@@ -1,0 +1,172 @@
+"""The fixed-point encoding of a site's input to secure aggregation. ``decoding`` reads the sum of these inputs.
+
+An input is a header of wide integers, then one word for each parameter. The header holds the site's weight, the
+constant 1, the agreed total weight, the agreed level of each tensor, and the site's statistics. A parameter's word is
+
+    round(delta * weight / total weight * 2^30 / bound)
+
+where ``bound`` is the tensor's agreed range (``ranges``), at most 16 times the largest change of any site. The sum of
+n inputs is therefore the weighted mean of the deltas to within n * 2^-27 of that change, and nothing is clipped.
+"""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+
+import numpy as np
+
+from appliance.aggregation.column_statistics import ColumnSums
+from appliance.aggregation.count_rounding import round_down_count
+from appliance.aggregation.counts import Counts
+from appliance.aggregation.norm_limits import allowed_norms, site_weights
+from appliance.aggregation.serialization import (
+    element_count,
+    is_batch_norm_statistic,
+    parse_model,
+    read_network_layout,
+)
+from appliance.aggregation.site_reports import build_report
+from appliance.aggregation.update_size import UpdateSize, delta_chunks, measure_update
+from appliance.aggregation.update_validation import parse_update
+from appliance.aggregation.wide_ring import WideRing, Words, to_words
+from appliance.common.ids import NodeName
+from appliance.common.model_metadata import Norms, SiteReport
+from appliance.common.random import RandomBytes
+from appliance.exchange.secagg.ranges import WEIGHT_WORDS, bound_of, encode_weight, level_of, range_vector
+from appliance.protocol.secagg_messages import Ranges
+from appliance.rounds.round_plan import RoundPlan
+
+SCALE = 2**30
+"""The word for a mean change equal to the bound. Half of the ring is left unused, so that garbage can be detected."""
+
+Reports = Mapping[NodeName, SiteReport]
+"""The reports of a cohort's members; empty unless the study shares site metrics."""
+
+
+class VectorLayout:
+    """The layout of one round's inputs.
+
+    Attributes:
+        tensors: the tensors whose changes are summed; none unless the round trains.
+        empty_statistics: the statistics of a site without rows.
+        words: the length of an input.
+    """
+
+    def __init__(self, plan: RoundPlan, base: bytes | memoryview) -> None:
+        self.plan = plan
+        self.base = base
+        self.tensors = read_network_layout(base) if plan.kind == "train" else ()
+        initial = plan.initial
+        self.empty_statistics = (
+            ColumnSums.zeros(initial.columns)
+            if plan.kind == "describe"
+            else Counts.none(initial.classes, initial.metrics)
+        )
+        levels = [1] * len(self.tensors)
+        self.header = WideRing([WEIGHT_WORDS, 1, WEIGHT_WORDS, *levels, *self.empty_statistics.word_widths()])
+        self.words = self.header.size + sum(map(element_count, self.tensors))
+
+    def split_header(self, header: Words) -> list[Words]:
+        """Return the weight, the number of inputs, the agreed total weight, the levels and the statistics."""
+        return np.split(header, np.cumsum([WEIGHT_WORDS, 1, WEIGHT_WORDS, len(self.tensors)]))
+
+
+@dataclass(frozen=True, slots=True)
+class LocalResult:
+    """A site's result of one round.
+
+    Attributes:
+        weights: the trained model as safetensors bytes.
+        statistics: the encoded evaluation statistics of the base model, or the column sums.
+    """
+
+    weights: bytes | memoryview
+    samples: int
+    statistics: bytes
+
+
+class InputEncoder:
+    """Encodes one site's result of a round.
+
+    Attributes:
+        size: the size of the update.
+    """
+
+    def __init__(self, layout: VectorLayout, result: LocalResult, size: UpdateSize | None = None) -> None:
+        """``size`` avoids measuring the same update again."""
+        self._layout = layout
+        self._samples = result.samples
+        self._statistics = layout.empty_statistics.parsed(result.statistics)
+        tensors = layout.tensors
+        self._update = parse_update(result.weights, tensors) if tensors else {}
+        self._base = parse_model(layout.base, tensors) if tensors else {}
+        self.size = size or measure_update(self._update, self._base, tensors)
+
+    def report(self) -> SiteReport:
+        """Return what the site shares by name if the study shares site metrics."""
+        counts = self._statistics if isinstance(self._statistics, Counts) else None
+        return build_report(self._samples, counts, self.size.norms)
+
+    @property
+    def _weight(self) -> int:
+        study = self._layout.plan.study
+        samples = self._samples if study.privacy.shares_site_metrics else round_down_count(self._samples)
+        return min(samples, study.aggregation.most_samples)
+
+    def _scales(self, site: NodeName, reports: Reports) -> list[float]:
+        """Return the factor for each tensor's delta that enforces the site's norm limits."""
+        norms = self.size.norms
+        allowed = allowed_norms(reports, self._layout.plan.study.aggregation)[site] if reports else norms
+        scales = _scale_down(norms.parameters, allowed.parameters), _scale_down(norms.batch_norm, allowed.batch_norm)
+        return [scales[is_batch_norm_statistic(tensor.name)] for tensor in self._layout.tensors]
+
+    def _levels(self, site: NodeName, reports: Reports) -> list[int]:
+        pairs = zip(self._layout.tensors, self._scales(site, reports), strict=True)
+        return [level_of(self.size.max_changes[tensor.name] * scale) for tensor, scale in pairs]
+
+    def range_vector(self, site: NodeName, reports: Reports, random: RandomBytes) -> Words:
+        """Return the site's input to range agreement."""
+        return range_vector(self._weight, self._levels(site, reports), random)
+
+    def fits(self, site: NodeName, reports: Reports, ranges: Ranges) -> bool:
+        """Return whether the update can be encoded with these ranges. It always can, unless a node is faulty."""
+        settings, levels = self._layout.plan.study.aggregation, self._levels(site, reports)
+        if reports and ranges.weight != sum(site_weights(reports, settings).values()):
+            return False
+        if ranges.weight < self._weight or len(ranges.levels) != len(levels):
+            return False
+        return all(own <= agreed for own, agreed in zip(levels, ranges.levels, strict=True))
+
+    def vector(
+        self, site: NodeName, reports: Reports, ranges: Ranges | None, *, with_evaluation: bool = True
+    ) -> Iterator[Words]:
+        """Yield the header, then the quantized deltas chunk by chunk.
+
+        Args:
+            ranges: the agreed ranges, which must fit; None unless the round trains.
+            with_evaluation: whether to include the evaluation statistics.
+        """
+        layout, statistics = self._layout, self._statistics
+        if not with_evaluation and isinstance(statistics, Counts):
+            statistics = layout.empty_statistics
+        total_weight = 0 if ranges is None else ranges.weight
+        levels = [] if ranges is None else self._capped_levels(ranges, reports)
+        fields = encode_weight(self._weight), [1], encode_weight(total_weight), levels, to_words(statistics.encode())
+        yield np.concatenate([np.asarray(field, np.uint32) for field in fields])
+        for tensor, scale, level in zip(layout.tensors, self._scales(site, reports), levels, strict=True):
+            factor = scale * self._weight / total_weight * SCALE / bound_of(level)
+            for delta in delta_chunks(self._update[tensor.name], self._base[tensor.name]):
+                yield np.rint(delta * factor).astype(np.int32).view(np.uint32)
+
+    def _capped_levels(self, ranges: Ranges, reports: Reports) -> list[int]:
+        """Cap the levels by the norm limits, so that no member can have the others' updates rounded to zero."""
+        if not reports:
+            return list(ranges.levels)
+        allowed = allowed_norms(reports, self._layout.plan.study.aggregation).values()
+        largest = Norms(max(each.parameters for each in allowed), max(each.batch_norm for each in allowed))
+        caps = level_of(2 * largest.parameters), level_of(2 * largest.batch_norm)
+        pairs = zip(self._layout.tensors, ranges.levels, strict=True)
+        return [min(level, caps[is_batch_norm_statistic(tensor.name)]) for tensor, level in pairs]
+
+
+def _scale_down(norm: float, allowed: float) -> float:
+    return allowed / norm if norm > allowed else 1.0

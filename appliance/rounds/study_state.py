@@ -1,0 +1,150 @@
+"""The replicated state of one study, and the rules for its next round, its rollbacks and its end.
+
+The texts here enter the replicated state or the log, so they must stay byte for byte.
+"""
+
+from collections.abc import Collection, Iterable
+from dataclasses import InitVar, dataclass, field
+from typing import Literal
+
+from msgspec import UNSET, Struct
+
+from appliance.common.ids import Digest, NodeName
+from appliance.common.model_metadata import GlobalModel, RoundKind, WallTime
+from appliance.common.study import InitialModel, Study
+from appliance.rounds.best_model import MAX_FAILED_ROUNDS, EvaluatedModel
+from appliance.rounds.lineage import Lineage
+from appliance.rounds.rollback_reasons import TIMEOUT_REASONS
+from appliance.rounds.round_plan import RoundPlan
+from appliance.rounds.site_metrics import SiteHistory, Vote
+
+State = Literal["open", "paused", "finished"]
+"""An ``open`` study is training or queued."""
+
+PAUSED_AFTER_FAILURES = (
+    f"{MAX_FAILED_ROUNDS} rounds failed without a better model, because of invalid sums or automatic rollbacks"
+)
+
+
+class Progress(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """The part of a study's state that protocol 2 adds.
+
+    Attributes:
+        untrained: the number of versions that do not count towards ``rounds.last``: rollbacks, and repeats of the
+            statistics round.
+        failures: the number of invalid sums and automatic rollbacks since the best model.
+        sites: the sites' reports, if the study shares site metrics.
+    """
+
+    untrained: int = 0
+    failures: int = 0
+    sites: SiteHistory = SiteHistory()
+
+
+@dataclass(slots=True)
+class StudyState:
+    """The replicated state of one study.
+
+    Attributes:
+        started_by, started_at: the site that started it, and the leader's wall time at that moment.
+        approvals: the sites that have approved it (True) or refused it (False).
+        state_reason: the reason why it is paused or finished.
+        cohorts: with secure aggregation, the sites whose updates were summed, keyed by the digest of the round's base
+            model; see ``RoundPlan.required_cohort``.
+        lineage: the study's committed global models, restored from ``models``.
+        digest: the digest of the study's settings.
+    """
+
+    study: Study
+    initial: InitialModel
+    started_by: NodeName
+    started_at: WallTime
+    state: State = "open"
+    state_reason: str = ""
+    approvals: dict[NodeName, bool] = field(default_factory=dict)
+    cohorts: dict[Digest, tuple[NodeName, ...]] = field(default_factory=dict)
+    models: InitVar[Iterable[GlobalModel]] = ()
+    progress: Progress = field(default_factory=Progress)
+    lineage: Lineage = field(init=False)
+    digest: Digest = field(init=False)
+
+    def __post_init__(self, models: Iterable[GlobalModel]) -> None:
+        untrained_versions = 0 if self.study.initial else 1 + self.has_statistics_round
+        self.lineage = Lineage(models, self.study.rounds.monitored_metric, untrained_versions=untrained_versions)
+        self.digest = self.study.digest
+
+    def approvers(self, members: Collection[NodeName]) -> frozenset[NodeName]:
+        """Return the members that have approved the study."""
+        return frozenset(member for member in members if self.approvals.get(member))
+
+    @property
+    def has_statistics_round(self) -> bool:
+        """Whether the study begins with a statistics round, in which sites report column sums or row counts."""
+        if self.study.is_evaluation_only:
+            return False
+        return bool(self.initial.columns) or self.study.privacy.exchange == "sum"
+
+    @property
+    def stop_reason(self) -> str:
+        """The reason why training has ended; empty while it continues. The text enters the replicated state."""
+        rounds, head, tracker = self.study.rounds, self.lineage.head, self.lineage.tracker
+        if head is None:
+            return ""
+        if self.study.is_evaluation_only:
+            return "it has judged its model"
+        trained = head.version - self.has_statistics_round - self.progress.untrained
+        if rounds.last is not None and trained >= rounds.last:
+            return f"it has trained {_format_rounds(rounds.last)}"
+        if rounds.patience and tracker.since_best >= rounds.patience:
+            return f"{tracker.metric.name} has not improved for {_format_rounds(rounds.patience)}"
+        return ""
+
+    @property
+    def next_round_kind(self) -> RoundKind:
+        """The work that sites do in the study's next round."""
+        head = self.lineage.head
+        # The statistics round is repeated after a rollback to the initial model. Its own result may have the same
+        # bytes, if no site has enough rows.
+        is_result = head is not None and head.updates and head.study_digest is not UNSET
+        if head is not None and head.digest == self.initial.digest and self.has_statistics_round and not is_result:
+            return "describe"
+        return "judge" if self.stop_reason else "train"
+
+    def rollback_reason(self, head: EvaluatedModel, vote: Vote | None) -> str:
+        """Return the reason to roll back from ``head`` to the best model; empty if none is due."""
+        tracker = self.lineage.tracker
+        if vote is None:
+            return tracker.rollback_reason(head, self.study.aggregation.most_drop)
+        if not vote.is_much_worse or tracker.best is None or not tracker.may_restore_best(head.digest):
+            return ""
+        return (
+            f"{vote.worse} of {vote.voters} sites found version {head.version} much worse than version "
+            f"{tracker.best.version}"
+        )
+
+    def record_progress(self, model: GlobalModel, plan: RoundPlan, previous_best: EvaluatedModel | None) -> None:
+        """Update ``progress`` after the lineage has accepted the result of ``plan``, and pause a failing study."""
+        progress, best = self.progress, self.lineage.tracker.best
+        untrained, failures, sites = progress.untrained, progress.failures, progress.sites
+        is_rollback = model.rolled_back_to is not None
+        # A privacy budget is planned for ``rounds.last`` rounds, and a discarded round spends it too.
+        is_free = self.study.privacy.epsilon is None and model.version > self.has_statistics_round
+        untrained += is_free and (is_rollback or plan.kind == "describe")
+        if best != previous_best or (best is None and model.updates):
+            failures = 0
+        if model.request is not None:
+            sites = sites.after_operator_rollback()
+        elif is_rollback:
+            failures += model.because not in TIMEOUT_REASONS
+        if plan.masked_sum is not None and plan.masked_sum.reports and model.judged is not None:
+            is_trained, is_best = self.lineage.is_trained(plan.base), best is not None and best.digest == plan.base
+            sites = sites.with_evaluation(plan.masked_sum.reports, is_trained=is_trained, is_best=is_best)
+        self.progress = Progress(untrained, failures, sites)
+        recent = self.lineage.models[-MAX_FAILED_ROUNDS:]
+        keeps_failing = all(each.rolled_back_to is not None and each.request is None for each in recent)
+        if (failures >= MAX_FAILED_ROUNDS or keeps_failing) and self.state == "open" and not self.stop_reason:
+            self.state, self.state_reason = "paused", PAUSED_AFTER_FAILURES
+
+
+def _format_rounds(count: int) -> str:
+    return "one round" if count == 1 else f"{count} rounds"
