@@ -142,6 +142,24 @@ class ProblemView(Struct, frozen=True):
         return self.kind, self.node, self.study
 
 
+class SiteResultView(Struct, frozen=True):
+    """One site's report on a model and on its update from it, with ``privacy.site_metrics = "shared"``.
+
+    Attributes:
+        samples: its training samples.
+        share: its fraction of the round's total FedAvg weight.
+        metrics: the model's metrics on its validation set; None if it reported none.
+        norm: the L2 norm of its update's parameters, rounded up, before any limit.
+        limited: whether its update was scaled down to the norm limit.
+    """
+
+    samples: int
+    share: float
+    metrics: Metrics | None
+    norm: float
+    limited: bool
+
+
 class LineageEntry(Struct, frozen=True):
     """A committed global model in ``GET /v1/lineage``: the fields of ``GlobalModel``, plus local information.
 
@@ -155,6 +173,7 @@ class LineageEntry(Struct, frozen=True):
         here: whether this node stores the model file.
         epsilon: the largest privacy budget spent by any site up to this model; None without differential privacy.
         answer: the metrics of this site's predictions with this model, on its own validation set.
+        sites: each site's result for this model; empty if site metrics are not shared, or no longer retained.
     """
 
     study: StudyName
@@ -177,6 +196,7 @@ class LineageEntry(Struct, frozen=True):
     here: bool
     epsilon: float | None = None
     answer: Metrics | None = None
+    sites: dict[NodeName, SiteResultView] = {}
 
     @property
     def accuracy(self) -> float:
@@ -211,6 +231,8 @@ class StudyView(Struct, frozen=True):
         is_ending: whether training is over and the sites are evaluating the final model.
         only_judges: whether it is an evaluation-only study.
         epsilon: the largest privacy budget spent by any site so far; None without differential privacy.
+        site_results, site_results_version: each site's result for the best model if it has reports with metrics,
+            otherwise for the latest reported version. Empty and None unless site metrics are shared.
     """
 
     name: StudyName
@@ -230,6 +252,8 @@ class StudyView(Struct, frozen=True):
     is_ending: bool = False
     only_judges: bool = False
     epsilon: float | None = None
+    site_results: dict[NodeName, SiteResultView] = {}
+    site_results_version: Version | None = None
 
 
 class StudyDetails(Struct, frozen=True):
