@@ -1,0 +1,107 @@
+"""Finds the sites whose shared metrics stand apart from those of the other sites. It only informs operators.
+
+Label skew alone can put an honest site's accuracy anywhere between 0 and 1, especially in early rounds. The rules
+therefore need a large gap that the site's class distribution and its weight do not explain, in more than one round.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from statistics import median
+
+from appliance.aggregation.norm_limits import site_weights
+from appliance.common.ids import NodeName
+from appliance.common.metrics import margin_of_error
+from appliance.common.model_metadata import Metrics, SiteReport
+from appliance.common.study import Study
+from appliance.rounds.site_metrics import SiteHistory
+
+RECENT_ROUNDS = 4
+MIN_OUTLYING_ROUNDS = 2
+"""Among ``RECENT_ROUNDS``. They need not be consecutive: a rollback puts a good model between two bad ones."""
+MIN_SAMPLES = 20
+"""Smaller validation sets are ignored."""
+MIN_OTHER_SITES = 2
+ACCURACY_GAP = 0.5
+"""The smallest gap to the nearest other site, beyond the sampling error."""
+MAX_MAJORITY_CLASS = 0.4
+"""A site whose most frequent class is larger may hold only classes that the model has not learned yet."""
+MAX_RELATIVE_WEIGHT = 1.5
+"""A site with more than this multiple of the mean weight of the others may have pulled the model towards its data."""
+AUROC_MARGIN = 0.2
+"""The distance from chance (0.5) on each side. The AUROC does not depend on the class balance."""
+LOSS_FACTOR = 100.0
+"""For tasks without an accuracy."""
+
+
+def find_outliers(history: SiteHistory, study: Study) -> dict[NodeName, str]:
+    """Return the sites whose recent metrics stand apart, each with the latest evidence as a phrase."""
+    evidence: dict[NodeName, list[str]] = defaultdict(list)
+    for version in sorted(history.reports)[-RECENT_ROUNDS:]:
+        for site, reason in _round_outliers(history.reports[version], study):
+            evidence[site].append(f"for version {version} it reports {reason}")
+    return {site: reasons[-1] for site, reasons in sorted(evidence.items()) if len(reasons) >= MIN_OUTLYING_ROUNDS}
+
+
+def _round_outliers(reports: Mapping[NodeName, SiteReport], study: Study) -> Iterator[tuple[NodeName, str]]:
+    metrics = {
+        site: report.metrics
+        for site, report in reports.items()
+        if report.metrics is not None and report.metrics.samples >= MIN_SAMPLES
+    }
+    if len(metrics) <= MIN_OTHER_SITES:
+        return
+    weights = site_weights(reports, study.aggregation)
+    total = sum(weights.values())
+    # Faulty sites that agree must not hide each other, as long as they are a minority.
+    accomplices = min(study.aggregation.attackers, (len(metrics) - 1) // 2) - 1
+    for site, own in metrics.items():
+        others = [each for name, each in metrics.items() if name != site]
+        is_heavy = weights[site] * (len(weights) - 1) > MAX_RELATIVE_WEIGHT * (total - weights[site])
+        reason = (
+            _inverted_auroc(own, others, accomplices)
+            or _accuracy_gap(own, others, accomplices, is_heavy=is_heavy)
+            or _loss_gap(own, others, accomplices)
+        )
+        if reason:
+            yield site, reason
+
+
+def _inverted_auroc(own: Metrics, others: Sequence[Metrics], accomplices: int) -> str:
+    values = sorted(each.auroc for each in others if each.auroc is not None)[accomplices:]
+    if own.auroc is None or len(values) < MIN_OTHER_SITES:
+        return ""
+    if own.auroc > 0.5 - AUROC_MARGIN or values[0] < 0.5 + AUROC_MARGIN:
+        return ""
+    return f"an AUROC of {_percent(own.auroc)}, and the other sites about {_percent(median(values))}"
+
+
+def _accuracy_gap(own: Metrics, others: Sequence[Metrics], accomplices: int, *, is_heavy: bool) -> str:
+    values = sorted(each.accuracy for each in others)
+    gap = ACCURACY_GAP + margin_of_error(own.accuracy, own.samples)
+    # ``f1`` is shared only by a site that has enough samples of every class. ``usual`` is withheld by one that has
+    # hardly more than one class, and is undefined for a task without classes.
+    has_all_classes = own.f1 is not None
+    if own.usual is None:
+        return ""
+    is_high = own.accuracy - max(values[-1 - accomplices], own.usual - ACCURACY_GAP * 0.6) > gap and (
+        not is_heavy or own.usual <= MAX_MAJORITY_CLASS / 2
+    )
+    is_low = values[accomplices] - own.accuracy > gap and (
+        own.usual <= MAX_MAJORITY_CLASS or (has_all_classes and own.accuracy < (1 - own.usual) / 2)
+    )
+    if not (is_high or is_low):
+        return ""
+    return f"an accuracy of {_percent(own.accuracy)}, and the other sites about {_percent(median(values))}"
+
+
+def _loss_gap(own: Metrics, others: Sequence[Metrics], accomplices: int) -> str:
+    losses = sorted(each.loss for each in others)
+    if any(each.has_accuracy for each in (own, *others)) or losses[0] <= 0:
+        return ""
+    if own.loss <= LOSS_FACTOR * losses[-1 - accomplices]:
+        return ""
+    return f"a loss of {own.loss:.4g}, and the other sites about {median(losses):.4g}"
+
+
+def _percent(ratio: float) -> str:
+    return f"{100 * ratio:.0f} %"
