@@ -18,7 +18,6 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from appliance.common.model_metadata import Metrics
 from appliance.common.settings import Data, Privacy, Rounds, TaskSettings, Training
 from appliance.common.study import Study
 from appliance.local.fraud.scenario import TASK, write_datasets
@@ -29,15 +28,6 @@ TRAINING = Training(batch_size=600, learning_rate=0.003)
 """Large batches reduce the effect of the noise."""
 DP_LEARNING_RATES = {"mnist": 0.01}
 """Learning rate overrides for DP-SGD. For the fraud dataset, a higher rate is worse at epsilon 1."""
-
-
-class RecordingSimulation(Simulation):
-    """A simulation that records the most recently evaluated model."""
-
-    def evaluate(self, model: bytes) -> Metrics:
-        """Record the model and evaluate it."""
-        self.last_model = model
-        return super().evaluate(model)
 
 
 def main() -> None:
@@ -74,9 +64,9 @@ def _train_and_evaluate(
     rate = TRAINING.learning_rate if epsilon is None else DP_LEARNING_RATES.get(name, TRAINING.learning_rate)
     training = replace(TRAINING, learning_rate=rate)
 
-    def simulation(budget: float | None) -> RecordingSimulation:
+    def simulation(budget: float | None) -> Simulation:
         study = Study(name, task=task, training=training, rounds=Rounds(last=rounds), privacy=Privacy(epsilon=budget))
-        return RecordingSimulation(study, sites, cache)
+        return Simulation(study, sites, cache)
 
     run = simulation(epsilon)
     for _ in run.run(rounds, Study(name).aggregation):

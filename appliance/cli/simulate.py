@@ -1,7 +1,9 @@
 """``p2pfl-node simulate``: trains a study on simulated sites, without nodes or a network."""
 
 import contextlib
+import itertools
 import tempfile
+import textwrap
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal, cast, get_args
@@ -23,7 +25,7 @@ from appliance.common.study import Study
 from appliance.config.study_file import load_study
 from appliance.local.experiment.plots import draw_all, is_available
 from appliance.local.experiment.result import Chart, Line
-from appliance.local.simulation import Simulation
+from appliance.local.simulation import Events, Simulation
 from appliance.operator.formatting import select_metric
 
 DEFAULT_ROUNDS = 10
@@ -79,7 +81,8 @@ def simulate(
 ) -> None:
     """Train STUDY on simulated sites on this machine, and print the validation metric per round.
 
-    The simulation uses the real task, training and aggregation code, but no nodes and no network.
+    The simulation uses the real task, training and aggregation code, but no nodes and no network. With
+    secure aggregation, it also applies a cluster's encoding, norm limits and vote on the best model.
     """
     if plots is not None and not is_available():
         raise OperatorError("--plots needs matplotlib: pip install matplotlib")
@@ -92,23 +95,36 @@ def simulate(
         name: _aggregation_settings(study, name, sites) for name in strategies or (study.aggregation.strategy,)
     }
     with _open_simulation(study, _partition_data(data, sites, alpha), code) as (simulation, progress):
-        curves = {
-            name: list(progress.track(simulation.run(rounds, aggregation), rounds + 1, description=name))
-            for name, aggregation in aggregations.items()
-        }
+        curves, events = dict[StrategyName, list[Metrics]](), dict[StrategyName, Events]()
+        for name, aggregation in aggregations.items():
+            curves[name] = list(progress.track(simulation.run(rounds, aggregation), rounds + 1, description=name))
+            events[name] = simulation.events
         # Shards of one source are validated on samples from all of it, so per-site gains would not reflect real sites.
         gains = simulation.gains() if len(data) > 1 else ()
     metric = select_metric(next(iter(curves.values()))[-1], study.rounds.monitored_metric)
     metric_name = metric.name.replace("_", " ")
     click.echo(f"{study.name} on {sites} sites: {metric_name} on all validation samples")
     console().print(_metrics_table(curves, metric))
-    for text in simulation.rollbacks:
-        click.echo(f"Rolled back {text}")
+    site_names = dict(zip(simulation.names, _site_names(data) if len(data) > 1 else simulation.names, strict=True))
+    for name, strategy_events in events.items():
+        for text in _describe_events(strategy_events, site_names):
+            click.echo(textwrap.fill(f"{name}: {text}" if len(events) > 1 else text, 80, subsequent_indent="  "))
     if gains:
         click.echo(f"\nBenefit of federation per site: {metric_name} on its own validation set")
         console().print(_gains_table(_site_names(data), gains, metric))
     if plots is not None:
         _write_plots(study, sites, curves, plots, metric)
+
+
+def _describe_events(events: Events, site_names: Mapping[str, str]) -> Iterator[str]:
+    for site, name in site_names.items():
+        if rounds := events.limited.get(site):
+            numbers = ", ".join(map(str, rounds))
+            yield f"Scaled down the update of {name} to the norm limit in round{'s' * (len(rounds) > 1)} {numbers}"
+    for text in events.rollbacks:
+        yield f"Rolled back {text}"
+    if events.pause:
+        yield f"Paused {events.pause}"
 
 
 def _aggregation_settings(study: Study, strategy: StrategyName, sites: int) -> Aggregation:
@@ -135,8 +151,9 @@ def _open_simulation(study: Study, shards: Sequence[Data], code: Path | None) ->
 
 def _metrics_table(curves: Mapping[StrategyName, Sequence[Metrics]], metric: MetricSpec) -> Table:
     result = table("after round", *curves, right=("after round", *curves))
-    for round_number, round_metrics in enumerate(zip(*curves.values(), strict=True)):
-        result.add_row(str(round_number), *(_format_metric(metric, metrics) for metrics in round_metrics))
+    for round_number, round_metrics in enumerate(itertools.zip_longest(*curves.values())):
+        values = ("" if metrics is None else _format_metric(metric, metrics) for metrics in round_metrics)
+        result.add_row(str(round_number), *values)
     return result
 
 

@@ -7,7 +7,6 @@ from threading import Event
 
 import msgspec
 
-from appliance.aggregation.column_statistics import ColumnSums
 from appliance.aggregation.counts import Counts
 from appliance.common.clock import system_clock
 from appliance.common.ids import compute_digest
@@ -15,10 +14,17 @@ from appliance.common.model_metadata import Gain
 from appliance.common.settings import Data
 from appliance.common.study import Study
 from appliance.trainer import task_loader
+from appliance.trainer.evaluation import MIN_VALIDATION_SAMPLES
 from appliance.trainer.personalization.local_model import LocalModel
 from appliance.trainer.privacy.study_setup import open_account
 from appliance.trainer.task import Task
 from appliance.trainer.trainer import Trainer
+
+_RoundResult = tuple[bytes, int, bytes, Counts]
+"""The weights, the sample count, and the base model's statistics: those that a node would share, and all of them.
+
+A plain tuple, because unpickling the trainer's result type would import PyTorch in the parent.
+"""
 
 
 @dataclass(frozen=True)
@@ -41,27 +47,38 @@ class SimulatedSite:
         trainer = _trainer(self)
         return Counts.none(trainer.classes, trainer.metrics), trainer.initial_model()
 
-    def column_sums(self) -> ColumnSums:
-        """Return the per-column sums of the site's data, from which the pooled column statistics are computed."""
-        return _trainer(self).column_sums()
+    def describe(self, has_columns: bool) -> tuple[int, bytes]:
+        """Return the site's result of the statistics round: its sample count, and its encoded column sums."""
+        trainer = _trainer(self)
+        return trainer.samples, trainer.column_sums().encode() if has_columns else b""
 
     def evaluate(self, model: bytes) -> Counts:
         """Evaluate a model on the site's validation set."""
-        return _trainer(self).evaluate_shared(model)
+        return self.judge(model)[-1]
 
-    def train(self, base: bytes, round_: int) -> tuple[bytes, int, bytes]:
-        """Evaluate a model and train it for one round. Return weights, sample count and evaluation statistics.
+    def judge(self, model: bytes) -> _RoundResult:
+        """Return the site's result of a round that only evaluates."""
+        trainer = _trainer(self)
+        return self._result(b"", trainer.evaluate_shared(model).encode(), trainer.evaluate_withheld())
 
-        Returns a plain tuple, because unpickling the trainer's result type would import PyTorch in the parent.
-        """
+    def train(self, base: bytes, round_: int) -> _RoundResult:
+        """Evaluate a model and train it for one round."""
         trained = _trainer(self).train(base, round=round_, stop=Event())
         assert trained is not None  # noqa: S101 - the stop event is never set
-        return trained.weights, trained.samples, trained.counts
+        return self._result(trained.weights, trained.counts, trained.kept)
+
+    def _result(self, weights: bytes, shared: bytes, withheld: bytes) -> _RoundResult:
+        trainer = _trainer(self)
+        empty = Counts.none(trainer.classes, trainer.metrics)
+        counts = empty.parsed(shared)
+        if counts.cases < MIN_VALIDATION_SAMPLES and not trainer.has_privacy_budget:
+            shared = empty.encode()
+        return weights, trainer.samples, shared, counts + empty.parsed(withheld) if withheld else counts
 
     def train_local_only(self, base: bytes, rounds: int) -> bytes:
         """Return the model after local-only training."""
         for round_ in range(1, rounds + 1):
-            base, _, _ = self.train(base, round_)
+            base, *_ = self.train(base, round_)
         return base
 
     def gain(self, global_model: bytes) -> tuple[Gain, int]:
@@ -75,10 +92,11 @@ class SimulatedSite:
 
 @functools.lru_cache(maxsize=16)
 def _trainer(site: SimulatedSite) -> Trainer:
-    # A real node reports no metrics for a tiny validation set, for privacy. Here nothing leaves the machine.
+    # A real node reports no metrics for a tiny validation set, for privacy. The simulation displays them.
     study, task = _study(site), _task(site)
     account = open_account(site.cache / "privacy", study.task.data, None, study, task)
-    return Trainer(study.training, task, min_validation_samples=1, account=account)
+    hides_row_counts = study.privacy.exchange == "sum" and not study.privacy.shares_site_metrics
+    return Trainer(study.training, task, min_validation_samples=1, share_subset=hides_row_counts, account=account)
 
 
 @functools.cache

@@ -1,42 +1,68 @@
-"""Simulates a study on many sites with the real tasks, training and strategies, but without nodes or a network.
+"""Simulates a study on many sites with the real tasks, training and aggregation, but without nodes or a network.
 
 Elections, site failures, encryption and network costs are not simulated.
 """
 
 import functools
 import importlib
+import itertools
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 import joblib
 import msgspec
+from msgspec.structs import replace
 
 from appliance.aggregation.column_statistics import ColumnSums, columns_to_report, with_statistics
-from appliance.aggregation.count_rounding import round_down_count
 from appliance.aggregation.counts import Counts
 from appliance.aggregation.factory import create_strategy
 from appliance.aggregation.lazy_arrays import flatten_arrays
+from appliance.aggregation.norm_limits import limited_sites
 from appliance.aggregation.serialization import parse_model, read_network_layout, serialize_model
 from appliance.aggregation.update_validation import parse_update
-from appliance.common.ids import compute_digest
+from appliance.common.ids import NodeName, compute_digest
 from appliance.common.model_metadata import Gain, Metrics
-from appliance.common.settings import Aggregation, Data
-from appliance.common.study import Study
-from appliance.rounds.best_model import BestModelTracker, EvaluatedModel
+from appliance.common.settings import Aggregation, Data, Privacy
+from appliance.common.study import InitialModel, Study
+from appliance.exchange.secagg.decoding import InvalidSumError
+from appliance.exchange.secagg.encoding import LocalResult
+from appliance.local.simulated_log import SimulatedLog
+from appliance.local.simulated_sum import SimulatedSum, SiteBehavior
+from appliance.storage.temp_files import SpoolFile
 from appliance.trainer import datasets
 
 _SiteArgs = tuple[bytes, Data, Path, Path | None]
 """Arguments of a ``SimulatedSite``. It is constructed in the workers, so this process does not import PyTorch."""
 
 
+_Results = Iterable[tuple[NodeName, LocalResult]]
+
+
+@dataclass(slots=True)
+class Events:
+    """What the rules of a study did in one run.
+
+    Attributes:
+        rollbacks: a message for each rollback or invalid sum, with its round and reason.
+        limited: for each site whose update was scaled down to the norm limit, the rounds in which it was.
+        pause: the round and the reason if the study was paused, which ends the run; otherwise empty.
+    """
+
+    rollbacks: list[str] = field(default_factory=list)
+    limited: dict[NodeName, list[int]] = field(default_factory=dict)
+    pause: str = ""
+
+
 class Simulation:
     """A study on simulated sites, which train in one worker process per CPU core.
 
     Attributes:
-        initial_model, best_model: the initial model, and the best model of the last run.
-        rollbacks: a message for each rollback to the best model, with its round and reason.
+        names: the sites' names: site0, site1 and so on.
+        initial_model: the model that training starts from.
+        best_model, last_model, events: the best model, the newest model and the events of the last run.
     """
 
     def __init__(self, study: Study, sites: Sequence[Data], cache: Path, code: Path | None = None) -> None:
@@ -47,56 +73,126 @@ class Simulation:
             cache: a directory for preprocessed data.
             code: a directory of task modules that are not installed.
         """
-        self._study = msgspec.json.encode(study)
-        self._measure, self._has_initial_model = study.rounds.monitored_metric, study.initial is not None
-        self._weight = round_down_count if study.privacy.exchange == "sum" else int
-        self.rollbacks: list[str] = []
+        self._study = study
+        self.events = Events()
         self._cache, self._code = cache, code
+        self.names = [f"site{number}" for number in range(len(sites))]
         self._sites = [self._site_args(number, data) for number, data in enumerate(sites)]
         datasets.prepare_all((data, folder) for _, data, folder, _ in self._sites)
         # max_nbytes=None: send large arrays through pipes too, instead of memory-mapped files.
         self._parallel = functools.partial(joblib.Parallel, n_jobs=len(os.sched_getaffinity(0)), max_nbytes=None)
-        ((self._empty_counts, self.initial_model),) = self._map_ordered("initial_model", self._sites[:1])
-        if columns := columns_to_report(self.initial_model):
-            self.initial_model = with_statistics(
-                self.initial_model,
-                sum(self._map_unordered("column_sums"), start=ColumnSums.zeros(columns)).pooled_statistics(),
-            )
-        self.best_model = self.initial_model
+        ((self._empty_counts, self._new_model),) = self._map_ordered("initial_model", self._sites[:1])
+        self.initial_model = self._new_model
+        if columns := columns_to_report(self._new_model):
+            empty = ColumnSums.zeros(columns)
+            sums = (empty.parsed(result.statistics) for _, result in self._descriptions)
+            self.initial_model = with_statistics(self._new_model, sum(sums, start=empty).pooled_statistics())
+        self.best_model = self.last_model = self.initial_model
 
-    def run(self, rounds: int, aggregation: Aggregation) -> Iterator[Metrics]:
+    @property
+    def rollbacks(self) -> list[str]:
+        """The rollbacks of the last run; see ``Events``."""
+        return self.events.rollbacks
+
+    def run(self, rounds: int, aggregation: Aggregation, behavior: SiteBehavior | None = None) -> Iterator[Metrics]:
         """Train for ``rounds`` rounds. Yield the metrics of the model that each round starts from, then of the last.
 
-        Metrics cover the validation sets of all sites. As in a cluster, training rolls back to the best model if a
-        model is much worse. See ``rollbacks``.
+        These metrics cover the whole validation sets of all sites. The study's rules see only what a cluster would. As
+        in a cluster, a round that is rolled back does not count, and repeated failures pause the study; see ``events``.
 
         Raises OperatorError if a site can't train.
         """
-        tracker, starts_untrained = BestModelTracker(self._measure), not self._has_initial_model
-        model = self.best_model = self.initial_model
-        for round_ in range(1, rounds + 1):
-            layout = read_network_layout(model)
-            strategy = create_strategy(aggregation, layout, functools.partial(parse_model, model, layout))
-            counts = self._empty_counts
-            for weights, samples, site_counts in self._map_unordered("train", model, round_):
-                strategy.add(flatten_arrays(parse_update(weights, layout)), self._weight(samples))
-                counts += counts.parsed(site_counts)
-            metrics = _metrics(counts)
+        log, behavior = self._start(rounds, aggregation), behavior or SiteBehavior()
+        self.events = Events()
+        for round_ in itertools.count(1):
+            if log.plan.kind == "describe" and log.plan.uses_secagg:
+                self._sum(log, self._descriptions, behavior, 0)
+            elif log.plan.kind == "describe":
+                log.commit_result(self.initial_model, None)
+            metrics = self._run_round(log, behavior, round_)
+            self.best_model, self.last_model = log.best, log.head
+            if log.state.state == "paused":
+                self.events.pause = f"after round {round_}: {log.state.state_reason}"
             yield metrics
-            evaluated = EvaluatedModel(round_ - 1, compute_digest(model), metrics)
-            rollback_reason = tracker.rollback_reason(evaluated, aggregation.most_drop)
-            tracker.record(evaluated, is_trained=round_ > starts_untrained)
-            if tracker.best is evaluated:
-                self.best_model = model
-            if rollback_reason:
-                self.rollbacks.append(f"after round {round_}: {rollback_reason}")
-                tracker.on_automatic_rollback(compute_digest(self.best_model))
-            model = self.best_model if rollback_reason else serialize_model(strategy.result(), layout)
-        evaluated = EvaluatedModel(rounds, compute_digest(model), self.evaluate(model))
-        tracker.record(evaluated, is_trained=True)
-        if tracker.best is evaluated:
-            self.best_model = model
-        yield evaluated.metrics
+            if log.state.state != "open":
+                return
+
+    def _start(self, rounds: int, aggregation: Aggregation) -> SimulatedLog:
+        study, model, counts = self._study, self._new_model, self._empty_counts
+        # A robust strategy compares single updates, so it needs the sealed exchange.
+        privacy = Privacy(epsilon=study.privacy.epsilon) if aggregation.tolerated_attackers else study.privacy
+        limits = replace(study.rounds, last=rounds, patience=None)
+        study = replace(study, rounds=limits, aggregation=aggregation, privacy=privacy)
+        columns, metrics = columns_to_report(model), tuple(counts.own)
+        initial = InitialModel(compute_digest(model), "", counts.classes, columns, len(model), metrics)
+        return SimulatedLog(study, initial, model, self.names)
+
+    @functools.cached_property
+    def _descriptions(self) -> _Results:
+        """The sites' results of the statistics round."""
+        results = self._map_ordered("describe", self._sites, bool(columns_to_report(self._new_model)))
+        return [(site, LocalResult(b"", *result)) for site, result in zip(self.names, results, strict=True)]
+
+    def _run_round(self, log: SimulatedLog, behavior: SiteBehavior, round_: int) -> Metrics:
+        """Train or evaluate the newest model, and commit the result. Return that model's metrics."""
+        plan, base, total = log.plan, log.head, self._empty_counts
+
+        def results() -> _Results:
+            nonlocal total
+            work = ("train", base, round_) if plan.kind == "train" else ("judge", base)
+            for site, (weights, samples, shared, counts) in self._map_unordered(*work):
+                total += counts
+                yield site, LocalResult(weights, samples, shared)
+
+        if plan.uses_secagg:
+            self._sum(log, results(), behavior, round_)
+        else:
+            self._aggregate(log, results(), behavior, round_)
+        return _metrics(total)
+
+    def _aggregate(self, log: SimulatedLog, results: _Results, behavior: SiteBehavior, round_: int) -> None:
+        """Run a round of the sealed exchange."""
+        plan, base, counts = log.plan, log.head, self._empty_counts
+        layout = read_network_layout(base)
+        strategy = create_strategy(plan.study.aggregation, layout, functools.partial(parse_model, base, layout))
+        for site, honest in results:
+            result = behavior.result(site, plan, base, honest)
+            counts += counts.parsed(result.statistics)
+            if plan.kind == "train":
+                strategy.add(flatten_arrays(parse_update(result.weights, layout)), result.samples)
+        model = serialize_model(strategy.result(), layout) if plan.kind == "train" else None
+        self._record_rollback(round_, log.commit_result(model, counts.metrics()))
+
+    def _sum(self, log: SimulatedLog, results: _Results, behavior: SiteBehavior, round_: int) -> None:
+        """Run a round of secure aggregation."""
+        plan, base = log.plan, log.head
+        submitted = ((site, behavior.result(site, plan, base, result)) for site, result in results)
+        secure_sum = SimulatedSum(plan, base, self._spool(submitted) if plan.kind == "train" else dict(submitted))
+        log.commit_sum(secure_sum.reports)
+        for site in limited_sites(secure_sum.reports, plan.study.aggregation) if secure_sum.reports else ():
+            self.events.limited.setdefault(site, []).append(round_)
+        try:
+            decoded = secure_sum.decode(behavior)
+        except InvalidSumError as error:
+            log.commit_invalid_sum(str(error))
+            self._record_rollback(round_, f"the sum is invalid: {error}")
+        else:
+            self._record_rollback(round_, log.commit_result(decoded.model, decoded.metrics))
+
+    def _spool(self, results: _Results) -> dict[NodeName, LocalResult]:
+        """Move the updates to a temporary file: none can be encoded until the ranges of all are known."""
+        self._cache.mkdir(parents=True, exist_ok=True)
+        file, end, parts = SpoolFile(self._cache), 0, []
+        for site, result in results:
+            file.write(result.weights)
+            start, end = end, end + len(result.weights)
+            parts.append((site, slice(start, end), result.samples, result.statistics))
+        content = file.content()
+        return {site: LocalResult(content[part], samples, statistics) for site, part, samples, statistics in parts}
+
+    def _record_rollback(self, round_: int, reason: str) -> None:
+        if reason:
+            self.events.rollbacks.append(f"after round {round_}: {reason}")
 
     def gains(self) -> list[tuple[Gain, int]]:
         """Return, for each site, how the best model compares with its local-only model, and its training set size."""
@@ -118,20 +214,25 @@ class Simulation:
 
     def evaluate(self, model: bytes) -> Metrics:
         """Evaluate a model on the union of all sites' validation sets."""
-        return _metrics(sum(self._map_unordered("evaluate", model), start=self._empty_counts))
+        return _metrics(sum((counts for _, counts in self._map_unordered("evaluate", model)), start=self._empty_counts))
 
     def _site_args(self, number: int, data: Data) -> _SiteArgs:
-        return self._study, data, self._cache / f"site{number}", self._code
+        return msgspec.json.encode(self._study), data, self._cache / f"site{number}", self._code
 
     def _map_ordered(self, method: str, sites: Sequence[_SiteArgs], *arguments: object) -> list[Any]:
         results: list[Any] = self._parallel()(joblib.delayed(_call_site)(site, method, *arguments) for site in sites)
         return results
 
-    def _map_unordered(self, method: str, *arguments: object) -> Iterator[Any]:
-        """Call a method on every site, and yield the results in completion order."""
-        parallel = self._parallel(return_as="generator_unordered")
-        results: Iterator[Any] = parallel(joblib.delayed(_call_site)(site, method, *arguments) for site in self._sites)
+    def _map_unordered(self, method: str, *arguments: object) -> Iterator[tuple[NodeName, Any]]:
+        """Call a method on every site, and yield the sites' names and results in completion order."""
+        sites = zip(self.names, self._sites, strict=True)
+        calls = (joblib.delayed(_call_named_site)(name, site, method, *arguments) for name, site in sites)
+        results: Iterator[tuple[NodeName, Any]] = self._parallel(return_as="generator_unordered")(calls)
         return results
+
+
+def _call_named_site(name: NodeName, site: _SiteArgs, method: str, *arguments: object) -> tuple[NodeName, Any]:
+    return name, _call_site(site, method, *arguments)
 
 
 def _call_site(site: _SiteArgs, method: str, *arguments: object) -> Any:
