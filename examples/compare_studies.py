@@ -16,8 +16,8 @@ for name, rate in rates.items():
         "task": {"name": "ann", "data": "digits"},
         "training": {"learning_rate": rate},
         "rounds": {"last": 3, "interval_s": 0.0},
-        # Secure aggregation. trusted_sites allows rounds of two sites, in which each can infer the other's update.
-        "privacy": {"exchange": "sum", "trusted_sites": True},
+        # Secure aggregation hides the updates. The sites share their row counts, metrics and update norms.
+        "privacy": {"exchange": "sum", "site_metrics": "shared"},
     }
     if name not in started:
         node.start(study)
@@ -39,6 +39,10 @@ results = [row for row in node.studies() if row["study"] in rates]
 for row in results:
     print(f"{row['study']}: version {row['best']} is the best, accuracy {row['accuracy']:.3f}, loss {row['loss']:.3f}")
 best = max(results, key=lambda row: row["accuracy"])
+
+# %% See how the better model does at each site
+for row in node.site_results(best["study"], best["best"]):
+    print(f"{row['site']}: accuracy {row['accuracy']:.3f} on {row['held_out']} validation rows")
 
 # %% Classify a digit with the better model. Try drawing a different one.
 drawn = """

@@ -6,12 +6,14 @@ import pwd
 import tempfile
 import tomllib
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
 import click
 
+from appliance.cli.disclosure import trusted_sites_warning
 from appliance.cli.options import config_option
+from appliance.cli.row_counts import no_metrics_warning, rounding_report
 from appliance.common.errors import ApplianceError, OperatorError
 from appliance.common.study import Study
 from appliance.config.config import Config, load
@@ -62,15 +64,17 @@ def _check_node(config: Config, file: Path) -> None:
 
 def _check_study(config: Config, study_file: Path, study: Study) -> str:
     """Dry-run a study without leaving files behind, and return a report. Raises OperatorError."""
+    warning = trusted_sites_warning(study, len(config.cluster.members))
+    suffix = f"\n{warning}" if warning else ""
     if importlib.util.find_spec("torch") is None:
-        return f"{study_file}: skipped, because PyTorch is not installed in this Python"
+        return f"{study_file}: skipped, because PyTorch is not installed in this Python{suffix}"
     initial = read_initial_model(study, study_file.parent)
 
     def dry_run() -> str:
         return _dry_run(config, study, initial)
 
     report = _run_as_service(TRAINER_USER, config, dry_run)
-    return f"{study_file}: this site can run the study {study.name}\n{report}"
+    return f"{study_file}: this site can run the study {study.name}\n{report}{suffix}"
 
 
 def _run_as_service(user: str, config: Config, func: Callable[[], str]) -> str:
@@ -107,6 +111,7 @@ def _run_as_user(name: str, func: Callable[[], str]) -> str:
 
 
 def _dry_run(config: Config, study: Study, initial: bytes | None) -> str:
+    from appliance.trainer.evaluation import MIN_VALIDATION_SAMPLES  # noqa: PLC0415 - imports PyTorch (slow)
     from appliance.trainer.study_session import create_trainer  # noqa: PLC0415 - imports PyTorch (slow)
     from appliance.trainer.tabular.schema_check import match_report  # noqa: PLC0415 - PyArrow is optional
 
@@ -116,9 +121,11 @@ def _dry_run(config: Config, study: Study, initial: bytes | None) -> str:
             trainer = create_trainer(study, config.data, config.trainer, Path(cache), code_dir)
             report = trainer.dry_run(trainer.initial_model(initial))
             columns = match_report(study.task, config.data[study.task.data])
-            return "\n".join(
-                [report, *(f"  {'' if index else 'columns':12}{text}" for index, text in enumerate(columns))]
-            )
+            training, validation = len(trainer.task.training), len(trainer.task.held_out)
+            rounding = rounding_report(study.privacy, training, validation)
+            warning = no_metrics_warning(study.privacy, validation, MIN_VALIDATION_SAMPLES)
+            lines = [report, *_report_rows("columns", columns), *_report_rows("rounding", rounding), warning]
+            return "\n".join(filter(None, lines))
         except ApplianceError:
             raise
         except ImportError as error:
@@ -126,6 +133,10 @@ def _dry_run(config: Config, study: Study, initial: bytes | None) -> str:
         except (Exception, SystemExit) as error:  # a plug-in may raise anything
             detail = f"{type(error).__name__}: {str(error).partition(chr(10))[0]}{_error_location(error, code_dir)}"
             raise OperatorError(f"the task {study.task.name} fails with this site's data: {detail}") from None
+
+
+def _report_rows(heading: str, lines: Iterable[str]) -> list[str]:
+    return [f"  {'' if index else heading:12}{text}" for index, text in enumerate(lines)]
 
 
 def _error_location(error: BaseException, code_dir: Path | None) -> str:

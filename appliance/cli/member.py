@@ -6,6 +6,7 @@ from pathlib import Path
 import click
 import msgspec
 
+from appliance.cli.disclosure import warn_of_second_sum
 from appliance.cli.options import config_option
 from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
@@ -114,6 +115,8 @@ def remove(file: Path, node: NodeName, take_back: bool, wait: bool, timeout: flo
     if timeout is not None and not wait:
         raise click.UsageError("--timeout needs --wait")
     api = NodeApi(load(file).state)
+    if not take_back:
+        warn_of_second_sum(api, node)
     api.submit_request(RemoveMember(node, wanted=not take_back))
     if take_back:
         click.echo(f"withdrew this site's request to remove {node}")

@@ -14,6 +14,8 @@ from numpy.typing import NDArray
 from appliance.aggregation.model_diff import Distance, compare_models
 from appliance.aggregation.serialization import STATE_PREFIX
 from appliance.cli.options import config_option
+from appliance.cli.site_results import print_site_results
+from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
 from appliance.common.ids import StudyName, Version
 from appliance.common.metrics import ACCURACY, MetricSpec
@@ -50,8 +52,9 @@ def model() -> None:
 @model.command(name="list")
 @config_option
 @click.option("--json", "as_json", is_flag=True, help="Print the JSON of /v1/lineage.")
+@click.option("--sites", "by_site", is_flag=True, help="List each site's results for the best and recent versions.")
 @study_option
-def list_(file: Path, study: StudyName | None, *, as_json: bool) -> None:
+def list_(file: Path, study: StudyName | None, *, as_json: bool, by_site: bool) -> None:
     """List a study's model versions with their metrics, oldest first.
 
     "local" is the watched metric of this site's predictions on its own validation set. "disk" shows whether the model
@@ -66,9 +69,14 @@ def list_(file: Path, study: StudyName | None, *, as_json: bool) -> None:
         return
     view = next((details.view for details in api.studies() if details.study.name == lineage[-1].study), None)
     metric = ACCURACY if view is None else MetricSpec(view.watch, view.better)
-    click.echo("version  accuracy    loss   local  updates  time (UTC)        digest        disk")
-    for entry in lineage:
-        click.echo(_format_entry(entry, metric))
+    if not by_site:
+        click.echo("version  accuracy    loss   local  updates  time (UTC)        digest        disk")
+        for entry in lineage:
+            click.echo(_format_entry(entry, metric))
+    elif results := {entry.version: entry.sites for entry in lineage if entry.sites}:
+        print_site_results(results, metric)
+    else:
+        click.echo('No site has shared results. That needs privacy.site_metrics = "shared".')
     if view is not None and view.best is not None:
         click.echo(f"Version {view.best.version} is the best by {metric.name.replace('_', ' ')}.")
 
@@ -88,6 +96,8 @@ def _format_entry(entry: LineageEntry, metric: MetricSpec) -> str:
         values = (extra | entry.metrics.own).items()
         extra_text = ", ".join(f"{name.replace('_', ' ')} {value:g}" for name, value in values if value is not None)
         note = (extra_text and f"\n         {extra_text}") + note
+    if limited := [site for site, result in entry.sites.items() if result.limited]:
+        note += f"\n         limited in the round from this version: {escape_unprintable(format_names(limited))}"
     value = None if entry.answer is None else metric.get_value(entry.answer)
     local_metric = "-" if value is None else f"{value:.4f}"
     return (
@@ -161,7 +171,9 @@ def _check_overwrite(*paths: Path, force: bool) -> None:
 
 def _export_metadata(entry: LineageEntry, cluster: str, file_format: str, **extra: object) -> bytes:
     """Return an export's metadata as JSON. ``extra`` adds keys such as the task, which names the input columns."""
-    lineage = {name: getattr(entry, name) for name in entry.__struct_fields__ if name not in ("here", "answer")}
+    # An export may be passed on, and the sites share their results only with the members.
+    omitted = ("here", "answer", "sites")
+    lineage = {name: getattr(entry, name) for name in entry.__struct_fields__ if name not in omitted}
     metadata = {
         "cluster": cluster,
         "version": entry.version,

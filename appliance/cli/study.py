@@ -11,11 +11,14 @@ import msgspec
 from rich.table import Table
 from rich.text import Text
 
+from appliance.cli import disclosure
 from appliance.cli.options import config_option
 from appliance.cli.rendering import console, table
-from appliance.common.absence_reasons import ABSENCE_TEXTS, STUDY_REFUSED_TEXT
+from appliance.cli.site_results import print_site_results
 from appliance.common.ids import short_digest
+from appliance.common.metrics import MetricSpec
 from appliance.common.settings import MIN_UPDATES, Data, TaskSettings
+from appliance.common.study import Study
 from appliance.config.config import Config, load
 from appliance.config.study_file import load_study_with_warning, read_initial_model, render_study
 from appliance.operator.client import NodeApi
@@ -87,22 +90,27 @@ def list_(file: Path, *, as_json: bool) -> None:
 @config_option
 @name_argument
 def show(file: Path, name: str) -> None:
-    """Show a study's requirements, the ones that this site does not meet, and all its settings."""
+    """Show what a study reveals and requires, each site's results if they are shared, and all its settings."""
     config = load(file)
-    details = NodeApi(config.state).study(name)
+    api = NodeApi(config.state)
+    details = api.study(name)
     grid = Table.grid(padding=(0, 2))
     grid.add_column(style="dim", no_wrap=True)
     grid.add_column(overflow="fold")
-    for heading, text in _review_rows(details, config):
+    for heading, text in _review_rows(details, config, [each.study for each in api.studies()]):
         grid.add_row(heading, Text(text))
     # Use ``Text`` so that strings from a peer are not interpreted as markup.
     console().print(Text(f"{name} {details.view.text}"), "", grid, "", sep="\n")
+    view = details.view
+    if view.site_results and view.site_results_version is not None:
+        print_site_results({view.site_results_version: view.site_results}, MetricSpec(view.watch, view.better))
+        click.echo()
     text = f"# {details.study.digest}\n{render_study(details.study)}"
     # The digest is computed locally, so that a compromised node cannot display one study and get another approved.
     click.echo(f"An approval applies to exactly these settings:\n\n{textwrap.indent(text, '  ')}", nl=False)
 
 
-def _review_rows(details: StudyDetails, config: Config) -> Iterator[tuple[str, str]]:
+def _review_rows(details: StudyDetails, config: Config, studies: list[Study]) -> Iterator[tuple[str, str]]:
     """Yield (heading, text) rows with everything an operator should know before approving a study."""
     task, rounds = details.study.task, details.study.rounds
     if details.study.description:
@@ -125,12 +133,12 @@ def _review_rows(details: StudyDetails, config: Config) -> Iterator[tuple[str, s
         not evaluation_only and details.study.updates_needed(members=2) < MIN_UPDATES
     ):  # a larger cluster may lose members
         yield "", "trusted_sites: in a round with two sites, the other site can compute this site's update"
-    shared = "evaluation statistics from this site's validation set"
-    yield "data shared", f"once: {shared}" if evaluation_only else f"each round: the trained weights, and {shared}"
-    if details.study.privacy.exchange == "sum" and not evaluation_only:
-        yield "", "if this site misses a round, the others can estimate its sample count, also per class"
-    if details.columns:
-        yield "", f"once: the sum, sum of squares and count of each of {details.columns} columns"
+    for index, text in enumerate(disclosure.shared_data(details)):
+        yield "" if index else "data shared", text
+    for index, text in enumerate(disclosure.remaining_risks(details.study)):
+        yield "" if index else "risks", text
+    if repetition := disclosure.repetition_warning(details.study, studies):
+        yield "warning", repetition
     unmet = find_mismatches(task, config.studies.code)
     if data_config is None:
         unmet.append(f"the dataset {task.data}: configure it in node.toml under [data.{task.data}]")
@@ -139,10 +147,7 @@ def _review_rows(details: StudyDetails, config: Config) -> Iterator[tuple[str, s
     state_texts = _EVALUATION_STATE_TEXTS if evaluation_only else _TRAINING_STATE_TEXTS
     for index, (site, site_view) in enumerate(details.view.sites.items()):
         yield "" if index else "sites", f"{site}: {site_view.reason or state_texts[site_view.state]}"
-    if details.view.state != "finished" and details.view.sites[config.node].reason in {
-        ABSENCE_TEXTS["approval"],
-        STUDY_REFUSED_TEXT,
-    }:
+    if details.view.state != "finished" and details.view.sites[config.node].reason in disclosure.NOT_APPROVED:
         yield (
             "to approve",
             f"p2pfl-node study approve {details.study.name} --digest {short_digest(details.study.digest)}",
@@ -174,6 +179,8 @@ def approve(file: Path, name: str, digest: str) -> None:
 @name_argument
 def refuse(file: Path, name: str) -> None:
     """Deny a study access to this site's data, revoking any earlier approval."""
+    config = load(file)
+    disclosure.warn_of_second_sum(NodeApi(config.state), config.node, name)
     approval.set_approval(file, name, approves=False)
     click.echo(f"this site does not participate in {name}; updates already sent remain in the models")
 

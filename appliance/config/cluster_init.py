@@ -53,14 +53,24 @@ _MAX_PORT = 65535
 STUDY_FILE = "study.toml"
 _PUBLIC_MODE, _PRIVATE_MODE = 0o644, 0o600
 _CLUSTER_NAME = re.compile(r"[A-Za-z0-9._-]{1,64}")
+_PRIVACY_COMMENTS = {
+    "trusted_sites = true": (
+        "# A round may close with fewer than three sites, so that a small cluster keeps\n"
+        "# training. A site can then compute another's update. Remove this key unless\n"
+        "# the sites trust each other.\n"
+    ),
+    'site_metrics = "shared"': "# All members see each site's row count, validation metrics and update norm.\n",
+}
 
 
 def default_privacy(nodes: int) -> Privacy:
     """Return the privacy settings for a new cluster's first study: secure aggregation if there are enough nodes.
 
-    The sites are marked as trusted, because one person creates this cluster and holds the keys of all nodes.
+    The sites are marked as trusted only if one failure would otherwise stop the training.
     """
-    return Privacy("sum" if nodes >= MIN_UPDATES else "sealed", trusted_sites=True)
+    if nodes < MIN_UPDATES:
+        return Privacy("sealed", trusted_sites=True)
+    return Privacy("sum", trusted_sites=nodes == MIN_UPDATES, site_metrics="shared")
 
 
 class ClusterPlan(Struct, frozen=True, kw_only=True):
@@ -161,6 +171,8 @@ def _validate_plan(plan: ClusterPlan) -> None:
         )
     if problem := find_study_error(plan.study, plan.nodes):
         raise OperatorError(problem)
+    if plan.protocol == 1 and plan.privacy.shares_site_metrics:
+        raise OperatorError("privacy.site_metrics needs protocol 2")
     if not _CLUSTER_NAME.fullmatch(plan.name):
         raise OperatorError(
             f"the cluster name {plan.name!r} must be 1 to 64 letters, digits, dots, hyphens or underscores"
@@ -208,13 +220,18 @@ def _write_cluster(staging_dir: Path, plan: ClusterPlan) -> None:
         write_atomically(tls / "node.pem", certificate_pem(certificate), _PUBLIC_MODE)
         file = directory / "node.toml"
         write_atomically(file, template.render(_node_config(plan, members, node, index)).encode(), _PUBLIC_MODE)
-        write_atomically(directory / STUDY_FILE, render_study(plan.study).encode(), _PUBLIC_MODE)
+        write_atomically(directory / STUDY_FILE, _render_first_study(plan.study).encode(), _PUBLIC_MODE)
         config.load(file)
         parse_study(
             (directory / STUDY_FILE).read_text(encoding="utf-8"), directory / STUDY_FILE
         )  # not load_study, which would require the tabular task's options; they are added later
         fsync_directory(directory)
     fsync_directory(staging_dir)
+
+
+def _render_first_study(study: Study) -> str:
+    lines = render_study(study).splitlines(keepends=True)
+    return "".join(_PRIVACY_COMMENTS.get(line.strip(), "") + line for line in lines)
 
 
 def _make_private_dir(path: Path) -> Path:

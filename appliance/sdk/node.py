@@ -35,7 +35,7 @@ Row = dict[str, Any]
 def model_row(entry: LineageEntry) -> Row:
     """Convert a lineage entry to a row."""
     fields = msgspec.structs.asdict(entry)
-    del fields["metrics"]
+    del fields["metrics"], fields["sites"]
     return {
         "study": fields.pop("study"),
         "version": fields.pop("version"),
@@ -44,6 +44,23 @@ def model_row(entry: LineageEntry) -> Row:
         "absent": "; ".join(f"{node}: {reason}" for node, reason in entry.absent.items()),
         "committed_at": datetime.fromtimestamp(entry.committed_at, UTC),
     }
+
+
+def site_rows(entry: LineageEntry) -> list[Row]:
+    """Convert the sites' results for a model to one row per site."""
+    return [
+        {
+            "study": entry.study,
+            "version": entry.version,
+            "site": site,
+            **_metric_columns(result.metrics),
+            "samples": result.samples,
+            "share": result.share,
+            "norm": result.norm,
+            "limited": result.limited,
+        }
+        for site, result in sorted(entry.sites.items())
+    ]
 
 
 def study_row(found: StudyDetails) -> Row:
@@ -98,6 +115,14 @@ class Node:
     def models(self, study: str) -> list[Row]:
         """Return one row per model version of a study, oldest first."""
         return [model_row(entry) for entry in self._api.lineage(study)]
+
+    def site_results(self, study: str, version: int | None = None) -> list[Row]:
+        """Return one row per site and model version, if the study sets ``privacy.site_metrics = "shared"``.
+
+        The cluster retains these results for the best model and for recent ones. ``version`` selects one of them.
+        """
+        entries = self._api.lineage(study) if version is None else [self._api.lineage_entry(version, study)]
+        return [row for entry in entries for row in site_rows(entry)]
 
     def settings(self, study: str) -> dict[str, Any]:
         """Return a study's complete settings, including defaults. With a new name, they can be passed to ``start``."""

@@ -136,7 +136,8 @@ def test_compare_studies_example_runs(make_cluster: MakeCluster) -> None:
     environment = {**os.environ, "P2PFL_CONFIG": str(node.config_path)}
     result = subprocess.run(program, env=environment, capture_output=True, text=True, timeout=150, check=False)
     assert result.returncode == 0, result.stdout + result.stderr
-    *_, first, second, prediction = result.stdout.splitlines()
+    first, second, *sites, prediction = result.stdout.splitlines()[-3 - SITES :]
+    assert [line.partition(":")[0] for line in sites] == list(cluster.nodes)
     assert first.startswith("small-steps: version ")
     assert second.startswith("large-steps: version ")
     assert prediction == "large-steps predicts 7"

@@ -5,7 +5,6 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from appliance.aggregation.count_rounding import round_down_count
 from appliance.local.fraud import payments, scenario
 
 
@@ -22,9 +21,7 @@ def test_fraud_demo_trains_and_survives_leader_kill(tmp_path: Path, monkeypatch:
     )
     assert lineage[-1].metrics is not None
     # The killed leader may be back too late for the last of these short rounds.
-    assert lineage[-1].metrics.samples in {4 * round_down_count(1000), 5 * round_down_count(1000)}, (
-        "it is evaluated on the banks' validation sets"
-    )
+    assert lineage[-1].metrics.samples in {4000, 5000}, "it is evaluated on all of the banks' validation rows"
     assert sum("kill -9" in line for line in lines) == 1
     assert lineage[-1].term > lineage[1].term
 

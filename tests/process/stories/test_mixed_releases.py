@@ -1,4 +1,7 @@
-"""Nodes of release 0.2 and of this checkout train together, and are upgraded one by one without losing a round."""
+"""Nodes of release 0.2 and of this checkout train together, and are upgraded one by one without losing a round.
+
+The study uses secure aggregation: with 0.2's encoding until ``member finalize``, then with the exact one.
+"""
 
 import random
 from collections.abc import Callable, Iterator
@@ -130,6 +133,16 @@ def asks_to_finalize(node: Node) -> bool:
     return FINALIZE in " ".join(node.run("status").stdout.split())
 
 
+def start_with_site_metrics(node: Node, study: Path) -> str:
+    """Try to start a copy of a study that needs protocol 2, and return the error."""
+    file = study.with_name("shared.toml")
+    text = study.read_text().replace('name = "loans"', 'name = "shared"')
+    file.write_text(text.replace('exchange = "sum"', 'exchange = "sum", site_metrics = "shared"'))
+    result = node.run("study", "start", file)
+    assert result.returncode == 1
+    return result.stderr
+
+
 @pytest.mark.skipif(not has_code(RELEASE), reason=f"needs the repository's history back to {RELEASE}")
 def test_rolling_upgrade_from_0_2_loses_no_round_and_is_reversible_until_finalized(cluster: MixedCluster) -> None:
     node0, node1, node2, node3 = cluster.nodes
@@ -137,6 +150,7 @@ def test_rolling_upgrade_from_0_2_loses_no_round_and_is_reversible_until_finaliz
     cluster.wait(cluster.leader, "old and new nodes agree on a leader")
     start_study(cluster.study, [node3, node2, node1, node0])
     cluster.rotate_leadership()
+    assert "privacy.site_metrics" in start_with_site_metrics(node3, cluster.study)
 
     cluster.restart(node0, NEW)
     refused = node3.run(*FINALIZE.split())
@@ -149,13 +163,15 @@ def test_rolling_upgrade_from_0_2_loses_no_round_and_is_reversible_until_finaliz
     cluster.restart(node3, OLD)
     cluster.restart(node3, NEW)
     assert cluster.protocols() == {1}
+    assert FINALIZE in start_with_site_metrics(node2, cluster.study)
 
+    before = cluster.train()
     node2.check_output(*FINALIZE.split())
     cluster.wait(lambda: cluster.protocols() == {2}, "all nodes apply the new rules")
     assert not asks_to_finalize(node2)
     node0.check_output(*FINALIZE.split())  # a second call succeeds too
     cluster.train()
-    cluster.train()
+    assert cluster.train()["samples"] == before["samples"], "the weights stay rounded without site_metrics"
 
     # A node that was down may lack signatures, so one complete file is enough.
     reports = (node.run("evidence", "loans", "--out", node.folder / "evidence.json") for node in (node2, node1, node0))

@@ -37,7 +37,6 @@ ADDITIONS = {
         "    proximal: NonNegative = 0.0\n": "    proximal: NonNegative = 0.0\n    xyz: int | UnsetType = UNSET\n"
     },
     "protocol/messages.py": {
-        "from msgspec import Meta,": "from msgspec import UNSET, UnsetType, Meta,",
         "    absence: Absence | None = None\n": (
             "    absence: Absence | None = None\n    xyz: str | UnsetType = UNSET\n"
         ),

@@ -4,13 +4,14 @@ import pytest
 from msgspec.structs import replace
 
 from appliance.common.settings import Privacy
+from appliance.config.cluster_init import default_privacy
 from tests.process.cluster import plan
 from tests.process.conftest import MakeCluster
 
 
 @pytest.mark.parametrize(
     ("nodes", "privacy"),
-    [pytest.param(5, Privacy("sum"), marks=pytest.mark.nightly), (3, Privacy("sum", trusted_sites=True))],
+    [pytest.param(5, Privacy("sum"), marks=pytest.mark.nightly), (3, default_privacy(3))],
     ids=["five", "quick-start"],
 )
 def test_secure_aggregation_continues_after_leader_is_killed(

@@ -94,7 +94,7 @@ def test_studies_page_runs_as_written(tmp_path: Path) -> None:
     printed = _run_page("studies.md", tmp_path)
     for text in (
         "this site can run the study digits",
-        "started the study digits; it is waiting for approvals: it has 1 of 2",
+        "started the study digits; it is waiting for approvals: it has 1 of 3",
         "missing here  nothing",
         "this site does not participate in digits",
         "the study digits is finished",
@@ -102,3 +102,4 @@ def test_studies_page_runs_as_written(tmp_path: Path) -> None:
     ):
         assert text in printed
     assert re.search(r"^slower +6 .* finished: it has trained 5 rounds", printed, re.MULTILINE), printed
+    assert set(re.findall(r"^ +6 +(node\d) .* %", printed, re.MULTILINE)) == {"node0", "node1", "node2"}, printed

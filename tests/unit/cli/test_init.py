@@ -47,12 +47,13 @@ def test_init_writes_valid_config_and_identity_for_every_node(tmp_path: Path, no
         NodeIdentity.load(config.identity, config.node)
 
 
-@pytest.mark.parametrize(("nodes", "exchange"), [(1, "sealed"), (2, "sealed"), (3, "sum"), (5, "sum")])
+@pytest.mark.parametrize(("nodes", "exchange"), [(1, "sealed"), (2, "sealed"), (3, "sum"), (4, "sum"), (5, "sum")])
 def test_init_enables_secure_aggregation_with_at_least_three_nodes(tmp_path: Path, nodes: int, exchange: str) -> None:
     assert _init(tmp_path / "c", "--nodes", nodes).exit_code == 0
     file = tmp_path / "c" / "node0" / "study.toml"
     study = load_study(file)
-    assert (study.privacy.exchange, study.privacy.trusted_sites) == (exchange, True)
+    assert (study.privacy.exchange, study.privacy.trusted_sites) == (exchange, nodes <= 3)
+    assert study.privacy.shares_site_metrics is (exchange == "sum")
     assert ('exchange = "sum"' in file.read_text()) is (exchange == "sum")
 
 

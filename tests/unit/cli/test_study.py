@@ -10,18 +10,19 @@ from click.testing import CliRunner, Result
 from appliance.cli.main import main
 from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest, short_digest
+from appliance.common.model_metadata import Metrics
 from appliance.common.settings import ExchangeName, Privacy, Rounds, StudiesSettings, TaskSettings
 from appliance.common.study import Study
 from appliance.config import template
 from appliance.config.cluster_init import ClusterPlan, create_cluster
 from appliance.config.config import load
 from appliance.config.study_file import render_study
-from appliance.operator.views import StudyDetails
+from appliance.operator.views import SiteResultView, StudyDetails
 from appliance.protocol.operator_requests import SetApproval, SetStudyState
 from appliance.trainer.approvals import APPROVALS_DIR, Approvals
 from appliance.trainer.task_code import code_digest
 from tests.ports import free_ports
-from tests.unit.operator.entries import LOANS, details
+from tests.unit.operator.entries import LOANS, details, entry
 from tests.unit.operator.fake import FakeNode, served
 
 
@@ -154,6 +155,58 @@ async def test_show_warns_if_two_site_rounds_can_reveal_update(
     assert ("can compute this site's update" in output) == warns
 
 
+SITE_RESULTS = {
+    "node0": SiteResultView(1200, 0.75, Metrics(0.9, 0.3, 300, auroc=0.95), 1.0, limited=False),
+    "node1": SiteResultView(400, 0.25, None, 128.0, limited=True),
+}
+
+
+async def test_show_and_model_list_print_site_results_and_mark_limited_site(folder: Path, fake: FakeNode) -> None:
+    view = msgspec.structs.replace(details().view, site_results=SITE_RESULTS, site_results_version=7)
+    fake.details = [msgspec.structs.replace(details(), view=view)]
+    fake.entries = [entry(6, 0.8, study="loans"), entry(7, 0.9, study="loans", sites=SITE_RESULTS)]
+    for command in (("study", "show", "loans"), ("model", "list", "--sites")):
+        lines = (await _invoke(folder, fake, *command)).stdout.splitlines()
+        rows = [line for line in lines if line.split()[:1] == ["7"]]
+        assert [" ".join(row.split()) for row in rows] == [
+            "7 node0 1200 75.0 % 95.0 % 0.3 300 1",
+            "7 node1 * 400 25.0 % - - - 128",
+        ]
+        assert max(map(len, rows)) <= 80
+    assert "node1" in (await _invoke(folder, fake, "model", "list")).stdout
+
+
+async def test_show_warns_of_study_with_same_base_model_and_seed(folder: Path, fake: FakeNode) -> None:
+    fake.details = [details(), details(msgspec.structs.replace(LOANS, name="again"))]
+    lines = (await _invoke(folder, fake, "study", "show", "again")).stdout.splitlines()
+    [warning] = [line for line in lines if line.startswith("warning")]
+    assert "loans" in warning
+
+
+@pytest.mark.parametrize("command", [("study", "refuse", "loans"), ("member", "remove", "node1")])
+@pytest.mark.parametrize(
+    ("privacy", "warns"), [(Privacy("sum"), True), (Privacy("sum", trusted_sites=True), False), (Privacy(), False)]
+)
+async def test_refusal_and_removal_warn_of_second_sum_before_their_request(
+    folder: Path, fake: FakeNode, command: tuple[str, ...], privacy: Privacy, warns: bool
+) -> None:
+    fake.details = [details(msgspec.structs.replace(LOANS, privacy=privacy))]
+    fake.refusal = "there is no leader"
+    result = await _invoke(folder, fake, *command)
+    assert _error_message(result) == fake.refusal
+    assert result.stderr.startswith("Warning:") is warns
+    assert max(map(len, result.stderr.splitlines())) <= 80
+
+
+@pytest.mark.parametrize("arguments", [("node2",), ("node1", "--take-back")])
+async def test_remove_does_not_warn_if_no_update_is_at_risk(
+    folder: Path, fake: FakeNode, arguments: tuple[str, ...]
+) -> None:
+    fake.details = [details(msgspec.structs.replace(LOANS, privacy=Privacy("sum")))]
+    fake.refusal = "there is no leader"
+    assert "Warning" not in (await _invoke(folder, fake, "member", "remove", *arguments)).stderr
+
+
 async def test_commands_reject_unknown_study(folder: Path, fake: FakeNode) -> None:
     for command in ("show", "approve", "refuse"):
         sentence = _error_message(await _invoke(folder, fake, "study", command, "cats"))
@@ -273,6 +326,14 @@ def test_check_warns_if_exchange_defaults_to_sealed(tmp_path: Path) -> None:
     assert result.exit_code == 0, result.output
     assert result.stdout.splitlines()[-1].startswith("privacy.exchange is not set")
     assert "privacy.exchange" not in _check(folder, Study("digits", privacy=Privacy("sum"))).stdout
+
+
+def test_check_reports_rounding_and_warns_of_trusted_sites(folder: Path) -> None:
+    result = _check(folder, Study("digits", privacy=Privacy("sum", trusted_sites=True)))
+    assert result.exit_code == 0, result.output
+    for text in ("413 of 1437", "104 of 360", "Warning: privacy.trusted_sites"):
+        assert text in result.stdout
+    assert max(map(len, result.stdout.splitlines()[1:])) <= 80
 
 
 def test_check_reports_missing_data_unpinned_code_and_import_error(folder: Path) -> None:

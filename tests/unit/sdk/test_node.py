@@ -22,7 +22,7 @@ from appliance.config import template
 from appliance.config.cluster_init import ClusterPlan, create_cluster
 from appliance.config.config import load
 from appliance.config.study_file import render_study
-from appliance.operator.views import EvaluationView
+from appliance.operator.views import EvaluationView, SiteResultView
 from appliance.protocol.operator_requests import SetApproval, SetStudyState
 from appliance.trainer.approvals import Approvals
 from p2pfl_node import Node
@@ -138,6 +138,21 @@ async def test_approve_refuse_pause_resume_and_stop_send_requests(file: Path, fa
 
 
 # --- tables -----------------------------------------------------------------------------------------------------------
+
+
+async def test_site_results_returns_one_row_per_site_and_version(file: Path, fake: FakeNode) -> None:
+    sites = {
+        "node0": SiteResultView(300, 0.75, Metrics(0.9, 0.3, 80), 1.0, limited=False),
+        "node1": SiteResultView(100, 0.25, None, 64.0, limited=True),
+    }
+    fake.entries[0] = entry(0, 0.5, study="loans", sites=sites)
+    rows = await _with_node(file, fake, lambda node: node.site_results("loans"))
+    keys = ("version", "site", "samples", "accuracy", "held_out", "limited")
+    assert [tuple(row[key] for key in keys) for row in rows] == [
+        (0, "node0", 300, 0.9, 80, False),
+        (0, "node1", 100, None, None, True),
+    ]
+    assert await _with_node(file, fake, lambda node: node.site_results("loans", 1)) == []
 
 
 async def test_models_and_studies_return_flat_rows_of_plain_values(file: Path, fake: FakeNode) -> None:

@@ -1,0 +1,36 @@
+"""The part of ``p2pfl-node check`` that says which of a site's rows count in a study."""
+
+from collections.abc import Iterator
+
+from appliance.aggregation.count_rounding import round_down_count
+from appliance.aggregation.counts import MAX_EVALUATED_SAMPLES
+from appliance.cli.disclosure import format_warning
+from appliance.common.settings import Privacy
+
+
+def _rounds_counts(privacy: Privacy) -> bool:
+    # With differential privacy, noise hides the counts instead.
+    return privacy.exchange == "sum" and not privacy.shares_site_metrics and privacy.epsilon is None
+
+
+def rounding_report(privacy: Privacy, training: int, validation: int) -> Iterator[str]:
+    """Yield the lines that say how many rows the rounding of counts leaves out; none if the study does not round."""
+    if not _rounds_counts(privacy):
+        return
+    evaluated = min(validation, MAX_EVALUATED_SAMPLES)
+    yield f"the FedAvg weight leaves out {training - round_down_count(training)} of {training} training rows"
+    yield f"the metrics leave out {evaluated - round_down_count(evaluated)} of {evaluated} validation rows"
+    yield 'privacy.site_metrics = "shared" counts all rows'
+
+
+def no_metrics_warning(privacy: Privacy, validation: int, minimum: int) -> str:
+    """Return a warning if fewer than ``minimum`` validation rows count; otherwise an empty string."""
+    counted = round_down_count(validation) if _rounds_counts(privacy) else validation
+    if counted >= minimum:
+        return ""
+    rounding = "" if counted == validation else f", rounded down to {counted}"
+    remedy = ', or set privacy.site_metrics = "shared"' if validation >= minimum else ""
+    return format_warning(
+        f"this site will share no metrics: it has {validation} validation rows{rounding}, and needs {minimum}. "
+        f"Add validation rows{remedy}."
+    )

@@ -1,0 +1,43 @@
+"""The table of each site's results in a study with ``privacy.site_metrics = "shared"``."""
+
+from collections.abc import Mapping
+
+from rich.text import Text
+
+from appliance.cli.rendering import console, table
+from appliance.common.ids import NodeName, Version
+from appliance.common.metrics import ACCURACY, LOSS, MetricSpec
+from appliance.operator.formatting import format_metric_value, format_percent, metric_display_name
+from appliance.operator.views import SiteResultView
+
+_LIMITED_NOTE = "* limited: the site's update was scaled down to the norm limit"
+
+
+def print_site_results(results: Mapping[Version, Mapping[NodeName, SiteResultView]], watched: MetricSpec) -> None:
+    """Print one row per version and site."""
+    sites = [(version, *site) for version, by_site in results.items() for site in sorted(by_site.items())]
+    reported = [result.metrics for _, _, result in sites if result.metrics is not None]
+    available = (
+        metric for metric in (watched, ACCURACY) if any(metric.get_value(each) is not None for each in reported)
+    )
+    metrics = [*[metric for metric in available if metric.name != LOSS.name][:1], LOSS]
+    names = [name if name.isupper() else name.lower() for name in (metric_display_name(each.name) for each in metrics)]
+    numbers = ("rows", "share", *names, "val. rows", "norm")
+    listing = table("version", "site", *numbers, right=("version", *numbers))
+    for version, site, result in sites:
+        values = [None if result.metrics is None else metric.get_value(result.metrics) for metric in metrics]
+        listing.add_row(
+            str(version),
+            Text(f"{site} *" if result.limited else site),
+            str(result.samples),
+            format_percent(result.share),
+            *(
+                "-" if value is None else format_metric_value(metric, value)
+                for metric, value in zip(metrics, values, strict=True)
+            ),
+            "-" if result.metrics is None else str(result.metrics.samples),
+            f"{result.norm:.3g}" if result.norm else "-",
+        )
+    console().print(listing)
+    if any(result.limited for _, _, result in sites):
+        console().print(_LIMITED_NOTE)
