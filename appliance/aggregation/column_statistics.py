@@ -95,9 +95,13 @@ class ColumnSums:
         """Decode one site's sums, expecting as many columns as this instance has. Raises RemoteError."""
         return ColumnSums.parse(content, len(self.columns))
 
+    def statistics(self) -> list[tuple[float, float, float, float]]:
+        """Return each column's value count, missing count, mean and standard deviation."""
+        return [_column_statistics(*column) for column in self.columns]
+
     def pooled_statistics(self) -> Array:
-        """Return each column's value count, missing count, mean and standard deviation, as float32 [4, columns]."""
-        return np.array([_column_statistics(*column) for column in self.columns], np.float32).reshape(-1, 4).T.copy()
+        """Return ``statistics`` as float32 [4, columns]."""
+        return np.array(self.statistics(), np.float32).reshape(-1, 4).T.copy()
 
 
 def _sum_column(values: NDArray[np.float64]) -> tuple[int, int, int, int]:

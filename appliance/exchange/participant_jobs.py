@@ -4,13 +4,13 @@ import contextlib
 import logging
 import threading
 from collections import OrderedDict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from appliance.aggregation.column_statistics import columns_to_report
 from appliance.aggregation.counts import Counts
 from appliance.common.errors import OperatorError, RemoteError, StateError
-from appliance.common.ids import Digest, Round, Term, compute_digest
+from appliance.common.ids import DataName, Digest, Round, Term, compute_digest
 from appliance.common.model_metadata import Encoding
 from appliance.common.random import RandomBytes
 from appliance.common.study import InitialModel
@@ -47,6 +47,7 @@ from appliance.site.work_orders import Assignment, WorkOrder
 from appliance.storage.checksummed import Absent
 from appliance.storage.evaluations import EvaluationStore
 from appliance.storage.models import ModelStore, PendingUpdate, UpdateStore
+from appliance.storage.site_statistics import ColumnSumsStore, SiteStatistics
 
 MAX_REPLY_KEYS = 32
 
@@ -108,6 +109,7 @@ class ParticipantJobs:
         evaluations: the metrics of the studies' models on this site's validation set.
         assignment: the most recent job given to the trainer, not counting jobs that create an initial model.
         latest: the last training job that finished in this process, and its sample count. Set by ``publish_latest``.
+        shared_counts: the evaluation statistics of the latest update, if the task is classification.
     """
 
     def __init__(
@@ -122,6 +124,7 @@ class ParticipantJobs:
         encoder: UpdateEncoder,
         wallet: TokenClient,
         suite: Suite = "rsa",
+        column_sums: ColumnSumsStore | None = None,
     ) -> None:
         self._trainer = trainer
         self._models = models
@@ -139,6 +142,8 @@ class ParticipantJobs:
         self._outstanding: list[Assignment] = []
         self._finished: tuple[Assignment, int] | None = None
         self.latest: tuple[Assignment, int] | None = None
+        self._column_sums = column_sums
+        self.shared_counts: SiteStatistics | None = None
 
     # --- on the event loop -------------------------------------------------------------------------------------------
 
@@ -174,6 +179,11 @@ class ParticipantJobs:
         """The completed fraction of the current training, from 0 to 1."""
         return 0.0 if self.assignment is None else self.assignment.fraction_done
 
+    @property
+    def column_sums(self) -> Mapping[DataName, SiteStatistics]:
+        """The sums that this site computed in the latest statistics round on each dataset."""
+        return {} if self._column_sums is None else self._column_sums.latest
+
     def publish_latest(self) -> None:
         """Expose the finished training job as ``latest``.
 
@@ -203,9 +213,18 @@ class ParticipantJobs:
         with self._update_lock:
             self._updates.save(update, result.digest)
         self._record_evaluation(order, *filter(None, (result.counts, result.kept)))
+        self._record_statistics(order, result.counts)
         if order.kind == "train":
             self._finished = assignment, result.samples
         return summarize_update(update)
+
+    def _record_statistics(self, order: WorkOrder, content: bytes) -> None:
+        statistics = SiteStatistics(order.study.name, order.study.digest, order.round, content)
+        if order.kind != "describe":
+            self.shared_counts = statistics if order.classes else None
+        elif order.columns and self._column_sums is not None:
+            with contextlib.suppress(StateError):  # not worth failing the round; other writes report disk errors
+                self._column_sums.put(order.study.task.data, statistics)
 
     def _record_evaluation(self, order: WorkOrder, *counts: bytes) -> None:
         if order.base is None or order.kind == "describe":

@@ -27,6 +27,7 @@ from appliance.node.core import NodeCore
 from appliance.node.executor import Executor
 from appliance.node.handlers.aggregator import AggregatorHandler, Proposer, StatementSender
 from appliance.node.handlers.callbacks import ignore
+from appliance.node.handlers.data_checks import DataCheckHandler
 from appliance.node.handlers.entry_validation import ValidationHandler
 from appliance.node.handlers.model_requests import ModelRequester
 from appliance.node.handlers.operator_requests import RequestHandler, RequestProcessor, is_cluster_member
@@ -123,6 +124,9 @@ class Dispatcher:
         self._leader_change_logger = LeaderChangeLogger(core.period_s)
         self._create_round_handlers()
         self._create_cluster_handlers(cluster)
+        self._data_checks = DataCheckHandler(
+            core, executor, self._secagg_participant, jobs=services.participant_jobs, models=services.models
+        )
         self.history = History()
         self._trainer_status, self._trainer_status_since = TrainerStatus(), self._now()
         self._check_training_hours()  # before any event can start training
@@ -276,6 +280,7 @@ class Dispatcher:
         self.upgrade.maybe_bootstrap()
         self._dispatch(actions)
         self._advance_secagg()
+        self._data_checks.advance()
 
     def on_certified(self, certified: CertifiedEntries, voter_history: VoterHistory) -> None:
         """Consensus callback: store committed entries and their quorum certificate as audit evidence."""
@@ -441,6 +446,7 @@ class Dispatcher:
         self._dispatch(self._core.on_live_peers_changed(live, now))
         self._dispatch(self._core.tick(now))
         self._participant.tick()
+        self._data_checks.advance()
         self._advance_secagg()
 
     def _on_decrypted(self, peer: NodeName, content: ExchangeInput) -> None:

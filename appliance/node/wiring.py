@@ -57,6 +57,7 @@ from appliance.storage.evaluations import EvaluationStore
 from appliance.storage.files import lock_directory, prepare_directory
 from appliance.storage.models import ModelStore, ResidualStore, UpdateStore
 from appliance.storage.secret_files import load_or_create_seed
+from appliance.storage.site_statistics import ColumnSumsStore
 from appliance.storage.temp_files import SpoolFile
 from appliance.systemd.journal import JournalHandler
 from appliance.systemd.notify import Notifier
@@ -210,6 +211,7 @@ async def running_node(
             environment.random.randbytes,
             evaluations=evaluations,
             encoder=UpdateEncoder(models, ResidualStore(config.state / "update")),
+            column_sums=ColumnSumsStore(config.state / "column-sums"),
             wallet=TokenClient(load_or_create_seed(config.state / "tokens.seed")),
             suite=suite,
         )
