@@ -189,7 +189,7 @@ class MaskedSum(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=T
         absent: the members whose updates are not in the sum, with their reasons.
         duration_s: the time from the start of the round to this sum.
         epsilon: the privacy budget that the study has spent so far; 0 without differential privacy.
-        encoding, reports: as in the ``Cohort``.
+        reports: the cohort's site reports, or empty if it has none. Unset if the sum has protocol 1's encoding.
     """
 
     study: StudyName
@@ -205,12 +205,12 @@ class MaskedSum(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=T
     absent: Annotated[dict[NodeName, Absence], Meta(max_length=1000)] = {}
     duration_s: Annotated[float, Meta(ge=0.0, le=1e9)] = 0.0
     epsilon: Epsilon = 0.0
-    encoding: Literal[2] | UnsetType = UNSET
+    # With one more field, msgspec writes a longer map header, which would change the snapshots of protocol 1.
     reports: SiteReports | UnsetType = UNSET
 
     @property
     def is_exact(self) -> bool:
-        return self.encoding == EXACT_ENCODING
+        return self.reports is not UNSET
 
 
 class TensorLayout(Struct, frozen=True, forbid_unknown_fields=True):

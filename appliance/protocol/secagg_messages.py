@@ -58,6 +58,11 @@ class Cohort(Message, frozen=True, tag="Roster"):
         return self.encoding == EXACT_ENCODING
 
     @property
+    def committed_reports(self) -> SiteReports | UnsetType:
+        """The value of ``MaskedSum.reports`` for this cohort's sum."""
+        return (self.reports or {}) if self.is_exact else UNSET
+
+    @property
     def id(self) -> CohortId:
         """The id by which all other messages refer to this cohort."""
         return hashlib.sha256(b"p2pfl-node/roster/1\0" + msgspec.msgpack.encode(self)).digest()

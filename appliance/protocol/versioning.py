@@ -29,7 +29,6 @@ FEATURE_VERSIONS: dict[str, int] = {
     "Finished.report": 2,
     "GlobalModel.is_better": 2,
     "GlobalModel.study_digest": 2,
-    "LockedSum.encoding": 2,
     "LockedSum.reports": 2,
     "MaskedRanges": 2,
     "Promote": 2,

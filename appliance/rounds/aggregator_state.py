@@ -169,8 +169,7 @@ class RoundState(RoundParticipation):
             absent=self.missing,
             duration_s=now - self.opened_at,
             epsilon=self.epsilon,
-            encoding=cohort.encoding,
-            reports=cohort.reports,
+            reports=cohort.committed_reports,
         )
 
     def build_global_model(self, term: Term, leader: NodeName, now: Monotonic, key_id: bytes = b"") -> GlobalModel:

@@ -58,8 +58,7 @@ def validate_masked_sum(entry: MaskedSum, context: Context) -> None:
         absent=entry.absent,
         duration_s=entry.duration_s,
         epsilon=entry.epsilon,
-        encoding=cohort.encoding,
-        reports=cohort.reports,
+        reports=cohort.committed_reports,
     )
     _require_equal(entry, expected)
     require(tuple(entry.reports or ()) == tuple(cohort.reports or ()), "its site reports are out of order")

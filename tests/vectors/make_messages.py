@@ -5,7 +5,7 @@ from pathlib import Path
 
 import msgspec
 
-from appliance.common.model_metadata import GlobalModel, MaskedSum, Metrics
+from appliance.common.model_metadata import GlobalModel, MaskedSum, Metrics, Norms, SiteReport
 from appliance.common.settings import TaskSettings
 from appliance.common.study import InitialModel, Study
 from appliance.protocol.base import wire_tag
@@ -60,14 +60,17 @@ from appliance.protocol.operator_requests import (
 from appliance.protocol.secagg_messages import (
     AdvertiseKeys,
     Cohort,
+    MaskedRanges,
     MaskedUpdate,
     MaskedUpdateAck,
+    Ranges,
     SeedShare,
     SelfMaskSeeds,
     SharesMissing,
     SharesStored,
     UnmaskShares,
 )
+from appliance.protocol.versioning import FEATURE_VERSIONS
 
 FILE = Path(__file__).parent / "messages.json"
 DIGEST = "sha256:" + "ab" * 32
@@ -75,6 +78,12 @@ KEY = bytes(256)
 ID = bytes(range(16))
 SECRET = bytes(range(32))
 NAMES = ("node0", "node1", "node2")
+
+REPORTS = {
+    "node0": SiteReport(100, Metrics(0.5, 1.0, 50, auroc=0.7), Norms(0.5, 2.0)),
+    "node1": SiteReport(7, norms=Norms(0.25)),
+    "node2": SiteReport(1),
+}
 
 START = StartStudy(
     Study("loans", task=TaskSettings("tabular", "loans", options={"label": "repaid"})),
@@ -132,6 +141,9 @@ MESSAGES: dict[str, list[Message]] = {
         MaskedUpdateAck(SECRET),
         SelfMaskSeeds(SECRET, b"sealed"),
         Revocations(b"list"),
+        UpdateReady(term=3, round=7, report=REPORTS["node0"]),
+        MaskedRanges(SECRET, b"numbers"),
+        Ranges(SECRET, weight=108, levels=bytes([0, 37, 71])),
     ],
     "statement": [
         LeaderKeyAnnouncement(cluster="c", leader="node0", term=3, key_id=bytes(32), public_key=KEY),
@@ -155,6 +167,7 @@ MESSAGES: dict[str, list[Message]] = {
         ),
         Cohort("c", "node0", 3, "loans", DIGEST, 7, 1, DIGEST, NAMES, NAMES, NAMES),
         ModelProposal(cluster="c", leader="node0", term=3, round=7, version=7, digest=DIGEST, kind="opened"),
+        Cohort("c", "node0", 3, "loans", DIGEST, 7, 1, DIGEST, NAMES, NAMES, NAMES, encoding=2, reports=REPORTS),
     ],
     "to leader": [
         Update(
@@ -190,14 +203,19 @@ MESSAGES: dict[str, list[Message]] = {
             judged=Metrics(0.5, 1.0, 50, auroc=0.7, own={"error in euros": 12.5}),
             absent={"node4": "approval"},
         ),
+        MaskedSum("loans", 7, 3, "node0", DIGEST, SECRET, DIGEST, NAMES, NAMES, 3, reports=REPORTS),
+        GlobalModel("loans", 6, 7, 3, "node0", DIGEST, DIGEST, 5, 3, 300, 1.8e9, study_digest=DIGEST, is_better=False),
     ],
 }
 
 
 def vector_name(message: Message) -> str:
-    """Return a message's wire tag, followed by that of the request it carries, if any."""
+    """Return a message's wire tag, followed by that of any request it carries, and by its fields of later protocols."""
     inner = message.request if isinstance(message, ForwardedRequest) else getattr(message, "change", None)
-    return wire_tag(type(message)) + ("" if inner is None else f" {wire_tag(type(inner))}")
+    tag = wire_tag(type(message))
+    fields = (name for name in message.__struct_fields__ if getattr(message, name) is not msgspec.UNSET)
+    added = "".join(f" +{name}" for name in fields if f"{tag}.{name}" in FEATURE_VERSIONS)
+    return tag + ("" if inner is None else f" {wire_tag(type(inner))}") + added
 
 
 def main() -> None:

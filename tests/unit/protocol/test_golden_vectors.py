@@ -15,6 +15,7 @@ from appliance.protocol import base, messages
 from appliance.protocol.base import wire_tag
 from appliance.protocol.log_entries import decode_entry_payload
 from appliance.protocol.operator_requests import Request, SetApproval, SetStudyState, SignedRequest, StartStudy
+from appliance.protocol.versioning import FEATURE_VERSIONS
 from tests.vectors.make_messages import FILE, MESSAGES, Message, vector_name
 
 VECTORS: dict[str, dict[str, str]] = json.loads(FILE.read_text())
@@ -36,11 +37,17 @@ def test_message_matches_golden_vector(family: str, message: Message) -> None:
 
 
 def test_every_message_type_has_golden_vector() -> None:
-    listed = {name for family in VECTORS.values() for name in family}
+    listed = {name for family in VECTORS.values() for name in family if "+" not in name}
     kinds = {wire_tag(kind) for kind in base.Message.__subclasses__()} - {"Asked"}
     requests = {f"Asked {wire_tag(kind)}" for kind in (*get_args(Request), SignedRequest)}
     committed = {f"Committed {wire_tag(kind)}" for kind in (StartStudy, SetApproval, SetStudyState)}
     assert listed == kinds | requests | committed | {"GlobalModel", "LockedSum", "Demanded", "Part", "ProtocolUpgrade"}
+
+
+def test_every_field_of_a_later_protocol_has_golden_vector() -> None:
+    names = [name.split(" +") for family in VECTORS.values() for name in family]
+    tags, listed = {tag for tag, *_ in names}, {f"{tag}.{field}" for tag, *fields in names for field in fields}
+    assert listed == {name for name in FEATURE_VERSIONS if name.rpartition(".")[0] in tags}
 
 
 @pytest.mark.parametrize(("family", "message"), CASES, ids=[vector_name(message) for _, message in CASES])
