@@ -7,12 +7,20 @@ from itertools import combinations
 from threading import Event
 
 import numpy as np
-from appliance.exchange.secagg.quantization import Quantizer
 from numpy.typing import NDArray
 
-from appliance.aggregation.serialization import Arrays
+from appliance.aggregation.count_rounding import round_down_count
+from appliance.aggregation.counts import Counts
+from appliance.aggregation.serialization import Arrays, serialize
 from appliance.aggregation.update_validation import parse_update
+from appliance.common.ids import compute_digest
+from appliance.common.model_metadata import TensorLayout
+from appliance.common.settings import Privacy
+from appliance.common.study import InitialModel, Study
+from appliance.exchange.secagg.encoding import SCALE, InputEncoder, LocalResult, VectorLayout
 from appliance.exchange.secagg.masking import Masks, RingVector
+from appliance.exchange.secagg.ranges import agree_on_ranges, bound_of
+from appliance.rounds.round_plan import RoundPlan
 from appliance.trainer.trainer import Trainer
 
 Delta = dict[str, NDArray[np.float64]]
@@ -51,48 +59,42 @@ class SecureSum:
 
     def __init__(self, base: Arrays, updates: Sequence[Update]) -> None:
         self._base = base
-        self._updates = updates
-        self._quantizer = Quantizer(len(updates), 10 ** len(str(max(update.samples for update in updates) - 1)))
+        self._weights = [round_down_count(update.samples) for update in updates]
+        self._tensors = tuple(TensorLayout(name, "F32", base[name].shape) for name in sorted(base))
+        model = serialize(base, self._tensors)
+        plan = RoundPlan(Study("attack", privacy=Privacy("sum")), InitialModel(compute_digest(model)), None, 1)
+        layout, counts = VectorLayout(plan, model), Counts.none(0).encode()
+        encoders = [
+            InputEncoder(layout, LocalResult(serialize(update.weights, self._tensors), update.samples, counts))
+            for update in updates
+        ]
+        range_vectors = (encoder.range_vector("site", {}, secrets.token_bytes) for encoder in encoders)
+        self._ranges = agree_on_ranges(bytes(32), range_vectors, len(self._tensors))
+        self._inputs = [np.concatenate(list(encoder.vector("site", {}, self._ranges))[1:]) for encoder in encoders]
         sites = range(len(updates))
         self_mask_seeds = [secrets.token_bytes(32) for _ in sites]
         pairwise_keys = {pair: secrets.token_bytes(32) for pair in combinations(sites, 2)}
         self._masked = []
-        for site, update in enumerate(updates):
+        for site, vector in enumerate(self._inputs):
             added = [key for (first, _), key in pairwise_keys.items() if first == site]
             subtracted = [key for (_, second), key in pairwise_keys.items() if second == site]
-            self._masked.append(
-                _apply_masks(Masks([self_mask_seeds[site], *added], subtracted), self._quantize(update))
-            )
-        masked_sum = {name: np.add.reduce([each[name] for each in self._masked], dtype=np.uint32) for name in base}
-        self._unmasked = _apply_masks(Masks(subtracted=self_mask_seeds), masked_sum)
+            self._masked.append(Masks([self_mask_seeds[site], *added], subtracted).apply(vector))
+        self._unmasked = Masks(subtracted=self_mask_seeds).apply(np.add.reduce(self._masked, dtype=np.uint32))
 
     def mean_delta(self, *known: int) -> Delta:
         """Return the mean delta of all sites except those whose updates the attacker knows, such as its own."""
-        remainder = self._unmasked
-        for site in known:
-            quantized = self._quantize(self._updates[site])
-            remainder = {name: total - quantized[name] for name, total in remainder.items()}
-        samples = sum(
-            self._quantizer.weight(each.samples) for site, each in enumerate(self._updates) if site not in known
-        )
-        return self._dequantize(remainder, samples or 1)  # the remainder of a one-site sum has no samples
+        remainder = self._unmasked - sum(self._inputs[site] for site in known)
+        weight = sum(weight for site, weight in enumerate(self._weights) if site not in known)
+        return self._dequantize(remainder, weight or 1)  # the remainder of a one-site sum has no samples
 
     def masked_delta(self, site: int) -> Delta:
         """Return the delta that the aggregator gets by decoding a site's masked update as if it were unmasked."""
-        return self._dequantize(self._masked[site], self._quantizer.weight(self._updates[site].samples))
+        return self._dequantize(self._masked[site], self._weights[site])
 
-    def _quantize(self, update: Update) -> dict[str, RingVector]:
+    def _dequantize(self, vector: RingVector, weight: int) -> Delta:
+        ends = np.cumsum([self._base[tensor.name].size for tensor in self._tensors])
+        parts = np.split(vector.view(np.int32) * (self._ranges.weight / weight / SCALE), ends[:-1])
         return {
-            name: self._quantizer.quantize(values.reshape(-1), self._base[name].reshape(-1), update.samples)
-            for name, values in update.weights.items()
+            tensor.name: part.reshape(tensor.shape) * bound_of(level)
+            for tensor, part, level in zip(self._tensors, parts, self._ranges.levels, strict=True)
         }
-
-    def _dequantize(self, vector: dict[str, RingVector], samples: int) -> Delta:
-        return {
-            name: self._quantizer.dequantize_mean(elements, samples).reshape(self._base[name].shape)
-            for name, elements in vector.items()
-        }
-
-
-def _apply_masks(masks: Masks, vector: dict[str, RingVector]) -> dict[str, RingVector]:
-    return {name: masks.apply(elements) for name, elements in vector.items()}
