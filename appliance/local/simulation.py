@@ -31,6 +31,7 @@ from appliance.exchange.secagg.decoding import InvalidSumError
 from appliance.exchange.secagg.encoding import LocalResult
 from appliance.local.simulated_log import SimulatedLog
 from appliance.local.simulated_sum import SimulatedSum, SiteBehavior
+from appliance.rounds.site_outliers import find_outliers
 from appliance.storage.temp_files import SpoolFile
 from appliance.trainer import datasets
 
@@ -48,11 +49,13 @@ class Events:
     Attributes:
         rollbacks: a message for each rollback or invalid sum, with its round and reason.
         limited: for each site whose update was scaled down to the norm limit, the rounds in which it was.
+        outliers: for each site whose shared metrics stood apart, the latest evidence.
         pause: the round and the reason if the study was paused, which ends the run; otherwise empty.
     """
 
     rollbacks: list[str] = field(default_factory=list)
     limited: dict[NodeName, list[int]] = field(default_factory=dict)
+    outliers: dict[NodeName, str] = field(default_factory=dict)
     pause: str = ""
 
 
@@ -111,6 +114,7 @@ class Simulation:
                 log.commit_result(self.initial_model, None)
             metrics = self._run_round(log, behavior, round_)
             self.best_model, self.last_model = log.best, log.head
+            self.events.outliers |= find_outliers(log.state.progress.sites, log.state.study)
             if log.state.state == "paused":
                 self.events.pause = f"after round {round_}: {log.state.state_reason}"
             yield metrics
