@@ -174,6 +174,9 @@ def _render_details(state: Status, *, brief: bool) -> Table:
         )
     if brief and len(state.studies) > 1:
         grid.add_row("studies", _format_study_counts(state.studies))
+    notes = [] if brief else next((study.notes for study in state.studies if study.name == state.study), [])
+    for index, text in enumerate(notes):
+        grid.add_row("" if index else "notes", Text(text))
     versions = {name: node.version for name, node in state.nodes.items() if node.version is not None}
     if len(set(versions.values())) > 1:
         grid.add_row("versions", ", ".join(f"{name} runs {version}" for name, version in versions.items()))

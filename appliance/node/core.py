@@ -2,13 +2,14 @@
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
+from typing import NamedTuple
 
 import msgspec
 
 from appliance import __version__
 from appliance.common.absence_reasons import Absence, format_names
 from appliance.common.errors import OperatorError, RemoteError, StateError
-from appliance.common.ids import Digest, Monotonic, NodeName, RequestId, Round, Term, Version
+from appliance.common.ids import Digest, Monotonic, NodeName, RequestId, Round, StudyName, Term, Version
 from appliance.common.model_metadata import GlobalModel, MaskedSum, SiteReport
 from appliance.common.settings import Consensus, Models
 from appliance.common.study import Study
@@ -38,6 +39,14 @@ from appliance.rounds.timing import TransferTimeEstimate
 _EMPTY_LINEAGE = Lineage()
 
 _UPGRADE_HINT = f"it was written by a version newer than {__version__}: upgrade this node"
+
+
+class Rejection(NamedTuple):
+    """The rejected results of a study that would have followed ``head``: their number, and the latest reason."""
+
+    head: GlobalModel | None
+    attempts: int
+    reason: str
 
 
 class NodeCore:
@@ -105,6 +114,8 @@ class NodeCore:
         self.leader_since = now
         """When ``leader`` last changed: the start of its leadership, or of the time without a leader."""
         self._rejected_attempt: tuple[Term, Round] | None = None
+        self._rejections: dict[StudyName, Rejection] = {}
+        self._unmasked: tuple[Round, Digest] | None = None
         self.advanced_at = now
         """When this node applied the latest model or masked sum."""
         self._resigning = False
@@ -140,6 +151,29 @@ class NodeCore:
     def required_sites(self, study: StudyState) -> int:
         """Return how many sites a study needs in each round."""
         return self._scheduler.sites_needed(study)
+
+    def repeated_rejection(self, study: StudyState) -> str:
+        """Return the reason why a study's next result was rejected more than once; otherwise an empty string."""
+        rejection = self._rejections.get(study.study.name)
+        is_repeated = rejection is not None and rejection.head == study.lineage.head and rejection.attempts > 1
+        return rejection.reason if rejection is not None and is_repeated else ""
+
+    def repeats_model(self, study: StudyState) -> bool:
+        """Return whether the study's committed sum unmasks to an earlier model, which protocol 1 never accepts."""
+        masked_sum = self.studies.masked_sum
+        if self.studies.protocol >= EXACT_ROUNDS_VERSION or masked_sum is None or self._unmasked is None:
+            return False
+        round_, digest = self._unmasked
+        is_current = (masked_sum.study, masked_sum.round) == (study.study.name, round_)
+        is_trained = study.next_round_kind == "train" and masked_sum.base != study.initial.digest
+        return is_current and is_trained and any(model.digest == digest for model in study.lineage.models[:-1])
+
+    def _record_rejection(self, name: StudyName, reason: str) -> None:
+        self._rejections = {study: each for study, each in self._rejections.items() if study in self.studies.by_name}
+        if (state := self.studies.by_name.get(name)) is not None:
+            head, previous = state.lineage.head, self._rejections.get(name)
+            attempts = previous.attempts if previous is not None and previous.head == head else 0
+            self._rejections[name] = Rejection(head, attempts + 1, reason)
 
     def period_left_s(self, now: Monotonic) -> float | None:
         """Return the seconds until this leader resigns; None if this node is not the leader."""
@@ -242,6 +276,8 @@ class NodeCore:
                 f"ignoring the entry for round {model.round} from term {model.term}: "
                 "it does not extend the study's lineage"
             )
+            if model.round == self.studies.next_round:
+                self._record_rejection(model.study, "it does not extend the study's lineage")
             # If this leader proposed it for a round that is still to come, its study was deleted in the meantime.
             if not is_own_proposal or model.round < self.studies.next_round:
                 return [LogMessage("info", message)]
@@ -271,6 +307,8 @@ class NodeCore:
         """Abandon this leader's model or masked sum, which has become invalid (say, its study is being deleted)."""
         if self.aggregator.phase is not AggregatorPhase.COMMITTING:
             return []
+        if self.aggregator.plan is not None:
+            self._record_rejection(self.aggregator.plan.study.name, reason)
         attempt = self.term, self.studies.next_round
         is_repeated, self._rejected_attempt = self._rejected_attempt == attempt, attempt
         text = f"not proposing the result of round {self.studies.next_round}: {reason}"
@@ -574,6 +612,7 @@ class NodeCore:
 
     def on_sum_unmasked(self, digest: Digest, now: Monotonic) -> list[Action]:
         """Record the model that this node computed by unmasking the round's sum."""
+        self._unmasked = self.studies.next_round, digest
         return list(self.participant.on_sum_unmasked(digest, now))
 
     def on_proposal_unreadable(self, digest: Digest, now: Monotonic) -> list[Action]:

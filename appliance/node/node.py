@@ -39,6 +39,7 @@ from appliance.node.monitoring.status import (
     summary,
     usual_waits_s,
 )
+from appliance.node.monitoring.study_stalls import StudyStallDetector
 from appliance.node.services import Services
 from appliance.node.study_start import StudyStarter
 from appliance.operator.diagnostics import FirstSeenTracker
@@ -101,6 +102,7 @@ class RunningNode:
         self._first_seen = FirstSeenTracker()
         self._problem_logger = ProblemLogger()
         self._stall_timer, self._overdue_s = StallTimer(self._started_at), 0.0
+        self._study_stalls = StudyStallDetector(self._started_at)
         self._lease_revoked_term: Term = 0
         self._next_health_check = self._started_at
         self._next_watchdog_ping = self._started_at
@@ -130,6 +132,7 @@ class RunningNode:
             cluster=self._config.cluster.name,
             engine=self._config.consensus.engine,
             nodes=self._node_views(disk),
+            stalls=self._study_stalls.stalls,
         )
         return msgspec.structs.replace(self._first_seen.add_durations(status, now), overdue_s=self._overdue_s)
 
@@ -176,7 +179,8 @@ class RunningNode:
         Raises OperatorError if the study does not exist.
         """
         evaluation = self._services.participant_jobs.evaluations.get(study or self._core.studies.latest or "")
-        return lineage_view(self._get_lineage(study), self._core.stored, newest, evaluation)
+        state = self._core.studies.by_name.get(study or self._core.studies.latest or "")
+        return lineage_view(self._get_lineage(study), self._core.stored, newest, evaluation, state)
 
     def _get_lineage(self, study: StudyName | None) -> Lineage:
         if study is None:
@@ -188,10 +192,8 @@ class RunningNode:
 
     def studies(self) -> list[StudyDetails]:
         """Return the details of all studies, in scheduling order."""
-        node_views = self._node_views(None)
-        views = {
-            view.name: view for view in study_views(self._core, self._peers, self._services.wall_clock(), node_views)
-        }
+        node_views, wall_now, stalls = self._node_views(None), self._services.wall_clock(), self._study_stalls.stalls
+        views = {view.name: view for view in study_views(self._core, self._peers, wall_now, node_views, stalls)}
         return [
             StudyDetails(
                 views[name], state.study, state.digest, state.started_by, state.started_at, state.initial.columns
@@ -402,6 +404,8 @@ class RunningNode:
         status, study = self.status(), self._core.current_study
         rounds = Rounds() if study is None else study.rounds
         self._overdue_s = self._stall_timer.observe(status, rounds, now)
+        settings = {name: state.study.rounds for name, state in self._core.studies.by_name.items()}
+        self._study_stalls.observe(status, settings, now)
         if is_leader_stalled(status, rounds, self._overdue_s):
             self._revoke_leader_lease()
         elif self._lease_revoked_term and self._overdue_s == 0:

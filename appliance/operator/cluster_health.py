@@ -11,7 +11,7 @@ from appliance.common.ids import NodeName
 from appliance.common.quorum import quorum
 from appliance.operator.formatting import explain_idle, format_expiry
 from appliance.operator.host_diagnostics import CERTIFICATE_WARNING_DAYS, cluster_name_mismatches
-from appliance.operator.views import NodeView, ProblemView, Status
+from appliance.operator.views import NodeView, ProblemView, Status, StudyView
 from appliance.protocol.versioning import PROTOCOL_VERSION
 
 
@@ -78,8 +78,39 @@ def has_quorum(status: Status) -> bool:
 
 def spare_sites(status: Status) -> float:
     """Return how many more sites can drop out before a round has too few. If negative, how many it is short of."""
-    required = next((study.needs for study in status.studies if study.state == "training"), None)
-    return math.inf if required is None else len(set(status.voters) - _absent_sites(status)) - required
+    study = _active_study(status)
+    if study is None:
+        return math.inf
+    if study.cohort is not None:
+        return -len(missing_cohort_members(status, study)) - max(0, study.needs - len(study.cohort))
+    return len(set(status.voters) - _absent_sites(status)) - study.needs
+
+
+def _active_study(status: Status) -> StudyView | None:
+    return next((study for study in status.studies if study.state == "training"), None)
+
+
+def missing_cohort_members(status: Status, study: StudyView, *, planned: bool = True) -> list[NodeName]:
+    """Return the members of a study's required cohort that can't train it.
+
+    Args:
+        planned: include the sites that are outside their training hours.
+    """
+    absent = {node for node, site in study.sites.items() if site.state == "missing"} | down_peers(status)
+    absent |= {node for node, view in status.nodes.items() if view.lacks == "trainer"}
+    if study.state == "training":
+        absent |= _absent_sites(status)
+    if not planned:
+        absent -= {node for node, site in status.sites.items() if site.reason == ABSENCE_TEXTS["hours"]}
+    return sorted(node for node in study.cohort or () if node in absent or node not in status.voters)
+
+
+def blocking_sites(status: Status) -> set[NodeName]:
+    """Return the absent sites that the active study waits for."""
+    study = _active_study(status)
+    if study is None or spare_sites(status) >= 0:
+        return set()
+    return _absent_sites(status) if study.cohort is None else set(missing_cohort_members(status, study))
 
 
 def _absent_sites(status: Status) -> set[NodeName]:
@@ -108,9 +139,9 @@ def summarize_health(status: Status, problems: Sequence[ProblemView]) -> str:
 
 
 def _describe_missing(status: Status, missing: Sequence[NodeName]) -> str:
+    if blocking := blocking_sites(status).intersection(missing):
+        return f"Training is waiting for {format_names(blocking) if len(blocking) <= 2 else f'{len(blocking)} sites'}."
     list_names = len(missing) <= 2
-    if spare_sites(status) < 0:
-        return f"Training is waiting for {format_names(missing) if list_names else f'{len(missing)} sites'}."
     return (
         f"{format_names(missing) if list_names else f'{len(missing)} sites'} "
         f"{'is' if len(missing) == 1 else 'are'} missing."
@@ -192,16 +223,28 @@ def _describe_bft(status: Status) -> Iterator[str]:
         yield _BFT_DISABLED_TEXT
 
 
+def _describe_cohort(status: Status, study: StudyView, cohort: Sequence[NodeName]) -> str:
+    if len(cohort) < study.needs:
+        return "Training does not resume automatically."
+    if missing := missing_cohort_members(status, study):
+        return f"Training resumes automatically once {format_names(missing)} can participate."
+    return f"If one of the {len(cohort)} sites of this round fails, training waits for it."
+
+
 def describe_resilience(status: Status) -> Iterator[str]:
     """Yield sentences about the remaining fault tolerance and this node's certificate expiry."""
     count, site_margin, activity = count_quorum(status), spare_sites(status), _activity_noun(status)
-    spare = count.spare
+    spare, study = count.spare, _active_study(status)
+    if study is not None and (study.stall or study.rejection or study.repeats_model) and site_margin >= 0:
+        site_margin, activity = math.inf, "the cluster"  # training does not run, so it tolerates nothing
     if not status.is_member:
         yield "The cluster runs without this node."
     elif spare < 0:
         yield f"{activity.capitalize()} resumes automatically once {count.needed} of {count.members} nodes are up."
     elif count.members == 1:
         yield f"This cluster has one node. If it fails, {activity} stops."
+    elif study is not None and study.cohort is not None and (site_margin < 0 or site_margin == 0 < spare):
+        yield _describe_cohort(status, study, study.cohort)
     elif site_margin < 0:
         absent, needed = sorted(_absent_sites(status)), int(-site_margin)
         names = format_any_of(absent, needed) if absent else f"{needed} more {_plural('site', needed)}"

@@ -109,7 +109,7 @@ def _change_key(status: Status) -> object:
         *(status.role, status.term, status.leader, status.round, _lineage_key(status), status.best),
         *(status.peers, status.sites, status.faults, status.verdict, status.underway, status.outlook),
         *((problem.what, problem.stops) for problem in status.problems),
-        *((study.name, study.text, study.approvals, study.metrics) for study in status.studies),
+        *((study.name, study.text, study.approvals, study.metrics, study.notes) for study in status.studies),
         None if status.progress is None else round(status.progress, 1),
     )
 

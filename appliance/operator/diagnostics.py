@@ -14,13 +14,13 @@ from appliance.common.ids import Monotonic, NodeName, StudyName
 from appliance.operator.cluster_health import (
     ELECTION_GRACE_S,
     absence_reason,
+    blocking_sites,
     build_node_views,
     count_problems,
     count_quorum,
     describe_resilience,
     down_peers,
     has_quorum,
-    spare_sites,
     summarize_health,
 )
 from appliance.operator.formatting import (
@@ -40,6 +40,7 @@ from appliance.operator.remedies import (
     Remedy,
     remedy_command,
 )
+from appliance.operator.study_diagnostics import study_problems
 from appliance.operator.views import ProblemView, Status
 
 EXPIRY_KINDS = frozenset({"certificate", "authority"})
@@ -97,6 +98,7 @@ def _find_problems(status: Status) -> Iterator[ProblemView]:
     yield from _local_problems(status)
     yield from _relay_problems(status)
     if has_quorum(status):  # without a quorum no site participates, which is already reported above
+        yield from study_problems(status)
         yield from _site_problems(status)
         yield from approval_problems(status)
     yield from host_problems(status)
@@ -201,7 +203,7 @@ def _log_problem(status: Status, area: str, text: str) -> ProblemView:
 
 
 def _site_problems(status: Status) -> Iterator[ProblemView]:
-    blocks_training = spare_sites(status) < 0
+    blocking = blocking_sites(status)
     has_fault = any(fault.startswith(("training:", "state:", "trainer:", "task:")) for fault in status.faults)
     for node in sorted({*status.peers, *status.sites} - cluster_name_mismatches(status)):
         reason_text = absence_reason(status, node)
@@ -221,5 +223,5 @@ def _site_problems(status: Status) -> Iterator[ProblemView]:
                 cause = f"{status.node} cannot reach it: {route}. "
         advice, command = cause + remedy.advice.format(node=node), remedy_command(status, node, remedy)
         yield ProblemView(
-            f"site-{absence or 'missing'}", description, advice, command, node, stops=blocks_training, on=node
+            f"site-{absence or 'missing'}", description, advice, command, node, stops=node in blocking, on=node
         )

@@ -2,7 +2,7 @@
 
 import shutil
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import get_args
 
@@ -13,7 +13,7 @@ from prometheus_client.registry import Collector
 from appliance.operator.cluster_health import count_quorum
 from appliance.operator.host_diagnostics import compute_clock_skew
 from appliance.operator.node_interface import NodeBackend
-from appliance.operator.views import StudyPhase
+from appliance.operator.views import ProblemView, StudyPhase
 
 
 class _NodeCollector(Collector):
@@ -65,6 +65,7 @@ class _NodeCollector(Collector):
         yield _gauge("round", "Current round, or the next one if none is open", status.round)
         overdue_help = "Time for which a new global model has been overdue"
         yield _gauge("overdue_seconds", overdue_help, status.overdue_s)
+        yield _study_problem_gauge(status.problems)
         yield _labelled_gauge("site_missing", "1 if the site is expected to participate but does not", "site", missing)
         yield _labelled_gauge(
             "waiting_seconds", "Time that each component of the node has been waiting", "who", waiting
@@ -107,6 +108,15 @@ class _NodeCollector(Collector):
         yield _gauge("state_free_bytes", "Free space on the file system of the state directory", disk.free)
         yield _gauge("state_size_bytes", "Size of the file system of the state directory", disk.total)
         yield _gauge("reply_keys_ready", "Number of pre-generated RSA reply keys", status.reply_keys_ready)
+
+
+def _study_problem_gauge(problems: Iterable[ProblemView]) -> Metric:
+    help_text = "1 for each problem of a study, with the sites that it concerns or waits for, if they are known"
+    family = GaugeMetricFamily("p2pfl_study_problem", help_text, labels=["study", "kind", "sites"])
+    for problem in problems:
+        if problem.study is not None:
+            family.add_metric([problem.study, problem.kind, problem.node or ", ".join(problem.waits_for)], 1.0)
+    return family
 
 
 def _gauge(name: str, help_text: str, value: float | None) -> Metric:

@@ -124,6 +124,7 @@ class ProblemView(Struct, frozen=True):
         study: the affected study, if any.
         stops: whether the problem blocks the cluster's progress.
         since_s: seconds since this node first saw it; None if not applicable.
+        waits_for: the sites that a blocked study waits for; empty if there are none, or this node does not know.
     """
 
     kind: str
@@ -135,6 +136,7 @@ class ProblemView(Struct, frozen=True):
     stops: bool = False
     since_s: float | None = None
     on: str = ""
+    waits_for: list[NodeName] = []
 
     @property
     def key(self) -> tuple[str, NodeName | None, StudyName | None]:
@@ -209,6 +211,20 @@ class LineageEntry(Struct, frozen=True):
         return math.nan if self.metrics is None else self.metrics.loss
 
 
+class StallView(Struct, frozen=True):
+    """A study that has committed nothing for longer than its settings explain.
+
+    Attributes:
+        since_s: seconds without a commit, not counting those without a leader or outside the sites' training hours.
+        waits_for: the sites that it waits for; empty if this node does not know.
+        is_passed_over: whether the leader has moved on to another study.
+    """
+
+    since_s: float
+    waits_for: list[NodeName] = []
+    is_passed_over: bool = False
+
+
 StudyPhase = Literal["training", "waiting", "paused", "finished"]
 
 
@@ -233,6 +249,12 @@ class StudyView(Struct, frozen=True):
         epsilon: the largest privacy budget spent by any site so far; None without differential privacy.
         site_results, site_results_version: each site's result for the best model if it has reports with metrics,
             otherwise for the latest reported version. Empty and None unless site metrics are shared.
+        cohort: the sites that its next round must sum, because they were summed on this model before; None if any may.
+        stall: set while it is stalled.
+        rejection: the reason why its next result was rejected repeatedly, if this node knows of that.
+        repeats_model: whether its next result equals an earlier model, which protocol 1 can't commit.
+        problems: those of ``Status.problems`` that follow from its replicated state, such as an outlying site.
+        notes: sentences about it that call for no action.
     """
 
     name: StudyName
@@ -254,6 +276,12 @@ class StudyView(Struct, frozen=True):
     epsilon: float | None = None
     site_results: dict[NodeName, SiteResultView] = {}
     site_results_version: Version | None = None
+    cohort: list[NodeName] | None = None
+    stall: StallView | None = None
+    rejection: str = ""
+    repeats_model: bool = False
+    problems: list[ProblemView] = []
+    notes: list[str] = []
 
 
 class StudyDetails(Struct, frozen=True):

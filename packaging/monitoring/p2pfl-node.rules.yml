@@ -52,6 +52,35 @@ groups:
           summary: "{{ $labels.job }} is {{ $value | humanizeDuration }} overdue for a new model"
           description: "p2pfl-node status on the leader shows what training is waiting for."
 
+      # Each node allows for the study's interval, its deadline and the sites' training hours before it reports a stall.
+      # The expression leaves out the sites, so that a change among them does not restart the alert.
+      - alert: P2pflStudyBlocked
+        expr: >-
+          max by (job, study) (p2pfl_study_problem{kind=~"study-stalled|cohort-.+|result-rejected|model-repeated"})
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The study {{ $labels.study }} of {{ $labels.job }} commits no model"
+          description: >-
+            {{ with printf "p2pfl_study_problem{job=%q,study=%q,kind=~'study-stalled|cohort-missing',sites!=''}" $labels.job $labels.study | query }}It waits for {{ . | first | label "sites" }}.{{ else }}No site is known to be the cause.{{ end }}
+            p2pfl-node status on any node shows the remedy.
+
+      - alert: P2pflStudyPaused
+        expr: max by (job, study) (p2pfl_study_problem{kind="study-paused"})
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The study {{ $labels.study }} of {{ $labels.job }} was paused after repeated rollbacks"
+          description: "p2pfl-node status shows the last reason. Remove the cause, then run p2pfl-node study resume {{ $labels.study }}."
+
+      - alert: P2pflSiteStandsApart
+        expr: max by (job, study, sites) (p2pfl_study_problem{kind=~"update-limited|metrics-outlier"})
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The updates or metrics of {{ $labels.sites }} stand apart in the study {{ $labels.study }}"
+          description: "Ask its operator to check its data and its code. p2pfl-node study show {{ $labels.study }} lists each site's results."
+
       - alert: P2pflFault
         expr: p2pfl_fault{part!="certificate"} == 1
         for: 5m

@@ -8,11 +8,13 @@ from typing import Literal
 
 from appliance import __version__
 from appliance.common.absence_reasons import ABSENCE_TEXTS, OFFLINE_REASONS, STUDY_REFUSED_TEXT, Absence, format_names
-from appliance.common.ids import Digest, Monotonic, NodeName
+from appliance.common.ids import Digest, Monotonic, NodeName, StudyName
 from appliance.common.legacy_wording import display_text
 from appliance.common.metrics import ACCURACY
 from appliance.common.model_metadata import GlobalModel, Metrics
 from appliance.node.core import NodeCore
+from appliance.node.monitoring.site_results import site_results, site_results_version
+from appliance.node.monitoring.study_findings import study_findings
 from appliance.operator.cluster_health import QuorumCount
 from appliance.operator.diagnostics import diagnose
 from appliance.operator.formatting import SECONDS_PER_DAY
@@ -27,6 +29,7 @@ from appliance.operator.views import (
     NetworkView,
     NodeView,
     SiteView,
+    StallView,
     Status,
     StudyPhase,
     StudyView,
@@ -156,6 +159,7 @@ def build_status(
     cluster: str = "",
     engine: str = "p2pfl",
     nodes: Mapping[NodeName, NodeView] = MappingProxyType({}),
+    stalls: Mapping[StudyName, StallView] = MappingProxyType({}),
 ) -> Status:
     """Build the node's full status, including diagnosed problems and their remedies.
 
@@ -196,7 +200,7 @@ def build_status(
         watch=core.lineage.tracker.metric.name,
         better=core.lineage.tracker.metric.better,
         sites=_site_views(core, peers, nodes),
-        studies=study_views(core, peers, wall_now, nodes),
+        studies=study_views(core, peers, wall_now, nodes, stalls),
         study=None if core.studies.current is None else core.studies.latest,
         is_beginning=is_starting_first_study,
         cluster=cluster,
@@ -210,15 +214,21 @@ def build_status(
 
 
 def study_views(
-    core: NodeCore, peers: PeerLiveness, wall_now: datetime, nodes: Mapping[NodeName, NodeView]
+    core: NodeCore,
+    peers: PeerLiveness,
+    wall_now: datetime,
+    nodes: Mapping[NodeName, NodeView],
+    stalls: Mapping[StudyName, StallView] = MappingProxyType({}),
 ) -> list[StudyView]:
     """Return a view of each study, in the order in which they were started."""
     announcement = core.participant.round_announcement
     current = core.studies.current if announcement is None else core.studies.by_name.get(announcement.study)
     sites = _site_views(core, peers, nodes)
     return [
-        _study_view(core, study_state, sites if study_state is current else None, peers, wall_now)
-        for study_state in core.studies.by_name.values()
+        _study_view(
+            core, study_state, sites if study_state is current else None, peers, wall_now, stall=stalls.get(name)
+        )
+        for name, study_state in core.studies.by_name.items()
     ]
 
 
@@ -228,6 +238,8 @@ def _study_view(
     round_sites: Mapping[NodeName, SiteView] | None,
     peers: PeerLiveness,
     wall_now: datetime,
+    *,
+    stall: StallView | None,
 ) -> StudyView:
     """Build a study's view. ``round_sites``: the sites' states in the open round; None except for the current study."""
     members = sorted((core.node, *peers.states()))
@@ -259,6 +271,8 @@ def _study_view(
     if (budget := study_state.study.privacy.epsilon) is not None:
         epsilon = 0.0 if lineage.last_entry is None else lineage.last_entry.epsilon
         text += f"; privacy: epsilon {math.ceil(100 * epsilon) / 100:g} of {budget:g}"
+    problems, notes = study_findings(study_state, len(voters))
+    results_version = site_results_version(study_state)
     return StudyView(
         name=study_state.study.name,
         state=state,
@@ -277,7 +291,27 @@ def _study_view(
         is_ending=bool(study_state.stop_reason),
         only_judges=study_state.study.is_evaluation_only,
         epsilon=epsilon,
+        site_results=site_results(study_state, results_version),
+        site_results_version=results_version,
+        cohort=_required_cohort(core, study_state),
+        stall=stall,
+        rejection=core.repeated_rejection(study_state),
+        repeats_model=core.repeats_model(study_state),
+        problems=problems,
+        notes=notes,
     )
+
+
+def _required_cohort(core: NodeCore, study_state: StudyState) -> list[NodeName] | None:
+    """Return the sites without which a study can't continue; None if it needs no particular ones."""
+    head = study_state.lineage.head
+    if study_state.state != "open" or head is None or head.digest not in study_state.cohorts:
+        return None
+    plan = core.studies.build_plan(study_state)
+    if plan.masked_sum is not None or plan.known_metrics is not None or plan.may_skip_evaluation:
+        return None
+    cohort = plan.required_cohort(core.aggregator.membership.members)
+    return None if cohort is None else list(cohort)
 
 
 def _approvals_text(sites: Mapping[NodeName, SiteView]) -> str:
@@ -361,7 +395,11 @@ def _unable_to_train(up: Collection[NodeName], nodes: Mapping[NodeName, NodeView
 
 
 def lineage_view(
-    lineage: Lineage, stored: Collection[Digest], limit: int, evaluation: LocalEvaluation | None = None
+    lineage: Lineage,
+    stored: Collection[Digest],
+    limit: int,
+    evaluation: LocalEvaluation | None = None,
+    study_state: StudyState | None = None,
 ) -> list[LineageEntry]:
     """Return the latest ``limit`` models of a lineage in their operator API form; 0 returns all."""
     answers = {} if evaluation is None else evaluation.answers
@@ -391,6 +429,7 @@ def lineage_view(
             here=model.digest in stored,
             epsilon=model.epsilon or None,
             answer=answers.get(model.digest),
+            sites={} if study_state is None else site_results(study_state, model.version),
         )
         for model, metrics in zip(models, evaluations, strict=False)
     ]

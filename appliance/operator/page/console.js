@@ -141,6 +141,42 @@ function studyResult({ model, metrics, watch }) {
   return parts.filter(Boolean).join(" · ");
 }
 
+/** Show the current study's notes, and the results that its sites share. */
+function drawSiteResults(status) {
+  const study = status.studies.find(({ name }) => name === status.study);
+  const [results, notes] = [Object.entries(study?.site_results ?? {}), study?.notes ?? []];
+  $("notes").hidden = !notes.length;
+  draw("notes", notes, () => notes.map((text) => h("li", {}, text)));
+  $("results").hidden = !results.length;
+  if (!results.length) return;
+  const reported = results.map(([, result]) => result.metrics).filter(Boolean);
+  const metrics = [...new Set([study.watch, "accuracy", "loss"])].filter((metric) => reported.some((each) => metricValue(each, metric) !== null));
+  const hasProblem = (kind, site) => study.problems.some((problem) => problem.kind === kind && problem.node === site);
+  const rows = results.map(([site, result]) => ({
+    site,
+    cells: [
+      result.samples.toLocaleString("en"),
+      percent(result.share),
+      result.metrics?.samples.toLocaleString("en") ?? "–",
+      ...metrics.map((metric) => (metricValue(result.metrics, metric) === null ? "–" : formatMetric(metric, metricValue(result.metrics, metric)))),
+      result.norm ? result.norm.toLocaleString("en", { maximumSignificantDigits: 2 }) : "–",
+    ],
+    remark: [(result.limited || hasProblem("update-limited", site)) && "update scaled down", hasProblem("metrics-outlier", site) && "metrics stand apart"].filter(Boolean).join(", "),
+  }));
+  const version = study.site_results_version;
+  const title = `Results by site, for version ${version}${version === study.best?.version ? " (the best)" : ""}`;
+  draw("whose", [title], () => [title]);
+  const headings = ["Site", "Training rows", "Weight", "Validation rows", ...metrics.map(metricLabel), "Update norm", "Warning"];
+  draw("table", [headings, rows], () => [
+    h("thead", {}, h("tr", {}, ...headings.map((text) => h("th", { scope: "col" }, text)))),
+    h(
+      "tbody",
+      {},
+      ...rows.map(({ site, cells, remark }) => h("tr", remark ? { class: "apart" } : {}, h("th", { scope: "row" }, site), ...[...cells, remark].map((cell) => h("td", {}, cell)))),
+    ),
+  ]);
+}
+
 // --- hosts ---
 
 function drawHosts({ nodes }) {
@@ -186,6 +222,7 @@ function render() {
   drawMesh(status);
   drawStudies(status);
   drawHistory(status);
+  drawSiteResults(status);
   drawEvents();
   drawHosts(status);
   draw("place", [status.cluster, status.node], () => [h("b", {}, status.cluster), ", reported by ", h("b", {}, status.node)]);

@@ -1,0 +1,27 @@
+"""Builds the views of the results that sites share (``privacy.site_metrics``)."""
+
+from appliance.aggregation.norm_limits import limited_sites, site_weights
+from appliance.common.ids import NodeName, Version
+from appliance.operator.views import SiteResultView
+from appliance.rounds.study_state import StudyState
+
+
+def site_results(state: StudyState, version: Version | None) -> dict[NodeName, SiteResultView]:
+    """Return the sites' reports from the round that evaluated a version; empty if there are none."""
+    reports = None if version is None else state.progress.sites.reports.get(version)
+    if not reports:
+        return {}
+    weights, limited = site_weights(reports, state.study.aggregation), limited_sites(reports, state.study.aggregation)
+    total = sum(weights.values())
+    return {
+        site: SiteResultView(each.samples, weights[site] / total, each.metrics, each.norms.parameters, site in limited)
+        for site, each in sorted(reports.items())
+    }
+
+
+def site_results_version(state: StudyState) -> Version | None:
+    """Return the best model's version if sites have reported its metrics; otherwise the latest reported version."""
+    reports, best = state.progress.sites.reports, state.lineage.tracker.best
+    if best is not None and any(each.metrics is not None for each in reports.get(best.version, {}).values()):
+        return best.version
+    return max(reports, default=None)
