@@ -105,6 +105,7 @@ nightly: $(READY)
 		$(BIN)/python -m tests.simulation.raft.byzantine --seeds 4000 --processes 2 $$each || exit 1; done
 	$(BIN)/python -m tests.virtual.chaos --histories 5000
 	$(BIN)/python -m tests.virtual.byzantine --histories 2000
+	$(BIN)/python -m tests.virtual.liveness --histories 2000
 	P2PFL_EVERY_WRITE=1 $(BIN)/pytest -n 2 --dist worksteal --timeout 3600 tests/virtual/test_every_write.py
 	$(BIN)/pytest -n 2 --dist worksteal --hypothesis-profile nightly --timeout 1200 tests/unit
 	$(BIN)/python -m tests.fuzz --all --seconds 600 --at-once 2

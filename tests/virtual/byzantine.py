@@ -7,15 +7,9 @@ entry, unless docs/security.md lists the forgery as unprotected.
 ``python -m tests.virtual.byzantine --histories N --seed S`` runs N histories, starting with seed S.
 """
 
-import argparse
 import contextlib
-import os
+import functools
 import re
-import sys
-import tempfile
-import traceback
-from collections import Counter
-from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 from random import Random
 
@@ -40,12 +34,12 @@ from appliance.protocol.operator_requests import (
 from appliance.raft.membership import Membership, decode_membership, encode_membership
 from appliance.raft.messages import Entry
 from appliance.rounds.rollback_reasons import OPERATOR_ROLLBACK_REASON
-from tests.virtual.chaos import _tmpfs_directory
-from tests.virtual.cluster import SLOW_HEARTBEATS, running
+from tests.virtual.cluster import SLOW_HEARTBEATS
 from tests.virtual.forgery import change_field
-from tests.virtual.loop import run_on_virtual_time
+from tests.virtual.histories import HistoryResult, main, play
 from tests.virtual.operators import start, submit_in_background, submit_request, toy_study
 
+MODULE = "tests.virtual.byzantine"
 UNUSED_ADDRESS = "127.0.0.1 26998 26999"
 FIELDS = [
     (kind, name)
@@ -213,74 +207,57 @@ def _request_for(attack, random, other):
     return {ProtocolUpgrade: Finalize(), AddMember: addition, RemoveMember: RemoveMember(other)}.get(kind)
 
 
-async def _run_history(seed, directory):
-    random = Random(f"byzantine {seed}")
-    attack = method, kind, name = ATTACKS[seed % len(ATTACKS)]
-    exchange = "sum" if kind is MaskedSum else random.choice(["sum", "sum", "sealed"])
+def _draw_settings(attack, random):
+    method, kind, name = attack
+    exchange = "sum" if kind is MaskedSum or name == "is_better" else random.choice(["sum", "sum", "sealed"])
     is_upgraded = name == "upgrade" or (kind is ProtocolUpgrade and method == "change")
     privacy = Privacy(exchange, trusted_sites=exchange == "sealed")
-    settings = {"nodes": random.choice([4, 4, 5]), "privacy": privacy, "protocol": 1 if is_upgraded else 2}
-    settings["consensus"] = SLOW_HEARTBEATS
-    async with running(directory, seed=seed, rounds=Rounds(interval_s=0.0, deadline_s=60.0), **settings) as cluster:
-        await cluster.wait_for_round(2)
-        if name == "study":
-            await start(cluster, "node0", toy_study("other"))
-        leader = await cluster.wait_for_leader()
-        other = random.choice(sorted(cluster.configs.keys() - {leader}))
-        vars(cluster.invariants)["_check_content"] = lambda *_: None  # it would flag unprotected forgeries
-        adversary = Adversary(cluster, leader, random)
-        if method in ("unrequested", "replay"):
-            await adversary.propose(*(adversary.replay(kind) if kind else adversary.unrequested(name)))
-        elif method == "reorder":
-            adversary.reorder(kind)
-        else:
-            adversary.change(kind, name, is_rollback=method == "change rollback")
-        if not adversary.forged and (request := _request_for(attack, random, other)):
-            submit_in_background(cluster, "request", submit_request(cluster, other, request))
-        await cluster.until(lambda: adversary.forged, within_s=30)
-        forged = adversary.forged
-        logs = [node._services.consensus._raft.log for each, node in cluster.up.items() if each not in (leader, other)]
-        await cluster.until(lambda: all(log.commit >= forged.index for log in logs), within_s=60)
-        label = f"{kind.__name__}.{name}" if method.startswith("change") else ""
-        if all(list(log.entries(forged.index, forged.index)) != [forged] for log in logs):
-            return "rejected"
-        # A rollback has no updates, so it does not depend on the exchange.
-        assert label in unprotected_fields(exchange if method == "change" else "both"), (
-            f"committed: {decode_entry(forged)}"
-        )
-        return f"unprotected: {label}"
+    if exchange == "sum" and not is_upgraded and random.random() < (0.8 if name in ("is_better", "reports") else 0.5):
+        privacy = replace(privacy, site_metrics="shared")
+    return {
+        "nodes": random.choice([4, 4, 5]),
+        "privacy": privacy,
+        "protocol": 1 if is_upgraded else 2,
+        "consensus": SLOW_HEARTBEATS,
+        "rounds": Rounds(interval_s=0.0, deadline_s=60.0),
+    }
+
+
+async def _run_history(attack, exchange, random, cluster):
+    method, kind, name = attack
+    await cluster.wait_for_round(2)
+    if name == "study":
+        await start(cluster, "node0", toy_study("other"))
+    leader = await cluster.wait_for_leader()
+    other = random.choice(sorted(cluster.configs.keys() - {leader}))
+    vars(cluster.invariants)["_check_content"] = lambda *_: None  # it would flag unprotected forgeries
+    adversary = Adversary(cluster, leader, random)
+    if method in ("unrequested", "replay"):
+        await adversary.propose(*(adversary.replay(kind) if kind else adversary.unrequested(name)))
+    elif method == "reorder":
+        adversary.reorder(kind)
+    else:
+        adversary.change(kind, name, is_rollback=method == "change rollback")
+    if not adversary.forged and (request := _request_for(attack, random, other)):
+        submit_in_background(cluster, "request", submit_request(cluster, other, request))
+    await cluster.until(lambda: adversary.forged, within_s=30)
+    forged = adversary.forged
+    logs = [node._services.consensus._raft.log for each, node in cluster.up.items() if each not in (leader, other)]
+    await cluster.until(lambda: all(log.commit >= forged.index for log in logs), within_s=60)
+    label = f"{kind.__name__}.{name}" if method.startswith("change") else ""
+    if all(list(log.entries(forged.index, forged.index)) != [forged] for log in logs):
+        return "rejected"
+    # A rollback has no updates, so it does not depend on the exchange.
+    assert label in unprotected_fields(exchange if method == "change" else "both"), f"committed: {decode_entry(forged)}"
+    return f"unprotected: {label}"
 
 
 def run_history(seed):
-    """Run one history and return its outcome, which starts with "FAILED" if a guarantee was violated."""
-    with tempfile.TemporaryDirectory(prefix="history.", dir=_tmpfs_directory()) as directory:
-        try:
-            return run_on_virtual_time(_run_history(seed, Path(directory)))
-        except Exception as error:
-            replay = f"python -m tests.virtual.byzantine --histories 1 --seed {seed}"
-            return f"FAILED {ATTACKS[seed % len(ATTACKS)]}\n{''.join(traceback.format_exception(error)[-2:])}{replay}"
-
-
-def main():
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--histories", type=int, default=len(ATTACKS))
-    parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--processes", type=int, default=2)
-    options = parser.parse_args()
-    if os.environ.get("PYTHONHASHSEED") != "0":  # a history depends on the iteration order of sets
-        command = [sys.executable, "-m", "tests.virtual.byzantine", *sys.argv[1:]]
-        os.execve(sys.executable, command, {**os.environ, "PYTHONHASHSEED": "0"})  # noqa: S606
-    outcomes = Counter()
-    with ProcessPoolExecutor(options.processes) as pool:
-        for outcome in pool.map(run_history, range(options.seed, options.seed + options.histories)):
-            if outcome.startswith("FAILED"):
-                print(outcome, flush=True)
-            outcomes["FAILED" if outcome.startswith("FAILED") else outcome] += 1
-            if outcomes.total() % 100 == 0:
-                print(f"{outcomes.total()} histories, {outcomes['FAILED']} failed", file=sys.stderr, flush=True)
-    print(*(f"{count:6} {outcome}" for outcome, count in outcomes.most_common()), sep="\n")
-    sys.exit(bool(outcomes["FAILED"]))
+    random, attack = Random(f"byzantine {seed}"), ATTACKS[seed % len(ATTACKS)]
+    settings = _draw_settings(attack, random)
+    scenario = functools.partial(_run_history, attack, settings["privacy"].exchange, random)
+    return play(HistoryResult(MODULE, seed, f"{attack}\n{settings}"), scenario, seed=seed, **settings)
 
 
 if __name__ == "__main__":
-    main()
+    main(MODULE, __doc__, run_history, len(ATTACKS))

@@ -15,8 +15,11 @@ def change_field(value, name, random, strings):
         strings: names and digests from the cluster, because random text would not match their patterns.
     """
     (field,) = (each for each in inspect.type_info(type(value)).fields if each.name == name)
+    is_optional = any(each.name == name and each.default is msgspec.UNSET for each in msgspec.structs.fields(value))
     for _ in range(200):
-        changed = replace(value, **{name: _draw(field.type, getattr(value, name), random, strings)})
+        is_omitted = is_optional and random.random() < 0.2
+        new = msgspec.UNSET if is_omitted else _draw(field.type, getattr(value, name), random, strings)
+        changed = replace(value, **{name: new})
         try:
             changed = msgspec.msgpack.decode(msgspec.msgpack.encode(changed), type=type(value))
             if isinstance(changed, Membership):

@@ -4,10 +4,14 @@ import hashlib
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from msgspec import UNSET
+
 from appliance.common.ids import Digest, Monotonic, NodeName, RequestId, StudyName, Term, Version
 from appliance.common.model_metadata import GlobalModel, MaskedSum, WallTime
 from appliance.node.node import RunningNode
 from appliance.protocol.operator_requests import CommittedChange
+from appliance.protocol.versioning import EXACT_ROUNDS_VERSION
+from appliance.raft.membership import decode_membership
 from appliance.raft.messages import Entry, Index
 from appliance.raft.ready import Role
 from appliance.rounds.actions import Action
@@ -47,6 +51,8 @@ class Invariants:
         self._majority_at_sum: dict[bytes, int] = {}
         """By cohort id: members may join before a masked sum is unmasked, and its quorum is not checked again."""
         self._sum_members: dict[tuple[NodeName, WallTime, Digest], tuple[NodeName, ...]] = {}
+        self._voters: dict[Index, frozenset[NodeName]] = {}
+        """The voters of each committed membership entry."""
         self._isolated_since: dict[NodeName, float] = {}
         self._states: dict[Index, tuple[bytes, bytes]] = {}
         """By log index: the hashes of the committed entry and of the state of all studies after it."""
@@ -93,6 +99,7 @@ class Invariants:
             return actions
 
         def watched_entries(entries: Sequence[Entry], now: Monotonic) -> list[Action]:
+            self._voters |= {e.index: frozenset(decode_membership(e).voters) for e in entries if e.kind == "members"}
             actions = all_committed(entries, now)
             if entries[-1].kind == "members":  # a membership change clears removal requests
                 self._state_hashes.add(_hash(core.studies.encode()))
@@ -130,9 +137,9 @@ class Invariants:
         hashes = _hash(entry.data), _hash(studies.encode())
         first = self._states.setdefault(entry.index, hashes)
         assert first == hashes, f"invariant 2: the studies of {name} diverge after entry {entry.index}"
-        if studies.masked_sum is not None:
-            self._majority_at_sum.setdefault(studies.masked_sum.roster, self._cluster.majority)
-            self._check_sum(studies.masked_sum, studies.by_name[studies.masked_sum.study])
+        if studies.masked_sum is not None and studies.masked_sum.roster not in self._majority_at_sum:
+            self._majority_at_sum[studies.masked_sum.roster] = self._cluster.majority
+            self._check_sum(studies.masked_sum, studies, entry.index)
         if hashes[1] in self._state_hashes:
             return  # unchanged, or already checked on another node
         self._state_hashes.add(hashes[1])
@@ -141,9 +148,16 @@ class Invariants:
         lineages = {(s.study.name, s.started_by, s.started_at): self._check_study(s) for s in studies.by_name.values()}
         self.lineages = lineages
 
-    def _check_sum(self, masked_sum: MaskedSum, state: StudyState) -> None:
-        """Check that all sums on a base model have the same sites: their difference would reveal one site's data."""
+    def _check_sum(self, masked_sum: MaskedSum, studies: Studies, index: Index) -> None:
+        """Check that all sums on a base model have the same sites: their difference would reveal one site's data.
+
+        From protocol 2, a later sum lacks exactly the sites that the log shows to be removed, or to refuse the study.
+        """
+        state = studies.by_name[masked_sum.study]
         sites = self._sum_members.setdefault((state.started_by, state.started_at, masked_sum.base), masked_sum.members)
+        if sites is not masked_sum.members and studies.protocol >= EXACT_ROUNDS_VERSION:
+            voters = self._voters.get(max((each for each in self._voters if each < index), default=-1), sites)
+            sites = tuple(site for site in sites if site in voters and state.approvals.get(site) is not False)
         assert sites == masked_sum.members or state.study.privacy.trusted_sites, f"two sums on {masked_sum.base}"
 
     def _check_study(self, state: StudyState) -> list[GlobalModel]:
@@ -184,9 +198,12 @@ class Invariants:
             assert model.digest == state.initial.digest, "the study starts with the wrong initial model"
 
     def _check_rollback(self, lineage: list[GlobalModel], model: GlobalModel, to: Version) -> None:
-        """Check that a rollback has the digest of its target, and no updates."""
+        """Check that a rollback has the digest of its target, has no updates, and undoes no operator's rollback."""
         assert model.digest == lineage[to].digest, "invariant 2: a rollback differs from its target"
         assert model.updates == 0, "invariant 4: a rollback has updates"
+        if model.request is None and model.study_digest is not UNSET:  # protocol 1 may undo an operator's rollback
+            since = max((each.version for each in lineage if each.request is not None), default=0)
+            assert model.digest in {each.digest for each in lineage[since:]}, "an operator's rollback is undone"
 
     def _check_holders(self, key: StudyKey) -> None:
         """Check that the latest model of a study is on a majority of disks."""

@@ -22,6 +22,7 @@ from appliance.exchange.secagg.jobs import UnmaskedSum
 from appliance.exchange.secagg.masking import MaskAgreement
 from appliance.node.node import RunningNode
 from appliance.protocol.messages import EnvelopeMessage, RoundAnnouncement
+from appliance.protocol.secagg_messages import Ranges
 from appliance.rounds.actions import BroadcastStatement
 from appliance.rounds.round_plan import RoundPlan
 from appliance.site.work_orders import Assignment
@@ -78,7 +79,7 @@ class Observer:
         failure_rate: the fraction of training runs that fail.
         trained: all training runs that started.
         authors: the author of each finished update.
-        aggregated: the inputs of each aggregated model.
+        aggregated: the inputs of each aggregated model, by round and digest: training may reproduce an earlier model.
         refusals: the reasons for rejected updates.
         finished: each node's latest finished training run, which it must not repeat.
         approvals: the approved studies of each site, except for sites that accept all studies.
@@ -90,7 +91,7 @@ class Observer:
     failure_rate: float = 0.0
     trained: list[tuple[NodeName, Round, Digest]] = field(default_factory=list)
     authors: dict[bytes, NodeName] = field(default_factory=dict)
-    aggregated: dict[Digest, ModelInputs] = field(default_factory=dict)
+    aggregated: dict[tuple[Round, Digest], ModelInputs] = field(default_factory=dict)
     refusals: list[tuple[NodeName, str]] = field(default_factory=list)
     finished: dict[NodeName, tuple[StudyName, Round, Digest]] = field(default_factory=dict)
     approvals: set[tuple[NodeName, Digest]] = field(default_factory=set)
@@ -202,7 +203,7 @@ class Observer:
         """Check that residuals contain only the errors of updates aggregated in lossy rounds, each at most once."""
         for name, node in nodes.items():
             self._residual_updates(name, node)
-        made = [self.aggregated[model.digest] for model in lineage if model.digest in self.aggregated]
+        made = [self.aggregated[model.round, model.digest] for model in lineage if model.updates and not model.is_tally]
         counted = {update for each in made if each.encoding != "float32" for update in each.updates}
         for name, residual in self._seen_residuals:
             updates = residual.updates
@@ -214,7 +215,7 @@ class Observer:
         """Check that the error of each aggregated update is in its author's residual. Holds only without faults."""
         kept = {name: self._residual_updates(name, node) for name, node in nodes.items()}
         for model in lineage:
-            made = self.aggregated[model.digest]
+            made = self.aggregated[model.round, model.digest]
             for update in made.updates if made.encoding != "float32" else ():
                 author = self.authors[update]
                 assert update in kept[author], f"{author} lost the error of its update for round {model.round}"
@@ -252,7 +253,7 @@ class Observer:
             content = ModelInputs(jobs._round, base, tuple(counted), jobs._encoding)
             made = aggregate()
             if jobs._kind != "judge":  # an evaluation round produces no model
-                self.aggregated[made.digest] = content
+                self.aggregated[content.round, made.digest] = content
             return made
 
         _override(jobs, decrypt=watched_open, start_round=watched_start)
@@ -260,7 +261,7 @@ class Observer:
 
     def check_model_inputs(self, model: GlobalModel) -> None:
         """Check the inputs of a committed model that is neither the initial model nor a rollback."""
-        made = self.aggregated[model.digest]
+        made = self.aggregated[model.round, model.digest]
         authors = {self.authors[update] for update in made.updates}
         assert len(set(made.updates)) == len(made.updates) == model.updates, "invariant 4: an update counts twice"
         assert len(authors) == model.updates, "invariant 4: two updates of one member count"
@@ -270,7 +271,9 @@ class Observer:
         jobs = node._services.secagg_jobs
         mask, open_ = jobs.mask, jobs.unmask
 
-        def watched_mask(agreement: MaskAgreement, plan: RoundPlan, ranges=None) -> memoryview | Absent:
+        def watched_mask(
+            agreement: MaskAgreement, plan: RoundPlan, ranges: Ranges | None = None
+        ) -> memoryview | Absent:
             record = node._services.participant_jobs._updates.get()
             masked = mask(agreement, plan, ranges)
             if isinstance(record, PendingUpdate):
@@ -283,7 +286,8 @@ class Observer:
             opened = open_(masked_sum, seeds, plan)
             if plan.kind != "judge":
                 updates = tuple(self._masked[masked_sum.roster][member] for member in masked_sum.members)
-                self.aggregated[opened.digest] = ModelInputs(masked_sum.round, masked_sum.base, updates, "float32")
+                inputs = ModelInputs(masked_sum.round, masked_sum.base, updates, "float32")
+                self.aggregated[masked_sum.round, opened.digest] = inputs
                 expected = self._unmasked_models.setdefault(masked_sum.roster, opened.digest)
                 self._expect(
                     expected == opened.digest,

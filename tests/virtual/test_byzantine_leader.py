@@ -4,26 +4,38 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from appliance.common.model_metadata import MaskedSum
+from appliance.common.model_metadata import GlobalModel, MaskedSum
 from appliance.common.settings import Privacy, Rounds
 from appliance.pki.request_signing import sign_request
-from appliance.protocol.operator_requests import RemoveMember, SiteRequest
+from appliance.protocol.operator_requests import AddMember, RemoveMember, SignedRequest, SiteRequest
 from appliance.raft.membership import Membership, encode_membership
-from tests.virtual.byzantine import UNUSED_ADDRESS, Adversary, encode_entry, run_history
+from tests.virtual.byzantine import ATTACKS, UNUSED_ADDRESS, Adversary, encode_entry, run_history
 from tests.virtual.cluster import TOY, Cluster, running
 from tests.virtual.loop import on_virtual_time
 from tests.virtual.test_credentials import run_pki
 
 SUM = Privacy(exchange="sum")
 BOTH_PROTOCOLS = pytest.mark.parametrize("protocol", [1, 2])
-SAMPLE = [8, 32, 40, 44, 52, 72, 80, 82, 85, 87]
-"""Ten seeds that cover each kind of attack. The command line plays all attacks."""
+SAMPLE = [
+    ("change", GlobalModel, "updates"),
+    ("change", GlobalModel, "is_better"),
+    ("change", MaskedSum, "members"),
+    ("change", MaskedSum, "encoding"),
+    ("change", MaskedSum, "reports"),
+    ("change", SignedRequest, "signature"),
+    ("change", Membership, "voters"),
+    ("change rollback", GlobalModel, "digest"),
+    ("unrequested", None, "remove"),
+    ("replay", GlobalModel, ""),
+    ("reorder", AddMember, ""),
+]
+"""Covers each kind of attack. The command line plays all attacks."""
 
 
-@pytest.mark.parametrize("seed", SAMPLE)
+@pytest.mark.parametrize("seed", [ATTACKS.index(attack) for attack in SAMPLE])
 def test_forged_entry_is_rejected_or_documented_as_unprotected(seed):
-    outcome = run_history(seed)
-    assert not outcome.startswith("FAILED"), outcome
+    result = run_history(seed)
+    assert not result.failure, str(result)
 
 
 async def compromise_leader(cluster: Cluster, round_: int = 1) -> Adversary:

@@ -13,18 +13,16 @@ import torch
 
 from appliance.aggregation.count_rounding import round_down_count
 from appliance.aggregation.counts import Counts
-from appliance.aggregation.wide_integers import Digits
 from appliance.common.ids import Digest, Monotonic, NodeName, Round, Term
-from appliance.common.model_metadata import Metrics
 from appliance.common.settings import Aggregation, Consensus, Data, Privacy, Rounds
-from appliance.exchange.secagg import jobs
+from appliance.exchange.secagg import decoding, jobs
+from appliance.exchange.secagg.encoding import VectorLayout
 from appliance.node.handlers.secagg_participant import SecAggParticipantHandler
 from appliance.protocol.messages import MeshMessage
 from appliance.protocol.operator_requests import RollBack
-from appliance.protocol.secagg_messages import AdvertiseKeys, MaskedUpdate, SeedShare
+from appliance.protocol.secagg_messages import AdvertiseKeys, MaskedRanges, MaskedUpdate, SeedShare
 from appliance.rounds.actions import AggregatorAction
 from appliance.rounds.aggregator_state import AggregationResult, AggregatorPhase
-from appliance.rounds.round_plan import RoundPlan
 from appliance.storage.checksummed import Absent
 from tests.virtual.cluster import TOY, Cluster, running
 from tests.virtual.loop import on_virtual_time
@@ -83,7 +81,7 @@ async def test_update_counts_if_site_crashes_after_masked_sum_is_committed(tmp_p
         assert cluster.lineage[round_].updates == 5
 
 
-@pytest.mark.parametrize("last", [AdvertiseKeys, SeedShare, MaskedUpdate])
+@pytest.mark.parametrize("last", [AdvertiseKeys, SeedShare, MaskedRanges, MaskedUpdate])
 @on_virtual_time
 async def test_round_completes_without_site_that_crashes_during_masking(
     tmp_path: Path, last: type[MeshMessage]
@@ -161,9 +159,9 @@ async def test_committed_sum_is_unmasked_after_set_of_live_nodes_changes(tmp_pat
 
 
 @on_virtual_time
-async def test_base_model_is_never_reused_with_different_cohort(tmp_path: Path) -> None:
+async def test_protocol_1_rolls_back_rather_than_reuse_base_model_with_different_cohort(tmp_path: Path) -> None:
     """The sums' difference would reveal one site's statistics. The study waits for the deadline, and continues."""
-    async with running(tmp_path, privacy=SUM, rounds=Rounds(interval_s=0.0, deadline_s=10.0)) as cluster:
+    async with running(tmp_path, protocol=1, privacy=SUM, rounds=Rounds(interval_s=0.0, deadline_s=10.0)) as cluster:
         await cluster.wait_for_round(4)
         leader = await cluster.wait_for_leader()
         missing = next(name for name in cluster.configs if name != leader)
@@ -218,12 +216,14 @@ async def test_site_dropout_reveals_neither_exact_sample_count_nor_class_counts(
     """The totals drop only by the site's reported values: a rounded count, and statistics of a subsample."""
     counts_by_round = dict[Round, Counts]()
 
-    def decode_metrics(totals: Digits, plan: RoundPlan, sites: int) -> Metrics | None:
-        counts_by_round[plan.round] = Counts.summed(totals, Counts.none(plan.initial.classes), sites)
-        return counts_by_round[plan.round].metrics()
+    def decode_sum(layout: VectorLayout, *arguments: Any) -> decoding.DecodedSum:
+        decoded = decoding.decode_sum(layout, *arguments)
+        if decoded.counts is not None:
+            counts_by_round[layout.plan.round] = decoded.counts
+        return decoded
 
     task = msgspec.structs.replace(TOY, options={"more": 5, "classes": 2})
-    with mock.patch.object(jobs, "_decode_metrics", decode_metrics):
+    with mock.patch.object(jobs, "decode_sum", decode_sum):
         async with running(tmp_path, privacy=SUM, task=task) as cluster:
             await cluster.wait_for_round(4)
             leader = await cluster.wait_for_leader()

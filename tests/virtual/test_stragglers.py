@@ -20,7 +20,11 @@ def short_training_s(random: Random, _: NodeName) -> float:
 def authors(cluster: Cluster, since: int = 1) -> list[set[NodeName]]:
     """Return the contributing sites of each aggregated model, from round ``since`` on."""
     observer = cluster.observer
-    inputs = [observer.aggregated[model.digest] for model in cluster.lineage[since:] if model.rolled_back_to is None]
+    inputs = [
+        observer.aggregated[model.round, model.digest]
+        for model in cluster.lineage[since:]
+        if model.rolled_back_to is None
+    ]
     return [{observer.authors[update] for update in each.updates} for each in inputs]
 
 

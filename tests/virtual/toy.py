@@ -7,6 +7,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from appliance.aggregation.column_statistics import ColumnSums
 from appliance.common.settings import Data
 from appliance.trainer.task import Samples, Task
 
@@ -68,3 +69,24 @@ def make_wide(data: Data, options: dict[str, Any], cache: Path) -> Task:
     """Build a site's ``WideToy``, with the data of ``make``."""
     toy = make(data, options, cache)
     return WideToy(toy.training, toy.held_out, shard=data.shard)
+
+
+class TabularToy(Toy):
+    """The same task with a statistics round for its columns."""
+
+    name = "tabular toy"
+
+    def network(self) -> nn.Module:
+        network = super().network()
+        network.register_buffer("pooled", torch.from_numpy(ColumnSums.zeros(4).pooled_statistics()))
+        return network
+
+    @property
+    def table(self) -> np.ndarray:
+        return next(self.training.batches([torch.arange(len(self.training))]))[0].numpy()
+
+
+def make_tabular(data: Data, options: dict[str, Any], cache: Path) -> Task:
+    """Build a site's ``TabularToy``, with the data of ``make``."""
+    toy = make(data, options, cache)
+    return TabularToy(toy.training, toy.held_out, shard=data.shard)

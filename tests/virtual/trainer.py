@@ -13,11 +13,12 @@ from appliance.common.study import Study
 from appliance.config.config import Config
 from appliance.rounds.participant_state import TrainerStatus
 from appliance.site.client import Ending
-from appliance.site.work_orders import Assignment, IdlePolicy, ValidationMetrics, WorkResult
+from appliance.site.work_orders import Assignment, IdlePolicy, ValidationMetrics, WorkOrder, WorkResult
 from appliance.storage.evaluations import EvaluationStore
 from appliance.storage.models import ModelStore, UpdateStore
 from appliance.trainer.approvals import Approvals
 from appliance.trainer.study_session import Session, create_trainer
+from appliance.trainer.trainer import TrainingResult
 from tests.virtual.threads import virtual_sleep
 
 BATCHES = 2
@@ -28,6 +29,7 @@ class VirtualTrainer:
 
     Attributes:
         after_batch: called in the worker thread after each mini-batch; may sleep in virtual time.
+        change_result: replaces the result of a work order; see ``site_faults``.
         idle_policy: as in the real queue.
         gone: simulates a disconnected trainer; work waits until it is back.
         batches: the number of mini-batches per epoch.
@@ -48,6 +50,7 @@ class VirtualTrainer:
         self._present: tuple[Study, Session] | None = None
         self.idle_policy = IdlePolicy()
         self.after_batch: Callable[[Assignment], None] = lambda _: None
+        self.change_result: Callable[[WorkOrder, TrainingResult], TrainingResult] = lambda _, result: result
         self.gone = False
         self.batches = batches
 
@@ -89,6 +92,7 @@ class VirtualTrainer:
         )
         if done is None or assignment.is_done:
             return None
+        done = self.change_result(order, done)
         if order.kind == "train":
             quality = trainer.evaluate(done.weights)
             assignment.validation_metrics = ValidationMetrics(quality.accuracy, quality.loss)

@@ -1,0 +1,11 @@
+"""A few liveness histories. ``python -m tests.virtual.liveness`` runs any number."""
+
+import pytest
+
+from tests.virtual.liveness import run_history
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_study_ends_or_every_member_shows_remedy_that_ends_it(seed: int) -> None:
+    result = run_history(seed)
+    assert not result.failure, str(result)
