@@ -3,7 +3,10 @@
 from tests.mutations.mutation import Mutation
 
 MASKING = "appliance/exchange/secagg/masking.py"
-QUANTIZATION = "appliance/exchange/secagg/quantization.py"
+ENCODING = "appliance/exchange/secagg/encoding.py"
+DECODING = "appliance/exchange/secagg/decoding.py"
+LEGACY_ENCODING = "appliance/exchange/secagg/legacy_encoding.py"
+RANGES = "appliance/exchange/secagg/ranges.py"
 SHARE_STORE = "appliance/exchange/secagg/share_store.py"
 UNMASKING = "appliance/exchange/secagg/unmasking.py"
 COHORT_VALIDATION = "appliance/exchange/secagg/cohort_validation.py"
@@ -42,7 +45,7 @@ SECAGG = (
     Mutation(
         "another cohort summed on the same model",
         STUDIES,
-        "if state.cohorts.setdefault(masked_sum.base, masked_sum.members) != masked_sum.members:",
+        "if required not in (None, masked_sum.members):",
         "if False:",
         "the difference between both sums reveals one site's statistics",
     ),
@@ -68,17 +71,101 @@ SECAGG = (
         "a leader chooses the unmasking threshold",
     ),
     Mutation(
-        "sample count not rounded",
-        QUANTIZATION,
+        "sample count not rounded in protocol 1",
+        LEGACY_ENCODING,
         "min(round_down_count(samples), ",
         "min(samples, ",
         "a round without a site reveals its exact sample count",
     ),
     Mutation(
-        "invalid sum accepted",
-        JOBS,
+        "invalid sum accepted in protocol 1",
+        LEGACY_ENCODING,
         "if np.abs(delta).max() > CLIPPING_RANGE * (1 + 1e-3):",
         "if False:",
         "one member ruins the global model",
+    ),
+    Mutation(
+        "sample count not rounded",
+        ENCODING,
+        "else round_down_count(self._samples)",
+        "else self._samples",
+        "a round without a site reveals its exact sample count",
+    ),
+    Mutation(
+        "invalid sum accepted",
+        DECODING,
+        "> SCALE + sites:",
+        "> 2 * SCALE:",
+        "one member ruins the global model",
+    ),
+    Mutation(
+        "norm of the sum not checked",
+        DECODING,
+        "if reports and exceeds_limits(",
+        "if False and exceeds_limits(",
+        "a member ignores its norm limit",
+    ),
+    Mutation(
+        "ranges of the sum not capped",
+        DECODING,
+        " or is_too_coarse:",
+        ":",
+        "a member hides a large change in the allowance for rounding",
+    ),
+    Mutation(
+        "masks not bound to the ranges",
+        MASKING,
+        'self._pairwise_keys(b"mask", binding)',
+        'self._pairwise_keys(b"mask")',
+        "a leader has all updates but one rounded to zero",
+    ),
+    Mutation(
+        "range masks reused",
+        MASKING,
+        "        if self._has_masked_ranges:\n",
+        "        if False:\n",
+        "the difference of two range vectors reveals a site's levels",
+    ),
+    Mutation(
+        "range words not random",
+        RANGES,
+        "(noise * is_reached)",
+        "(np.ones_like(noise) * is_reached)",
+        "the sum reveals every member's level",
+    ),
+    Mutation(
+        "update encoded with ranges that are too small",
+        JOBS,
+        "if ranges is not None and not encoder.fits(site, reports, ranges):",
+        "if False:",
+        "an update wraps around unnoticed",
+    ),
+    Mutation(
+        "evaluation repeated without a site",
+        JOBS,
+        "with_evaluation=is_first_cohort",
+        "with_evaluation=True",
+        "the difference of two sums reveals the statistics of the site that left",
+    ),
+    Mutation(
+        "altered site report accepted",
+        COHORT_VALIDATION,
+        "cohort.reports[view.node] != (update and update.report)",
+        "False",
+        "a leader forges the sites' votes and norm limits",
+    ),
+    Mutation(
+        "carries dropped",
+        "appliance/aggregation/wide_ring.py",
+        "words[1:] += carries[:-1]",
+        "pass",
+        "totals with negative terms are wrong",
+    ),
+    Mutation(
+        "vote without f + 1 sites",
+        "appliance/rounds/site_metrics.py",
+        "needed = max(len(voters) // 2 + 1, _max_faulty(members) + 1)",
+        "needed = len(voters) // 2 + 1",
+        "f sites choose the best model",
     ),
 )

@@ -18,6 +18,8 @@ PACKAGE = ROOT / "appliance"
 PUBLIC = ROOT / "p2pfl_node"
 
 COMMON, PROTOCOL, CORE, EXCHANGE, CRYPTO, ADAPTER, JOBS, NODE, LOCAL, CLI, START = range(11)
+SECAGG_ARITHMETIC = "exchange.secagg.encoding", "exchange.secagg.decoding", "exchange.secagg.ranges"
+"""Sans-I/O like the exchange's cores, but built on ``aggregation``."""
 LAYER = {
     "moved_modules": COMMON,
     "common": COMMON,
@@ -36,6 +38,7 @@ LAYER = {
     "exchange.secagg.aggregator": EXCHANGE,
     "exchange.secagg.participant": EXCHANGE,
     "exchange.secagg.cohort_validation": EXCHANGE,
+    **dict.fromkeys(SECAGG_ARITHMETIC, EXCHANGE),
     "crypto": CRYPTO,
     "pki": CRYPTO,
     "mesh": ADAPTER,
@@ -164,7 +167,9 @@ def test_only_node_core_and_validation_import_several_cores() -> None:
     violations = [
         f"{module} imports {name}"
         for module, name in _internal_imports()
-        if _component(module) in PURE - {"node.core", "validation"} and _core(name) not in {"", _core(module), "rounds"}
+        if _component(module) in PURE - {"node.core", "validation"}
+        and _core(name) not in {"", _core(module), "rounds"}
+        and not (module in SECAGG_ARITHMETIC and _core(name) == "aggregation")
     ]
     assert violations == []
     assert not [

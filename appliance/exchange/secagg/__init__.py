@@ -7,6 +7,7 @@ Machine Learning". The aggregator has the role of their server. Each member u of
 
 where x_u is its quantized update, s_uv a pairwise key, and b_u its self-mask seed. Pairwise masks cancel in the sum.
 The self-masks are removed afterwards, with the help of share holders that each have a Shamir share of every b_u.
+The weight and the statistics at the start of x_u are wider integers, each added modulo its own power of two.
 
 docs/internals/protocol.md, section 6, specifies the bytes; docs/privacy.md states what is and is not protected. No
 outside cryptographer has reviewed this variant.
@@ -15,16 +16,20 @@ Phases
 ------
 
 After training, the aggregator announces a ``Cohort``: the members whose updates are summed, and the share holders. Each
-node validates it against its own log. The rounds of Bonawitz et al. follow:
+node validates it against its own log. If the study shares site metrics, it also has each member's ``SiteReport``, from
+which all nodes derive the weights and the norm limits. The rounds of Bonawitz et al. follow:
 
 0. AdvertiseKeys: each share holder sends fresh public keys to each member (``AdvertiseKeys``).
 1. ShareKeys: each member replies with an encrypted share of its seed (``SeedShare``). This exchange also establishes
    the pairwise keys. Nodes store their shares durably before they continue.
-2. MaskedInputCollection: each member sends y_u (``MaskedUpdate``), and the other holders confirm their shares
-   (``SharesStored``). The aggregator adds up the masked updates.
+2. MaskedInputCollection: in a training round, the members first agree on the total weight and each tensor's range, by a
+   small masked sum (``MaskedRanges``, ``Ranges``). Each member then sends y_u (``MaskedUpdate``), and the other holders
+   confirm their shares (``SharesStored``). The aggregator adds up the masked updates.
 3. ConsistencyCheck: a quorum stores the masked sum, and consensus commits it (``MaskedSum``).
 4. Unmasking: holders send their shares (``UnmaskShares``). The aggregator reconstructs the seeds and sends them to the
-   nodes (``SelfMaskSeeds``), which unmask the sum and compute the next global model.
+   nodes (``SelfMaskSeeds``), which unmask the sum, check it, and compute the next global model.
+
+Protocol 1 has no range agreement, wide integers or site reports (``legacy_encoding``).
 
 Deviations from Bonawitz et al.
 -------------------------------
@@ -42,7 +47,14 @@ Deviations from Bonawitz et al.
 - Key agreement combines X25519 with ML-KEM-768, so that recorded traffic stays secret from a future quantum computer.
 - Each share carries a hash commitment to its seed, so that invalid shares can be detected and skipped.
 - The vector also carries the update's weight and evaluation statistics, so that these too are revealed only as totals.
-  Sample counts are rounded (``appliance.aggregation.count_rounding``), or a site's absence would reveal its count.
+  Unless the study shares site metrics, sample counts are rounded (``appliance.aggregation.count_rounding``), or a
+  site's absence would reveal its count.
+- The quantization range is agreed for each tensor in each round, so nothing is clipped. That sum has no self-masks and
+  is not committed: an aggregator that announces several cohorts learns the total weight and the ranges of each.
+- The pairwise masks are bound to the agreed ranges, so members that were sent different ranges produce only noise.
+  A member whose update does not fit the ranges masks random words, which invalidates the sum.
+- With shared site metrics, each member scales its own update down to a norm limit, and every node checks the norm of
+  the sum (``appliance.aggregation.norm_limits``). Nothing proves that a single member has obeyed its limit.
 
 Modules
 -------
@@ -51,7 +63,10 @@ Modules
 - ``participant``: reports a finished update and tracks its acknowledgement.
 - ``cohort_validation``: the checks that a node makes before it joins a cohort.
 - ``masking``: key agreement, seed sharing and mask generation.
-- ``quantization``: fixed-point encoding of weighted deltas.
+- ``ranges``: agreement on the total weight and on each tensor's range.
+- ``encoding``: a site's input vector: the header and the fixed-point weighted deltas.
+- ``decoding``: the checks of an unmasked sum, and the model and metrics that result from it.
+- ``legacy_encoding``: the encoding and decoding of protocol 1.
 - ``share_store``: durable seeds and shares, and the record of which sum was unmasked.
 - ``unmasking``: reconstruction of seeds from shares.
 - ``jobs``: the blocking work of masking, summing and unmasking vectors.

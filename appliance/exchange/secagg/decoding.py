@@ -23,7 +23,7 @@ from appliance.aggregation.wide_ring import Words, to_integer
 from appliance.common.errors import ApplianceError, RemoteError
 from appliance.common.model_metadata import MAX_SAMPLES, Metrics, SampleTotal
 from appliance.exchange.secagg.encoding import SCALE, Reports, VectorLayout
-from appliance.exchange.secagg.ranges import MAX_LEVEL, bound_of
+from appliance.exchange.secagg.ranges import bound_of
 from appliance.rounds.round_plan import RoundPlan
 
 MAX_SAMPLES_KEY = "most_samples"
@@ -80,7 +80,8 @@ def decode_sum(layout: VectorLayout, header: Words, read: ReadWords, sites: int,
     model = None
     if plan.kind == "train":
         levels, remainders = np.divmod(level_sums, sites)
-        if to_integer(agreed_weight) != sites * samples or remainders.any() or (levels > MAX_LEVEL).any():
+        is_too_coarse = (levels > layout.max_levels(reports)).any()
+        if to_integer(agreed_weight) != sites * samples or remainders.any() or is_too_coarse:
             raise InvalidSumError("its members did not agree on the weights and ranges")
         model = apply_strategy(plan, layout.base, _decode_mean(layout, levels.tolist(), read, sites, reports))
     return DecodedSum(model, samples, *_decode_evaluation(statistics, empty, sites, reports))
@@ -90,15 +91,16 @@ def _decode_mean(layout: VectorLayout, levels: list[int], read: ReadWords, sites
     """Return the weighted mean of the updates as flat tensors."""
     base, mean, accumulator = parse_model(layout.base, layout.tensors), Arrays(), NormAccumulator()
     for tensor, level in zip(layout.tensors, levels, strict=True):
-        initial = base[tensor.name].reshape(-1)
+        initial, step = base[tensor.name].reshape(-1), bound_of(level) / SCALE
         values = mean[tensor.name] = np.empty(initial.size, np.float32)
         for chunk in chunk_slices(values.size, CHUNK_SIZE):
             delta = read(chunk.stop - chunk.start).view(np.int32).astype(np.float64)
             if max(delta.max(), -delta.min()) > SCALE + sites:
                 raise InvalidSumError("its mean is further from the base than any honest update")
-            delta *= bound_of(level) / SCALE
             if reports:
-                accumulator.add(tensor.name, delta)
+                # Each site's rounding may add half a step, which must not count against the limits.
+                accumulator.add(tensor.name, np.maximum(np.abs(delta) - sites / 2, 0) * step)
+            delta *= step
             delta += initial[chunk]
             # The mean of float32 values is in their range, but its rounding error may not be.
             values[chunk] = np.clip(delta, -_FLOAT32_MAX, _FLOAT32_MAX, out=delta)

@@ -31,7 +31,7 @@ from appliance.aggregation.wide_ring import WideRing, Words, to_words
 from appliance.common.ids import NodeName
 from appliance.common.model_metadata import Norms, SiteReport
 from appliance.common.random import RandomBytes
-from appliance.exchange.secagg.ranges import WEIGHT_WORDS, bound_of, encode_weight, level_of, range_vector
+from appliance.exchange.secagg.ranges import MAX_LEVEL, WEIGHT_WORDS, bound_of, encode_weight, level_of, range_vector
 from appliance.protocol.secagg_messages import Ranges
 from appliance.rounds.round_plan import RoundPlan
 
@@ -68,6 +68,15 @@ class VectorLayout:
     def split_header(self, header: Words) -> list[Words]:
         """Return the weight, the number of inputs, the agreed total weight, the levels and the statistics."""
         return np.split(header, np.cumsum([WEIGHT_WORDS, 1, WEIGHT_WORDS, len(self.tensors)]))
+
+    def max_levels(self, reports: Reports) -> list[int]:
+        """Return the cap on each tensor's level. With norm limits, nobody can have the updates rounded to zero."""
+        if not reports:
+            return [MAX_LEVEL] * len(self.tensors)
+        allowed = allowed_norms(reports, self.plan.study.aggregation).values()
+        largest = Norms(max(each.parameters for each in allowed), max(each.batch_norm for each in allowed))
+        caps = level_of(2 * largest.parameters), level_of(2 * largest.batch_norm)
+        return [caps[is_batch_norm_statistic(tensor.name)] for tensor in self.tensors]
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,23 +158,13 @@ class InputEncoder:
         if not with_evaluation and isinstance(statistics, Counts):
             statistics = layout.empty_statistics
         total_weight = 0 if ranges is None else ranges.weight
-        levels = [] if ranges is None else self._capped_levels(ranges, reports)
+        levels = [] if ranges is None else list(map(min, ranges.levels, layout.max_levels(reports)))
         fields = encode_weight(self._weight), [1], encode_weight(total_weight), levels, to_words(statistics.encode())
         yield np.concatenate([np.asarray(field, np.uint32) for field in fields])
         for tensor, scale, level in zip(layout.tensors, self._scales(site, reports), levels, strict=True):
             factor = scale * self._weight / total_weight * SCALE / bound_of(level)
             for delta in delta_chunks(self._update[tensor.name], self._base[tensor.name]):
                 yield np.rint(delta * factor).astype(np.int32).view(np.uint32)
-
-    def _capped_levels(self, ranges: Ranges, reports: Reports) -> list[int]:
-        """Cap the levels by the norm limits, so that no member can have the others' updates rounded to zero."""
-        if not reports:
-            return list(ranges.levels)
-        allowed = allowed_norms(reports, self._layout.plan.study.aggregation).values()
-        largest = Norms(max(each.parameters for each in allowed), max(each.batch_norm for each in allowed))
-        caps = level_of(2 * largest.parameters), level_of(2 * largest.batch_norm)
-        pairs = zip(self._layout.tensors, ranges.levels, strict=True)
-        return [min(level, caps[is_batch_norm_statistic(tensor.name)]) for tensor, level in pairs]
 
 
 def _scale_down(norm: float, allowed: float) -> float:

@@ -6,9 +6,10 @@ from msgspec.structs import replace
 
 from appliance.common.errors import RemoteError
 from appliance.common.ids import compute_digest
-from appliance.common.model_metadata import MaskedSum
+from appliance.common.model_metadata import MaskedSum, SiteReport
 from appliance.common.settings import Delivery, Privacy
 from appliance.common.study import Study
+from appliance.exchange.secagg.cohort_validation import LocalView, cohort_errors
 from appliance.node.core import NodeCore
 from appliance.protocol.messages import (
     LeaderKeyAnnouncement,
@@ -70,6 +71,39 @@ def test_valid_cohort_is_accepted() -> None:
 )
 def test_invalid_cohort_is_rejected_with_reason(changes: dict[str, object], problem: str) -> None:
     assert problem in (trained_member().validate_cohort(replace(COHORT, **changes)) or "")
+
+
+@pytest.mark.parametrize("protocol", [1, 2])
+@pytest.mark.parametrize("encoding", [msgspec.UNSET, 2])
+def test_cohort_must_have_the_encoding_of_the_protocol(protocol: int, encoding: object) -> None:
+    core = trained_member()
+    core.studies.protocol = protocol
+    assert (core.validate_cohort(replace(COHORT, encoding=encoding)) is None) is ((protocol == 2) == (encoding == 2))
+
+
+REPORTS = {name: SiteReport(100 + number) for number, name in enumerate(FIVE)}
+
+
+@pytest.mark.parametrize(
+    ("site_metrics", "reports", "is_valid"),
+    [
+        ("shared", REPORTS, True),
+        ("shared", REPORTS | {"node0": SiteReport(1)}, False),
+        ("shared", REPORTS | {"node9": SiteReport(1)}, False),
+        ("shared", {name: REPORTS[name] for name in FIVE[:4]}, False),
+        ("shared", dict(reversed(REPORTS.items())), False),
+        ("shared", {}, False),
+        ("shared", msgspec.UNSET, False),
+        (msgspec.UNSET, REPORTS, False),
+    ],
+)
+def test_cohort_must_have_each_members_report_unchanged(site_metrics: object, reports: object, is_valid: bool) -> None:
+    study = replace(SECAGG_STUDY, privacy=Privacy("sum", site_metrics=site_metrics))
+    studies = trained_member(study).studies
+    studies.protocol = 2
+    update = FinishedUpdate(bytes(16), "digits", 1, model(0).digest, report=REPORTS["node0"])
+    cohort = replace(COHORT, study_digest=study.digest, encoding=2, reports=reports)
+    assert any(cohort_errors(cohort, LocalView("node0", frozenset(FIVE), studies, update))) is not is_valid
 
 
 def test_partial_cohort_is_rejected_if_quorum_is_all_sites() -> None:

@@ -8,7 +8,7 @@ import msgspec
 from msgspec.structs import replace
 
 from appliance.common.ids import compute_digest
-from appliance.common.model_metadata import GlobalModel, MaskedSum, Metrics
+from appliance.common.model_metadata import GlobalModel, MaskedSum, Metrics, SiteReport
 from appliance.common.settings import Privacy, Rounds
 from appliance.common.study import InitialModel, Study
 from appliance.protocol.operator_requests import (
@@ -158,7 +158,7 @@ def masked(sum_cohort, **changes):
         4,
         absent,
     )
-    return replace(MaskedSum(*fields), **changes)
+    return replace(MaskedSum(*fields, reports=sum_cohort.committed_reports), **changes)
 
 
 def unmasked(round_, **changes):
@@ -180,6 +180,38 @@ AFTER_ABANDONED_SUM = [*started(SECAGG_STUDY), model(1), masked(cohort(2)), roll
 STOP = signed("c", SetStudyState("s", "stop"))
 PAUSE_REQUEST = signed("c", PAUSE)
 STALE, FEW = cohort(term=0), cohort(members=ALL[:2], holders=ALL[:2])
+OTHER_SITES = cohort(3, base=DIGESTS[1], members=ALL[1:])
+SAME_SITES, WITHOUT_C = replace(OTHER_SITES, members=ALL[:3]), replace(OTHER_SITES, members=ALL[:2])
+REFUSAL = signed("c", SetApproval("s", SECAGG_STUDY.digest, False))
+SKIPPED = replace(FINAL, updates=0, judged=None)
+
+SHARED_STUDY = Study("s", rounds=Rounds(last=9), privacy=Privacy("sum", site_metrics="shared"))
+
+
+def reporting(round_, metrics=None):
+    reports = dict.fromkeys(ALL[:3], SiteReport(3, metrics))
+    return cohort(round_, study_digest=SHARED_STUDY.digest, encoding=2, reports=reports)
+
+
+def voted(round_, metrics=None, **changes):
+    return replace(unmasked(round_, judged=metrics), roster=reporting(round_, metrics).id, **changes)
+
+
+def vote_state(metrics):
+    """Return the state in which the sites' reports on version 3 are committed, and version 2 is the best."""
+    before = [*started(SHARED_STUDY)]
+    for round_, each in ((1, None), (2, None), (3, GOOD)):
+        before += [masked(reporting(round_, each)), voted(round_, each)]
+    last = reporting(4, metrics)
+    return {"before": [*before, masked(last)], "unmasked": UnmaskResult(last.id, DIGESTS[4], 9, metrics)}
+
+
+REPORTING = reporting(1)
+WITH_REPORTS = {"before": started(SHARED_STUDY), "cohort": REPORTING}
+BETTER = replace(GOOD, accuracy=0.95)
+VOTED_BACK = rollback(
+    4, 2, judged=BAD, is_better=False, because="3 of 3 sites found version 3 much worse than version 2"
+)
 BOOTSTRAP = {"protocol": 1, "bootstrap_protocol": 2}
 
 
@@ -346,6 +378,37 @@ CASES = {
     "rollback with invented metrics": case(INVALID, SUM_TO_BEST, before=FOURTH, unmasked=unmask_result(4, GOOD)),
     "rollback between sums": case(INVALID, rollback(4, 1, because="x"), before=THREE_SUMS, waited_s=600.0),
     "sum abandoned at the deadline": case(VALID, ABANDONED, before=MASKED, waited_s=600.0),
-    "other base at the deadline": case(VALID, OTHER_BASE, before=AFTER_ABANDONED_SUM, waited_s=600.0),
-    "other base before the deadline": case(UNVERIFIED, OTHER_BASE, before=AFTER_ABANDONED_SUM),
+    "other base at the deadline": case(VALID, OTHER_BASE, before=AFTER_ABANDONED_SUM, waited_s=600.0, protocol=1),
+    "other base before the deadline": case(UNVERIFIED, OTHER_BASE, before=AFTER_ABANDONED_SUM, protocol=1),
+    "other base after the upgrade": case(INVALID, OTHER_BASE, before=AFTER_ABANDONED_SUM, waited_s=600.0),
+    "second sum of the same sites": case(VALID, masked(SAME_SITES), before=AFTER_ABANDONED_SUM, cohort=SAME_SITES),
+    "second sum of other sites": case(INVALID, masked(OTHER_SITES), before=AFTER_ABANDONED_SUM, cohort=OTHER_SITES),
+    "second sum without a silent site": case(INVALID, masked(WITHOUT_C), before=AFTER_ABANDONED_SUM, cohort=WITHOUT_C),
+    "second sum without a site that refused": case(
+        VALID, REFUSAL, masked(WITHOUT_C), before=AFTER_ABANDONED_SUM, cohort=WITHOUT_C
+    ),
+    "second sum without a site that refused, before the upgrade": case(
+        INVALID, REFUSAL, masked(WITHOUT_C), before=AFTER_ABANDONED_SUM, cohort=WITHOUT_C, protocol=1
+    ),
+    "final evaluation skipped at the deadline": case(VALID, SKIPPED, before=LAST, waited_s=600.0),
+    "final evaluation skipped before the deadline": case(UNVERIFIED, SKIPPED, before=LAST),
+    "final evaluation skipped before the upgrade": case(INVALID, SKIPPED, before=LAST, waited_s=600.0, protocol=1),
+    "sum that hides its encoding": case(
+        INVALID, masked(cohort(encoding=2), reports=msgspec.UNSET), before=STARTED, cohort=cohort(encoding=2)
+    ),
+    # Shared site metrics
+    "sum with site reports": case(VALID, masked(REPORTING), **WITH_REPORTS),
+    "sum without its site reports": case(INVALID, masked(REPORTING, reports={}), **WITH_REPORTS),
+    "sum with an altered site report": case(
+        INVALID, masked(REPORTING, reports=REPORTING.reports | {"c": SiteReport(4)}), **WITH_REPORTS
+    ),
+    "sum with reordered site reports": case(
+        INVALID, masked(REPORTING, reports=dict(reversed(REPORTING.reports.items()))), **WITH_REPORTS
+    ),
+    "vote for a better model": case(VALID, voted(4, BETTER, is_better=True), **vote_state(BETTER)),
+    "vote that is misreported": case(INVALID, voted(4, GOOD, is_better=True), **vote_state(GOOD)),
+    "vote that is omitted": case(INVALID, voted(4, GOOD), **vote_state(GOOD)),
+    "vote without site reports": case(INVALID, unmasked(1, is_better=True), before=MASKED, unmasked=unmask_result(1)),
+    "rollback that the sites voted for": case(VALID, VOTED_BACK, **vote_state(BAD)),
+    "rollback that the sites did not vote for": case(INVALID, replace(VOTED_BACK, judged=GOOD), **vote_state(GOOD)),
 }

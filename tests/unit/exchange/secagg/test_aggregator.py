@@ -20,7 +20,7 @@ class Round:
     """Four sites, of which all but node3 have finished. ``sites``: the cohort of an earlier sum on the same model."""
 
     def __init__(self, sites: tuple[str, ...] | None = None) -> None:
-        plan = dataclasses.replace(round_plan(model(0), privacy=Privacy("sum")), required_cohort=sites)
+        plan = dataclasses.replace(round_plan(model(0), privacy=Privacy("sum")), first_cohort=sites)
         leader = leader_context(4)
         self.membership = leader.membership
         self.membership.study = plan.study

@@ -6,36 +6,37 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
-from appliance.aggregation import wide_integers
-from appliance.aggregation.column_statistics import ColumnSums
+from appliance.aggregation.column_statistics import ColumnSums, read_statistics
 from appliance.aggregation.count_rounding import round_down_count
 from appliance.aggregation.counts import Counts
-from appliance.aggregation.serialization import Arrays, parse, serialize
-from appliance.common.errors import ApplianceError, OperatorError
-from appliance.common.model_metadata import MAX_SAMPLES
+from appliance.aggregation.serialization import parse, serialize
+from appliance.common.errors import ApplianceError
 from appliance.common.settings import Aggregation
-from appliance.exchange.secagg.jobs import MAX_SAMPLES_KEY, InvalidSumError, read_max_samples
+from appliance.exchange.secagg.decoding import InvalidSumError
+from appliance.exchange.secagg.legacy_encoding import read_max_samples
 from appliance.exchange.secagg.masking import Masks
-from tests.unit.exchange.secagg.sites import LAYOUT, ROUND, Sites, random_weights
+from tests.unit.exchange.secagg.sites import (
+    LAYOUT,
+    ROUND,
+    SAMPLES,
+    SHARED,
+    SUM,
+    Sites,
+    evaluation_statistics,
+    updates,
+)
 
-SAMPLES = {"node0": 900, "node1": 10, "node2": 400, "node3": 333, "node4": 1000}
 
-
-def updates(count: int, spread: float = 0.1) -> dict[str, tuple[Arrays, int]]:
-    """Return the weights and sample counts of ``count`` sites."""
-    return {f"node{number}": (random_weights(number + 1, spread), SAMPLES[f"node{number}"]) for number in range(count)}
-
-
-def evaluation_statistics(correct: int, samples: int, seed: int) -> bytes:
-    """Return a site's encoded evaluation statistics."""
-    rng = np.random.default_rng(seed)
-    logits, targets = rng.normal(size=(samples, 2)).astype(np.float32), rng.integers(0, 2, samples)
-    return Counts.of_classes(logits, targets, correct, 0.5).encode()
+@pytest.fixture(params=[1, 2])
+def protocol(request: pytest.FixtureRequest) -> int:
+    return request.param
 
 
 @pytest.mark.parametrize("dead", [(), ("node3", "node4")])
-def test_unmasked_sum_is_weighted_mean_despite_dropouts_after_commit(tmp_path: Path, dead: tuple[str, ...]) -> None:
-    sites, trained = Sites(tmp_path, 5), updates(5)
+def test_unmasked_sum_is_weighted_mean_despite_dropouts_after_commit(
+    tmp_path: Path, protocol: int, dead: tuple[str, ...]
+) -> None:
+    sites, trained = Sites(tmp_path, 5, protocol=protocol), updates(5)
     reported = {name: evaluation_statistics(20, 50, seed) for seed, name in enumerate(trained)}
     sites.train(trained, reported)
     masked_sum = sites.mask_and_sum(sorted(trained), threshold=3)
@@ -55,25 +56,15 @@ def test_unmasked_sum_is_weighted_mean_despite_dropouts_after_commit(tmp_path: P
     assert unmasked[0].metrics == total.metrics()
 
 
-@pytest.mark.parametrize(("spread", "warns"), [(0.1, False), (100.0, True)])
-def test_site_warns_when_update_is_clipped(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture, spread: float, warns: bool
-) -> None:
-    sites, trained = Sites(tmp_path, 3), updates(3, spread)
-    sites.train(trained, {})
-    sites.mask_and_sum(sorted(trained), threshold=2)
-    assert ("more than 8 " in caplog.text) is warns
-
-
-def test_too_few_share_holders_cannot_unmask(tmp_path: Path) -> None:
-    sites, trained = Sites(tmp_path, 5), updates(5)
+def test_too_few_share_holders_cannot_unmask(tmp_path: Path, protocol: int) -> None:
+    sites, trained = Sites(tmp_path, 5, protocol=protocol), updates(5)
     sites.train(trained, {})
     masked_sum = sites.mask_and_sum(sorted(trained), threshold=3)
     assert sites.recover_seeds(masked_sum, ["node0", "node1"], threshold=3) is None
 
 
-def test_server_optimizer_is_applied_to_unmasked_sum(tmp_path: Path) -> None:
-    sites, trained = Sites(tmp_path, 3, aggregation=Aggregation("fedadam")), updates(3)
+def test_server_optimizer_is_applied_to_unmasked_sum(tmp_path: Path, protocol: int) -> None:
+    sites, trained = Sites(tmp_path, 3, aggregation=Aggregation("fedadam"), protocol=protocol), updates(3)
     sites.train(trained, {})
     masked_sum = sites.mask_and_sum(sorted(trained))
     seeds = sites.recover_seeds(masked_sum, sorted(trained))
@@ -83,22 +74,18 @@ def test_server_optimizer_is_applied_to_unmasked_sum(tmp_path: Path) -> None:
     assert b"aggregation.second/weight" in model[:1000]
 
 
-def test_sum_with_garbage_update_is_detected(tmp_path: Path) -> None:
-    sites, trained = Sites(tmp_path, 3), updates(3)
+def test_sum_with_garbage_update_is_detected(tmp_path: Path, protocol: int) -> None:
+    sites, trained = Sites(tmp_path, 3, protocol=protocol), updates(3)
     sites.train(trained, {})
-    masked_sum = sites.mask_and_sum(sorted(trained))
+    sites.mask_and_sum(sorted(trained))
     corrupted = {**sites.masked, "node2": memoryview(bytes(len(sites.masked["node2"])))}
-    digests = {site.jobs.sum_masked(corrupted) for site in sites.sites.values()}
-    seeds = sites.recover_seeds(masked_sum, sorted(trained))
-    assert seeds is not None
-    for site in sites.sites.values():
-        with pytest.raises(InvalidSumError):
-            site.jobs.unmask(replace(masked_sum, digest=next(iter(digests))), seeds, sites.plan)
+    with pytest.raises(InvalidSumError):
+        sites.unmask(sites.sum(corrupted))
 
 
 @pytest.mark.parametrize("length", [0, 7, 4000])
-def test_committed_sum_of_wrong_length_is_detected(tmp_path: Path, length: int) -> None:
-    sites, trained = Sites(tmp_path, 3), updates(3)
+def test_committed_sum_of_wrong_length_is_detected(tmp_path: Path, protocol: int, length: int) -> None:
+    sites, trained = Sites(tmp_path, 3, protocol=protocol), updates(3)
     sites.train(trained, {})
     masked_sum = sites.mask_and_sum(sorted(trained))
     seeds = sites.recover_seeds(masked_sum, sorted(trained))
@@ -108,24 +95,9 @@ def test_committed_sum_of_wrong_length_is_detected(tmp_path: Path, length: int) 
         site.jobs.unmask(replace(masked_sum, digest=site.models.put(bytes(length))), seeds, sites.plan)
 
 
-def test_mean_beyond_clipping_range_is_detected(tmp_path: Path) -> None:
-    """An honest value is at most the clipping range times the sample count, so the mean is bounded too."""
-    sites, trained = Sites(tmp_path, 3), updates(3)
-    sites.train(trained, {})
-    masked_sum = sites.mask_and_sum(sorted(trained))
-    quantized = np.frombuffer(sites.masked["node1"], "<u4").copy()
-    quantized[-5:-4] += np.uint32(2**30)  # as if a site had masked a value that no valid update contains
-    changed = {**sites.masked, "node1": memoryview(quantized.tobytes())}
-    digests = {site.jobs.sum_masked(changed) for site in sites.sites.values()}
-    seeds = sites.recover_seeds(masked_sum, sorted(trained))
-    assert seeds is not None
-    with pytest.raises(InvalidSumError, match="further from the base"):
-        sites.sites["node0"].jobs.unmask(replace(masked_sum, digest=digests.pop()), seeds, sites.plan)
-
-
-def test_masked_update_is_uniform_without_self_mask(tmp_path: Path) -> None:
+def test_masked_update_is_uniform_without_self_mask(tmp_path: Path, protocol: int) -> None:
     """The pairwise masks hide the update even without the self mask, which can't be removed before the commit."""
-    sites = Sites(tmp_path, 3)
+    sites = Sites(tmp_path, 3, protocol=protocol)
     sites.train(dict.fromkeys(sites.sites, (sites.base_weights, 100)), {})  # unchanged weights: a delta of zeros
     sites.mask_and_sum(sorted(sites.sites))
     for name, masked in sites.masked.items():
@@ -134,49 +106,35 @@ def test_masked_update_is_uniform_without_self_mask(tmp_path: Path) -> None:
         assert abs(ones / (values.size * 32) - 0.5) < 0.002
 
 
-def test_site_does_not_mask_update_from_other_round(tmp_path: Path) -> None:
-    sites, trained = Sites(tmp_path, 3), updates(3)
+def test_site_does_not_mask_update_from_other_round(tmp_path: Path, protocol: int) -> None:
+    sites, trained = Sites(tmp_path, 3, protocol=protocol), updates(3)
     sites.train(trained, {})
     sites.plan = sites.plan_with(round=ROUND + 1)
     with pytest.raises(ApplianceError, match="another round"):
         sites.mask_and_sum(sorted(trained))
 
 
-@pytest.mark.parametrize(
-    ("most_samples", "largest", "scale"),
-    [(MAX_SAMPLES, 1024, 10_000), (5000, 1024, 5000), (5000, 3 * 2**35, 5000), (10**6, 1023, 1000)],
-)
-def test_statistics_round_determines_sample_scale(tmp_path: Path, most_samples: int, largest: int, scale: int) -> None:
-    sites = Sites(tmp_path, 3, kind="describe", aggregation=Aggregation(most_samples=most_samples))
-    empty_model = serialize({}, ())
-    for name, samples in {"node0": 1000, "node1": largest, "node2": 7}.items():
-        sites.sites[name].save_update(empty_model, samples, sites.base, b"")
-    masked_sum = sites.mask_and_sum(sorted(sites.sites))
-    seeds = sites.recover_seeds(masked_sum, sorted(sites.sites))
-    assert seeds is not None
-    unmasked = sites.sites["node0"].jobs.unmask(masked_sum, seeds, sites.plan)
-    assert read_max_samples(sites.sites["node0"].models.require(unmasked.digest, "it")) == scale
-    assert unmasked.samples == 768 + 6 + round_down_count(largest)
-
-
-def test_site_does_not_mask_update_if_quantization_is_too_coarse(tmp_path: Path) -> None:
-    sites, trained = Sites(tmp_path, 3, max_samples=10**8), updates(3)
-    sites.train(trained, {})
-    with pytest.raises(OperatorError, match=r" 100000000 .* 900 rows .* 0\.001;"):
-        sites.mask_and_sum(sorted(trained))
-
-
-def test_sample_scale_is_covered_by_model_digest() -> None:
-    """Otherwise an aggregator could announce a coarser scale, round small sites to 0, and isolate a large one."""
-    fine, coarse = (
-        serialize(random_weights(0), LAYOUT, {MAX_SAMPLES_KEY: str(max_samples)}) for max_samples in (1000, 10**9)
+@pytest.mark.parametrize(("privacy", "samples"), [(SUM, 768 + 8 + 384), (SHARED, 900 + 10 + 400)])
+def test_statistics_round_pools_columns_with_negative_sums(tmp_path: Path, privacy, samples: int) -> None:
+    sites = Sites(
+        tmp_path, 3, kind="describe", columns=2, privacy=privacy, base={"pooled": np.zeros((4, 2), np.float32)}
     )
-    assert (read_max_samples(fine), read_max_samples(coarse)) == (1000, 10**9)
-    assert fine != coarse
+    tables = [np.random.default_rng(seed).normal((-50, seed - 1), 1e3, (40, 2)) for seed in range(3)]
+    for (name, site), table in zip(sites.sites.items(), tables, strict=True):
+        site.save_update(serialize({}, ()), SAMPLES[name], sites.base, ColumnSums.from_table(table).encode())
+    unmasked, pooled = sites.unmask(sites.mask_and_sum(sorted(sites.sites))), np.concatenate(tables)
+    assert unmasked.samples == samples
+    np.testing.assert_allclose(read_statistics(sites.model(unmasked))[2:], [pooled.mean(0), pooled.std(0)], rtol=1e-6)
 
 
-def test_column_sums_added_as_digits_equal_plain_sum() -> None:
-    tables = [np.random.default_rng(seed).normal(-50, 1e6, (40, 3)) for seed in range(3)]
-    reported = [ColumnSums.from_table(table) for table in tables]
-    added = np.stack([wide_integers.to_digits(each.encode()) for each in reported]).sum(0, np.uint32)
-    assert ColumnSums.from_digit_sums(added, 3) == reported[0] + reported[1] + reported[2]
+@pytest.mark.parametrize(("first_cohort", "has_metrics"), [(3, True), (4, False)])
+def test_second_sum_without_a_site_has_no_evaluation_statistics(
+    tmp_path: Path, first_cohort: int, has_metrics: bool
+) -> None:
+    """The difference from the first sum would be the statistics of the site that left."""
+    sites, trained = Sites(tmp_path, 4), updates(3)
+    sites.plan = sites.plan_with(first_cohort=tuple(sites.sites)[:first_cohort])
+    sites.train(trained, {name: evaluation_statistics(20, 50, seed) for seed, name in enumerate(trained)})
+    unmasked = sites.unmask(sites.mask_and_sum(sorted(trained)))
+    assert (unmasked.metrics is not None) is has_metrics
+    assert not unmasked.has_invalid_statistics

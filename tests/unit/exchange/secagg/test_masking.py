@@ -47,6 +47,15 @@ def test_masks_can_be_created_only_once() -> None:
         member.create_masks()
 
 
+def test_range_masks_can_be_created_only_once_and_differ_from_the_masks_of_the_update() -> None:
+    member, zeros = run_agreement(FIVE, FIVE, 3)["node0"], np.zeros(100, np.uint32)
+    range_mask = member.create_range_masks().apply(zeros)
+    with pytest.raises(ValueError, match="used"):
+        member.create_range_masks()
+    pairwise_mask = Masks(subtracted=[member.seed]).apply(member.create_masks().apply(zeros))
+    assert not np.array_equal(range_mask, pairwise_mask)
+
+
 def test_masking_requires_shares_from_every_member() -> None:
     cohort = run_agreement(FIVE, FIVE, 3)["node0"].cohort
     members = {name: MaskAgreement(name, cohort, 3, secrets.token_bytes) for name in FIVE}

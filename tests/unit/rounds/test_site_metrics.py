@@ -1,0 +1,95 @@
+"""The sites' vote: no f sites can choose the best model or force a rollback, and a majority can."""
+
+import random
+import sys
+
+import pytest
+from msgspec.structs import replace
+
+from appliance.common.model_metadata import MAX_SAMPLES, Metrics, SiteReport
+from appliance.common.settings import Rounds
+from appliance.common.study import Study
+from appliance.rounds.site_metrics import RETAINED_REPORTS, SiteHistory, Vote
+
+STUDY = Study("s")
+BEST, BETTER, WORSE = Metrics(0.8, 0.5, 1000), Metrics(0.85, 0.4, 1000), Metrics(0.2, 2.0, 1000)
+
+
+def reports(*metrics: Metrics | None) -> dict[str, SiteReport]:
+    return {f"node{number}": SiteReport(100, each) for number, each in enumerate(metrics)}
+
+
+def history(*metrics: Metrics | None) -> SiteHistory:
+    return SiteHistory().with_evaluation(reports(*metrics), is_trained=True, is_best=True)
+
+
+@pytest.mark.parametrize(
+    ("metrics", "vote"),
+    [
+        ((BETTER, BETTER, BETTER, WORSE), Vote(True, False, 4, 1)),
+        ((BETTER, BETTER, WORSE, WORSE), Vote(False, False, 4, 2)),
+        ((BETTER, WORSE, WORSE, WORSE), Vote(False, True, 4, 3)),
+        ((BEST, BEST, BEST, BEST), Vote(False, False, 4, 0)),
+        ((BETTER, BETTER, None, None), Vote(True, False, 2, 0)),
+        ((BETTER, replace(BETTER, samples=500), None, None), Vote(False, False, 1, 0)),
+        ((BETTER, None, None, None), None),
+    ],
+)
+def test_verdict_needs_a_majority_of_the_sites_that_can_compare_and_more_than_f(metrics, vote) -> None:
+    assert history(*[BEST] * 4).vote(reports(*metrics), STUDY, 4) == vote
+
+
+def test_loss_breaks_ties_if_some_site_improves() -> None:
+    tied, sites = replace(BEST, loss=0.4), history(*[BEST] * 4)
+    assert sites.vote(reports(BETTER, tied, tied, BEST), STUDY, 4).is_better
+    assert not sites.vote(reports(tied, tied, tied, tied), STUDY, 4).is_better
+
+
+def test_site_without_the_monitored_metric_votes_by_the_loss() -> None:
+    study = Study("s", rounds=Rounds(watch="auroc"))
+    assert history(*[BEST] * 3).vote(reports(*[Metrics(0.1, 0.4, 1000)] * 3), study, 3).is_better
+
+
+@pytest.mark.parametrize("watch", ["accuracy", "loss", "auroc"])
+def test_f_sites_can_neither_choose_the_best_model_nor_force_a_rollback(watch: str) -> None:
+    rng, study = random.Random(0), Study("s", rounds=Rounds(watch=watch))
+
+    def lie() -> Metrics:
+        loss = rng.choice([-sys.float_info.max, 0.0, sys.float_info.max])
+        samples = rng.choice([0, MAX_SAMPLES, *[1000] * 8])
+        return Metrics(rng.choice([0.001, 1.0]), loss, samples, auroc=rng.choice([None, 0.0, 1.0]))
+
+    for _ in range(1000):
+        members = rng.randint(4, 13)
+        faulty = (members - 1) // 3
+        # The leader may leave honest sites out, and their validation sets may be missing or have changed.
+        honest = rng.randint(0, members - faulty)
+        slightly_worse = [Metrics(0.8 - rng.random() / 20, 0.5 + rng.random(), 1000), BEST]
+        current = [rng.choice([*slightly_worse, replace(BETTER, samples=10), None]) for _ in range(honest)]
+        untrained = reports(*(lie() for _ in range(faulty)), *[WORSE] * honest)
+        sites = history(*(lie() for _ in range(faulty)), *[BEST] * honest)
+        sites = sites.with_evaluation(untrained, is_trained=False, is_best=False)
+        vote = sites.vote(reports(*(lie() for _ in range(faulty)), *current), study, members)
+        if vote is None:
+            assert not any(current)
+        else:
+            assert not vote.is_better
+            assert not vote.is_much_worse
+
+
+def test_site_that_is_left_out_keeps_its_reference() -> None:
+    sites = history(BEST, BEST, BEST).with_evaluation(reports(BETTER, BETTER), is_trained=True, is_best=True)
+    assert sites.reference == {"node0": BETTER, "node1": BETTER, "node2": BEST}
+
+
+def test_worse_model_is_the_reference_only_for_sites_without_a_comparable_one() -> None:
+    resized = replace(WORSE, samples=10)
+    sites = history(BEST, BEST).with_evaluation(reports(WORSE, resized, WORSE), is_trained=True, is_best=False)
+    assert sites.reference == {"node0": BEST, "node1": resized, "node2": WORSE}
+
+
+def test_reports_of_recent_rounds_and_of_the_best_model_are_retained() -> None:
+    sites = SiteHistory()
+    for version in range(30):
+        sites = sites.with_reports(version, reports(*[BEST] * (RETAINED_REPORTS // 5)), best=2)
+    assert [*sites.reports] == [2, *range(25, 30)]
