@@ -112,14 +112,17 @@ def test_three_failures_without_a_better_model_pause_the_study(accuracies, state
     assert log.state.state == state
 
 
-def test_resumed_study_has_three_more_attempts() -> None:
+def test_resuming_a_paused_study_resets_its_failures() -> None:
     log = SummedStudy()
+    log.train_round()
+    log.train_round(*[0.5] * 4)
     for _ in range(2):
         for _ in range(3):
             assert log.state.state == "open"
             log.fail_round()
         assert (log.state.state, log.state.state_reason) == ("paused", PAUSED_AFTER_FAILURES)
         assert log.set_state("s", "resume") == ""
+        log.train_round(*[0.5] * 4)
 
 
 def test_timeouts_pause_the_study_only_three_in_a_row() -> None:
