@@ -182,7 +182,16 @@ def _fault_problem(status: Status, area: str, text: str) -> ProblemView:
     description, advice = f"{local_node}: {text}", remedy.advice.format(node=local_node)
     if area in _AREAS_WITH_REMEDY:
         description, _, embedded_advice = text.rpartition(": ") if ": " in text else (text, "", "")
-        advice = advice or embedded_advice[:1].upper() + embedded_advice[1:]
+        advice = advice or _capitalize(embedded_advice)
+    elif area == "metrics":  # this node has only observed it, and the remedy replaces the rest of the message
+        return ProblemView(f"fault-{area}", as_sentence(_capitalize(text.partition("; ")[0])), advice)
+    elif area == "data":
+        findings = [_capitalize(as_sentence(finding)) for finding in re.split(r"; (?=(?:in )?the study )", text)]
+        parts = [finding.rpartition(": ") for finding in findings]
+        description = " ".join(
+            [f"The data of {local_node} may be wrong.", *(f"{part[0]}." for part in parts if part[0])]
+        )
+        advice = " ".join([*dict.fromkeys(_capitalize(part[2]) for part in parts), advice])
     return ProblemView(
         f"fault-{area}",
         as_sentence(description),
@@ -191,6 +200,10 @@ def _fault_problem(status: Status, area: str, text: str) -> ProblemView:
         local_node,
         on=local_node,
     )
+
+
+def _capitalize(text: str) -> str:
+    return text[:1].upper() + text[1:]
 
 
 def _log_problem(status: Status, area: str, text: str) -> ProblemView:

@@ -21,10 +21,12 @@ MIN_OUTLYING_ROUNDS = 2
 MIN_SAMPLES = 20
 """Smaller validation sets are ignored."""
 MIN_OTHER_SITES = 2
-ACCURACY_GAP = 0.5
-"""The smallest gap to the nearest other site, beyond the sampling error."""
-MAX_MAJORITY_CLASS = 0.4
-"""A site whose most frequent class is larger may hold only classes that the model has not learned yet."""
+ACCURACY_GAP, SKEWED_ACCURACY_GAP = 0.55, 0.7
+"""The smallest gap to the nearest other site, beyond the sampling error: with balanced classes, and otherwise."""
+BALANCED_MAJORITY, MIXED_MAJORITY = 0.25, 0.6
+"""Bounds on the share of a site's most frequent class. Above the second, a low accuracy says nothing about the site:
+the model may not have learned that class yet."""
+CONFIDENT_LOSS_FACTOR = 4.0
 MAX_RELATIVE_WEIGHT = 1.5
 """A site with more than this multiple of the mean weight of the others may have pulled the model towards its data."""
 AUROC_MARGIN = 0.2
@@ -77,18 +79,19 @@ def _inverted_auroc(own: Metrics, others: Sequence[Metrics], accomplices: int) -
 
 def _accuracy_gap(own: Metrics, others: Sequence[Metrics], accomplices: int, *, is_heavy: bool) -> str:
     values = sorted(each.accuracy for each in others)
-    gap = ACCURACY_GAP + margin_of_error(own.accuracy, own.samples)
-    # ``f1`` is shared only by a site that has enough samples of every class. ``usual`` is withheld by one that has
-    # hardly more than one class, and is undefined for a task without classes.
-    has_all_classes = own.f1 is not None
-    if own.usual is None:
-        return ""
-    is_high = own.accuracy - max(values[-1 - accomplices], own.usual - ACCURACY_GAP * 0.6) > gap and (
-        not is_heavy or own.usual <= MAX_MAJORITY_CLASS / 2
-    )
-    is_low = values[accomplices] - own.accuracy > gap and (
-        own.usual <= MAX_MAJORITY_CLASS or (has_all_classes and own.accuracy < (1 - own.usual) / 2)
-    )
+    noise = margin_of_error(own.accuracy, own.samples)
+    above, below = own.accuracy - values[-1 - accomplices] - noise, values[accomplices] - own.accuracy - noise
+    # ``usual`` is withheld by a site that has hardly more than one class, and is undefined for a task without classes.
+    majority = 1.0 if own.usual is None else own.usual
+    # ``f1`` is shared only by a site that has enough samples of every class.
+    is_balanced = majority <= BALANCED_MAJORITY or (own.f1 is not None and majority <= MIXED_MAJORITY)
+    if majority <= MIXED_MAJORITY:
+        is_high = above > (ACCURACY_GAP if is_balanced and not is_heavy else SKEWED_ACCURACY_GAP)
+        is_low = below > (ACCURACY_GAP if is_balanced else SKEWED_ACCURACY_GAP)
+    else:
+        # A model that always predicts this site's class is accurate here. Its loss is low only if the site dominates.
+        is_confident = own.loss < median(each.loss for each in others) / CONFIDENT_LOSS_FACTOR
+        is_high, is_low = above > SKEWED_ACCURACY_GAP and is_confident and not is_heavy, False
     if not (is_high or is_low):
         return ""
     return f"an accuracy of {_percent(own.accuracy)}, and the other sites about {_percent(median(values))}"

@@ -20,7 +20,10 @@ from appliance.operator.views import (
     ModelView,
     NetworkView,
     NodeView,
+    ProblemView,
+    SiteResultView,
     SiteView,
+    StallView,
     Status,
     StudyPhase,
     StudyView,
@@ -275,6 +278,27 @@ def _hospitals() -> Status:
     return healthy(node=names[0], leader=names[2], peers=dict.fromkeys(names[1:], "up"), sites=sites)
 
 
+def _site_results() -> Status:
+    """Shared site metrics, with one faulty site."""
+    rows = dict(zip(NODES, (24_000, 6200, 3100, 950, 4800), strict=True))
+    results = {
+        node: SiteResultView(
+            count, count / sum(rows.values()), Metrics(0.95 - index / 100, 0.2, count // 4), 1.4, False
+        )
+        for index, (node, count) in enumerate(rows.items())
+    }
+    results["node3"] = msgspec.structs.replace(
+        results["node3"], metrics=Metrics(0.04, 6.1, 237), norm=152.2, limited=True
+    )
+    description = (
+        "The metrics of node3 stand apart in digits: for version 62 it reports an accuracy of 4 %, and the other sites "
+        "about 94 %."
+    )
+    problem = ProblemView("metrics-outlier", description, "Ask its operator to check its data.", "", "node3", "digits")
+    notes = ["node0 has 61.5 % of the weight, so it dominates the model."]
+    return healthy(studies=[study(site_results=results, site_results_version=62, problems=[problem], notes=notes)])
+
+
 SCENES: dict[str, Callable[[], Status]] = {
     "healthy": healthy,
     "leader-killed": lambda: _down("node2", leader=None, role="candidate", ready=False, leader_since_s=1.2),
@@ -299,6 +323,8 @@ SCENES: dict[str, Callable[[], Status]] = {
     "paused": lambda: _idle(study(state="paused", text="paused: an operator at node1 paused it")),
     "all-finished": lambda: _idle(study(state="finished", text="finished: it has trained 63 rounds")),
     "hospitals": _hospitals,
+    "site-results": _site_results,
+    "stalled": lambda: healthy(studies=[study(stall=StallView(1500.0, ["node3"]))]),
     "removed": lambda: healthy(is_member=False, leader=None, ready=False, peers=dict.fromkeys(NODES[1:], "down")),
     "two-down": lambda: _down("node3", "node4"),
 }

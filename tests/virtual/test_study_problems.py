@@ -5,13 +5,13 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from appliance.common.settings import Privacy, Rounds
+from appliance.common.settings import Privacy, Rounds, Training
 from appliance.node.monitoring.study_stalls import stall_limit_s
 from appliance.operator.views import ProblemView
 from appliance.protocol.operator_requests import RemoveMember, RollBack, SetStudyState
 from tests.virtual.cluster import TOY, Cluster, running
 from tests.virtual.loop import on_virtual_time
-from tests.virtual.operators import start, submit_request, toy_study
+from tests.virtual.operators import set_approval, start, submit_request, toy_study
 
 SHARED = Privacy("sum", site_metrics="shared")
 ROUNDS = Rounds(interval_s=0.0, deadline_s=5.0)
@@ -77,3 +77,25 @@ async def test_missing_cohort_member_is_named_and_leader_is_not_replaced(tmp_pat
             await submit_request(cluster, name, RemoveMember(missing))
         await cluster.run_rounds(1)
         assert not problems(cluster, "cohort-missing")
+
+
+@on_virtual_time
+async def test_released_cohort_below_quorum_is_reported(tmp_path: Path) -> None:
+    async with running(tmp_path, nodes=4, protocol=2, privacy=SHARED, rounds=ROUNDS, start=False) as cluster:
+        cluster.start("node0", "node1", "node2")
+        await cluster.wait_for_round(3, "node0", "node1", "node2")
+        await set_approval(cluster, "node2", "toy", approves=False)
+        cluster.start("node3")
+        await cluster.run_rounds(2)
+        await submit_request(cluster, "node0", RollBack(2))
+        await reported_by_all(cluster, "cohort-too-small")
+
+
+@on_virtual_time
+async def test_repeated_model_is_reported_in_protocol_1(tmp_path: Path) -> None:
+    training = Training(learning_rate=1e-30)
+    async with running(
+        tmp_path, nodes=3, protocol=1, privacy=Privacy("sum"), rounds=ROUNDS, training=training
+    ) as cluster:
+        found = await reported_by_all(cluster, "model-repeated")
+        assert {each.command for each in found} == {"p2pfl-node member finalize"}

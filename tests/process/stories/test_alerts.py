@@ -19,7 +19,7 @@ from appliance.common.absence_reasons import STUDY_REFUSED_TEXT
 from appliance.common.model_metadata import Metrics
 from appliance.common.settings import Member
 from appliance.operator.diagnostics import diagnose
-from appliance.operator.views import CertificateView, EvaluationView, MembersView, SiteView
+from appliance.operator.views import CertificateView, EvaluationView, MembersView, ProblemView, SiteView, StallView
 from tests.browser.scenes import node_view, study
 from tests.ports import free_ports
 from tests.unit.operator.fake import STATUS, FakeNode, served
@@ -93,6 +93,10 @@ def _sites_train_at_night(node: FakeNode) -> None:
     node.entries = [msgspec.structs.replace(entry, committed_at=time.time() - DAY_S) for entry in node.entries]
 
 
+def _study_has_problem(kind: str, site: str | None = None) -> Callable[[FakeNode], None]:
+    return _change(studies=[study(problems=[ProblemView(kind, "", "", node=site, study="digits")])])
+
+
 def _clock_is_wrong(node: FakeNode) -> None:
     ahead = {"node0": 0.0, "node1": 0.2, "node2": 10_800.0}
     nodes = {name: node_view(name, clock_ahead_s=by) for name, by in ahead.items()}
@@ -109,6 +113,9 @@ FAULTS: dict[str, tuple[int, Callable[[FakeNode], None], set[str]]] = {
     "site-fails": (5, _site_fails, {"P2pflSiteMissing"}),
     "site-refuses": (5, _site_refuses, set()),
     "rounds-stop": (5, _rounds_stop, {"P2pflNoNewModel"}),
+    "study-stalls": (5, _change(studies=[study(stall=StallView(2000.0, ["node2"]))]), {"P2pflStudyBlocked"}),
+    "study-paused": (5, _study_has_problem("study-paused"), {"P2pflStudyPaused"}),
+    "outlier": (5, _study_has_problem("metrics-outlier", "node2"), {"P2pflSiteStandsApart"}),
     "nights": (5, _sites_train_at_night, set()),
     "study-finished": (5, _study_finishes, set()),
     "clock": (3, _clock_is_wrong, {"P2pflClockWrong"}),
