@@ -18,8 +18,8 @@ LOW_RECALL, HIGH_RECALL = 0.1, 0.7
 
 _WIDE_SPREAD_RATIO = 10.0
 _SCALE_RATIO = 100.0
-_MAJORITY_Z_SCORE = 1.2
-"""By Cantelli's inequality, at least 59 % of the other sites' values then exceed this site's mean."""
+_MAJORITY_Z_SCORE, _HEAVY_TAIL_Z_SCORE = 2.0, 1.2
+"""By Cantelli's inequality, at least 80 % or 59 % of the other sites' values then exceed this site's mean."""
 _VARIATION_TOLERANCE, _MAX_VARIATION = 1.15, 1.2
 """A unit does not change the coefficient of variation. A larger one than this is too noisy to compare."""
 _FLOAT32_EPSILON = 2.0**-23
@@ -103,7 +103,8 @@ def is_outlying(values: ColumnComparison, logarithms: ColumnComparison | None = 
     # One other site with too small a unit also inflates that mean, but it inflates their deviation even more.
     variation, other_variation = values.std / abs(values.mean), values.other_std / abs(values.other_mean)
     is_similar = other_variation < _VARIATION_TOLERANCE * min(variation, _MAX_VARIATION)
-    return is_similar or any(view.distance > _MAJORITY_Z_SCORE * view.other_std for view in views)
+    z_score = _HEAVY_TAIL_Z_SCORE if variation > _MAX_VARIATION else _MAJORITY_Z_SCORE
+    return is_similar or any(view.distance > z_score * view.other_std for view in views)
 
 
 def class_totals(counts: Counts) -> ClassTotals:

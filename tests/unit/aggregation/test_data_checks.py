@@ -49,6 +49,11 @@ def test_only_site_with_wrong_unit_is_warned(name: str, factor: float) -> None:
         assert warned(sites) == ([] if factor == 1 else [faulty])
 
 
+def test_site_is_not_warned_of_larger_site_with_wrong_unit() -> None:
+    rng = np.random.default_rng(0)
+    assert warned([rng.exponential(mean, rows) for mean, rows in ((20, 1024), (20, 384), (20_000, 1024))]) == [2]
+
+
 def test_missing_value_code_is_found() -> None:
     sites = list(np.random.default_rng(0).normal(55, 9, (5, 500)))
     sites[1][:50] = 999
