@@ -8,7 +8,6 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from statistics import median
 
-from appliance.aggregation.norm_limits import site_weights
 from appliance.common.ids import NodeName
 from appliance.common.metrics import margin_of_error
 from appliance.common.model_metadata import Metrics, SiteReport
@@ -52,7 +51,7 @@ def _round_outliers(reports: Mapping[NodeName, SiteReport], study: Study) -> Ite
     }
     if len(metrics) <= MIN_OTHER_SITES:
         return
-    weights = site_weights(reports, study.aggregation)
+    weights = {site: min(report.samples, study.aggregation.most_samples) for site, report in reports.items()}
     total = sum(weights.values())
     # Faulty sites that agree must not hide each other, as long as they are a minority.
     accomplices = min(study.aggregation.attackers, (len(metrics) - 1) // 2) - 1

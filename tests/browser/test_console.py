@@ -30,6 +30,8 @@ WIDTHS = (390, 1280, 1920)
 MAX_PAGE_BYTES = 100_000
 
 EXPECTED_TEXTS = {
+    "site-results": ["Results by site", "update scaled down, metrics stand apart", "61.5 % of the weight"],
+    "stalled": ["commits no model", "It waits for node3"],
     "healthy": [
         "hospitals, reported by node0 live node2 is the leader. Cluster is healthy.",
         "0 nodes down 0 sites missing 0 other problems",
