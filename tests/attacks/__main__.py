@@ -1,4 +1,4 @@
-"""``python -m tests.attacks``: prints the tables of docs/privacy.md.
+"""``python -m tests.attacks``: prints the tables of docs/internals/threats.md.
 
 One of five sites is the attacker. It sees either every other site's update, as the aggregator does with the exchange
 ``sealed``, or only their sum, as every site does with ``sum``. A run with MNIST takes about twenty minutes.
