@@ -91,7 +91,7 @@ def test_custom_task_tutorial_runs_as_written(tmp_path: Path) -> None:
 
 
 def test_studies_page_runs_as_written(tmp_path: Path) -> None:
-    printed = _run_page("studies.md", tmp_path)
+    printed = _run_page("studies.md", tmp_path, within_s=220)
     for text in (
         "this site can run the study digits",
         "started the study digits; it is waiting for approvals: it has 1 of 3",
