@@ -1,6 +1,6 @@
 """The aggregator's view of the members: liveness, participation in the current round, and quorum sizes."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
 from appliance.common.absence_reasons import OFFLINE_REASONS, Absence
@@ -84,6 +84,7 @@ class RoundMembers:
         self.live_peers: frozenset[NodeName] = frozenset()
         self.shutdown_reasons: dict[NodeName, Absence] = {}
         self.study: Study | None = None
+        self._unresponsive: dict[NodeName, RoundPlan] = {}
 
     def set_members(self, members: frozenset[NodeName], byzantine: int) -> None:
         """Replace the set of voting members."""
@@ -98,6 +99,14 @@ class RoundMembers:
         self.shutdown_reasons = {
             member: absence for member, absence in self.shutdown_reasons.items() if member not in returned
         }
+
+    def mark_unresponsive(self, members: Iterable[NodeName], plan: RoundPlan) -> None:
+        """Announce members as late, also after the round is reopened: they have trained, but send no masked update."""
+        self._unresponsive |= dict.fromkeys(members, plan)
+
+    def mark_responsive(self, member: NodeName) -> None:
+        """Stop announcing a member as late."""
+        self._unresponsive.pop(member, None)
 
     @property
     def self_if_member(self) -> frozenset[NodeName]:
@@ -177,7 +186,12 @@ class RoundMembers:
             for member, absence in previous.items()
             if member in silent and absence not in OFFLINE_REASONS
         }
-        return {**carried_over, **self.offline_members(), **round_.absent}
+        late: dict[NodeName, Absence] = {
+            member: "late"
+            for member, plan in self._unresponsive.items()
+            if member in self.members and (plan.round, plan.study) == (round_.round, round_.plan.study)
+        }
+        return {**carried_over, **late, **self.offline_members(), **round_.absent}
 
     @property
     def live_members(self) -> frozenset[NodeName]:

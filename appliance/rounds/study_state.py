@@ -142,7 +142,11 @@ class StudyState:
         self.progress = Progress(untrained, failures, sites)
         recent = self.lineage.models[-MAX_FAILED_ROUNDS:]
         keeps_failing = all(each.rolled_back_to is not None and each.request is None for each in recent)
-        if (failures >= MAX_FAILED_ROUNDS or keeps_failing) and self.state == "open" and not self.stop_reason:
+        if (
+            (failures >= MAX_FAILED_ROUNDS or keeps_failing)
+            and self.state == "open"
+            and self.next_round_kind != "judge"
+        ):
             self.state, self.state_reason = "paused", PAUSED_AFTER_FAILURES
 
 

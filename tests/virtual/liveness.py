@@ -64,7 +64,7 @@ async def _claim_rows(cluster: Cluster, site: NodeName, random: Random) -> None:
 
 
 async def _send_garbage(cluster: Cluster, site: NodeName, random: Random) -> None:
-    kind = random.choice(("words", "words", "update", "metrics"))
+    kind = random.choice(("words", "words", "update", "update", "metrics"))
     if kind == "metrics":
         site_faults.claim_metrics(cluster, site, lambda _: Counts.of(10**6, random.randrange(10**6), random.random()))
     elif kind == "words" and study_state(cluster).study.privacy.exchange == "sum":
@@ -130,7 +130,7 @@ class History:
         }
         rows = {f"node{number}": _draw_rows(random) for number in range(nodes) if random.random() < 0.4}
         actions = random.choices([*ACTIONS, "leaves", "rolls back", "sends garbage"], k=random.randint(2, 4))
-        rounds = sorted(random.randint(0, last) for _ in actions)
+        rounds = sorted(random.randint(0, last - 1) for _ in actions)
         events = (
             Event(round_, random.uniform(0, 1), action, random.getrandbits(30))
             for round_, action in zip(rounds, actions, strict=True)

@@ -77,6 +77,16 @@ async def test_invalid_sums_pause_study_which_trains_all_its_rounds_once_site_is
         assert [model.updates for model in trained(cluster)] == [4, 3, 3]
 
 
+@on_virtual_time
+async def test_invalid_statistics_rounds_pause_study_that_has_no_rounds_left(tmp_path):
+    """With a privacy budget, discarded rounds count towards ``rounds.last``."""
+    async with running(tmp_path, nodes=3, privacy=Privacy("sum", epsilon=8.0), rounds=rounds(1)) as cluster:
+        await all_up(cluster)
+        mask_garbage(cluster, "node0")
+        await cluster.wait_for_round(3)
+        assert (study(cluster).state, study(cluster).state_reason) == ("paused", PAUSED_AFTER_FAILURES)
+
+
 @pytest.mark.parametrize("release", ["removal", "refusal"])
 @on_virtual_time
 async def test_rollback_stands_and_waits_until_site_of_first_cohort_is_released(tmp_path, release):
@@ -233,6 +243,21 @@ async def test_member_that_withholds_its_ranges_is_excluded(tmp_path):
         change_messages(cluster, faulty, lambda _, message: None if isinstance(message, MaskedRanges) else message)
         await cluster.wait_for_round(since, within_s=20)
         assert (cluster.lineage[since].updates, *cluster.lineage[since].absent) == (3, faulty)
+
+
+@on_virtual_time
+async def test_every_node_names_required_member_that_withholds_its_ranges(tmp_path):
+    async with running(tmp_path, nodes=4, privacy=SUM, rounds=rounds(2, quorum=4)) as cluster:
+        faulty = await follower_after_round(cluster, 2)
+        change_messages(cluster, faulty, lambda _, message: None if isinstance(message, MaskedRanges) else message)
+
+        def names_it(node):
+            return any(problem.stops and problem.node == faulty for problem in node.status().problems)
+
+        await cluster.until(lambda: all(map(names_it, cluster.up.values())), within_s=20)
+        del vars(cluster[faulty]._services.mesh)["send"]
+        await wait_for_end(cluster)
+        assert not any(map(names_it, cluster.up.values()))
 
 
 def _is_in(phase, core):

@@ -4,8 +4,10 @@ import pytest
 
 from tests.virtual.liveness import run_history
 
+SEEDS = range(6)
 
-@pytest.mark.parametrize("seed", range(6))
+
+@pytest.mark.parametrize("seed", SEEDS)
 def test_study_ends_or_every_member_shows_remedy_that_ends_it(seed: int) -> None:
     result = run_history(seed)
     assert not result.failure, str(result)

@@ -144,6 +144,7 @@ class SecAggCollector:
         match event:
             case MaskedUpdateReceived(member, cohort_id) if cohort_id == attempt.cohort.id:
                 attempt.arrived.add(member)
+                self._context.membership.mark_responsive(member)
             case MaskedRangesReceived(member, cohort_id) if cohort_id == attempt.cohort.id:
                 attempt.sent_ranges.add(member)
             case ShareStatus(member, SharesStored(roster=cohort_id)) if cohort_id == attempt.cohort.id:
@@ -165,6 +166,10 @@ class SecAggCollector:
             without = f", without {format_names(excluded)}" if excluded else ""
             actions.append(LogMessage("info", f"round {round_.round}: retrying secure aggregation{without}"))
             self._excluded |= excluded.intersection(live)  # a node that is down may take part once it is back
+            if not attempt.missing:  # a missing share does not show which of two nodes is at fault
+                self._context.membership.mark_unresponsive(
+                    excluded.intersection(live, attempt.cohort.members), self._plan
+                )
             self._attempt = None
         return self._start_attempt(round_, now, actions) if self._attempt is None else CollectionResult()
 
