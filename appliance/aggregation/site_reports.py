@@ -9,8 +9,8 @@ from appliance.aggregation.counts import MAX_EVALUATED_SAMPLES, MAX_LOSS, Counts
 from appliance.aggregation.norm_limits import round_up_norm
 from appliance.common.model_metadata import Metrics, Norms, SiteReport
 
-MIN_CLASS_SAMPLES = 10
-"""A metric that depends on a class with fewer validation samples is not shared: it could reveal single rows."""
+MIN_SHARED_SAMPLES = 10
+"""A metric that depends on fewer validation samples, in all or in one class, is not shared: it could reveal a row."""
 
 
 def build_report(samples: int, counts: Counts | None, norms: Norms) -> SiteReport:
@@ -24,9 +24,9 @@ def _shareable_metrics(counts: Counts) -> Metrics | None:
     if metrics is None or not counts.classes:
         return metrics
     class_sizes = counts.answers[2]
-    if class_sizes.min() < MIN_CLASS_SAMPLES:
+    if class_sizes.min() < MIN_SHARED_SAMPLES:
         metrics = replace(metrics, f1=None, auroc=None, average_precision=None)
-    if min(class_sizes.max(), counts.cases - class_sizes.max()) < MIN_CLASS_SAMPLES:
+    if min(class_sizes.max(), counts.cases - class_sizes.max()) < MIN_SHARED_SAMPLES:
         metrics = replace(metrics, usual=None)
     return metrics
 

@@ -1,7 +1,7 @@
 """The replicated per-site results of a study with ``privacy.site_metrics = "shared"``, and the sites' vote on a model.
 
 A site's vote is derived from its reports: it compares a model with the best one on its own validation set. A verdict
-needs more than half of the sites that can compare the two, and at least f + 1, so no f sites can choose the best model.
+needs more than half of the sites that can compare the two, and at least f + 1 if that many report metrics.
 """
 
 from dataclasses import dataclass
@@ -18,6 +18,8 @@ from appliance.rounds.best_model import MAX_VALIDATION_SET_DIFFERENCE, beats_bas
 RETAINED_REPORTS = 200
 """The number of recent reports that a study retains, in whole rounds. It bounds the size of snapshots."""
 MIN_RETAINED_ROUNDS = 3
+MIN_VOTING_SITES = 2
+"""If fewer sites report metrics, there is no vote, and the pooled metrics decide."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,15 +35,6 @@ class Vote:
     is_much_worse: bool
     voters: int
     worse: int
-
-
-def min_voting_sites(members: int) -> int:
-    """Return how many sites must report metrics for a vote. With fewer, the pooled metrics decide."""
-    return max(2, _max_faulty(members) + 1)
-
-
-def _max_faulty(members: int) -> int:
-    return max(0, members - 1) // 3
 
 
 class SiteHistory(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -79,7 +72,7 @@ class SiteHistory(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
     def vote(self, reports: dict[NodeName, SiteReport], study: Study, members: int) -> Vote | None:
         """Return the vote on the model that the reports evaluate; None if too few sites have reported metrics."""
         metrics = _site_metrics(reports)
-        if len(metrics) < min_voting_sites(members):
+        if len(metrics) < MIN_VOTING_SITES:
             return None
         voters = {site: each for site, each in metrics.items() if self._can_compare(site, each)}
         better = improved = worse = 0
@@ -91,7 +84,9 @@ class SiteHistory(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
             # Ties are common on a small validation set.
             better += gain > 0 or (gain == 0 and current.loss < best.loss)
             worse += is_much_worse(metric, current, best, self.untrained.get(site), study.aggregation.most_drop)
-        needed = max(len(voters) // 2 + 1, _max_faulty(members) + 1)
+        max_faulty = (members - 1) // 3
+        # With at most f reports, a majority is still safer than pooled metrics, which one site could forge.
+        needed = max(len(voters) // 2, max_faulty if len(metrics) > max_faulty else 0) + 1
         return Vote(better >= needed and improved > 0, worse >= needed, len(voters), worse)
 
     def _can_compare(self, site: NodeName, metrics: Metrics) -> bool:

@@ -24,7 +24,7 @@ from appliance.aggregation.serialization import (
     parse_model,
     read_network_layout,
 )
-from appliance.aggregation.site_reports import build_report
+from appliance.aggregation.site_reports import MIN_SHARED_SAMPLES, build_report
 from appliance.aggregation.update_size import UpdateSize, delta_chunks, measure_update
 from appliance.aggregation.update_validation import parse_update
 from appliance.aggregation.wide_ring import WideRing, Words, to_words
@@ -105,6 +105,10 @@ class InputEncoder:
         self._layout = layout
         self._samples = result.samples
         self._statistics = layout.empty_statistics.parsed(result.statistics)
+        # The built-in trainer withholds these itself, but a site's own script may not.
+        is_few = isinstance(self._statistics, Counts) and self._statistics.cases < MIN_SHARED_SAMPLES
+        if is_few and layout.plan.study.privacy.shares_site_metrics:
+            self._statistics = layout.empty_statistics
         tensors = layout.tensors
         self._update = parse_update(result.weights, tensors) if tensors else {}
         self._base = parse_model(layout.base, tensors) if tensors else {}

@@ -70,11 +70,15 @@ def test_f_sites_can_neither_choose_the_best_model_nor_force_a_rollback(watch: s
         sites = history(*(lie() for _ in range(faulty)), *[BEST] * honest)
         sites = sites.with_evaluation(untrained, is_trained=False, is_best=False)
         vote = sites.vote(reports(*(lie() for _ in range(faulty)), *current), study, members)
-        if vote is None:
-            assert not any(current)
-        else:
+        if any(current):
             assert not vote.is_better
             assert not vote.is_much_worse
+
+
+def test_f_sites_cannot_switch_off_the_vote_by_omitting_metrics() -> None:
+    sites = history(*[BEST] * 7)
+    assert sites.vote(reports(WORSE, WORSE, None, None), STUDY, 7) == Vote(False, True, 2, 2)
+    assert sites.vote(reports(BETTER, BETTER, None, None), STUDY, 7).is_better
 
 
 def test_site_that_is_left_out_keeps_its_reference() -> None:

@@ -160,3 +160,9 @@ def test_extreme_reports_give_an_invalid_sum_or_a_committable_result(samples: in
             for site in [*round_.reports][:hostile_sites]:
                 round_.reports[site] = replace(round_.reports[site], metrics=metrics, norms=Norms(norm, norm))
             assert_invalid_or_committable(round_, round_.total())
+
+
+@pytest.mark.parametrize(("rows", "is_shared"), [(9, False), (10, True)])
+def test_metrics_of_a_few_rows_are_not_shared_by_name(rows: int, is_shared: bool) -> None:
+    round_ = PlainSum(BASE, UPDATES, SHARED, statistics=Counts.of(rows, 1, 0.5).encode())
+    assert (round_.reports["node0"].metrics is not None) == is_shared
