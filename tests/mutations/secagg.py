@@ -164,8 +164,8 @@ SECAGG = (
     Mutation(
         "vote without f + 1 sites",
         "appliance/rounds/site_metrics.py",
-        "needed = max(len(voters) // 2 + 1, _max_faulty(members) + 1)",
-        "needed = len(voters) // 2 + 1",
+        "max_faulty if len(metrics) > max_faulty else 0",
+        "0",
         "f sites choose the best model",
     ),
 )
