@@ -99,16 +99,13 @@ def _explanation(status: Status, awaited: set[NodeName]) -> ProblemView | None:
 async def _follow_remedy(cluster: Cluster, problem: ProblemView, earlier: list[str]) -> str:
     """Run a problem's command, and return its name. A site that has left can't be brought back."""
     at, state = cluster.random.choice(_members(cluster)), study_state(cluster)
-    if problem.kind == "study-stalled":  # the remedy is to find out what is wrong with the awaited sites
+    if problem.kind == "study-stalled":  # the awaited sites are gone or faulty, so the operators remove them
         # Sealed updates are anonymous. The leader's log refers to the sites' logs, which show whose was rejected.
         sites = problem.waits_for or sorted({line.node for line in cluster.find_logs("rejected our update")})
         assert sites, f"no cause is known: {problem}"
-        for site in sites:
-            if site in cluster.up:
-                site_faults.repair(cluster, site)
-            elif site in voters(cluster):
-                await remove_member(cluster, site)
-        return "repair or remove"
+        for site in sorted(voters(cluster).intersection(sites)):
+            await remove_member(cluster, site)
+        return "remove"
     if removal := re.search(r"member remove (\w+)", problem.command):
         await remove_member(cluster, removal[1])
         return "remove"
