@@ -9,7 +9,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from appliance.common.ids import NodeName, compute_digest
-from appliance.common.model_metadata import EXACT_ENCODING, GlobalModel, MaskedSum, Metrics, SiteReport
+from appliance.common.model_metadata import GlobalModel, MaskedSum, Metrics, SiteReport
 from appliance.common.settings import Models
 from appliance.common.study import InitialModel, Study
 from appliance.protocol.versioning import PROTOCOL_VERSION
@@ -57,7 +57,7 @@ class SimulatedLog:
         """Commit the round's masked sum, which carries the sites' reports."""
         plan, sites = self.plan, self._sites
         fields = plan.study.name, plan.round, 1, sites[0], plan.base, _COHORT_ID, plan.base, sites, sites, len(sites)
-        self._studies.apply_masked_sum(MaskedSum(*fields, encoding=EXACT_ENCODING, reports=reports or UNSET))
+        self._studies.apply_masked_sum(MaskedSum(*fields, reports=reports))
 
     def commit_result(self, model: bytes | None, metrics: Metrics | None) -> str:
         """Commit the round's model, or a rollback if the base model's metrics call for one. Return its reason, if any.
