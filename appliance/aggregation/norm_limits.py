@@ -36,23 +36,32 @@ def site_weights(reports: Mapping[NodeName, SiteReport], settings: Aggregation) 
 
 
 def allowed_norms(reports: Mapping[NodeName, SiteReport], settings: Aggregation) -> dict[NodeName, Norms]:
-    """Return the norms that each site's update may have: its reported ones, or the limit if that is lower.
+    """Return the norms that each site's update may have: its reported ones, unless they exceed the limits.
 
     With a = ``settings.attackers``, the value of rank a + 1 is at most that of some honest site. The a largest sites
     take more steps per round than the others, so their limit grows with their weight.
     """
     weights = site_weights(reports, settings)
     weight = _robust_max(weights.values(), settings)
-    parameters = PARAMETER_SLACK * _robust_max((each.norms.parameters for each in reports.values()), settings)
-    batch_norm = BATCH_NORM_SLACK * _robust_max((each.norms.batch_norm for each in reports.values()), settings)
+    parameters = _robust_max((each.norms.parameters for each in reports.values()), settings)
+    batch_norm = _robust_max((each.norms.batch_norm for each in reports.values()), settings)
     factors = {site: max(1.0, weights[site] / weight) for site in reports}
     return {
         site: Norms(
-            min(report.norms.parameters, round_up_norm(parameters * factors[site])),
-            min(report.norms.batch_norm, round_up_norm(batch_norm * factors[site])),
+            _allowed_norm(report.norms.parameters, parameters, PARAMETER_SLACK * factors[site]),
+            _allowed_norm(report.norms.batch_norm, batch_norm, BATCH_NORM_SLACK * factors[site]),
         )
         for site, report in reports.items()
     }
+
+
+def _allowed_norm(norm: float, reference: float, slack: float) -> float:
+    """Redescend, like Hampel's estimator: the further a norm exceeds the limit, the nearer it ends to ``reference``.
+
+    Scaling only to the limit would leave a faulty update several times too long. At a large site, training diverges.
+    """
+    limit = round_up_norm(reference * slack)
+    return norm if norm <= limit else round_up_norm(max(reference, limit * (limit / norm)))
 
 
 def _robust_max(values: Iterable[_Number], settings: Aggregation) -> _Number:

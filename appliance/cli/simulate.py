@@ -120,7 +120,7 @@ def _describe_events(events: Events, site_names: Mapping[str, str]) -> Iterator[
     for site, name in site_names.items():
         if rounds := events.limited.get(site):
             numbers = ", ".join(map(str, rounds))
-            yield f"Scaled down the update of {name} to the norm limit in round{'s' * (len(rounds) > 1)} {numbers}"
+            yield f"Scaled down the oversized update of {name} in round{'s' * (len(rounds) > 1)} {numbers}"
         if evidence := events.outliers.get(site):
             yield f"The metrics of {name} stand apart: {evidence}"
     for text in events.rollbacks:

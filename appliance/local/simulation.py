@@ -48,7 +48,7 @@ class Events:
 
     Attributes:
         rollbacks: a message for each rollback or invalid sum, with its round and reason.
-        limited: for each site whose update was scaled down to the norm limit, the rounds in which it was.
+        limited: for each site whose update exceeded the norm limit, the rounds in which it did.
         outliers: for each site whose shared metrics stood apart, the latest evidence.
         pause: the round and the reason if the study was paused, which ends the run; otherwise empty.
     """

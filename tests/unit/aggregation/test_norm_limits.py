@@ -44,7 +44,13 @@ def test_updates_within_the_slack_are_not_limited(norms: tuple[float, ...]) -> N
 def test_attackers_cannot_raise_the_limit(attackers: int) -> None:
     settings, claimed = Aggregation(attackers=attackers), reports(*[1e50] * attackers, 1, 0.5, 0.5, 0.25)
     assert limited_sites(claimed, settings) == [*claimed][:attackers]
-    assert max(each.parameters for each in allowed_norms(claimed, settings).values()) == round_up_norm(PARAMETER_SLACK)
+    assert max(each.parameters for each in allowed_norms(claimed, settings).values()) == 1
+
+
+@pytest.mark.parametrize(("norm", "allowed"), [(16, 16), (32, 8), (128, 2), (256, 1), (1e50, 1)])
+def test_allowed_norm_falls_from_the_limit_to_the_reference_as_the_excess_grows(norm: float, allowed: float) -> None:
+    claimed = reports(norm, 1, 1, rows=(round(1600 / PARAMETER_SLACK), 100, 100))
+    assert allowed_norms(claimed, DEFAULT)["node0"] == Norms(allowed)
 
 
 def test_attacker_that_reports_no_change_limits_no_similar_site() -> None:
@@ -60,7 +66,8 @@ def test_limit_of_the_largest_site_grows_with_its_capped_weight() -> None:
 
 def test_batch_norm_statistics_have_their_own_limit() -> None:
     claimed = {site: SiteReport(100, norms=Norms(1, norm)) for site, norm in (("a", 1e9), ("b", 1024), ("c", 1))}
-    assert allowed_norms(claimed, DEFAULT)["a"] == Norms(1, round_up_norm(1024 * BATCH_NORM_SLACK))
+    assert allowed_norms(claimed, DEFAULT)["a"] == Norms(1, 1024)
+    assert limited_sites(claimed | {"a": SiteReport(100, norms=Norms(1, 1024 * BATCH_NORM_SLACK))}, DEFAULT) == []
 
 
 @pytest.mark.parametrize(("mean", "exceeds"), [(Norms(1.25), False), (Norms(1.3), True), (Norms(0, 1e-30), True)])
