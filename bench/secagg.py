@@ -1,10 +1,11 @@
 """CPU time and traffic of secure aggregation for one node, by number of sites and model size.
 
-    python -m bench.secagg [--sites 5 10 40] [--thousands 392 100000]
+    python -m bench.secagg [--sites 5 10 40] [--thousands 392 100000] [--repeats 2]
 
-Runs one node's part of a round on one core, without a network: key agreement with all peers, masking its update, and
-unmasking the sum, as every member does. The aggregator also adds up the masked updates. Prints JSON to stdout: CPU
-seconds, and the size of the masked updates, sums and keys that a node sends and receives.
+Runs one node's part of a round on one core, without a network: key agreement with all peers, its report, range
+agreement, masking its update, and unmasking the sum, as every member does. The aggregator also adds up the masked
+updates. The encoding of protocol 1 runs in turns with the current one. The model has 200 tensors, about as many as
+BERT. Prints JSON to stdout: the least CPU seconds of the repetitions, and the sizes of what a node sends.
 """
 
 import argparse
@@ -14,29 +15,32 @@ import secrets
 import sys
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TypeVar
 
+import msgspec
 import numpy as np
 
 from appliance.aggregation.counts import Counts
 from appliance.aggregation.serialization import serialize
 from appliance.common.ids import Digest
-from appliance.common.model_metadata import GlobalModel, MaskedSum, TensorLayout
+from appliance.common.model_metadata import EXACT_ENCODING, GlobalModel, MaskedSum, TensorLayout
 from appliance.common.settings import Privacy
 from appliance.common.study import InitialModel, Study
-from appliance.exchange.secagg.jobs import MAX_SAMPLES_KEY, SecAggJobs
-from appliance.exchange.secagg.masking import MaskAgreement, Masks
+from appliance.exchange.secagg.decoding import MAX_SAMPLES_KEY
+from appliance.exchange.secagg.jobs import SecAggJobs, VectorShape
+from appliance.exchange.secagg.masking import MaskAgreement, Masks, RingVector
+from appliance.exchange.secagg.ranges import level_of
 from appliance.protocol.messages import encode
-from appliance.protocol.secagg_messages import Cohort
+from appliance.protocol.secagg_messages import Cohort, Ranges
 from appliance.rounds.round_plan import RoundPlan
 from appliance.storage.files import prepare_directory
 from appliance.storage.models import ModelStore, PendingUpdate, UpdateStore
 from appliance.storage.temp_files import SpoolFile
 
 T = TypeVar("T")
-ROUND, SAMPLES = 4, 12_000
+ROUND, SAMPLES, TENSORS, CHANGE = 4, 12_000, 200, 0.01
 
 
 def main() -> None:
@@ -44,14 +48,16 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--sites", type=int, nargs="+", default=[5, 10, 40])
     parser.add_argument("--thousands", type=int, nargs="+", default=[392, 100_000], help="parameters, in thousands")
+    parser.add_argument("--repeats", type=int, default=2)
     arguments = parser.parse_args()
     results = []
     for thousands in arguments.thousands:
         for sites in arguments.sites:
             with tempfile.TemporaryDirectory() as directory:
-                results.append(
-                    {"sites": sites, "parameters": thousands * 1000} | Node(Path(directory), sites, thousands).measure()
-                )
+                node = Node(Path(directory), sites, thousands)
+                runs = [node.measure(protocol) for _ in range(arguments.repeats) for protocol in (2, 1)]
+            current, legacy = ({name: min(run[name] for run in runs[first::2]) for name in runs[0]} for first in (0, 1))
+            results.append({"sites": sites, "parameters": thousands * 1000, **current, "protocol_1": legacy})
     json.dump(results, sys.stdout, indent=2)
     print()
 
@@ -60,40 +66,47 @@ class Node:
     """One site's secure aggregation state and storage."""
 
     def __init__(self, directory: Path, sites: int, thousands: int) -> None:
-        """Create a single-layer update with ``thousands`` thousand parameters."""
-        self._models, updates = ModelStore(directory / "models"), UpdateStore(directory / "update")
+        """Create an update with ``thousands`` thousand parameters."""
+        self._models, self._updates = ModelStore(directory / "models"), UpdateStore(directory / "update")
         prepare_directory(directory / "arriving")
-        self._jobs = SecAggJobs(self._models, updates, functools.partial(SpoolFile, directory / "arriving"))
-        layout = (TensorLayout("weight", "F32", (thousands, 1000)),)
-        weights = np.random.default_rng(0).normal(0, 0.1, layout[0].shape).astype(np.float32)
-        base = self._models.put(serialize({"weight": weights}, layout, {MAX_SAMPLES_KEY: "100000"}))
-        with updates.weights.open_incoming() as file:
-            file.write(serialize({"weight": weights + np.float32(0.01)}, layout))
-            self._record = PendingUpdate(bytes(16), "bench", ROUND, base, SAMPLES, Counts.none(10).encode())
-            updates.save(self._record, file.commit())
-        self._update = updates.get()
+        self._spool = functools.partial(SpoolFile, directory / "arriving")
+        layout = tuple(TensorLayout(f"{index:03}", "F32", (thousands * 1000 // TENSORS,)) for index in range(TENSORS))
+        rng = np.random.default_rng(0)
+        weights = {tensor.name: rng.standard_normal(tensor.shape, np.float32) / 10 for tensor in layout}
+        base = self._models.put(serialize(weights, layout, {MAX_SAMPLES_KEY: "100000"}))
+        with self._updates.weights.open_incoming() as file:
+            file.write(serialize({name: values + np.float32(CHANGE) for name, values in weights.items()}, layout))
+            record = PendingUpdate(bytes(16), "bench", ROUND, base, SAMPLES, Counts.none(10).encode())
+            self._updates.save(record, file.commit())
         self._names = tuple(f"node{index:02}" for index in range(sites))
-        head = GlobalModel("bench", 3, ROUND - 1, 1, "node00", base, None, sites, sites, 1, 0.0)
-        study = Study("bench", privacy=Privacy("sum"))
-        self._threshold = study.privacy.threshold(sites)
-        self._plan = RoundPlan(study, InitialModel(base, classes=10), head, ROUND)
+        self._head = GlobalModel("bench", 3, ROUND - 1, 1, "node00", base, None, sites, sites, 1, 0.0)
 
-    def measure(self) -> dict[str, float]:
-        """Return each step's CPU seconds and the message sizes in MB."""
-        base, sites = self._plan.base, len(self._names)
-        cohort = Cohort("c", "node00", 1, "bench", base, ROUND, 1, base, self._names, self._names, self._names)
-        peers = [MaskAgreement(name, cohort, self._threshold, secrets.token_bytes) for name in self._names[1:]]
+    def measure(self, protocol: int) -> dict[str, float]:
+        """Return each step's CPU seconds and the message sizes. Protocol 2 shares site metrics."""
+        base, names, is_exact = self._head.digest, self._names, protocol > 1
+        study = Study("bench", privacy=Privacy("sum", site_metrics="shared") if is_exact else Privacy("sum"))
+        plan = RoundPlan(study, InitialModel(base, classes=10), self._head, ROUND, protocol=protocol)
+        jobs = SecAggJobs(self._models, self._updates, self._spool, secrets.token_bytes)
+        report_s, report = timed(lambda: jobs.report(plan)) if is_exact else (0.0, None)
+        fields = {"encoding": EXACT_ENCODING, "reports": dict.fromkeys(names, report)} if is_exact else {}
+        cohort = Cohort("c", "node00", 1, "bench", base, ROUND, 1, base, names, names, names, **fields)
+        self._threshold = study.privacy.threshold(len(names))
+        peers = [MaskAgreement(name, cohort, self._threshold, secrets.token_bytes) for name in names[1:]]
         agree_s, agreement = timed(functools.partial(self._agree, cohort, peers))
-        mask_s, masked = timed(lambda: self._jobs.mask(agreement, self._plan))
+        ranges_s, range_vector = timed(lambda: jobs.mask_ranges(agreement, plan)) if is_exact else (0.0, b"")
+        ranges = Ranges(cohort.id, SAMPLES * len(names), bytes([level_of(CHANGE)] * TENSORS)) if is_exact else None
+        mask_s, masked = timed(lambda: jobs.mask(agreement, plan, ranges))
         assert isinstance(masked, memoryview)
-        self_mask_seeds = [secrets.token_bytes(32) for _ in self._names]
-        digest = self._store_masked_sum(self_mask_seeds)
-        names = self._names, self._names
-        masked_sum = MaskedSum("bench", ROUND, 1, "node00", base, cohort.id, digest, *names, sites)
-        unmask_s, _ = timed(lambda: self._jobs.unmask(masked_sum, self_mask_seeds, self._plan))
-        add_s, _ = timed(lambda: self._jobs.sum_masked({"one": masked, "other": masked}))
+        seeds, shape = [secrets.token_bytes(32) for _ in names], jobs.vector_shape(plan, is_exact=is_exact)
+        digest = self._store_masked_sum(jobs.input_vector(self._updates.get(), plan, agreement, ranges), shape, seeds)
+        masked_sum = MaskedSum("bench", ROUND, 1, "node00", base, cohort.id, digest, names, names, len(names))
+        masked_sum = msgspec.structs.replace(masked_sum, reports=cohort.reports)
+        unmask_s, _ = timed(lambda: jobs.unmask(masked_sum, seeds, plan))
+        add_s, _ = timed(lambda: jobs.sum_masked({"one": masked, "other": masked}, shape))
         reply = peers[0].handle_keys("node00", agreement.advertisement)
         assert reply is not None
+        key_bytes = (len(names) - 1) * (len(encode(agreement.advertisement)) + len(encode(reply)))
+        mask_s += report_s + ranges_s
         return {
             "agree_s": round(agree_s, 4),
             "mask_s": round(mask_s, 4),
@@ -101,7 +114,8 @@ class Node:
             "add_one_more_s": round(add_s / 2, 4),
             "all_but_adding_s": round(agree_s + mask_s + unmask_s, 3),
             "vector_mb": round(len(masked) / 1e6, 2),
-            "keys_mb": round(2 * (sites - 1) * (len(encode(agreement.advertisement)) + len(encode(reply))) / 1e6, 3),
+            "keys_mb": round(2 * key_bytes / 1e6, 3),
+            "sent_bytes": len(masked) + len(range_vector) + key_bytes + is_exact * len(msgspec.msgpack.encode(report)),
         }
 
     def _agree(self, cohort: Cohort, peers: list[MaskAgreement]) -> MaskAgreement:
@@ -114,13 +128,14 @@ class Node:
             agreement.handle_share(peer.cohort.members[1 + peers.index(peer)], reply)
         return agreement
 
-    def _store_masked_sum(self, self_mask_seeds: list[bytes]) -> Digest:
-        """Store the masked sum of identical updates from all sites, in which the pairwise masks have cancelled out."""
-        assert isinstance(self._update, PendingUpdate)
-        masks = Masks(added=self_mask_seeds)
+    def _store_masked_sum(self, chunks: Iterator[RingVector], shape: VectorShape, seeds: list[bytes]) -> Digest:
+        """Store the masked sum of identical inputs from all sites, in which the pairwise masks have cancelled out."""
+        masks = Masks(added=seeds)
         with self._models.open_incoming() as file:
-            for chunk in self._jobs.input_vector(self._update, self._plan, len(self_mask_seeds)):
-                file.write(masks.apply(chunk * np.uint32(len(self_mask_seeds))).tobytes())
+            if shape.header is not None:
+                file.write(masks.apply(shape.header.add([next(chunks)] * len(seeds)), shape.header).tobytes())
+            for chunk in chunks:
+                file.write(masks.apply(chunk * np.uint32(len(seeds))).tobytes())
             return file.commit()
 
 

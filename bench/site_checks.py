@@ -1,0 +1,48 @@
+"""Applies the checks that each node runs on its own data to the sites of a simulation."""
+
+import itertools
+from collections import defaultdict
+from collections.abc import Iterator
+
+from appliance.aggregation.column_statistics import ColumnSums, read_statistics
+from appliance.aggregation.counts import Counts
+from appliance.aggregation.data_checks import class_totals, low_recall_classes
+from appliance.aggregation.wide_ring import Words
+from appliance.common.study import Study
+from appliance.exchange.secagg.encoding import LocalResult
+from appliance.local.simulated_sum import SiteBehavior
+from appliance.node.data_warnings import column_warnings
+from appliance.rounds.round_plan import RoundPlan
+
+
+class SiteChecks(SiteBehavior):
+    """Records the sites' statistics, after ``behavior`` has changed them."""
+
+    def __init__(self, behavior: SiteBehavior) -> None:
+        self._behavior = behavior
+        self.column_sums: dict[str, ColumnSums] = {}
+        self.counts: dict[int, dict[str, Counts]] = defaultdict(dict)
+
+    def result(self, site: str, plan: RoundPlan, base: bytes, result: LocalResult) -> LocalResult:
+        result = self._behavior.result(site, plan, base, result)
+        if plan.kind != "describe":
+            self.counts[plan.round][site] = Counts.parse(result.statistics, plan.initial.classes, plan.initial.metrics)
+        elif plan.initial.columns:
+            self.column_sums[site] = ColumnSums.parse(result.statistics, plan.initial.columns)
+        return result
+
+    def vector(self, site: str, plan: RoundPlan, chunks: Iterator[Words]) -> Iterator[Words]:
+        return self._behavior.vector(site, plan, chunks)
+
+    def column_warnings(self, study: Study, model: bytes) -> list[str]:
+        """Return the sites that are warned of a column."""
+        pooled = read_statistics(model)
+        return [site for site, own in self.column_sums.items() if column_warnings(study, own, pooled, is_included=True)]
+
+    def label_warnings(self) -> list[str]:
+        """Return the sites at which a class has a low recall in two consecutive rounds."""
+        rounds = []
+        for sites in self.counts.values():
+            total = sum(map(class_totals, sites.values()))
+            rounds.append({(site, label) for site, own in sites.items() for label in low_recall_classes(own, total)})
+        return sorted({site for first, second in itertools.pairwise(rounds) for site, _ in first & second})
