@@ -56,6 +56,12 @@ class Lineage:
         """Record the evaluation of ``model`` that ``successor`` carries, and the rollback if ``successor`` is one."""
         if model.version < self._untrained_versions:
             self._untrained.add(model.digest)
+        # A statistics round that is repeated yields the untrained network under a later version.
+        is_initial = (
+            self._untrained_versions > 1 and self._models[0].version == 0 and model.digest == self._models[0].digest
+        )
+        if is_initial and not model.updates and successor.updates and successor.study_digest is not UNSET:
+            self._untrained.add(successor.digest)
         metrics = successor.judged
         if metrics is not None:
             self._last_evaluated = model, metrics

@@ -4,6 +4,7 @@ A site's vote is derived from its reports: it compares a model with the best one
 needs more than half of the sites that can compare the two, and at least f + 1 if that many report metrics.
 """
 
+from collections.abc import Collection
 from dataclasses import dataclass
 
 from msgspec import Struct
@@ -13,7 +14,7 @@ from appliance.common.ids import NodeName, Version
 from appliance.common.metrics import ACCURACY, LOSS, MetricSpec
 from appliance.common.model_metadata import Metrics, SiteReport
 from appliance.common.study import Study
-from appliance.rounds.best_model import MAX_VALIDATION_SET_DIFFERENCE, beats_baseline, is_much_worse
+from appliance.rounds.best_model import beats_baseline, is_much_worse
 
 RETAINED_REPORTS = 200
 """The number of recent reports that a study retains, in whole rounds. It bounds the size of snapshots."""
@@ -42,8 +43,7 @@ class SiteHistory(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
 
     Attributes:
         reports: the reports of recent rounds and of the best model, by the version that the round started from.
-        reference: each site's metrics of the best model. A site that did not evaluate it keeps those of the previous
-            best model, or of the first one that it evaluated, so that a leader can't silence it by leaving it out.
+        reference: the metrics of the best model, at the sites that have evaluated it.
         untrained: each site's metrics of the untrained initial model.
     """
 
@@ -57,13 +57,13 @@ class SiteHistory(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
         recent = sorted(rounds)[-max(MIN_RETAINED_ROUNDS, RETAINED_REPORTS // len(reports)) :]
         return replace(self, reports={version: rounds[version] for version in rounds if version in {*recent, best}})
 
-    def with_evaluation(self, reports: dict[NodeName, SiteReport], *, is_trained: bool, is_best: bool) -> "SiteHistory":
-        """Update the metrics that later models are compared with, after a model's evaluation is committed."""
-        metrics = _site_metrics(reports)
-        if not is_trained:
-            return replace(self, untrained=metrics | self.untrained)
-        changed = {site: each for site, each in metrics.items() if is_best or not self._can_compare(site, each)}
-        return replace(self, reference=self.reference | changed)
+    def with_untrained(self, reports: dict[NodeName, SiteReport]) -> "SiteHistory":
+        """Record an evaluation of the untrained model."""
+        return replace(self, untrained=_site_metrics(reports) | self.untrained)
+
+    def with_best(self, reports: dict[NodeName, SiteReport], *, is_new: bool = True) -> "SiteHistory":
+        """Record an evaluation of a new best model, or another one of the same, as after a rollback."""
+        return replace(self, reference=({} if is_new else self.reference) | _site_metrics(reports))
 
     def after_operator_rollback(self) -> "SiteHistory":
         """Forget the best model's metrics. The restored model is evaluated next, and provides new ones."""
@@ -74,26 +74,44 @@ class SiteHistory(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
         metrics = _site_metrics(reports)
         if len(metrics) < MIN_VOTING_SITES:
             return None
-        voters = {site: each for site, each in metrics.items() if self._can_compare(site, each)}
+        max_faulty = max_faulty_sites(members)
+        references = self._references(metrics, study.rounds.monitored_metric, max_faulty)
         better = improved = worse = 0
-        for site, current in voters.items():
-            best = self.reference[site]
+        for site, best in references.items():
+            current = metrics[site]
             metric = _informative_metric(study.rounds.monitored_metric, current, best)
             gain = metric.improvement(metric.get_value(current) or 0.0, metric.get_value(best) or 0.0)
             improved += gain > 0
             # Ties are common on a small validation set.
             better += gain > 0 or (gain == 0 and current.loss < best.loss)
-            worse += is_much_worse(metric, current, best, self.untrained.get(site), study.aggregation.most_drop)
-        max_faulty = (members - 1) // 3
+            if site in self.reference:
+                worse += is_much_worse(metric, current, best, self.untrained.get(site), study.aggregation.most_drop)
         # With at most f reports, a majority is still safer than pooled metrics, which one site could forge.
-        needed = max(len(voters) // 2, max_faulty if len(metrics) > max_faulty else 0) + 1
-        return Vote(better >= needed and improved > 0, worse >= needed, len(voters), worse)
+        needed = max(len(references) // 2, max_faulty if len(metrics) > max_faulty else 0) + 1
+        return Vote(better >= needed and improved > 0, worse >= needed, len(references), worse)
 
-    def _can_compare(self, site: NodeName, metrics: Metrics) -> bool:
-        if site not in self.reference:
-            return False
-        fewer, more = sorted((metrics.samples, self.reference[site].samples))
-        return more - fewer <= MAX_VALIDATION_SET_DIFFERENCE * more
+    def _references(
+        self, sites: Collection[NodeName], monitored: MetricSpec, max_faulty: int
+    ) -> dict[NodeName, Metrics]:
+        """Return the sites that vote, each with the metrics that it must beat.
+
+        If too few of them have evaluated the best model, no model could ever replace it. The others then compare with
+        its result at a median site, or at a better one if f sites could have understated that.
+        """
+        own = {site: self.reference[site] for site in sites if site in self.reference}
+        if len(own) > max_faulty or not self.reference:
+            return own
+        metric = _informative_metric(monitored, *self.reference.values())
+        ranked = sorted(
+            self.reference.values(), key=lambda each: metric.improvement(0.0, metric.get_value(each) or 0.0)
+        )
+        typical = ranked[max(0, min((len(ranked) - 1) // 2, len(ranked) - max_faulty - 1))]
+        return dict.fromkeys(sites, typical) | own
+
+
+def max_faulty_sites(members: int) -> int:
+    """Return f, the number of Byzantine sites that the vote tolerates."""
+    return (members - 1) // 3
 
 
 def _site_metrics(reports: dict[NodeName, SiteReport]) -> dict[NodeName, Metrics]:

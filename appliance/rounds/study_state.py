@@ -137,8 +137,11 @@ class StudyState:
         elif is_rollback:
             failures += model.because not in TIMEOUT_REASONS
         if plan.masked_sum is not None and plan.masked_sum.reports and model.judged is not None:
-            is_trained, is_best = self.lineage.is_trained(plan.base), best is not None and best.digest == plan.base
-            sites = sites.with_evaluation(plan.masked_sum.reports, is_trained=is_trained, is_best=is_best)
+            reports = plan.masked_sum.reports
+            if not self.lineage.is_trained(plan.base):
+                sites = sites.with_untrained(reports)
+            elif not sites.reference or (best is not None and best.digest == plan.base):
+                sites = sites.with_best(reports, is_new=best != previous_best)
         self.progress = Progress(untrained, failures, sites)
         recent = self.lineage.models[-MAX_FAILED_ROUNDS:]
         keeps_failing = all(each.rolled_back_to is not None and each.request is None for each in recent)

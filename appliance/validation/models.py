@@ -102,6 +102,9 @@ def validate_model(entry: GlobalModel, context: Context) -> None:
         expected = _expect_rollback(entry, expected, study, plan, context)
     elif plan.masked_sum is not None and (entry.updates or not is_final):
         expected = _expect_unmasked(expected, plan.masked_sum, plan, context)
+        if plan.vote is not None and expected.judged is not None and not is_final:
+            evaluated = EvaluatedModel(head.version, head.digest, expected.judged)
+            require(not study.rollback_reason(evaluated, plan.vote), "the sites have voted for a rollback")
     elif plan.masked_sum is not None:
         _validate_abandoned(plan.masked_sum, plan, context)
     elif plan.known_metrics is None and plan.may_skip_evaluation and not entry.updates:

@@ -11,7 +11,7 @@ from appliance.aggregation.serialization import parse_model, read_network_layout
 from appliance.common.model_metadata import Norms
 from appliance.common.settings import Privacy, Rounds, Training
 from appliance.protocol.operator_requests import Finalize, RollBack, SetStudyState
-from appliance.protocol.secagg_messages import MaskedRanges, Ranges
+from appliance.protocol.secagg_messages import MaskedRanges, Ranges, SharesMissing, SharesStored
 from appliance.rounds.aggregator_state import AggregatorPhase
 from appliance.rounds.study_state import PAUSED_AFTER_FAILURES
 from tests.virtual.cluster import TOY, running
@@ -236,11 +236,20 @@ async def test_leader_that_gives_members_different_ranges_commits_no_model(tmp_p
         assert (cluster.lineage[since].updates, cluster.lineage[since].digest) == (0, cluster.lineage[since - 1].digest)
 
 
+@pytest.mark.parametrize("instead", ["nothing", "confirmation", "accusation"])
 @on_virtual_time
-async def test_member_that_withholds_its_ranges_is_excluded(tmp_path):
+async def test_member_that_withholds_its_ranges_is_excluded(tmp_path, instead):
     async with running(tmp_path, nodes=4, privacy=SUM, rounds=rounds(deadline_s=30.0)) as cluster:
         faulty, since = await follower_after_round(cluster, 2), len(cluster.lineage)
-        change_messages(cluster, faulty, lambda _, message: None if isinstance(message, MaskedRanges) else message)
+
+        def change(_, message):
+            if not isinstance(message, MaskedRanges):
+                return message
+            cohort = cluster[faulty]._dispatcher._secagg_participant._cohort
+            fields, victim = (cohort.term, cohort.round, cohort.id), max({*cohort.members} - {faulty})
+            return {"confirmation": SharesStored(*fields), "accusation": SharesMissing(*fields, (victim,))}.get(instead)
+
+        change_messages(cluster, faulty, change)
         await cluster.wait_for_round(since, within_s=20)
         assert (cluster.lineage[since].updates, *cluster.lineage[since].absent) == (3, faulty)
 

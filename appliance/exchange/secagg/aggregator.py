@@ -28,6 +28,8 @@ ATTEMPT_TIMEOUT_S = 6.0
 
 Members that have not responded by then are excluded from the next cohort, as long as enough others remain.
 """
+MIN_REVISIONS = 2
+"""The number of times that excluded nodes are readmitted in a round even if its deadline has passed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,15 +63,17 @@ class _Attempt:
     Attributes:
         deadline: the time at which the attempt fails.
         absent: the reasons why sites were absent when the cohort was chosen. They may have recovered since.
+        needs_ranges: whether range agreement precedes masking.
         sent_ranges: members whose inputs to range agreement have arrived.
         arrived: members whose masked updates have arrived.
-        confirmed: holders that have confirmed their shares.
+        confirmed: holders outside the cohort's members that have confirmed their shares.
         missing: for each holder, the members whose shares it reports as missing.
     """
 
     cohort: Cohort
     deadline: Monotonic
     absent: dict[NodeName, Absence]
+    needs_ranges: bool
     sent_ranges: set[NodeName] = field(default_factory=set)
     arrived: set[NodeName] = field(default_factory=set)
     confirmed: set[NodeName] = field(default_factory=set)
@@ -99,7 +103,8 @@ class _Attempt:
             max_count = max(blamed.values())
             excluded |= {node for node, count in blamed.items() if count == max_count}
         # No member can mask its update until all have sent their ranges.
-        responded = self.arrived if self.sent_ranges >= set(self.cohort.members) else self.arrived | self.sent_ranges
+        lacks_ranges = self.needs_ranges and not self.sent_ranges.issuperset(self.cohort.members)
+        responded = self.sent_ranges if lacks_ranges else self.arrived
         silent = frozenset(self.cohort.holders) - responded - self.confirmed
         return frozenset(excluded) or (silent if responded else frozenset())
 
@@ -116,6 +121,8 @@ class SecAggCollector:
         self._context = context
         self._attempt: _Attempt | None = None
         self._excluded: frozenset[NodeName] = frozenset()
+        self._failures: Counter[NodeName] = Counter()
+        self._revisions = 0
 
     @property
     def cohort(self) -> Cohort | None:
@@ -147,12 +154,13 @@ class SecAggCollector:
                 self._context.membership.mark_responsive(member)
             case MaskedRangesReceived(member, cohort_id) if cohort_id == attempt.cohort.id:
                 attempt.sent_ranges.add(member)
-            case ShareStatus(member, SharesStored(roster=cohort_id)) if cohort_id == attempt.cohort.id:
-                attempt.confirmed.add(member)
-            case ShareStatus(member, SharesMissing(roster=cohort_id, missing=missing)) if (
-                cohort_id == attempt.cohort.id
+            case ShareStatus(holder, message) if (
+                message.roster == attempt.cohort.id and holder in attempt.cohort.holders
             ):
-                attempt.missing[member] = frozenset(missing)
+                if isinstance(message, SharesMissing):
+                    attempt.missing[holder] = frozenset(message.missing).intersection(attempt.cohort.members)
+                elif holder not in attempt.cohort.members:
+                    attempt.confirmed.add(holder)
         return []
 
     def poll(self, round_: RoundParticipation, now: Monotonic) -> CollectionResult:
@@ -166,6 +174,7 @@ class SecAggCollector:
             without = f", without {format_names(excluded)}" if excluded else ""
             actions.append(LogMessage("info", f"round {round_.round}: retrying secure aggregation{without}"))
             self._excluded |= excluded.intersection(live)  # a node that is down may take part once it is back
+            self._failures.update(excluded.intersection(live))
             if not attempt.missing:  # a missing share does not show which of two nodes is at fault
                 self._context.membership.mark_unresponsive(
                     excluded.intersection(live, attempt.cohort.members), self._plan
@@ -180,9 +189,9 @@ class SecAggCollector:
         context, plan = self._context, self._plan
         membership, members = context.membership, self._possible_cohort(round_)
         is_overdue = now >= round_.deadline
-        if members is None and self._excluded and not is_overdue and not self._awaits_training(round_, now):
-            self._excluded = frozenset()  # the round can't do without them, so they get another chance
-            members = self._possible_cohort(round_)
+        may_revise = not is_overdue or self._revisions < MIN_REVISIONS
+        if members is None and self._excluded and may_revise and not self._awaits_training(round_, now):
+            members = self._readmit(round_)
         if members is None:
             outcome = CollectionOutcome.TOO_FEW if is_overdue else CollectionOutcome.WAITING
             return CollectionResult(outcome, actions=actions)
@@ -204,8 +213,21 @@ class SecAggCollector:
             encoding=EXACT_ENCODING if plan.has_exact_rules else UNSET,
             reports={member: round_.reports[member] for member in members} if shares_site_metrics else UNSET,
         )
-        self._attempt = _Attempt(cohort, _attempt_deadline(context.transfer, now), self._absence_reasons(round_))
+        deadline, needs_ranges = _attempt_deadline(context.transfer, now), cohort.is_exact and plan.kind == "train"
+        self._attempt = _Attempt(cohort, deadline, self._absence_reasons(round_), needs_ranges)
         return CollectionResult(should_announce=True, actions=actions)
+
+    def _readmit(self, round_: RoundParticipation) -> tuple[NodeName, ...] | None:
+        """Readmit excluded nodes until a cohort is possible, and return its members.
+
+        Those with the fewest failures come first, so that a node that accuses others in turn ends up excluded alone.
+        """
+        self._revisions += 1
+        for node in sorted(self._excluded, key=lambda node: (self._failures[node], node)):
+            self._excluded -= {node}
+            if (members := self._possible_cohort(round_)) is not None:
+                return members
+        return None
 
     def _possible_cohort(self, round_: RoundParticipation) -> tuple[NodeName, ...] | None:
         """Return the members of a valid cohort of the sites that have finished; None if there is none."""

@@ -271,7 +271,7 @@ def _study_view(
     if (budget := study_state.study.privacy.epsilon) is not None:
         epsilon = 0.0 if lineage.last_entry is None else lineage.last_entry.epsilon
         text += f"; privacy: epsilon {math.ceil(100 * epsilon) / 100:g} of {budget:g}"
-    problems, notes = study_findings(study_state)
+    problems, notes = study_findings(study_state, len(voters))
     results_version = site_results_version(study_state)
     return StudyView(
         name=study_state.study.name,

@@ -11,7 +11,7 @@ from appliance.common.settings import Aggregation
 from appliance.operator.formatting import as_sentence, format_percent
 from appliance.operator.remedies import CHECK_COMMAND
 from appliance.operator.views import ProblemView
-from appliance.rounds.site_metrics import MIN_VOTING_SITES
+from appliance.rounds.site_metrics import MIN_VOTING_SITES, max_faulty_sites
 from appliance.rounds.site_outliers import find_outliers
 from appliance.rounds.study_state import PAUSED_AFTER_FAILURES, StudyState
 
@@ -19,10 +19,10 @@ RECENT_ROUNDS = 3
 """The number of rounds for which a limited update is reported, and after which missing metrics are."""
 
 
-def study_findings(state: StudyState) -> tuple[list[ProblemView], list[str]]:
+def study_findings(state: StudyState, members: int) -> tuple[list[ProblemView], list[str]]:
     """Return a study's problems and notes. Once it has finished, nothing can be remedied, so all are notes."""
     problems = [*_pause_problems(state), *_site_problems(state), *_metric_problems(state)]
-    notes = [*_report_notes(state), *_setting_notes(state)]
+    notes = [*_report_notes(state, members), *_setting_notes(state)]
     # A study may do without metrics on purpose, unless it relies on them to stop.
     harmless = [
         problem
@@ -100,7 +100,7 @@ def _metric_problems(state: StudyState) -> Iterator[ProblemView]:
         )
 
 
-def _report_notes(state: StudyState) -> Iterator[str]:
+def _report_notes(state: StudyState, members: int) -> Iterator[str]:
     history, settings = state.progress.sites.reports, state.study.aggregation
     if not history or state.study.is_evaluation_only:
         return
@@ -112,6 +112,8 @@ def _report_notes(state: StudyState) -> Iterator[str]:
     voters, needed = sum(each.metrics is not None for each in reports.values()), MIN_VOTING_SITES
     if 0 < voters < needed:
         yield f"Pooled metrics decide the best model: a vote needs metrics from {needed} sites, and has {voters}."
+    elif needed <= voters <= 2 * max_faulty_sites(members):
+        yield f"Only {voters} sites vote on the best model, so Byzantine sites could block a verdict."
     if len(reports) <= 2 * settings.attackers:
         yield (
             f"The norm limits need {2 * settings.attackers + 1} sites for aggregation.attackers = "

@@ -46,14 +46,14 @@ def trained(rounds: Rounds = ROUNDS, judged: Metrics | None = METRICS, versions:
 
 
 def kinds(state: StudyState) -> list[str]:
-    return [problem.kind for problem in study_findings(state)[0]]
+    return [problem.kind for problem in study_findings(state, 3)[0]]
 
 
 def test_settings_without_effect_are_problems_after_three_rounds() -> None:
     assert kinds(trained(Rounds(patience=2))) == []
     assert kinds(trained(Rounds(patience=2), None, versions=3)) == []
     assert kinds(trained(Rounds(patience=2), None)) == ["no-metrics"]
-    assert [len(each) for each in study_findings(trained(Rounds(), None))] == [0, 1], "only a note without patience"
+    assert [len(each) for each in study_findings(trained(Rounds(), None), 3)] == [0, 1], "only a note without patience"
     assert kinds(trained(Rounds(watch="auroc"))) == ["watch-undefined"]
     assert kinds(trained(judged=Metrics(0.0, 0.3, 100))) == [], "a task without an accuracy"
 
@@ -63,7 +63,7 @@ def test_automatic_pause_is_problem_with_last_reason() -> None:
     state.state, state.state_reason = "paused", "an operator at node1 paused it"
     assert kinds(state) == []
     state.state_reason = PAUSED_AFTER_FAILURES
-    [problem] = healthy(studies=[study(state="paused", problems=study_findings(state)[0])]).problems
+    [problem] = healthy(studies=[study(state="paused", problems=study_findings(state, 3)[0])]).problems
     assert (problem.command, problem.stops) == ("p2pfl-node study resume digits", True)
     assert "the sum is not finite" in problem.what
 
@@ -76,10 +76,10 @@ def test_limited_site_is_problem_until_study_ends_and_heavy_site_is_note() -> No
         "node2": SiteReport(100, None, Norms(128.0)),
     }
     state.progress = Progress(sites=SiteHistory({2: reports}))
-    problems, notes = study_findings(state)
+    problems, notes = study_findings(state, 3)
     assert ([(each.kind, each.node) for each in problems], len(notes)) == ([("update-limited", "node2")], 2)
     state.state = "finished"
-    assert study_findings(state) == ([], [problems[0].what, *notes])
+    assert study_findings(state, 3) == ([], [problems[0].what, *notes])
 
 
 def stalls(status: Status) -> dict[str, StallView]:

@@ -20,7 +20,7 @@ def reports(*metrics: Metrics | None) -> dict[str, SiteReport]:
 
 
 def history(*metrics: Metrics | None) -> SiteHistory:
-    return SiteHistory().with_evaluation(reports(*metrics), is_trained=True, is_best=True)
+    return SiteHistory().with_best(reports(*metrics))
 
 
 @pytest.mark.parametrize(
@@ -31,7 +31,7 @@ def history(*metrics: Metrics | None) -> SiteHistory:
         ((BETTER, WORSE, WORSE, WORSE), Vote(False, True, 4, 3)),
         ((BEST, BEST, BEST, BEST), Vote(False, False, 4, 0)),
         ((BETTER, BETTER, None, None), Vote(True, False, 2, 0)),
-        ((BETTER, replace(BETTER, samples=500), None, None), Vote(False, False, 1, 0)),
+        ((WORSE, replace(WORSE, samples=1200), None, None), Vote(False, True, 2, 2)),
         ((BETTER, None, None, None), None),
     ],
 )
@@ -65,10 +65,10 @@ def test_f_sites_can_neither_choose_the_best_model_nor_force_a_rollback(watch: s
         # The leader may leave honest sites out, and their validation sets may be missing or have changed.
         honest = rng.randint(0, members - faulty)
         slightly_worse = [Metrics(0.8 - rng.random() / 20, 0.5 + rng.random(), 1000), BEST]
-        current = [rng.choice([*slightly_worse, replace(BETTER, samples=10), None]) for _ in range(honest)]
+        current = [rng.choice([*slightly_worse, replace(BEST, samples=10), None]) for _ in range(honest)]
         untrained = reports(*(lie() for _ in range(faulty)), *[WORSE] * honest)
         sites = history(*(lie() for _ in range(faulty)), *[BEST] * honest)
-        sites = sites.with_evaluation(untrained, is_trained=False, is_best=False)
+        sites = sites.with_untrained(untrained)
         vote = sites.vote(reports(*(lie() for _ in range(faulty)), *current), study, members)
         if any(current):
             assert not vote.is_better
@@ -81,15 +81,22 @@ def test_f_sites_cannot_switch_off_the_vote_by_omitting_metrics() -> None:
     assert sites.vote(reports(BETTER, BETTER, None, None), STUDY, 7).is_better
 
 
-def test_site_that_is_left_out_keeps_its_reference() -> None:
-    sites = history(BEST, BEST, BEST).with_evaluation(reports(BETTER, BETTER), is_trained=True, is_best=True)
-    assert sites.reference == {"node0": BETTER, "node1": BETTER, "node2": BEST}
+def test_site_that_missed_the_best_model_cannot_help_to_choose_a_worse_one() -> None:
+    sites = history(*[WORSE] * 4).with_best(reports(BEST, BEST, BEST))
+    poisoned = Metrics(0.35, 1.5, 1000)
+    assert not sites.vote(reports(BETTER, poisoned, None, poisoned), STUDY, 4).is_better
 
 
-def test_worse_model_is_the_reference_only_for_sites_without_a_comparable_one() -> None:
-    resized = replace(WORSE, samples=10)
-    sites = history(BEST, BEST).with_evaluation(reports(WORSE, resized, WORSE), is_trained=True, is_best=False)
-    assert sites.reference == {"node0": BEST, "node1": resized, "node2": WORSE}
+@pytest.mark.parametrize(("current", "is_better"), [(BETTER, True), (Metrics(0.35, 1.5, 1000), False)])
+def test_new_sites_compare_with_a_typical_result_once_the_others_are_gone(current: Metrics, is_better: bool) -> None:
+    sites = history(WORSE, BEST, BEST)
+    vote = sites.vote(reports(BETTER, None, None, current, current), STUDY, 5)
+    assert vote == Vote(is_better, False, 3, 0)
+
+
+def test_another_evaluation_of_the_best_model_adds_to_the_references() -> None:
+    sites = history(BEST, BEST).with_best(reports(None, BETTER, BETTER), is_new=False)
+    assert sites.reference == {"node0": BEST, "node1": BETTER, "node2": BETTER}
 
 
 def test_reports_of_recent_rounds_and_of_the_best_model_are_retained() -> None:

@@ -410,5 +410,8 @@ CASES = {
     "vote that is omitted": case(INVALID, voted(4, GOOD), **vote_state(GOOD)),
     "vote without site reports": case(INVALID, unmasked(1, is_better=True), before=MASKED, unmasked=unmask_result(1)),
     "rollback that the sites voted for": case(VALID, VOTED_BACK, **vote_state(BAD)),
+    "model instead of the rollback that the sites voted for": case(
+        INVALID, voted(4, BAD, is_better=False), **vote_state(BAD)
+    ),
     "rollback that the sites did not vote for": case(INVALID, replace(VOTED_BACK, judged=GOOD), **vote_state(GOOD)),
 }
