@@ -98,7 +98,9 @@ def test_repeated_statistics_round_does_not_count() -> None:
     log.roll_back(0)
     assert log.plan.kind == "describe"
     log.train_round()
+    statistics_result = log.plan.base
     assert log.rounds_until_end() == 3
+    assert not log.state.lineage.is_trained(statistics_result)
 
 
 @pytest.mark.parametrize(("accuracies", "state"), [((0.5, 0.4, 0.4), "paused"), ((0.5, 0.6, 0.7), "open")])
