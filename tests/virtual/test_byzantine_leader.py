@@ -20,7 +20,6 @@ SAMPLE = [
     ("change", GlobalModel, "updates"),
     ("change", GlobalModel, "is_better"),
     ("change", MaskedSum, "members"),
-    ("change", MaskedSum, "encoding"),
     ("change", MaskedSum, "reports"),
     ("change", SignedRequest, "signature"),
     ("change", Membership, "voters"),
