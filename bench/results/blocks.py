@@ -17,6 +17,23 @@ ATTACKS = {
     "labels flipped, 10^12 samples": "label flipping, claiming 10^12 samples",
 }
 BEAR_ATTACKS = ("median", "trimmed-mean", "krum", "norm-clipping")
+EXACTNESS = {
+    "resnet": "pretrained ResNet-18",
+    "batch-norm": "CNN with BatchNorm, raw pixels",
+    "lora": "LoRA, learning rate 2e-5",
+    "scikit-learn": "logistic regression",
+}
+FAULTS = {
+    "none": "none",
+    "scaled": "update scaled by 100",
+    "evaluation": "false evaluation",
+    "units": "wrong units",
+    "garbage": "garbage under the mask",
+    "labels": "swapped labels, claiming 100,000 rows",
+    "labels-capped": "the same, with `most_samples`",
+    "largest-none": "unequal sites: none",
+    "largest-scaled": "unequal sites: the largest scales by 100",
+}
 JOINING = {
     "hospitals": "heart disease, four hospitals",
     "clinics": "breast cancer, three clinics",
@@ -135,6 +152,54 @@ BLOCKS: Mapping[str, str] = {
             for attack, label in ATTACKS.items()
         ),
     ),
+    "exactness": _table(
+        ("Model", "Accuracy, `sum`", "`sealed`", "Loss, `sum`", "`sealed`", "Difference after round 1", "Round 4"),
+        (
+            (
+                label,
+                *(f"{{exactness[{case} {exchange} accuracy]:.4f}}" for exchange in ("sum", "sealed")),
+                *(f"{{exactness[{case} {exchange} loss]:.4f}}" for exchange in ("sum", "sealed")),
+                *(f"{{exactness[{case} {round_}]:.0e}}" for round_ in ("first", "last")),
+            )
+            for case, label in EXACTNESS.items()
+        ),
+    ),
+    "encodings": _table(
+        ("Ratio to protocol 1", "Bytes that a member sends", "CPU time to mask and unmask"),
+        (
+            (
+                f"{label} parameters, {sites} sites",
+                f"{{sums[{parameters} {sites} bytes]:.4f}}",
+                f"{{sums[{parameters} {sites} time]:.2f}}",
+            )
+            for parameters, label in ((392_000, "392,000"), (100_000_000, "100 million"))
+            for sites in (5, 40)
+        ),
+    ),
+    "faults": _table(
+        ("Fault", "MNIST accuracy", "With site metrics", "Fraud F1", "With site metrics", "Reported"),
+        (
+            (
+                label,
+                *(
+                    f"{{faults[{fault} {dataset} {metrics}]:.2f}}"
+                    for dataset in ("mnist", "table")
+                    for metrics in ("hidden", "shared")
+                ),
+                f"{{faults[{fault} reported]:.0f}} of {{faults[{fault} runs]:.0f}}",
+            )
+            for fault, label in FAULTS.items()
+        ),
+    ),
+    "alarms": """
+| In {alarms[studies]:.0f} honest studies | Count |
+|---|---|
+| rollbacks | {alarms[rollbacks]:.0f} |
+| updates scaled down | {alarms[limited]:.0f} of {alarms[updates]:,.0f} |
+| sites whose metrics stand apart | {alarms[outliers]:.0f} of {alarms[sites]:.0f} |
+| sites warned of their labels | {alarms[label_warnings]:.0f} |
+| sites warned of a column | {alarms[column_warnings]:.0f} |
+""",
     "strategies": _table(
         ("Strategy", *(f"Round {round_}" for round_ in SKEWED_ROUNDS)),
         (

@@ -73,7 +73,46 @@ def _exchanges(output: Any) -> Results:
 
 
 def _secagg(output: Any) -> Results:
-    return {f"{run['parameters']} {run['sites']}": [run["all_but_adding_s"]] for run in output}
+    """Extract the CPU seconds, and the ratios to protocol 1 of the bytes sent and of the time to mask and unmask."""
+    results: Results = {}
+    for run in output:
+        key, legacy = f"{run['parameters']} {run['sites']}", run["protocol_1"]
+        results[key] = [run["all_but_adding_s"]]
+        results[f"{key} bytes"] = [run["sent_bytes"] / legacy["sent_bytes"]]
+        results[f"{key} time"] = [(run["mask_s"] + run["open_s"]) / (legacy["mask_s"] + legacy["open_s"])]
+    return results
+
+
+def _exactness(output: Any) -> Results:
+    results: Results = {}
+    for case, run in output.items():
+        results[f"{case} first"], results[f"{case} last"] = ([value] for value in run["differences"])
+        for exchange in ("sum", "sealed"):
+            results |= {f"{case} {exchange} {metric}": [value] for metric, value in run[exchange].items()}
+    return results
+
+
+def _faults(output: Any) -> Results:
+    """Extract every seed's score, and count the runs with shared site metrics in which the fault was reported."""
+    results: Results = {}
+    for run in output:
+        results.setdefault(f"{run['fault']} {run['dataset']} {run['site_metrics']}", []).append(run["score"])
+        if run["site_metrics"] == "shared":
+            is_reported = any(run[event] for event in ("limited", "outliers", "warned", "pause"))
+            results.setdefault(f"{run['fault']} reported", [0])[0] += is_reported
+            results.setdefault(f"{run['fault']} runs", [0])[0] += 1
+    return results
+
+
+def _false_alarms(output: Any) -> Results:
+    events = ("rollbacks", "outliers", "column_warnings", "label_warnings")
+    return {
+        "studies": [len(output)],
+        "sites": [sum(len(run["sizes"]) for run in output)],
+        "updates": [sum(run["updates"] for run in output)],
+        "limited": [sum(len(rounds) for run in output for rounds in run["limited"].values())],
+        **{event: [sum(len(run[event]) for run in output)] for event in events},
+    }
 
 
 def _scaling(output: Any) -> Results:
@@ -152,6 +191,9 @@ BENCHMARKS: Mapping[str, Benchmark] = {
     "scaling": Benchmark("python -m bench.scaling --nodes 5 10 20 --exchanges sum --rounds 6 --out OUT", _scaling),
     "large": Benchmark("python -m bench.large_cluster --millions 10 100 --rounds 3 --out OUT", _large_cluster),
     "attacks": Benchmark("python -m bench.attacks DATA --images 3000 --out OUT", _attacks),
+    "exactness": Benchmark("python -m bench.exactness DATA", _exactness),
+    "faults": Benchmark("python -m bench.faults DATA", _faults),
+    "alarms": Benchmark("python -m bench.false_alarms DATA", _false_alarms),
     "strategies": Benchmark("python -m bench.strategies --data DATA --images 6000 --out OUT", _strategies),
     "digits": Benchmark(
         "python -m bench.strategies mean fedavgm fedadam fedyogi --rounds 40 --out OUT",

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from pathlib import Path
+from unittest import mock
 
 import joblib
 import numpy as np
@@ -105,6 +106,15 @@ def test_simulate_reports_benefit_of_federation_per_site(banks: list[Data], tmp_
         assert abs(float(saved)) < 1
         assert 0 < float(error) < 0.2
     assert "too few" in " ".join(rows)
+
+
+def test_simulate_names_limited_site_only_for_strategy_that_is_summed(tmp_path: Path) -> None:
+    text = 'name = "a"\n[task]\nname = "cnn"\n[privacy]\nexchange = "sum"\nsite_metrics = "shared"'
+    words = ["--sites", "3", "--rounds", "1", "--strategy", "mean", "--strategy", "median"]
+    with mock.patch("appliance.local.simulation.limited_sites", return_value=["site1"]):
+        result = _run(tmp_path, text, *words)
+    assert result.exit_code == 0, result.output
+    assert [line.partition(":")[0] for line in result.stdout.splitlines() if "site1" in line] == ["mean"]
 
 
 @pytest.mark.parametrize(
