@@ -12,7 +12,8 @@ shard, shards = map(int, sys.argv[1:])
 images, labels = (values[shard::shards] for values in load_digits(return_X_y=True))
 images = images / 16
 
-model = SGDClassifier(loss="log_loss", alpha=1e-4, random_state=shard)
+# The default schedule starts with steps so large that a change in the last digit of a weight changes the result.
+model = SGDClassifier(loss="log_loss", alpha=1e-4, learning_rate="constant", eta0=0.1, random_state=shard)
 model.partial_fit(images, labels, classes=np.arange(10))
 model.coef_, model.intercept_ = np.zeros((10, 64)), np.zeros(10)
 

@@ -16,6 +16,8 @@ PARAMETER_SLACK = 2.0
 """The limit on the parameters' norm, as a multiple of the largest norm that is certainly honest."""
 BATCH_NORM_SLACK = 8.0
 """The same for BatchNorm statistics, which differ far more between honest sites: they follow each site's inputs."""
+MAX_SMALL_SITE_FACTOR = 8.0
+"""Caps the extra allowance of a small site. The largest allowed norm also bounds the quantization step."""
 SUM_TOLERANCE = 1.01
 """Allows for quantization errors in the norm of a sum."""
 _QUARTER_OCTAVES = 0.5, 0.5946035575013605, 0.7071067811865476, 0.8408964152537145, 1.0
@@ -39,13 +41,14 @@ def allowed_norms(reports: Mapping[NodeName, SiteReport], settings: Aggregation)
     """Return the norms that each site's update may have: its reported ones, unless they exceed the limits.
 
     With a = ``settings.attackers``, the value of rank a + 1 is at most that of some honest site. The a largest sites
-    take more steps per round than the others, so their limit grows with their weight.
+    take more steps per round than the others, so their limit grows with their weight. So does that of a smaller site
+    with its inverse: near convergence, its update must balance those of all heavier sites.
     """
     weights = site_weights(reports, settings)
     weight = _robust_max(weights.values(), settings)
     parameters = _robust_max((each.norms.parameters for each in reports.values()), settings)
     batch_norm = _robust_max((each.norms.batch_norm for each in reports.values()), settings)
-    factors = {site: max(1.0, weights[site] / weight) for site in reports}
+    factors = {site: max(own / weight, min(weight / own, MAX_SMALL_SITE_FACTOR)) for site, own in weights.items()}
     return {
         site: Norms(
             _allowed_norm(report.norms.parameters, parameters, PARAMETER_SLACK * factors[site]),

@@ -3,6 +3,7 @@
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass
+from typing import TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -13,6 +14,15 @@ from appliance.common.model_metadata import ModelLayout, Norms
 
 CHUNK_SIZE = 64 * 1024
 """Elements per chunk, small enough for the chunks of all mask streams to stay in the CPU cache."""
+
+T = TypeVar("T")
+
+
+def by_tensor_kind(name: str, *, parameter: T, batch_norm: T, counter: T) -> T:
+    """Return the value for a tensor's kind. BatchNorm's batch counters belong to no norm, which they would dominate."""
+    if name.endswith("num_batches_tracked"):
+        return counter
+    return batch_norm if is_batch_norm_statistic(name) else parameter
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +44,8 @@ class NormAccumulator:
         self._squares = [0.0, 0.0]
 
     def add(self, tensor: str, delta: NDArray[np.float64]) -> None:
-        self._squares[is_batch_norm_statistic(tensor)] += float(np.square(delta).sum())
+        if (index := by_tensor_kind(tensor, parameter=0, batch_norm=1, counter=None)) is not None:
+            self._squares[index] += float(np.square(delta).sum())
 
     @property
     def norms(self) -> Norms:

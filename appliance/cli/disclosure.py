@@ -42,9 +42,11 @@ def shared_data(details: StudyDetails) -> Iterator[str]:
     statistics = "evaluation statistics from this site's validation set"
     yield f"once: {statistics}" if study.is_evaluation_only else f"each round: the trained weights, and {statistics}"
     if study.privacy.shares_site_metrics:
-        count = "exact" if study.privacy.epsilon is None else "noisy"
+        count = "exact " if study.privacy.epsilon is None else ""
         norm = "" if study.is_evaluation_only else " and update norm"
-        yield f"by name, to all members: this site's {count} row count, validation metrics{norm}"
+        yield f"by name, to all members: this site's {count}row count, validation metrics{norm}"
+        if study.privacy.epsilon is not None:
+            yield "the built-in trainer adds noise to these values; a custom program must add its own"
     elif study.privacy.exchange == "sum" and not study.is_evaluation_only:
         yield "if this site misses a round, the others can estimate its sample count, also per class"
     if details.columns:

@@ -7,10 +7,11 @@ from rich.text import Text
 from appliance.cli.rendering import console, table
 from appliance.common.ids import NodeName, Version
 from appliance.common.metrics import ACCURACY, LOSS, MetricSpec
+from appliance.common.model_metadata import Metrics
 from appliance.operator.formatting import format_metric_value, format_percent, metric_display_name
 from appliance.operator.views import SiteResultView
 
-_LIMITED_NOTE = "* limited: the site's update was scaled down to the norm limit"
+_LIMITED_NOTE = "* limited: the site's update exceeded the norm limit, and was scaled down"
 
 
 def print_site_results(results: Mapping[Version, Mapping[NodeName, SiteResultView]], watched: MetricSpec) -> None:
@@ -25,7 +26,7 @@ def print_site_results(results: Mapping[Version, Mapping[NodeName, SiteResultVie
     numbers = ("rows", "share", *names, "val. rows", "norm")
     listing = table("version", "site", *numbers, right=("version", *numbers))
     for version, site, result in sites:
-        values = [None if result.metrics is None else metric.get_value(result.metrics) for metric in metrics]
+        values = [None if result.metrics is None else _value(metric, result.metrics) for metric in metrics]
         listing.add_row(
             str(version),
             Text(f"{site} *" if result.limited else site),
@@ -41,3 +42,8 @@ def print_site_results(results: Mapping[Version, Mapping[NodeName, SiteResultVie
     console().print(listing)
     if any(result.limited for _, _, result in sites):
         console().print(_LIMITED_NOTE)
+
+
+def _value(metric: MetricSpec, metrics: Metrics) -> float | None:
+    # The column exists only if some site has an accuracy, so 0 is a result and not a task without one.
+    return metrics.accuracy if metric == ACCURACY else metric.get_value(metrics)

@@ -188,7 +188,7 @@ class Simulation:
         self._cache.mkdir(parents=True, exist_ok=True)
         file, end, parts = SpoolFile(self._cache), 0, []
         for site, result in results:
-            file.write(result.weights)
+            file.write(bytes(result.weights))
             start, end = end, end + len(result.weights)
             parts.append((site, slice(start, end), result.samples, result.statistics))
         content = file.content()

@@ -22,6 +22,7 @@ from appliance.storage.models import ModelStore
 
 FOLLOWER_START_DELAY_S = 10.0
 """The leader starts the cluster's first study. If it has not done so after this delay, followers try."""
+BOOTSTRAP_TIMEOUT_S, BOOTSTRAP_POLL_S = 30.0, 0.05
 
 
 class StudyStarter:
@@ -116,6 +117,7 @@ class StudyStarter:
             )
             if problem:
                 raise OperatorError(problem)
+            await self._wait_for_protocol()
             self._dispatcher.peer_versions.check(study)
             initial_model = await self._create_initial_model(study, initial or self._resolve_base_model(study))
             if problem := find_initial_model_error(study, initial_model):
@@ -127,6 +129,14 @@ class StudyStarter:
             await self._dispatcher.requests.submit(StartStudy(study, initial_model))
         finally:
             self._core.unpin_models(pins)
+
+    async def _wait_for_protocol(self) -> None:
+        """Wait until a new cluster has committed its protocol version, which decides the keys that a study may use."""
+        deadline = self._clock() + BOOTSTRAP_TIMEOUT_S
+        while self._dispatcher.upgrade.is_bootstrapping:
+            if self._clock() >= deadline:
+                raise OperatorError("there is no leader, so the study was not started; see p2pfl-node status")
+            await asyncio.sleep(BOOTSTRAP_POLL_S)
 
     def _resolve_base_model(self, study: Study) -> Digest | None:
         """Return the model of another study that this one starts from; None for a newly initialized model."""

@@ -50,7 +50,7 @@ def _cohort_problem(status: Status, study: StudyView) -> ProblemView | None:
         return None
     names = format_names(missing)
     advice = (
-        f"Bring {names} back. If that is not possible, run p2pfl-node study refuse {name} there, or remove the node. "
+        f"Bring {names} back. Or remove the node; if it is up, p2pfl-node study refuse {name} there also works. "
         "Both can reveal its last update to the other members."
     )
     command = f"p2pfl-node member remove {missing[0]}"

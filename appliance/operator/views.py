@@ -152,7 +152,7 @@ class SiteResultView(Struct, frozen=True):
         share: its fraction of the round's total FedAvg weight.
         metrics: the model's metrics on its validation set; None if it reported none.
         norm: the L2 norm of its update's parameters, rounded up, before any limit.
-        limited: whether its update was scaled down to the norm limit.
+        limited: whether its update exceeded the norm limit, and was scaled down.
     """
 
     samples: int

@@ -32,6 +32,8 @@ AUROC_MARGIN = 0.2
 """The distance from chance (0.5) on each side. The AUROC does not depend on the class balance."""
 LOSS_FACTOR = 100.0
 """For tasks without an accuracy."""
+DOMINANT_ACCURACY_GAP, DOMINANT_LOSS_FACTOR = 0.2, 2.0
+"""Smaller gaps suffice for a site that claims most validation rows, and a share of them twice that of its weight."""
 
 
 def find_outliers(history: SiteHistory, study: Study) -> dict[NodeName, str]:
@@ -40,7 +42,8 @@ def find_outliers(history: SiteHistory, study: Study) -> dict[NodeName, str]:
     for version in sorted(history.reports)[-RECENT_ROUNDS:]:
         for site, reason in _round_outliers(history.reports[version], study):
             evidence[site].append(f"for version {version} it reports {reason}")
-    return {site: reasons[-1] for site, reasons in sorted(evidence.items()) if len(reasons) >= MIN_OUTLYING_ROUNDS}
+    needed = 1 if study.is_evaluation_only else MIN_OUTLYING_ROUNDS
+    return {site: reasons[-1] for site, reasons in sorted(evidence.items()) if len(reasons) >= needed}
 
 
 def _round_outliers(reports: Mapping[NodeName, SiteReport], study: Study) -> Iterator[tuple[NodeName, str]]:
@@ -62,6 +65,7 @@ def _round_outliers(reports: Mapping[NodeName, SiteReport], study: Study) -> Ite
             _inverted_auroc(own, others, accomplices)
             or _accuracy_gap(own, others, accomplices, is_heavy=is_heavy)
             or _loss_gap(own, others, accomplices)
+            or _dominant_claim(own, others, weights[site] / total)
         )
         if reason:
             yield site, reason
@@ -103,6 +107,20 @@ def _loss_gap(own: Metrics, others: Sequence[Metrics], accomplices: int) -> str:
     if own.loss <= LOSS_FACTOR * losses[-1 - accomplices]:
         return ""
     return f"a loss of {own.loss:.4g}, and the other sites about {median(losses):.4g}"
+
+
+def _dominant_claim(own: Metrics, others: Sequence[Metrics], weight_share: float) -> str:
+    share = own.samples / sum(each.samples for each in (own, *others))
+    if share <= max(0.5, 2 * weight_share):
+        return ""
+    accuracy, loss = median(each.accuracy for each in others), median(each.loss for each in others)
+    if any(each.has_accuracy for each in (own, *others)):
+        is_far = abs(own.accuracy - accuracy) > DOMINANT_ACCURACY_GAP
+        values = f"an accuracy of {_percent(own.accuracy)}, and the other sites about {_percent(accuracy)}"
+    else:
+        is_far = loss > 0 and not loss / DOMINANT_LOSS_FACTOR <= own.loss <= loss * DOMINANT_LOSS_FACTOR
+        values = f"a loss of {own.loss:.4g}, and the other sites about {loss:.4g}"
+    return f"{values}; with {_percent(share)} of the validation rows, it dominates the pooled metrics" if is_far else ""
 
 
 def _percent(ratio: float) -> str:

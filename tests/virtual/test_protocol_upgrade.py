@@ -2,13 +2,14 @@
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from appliance.common.errors import OperatorError
 from appliance.common.settings import Privacy, Rounds
 from appliance.protocol.operator_requests import Finalize, RollBack
 from tests.virtual.cluster import running
 from tests.virtual.loop import on_virtual_time
-from tests.virtual.operators import submit_request
+from tests.virtual.operators import start, submit_request, toy_study
 from tests.virtual.test_members import configure_as_joining
 
 
@@ -93,3 +94,14 @@ async def test_node_without_shares_unmasks_sum_before_signing_model(tmp_path):
         del vars(handler)["advance"]
         await cluster.wait_for_round(masked.round, within_s=14)
         assert cluster.lineage[masked.round].roster == masked.roster
+
+
+@on_virtual_time
+async def test_study_with_a_new_key_can_be_started_before_the_first_election(tmp_path):
+    async with running(tmp_path, nodes=3, start=False) as cluster:
+        cluster.start()
+        await cluster.until(lambda: len(cluster.up) == 3)
+        assert cluster.leader is None
+        study = replace(toy_study("early", exchange="sum"), privacy=Privacy("sum", site_metrics="shared"))
+        await start(cluster, "node0", study)
+        assert "early" in cluster["node0"]._core.studies.by_name

@@ -20,16 +20,15 @@ from appliance.aggregation.counts import Counts
 from appliance.aggregation.norm_limits import allowed_norms, site_weights
 from appliance.aggregation.serialization import (
     element_count,
-    is_batch_norm_statistic,
     parse_model,
     read_network_layout,
 )
 from appliance.aggregation.site_reports import MIN_SHARED_SAMPLES, build_report
-from appliance.aggregation.update_size import UpdateSize, delta_chunks, measure_update
+from appliance.aggregation.update_size import UpdateSize, by_tensor_kind, delta_chunks, measure_update
 from appliance.aggregation.update_validation import parse_update
 from appliance.aggregation.wide_ring import WideRing, Words, to_words
 from appliance.common.ids import NodeName
-from appliance.common.model_metadata import Norms, SiteReport
+from appliance.common.model_metadata import SiteReport
 from appliance.common.random import RandomBytes
 from appliance.exchange.secagg.ranges import MAX_LEVEL, WEIGHT_WORDS, bound_of, encode_weight, level_of, range_vector
 from appliance.protocol.secagg_messages import Ranges
@@ -74,9 +73,12 @@ class VectorLayout:
         if not reports:
             return [MAX_LEVEL] * len(self.tensors)
         allowed = allowed_norms(reports, self.plan.study.aggregation).values()
-        largest = Norms(max(each.parameters for each in allowed), max(each.batch_norm for each in allowed))
-        caps = level_of(2 * largest.parameters), level_of(2 * largest.batch_norm)
-        return [caps[is_batch_norm_statistic(tensor.name)] for tensor in self.tensors]
+        parameter = level_of(2 * max(each.parameters for each in allowed))
+        batch_norm = level_of(2 * max(each.batch_norm for each in allowed))
+        return [
+            by_tensor_kind(tensor.name, parameter=parameter, batch_norm=batch_norm, counter=MAX_LEVEL)
+            for tensor in self.tensors
+        ]
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,8 +131,12 @@ class InputEncoder:
         """Return the factor for each tensor's delta that enforces the site's norm limits."""
         norms = self.size.norms
         allowed = allowed_norms(reports, self._layout.plan.study.aggregation)[site] if reports else norms
-        scales = _scale_down(norms.parameters, allowed.parameters), _scale_down(norms.batch_norm, allowed.batch_norm)
-        return [scales[is_batch_norm_statistic(tensor.name)] for tensor in self._layout.tensors]
+        parameter = _scale_down(norms.parameters, allowed.parameters)
+        batch_norm = _scale_down(norms.batch_norm, allowed.batch_norm)
+        return [
+            by_tensor_kind(tensor.name, parameter=parameter, batch_norm=batch_norm, counter=1.0)
+            for tensor in self._layout.tensors
+        ]
 
     def _levels(self, site: NodeName, reports: Reports) -> list[int]:
         pairs = zip(self._layout.tensors, self._scales(site, reports), strict=True)

@@ -279,7 +279,7 @@ def _study_view(
         text=text,
         round=None if lineage.head is None else lineage.head.round,
         model=None if lineage.head is None else _model_view(lineage.head, lineage, wall_now),
-        metrics=None if lineage.last_evaluated is None else lineage.last_evaluated[1],
+        metrics=_latest_metrics(lineage),
         best=_evaluation_view(lineage.best),
         sites=sites,
         watch=lineage.tracker.metric.name,
@@ -321,6 +321,14 @@ def _approvals_text(sites: Mapping[NodeName, SiteView]) -> str:
         text: [node for node, site in sites.items() if site.reason == reason] for text, reason in decisions.items()
     }
     return "; ".join(f"{text} {format_names(nodes)}" for text, nodes in nodes_by_decision.items() if nodes)
+
+
+def _latest_metrics(lineage: Lineage) -> Metrics | None:
+    """Return the most recent metrics. After a rollback they are the restored model's, not a discarded one's."""
+    head = lineage.last_entry
+    if head is not None and head.rolled_back_to is not None and head.digest != head.base:
+        return lineage.tracker.get_metrics(head.digest)
+    return None if lineage.last_evaluated is None else lineage.last_evaluated[1]
 
 
 def _model_view(head: GlobalModel, lineage: Lineage, wall_now: datetime) -> ModelView:

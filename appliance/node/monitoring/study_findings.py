@@ -40,7 +40,8 @@ def _pause_problems(state: StudyState) -> Iterator[ProblemView]:
     yield ProblemView(
         "study-paused",
         f"The study {name} was paused after repeated rollbacks. The last one: {as_sentence(display_text(reason))}",
-        "Look for a site with faulty data or code, or too high a learning rate. Then resume the study, or stop it.",
+        "Look for a site with faulty data or code, or too high a learning rate. Then resume the study, or stop it. "
+        "Once resumed, it keeps its best model, but may train on from a worse one.",
         f"p2pfl-node study resume {name}",
         study=name,
         on="any node",
@@ -56,7 +57,9 @@ def _site_problems(state: StudyState) -> Iterator[ProblemView]:
         for site in limited_sites(history.reports[version], state.study.aggregation)
     }
     for site, version in sorted(limited.items()):
-        description = f"The update of {site} was scaled down: it was far too large, on version {version} of {name}."
+        description = (
+            f"The update of {site} was scaled down: it exceeded the norm limit, on version {version} of {name}."
+        )
         yield ProblemView("update-limited", description, advice, CHECK_COMMAND, site, name, on=site)
     for site, reason in find_outliers(history, state.study).items():
         description = f"The metrics of {site} stand apart in {name}: {reason}."

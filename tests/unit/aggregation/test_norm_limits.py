@@ -64,6 +64,13 @@ def test_limit_of_the_largest_site_grows_with_its_capped_weight() -> None:
     assert limited_sites(claimed, Aggregation(most_samples=200)) == ["node0"]
 
 
+@pytest.mark.parametrize(
+    ("rows", "norm", "is_limited"), [(250, 8, False), (250, 10, True), (1, 16, False), (1, 20, True)]
+)
+def test_small_site_may_move_further_up_to_a_cap(rows: int, norm: float, is_limited: bool) -> None:
+    assert limited_sites(reports(norm, 1, 1, rows=(rows, 1000, 1000)), DEFAULT) == ["node0"] * is_limited
+
+
 def test_batch_norm_statistics_have_their_own_limit() -> None:
     claimed = {site: SiteReport(100, norms=Norms(1, norm)) for site, norm in (("a", 1e9), ("b", 1024), ("c", 1))}
     assert allowed_norms(claimed, DEFAULT)["a"] == Norms(1, 1024)

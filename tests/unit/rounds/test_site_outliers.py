@@ -3,7 +3,7 @@
 import pytest
 
 from appliance.common.model_metadata import Metrics, SiteReport
-from appliance.common.settings import Aggregation
+from appliance.common.settings import Aggregation, Rounds
 from appliance.common.study import Study
 from appliance.rounds.site_metrics import SiteHistory
 from appliance.rounds.site_outliers import find_outliers
@@ -61,3 +61,16 @@ def test_site_is_named_across_rollback_and_forgotten_later() -> None:
 def test_tolerated_attackers_do_not_hide_each_other() -> None:
     round_ = reports(GOOD, GOOD, RUINED, RUINED, RUINED)
     assert outliers(round_, round_, attackers=2) == ["node0", "node1"]
+
+
+@pytest.mark.parametrize(("rows", "named"), [(400, ["node0"]), (400_000, [])])
+def test_site_that_dominates_the_validation_rows_but_not_the_weights_is_named(rows: int, named: list[str]) -> None:
+    honest = Metrics(0.27, 2.0, 100)
+    round_ = reports(Metrics(0.96, 0.1, 100_000), honest, honest, honest, rows=rows)
+    assert outliers(round_, round_) == named
+
+
+def test_one_round_suffices_if_the_study_only_evaluates() -> None:
+    study = Study(name="study", rounds=Rounds(last=0))
+    round_ = reports(Metrics(0.96, 0.1, 300, usual=0.15), RUINED, RUINED)
+    assert list(find_outliers(SiteHistory({0: round_}), study)) == ["node0"]

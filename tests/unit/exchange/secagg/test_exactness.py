@@ -112,3 +112,16 @@ def test_large_model_needs_at_most_5_percent_more_bytes_than_in_protocol_1() -> 
     plan = RoundPlan(Study("s", privacy=SUM), InitialModel(compute_digest(base), classes=10), None, 1)
     words = VectorLayout(plan, base).words + range_ring(len(tensors)).size
     assert WORD_BYTES * words + len(tensors) <= 1.05 * WORD_BYTES * legacy_encoding.vector_words(plan, base)
+
+
+def test_batch_counter_neither_hides_an_oversized_update_nor_is_scaled_down() -> None:
+    base = {"norm.num_batches_tracked": np.zeros((), np.float32), "weight": np.zeros(4, np.float32)}
+    updates = [
+        ({"norm.num_batches_tracked": np.array(700, np.float32), "weight": np.full(4, change, np.float32)}, 100)
+        for change in (1e-3, 1e-3, 0.1)
+    ]
+    round_ = PlainSum(base, updates, SHARED)
+    model = round_.model(round_.total())
+    assert limited_sites(round_.reports, Aggregation()) == ["node2"]
+    assert model["norm.num_batches_tracked"] == 700
+    assert model["weight"].max() < 2e-3
