@@ -6,8 +6,8 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from appliance.aggregation.counts import MAX_EVALUATED_SAMPLES, MAX_LOSS, Counts
-from appliance.aggregation.norm_limits import round_up_norm
 from appliance.common.model_metadata import Metrics, Norms, SiteReport
+from appliance.common.norm_limits import round_up_norm
 
 MIN_SHARED_SAMPLES = 10
 """A metric that depends on fewer validation samples, in all or in one class, is not shared: it could reveal a row."""

@@ -80,7 +80,8 @@ class Metrics(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tru
         return f"{accuracy}loss {self.loss:.4f}{custom}"
 
 
-Norm = Annotated[float, Meta(ge=0.0, le=1e50)]
+MAX_NORM = 1e50
+Norm = Annotated[float, Meta(ge=0.0, le=MAX_NORM)]
 
 
 class Norms(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -97,11 +98,13 @@ class SiteReport(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=
         samples: its number of training samples.
         metrics: the metrics of the round's base model on its validation set; None if it can't share any.
         norms: the norms of its update before any limit is applied, rounded up.
+        min_limits: the norm limits that it retains from its previous round. The leader fills them in.
     """
 
     samples: Annotated[int, Meta(ge=1, le=MAX_SAMPLES)]
     metrics: Metrics | None = None
     norms: Norms = Norms()
+    min_limits: Norms = Norms()
 
 
 SiteReports = Annotated[dict[NodeName, SiteReport], Meta(max_length=1000)]

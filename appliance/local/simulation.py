@@ -20,11 +20,11 @@ from appliance.aggregation.column_statistics import ColumnSums, columns_to_repor
 from appliance.aggregation.counts import Counts
 from appliance.aggregation.factory import create_strategy
 from appliance.aggregation.lazy_arrays import flatten_arrays
-from appliance.aggregation.norm_limits import limited_sites
 from appliance.aggregation.serialization import parse_model, read_network_layout, serialize_model
 from appliance.aggregation.update_validation import parse_update
 from appliance.common.ids import NodeName, compute_digest
 from appliance.common.model_metadata import Gain, Metrics
+from appliance.common.norm_limits import limited_sites
 from appliance.common.settings import Aggregation, Data, Privacy
 from appliance.common.study import InitialModel, Study
 from appliance.exchange.secagg.decoding import InvalidSumError

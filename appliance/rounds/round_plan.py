@@ -4,7 +4,7 @@ from collections.abc import Collection
 from dataclasses import dataclass
 
 from appliance.common.ids import Digest, NodeName, Round
-from appliance.common.model_metadata import GlobalModel, MaskedSum, Metrics, RoundKind
+from appliance.common.model_metadata import GlobalModel, MaskedSum, Metrics, RoundKind, SiteReport
 from appliance.common.study import InitialModel, Study
 from appliance.protocol.versioning import EXACT_ROUNDS_VERSION
 from appliance.rounds.site_metrics import Vote
@@ -36,6 +36,7 @@ class RoundPlan:
             this base model; see ``required_cohort``. None if there was none, or the sites trust each other.
         protocol: the cluster's protocol version.
         vote: the sites' vote on the base model, once ``masked_sum`` is committed; None without one.
+        recent_reports: the sites' reports of the latest rounds, oldest first. The norm limits depend on them.
     """
 
     study: Study
@@ -50,6 +51,7 @@ class RoundPlan:
     first_cohort: tuple[NodeName, ...] | None = None
     protocol: int = 1
     vote: Vote | None = None
+    recent_reports: tuple[dict[NodeName, SiteReport], ...] = ()
 
     @property
     def has_exact_rules(self) -> bool:

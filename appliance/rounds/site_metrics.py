@@ -51,6 +51,11 @@ class SiteHistory(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
     reference: dict[NodeName, Metrics] = {}
     untrained: dict[NodeName, Metrics] = {}
 
+    @property
+    def recent(self) -> tuple[dict[NodeName, SiteReport], ...]:
+        """The reports of the latest rounds, oldest first."""
+        return tuple(self.reports[version] for version in sorted(self.reports)[-MIN_RETAINED_ROUNDS:])
+
     def with_reports(self, base: Version, reports: dict[NodeName, SiteReport], best: Version | None) -> "SiteHistory":
         """Add the reports of a round, and drop the oldest."""
         rounds = {**self.reports, base: reports}

@@ -428,6 +428,7 @@ class Studies:
             first_cohort=first_cohort,
             protocol=self.protocol,
             vote=vote,
+            recent_reports=state.progress.sites.recent,
         )
 
     # --- per-node queries ---------------------------------------------------------------------------------------------

@@ -150,7 +150,7 @@ SECAGG = (
     Mutation(
         "altered site report accepted",
         COHORT_VALIDATION,
-        "cohort.reports[view.node] != (update and update.report)",
+        "replace(own, min_limits=Norms()) != (update and update.report)",
         "False",
         "a leader forges the sites' votes and norm limits",
     ),

@@ -54,7 +54,7 @@ Deviations from Bonawitz et al.
 - The pairwise masks are bound to the agreed ranges, so members that were sent different ranges produce only noise.
   A member whose update does not fit the ranges masks random words, which invalidates the sum.
 - With shared site metrics, each member scales its own update down to a norm limit, and every node checks the norm of
-  the sum (``appliance.aggregation.norm_limits``). Nothing proves that a single member has obeyed its limit.
+  the sum (``appliance.common.norm_limits``). Nothing proves that a single member has obeyed its limit.
 
 Modules
 -------

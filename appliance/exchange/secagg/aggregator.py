@@ -9,6 +9,7 @@ from msgspec import UNSET
 from appliance.common.absence_reasons import Absence, format_names, format_training_progress
 from appliance.common.ids import Monotonic, NodeName
 from appliance.common.model_metadata import EXACT_ENCODING, SampleTotal
+from appliance.common.norm_limits import with_min_limits
 from appliance.common.quorum import blocking_set
 from appliance.protocol.secagg_messages import Cohort, SharesMissing, SharesStored
 from appliance.rounds.actions import AggregatorAction, LogMessage
@@ -197,7 +198,7 @@ class SecAggCollector:
             return CollectionResult(outcome, actions=actions)
         if plan.first_cohort is None and self._awaits_training(round_, now):
             return CollectionResult(actions=actions)
-        shares_site_metrics = plan.study.privacy.shares_site_metrics
+        reports = {member: round_.reports[member] for member in members if member in round_.reports}
         cohort = Cohort(
             cluster=context.cluster,
             leader=context.node,
@@ -211,7 +212,7 @@ class SecAggCollector:
             members=members,
             holders=tuple(sorted(self._holders)),
             encoding=EXACT_ENCODING if plan.has_exact_rules else UNSET,
-            reports={member: round_.reports[member] for member in members} if shares_site_metrics else UNSET,
+            reports=with_min_limits(reports, plan.recent_reports, plan.study.aggregation) or UNSET,
         )
         deadline, needs_ranges = _attempt_deadline(context.transfer, now), cohort.is_exact and plan.kind == "train"
         self._attempt = _Attempt(cohort, deadline, self._absence_reasons(round_), needs_ranges)

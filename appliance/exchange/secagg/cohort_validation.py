@@ -4,8 +4,11 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from msgspec import UNSET
+from msgspec.structs import replace
 
 from appliance.common.ids import NodeName
+from appliance.common.model_metadata import Norms
+from appliance.common.norm_limits import with_min_limits
 from appliance.protocol.secagg_messages import Cohort
 from appliance.rounds.exchange_interfaces import FinishedUpdate
 from appliance.rounds.study_state_machine import Studies
@@ -53,6 +56,10 @@ def cohort_errors(cohort: Cohort, view: LocalView) -> Iterator[str]:
     if len(members) < needed or len(holders) < privacy.threshold(len(view.voters), view.max_faulty):
         yield f"{len(members)} members and {len(holders)} share holders are too few"
     yield from _update_errors(cohort, view, shares_site_metrics=privacy.shares_site_metrics)
+    if cohort.reports and cohort.reports != with_min_limits(
+        cohort.reports, plan.recent_reports, plan.study.aggregation
+    ):
+        yield "its norm limits do not follow from the earlier rounds"
 
 
 def _update_errors(cohort: Cohort, view: LocalView, *, shares_site_metrics: bool) -> Iterator[str]:
@@ -67,5 +74,6 @@ def _update_errors(cohort: Cohort, view: LocalView, *, shares_site_metrics: bool
     reporting = None if cohort.reports is UNSET else tuple(cohort.reports)
     if reporting != (members if shares_site_metrics else None):
         yield "its site reports do not match its members or the study's settings"
-    elif cohort.reports and view.node in members and cohort.reports[view.node] != (update and update.report):
+    own = (cohort.reports or {}).get(view.node)
+    if own is not None and replace(own, min_limits=Norms()) != (update and update.report):
         yield "it has another report than this site sent"

@@ -9,7 +9,6 @@ from appliance.aggregation.column_statistics import ColumnSums, find_statistics_
 from appliance.aggregation.counts import Counts
 from appliance.aggregation.factory import create_strategy
 from appliance.aggregation.lazy_arrays import chunk_slices
-from appliance.aggregation.norm_limits import exceeds_limits, site_weights
 from appliance.aggregation.serialization import (
     Arrays,
     parse_model,
@@ -22,6 +21,7 @@ from appliance.aggregation.update_size import CHUNK_SIZE, NormAccumulator
 from appliance.aggregation.wide_ring import Words, to_integer
 from appliance.common.errors import ApplianceError, RemoteError
 from appliance.common.model_metadata import MAX_SAMPLES, Metrics, SampleTotal
+from appliance.common.norm_limits import exceeds_limits, site_weights
 from appliance.exchange.secagg.encoding import SCALE, Reports, VectorLayout
 from appliance.exchange.secagg.ranges import bound_of
 from appliance.rounds.round_plan import RoundPlan

@@ -17,7 +17,6 @@ import numpy as np
 from appliance.aggregation.column_statistics import ColumnSums
 from appliance.aggregation.count_rounding import round_down_count
 from appliance.aggregation.counts import Counts
-from appliance.aggregation.norm_limits import allowed_norms, site_weights
 from appliance.aggregation.serialization import (
     element_count,
     parse_model,
@@ -29,6 +28,7 @@ from appliance.aggregation.update_validation import parse_update
 from appliance.aggregation.wide_ring import WideRing, Words, to_words
 from appliance.common.ids import NodeName
 from appliance.common.model_metadata import SiteReport
+from appliance.common.norm_limits import allowed_norms, site_weights
 from appliance.common.random import RandomBytes
 from appliance.exchange.secagg.ranges import MAX_LEVEL, WEIGHT_WORDS, bound_of, encode_weight, level_of, range_vector
 from appliance.protocol.secagg_messages import Ranges

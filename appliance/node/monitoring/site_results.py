@@ -1,7 +1,7 @@
 """Builds the views of the results that sites share (``privacy.site_metrics``)."""
 
-from appliance.aggregation.norm_limits import limited_sites, site_weights
 from appliance.common.ids import NodeName, Version
+from appliance.common.norm_limits import limited_sites, site_weights
 from appliance.operator.views import SiteResultView
 from appliance.rounds.study_state import StudyState
 

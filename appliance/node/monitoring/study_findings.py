@@ -3,10 +3,10 @@
 from collections.abc import Iterator
 from itertools import islice
 
-from appliance.aggregation.norm_limits import limited_sites, site_weights
 from appliance.common.legacy_wording import display_text
 from appliance.common.metrics import ACCURACY
 from appliance.common.model_metadata import GlobalModel
+from appliance.common.norm_limits import limited_sites, site_weights
 from appliance.common.settings import Aggregation
 from appliance.operator.formatting import as_sentence, format_percent
 from appliance.operator.remedies import CHECK_COMMAND

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from appliance.common.errors import RemoteError
 from appliance.common.ids import compute_digest
-from appliance.common.model_metadata import MaskedSum, SiteReport
+from appliance.common.model_metadata import MaskedSum, Norms, SiteReport
 from appliance.common.settings import Delivery, Privacy
 from appliance.common.study import Study
 from appliance.exchange.secagg.cohort_validation import LocalView, cohort_errors
@@ -89,6 +89,7 @@ REPORTS = {name: SiteReport(100 + number) for number, name in enumerate(FIVE)}
     [
         ("shared", REPORTS, True),
         ("shared", REPORTS | {"node0": SiteReport(1)}, False),
+        ("shared", REPORTS | {"node1": SiteReport(101, min_limits=Norms(1e9))}, False),
         ("shared", REPORTS | {"node9": SiteReport(1)}, False),
         ("shared", {name: REPORTS[name] for name in FIVE[:4]}, False),
         ("shared", dict(reversed(REPORTS.items())), False),

@@ -6,11 +6,11 @@ import numpy as np
 import pytest
 
 from appliance.aggregation.count_rounding import round_down_count
-from appliance.aggregation.norm_limits import allowed_norms, limited_sites
 from appliance.aggregation.serialization import parse, serialize
 from appliance.aggregation.wide_ring import WORD_BYTES
 from appliance.common.ids import compute_digest
 from appliance.common.model_metadata import TensorLayout
+from appliance.common.norm_limits import allowed_norms, limited_sites
 from appliance.common.settings import Aggregation
 from appliance.common.study import InitialModel, Study
 from appliance.exchange.secagg import legacy_encoding

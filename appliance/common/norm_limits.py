@@ -1,23 +1,25 @@
 """Norm limits for secure aggregation, derived from the reports that sites share (``privacy.site_metrics``).
 
 The aggregator can't clip a masked update, so each node scales down its own, and all nodes check the norm of the sum.
-Unlike ``norm_clipping``, the limit is well above the typical norm, so that honest studies remain plain FedAvg.
+Unlike in ``aggregation.norm_clipping``, the limit is well above the typical norm, so honest studies remain FedAvg.
 """
 
 import math
 from collections.abc import Iterable, Mapping
 from typing import TypeVar
 
+from msgspec.structs import replace
+
 from appliance.common.ids import NodeName
-from appliance.common.model_metadata import Norms, SiteReport
+from appliance.common.model_metadata import MAX_NORM, Norms, SiteReport
 from appliance.common.settings import Aggregation
 
 PARAMETER_SLACK = 2.0
 """The limit on the parameters' norm, as a multiple of the largest norm that is certainly honest."""
 BATCH_NORM_SLACK = 8.0
 """The same for BatchNorm statistics, which differ far more between honest sites: they follow each site's inputs."""
-MAX_SMALL_SITE_FACTOR = 8.0
-"""Caps the extra allowance of a small site. The largest allowed norm also bounds the quantization step."""
+RETAINED_SLACK = 2.0
+"""A site retains its previous limit up to this multiple of its previous norm."""
 SUM_TOLERANCE = 1.01
 """Allows for quantization errors in the norm of a sum."""
 _QUARTER_OCTAVES = 0.5, 0.5946035575013605, 0.7071067811865476, 0.8408964152537145, 1.0
@@ -37,34 +39,65 @@ def site_weights(reports: Mapping[NodeName, SiteReport], settings: Aggregation) 
     return {site: min(report.samples, settings.most_samples) for site, report in reports.items()}
 
 
-def allowed_norms(reports: Mapping[NodeName, SiteReport], settings: Aggregation) -> dict[NodeName, Norms]:
-    """Return the norms that each site's update may have: its reported ones, unless they exceed the limits.
+def _reference(reports: Mapping[NodeName, SiteReport], settings: Aggregation) -> Norms:
+    """Return the norms of rank ``settings.attackers`` + 1, which are at most those of some honest site."""
+    return Norms(
+        _robust_max((each.norms.parameters for each in reports.values()), settings),
+        _robust_max((each.norms.batch_norm for each in reports.values()), settings),
+    )
 
-    With a = ``settings.attackers``, the value of rank a + 1 is at most that of some honest site. The a largest sites
-    take more steps per round than the others, so their limit grows with their weight. So does that of a smaller site
-    with its inverse: near convergence, its update must balance those of all heavier sites.
-    """
-    weights = site_weights(reports, settings)
+
+def _limits(reports: Mapping[NodeName, SiteReport], settings: Aggregation) -> dict[NodeName, Norms]:
+    """Return each site's limits. The largest sites take more steps per round, so theirs grow with their weight."""
+    weights, reference = site_weights(reports, settings), _reference(reports, settings)
     weight = _robust_max(weights.values(), settings)
-    parameters = _robust_max((each.norms.parameters for each in reports.values()), settings)
-    batch_norm = _robust_max((each.norms.batch_norm for each in reports.values()), settings)
-    factors = {site: max(own / weight, min(weight / own, MAX_SMALL_SITE_FACTOR)) for site, own in weights.items()}
+    factors = {site: max(1.0, own / weight) for site, own in weights.items()}
     return {
         site: Norms(
-            _allowed_norm(report.norms.parameters, parameters, PARAMETER_SLACK * factors[site]),
-            _allowed_norm(report.norms.batch_norm, batch_norm, BATCH_NORM_SLACK * factors[site]),
+            max(round_up_norm(reference.parameters * PARAMETER_SLACK * factors[site]), report.min_limits.parameters),
+            max(round_up_norm(reference.batch_norm * BATCH_NORM_SLACK * factors[site]), report.min_limits.batch_norm),
         )
         for site, report in reports.items()
     }
 
 
-def _allowed_norm(norm: float, reference: float, slack: float) -> float:
+def allowed_norms(reports: Mapping[NodeName, SiteReport], settings: Aggregation) -> dict[NodeName, Norms]:
+    """Return the norms that each site's update may have: its reported ones, unless they exceed its limits."""
+    reference = _reference(reports, settings)
+    return {
+        site: Norms(
+            _allowed_norm(reports[site].norms.parameters, reference.parameters, limits.parameters),
+            _allowed_norm(reports[site].norms.batch_norm, reference.batch_norm, limits.batch_norm),
+        )
+        for site, limits in _limits(reports, settings).items()
+    }
+
+
+def _allowed_norm(norm: float, reference: float, limit: float) -> float:
     """Redescend, like Hampel's estimator: the further a norm exceeds the limit, the nearer it ends to ``reference``.
 
     Scaling only to the limit would leave a faulty update several times too long. At a large site, training diverges.
     """
-    limit = round_up_norm(reference * slack)
     return norm if norm <= limit else round_up_norm(max(reference, limit * (limit / norm)))
+
+
+def with_min_limits(
+    reports: Mapping[NodeName, SiteReport], earlier: Iterable[Mapping[NodeName, SiteReport]], settings: Aggregation
+) -> dict[NodeName, SiteReport]:
+    """Set each report's ``min_limits`` from the site's latest report in the ``earlier`` rounds, oldest first.
+
+    As training converges, most updates shrink, but not that of a site whose data pulls against all others, such as the
+    only one with some class. A limit therefore falls no faster than the site's own norm. It never rises this way.
+    """
+    retained: dict[NodeName, Norms] = {}
+    for round_ in earlier:
+        allowed = allowed_norms(round_, settings)
+        for site, limits in _limits(round_, settings).items():
+            retained[site] = Norms(
+                min(limits.parameters, RETAINED_SLACK * allowed[site].parameters, MAX_NORM),
+                min(limits.batch_norm, RETAINED_SLACK * allowed[site].batch_norm, MAX_NORM),
+            )
+    return {site: replace(report, min_limits=retained.get(site, Norms())) for site, report in reports.items()}
 
 
 def _robust_max(values: Iterable[_Number], settings: Aggregation) -> _Number:

@@ -6,7 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from appliance.aggregation.norm_limits import (
+from appliance.common.model_metadata import MAX_NORM, MAX_SAMPLES, Norms, SiteReport
+from appliance.common.norm_limits import (
     BATCH_NORM_SLACK,
     PARAMETER_SLACK,
     allowed_norms,
@@ -14,8 +15,8 @@ from appliance.aggregation.norm_limits import (
     limited_sites,
     round_up_norm,
     site_weights,
+    with_min_limits,
 )
-from appliance.common.model_metadata import MAX_SAMPLES, Norms, SiteReport
 from appliance.common.settings import Aggregation
 
 DEFAULT = Aggregation()
@@ -64,11 +65,26 @@ def test_limit_of_the_largest_site_grows_with_its_capped_weight() -> None:
     assert limited_sites(claimed, Aggregation(most_samples=200)) == ["node0"]
 
 
-@pytest.mark.parametrize(
-    ("rows", "norm", "is_limited"), [(250, 8, False), (250, 10, True), (1, 16, False), (1, 20, True)]
-)
-def test_small_site_may_move_further_up_to_a_cap(rows: int, norm: float, is_limited: bool) -> None:
-    assert limited_sites(reports(norm, 1, 1, rows=(rows, 1000, 1000)), DEFAULT) == ["node0"] * is_limited
+def limited_rounds(*rounds: tuple[float, float]) -> list[int]:
+    """Return the rounds in which node0 is limited, given its norm and that of the other sites in each."""
+    history = []
+    for own, others in rounds:
+        history.append(with_min_limits(reports(own, others, others), history[-3:], DEFAULT))
+    return [index for index, each in enumerate(history) if limited_sites(each, DEFAULT)]
+
+
+def test_site_whose_norm_stays_while_the_others_converge_is_not_limited() -> None:
+    assert limited_rounds((1.6, 2.5), (1.9, 0.7), (2, 0.4), (2, 0.2), (1.8, 0.1)) == []
+
+
+def test_retained_limit_falls_with_the_site_and_never_rises() -> None:
+    assert limited_rounds((1, 1), (0.1, 0.1), (1, 0.1)) == [2]
+    assert limited_rounds((2, 1), (2, 0.1), (4, 0.1)) == [2]
+
+
+def test_retained_limit_can_be_encoded_whatever_the_sites_claim() -> None:
+    claimed = reports(MAX_NORM, MAX_NORM, MAX_NORM)
+    assert with_min_limits(claimed, [claimed], DEFAULT)["node0"].min_limits == Norms(MAX_NORM)
 
 
 def test_batch_norm_statistics_have_their_own_limit() -> None:
