@@ -9,7 +9,7 @@ from appliance.protocol.operator_requests import RollBack, SetStudyState
 from appliance.rounds.study_state import StudyState
 from tests.virtual import site_faults
 from tests.virtual.cluster import Cluster
-from tests.virtual.operators import remove_member, submit_request
+from tests.virtual.operators import remove_member, set_approval, submit_request
 
 STUDY = "toy"
 MAX_REMEDIES = 5
@@ -106,6 +106,10 @@ async def _follow_remedy(cluster: Cluster, problem: ProblemView, earlier: list[s
         for site in sorted(voters(cluster).intersection(sites)):
             await remove_member(cluster, site)
         return "remove"
+    if problem.kind == "approvals":
+        for site in _members(cluster):
+            await set_approval(cluster, site, STUDY, approves=True)
+        return "approve"
     if removal := re.search(r"member remove (\w+)", problem.command):
         await remove_member(cluster, removal[1])
         return "remove"
