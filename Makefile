@@ -59,8 +59,9 @@ $(UPSTREAM)/raftos: | $(READY)
 		|| echo "make: raftos 0.2.6 is not available; the test that runs it is skipped" >&2
 
 # Three workers on two cores, because many tests wait for their subprocesses. test-lowest and test-newest run the NumPy sites.
+# The order of sets is part of a seeded history, so the hash seed is fixed.
 test: lint $(UPSTREAM)/raftos
-	$(BIN)/pytest -n 3 --dist worksteal -m "not nightly" --ignore $(STORIES) --ignore tests/process/test_numpy_sites.py
+	PYTHONHASHSEED=0 $(BIN)/pytest -n 3 --dist worksteal -m "not nightly" --ignore $(STORIES) --ignore tests/process/test_numpy_sites.py
 
 test-stories: $(READY)
 	$(BIN)/pytest -n 2 --dist worksteal -m "not alone and not nightly" $(STORIES)
