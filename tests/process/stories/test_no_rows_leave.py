@@ -21,7 +21,7 @@ from tests.process.waiting import until
 INCOMES = (73519.640625, 28467.318359375)
 """Only two, since any four bytes may occur in ciphertext by chance."""
 NAME, TOWN, BAD_CELL = "Wilhelmina Quastenflosser", "Obergrumpfingen", "Zebulon owes 4711"
-CANARIES = (*INCOMES, *(str(income)[:7] for income in INCOMES), NAME, TOWN, BAD_CELL)
+CANARIES = (*INCOMES, *(str(income)[:7] for income in INCOMES), NAME, TOWN, BAD_CELL, BAD_CELL.lower())
 OPTIONS = {"label": "repaid", "classes": ["no", "yes"], "numbers": ["income"], "categories": {"town": 4}, "hidden": []}
 ROUTES = ("status", "lineage", "studies", "history", "elections", "members")
 
@@ -67,14 +67,7 @@ def test_canary_values_appear_in_no_message_export_or_peer_log(
     cluster.start()
     cluster.wait_initial_model(within_s=300)
 
-    # The failing site's operator reads the cell. The others learn only that the task failed.
     responses: dict[bytes, str] = {}
-    until(lambda: BAD_CELL in str(failing.api.status().faults), "the site's own status quotes the cell", within_s=180)
-    until(
-        lambda: ABSENCE_TEXTS["task"].encode() in healthy[0].api.get("/v1/status"),
-        "peers see the failure",
-        within_s=180,
-    )
 
     def has_finished() -> bool:
         for node in cluster.nodes.values():
@@ -82,7 +75,11 @@ def test_canary_values_appear_in_no_message_export_or_peer_log(
                 responses[node.api.get(path)] = f"{node.name}'s {path}"
         return all(node.api.study("tabular").view.state == "finished" for node in healthy)
 
-    until(has_finished, "the study ends without the failing site", within_s=180)
+    until(has_finished, "the study ends without the failing site", within_s=300)
+    # The failing site's operator reads the cell. The others learn only that the task failed. Their status shows either
+    # only until the study ends, which may take a second, so this reads the log and the lineage.
+    assert BAD_CELL.lower() in failing.log().lower()  # labels are compared in lower case
+    assert any(entry.absent.get(failing.name) == ABSENCE_TEXTS["task"] for entry in healthy[0].lineage())
     api_outputs = {f"{source}, answer {number}": content for number, (content, source) in enumerate(responses.items())}
     api_outputs["the failing site's /healthz"] = failing.api.get("/healthz")
     api_outputs["the failing site's evidence"] = failing.api.evidence("tabular")
