@@ -106,7 +106,7 @@ async def _follow_remedy(cluster: Cluster, problem: ProblemView, earlier: list[s
         for site in sorted(voters(cluster).intersection(sites)):
             await remove_member(cluster, site)
         return "remove"
-    if problem.kind == "approvals":
+    if "study approve" in problem.command:
         for site in _members(cluster):
             await set_approval(cluster, site, STUDY, approves=True)
         return "approve"
