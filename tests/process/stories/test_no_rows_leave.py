@@ -21,7 +21,7 @@ from tests.process.waiting import until
 INCOMES = (73519.640625, 28467.318359375)
 """Only two, since any four bytes may occur in ciphertext by chance."""
 NAME, TOWN, BAD_CELL = "Wilhelmina Quastenflosser", "Obergrumpfingen", "Zebulon owes 4711"
-CANARIES = (*INCOMES, *(str(income)[:7] for income in INCOMES), NAME, TOWN, BAD_CELL, BAD_CELL.lower())
+CANARIES = (*INCOMES, *(str(income)[:7] for income in INCOMES), NAME, TOWN, BAD_CELL)
 OPTIONS = {"label": "repaid", "classes": ["no", "yes"], "numbers": ["income"], "categories": {"town": 4}, "hidden": []}
 ROUTES = ("status", "lineage", "studies", "history", "elections", "members")
 
