@@ -10,7 +10,7 @@ from appliance.common.settings import Privacy
 
 def _rounds_counts(privacy: Privacy) -> bool:
     # With differential privacy, noise hides the counts instead.
-    return privacy.exchange == "sum" and not privacy.shares_site_metrics and privacy.epsilon is None
+    return privacy.hides_row_counts and privacy.epsilon is None
 
 
 def rounding_report(privacy: Privacy, training: int, validation: int) -> Iterator[str]:

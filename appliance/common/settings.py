@@ -344,6 +344,10 @@ class Privacy(Section, frozen=True):
         return self.site_metrics == "shared"
 
     @property
+    def hides_row_counts(self) -> bool:
+        return self.exchange == "sum" and not self.shares_site_metrics
+
+    @property
     def min_updates(self) -> int:
         """The minimum number of updates that privacy requires. No round closes with fewer."""
         return 1 if self.trusted_sites else max(MIN_UPDATES, self.colluding + 2)

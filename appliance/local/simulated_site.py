@@ -95,8 +95,9 @@ def _trainer(site: SimulatedSite) -> Trainer:
     # A real node reports no metrics for a tiny validation set, for privacy. The simulation displays them.
     study, task = _study(site), _task(site)
     account = open_account(site.cache / "privacy", study.task.data, None, study, task)
-    hides_row_counts = study.privacy.exchange == "sum" and not study.privacy.shares_site_metrics
-    return Trainer(study.training, task, min_validation_samples=1, share_subset=hides_row_counts, account=account)
+    return Trainer(
+        study.training, task, min_validation_samples=1, share_subset=study.privacy.hides_row_counts, account=account
+    )
 
 
 @functools.cache

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from appliance.common.ids import NodeName, Version
 from appliance.common.metrics import ACCURACY, LOSS, MetricSpec
 from appliance.common.model_metadata import Metrics, SiteReport
+from appliance.common.quorum import max_byzantine
 from appliance.common.study import Study
 from appliance.rounds.best_model import beats_baseline, is_much_worse
 
@@ -79,7 +80,7 @@ class SiteHistory(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
         metrics = _site_metrics(reports)
         if len(metrics) < MIN_VOTING_SITES:
             return None
-        max_faulty = max_faulty_sites(members)
+        max_faulty = max_byzantine(members)
         references = self._references(metrics, study.rounds.monitored_metric, max_faulty)
         better = improved = worse = 0
         for site, best in references.items():
@@ -112,11 +113,6 @@ class SiteHistory(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
         )
         typical = ranked[max(0, min((len(ranked) - 1) // 2, len(ranked) - max_faulty - 1))]
         return dict.fromkeys(sites, typical) | own
-
-
-def max_faulty_sites(members: int) -> int:
-    """Return f, the number of Byzantine sites that the vote tolerates."""
-    return (members - 1) // 3
 
 
 def _site_metrics(reports: dict[NodeName, SiteReport]) -> dict[NodeName, Metrics]:

@@ -60,8 +60,7 @@ def create_trainer(
     task = task_loader.load(study.task, datasets[name], directory / "data", code_dir)
     log.info("study %s (%s) uses the data %s: %s", study.name, study.digest, name, described(datasets[name]))
     account = open_account(directory / "privacy", name, limit, study, task)
-    hides_row_counts = study.privacy.exchange == "sum" and not study.privacy.shares_site_metrics
-    return Trainer(study.training, task, machine, share_subset=hides_row_counts, account=account)
+    return Trainer(study.training, task, machine, share_subset=study.privacy.hides_row_counts, account=account)
 
 
 class Session:

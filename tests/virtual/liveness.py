@@ -33,7 +33,7 @@ MIN_VOTERS = 3
 
 
 async def _leave(cluster: Cluster, site: NodeName, _: Random) -> None:
-    """Kill a site for good, unless consensus needs it."""
+    """Kill a site permanently, unless consensus needs it."""
     members = voters(cluster)
     if len(members & cluster.up.keys() - {site}) >= quorum(len(members), max_byzantine(len(members))):
         cluster.kill(site)

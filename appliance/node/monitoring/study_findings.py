@@ -7,11 +7,12 @@ from appliance.common.legacy_wording import display_text
 from appliance.common.metrics import ACCURACY
 from appliance.common.model_metadata import GlobalModel
 from appliance.common.norm_limits import limited_sites, site_weights
+from appliance.common.quorum import max_byzantine
 from appliance.common.settings import Aggregation
 from appliance.operator.formatting import as_sentence, format_percent
 from appliance.operator.remedies import CHECK_COMMAND
 from appliance.operator.views import ProblemView
-from appliance.rounds.site_metrics import MIN_VOTING_SITES, max_faulty_sites
+from appliance.rounds.site_metrics import MIN_VOTING_SITES
 from appliance.rounds.site_outliers import find_outliers
 from appliance.rounds.study_state import PAUSED_AFTER_FAILURES, StudyState
 
@@ -87,7 +88,7 @@ def _metric_problems(state: StudyState) -> Iterator[ProblemView]:
         features += ["automatic rollback"] if study.aggregation.most_drop < 1 else []
         effect = f"{', '.join(features)} and best-model selection have" if features else "best-model selection has"
         advice = "Give the sites more validation rows, and check that their task's evaluation works."
-        if study.privacy.exchange == "sum" and not study.privacy.shares_site_metrics and study.privacy.epsilon is None:
+        if study.privacy.hides_row_counts and study.privacy.epsilon is None:
             advice += ' With privacy.site_metrics = "shared", a new study evaluates on all validation rows.'
         description = f"The rounds of {name} bring no metrics: {effect} no effect."
         yield ProblemView("no-metrics", description, advice, CHECK_COMMAND, study=name, on="each node")
@@ -115,7 +116,7 @@ def _report_notes(state: StudyState, members: int) -> Iterator[str]:
     voters, needed = sum(each.metrics is not None for each in reports.values()), MIN_VOTING_SITES
     if 0 < voters < needed:
         yield f"Pooled metrics decide the best model: a vote needs metrics from {needed} sites, and has {voters}."
-    elif needed <= voters <= 2 * max_faulty_sites(members):
+    elif needed <= voters <= 2 * max_byzantine(members):
         yield f"Only {voters} sites vote on the best model, so Byzantine sites could block a verdict."
     if len(reports) <= 2 * settings.attackers:
         yield (

@@ -18,8 +18,8 @@ def test_fraud_demo_trains_and_survives_leader_kill(tmp_path: Path, monkeypatch:
     lineage = scenario.train_federated(tmp_path / "cluster", banks, lines.append)
     assert sum(entry.updates > 0 for entry in lineage) == 4, "the statistics round and 3 training rounds"
     assert lineage[-1].metrics is not None
-    # The killed leader may be back too late for the last of these short rounds, and another bank may be slow.
-    assert lineage[-1].metrics.samples in {3000, 4000, 5000}, "it is evaluated on all of the banks' validation rows"
+    # The killed leader may be back too late for the last of these short rounds.
+    assert lineage[-1].metrics.samples in {4000, 5000}, "it is evaluated on all of the banks' validation rows"
     assert sum("kill -9" in line for line in lines) == 1
     assert lineage[-1].term > lineage[1].term
 
