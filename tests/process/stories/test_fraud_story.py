@@ -16,7 +16,9 @@ def test_fraud_demo_trains_and_survives_leader_kill(tmp_path: Path, monkeypatch:
     banks = scenario.write_datasets(tmp_path / "payments", seed=1)
     lines: list[str] = []
     lineage = scenario.train_federated(tmp_path / "cluster", banks, lines.append)
-    assert sum(entry.updates > 0 for entry in lineage) == 4, "the statistics round and 3 training rounds"
+    assert [entry.version for entry in lineage] == [0, 1, 2, 3, 4], (
+        "the initial model, the statistics round and 3 training rounds"
+    )
     assert lineage[-1].metrics is not None
     # The killed leader may be back too late for the last of these short rounds.
     assert lineage[-1].metrics.samples in {4000, 5000}, "it is evaluated on all of the banks' validation rows"
