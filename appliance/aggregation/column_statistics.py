@@ -9,10 +9,18 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from appliance.aggregation.serialization import Array, parse_model, read_network_layout, serialize
+from appliance.aggregation.serialization import (
+    Array,
+    model_layouts,
+    parse_model,
+    read_network_layout,
+    serialize,
+    tensor_buffers,
+)
 from appliance.aggregation.wide_integers import Digits, signed_totals
 from appliance.common.errors import RemoteError
 from appliance.common.model_metadata import ModelLayout, TensorLayout
+from appliance.common.zero_copy import Buffer
 
 MIN_ROWS = 10
 """A column with fewer values is reported as empty, because a sum over a few rows could reveal one of them."""
@@ -143,11 +151,13 @@ def with_statistics(model: bytes, statistics: Array) -> bytes:
     return serialize({**parse_model(model, layout), tensor.name: statistics}, layout)
 
 
-def read_statistics(model: bytes) -> Array | None:
+def read_statistics(model: Buffer) -> Array | None:
     """Return the pooled statistics stored in a model, or None if it has no tensor for them."""
     layout = read_network_layout(model)
     tensor = find_statistics_tensor(layout)
-    return None if tensor is None else parse_model(model, layout)[tensor.name]
+    if tensor is None:
+        return None
+    return np.frombuffer(tensor_buffers(model, *model_layouts(layout))[tensor.name][:], "<f4").reshape(tensor.shape)
 
 
 def column_count(layout: ModelLayout) -> int:
@@ -156,12 +166,11 @@ def column_count(layout: ModelLayout) -> int:
     return 0 if tensor is None else tensor.shape[1]
 
 
-def columns_to_report(model: bytes) -> int:
+def columns_to_report(model: Buffer) -> int:
     """Return the number of columns for which sites must report sums before they train this initial model.
 
     This is 0 if the model needs no statistics, or already has those of an earlier study: replacing them would change
     how its inputs are scaled.
     """
-    layout = read_network_layout(model)
-    tensor = find_statistics_tensor(layout)
-    return 0 if tensor is None or parse_model(model, layout)[tensor.name].any() else tensor.shape[1]
+    statistics = read_statistics(model)
+    return 0 if statistics is None or statistics.any() else statistics.shape[1]

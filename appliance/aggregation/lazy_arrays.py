@@ -6,7 +6,9 @@ from typing import Any, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from appliance.aggregation.serialization import Array
+from appliance.aggregation.serialization import Array, tensor_buffers
+from appliance.common.model_metadata import ModelLayout
+from appliance.common.zero_copy import Buffer
 
 CHUNK_SIZE = 1 << 15
 """Elements per chunk. It bounds float64 temporaries to 256 KiB each, which fits in the CPU cache."""
@@ -55,6 +57,24 @@ class CombinedArray:
 
 Weights = Mapping[str, LazyFloatArray]
 """A model's flattened tensors, by name."""
+
+
+class _BufferArray:
+    """A ``LazyFloatArray`` of the little-endian values in a buffer."""
+
+    def __init__(self, buffer: Buffer) -> None:
+        self._buffer = buffer
+
+    def __len__(self) -> int:
+        return len(self._buffer) // 4
+
+    def __getitem__(self, chunk: slice, /) -> NDArray[np.float32]:
+        return np.frombuffer(self._buffer[4 * chunk.start : 4 * chunk.stop], "<f4")
+
+
+def read_weights(content: Buffer, *layouts: ModelLayout) -> Weights:
+    """Return the tensors of a serialized float32 model. Reads only its header; raises like ``serialization.parse``."""
+    return {name: _BufferArray(buffer) for name, buffer in tensor_buffers(content, *layouts).items()}
 
 
 def flatten_arrays(arrays: Mapping[str, Array]) -> dict[str, Array]:

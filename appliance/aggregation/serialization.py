@@ -13,6 +13,7 @@ can read a model with any state or none, whatever its own strategy. Updates carr
 ``update_validation.parse_update``.
 """
 
+import math
 from collections.abc import Mapping, Sequence
 from typing import Annotated, Any, Literal
 
@@ -23,7 +24,7 @@ from numpy.typing import NDArray
 
 from appliance.common.errors import RemoteError
 from appliance.common.model_metadata import ModelLayout, TensorLayout
-from appliance.common.zero_copy import join
+from appliance.common.zero_copy import Buffer, BufferSlice, join
 
 Array = NDArray[np.float32]
 Arrays = dict[str, Array]
@@ -66,7 +67,7 @@ def serialize(arrays: Mapping[str, NDArray[Any]], layout: ModelLayout, metadata:
     if len(arrays) != len(layout):
         raise ValueError(f"got {len(arrays)} tensors, but the layout has {len(layout)}")
     views = [_tensor_bytes(arrays[tensor.name], tensor) for tensor in layout]
-    header = _encode_header(layout, metadata)
+    header = encode_header(layout, metadata)
     return join([header, *views], len(header) + data_size(layout))
 
 
@@ -82,6 +83,23 @@ def parse(content: bytes | memoryview, *layouts: ModelLayout) -> Arrays:
     Raises:
         RemoteError: the content is malformed or matches no layout. The reason never quotes the content.
     """
+    return {
+        tensor.name: np.frombuffer(content, _DTYPES[tensor.dtype], element_count(tensor), offset).reshape(tensor.shape)
+        for tensor, offset in _locate_tensors(content, layouts)
+    }
+
+
+def tensor_buffers(content: Buffer, *layouts: ModelLayout) -> dict[str, Buffer]:
+    """Like ``parse``, but read only the header, and return each tensor's bytes."""
+    source = memoryview(content) if isinstance(content, bytes) else content
+    return {
+        tensor.name: BufferSlice(source, offset, offset + _tensor_size(tensor))
+        for tensor, offset in _locate_tensors(content, layouts)
+    }
+
+
+def _locate_tensors(content: Buffer, layouts: Sequence[ModelLayout]) -> list[tuple[TensorLayout, int]]:
+    """Return the tensors of the layout that the content matches, each with its offset. Raises RemoteError."""
     entries, start = _read_header(content, layouts)
     layout = next((candidate for candidate in layouts if len(candidate) == len(entries)), layouts[0])
     if missing := [tensor.name for tensor in layout if tensor.name not in entries]:
@@ -91,15 +109,10 @@ def parse(content: bytes | memoryview, *layouts: ModelLayout) -> Arrays:
     for tensor in layout:
         _check_entry(entries[tensor.name], tensor)
     _check_coverage(entries, len(content) - start)
-    return {
-        tensor.name: np.frombuffer(
-            content, _DTYPES[tensor.dtype], element_count(tensor), start + entries[tensor.name].data_offsets[0]
-        ).reshape(tensor.shape)
-        for tensor in layout
-    }
+    return [(tensor, start + entries[tensor.name].data_offsets[0]) for tensor in layout]
 
 
-def read_layout(content: bytes | memoryview) -> ModelLayout:
+def read_layout(content: Buffer) -> ModelLayout:
     """Read a model's layout from its header, without touching the tensor data.
 
     Raises:
@@ -113,7 +126,7 @@ def read_layout(content: bytes | memoryview) -> ModelLayout:
     return layout
 
 
-def read_metadata(content: bytes | memoryview) -> dict[str, str]:
+def read_metadata(content: Buffer) -> dict[str, str]:
     """Read a model's metadata. Raises RemoteError if the header is malformed."""
     raw = _parse_raw_entries(content, MAX_HEADER_BYTES)[0].get(_METADATA)
     try:
@@ -124,7 +137,7 @@ def read_metadata(content: bytes | memoryview) -> dict[str, str]:
 
 def element_count(tensor: TensorLayout) -> int:
     """Return the number of elements in a tensor."""
-    return int(np.prod(tensor.shape, dtype=np.int64))
+    return math.prod(tensor.shape)
 
 
 def is_batch_norm_statistic(name: str) -> bool:
@@ -141,7 +154,7 @@ def _tensor_size(tensor: TensorLayout) -> int:
     return element_count(tensor) * _DTYPES[tensor.dtype].itemsize
 
 
-def _encode_header(layout: ModelLayout, metadata: Metadata | None = None) -> bytes:
+def encode_header(layout: ModelLayout, metadata: Metadata | None = None) -> bytes:
     """Return the length prefix and the header, padded to a multiple of 8 bytes to align the tensor data."""
     entries: dict[str, _Entry | Metadata] = {_METADATA: metadata} if metadata else {}
     begin = 0
@@ -162,13 +175,13 @@ def _tensor_bytes(array: NDArray[Any], tensor: TensorLayout) -> memoryview:
     return np.ascontiguousarray(array).reshape(-1).view(np.uint8).data
 
 
-def _read_header(content: bytes | memoryview, layouts: Sequence[ModelLayout]) -> tuple[dict[str, _Entry], int]:
+def _read_header(content: Buffer, layouts: Sequence[ModelLayout]) -> tuple[dict[str, _Entry], int]:
     """Return the header entries by name, and the offset of the tensor data."""
     # Reject a header longer than these layouts can need before parsing it: parsed JSON takes many times its size.
-    return _parse_entries(content, 4096 + 4 * max(len(_encode_header(layout)) for layout in layouts))
+    return _parse_entries(content, 4096 + 4 * max(len(encode_header(layout)) for layout in layouts))
 
 
-def _parse_entries(content: bytes | memoryview, max_bytes: int) -> tuple[dict[str, _Entry], int]:
+def _parse_entries(content: Buffer, max_bytes: int) -> tuple[dict[str, _Entry], int]:
     raw, start = _parse_raw_entries(content, max_bytes)
     raw.pop(_METADATA, None)
     try:
@@ -177,7 +190,7 @@ def _parse_entries(content: bytes | memoryview, max_bytes: int) -> tuple[dict[st
         raise RemoteError("not a safetensors model: the header can't be read") from None
 
 
-def _parse_raw_entries(content: bytes | memoryview, max_bytes: int) -> tuple[dict[str, msgspec.Raw], int]:
+def _parse_raw_entries(content: Buffer, max_bytes: int) -> tuple[dict[str, msgspec.Raw], int]:
     length = int.from_bytes(content[:_LENGTH_BYTES], "little")
     if len(content) < _LENGTH_BYTES or length > min(len(content) - _LENGTH_BYTES, max_bytes):
         raise RemoteError("not a safetensors model: the header's length is wrong")
@@ -223,9 +236,14 @@ def state_name(moment: Moment, tensor: str) -> str:
     return f"{STATE_PREFIX}{moment}/{tensor}"
 
 
-def read_network_layout(content: bytes | memoryview) -> ModelLayout:
+def read_network_layout(content: Buffer) -> ModelLayout:
     """Read a global model's layout, excluding optimizer state. Raises like ``read_layout``."""
     return tuple(tensor for tensor in read_layout(content) if not tensor.name.startswith(STATE_PREFIX))
+
+
+def model_layouts(layout: ModelLayout) -> list[ModelLayout]:
+    """Return the layouts that a global model of this network can have: one for each kind of optimizer state."""
+    return [_layout_with_state(moments, layout) for moments in _STATES]
 
 
 def parse_model(content: bytes | memoryview, layout: ModelLayout) -> Arrays:
@@ -234,7 +252,7 @@ def parse_model(content: bytes | memoryview, layout: ModelLayout) -> Arrays:
     Raises:
         RemoteError: the content does not match the layout, or has incomplete optimizer state.
     """
-    return parse(content, *(_layout_with_state(moments, layout) for moments in _STATES))
+    return parse(content, *model_layouts(layout))
 
 
 def serialize_model(arrays: Mapping[str, Array], layout: ModelLayout, metadata: Metadata | None = None) -> bytes:
@@ -248,7 +266,7 @@ def serialize_model(arrays: Mapping[str, Array], layout: ModelLayout, metadata: 
     Raises:
         ValueError: the tensors do not match the layout, or the state is incomplete.
     """
-    layouts = [_layout_with_state(moments, layout) for moments in _STATES]
+    layouts = model_layouts(layout)
     return serialize(
         arrays, next((candidate for candidate in layouts if len(candidate) == len(arrays)), layout), metadata
     )

@@ -8,8 +8,8 @@ from typing import TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from appliance.aggregation.lazy_arrays import chunk_slices
-from appliance.aggregation.serialization import Array, Arrays, is_batch_norm_statistic
+from appliance.aggregation.lazy_arrays import LazyFloatArray, Weights, chunk_slices
+from appliance.aggregation.serialization import is_batch_norm_statistic
 from appliance.common.model_metadata import ModelLayout, Norms
 
 CHUNK_SIZE = 64 * 1024
@@ -52,13 +52,12 @@ class NormAccumulator:
         return Norms(*map(math.sqrt, self._squares))
 
 
-def delta_chunks(update: Array, base: Array) -> Iterator[NDArray[np.float64]]:
-    """Yield ``update - base`` in float64, flattened, chunk by chunk."""
-    update, base = update.reshape(-1), base.reshape(-1)
-    return (np.subtract(update[chunk], base[chunk], dtype=np.float64) for chunk in chunk_slices(base.size, CHUNK_SIZE))
+def delta_chunks(update: LazyFloatArray, base: LazyFloatArray) -> Iterator[NDArray[np.float64]]:
+    """Yield ``update - base`` in float64, chunk by chunk."""
+    return (np.subtract(update[chunk], base[chunk], dtype=np.float64) for chunk in chunk_slices(len(base), CHUNK_SIZE))
 
 
-def measure_update(update: Arrays, base: Arrays, layout: ModelLayout) -> UpdateSize:
+def measure_update(update: Weights, base: Weights, layout: ModelLayout) -> UpdateSize:
     """Measure an update in one pass."""
     max_changes, accumulator = {tensor.name: 0.0 for tensor in layout}, NormAccumulator()
     for tensor in layout:

@@ -2,9 +2,11 @@
 
 import numpy as np
 
+from appliance.aggregation.lazy_arrays import chunk_slices, read_weights
 from appliance.aggregation.serialization import Array, Arrays, parse
 from appliance.common.errors import RemoteError
 from appliance.common.model_metadata import MAX_SAMPLES, ModelLayout
+from appliance.common.zero_copy import CHUNK_BYTES, Buffer
 
 
 def parse_update(weights: bytes | memoryview, layout: ModelLayout) -> Arrays:
@@ -13,11 +15,15 @@ def parse_update(weights: bytes | memoryview, layout: ModelLayout) -> Arrays:
     Raises:
         RemoteError: the bytes do not match the layout, or contain NaN or infinity.
     """
-    arrays = parse(weights, layout)
-    for name, array in arrays.items():
-        if not is_finite(array):
+    validate_update(weights, layout)
+    return parse(weights, layout)
+
+
+def validate_update(content: Buffer, layout: ModelLayout) -> None:
+    """Raise like ``parse_update``, reading one chunk at a time."""
+    for name, values in read_weights(content, layout).items():
+        if not all(is_finite(values[chunk]) for chunk in chunk_slices(len(values), CHUNK_BYTES // 4)):
             raise RemoteError(f"the tensor {name} holds a value that is not finite")
-    return arrays
 
 
 def check_samples(samples: int, max_samples: int = MAX_SAMPLES) -> None:

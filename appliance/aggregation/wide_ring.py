@@ -4,7 +4,7 @@ An integer is stored as little-endian 32-bit words. Carries propagate within it,
 not, for example, how many of its terms were negative.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
@@ -42,6 +42,14 @@ class WideRing:
         for vector in vectors:
             sums += vector
         return self.reduce(sums)
+
+
+def add_words(vectors: Sequence[Words]) -> Words:
+    """Return the sum of vectors in which each word is an integer of its own."""
+    total = vectors[0].copy()
+    for vector in vectors[1:]:
+        total += vector
+    return total
 
 
 def to_words(content: bytes | memoryview) -> Words:

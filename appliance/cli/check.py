@@ -11,6 +11,7 @@ from pathlib import Path
 
 import click
 
+from appliance.cli.capacity_check import capacity_warnings, measured_rate
 from appliance.cli.disclosure import trusted_sites_warning
 from appliance.cli.options import config_option
 from appliance.cli.row_counts import no_metrics_warning, rounding_report
@@ -66,12 +67,13 @@ def _check_study(config: Config, study_file: Path, study: Study) -> str:
     """Dry-run a study without leaving files behind, and return a report. Raises OperatorError."""
     warning = trusted_sites_warning(study, len(config.cluster.members))
     suffix = f"\n{warning}" if warning else ""
+    initial, rate = read_initial_model(study, study_file.parent), measured_rate(config)
     if importlib.util.find_spec("torch") is None:
+        suffix += "".join(f"\n{line}" for line in capacity_warnings(config, study, len(initial or b""), rate))
         return f"{study_file}: skipped, because PyTorch is not installed in this Python{suffix}"
-    initial = read_initial_model(study, study_file.parent)
 
     def dry_run() -> str:
-        return _dry_run(config, study, initial)
+        return _dry_run(config, study, initial, rate)
 
     report = _run_as_service(TRAINER_USER, config, dry_run)
     return f"{study_file}: this site can run the study {study.name}\n{report}{suffix}"
@@ -110,7 +112,7 @@ def _run_as_user(name: str, func: Callable[[], str]) -> str:
     return text
 
 
-def _dry_run(config: Config, study: Study, initial: bytes | None) -> str:
+def _dry_run(config: Config, study: Study, initial: bytes | None, bytes_per_s: float | None) -> str:
     from appliance.trainer.evaluation import MIN_VALIDATION_SAMPLES  # noqa: PLC0415 - imports PyTorch (slow)
     from appliance.trainer.study_session import create_trainer  # noqa: PLC0415 - imports PyTorch (slow)
     from appliance.trainer.tabular.schema_check import match_report  # noqa: PLC0415 - PyArrow is optional
@@ -119,12 +121,14 @@ def _dry_run(config: Config, study: Study, initial: bytes | None) -> str:
     with tempfile.TemporaryDirectory(prefix="p2pfl-node.check.") as cache:
         try:
             trainer = create_trainer(study, config.data, config.trainer, Path(cache), code_dir)
-            report = trainer.dry_run(trainer.initial_model(initial))
+            model = trainer.initial_model(initial)
+            capacity = list(capacity_warnings(config, study, len(model), bytes_per_s))
+            report = trainer.dry_run(model)
             columns = match_report(study.task, config.data[study.task.data])
             training, validation = len(trainer.task.training), len(trainer.task.held_out)
             rounding = rounding_report(study.privacy, training, validation)
             warning = no_metrics_warning(study.privacy, validation, MIN_VALIDATION_SAMPLES)
-            lines = [report, *_report_rows("columns", columns), *_report_rows("rounding", rounding), warning]
+            lines = [report, *_report_rows("columns", columns), *_report_rows("rounding", rounding), warning, *capacity]
             return "\n".join(filter(None, lines))
         except ApplianceError:
             raise

@@ -112,6 +112,19 @@ EXACT_ENCODING: Final = 2
 """Identifies the secure aggregation encoding of protocol 2 (``appliance.exchange.secagg.encoding``)."""
 
 
+class RoundTimes(Struct, frozen=True, forbid_unknown_fields=True):
+    """Where a round's time went, on the leader's clock. The rest was spent waiting: for late sites, or on retries.
+
+    Attributes:
+        training_s: from the start of the round until the last site reported its update.
+        transfer_s: from the start of the delivery that succeeded until the model was proposed. It includes masking,
+            encryption and aggregation.
+    """
+
+    training_s: Annotated[float, Meta(ge=0.0, le=1e9)]
+    transfer_s: Annotated[float, Meta(ge=0.0, le=1e9)]
+
+
 class GlobalModel(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True, tag="GlobalModel"):
     """A committed global model: one entry of a study's lineage, the history of its models (``/v1/lineage``).
 
@@ -144,6 +157,7 @@ class GlobalModel(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
         epsilon: the privacy budget that the study has spent so far; 0 without differential privacy.
         study_digest: binds the entry to its study, since study names can be reused. Present from protocol 2.
         is_better: the sites' vote on whether the base model is better than the best so far; unset without a vote.
+        times: the parts of ``duration_s``, from protocol 2. Unset without updates, or if the leader changed in between.
     """
 
     study: StudyName
@@ -171,6 +185,12 @@ class GlobalModel(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
     epsilon: Epsilon = 0.0
     study_digest: Digest | UnsetType = UNSET
     is_better: bool | UnsetType = UNSET
+    times: RoundTimes | UnsetType = UNSET
+
+    @property
+    def waiting_s(self) -> float | None:
+        """The part of ``duration_s`` that was neither training nor transfer; None without ``times``."""
+        return max(0.0, self.duration_s - self.times.training_s - self.times.transfer_s) if self.times else None
 
     def with_timestamp(self, now: float) -> "GlobalModel":
         """Return a copy with ``committed_at`` set to ``now``, clamped to the range that all nodes accept."""

@@ -282,14 +282,14 @@ class Envelopes(Section, frozen=True):
             the per-round keys that sign blind tokens have 2048 bits.
         key_rounds: the number of rounds after which the leader rotates its key.
         pool: the number of reply keys and token keys that are generated in advance.
-        max_message_mib: the size limit for mesh messages, both sent and received.
+        max_message_mib: the size limit for models and mesh messages. None accepts what the studies' models need.
     """
 
     seal: Literal["rsa", "rsa+mlkem768"] = "rsa"
     rsa_bits: Literal[2048, 3072, 4096] = 3072
     key_rounds: AtLeastOne = 16
     pool: AtLeastOne = 8
-    max_message_mib: AtLeastOne = 64
+    max_message_mib: AtLeastOne | None = None
 
 
 class Delivery(Section, frozen=True):

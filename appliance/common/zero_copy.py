@@ -6,11 +6,15 @@ large copy holds the GIL long enough for consensus to miss the leader's heartbea
 """
 
 import functools
+import hashlib
 import io
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from typing import Protocol
 
 import msgspec
 from msgspec import Struct
+
+from appliance.common.ids import Digest
 
 BytesLike = bytes | bytearray | memoryview
 """A bytes-like object. A memoryview must be contiguous, with an item size of 1."""
@@ -20,7 +24,62 @@ Parts = tuple[bytes | memoryview, ...]
 
 EMPTY_VIEW = memoryview(b"")
 
-_CHUNK_BYTES = 1024 * 1024
+CHUNK_BYTES = 1024 * 1024
+
+
+class Buffer(Protocol):
+    """An immutable byte string that is read by slicing, and need not be in memory. A read may block."""
+
+    def __len__(self) -> int: ...
+    def __getitem__(self, part: slice, /) -> bytes | memoryview: ...
+
+
+class BufferSlice:
+    """A ``Buffer`` of the bytes from ``start`` up to ``stop`` of another one."""
+
+    def __init__(self, buffer: Buffer, start: int, stop: int) -> None:
+        self._buffer = buffer
+        self._start = start
+        self._length = stop - start
+
+    def __len__(self) -> int:
+        return self._length
+
+    def __getitem__(self, part: slice, /) -> bytes | memoryview:
+        start, stop, _ = part.indices(self._length)
+        return self._buffer[self._start + start : self._start + stop]
+
+
+class BufferChain:
+    """A ``Buffer`` of several others, one after the other."""
+
+    def __init__(self, *buffers: Buffer) -> None:
+        self._buffers = buffers
+
+    def __len__(self) -> int:
+        return sum(map(len, self._buffers))
+
+    def __getitem__(self, part: slice, /) -> bytes | memoryview:
+        start, stop, _ = part.indices(len(self))
+        pieces = []
+        for buffer in self._buffers:
+            if start < len(buffer) and stop > 0:
+                pieces.append(buffer[max(start, 0) : stop])
+            start, stop = start - len(buffer), stop - len(buffer)
+        return pieces[0] if len(pieces) == 1 else b"".join(pieces)
+
+
+def read_chunks(buffer: Buffer) -> Iterator[bytes | memoryview]:
+    """Yield a buffer's content in chunks of ``CHUNK_BYTES``."""
+    return (buffer[start : start + CHUNK_BYTES] for start in range(0, len(buffer), CHUNK_BYTES))
+
+
+def hash_buffer(buffer: Buffer) -> Digest:
+    """Return the SHA-256 digest of a buffer, reading one chunk at a time."""
+    hasher = hashlib.sha256()
+    for chunk in read_chunks(buffer):
+        hasher.update(chunk)
+    return f"sha256:{hasher.hexdigest()}"
 
 
 def encode_parts(struct: Struct) -> Parts:
@@ -42,9 +101,8 @@ def join(parts: Iterable[bytes | memoryview], length: int) -> bytes:
     """
     buffer = allocate_buffer(length)
     for part in parts:
-        view = memoryview(part)
-        for start in range(0, len(view), _CHUNK_BYTES):
-            buffer.write(view[start : start + _CHUNK_BYTES])
+        for chunk in read_chunks(memoryview(part)):
+            buffer.write(chunk)
     return buffer.getvalue()
 
 

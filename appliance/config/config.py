@@ -22,6 +22,7 @@ from appliance.common.settings import (
     Section,
     StudiesSettings,
 )
+from appliance.common.sizes import DEFAULT_MESSAGE_BYTES
 from appliance.common.training_hours import Hours
 from appliance.config.toml import parse_typed, read_config_text
 from appliance.consensus.addresses import initial_membership
@@ -59,9 +60,14 @@ class Config(Section, frozen=True):
         return tuple(sorted(name for name in self.cluster.members if name != self.node))
 
     @property
+    def max_model_bytes(self) -> int | None:
+        """The operator's size limit for models and messages; None if there is none."""
+        return None if self.envelopes.max_message_mib is None else self.envelopes.max_message_mib * 2**20
+
+    @property
     def max_message_bytes(self) -> int:
-        """The largest mesh message that is accepted or sent."""
-        return self.envelopes.max_message_mib * 2**20
+        """The largest mesh message that is pushed, as all are in protocol 1."""
+        return self.max_model_bytes or DEFAULT_MESSAGE_BYTES
 
 
 def load(path: Path) -> Config:

@@ -308,11 +308,14 @@ class AggregatorJobs:
 
     def restore_model(self, digest: Digest) -> AggregationResult:
         """Verify that an earlier model is intact, and store it durably for a rollback."""
-        return AggregationResult(self._models.put(self._read_model(digest)))
+        self._models.require_file(digest, "a model of this round")
+        if not self._models.keep(digest):
+            raise ApplianceError("a model of this round was just deleted")
+        return AggregationResult(digest)
 
     def _read_layout(self, base: Digest) -> ModelLayout:
         try:
-            return read_network_layout(self._models.view(base))
+            return read_network_layout(self._models.open_unverified(base))
         except ApplianceError:
             self._read_model(base)  # raises if the model is missing or corrupt, and deletes a corrupt one
             raise

@@ -7,7 +7,7 @@ from appliance.exchange.secagg.aggregator import SecAggCollector
 from appliance.exchange.secagg.participant import SecAggSubmitter
 from appliance.rounds.exchange_interfaces import LeaderContext, UpdateCollector, UpdateSubmitter
 from appliance.rounds.round_plan import RoundPlan
-from appliance.rounds.timing import TransferTimeEstimate
+from appliance.rounds.timing import TransferActivity
 
 
 def create_collector(plan: RoundPlan, context: LeaderContext, /) -> UpdateCollector:
@@ -15,6 +15,6 @@ def create_collector(plan: RoundPlan, context: LeaderContext, /) -> UpdateCollec
     return SecAggCollector(plan, context) if plan.uses_secagg else SealedCollector(plan, context)
 
 
-def create_submitters(transfer: TransferTimeEstimate) -> dict[ExchangeName, UpdateSubmitter]:
+def create_submitters(transfer: TransferActivity) -> dict[ExchangeName, UpdateSubmitter]:
     """Create a participant's submitters, keyed by exchange name."""
     return {"sealed": SealedSubmitter(transfer), "sum": SecAggSubmitter()}

@@ -13,8 +13,9 @@ from appliance.common.errors import OperatorError, RemoteError, StateError
 from appliance.common.ids import DataName, Digest, Round, Term, compute_digest
 from appliance.common.model_metadata import Encoding
 from appliance.common.random import RandomBytes
+from appliance.common.sizes import MODELS_PER_ROUND
 from appliance.common.study import InitialModel
-from appliance.common.zero_copy import BytesLike, encode_parts
+from appliance.common.zero_copy import BytesLike, encode_parts, read_chunks
 from appliance.crypto.envelope.header import EnvelopeKind
 from appliance.crypto.envelope.keys import (
     PrivateKey,
@@ -201,6 +202,8 @@ class ParticipantJobs:
         """
         order = assignment.order
         assert order.base is not None  # noqa: S101 - a round has a base
+        if order.kind == "train":
+            self._require_space_for_round(order.base)
         try:
             result = self._trainer.run(assignment)
         except OperatorError:
@@ -217,6 +220,11 @@ class ParticipantJobs:
         if order.kind == "train":
             self._finished = assignment, result.samples
         return summarize_update(update)
+
+    def _require_space_for_round(self, base: Digest) -> None:
+        """Raise DiskFullError before training, rather than after it."""
+        if self._models.has(base):
+            self._models.require_space(MODELS_PER_ROUND * len(self._models.open_unverified(base)))
 
     def _record_statistics(self, order: WorkOrder, content: bytes) -> None:
         statistics = SiteStatistics(order.study.name, order.study.digest, order.round, content)
@@ -247,8 +255,8 @@ class ParticipantJobs:
         if result is None:
             raise OperatorError("this site's trainer is not running; start it, and try again")
         weights = self._updates.weights
-        content = weights.require(result.digest, "the initial model")
-        digest = self._models.put(content)
+        content = weights.require_file(result.digest, "the initial model")
+        digest = self._models.put_chunks(read_chunks(content), len(content))
         weights.mark_for_deletion({digest})
         weights.delete_marked()
         return InitialModel(

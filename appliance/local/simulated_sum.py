@@ -43,7 +43,7 @@ class SimulatedSum:
         reports = {site: encoder.report() for site, encoder in self._encoders.items() if is_shared}
         self.reports = with_min_limits(reports, plan.recent_reports, plan.study.aggregation)
 
-    def decode(self, behavior: SiteBehavior) -> DecodedSum:
+    def decode(self, behavior: SiteBehavior) -> DecodedSum[bytes]:
         """Add the sites' inputs, and return the round's result. Raises InvalidSumError."""
         layout, encoders, ranges = self._layout, self._encoders, None
         if layout.plan.kind == "train":
@@ -62,4 +62,4 @@ class SimulatedSum:
             words, total = total[:count], total[count:]
             return words
 
-        return decode_sum(layout, layout.header.add(headers), read, len(encoders), self.reports)
+        return decode_sum(layout, layout.header.add(headers), read, len(encoders), self.reports, store=b"".join)

@@ -163,7 +163,7 @@ class Simulation:
             result = behavior.result(site, plan, base, honest)
             counts += counts.parsed(result.statistics)
             if plan.kind == "train":
-                strategy.add(flatten_arrays(parse_update(result.weights, layout)), result.samples)
+                strategy.add(flatten_arrays(parse_update(result.weights[:], layout)), result.samples)
         model = serialize_model(strategy.result(), layout) if plan.kind == "train" else None
         self._record_rollback(round_, log.commit_result(model, counts.metrics()))
 
@@ -188,7 +188,7 @@ class Simulation:
         self._cache.mkdir(parents=True, exist_ok=True)
         file, end, parts = SpoolFile(self._cache), 0, []
         for site, result in results:
-            file.write(bytes(result.weights))
+            file.write(bytes(result.weights[:]))
             start, end = end, end + len(result.weights)
             parts.append((site, slice(start, end), result.samples, result.statistics))
         content = file.content()

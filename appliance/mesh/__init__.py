@@ -2,5 +2,5 @@
 
 Typed messages travel as HTTP requests (``client``, ``server``). Consensus traffic uses two dedicated streams per peer
 (``stream``, ``peer_streams``, ``stream_manager``). Outbound-only sites are reached by reverse connections or through a
-relay (``relay``). ``mesh.HttpMesh`` is the entry point.
+relay (``relay``). Model-sized data is pulled by its receiver (``transfers``). ``mesh.HttpMesh`` is the entry point.
 """

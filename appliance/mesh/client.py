@@ -1,25 +1,33 @@
-"""The HTTP client for one peer: a bounded send queue, one sender task and one persistent connection."""
+"""The HTTP client for one peer: a bounded send queue, one sender task, and connections for pulling blobs."""
 
 import asyncio
 import contextlib
 import logging
+import socket
 import ssl
 from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from http import HTTPStatus
 from typing import Any
 
 import aiohttp
+import msgspec
 from aiohttp.abc import AbstractStreamWriter
 from aiohttp.client_proto import ResponseHandler
+from aiohttp.http import HttpProcessingError
 from aiohttp.payload import BytesPayload
 
 from appliance.common.ids import NodeName
 from appliance.common.settings import Member
 from appliance.common.zero_copy import Parts
+from appliance.mesh.blobs import Response
 from appliance.mesh.dialer import describe_connection_error
+from appliance.mesh.headers import MAX_SMALL_MESSAGE_BYTES
 from appliance.mesh.limits import BAN_DURATION_S
+from appliance.mesh.meter import TransferMeter
 from appliance.mesh.stream_manager import StreamManager
+from appliance.protocol.transfer_messages import BlobRequest
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,20 +100,19 @@ class SendQueue:
 
 
 MESSAGES_PATH = "/v1/messages"
+BLOBS_PATH = "/v1/blobs"
+MAX_PULLS = 6
+"""The limit on concurrent pulls from one peer."""
 
 _log = logging.getLogger(__name__)
 _CONNECT_TIMEOUT_S = 5.0
-_RESPONSE_TIMEOUT_S = 30.0
-MIN_BYTES_PER_S = 256 * 1024
-"""A message may take 30 s plus its transfer time at this rate. A slower peer is disconnected."""
+_FIRST_RESPONSE_TIMEOUT_S = 3.0
+"""After this time, a small message is sent again on a new connection: a firewall may have forgotten the old one."""
+PUSH_SILENCE_TIMEOUT_S = 30.0
+"""A pushed message fails once none of its bytes has moved for this long."""
 # Shorter than the server's keep-alive timeout, so that the client is the side that closes an idle connection.
 _KEEPALIVE_TIMEOUT_S = 60.0
 _CHUNK_BYTES = 256 * 1024
-
-
-def transfer_timeout_s(size: int) -> float:
-    """Return the timeout for transferring a message of ``size`` bytes between two nodes."""
-    return _RESPONSE_TIMEOUT_S + size / MIN_BYTES_PER_S
 
 
 class _ChunkedPayload(BytesPayload):
@@ -114,8 +121,9 @@ class _ChunkedPayload(BytesPayload):
     Each chunk is a view, so a broadcast to N peers holds only one copy of the message.
     """
 
-    def __init__(self, message: OutboundMessage) -> None:
+    def __init__(self, message: OutboundMessage, on_written: Callable[[int], None]) -> None:
         super().__init__(b"")
+        self._on_written = on_written
         self._parts = message.parts
         self._size = message.size
 
@@ -128,7 +136,8 @@ class _ChunkedPayload(BytesPayload):
         for part in self._parts:
             view = memoryview(part)
             for start in range(0, len(view), _CHUNK_BYTES):
-                await writer.write(view[start : start + _CHUNK_BYTES])
+                await writer.write(chunk := view[start : start + _CHUNK_BYTES])
+                self._on_written(len(chunk))
 
 
 class _Connector(aiohttp.TCPConnector):
@@ -140,14 +149,19 @@ class _Connector(aiohttp.TCPConnector):
         self._streams = streams
 
     async def _create_connection(self, req: Any, traces: Any, timeout: aiohttp.ClientTimeout) -> ResponseHandler:  # noqa: ASYNC109 - aiohttp's
-        if not self._streams.is_outbound_only(self._peer):
-            return await super()._create_connection(req, traces, timeout)
-        try:
-            connection = await self._streams.relay.open(self._peer)
-        except OSError as error:
-            raise aiohttp.ClientConnectorError(req.connection_key, error) from error
-        protocol = self._factory()
-        connection.hand_over(protocol)
+        if self._streams.is_outbound_only(self._peer):
+            try:
+                connection = await self._streams.relay.open(self._peer)
+            except OSError as error:
+                raise aiohttp.ClientConnectorError(req.connection_key, error) from error
+            protocol = self._factory()
+            connection.hand_over(protocol)
+        else:
+            protocol = await super()._create_connection(req, traces, timeout)
+        # Megabytes of unsent data in the kernel would look like silence on a slow link.
+        with contextlib.suppress(OSError, AttributeError):  # AttributeError: already closed
+            sock = protocol.transport.get_extra_info("socket")  # type: ignore[union-attr]
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _CHUNK_BYTES // 2)
         return protocol
 
 
@@ -163,7 +177,14 @@ class PeerClient:
     """
 
     def __init__(
-        self, peer: NodeName, member: Member, tls: ssl.SSLContext, queue_bytes: int, streams: StreamManager
+        self,
+        peer: NodeName,
+        member: Member,
+        tls: ssl.SSLContext,
+        queue_bytes: int,
+        streams: StreamManager,
+        *,
+        meter: TransferMeter,
     ) -> None:
         self.member = member
         self.last_error = ""
@@ -172,10 +193,12 @@ class PeerClient:
         self._peer = peer
         self._address = f"{member.host}:{member.mesh_port}"
         host = f"[{member.host}]" if ":" in member.host else member.host
-        self._url = f"https://{host}:{member.mesh_port}{MESSAGES_PATH}"
+        self._origin = f"https://{host}:{member.mesh_port}"
+        self._meter = meter
         self._tls = tls
         self._queue = SendQueue(queue_bytes)
         self._session: aiohttp.ClientSession | None = None
+        self._pull_session: aiohttp.ClientSession | None = None
         self._task: asyncio.Task[None] | None = None
 
     @property
@@ -193,13 +216,37 @@ class PeerClient:
 
     def open(self) -> None:
         """Start the sender task. Must be called on the event loop."""
-        self._session = aiohttp.ClientSession(
-            connector=_Connector(self._peer, self._streams, limit=1, keepalive_timeout=_KEEPALIVE_TIMEOUT_S),
+        self._session, self._pull_session = self._create_session(1), self._create_session(MAX_PULLS)
+        self._task = asyncio.create_task(self._send_loop(self._session), name=f"mesh-link-{self._peer}")
+
+    def _create_session(self, connections: int) -> aiohttp.ClientSession:
+        return aiohttp.ClientSession(
+            connector=_Connector(self._peer, self._streams, limit=connections, keepalive_timeout=_KEEPALIVE_TIMEOUT_S),
+            timeout=aiohttp.ClientTimeout(sock_connect=_CONNECT_TIMEOUT_S),
             cookie_jar=aiohttp.DummyCookieJar(),
             auto_decompress=False,
             trust_env=False,
+            read_bufsize=_CHUNK_BYTES,
         )
-        self._task = asyncio.create_task(self._send_loop(self._session), name=f"mesh-link-{self._peer}")
+
+    async def pull(self, request: BlobRequest) -> Response:
+        """Send a blob request, and yield the response in pieces. Raises OSError."""
+        if self._pull_session is None or self._pull_session.closed:
+            raise ConnectionAbortedError("it is no longer a member")
+        try:
+            async with self._pull_session.post(
+                self._origin + BLOBS_PATH,
+                data=msgspec.msgpack.encode(request),
+                ssl=self._tls,
+                server_hostname=self._peer,
+                allow_redirects=False,
+            ) as response:
+                if response.status != HTTPStatus.OK:
+                    raise ConnectionRefusedError(f"HTTP status {response.status}")
+                while piece := await response.content.readany():
+                    yield piece
+        except (aiohttp.ClientError, HttpProcessingError) as error:
+            raise ConnectionResetError(type(error).__name__) from None
 
     async def close(self) -> None:
         """Stop sending and close the connection."""
@@ -207,8 +254,8 @@ class PeerClient:
             self._task.cancel()
             with contextlib.suppress(asyncio.CancelledError):
                 await self._task
-        if self._session is not None:
-            await self._session.close()
+        for session in filter(None, (self._session, self._pull_session)):
+            await session.close()
 
     async def drained(self) -> None:
         """Wait until all queued messages are sent or have failed. Returns at once if the peer is unreachable."""
@@ -233,17 +280,19 @@ class PeerClient:
         """Send one message. Return the reason for a failure, or an empty string on success."""
         try:
             try:
-                return await self._post(session, message, self._tls)
-            except (aiohttp.ServerDisconnectedError, aiohttp.ClientOSError) as error:
+                is_small = message.size <= MAX_SMALL_MESSAGE_BYTES
+                timeout_s = _FIRST_RESPONSE_TIMEOUT_S if is_small else PUSH_SILENCE_TIMEOUT_S
+                return await self._post(session, message, self._tls, timeout_s)
+            except (aiohttp.ServerDisconnectedError, aiohttp.ClientOSError, TimeoutError) as error:
                 # An idle connection may have broken since its last use, so retry once on a new one. A failed connection
                 # attempt (ClientConnectorError) means that the peer is down, and is not retried.
                 if isinstance(error, aiohttp.ClientConnectorError):
                     raise
-                return await self._post(session, message, self._tls)
+                return await self._post(session, message, self._tls, PUSH_SILENCE_TIMEOUT_S)
         except aiohttp.ClientConnectorCertificateError as error:
             if message.fallback_tls is not None:
                 with contextlib.suppress(aiohttp.ClientError, OSError):
-                    await self._post(session, message, message.fallback_tls)
+                    await self._post(session, message, message.fallback_tls, PUSH_SILENCE_TIMEOUT_S)
             return self._describe_error(error.certificate_error)
         except aiohttp.ClientConnectorError as error:
             return self._describe_error(error.os_error)
@@ -255,17 +304,30 @@ class PeerClient:
     def _describe_error(self, error: BaseException) -> str:
         return describe_connection_error(error, self._peer, self.member.host)
 
-    async def _post(self, session: aiohttp.ClientSession, message: OutboundMessage, tls: ssl.SSLContext) -> str:
-        timeout = aiohttp.ClientTimeout(total=transfer_timeout_s(message.size), sock_connect=_CONNECT_TIMEOUT_S)
-        async with session.post(
-            self._url,
-            data=_ChunkedPayload(message),
-            headers=message.headers,
-            ssl=tls,
-            server_hostname=self._peer,
-            timeout=timeout,
-            allow_redirects=False,
-        ) as response:
+    async def _post(
+        self,
+        session: aiohttp.ClientSession,
+        message: OutboundMessage,
+        tls: ssl.SSLContext,
+        silence_s: float,
+    ) -> str:
+        def on_written(count: int) -> None:
+            if message.size > MAX_SMALL_MESSAGE_BYTES:
+                self._meter.on_sent(self._peer, count)
+                with contextlib.suppress(RuntimeError):  # the request has ended
+                    timeout.reschedule(asyncio.get_running_loop().time() + silence_s)
+
+        async with (
+            asyncio.timeout(silence_s) as timeout,
+            session.post(
+                self._origin + MESSAGES_PATH,
+                data=_ChunkedPayload(message, on_written),
+                headers=message.headers,
+                ssl=tls,
+                server_hostname=self._peer,
+                allow_redirects=False,
+            ) as response,
+        ):
             # A peer that rejects one message (400, 413) is still reachable, and logs the reason itself.
             status = response.status
         if status == 403:

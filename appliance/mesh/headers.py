@@ -18,13 +18,14 @@ from appliance.protocol.messages import (
     SnapshotReply,
     decode_statement,
 )
-from appliance.protocol.secagg_messages import MaskedUpdate
+from appliance.protocol.secagg_messages import MaskedRanges, MaskedUpdate
 
 MAX_SMALL_MESSAGE_BYTES = 128 * 1024
-"""The size limit for messages that carry neither a model nor a snapshot."""
+"""The size limit for messages that carry neither a model, nor data on each of its tensors, nor a snapshot."""
 
 LARGE_MESSAGE_TYPES = frozenset(
-    wire_tag(kind) for kind in (RelayedEnvelope, MaskedUpdate, EnvelopeMessage, SignedStatement, SnapshotReply)
+    wire_tag(kind)
+    for kind in (RelayedEnvelope, MaskedRanges, MaskedUpdate, EnvelopeMessage, SignedStatement, SnapshotReply)
 )
 
 

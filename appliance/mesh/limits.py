@@ -131,13 +131,16 @@ class KeyedRateLimiter:
 
     def allow(self, source: Hashable, now: Monotonic) -> bool:
         """Return whether the source is within its rate, and if so, consume a token."""
+        return self.bucket(source, now).try_spend(now)
+
+    def bucket(self, source: Hashable, now: Monotonic) -> TokenBucket:
         bucket = self._buckets.get(source)
         if bucket is None:
             bucket = self._buckets[source] = TokenBucket(self._per_second, self._burst, now)
         self._buckets.move_to_end(source)
         if len(self._buckets) > _MAX_SOURCES:
             self._buckets.popitem(last=False)
-        return bucket.try_spend(now)
+        return bucket
 
 
 Item = TypeVar("Item", bound=Hashable)

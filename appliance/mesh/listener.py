@@ -148,6 +148,8 @@ HANDSHAKES_PER_S = 10.0
 """The sustained limit per address; the burst allows all members to connect at once. A handshake costs 1 to 2 ms."""
 
 _BACKLOG = 128
+_TCP_KEEPALIVE_S = 4
+"""Keeps firewalls from forgetting a connection that is idle while the sites train."""
 _ACCEPT_BATCH_SIZE = 16
 _ACCEPT_RETRY_S = 1.0
 _SHUTDOWN_TIMEOUT_S = 2.0
@@ -243,6 +245,10 @@ class TlsAcceptor:
             sock.close()
             return
         sock.setblocking(False)
+        with contextlib.suppress(OSError):  # the client has already disconnected
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            for option in (socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL):
+                sock.setsockopt(socket.IPPROTO_TCP, option, _TCP_KEEPALIVE_S)
         connection = self._connection_factory(sock, address)
         for oldest in self._unauthenticated.add(connection, source):
             self._fault_log.warn(UNAUTHENTICATED, "too many connections without a member certificate", oldest.source)

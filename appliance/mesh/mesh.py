@@ -10,14 +10,19 @@ from appliance.common.errors import RemoteError
 from appliance.common.ids import NodeName
 from appliance.common.settings import Member
 from appliance.common.zero_copy import encode_parts
+from appliance.mesh.blobs import OpenBlob, Response
 from appliance.mesh.client import OutboundMessage, PeerClient
 from appliance.mesh.dialer import TlsDialer
-from appliance.mesh.headers import build_headers
-from appliance.mesh.server import MessageFilter, OnMessage, Server, Spool
+from appliance.mesh.headers import MAX_SMALL_MESSAGE_BYTES, build_headers
+from appliance.mesh.message_body import MessageFilter, OnMessage, Spool
+from appliance.mesh.misbehaviour_log import PeerFaultLog
+from appliance.mesh.server import Server
 from appliance.mesh.stream_manager import StreamManager
+from appliance.mesh.transfers import Transfers
 from appliance.pki.identity import NodeIdentity
 from appliance.protocol.messages import MeshMessage, Revocations
-from appliance.protocol.versioning import downgrade_to, is_supported
+from appliance.protocol.transfer_messages import BlobRequest
+from appliance.protocol.versioning import PULL_VERSION, downgrade_to, is_supported
 
 _log = logging.getLogger(__name__)
 _DRAIN_TIMEOUT_S = 1.0
@@ -27,16 +32,19 @@ class HttpMesh:
     """This node's mesh endpoint: an async context manager that runs the server and one client per peer.
 
     Delivery is best effort and ordered per peer. A message may be lost (the peer is down, or its queue overflows) or
-    duplicated (the connection broke after delivery). A node that needs a reply must retry.
+    duplicated (the connection broke after delivery). A node that needs a reply must retry. A large message is
+    pulled by its receiver (``large_messages``), so later ones may overtake it.
 
     Args:
         members: all members, including this node.
         identity: authenticates this node and verifies its peers.
-        max_message_bytes: the maximum size of an inbound message, and the capacity of each peer's send queue.
+        max_message_bytes: the maximum size of a pushed message, and the capacity of each peer's send queue.
         on_message: called on the event loop for each message, with the sender's authenticated name. It must not block.
             It may raise RemoteError to reject the message.
         wants: filters messages by sender and headers (``MessageFilter``). None accepts all.
         spool: creates files for large inbound messages. None keeps them in memory.
+        open_blob: returns the blobs that peers may pull. None serves none.
+        post_quantum: whether pulled models are encrypted with ML-KEM inside TLS.
         cluster: the cluster name. Consensus streams are only established with nodes that have the same one.
 
     Attributes:
@@ -55,15 +63,39 @@ class HttpMesh:
         clock: Clock = system_clock,
         wants: MessageFilter | None = None,
         spool: Spool | None = None,
+        open_blob: OpenBlob | None = None,
+        post_quantum: bool = False,
         cluster: str = "",
     ) -> None:
         self._node = node
         self._own_member = members[node]
         self._identity = identity
         self._on_message = on_message
-        self._server = Server(members, max_message_bytes, on_message, clock, wants=wants, spool=spool)
+        fault_log = PeerFaultLog(clock)
+        self.transfers = transfers = Transfers(
+            self._pull,
+            self._push,
+            fault_log,
+            on_message=on_message,
+            open_blob=open_blob,
+            wants=wants,
+            spool=spool,
+            clock=clock,
+            max_bytes=max_message_bytes,
+            post_quantum=post_quantum,
+        )
+        self._server = Server(
+            members,
+            max_message_bytes,
+            transfers.on_message,
+            clock,
+            blobs=transfers.blobs,
+            fault_log=fault_log,
+            wants=wants,
+            spool=spool,
+        )
         self._dialer = TlsDialer(identity)
-        self.streams = StreamManager(node, cluster, self._dialer, self._server.fault_log, self._server.serve)
+        self.streams = StreamManager(node, cluster, self._dialer, fault_log, self._server.serve)
         self._tls = identity.client_context()
         self._tls_allow_revoked = identity.client_context(allow_revoked=True)
         self._max_message_bytes = max_message_bytes
@@ -87,6 +119,7 @@ class HttpMesh:
                 await asyncio.gather(*(client.drained() for client in self._clients.values()))
         except TimeoutError:
             _log.info("mesh: closing with unsent messages")
+        await self.transfers.close()
         for client in self._clients.values():
             self._close_client(client)
         await asyncio.gather(*self._closing)
@@ -101,7 +134,7 @@ class HttpMesh:
                 self._close_client(self._clients.pop(peer))
         for peer in sorted(members.keys() - self._clients.keys() - {self._node}):
             client = self._clients[peer] = PeerClient(
-                peer, members[peer], self._tls, self._max_message_bytes, self.streams
+                peer, members[peer], self._tls, self._max_message_bytes, self.streams, meter=self.transfers.meter
             )
             client.open()
 
@@ -141,17 +174,33 @@ class HttpMesh:
             return
         if peer == self._node:
             self._send_to_self(downgrade_to(message, self.protocol_version))
-        elif (client := self._clients.get(peer)) is not None:  # messages to former members are dropped
-            client.put(self._encode(message, undelivered))
+        elif peer in self._clients:  # messages to former members are dropped
+            self._enqueue(peer, self._encode(message, undelivered))
 
     def broadcast(self, message: MeshMessage, *, to: Collection[NodeName] | None = None) -> None:
         """Queue a message for all peers, or for those in ``to``. It is encoded once, and the queues share the bytes."""
         if not is_supported(message, self.protocol_version):
             return
         outbound = self._encode(message)
-        for peer, client in self._clients.items():
+        for peer in self._clients:
             if to is None or peer in to:
-                client.put(outbound)
+                self._enqueue(peer, outbound)
+
+    def _enqueue(self, peer: NodeName, message: OutboundMessage) -> None:
+        if message.size > MAX_SMALL_MESSAGE_BYTES and self.protocol_version >= PULL_VERSION:
+            self.transfers.offered.offer(peer, message)
+        else:
+            self._clients[peer].put(message)
+
+    def _push(self, peer: NodeName, message: MeshMessage, undelivered: Callable[[], None] | None) -> None:
+        """Queue an offer or its reply. A node that is catching up replies before it has applied the upgrade."""
+        if peer in self._clients:
+            self._clients[peer].put(self._encode(message, undelivered))
+
+    def _pull(self, peer: NodeName, request: BlobRequest) -> Response:
+        if peer not in self._clients:
+            raise ConnectionAbortedError("it is no longer a member")
+        return self._clients[peer].pull(request)
 
     def _encode(self, message: MeshMessage, on_failure: Callable[[], None] | None = None) -> OutboundMessage:
         """Encode a message. Revoked nodes receive only the CRL, so that they learn why they are being rejected."""
@@ -164,6 +213,11 @@ class HttpMesh:
     def routes(self) -> dict[NodeName, str]:
         """The route to each peer (``direct``, ``it dials us``, ``through node1``), or the reason why there is none."""
         return self.streams.routes
+
+    @property
+    def outbound_only(self) -> frozenset[NodeName]:
+        """The nodes, possibly this one, that appear to accept no connections."""
+        return self.streams.outbound_only
 
     @property
     def peer_protocols(self) -> Mapping[NodeName, int]:

@@ -14,7 +14,7 @@ import asyncio
 import contextlib
 import secrets
 import socket
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Coroutine
 from typing import Any, Protocol
 
@@ -150,6 +150,7 @@ class Relay:
         self._fault_log = fault_log
         self._serve = serve
         self._pending_tickets: dict[bytes, tuple[NodeName, asyncio.Future[BufferedConnection]]] = {}
+        self._attempts: Counter[NodeName] = Counter()
         self._relayed_count: Counter[NodeName] = Counter()
         self._relayed_transports: set[asyncio.Transport] = set()
         self._dial_back_count: Counter[NodeName] = Counter()
@@ -169,7 +170,10 @@ class Relay:
         """Return a reverse or relayed connection for sending requests to a peer. Raises OSError if both fail."""
         with contextlib.suppress(ConnectionError):
             return await self._request_dial_back(peer, secrets.token_bytes(TICKET_BYTES))
-        for relay in self._host.relays_to(peer):
+        relays = deque(self._host.relays_to(peer))
+        relays.rotate(-self._attempts[peer])
+        for relay in relays:
+            self._attempts[peer] += 1  # the next connection tries another relay first, in case this one hangs
             with contextlib.suppress(OSError):
                 return await self.open_via(relay, peer, ALPN_HTTP)
         raise ConnectionRefusedError("no relay to it is available")

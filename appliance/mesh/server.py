@@ -1,8 +1,4 @@
-"""The mesh's HTTP server: authenticates clients, enforces size and rate limits, and decodes messages.
-
-Large request bodies are spooled to files. A message can be as large as a model, and all peers may send one at once,
-which could exceed the node's memory. The kernel caches a file's pages only while memory is available.
-"""
+"""The mesh's HTTP server: authenticates clients, enforces size and rate limits, decodes messages and serves blobs."""
 
 import asyncio
 import contextlib
@@ -11,87 +7,33 @@ import logging
 import socket
 import ssl
 from collections import Counter
-from collections.abc import Callable, Collection
-from typing import Protocol
+from collections.abc import Collection
 
 from aiohttp import web
 
 from appliance.common.clock import Clock
 from appliance.common.errors import OperatorError, RemoteError, StateError
 from appliance.common.ids import Monotonic, NodeName
-from appliance.mesh.client import MESSAGES_PATH, transfer_timeout_s
-from appliance.mesh.headers import (
-    LARGE_MESSAGE_TYPES,
-    MAX_SMALL_MESSAGE_BYTES,
-    MessageHeaders,
-    build_headers,
-    parse_headers,
-)
+from appliance.mesh.blobs import Blobs
+from appliance.mesh.client import BLOBS_PATH, MAX_PULLS, MESSAGES_PATH, PUSH_SILENCE_TIMEOUT_S
+from appliance.mesh.headers import MAX_SMALL_MESSAGE_BYTES, parse_headers
 from appliance.mesh.limits import BAN_DURATION_S, EvictingSet, PeerQuota, compute_rate_limits
 from appliance.mesh.listener import Connection, TlsAcceptor
+from appliance.mesh.message_body import BodyBuffer, MessageFilter, OnMessage, Spool, check_length
 from appliance.mesh.misbehaviour_log import THIS_NODE, UNAUTHENTICATED, PeerFaultLog
 from appliance.mesh.relay import BufferedConnection
 from appliance.mesh.stream_manager import StreamManager
 from appliance.pki.identity import ALPN_STREAM
-from appliance.protocol.messages import MeshMessage, decode_mesh
-
-SPOOL_THRESHOLD_BYTES = 16 * 1024 * 1024
-"""Messages of at least this size are spooled to a file."""
-
-
-class BodyFile(Protocol):
-    """A private temporary file that is deleted once it is unreferenced."""
-
-    def write(self, chunk: bytes) -> None:
-        """Append a chunk. Blocks; raises StateError."""
-
-    def content(self) -> memoryview:
-        """Return a memory-mapped view of the content. Raises StateError."""
-
-
-Spool = Callable[[], BodyFile]
-"""Creates a ``BodyFile``. Blocks; raises StateError."""
-
-
-class BodyBuffer:
-    """The buffer for a request body of known length, in memory or in a file."""
-
-    def __init__(self, length: int, spool: Spool | None) -> None:
-        """If ``spool`` is None, the body stays in memory regardless of its length."""
-        self._spool = spool if length >= SPOOL_THRESHOLD_BYTES else None
-        self._file: BodyFile | None = None
-        self._memory = memoryview(bytearray(length if self._spool is None else 0))
-        self._filled = 0
-
-    async def write(self, chunk: bytes) -> None:
-        """Append a chunk. Raises StateError."""
-        if self._spool is None:
-            self._memory[self._filled : self._filled + len(chunk)] = chunk
-            self._filled += len(chunk)
-            return
-        if self._file is None:
-            self._file = await asyncio.to_thread(self._spool)
-        await asyncio.to_thread(self._file.write, chunk)
-
-    def content(self) -> memoryview:
-        """Return the body, which must be complete. Raises StateError."""
-        return self._memory if self._file is None else self._file.content()
-
+from appliance.protocol.messages import MeshMessage
+from appliance.protocol.transfer_messages import decode_blob_request
 
 _log = logging.getLogger(__name__)
-_MAX_CONNECTIONS_PER_MEMBER = 4
-"""A member normally has one HTTP connection, and briefly two after a restart. Above the limit, its oldest is closed."""
+_MAX_CONNECTIONS_PER_MEMBER = 2 * (1 + MAX_PULLS)
+"""A member has one connection for messages, and one for each pull; twice that after a restart. Its oldest is closed."""
 _STOP_TIMEOUT_S = 1.0
 _LINGER_S = 1.0
 
-OnMessage = Callable[[NodeName, MeshMessage], None]
-MessageFilter = Callable[[NodeName, MessageHeaders], str | None]
-"""Filters a message by its sender and headers. Returns None to accept it, or the reason to ignore it (for debug logs).
-
-An ignored message is still read in full, and gets the same response as an accepted one. An early response would force
-the connection to close, and would show a network observer which node an encrypted envelope is meant for. Raising
-RemoteError rejects the message.
-"""
+_MAX_BLOB_REQUEST_BYTES = 2048
 
 
 class _Rejection(Exception):  # noqa: N818 - an HTTP response, not an error
@@ -115,6 +57,7 @@ class Server:
         on_message: called on the event loop, in arrival order for each peer. It may raise RemoteError to reject the
             message.
         wants: filters messages by sender and headers (``MessageFilter``). None accepts all.
+        blobs: answers blob requests.
         spool: creates files for large messages. None keeps them in memory.
 
     Attributes:
@@ -129,6 +72,8 @@ class Server:
         on_message: OnMessage,
         clock: Clock,
         *,
+        blobs: Blobs,
+        fault_log: PeerFaultLog,
         wants: MessageFilter | None = None,
         spool: Spool | None = None,
     ) -> None:
@@ -138,7 +83,8 @@ class Server:
         self._filter = wants
         self._spool = spool
         self._clock = clock
-        self.fault_log = self._fault_log = PeerFaultLog(clock)
+        self._blobs = blobs
+        self._fault_log = fault_log
         self._connections: EvictingSet[Connection] = EvictingSet(per_group=_MAX_CONNECTIONS_PER_MEMBER)
         self._in_flight: EvictingSet[Connection] = EvictingSet(per_group=max_message_bytes)
         self._quotas: dict[str, PeerQuota] = {}
@@ -258,7 +204,7 @@ class Server:
 
     # --- messages ----------------------------------------------------------------------------------------------------
 
-    async def _handle_request(self, request: web.BaseRequest) -> web.Response:
+    async def _handle_request(self, request: web.BaseRequest) -> web.StreamResponse:
         connection = request.protocol
         if not isinstance(connection, Connection):
             raise TypeError("the HTTP server only serves instances of Connection")
@@ -266,6 +212,8 @@ class Server:
         try:
             if peer is None:
                 raise _Rejection(403, "is not a member of this cluster")
+            if (request.method, request.path) == ("POST", BLOBS_PATH):
+                return await self._serve_blob(request, connection, peer)
             await self._receive_message(request, connection, peer)
         except _Rejection as rejection:
             client = peer or ", ".join(connection.names) or "an unnamed client"
@@ -279,9 +227,24 @@ class Server:
             return web.Response(status=400)
         return web.Response(status=204)
 
+    async def _serve_blob(self, request: web.BaseRequest, connection: Connection, peer: NodeName) -> web.StreamResponse:
+        await self._throttle(peer, 0, f"{peer} {BLOBS_PATH}")
+        if request.content_length is None or request.content_length > _MAX_BLOB_REQUEST_BYTES:
+            raise _Rejection(413, "sent an oversized blob request, or one without a Content-Length")
+        blob_request, response = decode_blob_request(await request.read()), web.StreamResponse()
+        try:
+            async with contextlib.aclosing(self._blobs.serve(peer, blob_request)) as pieces:
+                async for piece in pieces:
+                    await response.prepare(request)
+                    await response.write(piece)
+        except StateError as error:
+            self._fault_log.warn(THIS_NODE, str(error))
+            connection.abort()
+        return response
+
     async def _receive_message(self, request: web.BaseRequest, connection: Connection, peer: NodeName) -> None:
         length = request.content_length
-        await self._throttle(peer, length or 0)
+        await self._throttle(peer, length or 0, peer)
         if request.path != MESSAGES_PATH or request.method != "POST":
             raise _Rejection(404, "requested an unknown path or method")
         if length is None or length > self._max_message_bytes:
@@ -292,10 +255,9 @@ class Server:
         for oldest in self._in_flight.add(connection, peer, length):
             oldest.abort()
         try:
-            async with asyncio.timeout(transfer_timeout_s(length)):
-                message = await self._read_message(request, peer, length)
+            message = await self._read_message(request, peer, length)
         except TimeoutError:
-            raise _Rejection(408, "sent a message too slowly") from None
+            raise _Rejection(408, "stopped in the middle of a message") from None
         except StateError as error:
             raise _Rejection(507, str(error), THIS_NODE) from None
         finally:
@@ -303,10 +265,10 @@ class Server:
         if message is not None:
             self._on_message(peer, message)
 
-    async def _throttle(self, peer: NodeName, length: int) -> None:
-        """Charge a message to the peer's quota, and delay reading until the peer is within its rate limit."""
+    async def _throttle(self, peer: NodeName, length: int, quota_name: str) -> None:
+        """Charge a request to one of the peer's quotas, and delay reading until the peer is within its rate limit."""
         now = self._clock()
-        quota = self._get_quota(peer, now)
+        quota = self._get_quota(quota_name, now)
         wait_s = 0.0
         if not quota.ban_remaining_s(now):
             wait_s = quota.spend(min(length, self._max_message_bytes), now)
@@ -321,20 +283,21 @@ class Server:
     async def _read_message(self, request: web.BaseRequest, peer: NodeName, length: int) -> MeshMessage | None:
         """Read and decode a message. Return None if the filter ignores it based on its headers. Raises StateError."""
         headers = parse_headers(request.headers)
-        if length > MAX_SMALL_MESSAGE_BYTES and headers.type not in LARGE_MESSAGE_TYPES:
-            raise RemoteError("sent a message that is too large for its type")
-        if self._filter is not None and (reason := self._filter(peer, headers)) is not None:
+        check_length(headers, length)
+        reason = None if self._filter is None else self._filter(peer, headers)
+        if reason is not None:
             _log.debug("mesh: ignoring a %s from %s: %s", headers.type, peer, reason)
-            while await request.content.readany():
-                pass
-            return None
-        body = BodyBuffer(length, self._spool)
-        while chunk := await request.content.readany():
-            await body.write(chunk)
-        message = decode_mesh(body.content())
-        if build_headers(message) != headers:
-            raise RemoteError("sent a message that does not match its HTTP headers")
-        return message
+        body, meter = BodyBuffer(length, self._spool) if reason is None else None, self._blobs.meter
+        with contextlib.ExitStack() as stack:
+            is_large, is_anonymous = length > MAX_SMALL_MESSAGE_BYTES, headers.key_id is not None
+            transfer = stack.enter_context(meter.track(length, is_anonymous=is_anonymous)) if is_large else None
+            while chunk := await _read_chunk(request):
+                if transfer is not None:
+                    transfer.add(len(chunk))
+                    meter.on_received(peer, len(chunk))
+                if body is not None:
+                    await body.write(chunk)
+        return None if body is None else body.decode(headers)
 
     async def _reject(self, request: web.BaseRequest, peer: str, status: int) -> web.Response:
         """Respond to a rejected message, after discarding its remainder for up to a second at the sender's rate limit.
@@ -364,6 +327,11 @@ class Server:
             limits = compute_rate_limits(len(self._members), self._max_message_bytes)
             quota = self._quotas[peer] = PeerQuota(limits, now)
         return quota
+
+
+async def _read_chunk(request: web.BaseRequest) -> bytes:
+    async with asyncio.timeout(PUSH_SILENCE_TIMEOUT_S):
+        return await request.content.readany()
 
 
 def _describe_listen_error(error: OSError, node: NodeName, host: str, port: int) -> str:

@@ -103,6 +103,13 @@ class StreamManager:
         peer_streams = self._peers.get(peer)
         return peer_streams is not None and bool(peer_streams.dial_error and peer_streams.streams)
 
+    @property
+    def outbound_only(self) -> frozenset[NodeName]:
+        """The nodes, possibly this one, that are connected but appear to accept no connections."""
+        streams = [stream for peer_streams in self._peers.values() for stream in peer_streams.streams]
+        accepts = not streams or any(not stream.is_outbound and not stream.via for stream in streams)
+        return frozenset(filter(self.is_outbound_only, self._peers)).union(() if accepts else (self._node,))
+
     def get_member(self, peer: NodeName) -> Member:
         """Return a member's address. Raises ConnectionAbortedError if it has just been removed."""
         if peer not in self._members:

@@ -2,14 +2,13 @@
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
-from typing import NamedTuple
 
 import msgspec
 
 from appliance import __version__
 from appliance.common.absence_reasons import Absence, format_names
 from appliance.common.errors import OperatorError, RemoteError, StateError
-from appliance.common.ids import Digest, Monotonic, NodeName, RequestId, Round, StudyName, Term, Version
+from appliance.common.ids import Digest, Monotonic, NodeName, RequestId, Round, Term, Version
 from appliance.common.model_metadata import GlobalModel, MaskedSum, SiteReport
 from appliance.common.settings import Consensus, Models
 from appliance.common.study import Study
@@ -30,23 +29,16 @@ from appliance.rounds.exchange_interfaces import CollectorEvent, FinishedUpdate,
 from appliance.rounds.lineage import Lineage
 from appliance.rounds.participant import Participant
 from appliance.rounds.participant_state import OutsideTrainingHours, TrainerStatus
+from appliance.rounds.rejections import Rejections
 from appliance.rounds.round_plan import RoundPlan
 from appliance.rounds.study_scheduler import AutoApprover, ModelPrefetcher, StudyScheduler, describe_change
 from appliance.rounds.study_state import StudyState
 from appliance.rounds.study_state_machine import Studies
-from appliance.rounds.timing import TransferTimeEstimate
+from appliance.rounds.timing import TransferActivity
 
 _EMPTY_LINEAGE = Lineage()
 
 _UPGRADE_HINT = f"it was written by a version newer than {__version__}: upgrade this node"
-
-
-class Rejection(NamedTuple):
-    """The rejected results of a study that would have followed ``head``: their number, and the latest reason."""
-
-    head: GlobalModel | None
-    attempts: int
-    reason: str
 
 
 class NodeCore:
@@ -68,7 +60,6 @@ class NodeCore:
         pending_update: FinishedUpdate | None,
         stored: frozenset[Digest],
         now: Monotonic,
-        model_bytes: int = 0,
         models: Models = Models(),  # noqa: B008 - frozen
         auto_approve: bool = False,
         is_joining: bool = False,
@@ -77,7 +68,6 @@ class NodeCore:
 
         Args:
             key_rounds: the number of rounds after which the leader rotates its encryption key.
-            model_bytes: the size of the largest stored model, from which transfer times are estimated.
             models: the retention policy for models on disk.
             auto_approve: whether this site approves every study.
             is_joining: whether this node is joining an existing cluster.
@@ -92,7 +82,7 @@ class NodeCore:
         self.studies = Studies()
         self._scheduler = StudyScheduler(members)
         self._auto_approver = AutoApprover(node) if auto_approve else None
-        self.transfer = transfer = TransferTimeEstimate(model_bytes)
+        self.transfer = transfer = TransferActivity(node)
         self._prefetcher = ModelPrefetcher(transfer)
         self.participant = Participant(
             pending_update, self._stored, now, transfer=transfer, submitters=create_submitters(transfer)
@@ -114,8 +104,7 @@ class NodeCore:
         self.leader_since = now
         """When ``leader`` last changed: the start of its leadership, or of the time without a leader."""
         self._rejected_attempt: tuple[Term, Round] | None = None
-        self._rejections: dict[StudyName, Rejection] = {}
-        self._unmasked: tuple[Round, Digest] | None = None
+        self.rejections = Rejections()
         self.advanced_at = now
         """When this node applied the latest model or masked sum."""
         self._resigning = False
@@ -152,28 +141,14 @@ class NodeCore:
         """Return how many sites a study needs in each round."""
         return self._scheduler.sites_needed(study)
 
-    def repeated_rejection(self, study: StudyState) -> str:
-        """Return the reason why a study's next result was rejected more than once; otherwise an empty string."""
-        rejection = self._rejections.get(study.study.name)
-        is_repeated = rejection is not None and rejection.head == study.lineage.head and rejection.attempts > 1
-        return rejection.reason if rejection is not None and is_repeated else ""
-
-    def repeats_model(self, study: StudyState) -> bool:
-        """Return whether the study's committed sum unmasks to an earlier model, which protocol 1 never accepts."""
-        masked_sum = self.studies.masked_sum
-        if self.studies.protocol >= EXACT_ROUNDS_VERSION or masked_sum is None or self._unmasked is None:
-            return False
-        round_, digest = self._unmasked
-        is_current = (masked_sum.study, masked_sum.round) == (study.study.name, round_)
-        is_trained = study.next_round_kind == "train" and masked_sum.base != study.initial.digest
-        return is_current and is_trained and any(model.digest == digest for model in study.lineage.models[:-1])
-
-    def _record_rejection(self, name: StudyName, reason: str) -> None:
-        self._rejections = {study: each for study, each in self._rejections.items() if study in self.studies.by_name}
-        if (state := self.studies.by_name.get(name)) is not None:
-            head, previous = state.lineage.head, self._rejections.get(name)
-            attempts = previous.attempts if previous is not None and previous.head == head else 0
-            self._rejections[name] = Rejection(head, attempts + 1, reason)
+    @property
+    def largest_model_bytes(self) -> int:
+        """The size of the largest initial model among the studies that have trained or may train."""
+        states = [
+            *self._scheduler.runnable(self.studies),
+            *(s for s in self.studies.by_name.values() if s.lineage.head),
+        ]
+        return max((state.initial.model_bytes for state in states), default=0)
 
     def period_left_s(self, now: Monotonic) -> float | None:
         """Return the seconds until this leader resigns; None if this node is not the leader."""
@@ -192,6 +167,7 @@ class NodeCore:
         if changed and (leader is not None or self.leader is not None):
             self.leader_since = now
         self.role, self.term, self.leader = role, term, leader
+        self.transfer.leader = leader
         if changed:
             self._resigning = False
             actions += self.participant.on_leader_changed(now)
@@ -277,7 +253,7 @@ class NodeCore:
                 "it does not extend the study's lineage"
             )
             if model.round == self.studies.next_round:
-                self._record_rejection(model.study, "it does not extend the study's lineage")
+                self.rejections.record(self.studies, model.study, "it does not extend the study's lineage")
             # If this leader proposed it for a round that is still to come, its study was deleted in the meantime.
             if not is_own_proposal or model.round < self.studies.next_round:
                 return [LogMessage("info", message)]
@@ -308,7 +284,7 @@ class NodeCore:
         if self.aggregator.phase is not AggregatorPhase.COMMITTING:
             return []
         if self.aggregator.plan is not None:
-            self._record_rejection(self.aggregator.plan.study.name, reason)
+            self.rejections.record(self.studies, self.aggregator.plan.study.name, reason)
         attempt = self.term, self.studies.next_round
         is_repeated, self._rejected_attempt = self._rejected_attempt == attempt, attempt
         text = f"not proposing the result of round {self.studies.next_round}: {reason}"
@@ -392,7 +368,6 @@ class NodeCore:
         if (announcement.sealed is None) != (state.study.privacy.exchange == "sum"):
             raise RemoteError(f"round: the announced exchange does not match that of study {announcement.study}")
         self.participant.set_study(state.study)
-        self.transfer.observe_size(state.initial.model_bytes)
         self.participant.exclude(self.studies.exclusion_reason(announcement.study, self.node))
         return list(self.participant.on_round_announcement(announcement, now))
 
@@ -434,6 +409,11 @@ class NodeCore:
     def unpin_models(self, digests: Iterable[Digest]) -> None:
         """Release one pin for each occurrence of a digest."""
         self.pinned -= Counter(digests)
+
+    def on_sum_obsolete(self, digest: Digest) -> list[Action]:
+        """Delete a masked sum of a round that is over, once it is no longer pinned."""
+        self._undecided.pop(digest, None)
+        return [self._prune_models()] if digest in self._stored else []
 
     def on_models_removed(self, digests: frozenset[Digest]) -> None:
         """Record that models were removed from disk, because they were pruned or corrupt."""
@@ -515,6 +495,8 @@ class NodeCore:
             actions += self.resign(now)
         if self._auto_approver is not None and self.leader is not None and self.is_member:
             actions += self._auto_approver.poll(self.studies, now)
+        deadlines = (state.study.rounds.deadline_s for state in self.studies.by_name.values() if state.state == "open")
+        self.transfer.max_delay_s = max(deadlines, default=0.0) / 2
         actions += self._prefetch(now)
         return [*actions, *self._reschedule(now), *self.aggregator.tick(now), *self.participant.tick(now)]
 
@@ -545,6 +527,14 @@ class NodeCore:
     def on_live_peers_changed(self, live: frozenset[NodeName], now: Monotonic) -> list[Action]:
         """Update the set of live peers."""
         return list(self.aggregator.on_live_peers_changed(live, now))
+
+    def on_routes_changed(self, outbound_only: frozenset[NodeName]) -> None:
+        """Update the nodes that accept no connections, and so get no shard."""
+        self.aggregator.membership.outbound_only = outbound_only
+
+    def on_owner_equivocated(self, owner: NodeName) -> None:
+        """Give no further shard to a member that has signed two sums for one."""
+        self.aggregator.membership.equivocators.add(owner)
 
     def on_member_message(self, member: NodeName, message: MemberMessage, now: Monotonic) -> list[Action]:
         """Record a member's status in the current round."""
@@ -612,7 +602,7 @@ class NodeCore:
 
     def on_sum_unmasked(self, digest: Digest, now: Monotonic) -> list[Action]:
         """Record the model that this node computed by unmasking the round's sum."""
-        self._unmasked = self.studies.next_round, digest
+        self.rejections.unmasked = self.studies.next_round, digest
         return list(self.participant.on_sum_unmasked(digest, now))
 
     def on_proposal_unreadable(self, digest: Digest, now: Monotonic) -> list[Action]:

@@ -11,6 +11,7 @@ from appliance.common.ids import Digest, Monotonic, NodeName, RequestId, Term, V
 from appliance.common.log_throttle import Throttle
 from appliance.common.settings import Cluster, Member
 from appliance.common.zero_copy import EMPTY_VIEW
+from appliance.config.config import Config
 from appliance.crypto.envelope.header import parse_header
 from appliance.exchange.aggregator_jobs import ExchangeInput
 from appliance.exchange.sealed.actions import (
@@ -29,6 +30,7 @@ from appliance.node.handlers.aggregator import AggregatorHandler, Proposer, Stat
 from appliance.node.handlers.callbacks import ignore
 from appliance.node.handlers.data_checks import DataCheckHandler
 from appliance.node.handlers.entry_validation import ValidationHandler
+from appliance.node.handlers.model_downloads import ModelDownloader
 from appliance.node.handlers.model_requests import ModelRequester
 from appliance.node.handlers.operator_requests import RequestHandler, RequestProcessor, is_cluster_member
 from appliance.node.handlers.participant import ParticipantHandler
@@ -36,10 +38,14 @@ from appliance.node.handlers.protocol_upgrade import ProtocolUpgradeHandler
 from appliance.node.handlers.sealed import EnvelopeSender, SealedAggregatorHandler, SealedParticipantHandler
 from appliance.node.handlers.secagg_aggregator import SecAggAggregatorHandler
 from appliance.node.handlers.secagg_participant import SecAggParticipantHandler
+from appliance.node.handlers.shards import ShardHandler
+from appliance.node.handlers.transfers import TransferHandlers
 from appliance.node.monitoring.history import ElectionHistory, History
 from appliance.node.monitoring.log_events import LeaderChangeLogger, log_committed_round
 from appliance.node.monitoring.peer_reports import PeerReports, PeerVersions, check_duplicate_identities
+from appliance.node.monitoring.transfer_reports import TransferReporter
 from appliance.node.services import Services
+from appliance.pki.shard_statements import ShardSigner
 from appliance.protocol.base import wire_tag
 from appliance.protocol.messages import (
     DirectModelRequest,
@@ -49,6 +55,7 @@ from appliance.protocol.messages import (
     ForwardedRequest,
     LeaderStatement,
     MeshMessage,
+    ModelProposal,
     ModelStoredAck,
     NodeReport,
     Participation,
@@ -74,10 +81,13 @@ from appliance.protocol.secagg_messages import (
     Ranges,
     SeedShare,
     SelfMaskSeeds,
+    ShardEvidence,
+    ShardStatus,
     SharesMissing,
     SharesStored,
     UnmaskShares,
 )
+from appliance.protocol.transfer_messages import Offer, OfferStatus, TransferReport
 from appliance.raft.fault_detection import Equivocation
 from appliance.raft.hard_state import VoterHistory
 from appliance.raft.messages import Entry
@@ -113,7 +123,7 @@ class Dispatcher:
         elections: ElectionHistory,
         sender: EnvelopeSender,
         *,
-        cluster: Cluster,
+        config: Config,
     ) -> None:
         self._core = core
         self._services = services
@@ -122,14 +132,50 @@ class Dispatcher:
         self._sender = sender
         self._resign_throttle = Throttle(RESIGN_REQUEST_INTERVAL_S)
         self._leader_change_logger = LeaderChangeLogger(core.period_s)
+        self._create_transfer_handlers(config.max_model_bytes)
         self._create_round_handlers()
-        self._create_cluster_handlers(cluster)
+        self._create_cluster_handlers(config.cluster)
         self._data_checks = DataCheckHandler(
             core, executor, self._secagg_participant, jobs=services.participant_jobs, models=services.models
         )
         self.history = History()
         self._trainer_status, self._trainer_status_since = TrainerStatus(), self._now()
         self._check_training_hours()  # before any event can start training
+
+    def _create_transfer_handlers(self, max_model_bytes: int | None) -> None:
+        core, services, executor = self._core, self._services, self._executor
+        mesh, models, clock = services.mesh, services.models, services.clock
+        shards = ShardHandler(
+            core,
+            executor,
+            jobs=services.secagg_jobs,
+            signer=ShardSigner(lambda: services.credentials.identity, services.verifier),
+            mesh=mesh,
+            models=models,
+            clock=clock,
+            dispatch=self._dispatch,
+            on_stored=self._advance_secagg,
+        )
+        downloader = ModelDownloader(
+            core,
+            executor,
+            mesh=mesh,
+            consensus=services.consensus,
+            models=models,
+            clock=clock,
+            dispatch=self._dispatch,
+            is_expected=self._is_model_expected,
+        )
+        reporter = TransferReporter(core, executor, mesh=mesh, clock=clock)
+        self.transfers = TransferHandlers(
+            core, mesh, shards=shards, downloader=downloader, reporter=reporter, max_model_bytes=max_model_bytes
+        )
+
+    def _is_model_expected(self, digest: Digest) -> bool:
+        """Return whether this node is computing, receiving or storing something that may turn out to be this model."""
+        is_attached = self._services.mesh.transfers.puller.is_receiving_statement(self._core.leader or "")
+        is_computed = self.transfers.shards.may_produce(digest) or self._secagg_participant.may_produce(digest)
+        return is_attached or is_computed or self._executor.has_pool_jobs
 
     def _create_round_handlers(self) -> None:
         """Create the handlers for both round roles and both exchanges."""
@@ -138,7 +184,14 @@ class Dispatcher:
         aggregator_jobs, participant_jobs = services.aggregator_jobs, services.participant_jobs
         dispatch = self._dispatch
         requester = ModelRequester(
-            core, executor, sender, jobs=participant_jobs, mesh=mesh, consensus=consensus, random=services.random
+            core,
+            executor,
+            sender,
+            self.transfers.downloader,
+            jobs=participant_jobs,
+            mesh=mesh,
+            consensus=consensus,
+            random=services.random,
         )
         statements = StatementSender(mesh=mesh, credentials=services.credentials, deliver_locally=self._on_statement)
         proposer = Proposer(
@@ -184,6 +237,7 @@ class Dispatcher:
         self._secagg_participant = SecAggParticipantHandler(
             core,
             executor,
+            self.transfers.shards,
             jobs=services.secagg_jobs,
             share_store=services.share_store,
             mesh=mesh,
@@ -196,6 +250,7 @@ class Dispatcher:
             core,
             executor,
             self._secagg_participant,
+            self.transfers.shards,
             jobs=services.secagg_jobs,
             mesh=mesh,
             clock=clock,
@@ -277,6 +332,7 @@ class Dispatcher:
             self._executor.clear_fault("aggregation")  # a round has completed, under whichever leader
             log_committed_round(self._core.lineage)
         self._services.mesh.protocol_version = self._core.studies.protocol
+        self.transfers.on_studies_changed()
         self.upgrade.maybe_bootstrap()
         self._dispatch(actions)
         self._advance_secagg()
@@ -317,6 +373,7 @@ class Dispatcher:
         """Consensus callback: replace the state with a snapshot."""
         self._dispatch(self._core.restore(state, self._now()))
         self._services.mesh.protocol_version = self._core.studies.protocol
+        self.transfers.on_studies_changed()
         head = self._core.lineage.head
         if head is not None:
             self._participant.on_round_committed()
@@ -372,10 +429,10 @@ class Dispatcher:
                 self.requests.on_message(peer, message)
             case UpgradeRequest() | UpgradeReply():
                 self.upgrade.on_message(peer, message)
-            case Revocations() | ShutdownNotice() | NodeReport():
+            case Revocations() | ShutdownNotice() | NodeReport() | ResignRequest():
                 self._on_peer_notice(peer, message)
-            case ResignRequest():
-                self._on_resign_request(peer, message.term)
+            case TransferReport() | Offer() | OfferStatus():
+                self.transfers.on_message(peer, message)
             case _:
                 self._on_exchange_message(peer, message)
 
@@ -390,8 +447,10 @@ class Dispatcher:
                 self._secagg_aggregator.on_masked_ranges(peer, message)
             case MaskedUpdate():
                 self._secagg_aggregator.on_masked_update(peer, message)
-            case SharesStored() | SharesMissing():
-                self._secagg_aggregator.on_share_status(peer, message)
+            case SharesStored() | SharesMissing() | ShardStatus():
+                self._secagg_aggregator.on_status(peer, message)
+            case ShardEvidence():
+                self.transfers.shards.on_evidence(message)
             case AdvertiseKeys() | SeedShare() | Ranges() | MaskedUpdateAck() | SelfMaskSeeds():
                 self._secagg_participant.on_message(peer, message)
             case _:
@@ -409,7 +468,12 @@ class Dispatcher:
             reason = f"it already asked in the last {minutes:g} minutes; run p2pfl-node resign on this node"
             self._executor.log_rejection(f"a repeated resign request from {peer}", reason)
 
-    def _on_peer_notice(self, peer: NodeName, message: Revocations | ShutdownNotice | NodeReport) -> None:
+    def _on_peer_notice(
+        self, peer: NodeName, message: Revocations | ShutdownNotice | NodeReport | ResignRequest
+    ) -> None:
+        if isinstance(message, ResignRequest):
+            self._on_resign_request(peer, message.term)
+            return
         if isinstance(message, NodeReport):
             self.peer_reports.on_report(peer, message, self._services.wall_clock())
             return
@@ -438,6 +502,7 @@ class Dispatcher:
             for crl in self._services.credentials.revocations():
                 self._services.mesh.broadcast(crl)
         self.upgrade.maybe_bootstrap()
+        self.transfers.tick()
         self.validation.tick()
         self.requests.tick()
         self._check_training_hours()
@@ -458,6 +523,7 @@ class Dispatcher:
 
     def _advance_secagg(self) -> None:
         self._secagg_participant.advance()
+        self.transfers.shards.advance()
         self._secagg_aggregator.advance()
 
     def _check_training_hours(self) -> None:
@@ -510,6 +576,11 @@ class Dispatcher:
     def _on_statement(self, statement: LeaderStatement, body: memoryview = EMPTY_VIEW) -> None:
         if isinstance(statement, Cohort):
             self._secagg_participant.on_cohort(statement)
+        elif isinstance(statement, ModelProposal):
+            if body and statement.round < self._core.studies.next_round:
+                self._participant.store_committed(statement, body)
+                return
+            self.transfers.shards.on_proposal(statement)
         self._participant.on_statement(statement, body)
         self._dispatch(self._core.on_leader_statement(statement, self._now(), with_body=bool(body)))
 

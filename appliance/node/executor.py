@@ -123,7 +123,25 @@ class Executor:
         self._clock = clock
         self._rejection_throttle = Throttle(REJECTION_LOG_INTERVAL_S)
         self._tasks: set[asyncio.Task[None]] = set()
+        self._job_starts: list[float] = []
         self.faults: dict[str, str] = {}
+
+    @property
+    def busy_s(self) -> float:
+        """Seconds for which the oldest job in the pool or on the aggregator thread has been running; 0 when idle."""
+        return max(self._aggregator.busy_s, self._clock() - self._job_starts[0] if self._job_starts else 0.0)
+
+    @property
+    def has_pool_jobs(self) -> bool:
+        return bool(self._job_starts)
+
+    async def to_thread(self, job: Callable[[], T]) -> T:
+        """Run a job in the thread pool, and count it towards ``busy_s``."""
+        self._job_starts.append(started_at := self._clock())
+        try:
+            return await asyncio.to_thread(job)
+        finally:
+            self._job_starts.remove(started_at)
 
     @property
     def aggregator_backlog(self) -> int:
@@ -146,17 +164,18 @@ class Executor:
         self, job: Callable[[], T], on_done: Callable[[T], object], on_error: Callable[[Exception], None]
     ) -> None:
         try:
-            result = await asyncio.to_thread(job)
+            result = await self.to_thread(job)
         except Exception as error:  # the submitter handles the failure; it must not stop the node
             on_error(error)
         else:
             on_done(result)
 
-    def spawn(self, coroutine: Coroutine[object, object, None]) -> None:
+    def spawn(self, coroutine: Coroutine[object, object, None]) -> asyncio.Task[None]:
         """Run a coroutine as a background task. An exception from it is a bug, and stops the node."""
         task = asyncio.get_running_loop().create_task(coroutine)
         self._tasks.add(task)
         task.add_done_callback(self._on_task_done)
+        return task
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)

@@ -18,7 +18,8 @@ from appliance.crypto.envelope import key_pool
 from appliance.crypto.envelope.keys import Suite
 from appliance.exchange.job_dependencies import KeyPool, SiteTrainer
 from appliance.mesh import mesh
-from appliance.mesh.server import MessageFilter, OnMessage, Spool
+from appliance.mesh.blobs import OpenBlob
+from appliance.mesh.message_body import MessageFilter, OnMessage, Spool
 from appliance.node import service_interfaces
 from appliance.node.executor import WorkerThread
 from appliance.pki.identity import NodeIdentity
@@ -41,6 +42,8 @@ class MeshFactory(Protocol):
         clock: Clock,
         wants: MessageFilter,
         spool: Spool,
+        open_blob: OpenBlob,
+        post_quantum: bool,
         cluster: str,
     ) -> service_interfaces.Mesh: ...
 
@@ -55,7 +58,7 @@ class TrainerFactory(Protocol):
         evaluations: EvaluationStore,
         *,
         state: Path,
-        max_bytes: int,
+        max_bytes: int | None,
         clock: Clock,
     ) -> AbstractAsyncContextManager[SiteTrainer]: ...
 

@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import logging
 import shutil
-from collections.abc import Callable, Collection
+from collections.abc import AsyncIterable, Callable, Collection
 
 import msgspec
 
@@ -12,6 +12,7 @@ from appliance.common.errors import DiskFullError, OperatorError, RemoteError
 from appliance.common.ids import Digest, Monotonic, NodeName, StudyName, Term
 from appliance.common.settings import Rounds
 from appliance.common.study import Study
+from appliance.common.zero_copy import Buffer
 from appliance.config.config import Config
 from appliance.config.reload import merge_reloadable
 from appliance.evidence.export import build_evidence
@@ -22,6 +23,7 @@ from appliance.node.handlers.operator_requests import members_view
 from appliance.node.monitoring.history import ElectionHistory
 from appliance.node.monitoring.log_events import ProblemLogger, SlowWaitLogger
 from appliance.node.monitoring.peer_reports import build_node_report
+from appliance.node.monitoring.round_estimates import RoundEstimator
 from appliance.node.monitoring.stall_detection import (
     AGGREGATOR_HANG_TIMEOUT_S,
     CONSENSUS_HANG_TIMEOUT_S,
@@ -103,6 +105,7 @@ class RunningNode:
         self._problem_logger = ProblemLogger()
         self._stall_timer, self._overdue_s = StallTimer(self._started_at), 0.0
         self._study_stalls = StudyStallDetector(self._started_at)
+        self._estimator = RoundEstimator()
         self._lease_revoked_term: Term = 0
         self._next_health_check = self._started_at
         self._next_watchdog_ping = self._started_at
@@ -133,6 +136,7 @@ class RunningNode:
             engine=self._config.consensus.engine,
             nodes=self._node_views(disk),
             stalls=self._study_stalls.stalls,
+            slow_rounds={name: self._estimator.slow_round(each) for name, each in self._core.studies.by_name.items()},
         )
         return msgspec.structs.replace(self._first_seen.add_durations(status, now), overdue_s=self._overdue_s)
 
@@ -147,7 +151,9 @@ class RunningNode:
         )
 
     def _node_views(self, disk: DiskView | None) -> dict[NodeName, NodeView]:
-        return self._dispatcher.peer_reports.views(self._core.node, self._own_report(disk), self.members())
+        views = self._dispatcher.peer_reports.views(self._core.node, self._own_report(disk), self.members())
+        transfers = self._dispatcher.transfers.reporter.views()
+        return {node: msgspec.structs.replace(view, transfer=transfers.get(node)) for node, view in views.items()}
 
     def _disk_usage(self) -> DiskView | None:
         with contextlib.suppress(OSError):
@@ -171,7 +177,8 @@ class RunningNode:
     def _network(self) -> NetworkView:
         rejected = {peer or "strangers": count for peer, count in self._services.consensus.rejected_counts.items()}
         mesh = self._services.mesh
-        return NetworkView(mesh.unreachable, mesh.lost, rejected, mesh.routes)
+        transferred = dict(mesh.transfers.meter.received), dict(mesh.transfers.meter.sent), self._estimator.bytes_per_s
+        return NetworkView(mesh.unreachable, mesh.lost, rejected, mesh.routes, *transferred)
 
     def lineage(self, newest: int = 0, study: StudyName | None = None) -> list[LineageEntry]:
         """Return a study's ``newest`` models (0: all), oldest first. Defaults to the most recently trained study.
@@ -201,9 +208,9 @@ class RunningNode:
             for name, state in self._core.studies.by_name.items()
         ]
 
-    async def store_initial_model(self, content: bytes) -> Digest:
+    async def store_initial_model(self, chunks: AsyncIterable[bytes], size: int) -> Digest:
         """Store and pin the initial model of a study that is about to start."""
-        return await self._study_starter.store_initial_model(content)
+        return await self._study_starter.receive_initial_model(chunks, size)
 
     async def start_study(self, study: Study, initial: Digest | None) -> None:
         """Start a study in the cluster. ``initial``: the digest of its initial model, if the study names a file.
@@ -233,17 +240,17 @@ class RunningNode:
         """Return the observed role changes as a JSON array."""
         return self._elections.encode()
 
-    async def model(self, study: StudyName | None = None) -> tuple[Digest, bytes] | None:
+    async def model(self, study: StudyName | None = None) -> tuple[Digest, Buffer] | None:
         """Return the best evaluated model, or else the latest one stored on this node; None if there is none."""
         lineage = self._get_lineage(study)
         best = () if lineage.best is None else (lineage.best[0],)
         for committed in (*best, *reversed(lineage.models)):
-            content = await asyncio.to_thread(self._services.models.get, committed.digest)
+            content = await asyncio.to_thread(self._services.models.open, committed.digest)
             if not isinstance(content, Absent):
                 return committed.digest, content
         return None
 
-    async def find_model(self, which: str, study: StudyName | None = None) -> tuple[Digest, bytes]:
+    async def find_model(self, which: str, study: StudyName | None = None) -> tuple[Digest, Buffer]:
         """Return the committed model with a version or digest. Raises OperatorError if it is not stored here."""
         lineage = self._get_lineage(study)
         # Limit the length: no version has that many digits, and parsing a huge number is slow.
@@ -252,7 +259,7 @@ class RunningNode:
         if model is None and not is_known_digest:
             raise OperatorError(f"{which[:100]} is neither a version nor a digest in the lineage")
         digest = which if model is None else model.digest
-        content = await asyncio.to_thread(self._services.models.get, digest)
+        content = await asyncio.to_thread(self._services.models.open, digest)
         if isinstance(content, Absent):
             raise OperatorError(f"model {which} is not stored on this node; see p2pfl-node model list")
         return digest, content
@@ -401,6 +408,7 @@ class RunningNode:
 
     def _check_health(self, now: Monotonic) -> None:
         self._services.trainer.idle_policy = self._idle_policy(now)
+        self._estimator.observe(self._core, self._dispatcher.transfers.reporter.views(), now)
         status, study = self.status(), self._core.current_study
         rounds = Rounds() if study is None else study.rounds
         self._overdue_s = self._stall_timer.observe(status, rounds, now)

@@ -7,6 +7,7 @@ from typing import Protocol, Self, TypeVar
 from appliance.common.ids import NodeName, Term
 from appliance.common.settings import Member
 from appliance.consensus.driver_dependencies import Transport
+from appliance.mesh.transfers import Transfers
 from appliance.pki.identity import NodeIdentity
 from appliance.protocol.messages import MeshMessage
 from appliance.raft.membership import Membership
@@ -19,6 +20,7 @@ class Mesh(Protocol):
     """Typed messaging between nodes: best effort, ordered per peer. Documented in ``appliance.mesh.mesh``."""
 
     protocol_version: int
+    transfers: Transfers
 
     async def __aenter__(self) -> Self: ...
     async def __aexit__(
@@ -32,6 +34,8 @@ class Mesh(Protocol):
     def streams(self) -> Transport: ...
     @property
     def routes(self) -> dict[NodeName, str]: ...
+    @property
+    def outbound_only(self) -> frozenset[NodeName]: ...
     @property
     def peer_protocols(self) -> Mapping[NodeName, int]: ...
     @property

@@ -2,11 +2,13 @@
 
 import asyncio
 import functools
+from collections.abc import AsyncIterable
 from pathlib import Path
 
 from appliance.common.clock import Clock
 from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest, Monotonic
+from appliance.common.sizes import MODELS_PER_ROUND, format_size
 from appliance.common.study import InitialModel, Study, find_initial_model_error, find_study_error
 from appliance.config.study_file import STUDY_REF_PREFIX, load_study, read_initial_model
 from appliance.exchange.participant_jobs import ParticipantJobs
@@ -15,7 +17,7 @@ from appliance.node.dispatcher import Dispatcher
 from appliance.node.executor import Executor
 from appliance.node.service_interfaces import Mesh, Worker
 from appliance.protocol.operator_requests import StartStudy
-from appliance.protocol.versioning import downgrade_to
+from appliance.protocol.versioning import PULL_VERSION, downgrade_to
 from appliance.rounds.timing import Backoff
 from appliance.site.work_orders import WorkOrder
 from appliance.storage.models import ModelStore
@@ -44,9 +46,11 @@ class StudyStarter:
         mesh: Mesh,
         models: ModelStore,
         clock: Clock,
+        max_message_bytes: int,
     ) -> None:
         self._core = core
         self._jobs = jobs
+        self._max_message_bytes = max_message_bytes
         self._thread = thread
         self._mesh = mesh
         self._models = models
@@ -89,23 +93,40 @@ class StudyStarter:
         try:
             study = await asyncio.to_thread(load_study, file)
             content = await asyncio.to_thread(read_initial_model, study, file.parent)
-            await self.start(study, None if content is None else await self.store_initial_model(content))
+            await self.start(study, None if content is None else await self._store_initial_model(content))
         except OperatorError as error:
             if not self._core.studies.has_history:
                 self._executor.report_fault("study", error)
         finally:
             self._is_starting = False
 
-    async def store_initial_model(self, content: bytes) -> Digest:
-        """Store and pin the initial model of a study that is about to start."""
+    async def _store_initial_model(self, content: bytes) -> Digest:
         digest = await asyncio.to_thread(self._models.put, content)
         self._core.pin_model(digest)
         return digest
 
+    async def receive_initial_model(self, chunks: AsyncIterable[bytes], size: int) -> Digest:
+        """Store and pin the initial model of a study that is about to start. Raises StateError."""
+        with self._models.open_incoming(size) as file:
+            async for chunk in chunks:
+                await asyncio.to_thread(file.write, chunk)
+            digest = await asyncio.to_thread(file.commit)
+        self._core.pin_model(digest)
+        return digest
+
+    def _check_size(self, model_bytes: int) -> None:
+        """Raise OperatorError if the cluster's protocol or this node's disk rules out a model of this size."""
+        if self._core.studies.protocol < PULL_VERSION and model_bytes > self._max_message_bytes:
+            raise OperatorError(
+                f"the model of {format_size(model_bytes)} exceeds the message size of protocol 1: upgrade all nodes "
+                "and run p2pfl-node member finalize, or raise envelopes.max_message_mib on each"
+            )
+        self._models.require_space(MODELS_PER_ROUND * model_bytes)
+
     async def start(self, study: Study, initial: Digest | None) -> None:
         """Start a study in the cluster, and return once it is committed.
 
-        ``initial``: the result of ``store_initial_model``, if ``study.initial`` names a file.
+        ``initial``: the result of ``receive_initial_model``, if ``study.initial`` names a file.
 
         Raises:
             OperatorError: the study can't be started. Nothing was committed, unless the message says otherwise.
@@ -125,6 +146,7 @@ class StudyStarter:
             pins.append(initial_model.digest)
             self._core.pin_model(initial_model.digest)
             self._dispatcher.on_model_stored(initial_model.digest)
+            self._check_size(initial_model.model_bytes)
             initial_model = downgrade_to(initial_model, self._mesh.protocol_version, "StartStudy.first")
             await self._dispatcher.requests.submit(StartStudy(study, initial_model))
         finally:

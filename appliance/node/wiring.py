@@ -15,6 +15,7 @@ from appliance.common.clock import Clock
 from appliance.common.ids import NodeName, Term
 from appliance.common.log_throttle import Throttle
 from appliance.common.settings import Member
+from appliance.common.zero_copy import Buffer
 from appliance.config.config import Config
 from appliance.consensus.driver import ConsensusDriver
 from appliance.consensus.driver_dependencies import Transport
@@ -46,6 +47,7 @@ from appliance.pki.consensus_signer import ConsensusSigner
 from appliance.pki.identity import NodeIdentity
 from appliance.pki.leader_statements import StatementVerifier
 from appliance.protocol.messages import MeshMessage
+from appliance.protocol.transfer_messages import BlobRequest
 from appliance.raft.fault_detection import Equivocation
 from appliance.raft.hard_state import VoterHistory
 from appliance.raft.messages import Entry
@@ -77,6 +79,10 @@ class DispatcherProxy:
     def skip_reason(self, peer: NodeName, headers: MessageHeaders) -> str | None:
         """Forward the mesh's query on whether to receive an incoming message."""
         return "this node is not ready" if self.target is None else self.target.skip_reason(peer, headers)
+
+    async def open_blob(self, peer: NodeName, request: BlobRequest) -> Buffer | None:
+        """Forward a peer's request for a model or a shard."""
+        return None if self.target is None else await self.target.transfers.open_blob(peer, request)
 
     # Consensus makes no callbacks before its own task runs, and the dispatcher exists by then.
 
@@ -197,7 +203,7 @@ async def running_node(
     async with contextlib.AsyncExitStack() as stack:
         models, updates = ModelStore(config.state / "models"), UpdateStore(config.state / "update")
         evaluations = EvaluationStore(config.state / "judgements")
-        state_dir, max_bytes = config.state, config.max_message_bytes
+        state_dir, max_bytes = config.state, config.max_model_bytes
         trainer = await stack.enter_async_context(
             environment.trainer(models, updates, evaluations, state=state_dir, max_bytes=max_bytes, clock=clock)
         )
@@ -234,6 +240,8 @@ async def running_node(
             on_message=callbacks.on_message,
             wants=callbacks.skip_reason,
             spool=spool,
+            open_blob=callbacks.open_blob,
+            post_quantum=suite != "rsa",
             cluster=config.cluster.name,
             clock=clock,
         )
@@ -282,7 +290,6 @@ async def running_node(
             node=config.node,
             cluster=config.cluster.name,
             members=frozenset(config.cluster.members),
-            model_bytes=models.largest_size,
             models=config.models,
             auto_approve=config.studies.accept == "all",
             consensus=config.consensus,
@@ -296,7 +303,7 @@ async def running_node(
         elections = ElectionHistory(config.node)
         stack.push_async_callback(executor.close)
         sender = EnvelopeSender(core, executor, environment.random, mesh=mesh, consensus=consensus)
-        dispatcher = callbacks.target = Dispatcher(core, services, executor, elections, sender, cluster=config.cluster)
+        dispatcher = callbacks.target = Dispatcher(core, services, executor, elections, sender, config=config)
         study_starter = StudyStarter(
             core,
             executor,
@@ -307,6 +314,7 @@ async def running_node(
             mesh=mesh,
             models=models,
             clock=clock,
+            max_message_bytes=config.max_message_bytes,
         )
         stack.callback(study_starter.close)
         yield RunningNode(
@@ -364,7 +372,7 @@ def _create_engine(
     )
 
 
-def _spool_factory(directory: Path) -> Callable[[], SpoolFile]:
+def _spool_factory(directory: Path) -> Callable[[int], SpoolFile]:
     prepare_directory(directory)
     return functools.partial(SpoolFile, directory)
 

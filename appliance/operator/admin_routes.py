@@ -12,6 +12,7 @@ from aiohttp import web
 from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest
 from appliance.common.study import Study
+from appliance.common.zero_copy import CHUNK_BYTES, Buffer, read_chunks
 from appliance.operator.auth import peer_user
 from appliance.operator.node_interface import BackendSlot
 from appliance.operator.read_routes import json_response
@@ -29,7 +30,6 @@ from appliance.protocol.operator_requests import (
 
 MAX_DOCUMENT_BYTES = 128 * 1024
 """Maximum body size in bytes for a CRL or a study. Other requests, except model uploads, are small."""
-MAX_MODEL_BYTES = 2**34
 
 log = logging.getLogger(__name__)
 
@@ -62,9 +62,9 @@ def admin_routes(backend: BackendSlot) -> list[web.RouteDef]:
             return json_response(await backend.node.evidence(study))
 
     async def upload_model(request: web.Request) -> web.Response:
-        content = await request.clone(client_max_size=MAX_MODEL_BYTES).read()
+        chunks, size = request.content.iter_chunked(CHUNK_BYTES), request.content_length or 0
         async with _audited(request, "uploads the initial model for a new study"):
-            return web.Response(text=await backend.node.store_initial_model(content))
+            return web.Response(text=await backend.node.store_initial_model(chunks, size))
 
     async def start_study(request: web.Request) -> web.Response:
         study = _parse_body(await request.clone(client_max_size=MAX_DOCUMENT_BYTES).read(), Study, "a study")
@@ -109,9 +109,15 @@ def admin_routes(backend: BackendSlot) -> list[web.RouteDef]:
     ]
 
 
-async def _model_response(request: web.Request, digest: Digest, content: bytes) -> web.Response:
+async def _model_response(request: web.Request, digest: Digest, content: Buffer) -> web.Response:
+    async def chunks() -> AsyncIterator[bytes | memoryview]:
+        remaining = read_chunks(content)
+        while chunk := await asyncio.to_thread(next, remaining, b""):
+            yield chunk
+
     async with _audited(request, f"reads the model {digest}"):
-        return web.Response(body=content, content_type="application/octet-stream", headers={"ETag": f'"{digest}"'})
+        headers = {"ETag": f'"{digest}"', "Content-Length": str(len(content))}
+        return web.Response(body=chunks(), content_type="application/octet-stream", headers=headers)
 
 
 def describe_request(request: Request) -> str:

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from appliance.common.absence_reasons import ABSENCE_TEXTS, STUDY_REFUSED_TEXT, format_any_of, format_names
 from appliance.common.ids import NodeName
 from appliance.common.quorum import quorum
-from appliance.operator.formatting import explain_idle, format_expiry
+from appliance.operator.formatting import describe_transfer, explain_idle, format_expiry
 from appliance.operator.host_diagnostics import CERTIFICATE_WARNING_DAYS, cluster_name_mismatches
 from appliance.operator.views import NodeView, ProblemView, Status, StudyView
 from appliance.protocol.versioning import PROTOCOL_VERSION
@@ -161,7 +161,8 @@ def _node_state(status: Status, node: NodeName) -> dict[str, str]:
         return {"state": "missing", "text": f"is missing: its cluster name is {status.nodes[node].cluster}"}
     if cause := absence_reason(status, node):
         return {"state": "missing", "text": "is down" if cause == ABSENCE_TEXTS["down"] else f"is missing: {cause}"}
-    return _participation_state(status, node)
+    state, transfer = _participation_state(status, node), status.nodes.get(node, NodeView()).transfer
+    return state if transfer is None else {**state, "text": describe_transfer(transfer)}
 
 
 def _participation_state(status: Status, node: NodeName) -> dict[str, str]:

@@ -11,7 +11,8 @@ from appliance.common.absence_reasons import (
 )
 from appliance.common.metrics import ACCURACY, LOSS, MetricSpec, margin_of_error
 from appliance.common.model_metadata import Gain, MetricName, Metrics
-from appliance.operator.views import ProblemView, QualityView, Status, StudyView
+from appliance.common.sizes import format_rate, format_size
+from appliance.operator.views import ProblemView, QualityView, Status, StudyView, TransferView
 
 SECONDS_PER_DAY, SECONDS_PER_HOUR, SECONDS_PER_MINUTE = 86_400, 3600, 60
 
@@ -26,6 +27,14 @@ def format_duration(seconds: float) -> str:
     if total_s >= 2 * SECONDS_PER_DAY:
         return f"{total_s // SECONDS_PER_DAY} days"
     return f"{total_s // SECONDS_PER_HOUR} h {total_s % SECONDS_PER_HOUR // SECONDS_PER_MINUTE} min"
+
+
+def describe_transfer(transfer: TransferView) -> str:
+    """Describe a node's transfer, e.g. "is receiving 12 MB of 16 MB at 47 Mbit/s, 3 s left"."""
+    amount = f"{format_size(transfer.done)} of {format_size(transfer.total)}"
+    if transfer.left_s is None:
+        return f"is waiting for data: it has {amount}"
+    return f"is receiving {amount} at {format_rate(transfer.bytes_per_s)}, {format_duration(transfer.left_s)} left"
 
 
 def format_expiry(days: float) -> str:

@@ -25,6 +25,7 @@ class _NodeCollector(Collector):
     def collect(self) -> Iterator[Metric]:
         yield from self._cluster_metrics()
         yield from self._training_metrics()
+        yield from self._transfer_metrics()
         yield from self._host_metrics()
 
     def _cluster_metrics(self) -> Iterator[Metric]:
@@ -77,6 +78,9 @@ class _NodeCollector(Collector):
             yield _gauge("went_back", "1 if the latest version is a rollback", rolled_back)
             yield _gauge("last_commit_timestamp_seconds", "Commit time of the latest model", last.committed_at)
             yield _gauge("last_round_duration_seconds", "Time from round start to model proposal", last.duration_s)
+            yield _gauge("last_round_training_seconds", "Time until the last site had trained", last.training_s)
+            yield _gauge("last_round_transfer_seconds", "Time to deliver and aggregate the updates", last.transfer_s)
+            yield _gauge("last_round_waiting_seconds", "Time spent on late sites and on retries", last.waiting_s)
             yield _gauge("last_round_updates", "Number of updates aggregated into the latest model", last.updates)
             yield _gauge("last_round_members", "Number of cluster members in the last round", last.members)
         if status.judged is not None:
@@ -95,6 +99,20 @@ class _NodeCollector(Collector):
             yield _labelled_gauge(
                 "judged_own", "Mean of each custom metric defined by the task", "metric", evaluation.own
             )
+
+    def _transfer_metrics(self) -> Iterator[Metric]:
+        network = self._status.network
+        yield _labelled_counter("received_bytes", "Model data received from each peer", "peer", network.bytes_received)
+        yield _labelled_counter("sent_bytes", "Model data sent to each peer", "peer", network.bytes_sent)
+        transfers = {node: view.transfer for node, view in self._status.nodes.items() if view.transfer is not None}
+        for name, help_text, field in (
+            ("transfer_done_bytes", "Part of its current transfers that each site has received", "done"),
+            ("transfer_size_bytes", "Size of each site's current transfers", "total"),
+            ("transfer_bytes_per_second", "Rate at which each site is receiving", "bytes_per_s"),
+            ("transfer_left_seconds", "Estimated time until each site's transfers end", "left_s"),
+        ):
+            values = {node: value for node, each in transfers.items() if (value := getattr(each, field)) is not None}
+            yield _labelled_gauge(name, help_text, "site", values)
 
     def _host_metrics(self) -> Iterator[Metric]:
         status, disk = self._status, shutil.disk_usage(self._state)

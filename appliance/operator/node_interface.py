@@ -1,13 +1,14 @@
 """The interface between the operator API and the node, and a holder for the node, which may not be running."""
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import AsyncIterable, Iterator
 from typing import Protocol
 
 from aiohttp import web
 
 from appliance.common.ids import Digest, StudyName
 from appliance.common.study import Study
+from appliance.common.zero_copy import Buffer
 from appliance.operator.views import EventView, LineageEntry, MembersView, ReloadedView, Status, StudyDetails
 from appliance.protocol.operator_requests import Request
 
@@ -28,8 +29,8 @@ class NodeBackend(Protocol):
     def studies(self) -> list[StudyDetails]:
         """Return the details of all studies, in scheduling order."""
 
-    async def store_initial_model(self, content: bytes) -> Digest:
-        """Durably store the initial model of a new study on this node."""
+    async def store_initial_model(self, chunks: AsyncIterable[bytes], size: int) -> Digest:
+        """Durably store the initial model of a new study on this node. ``size``: its length, or 0 if unknown."""
 
     async def start_study(self, study: Study, initial: Digest | None) -> None:
         """Start a study on the cluster. ``initial`` is the digest of its initial model, if the study names a file.
@@ -46,10 +47,10 @@ class NodeBackend(Protocol):
     def elections(self) -> bytes:
         """Return the role changes that this node has observed, as a JSON array."""
 
-    async def model(self, study: StudyName | None = None) -> tuple[Digest, bytes] | None:
+    async def model(self, study: StudyName | None = None) -> tuple[Digest, Buffer] | None:
         """Return the best evaluated model, or else the latest one stored on this node; None if there is none."""
 
-    async def find_model(self, which: str, study: StudyName | None = None) -> tuple[Digest, bytes]:
+    async def find_model(self, which: str, study: StudyName | None = None) -> tuple[Digest, Buffer]:
         """Return a committed model by version or digest. Raises OperatorError if this node does not store it."""
 
     async def evidence(self, study: StudyName) -> bytes:

@@ -66,6 +66,10 @@ FAULT_REMEDIES = {
     "state": Remedy("Check the disk of {node} and the owner of its state directory.", CHECK_COMMAND),
     "trainer": ABSENCE_REMEDIES["trainer"],
     "copy": Remedy(""),
+    "equivocation": Remedy(
+        "That node is faulty or compromised. Have its operator check it, or remove it. It gets no further shards.",
+        "p2pfl-node member remove NODE",
+    ),
     "data": Remedy("Training continues with this data. Only {node} shows this warning.", CHECK_COMMAND),
     "metrics": Remedy(
         "The sum does not show which site. Ask all operators to check their nodes and any custom training code."

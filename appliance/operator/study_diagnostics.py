@@ -5,10 +5,13 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from appliance.common.absence_reasons import STUDY_REFUSED_TEXT, format_names
+from appliance.common.capacity import suggested_deadline_s
+from appliance.common.sizes import MODELS_PER_ROUND, format_size
 from appliance.operator.cluster_health import missing_cohort_members
-from appliance.operator.formatting import as_sentence, explain_idle
-from appliance.operator.remedies import STATUS_COMMAND
-from appliance.operator.views import ProblemView, StallView, Status, StudyView
+from appliance.operator.formatting import as_sentence, explain_idle, format_duration
+from appliance.operator.host_diagnostics import is_disk_low
+from appliance.operator.remedies import ABSENCE_REMEDIES, STATUS_COMMAND, remedy_command
+from appliance.operator.views import ProblemView, SlowRoundView, StallView, Status, StudyView
 from appliance.protocol.versioning import EXACT_ROUNDS_VERSION
 
 _FINALIZE_COMMAND = "p2pfl-node member finalize"
@@ -19,6 +22,9 @@ def study_problems(status: Status) -> Iterator[ProblemView]:
     for study in status.studies:
         if study.state in ("training", "waiting") and not study.lacks:
             problem = _cohort_problem(status, study) or _rejection_problem(status, study)
+            if study.slow_round is not None:
+                yield _deadline_problem(study, study.slow_round)
+            yield from _disk_problems(status, study)
             if problem is None and study.stall is not None:
                 problem = _stall_problem(status, study, study.stall)
             if problem is not None:
@@ -26,6 +32,36 @@ def study_problems(status: Status) -> Iterator[ProblemView]:
                 yield replace(problem, study=study.name, stops=is_active)
         for problem in study.problems:
             yield replace(problem, stops=problem.kind == "study-paused" and explain_idle(status) is not None)
+
+
+def _deadline_problem(study: StudyView, times: SlowRoundView) -> ProblemView:
+    round_s = times.training_s + times.transfer_s
+    return ProblemView(
+        "deadline-too-short",
+        f"A round of {study.name} needs about {format_duration(round_s)}, {format_duration(times.transfer_s)} of it "
+        f"for transfers, but its deadline is {format_duration(times.deadline_s)}.",
+        f"Slow sites are left out, or no round ends. Start a new study with rounds.deadline_s = "
+        f'{suggested_deadline_s(round_s)} and initial = "study:{study.name}", and stop this one.',
+        f"p2pfl-node study stop {study.name}",
+        study=study.name,
+        on="any node",
+    )
+
+
+def _disk_problems(status: Status, study: StudyView) -> Iterator[ProblemView]:
+    needed = MODELS_PER_ROUND * study.model_bytes
+    for node, view in status.nodes.items():
+        if view.disk is not None and view.disk.free < needed and not is_disk_low(view.disk):
+            yield ProblemView(
+                "disk-too-small",
+                f"A round of {study.name} needs {format_size(needed)}, and the disk of {node} has "
+                f"{format_size(view.disk.free)} left.",
+                f"Free up disk space on {node}, or lower models.keep, models.hourly and models.daily there.",
+                remedy_command(status, node, ABSENCE_REMEDIES["disk"]),
+                node,
+                study.name,
+                on=node,
+            )
 
 
 def _cohort_problem(status: Status, study: StudyView) -> ProblemView | None:

@@ -83,6 +83,15 @@ class DiskView(Struct, frozen=True):
     total: int
 
 
+class TransferView(Struct, frozen=True):
+    """The model-sized data that a node is receiving, in bytes. ``left_s`` is None while nothing arrives."""
+
+    done: int
+    total: int
+    bytes_per_s: float
+    left_s: float | None
+
+
 class NodeView(Struct, frozen=True):
     """The state of one node, for display. The fields after ``address`` come from the node's latest report, if any.
 
@@ -96,6 +105,7 @@ class NodeView(Struct, frozen=True):
         clock_ahead_s: its clock offset from the responding node; positive if ahead.
         lacks: the reason why it can't train: its ``trainer`` process is not running, or its ``task`` has failed.
         is_service: whether it runs as the installed systemd service.
+        transfer: what it is receiving; None if nothing, or for under a second.
     """
 
     state: Literal["waiting", "training", "finished", "missing", "resting"] = "waiting"
@@ -109,6 +119,7 @@ class NodeView(Struct, frozen=True):
     clock_ahead_s: float | None = None
     lacks: Literal["trainer", "task"] | None = None
     is_service: bool | None = None
+    transfer: TransferView | None = None
 
 
 class ProblemView(Struct, frozen=True):
@@ -176,6 +187,7 @@ class LineageEntry(Struct, frozen=True):
         epsilon: the largest privacy budget spent by any site up to this model; None without differential privacy.
         answer: the metrics of this site's predictions with this model, on its own validation set.
         sites: each site's result for this model; empty if site metrics are not shared, or no longer retained.
+        training_s, transfer_s, waiting_s: the parts of ``duration_s`` (``RoundTimes``); None if they were not recorded.
     """
 
     study: StudyName
@@ -199,6 +211,9 @@ class LineageEntry(Struct, frozen=True):
     epsilon: float | None = None
     answer: Metrics | None = None
     sites: dict[NodeName, SiteResultView] = {}
+    training_s: float | None = None
+    transfer_s: float | None = None
+    waiting_s: float | None = None
 
     @property
     def accuracy(self) -> float:
@@ -223,6 +238,14 @@ class StallView(Struct, frozen=True):
     since_s: float
     waits_for: list[NodeName] = []
     is_passed_over: bool = False
+
+
+class SlowRoundView(Struct, frozen=True):
+    """The seconds that a study's round needs, as measured or estimated, which exceed its deadline."""
+
+    training_s: float
+    transfer_s: float
+    deadline_s: float
 
 
 StudyPhase = Literal["training", "waiting", "paused", "finished"]
@@ -255,6 +278,8 @@ class StudyView(Struct, frozen=True):
         repeats_model: whether its next result equals an earlier model, which protocol 1 can't commit.
         problems: those of ``Status.problems`` that follow from its replicated state, such as an outlying site.
         notes: sentences about it that call for no action.
+        model_bytes: the size of its initial model; 0 if unknown.
+        slow_round: set if its rounds do not fit into their deadline.
     """
 
     name: StudyName
@@ -282,6 +307,8 @@ class StudyView(Struct, frozen=True):
     repeats_model: bool = False
     problems: list[ProblemView] = []
     notes: list[str] = []
+    model_bytes: int = 0
+    slow_round: SlowRoundView | None = None
 
 
 class StudyDetails(Struct, frozen=True):
@@ -344,12 +371,17 @@ class NetworkView(Struct, frozen=True):
             all other senders.
         ways: the route to each peer, or the reason why there is none. A route is ``direct``, ``it dials us`` (the peer
             accepts no connections from this node) or ``through node1`` (relayed by node1).
+        bytes_received, bytes_sent: model-sized data since startup, per peer.
+        bytes_per_s: the highest rate at which any site received in the latest round with long transfers, if any.
     """
 
     unreachable: dict[NodeName, str]
     messages_lost: dict[NodeName, int]
     datagrams_refused: dict[str, int]
     ways: dict[NodeName, str] = {}
+    bytes_received: dict[NodeName, int] = {}
+    bytes_sent: dict[NodeName, int] = {}
+    bytes_per_s: float | None = None
 
 
 class Status(Struct, frozen=True):

@@ -68,17 +68,22 @@ class StatementVerifier:
             RemoteError: the certificate is untrusted, not currently valid or not a member's; the signature is invalid;
                 or the statement is for another cluster or names a leader other than its signer.
         """
-        name, certificate = self._verify_certificate(signed.certificate)
-        if not is_valid_at(certificate, self._clock()):
-            raise RemoteError(f"statement: the certificate of {name} is expired or not yet valid")
-        if not verify_signature(certificate, signed.signature, signed_content(signed.payload)):
-            raise RemoteError(f"statement: the signature of {name} is invalid")
+        name = self.verify_signature(signed.certificate, signed.signature, signed_content(signed.payload))
         statement = decode_statement(signed.payload)
         if statement.cluster != self._cluster:
             raise RemoteError(f"statement: {name} signed it for another cluster")
         if statement.leader != name:
             raise RemoteError(f"statement: {name} signed it, but it names another leader")
         return name, statement
+
+    def verify_signature(self, der: bytes, signature: bytes, content: bytes) -> NodeName:
+        """Return the member that has signed ``content`` with this certificate. Raises RemoteError."""
+        name, certificate = self._verify_certificate(der)
+        if not is_valid_at(certificate, self._clock()):
+            raise RemoteError(f"statement: the certificate of {name} is expired or not yet valid")
+        if not verify_signature(certificate, signature, content):
+            raise RemoteError(f"statement: the signature of {name} is invalid")
+        return name
 
     def _verify_certificate(self, der: bytes) -> tuple[NodeName, x509.Certificate]:
         """Return the node name and parsed certificate. Only valid ones are cached, so invalid ones can't evict them."""

@@ -11,6 +11,7 @@ The leader encrypts its reply under this secret, in addition to the requester's 
 """
 ExchangeKey = Annotated[bytes, Meta(min_length=32, max_length=32)]
 """An ephemeral X25519 public key (RFC 7748), used for one key agreement."""
+ByteCount = Annotated[int, Meta(ge=0, lt=2**62)]
 
 
 class Message(Struct, frozen=True, forbid_unknown_fields=True, tag=True):

@@ -21,7 +21,7 @@ from appliance.common.errors import RemoteError
 from appliance.common.ids import Digest, Identifier, NodeName, RequestId, Round, StudyName, Term, Version
 from appliance.common.model_metadata import Encoding, Epsilon, RoundKind, SampleCount, SiteReport, WallTime
 from appliance.common.zero_copy import EMPTY_VIEW, BytesLike
-from appliance.protocol.base import Message, ReplySecret
+from appliance.protocol.base import ByteCount, Message, ReplySecret
 from appliance.protocol.operator_requests import ProtocolNumber, Request, SignedRequest
 from appliance.protocol.secagg_messages import (
     AdvertiseKeys,
@@ -32,10 +32,13 @@ from appliance.protocol.secagg_messages import (
     Ranges,
     SeedShare,
     SelfMaskSeeds,
+    ShardEvidence,
+    ShardStatus,
     SharesMissing,
     SharesStored,
     UnmaskShares,
 )
+from appliance.protocol.transfer_messages import Offer, OfferStatus, TransferReport
 
 T = TypeVar("T")
 
@@ -48,7 +51,6 @@ Seconds = Annotated[float, Meta(ge=0.0, le=1e9)]
 UpdateId = Annotated[bytes, Meta(min_length=16, max_length=16)]
 ClusterName = Annotated[str, Meta(pattern=r"^[A-Za-z0-9._-]{1,64}\Z")]
 SoftwareVersion = Annotated[str, Meta(pattern=r"^[0-9][0-9A-Za-z.+-]{0,39}\Z")]
-ByteCount = Annotated[int, Meta(ge=0, lt=2**62)]
 TokenBytes = Annotated[bytes, Meta(min_length=256, max_length=512)]
 """A big-endian integer below the modulus of the round's token key, with the length of the modulus (RFC 9474)."""
 Nonce = Annotated[bytes, Meta(min_length=32, max_length=32)]
@@ -326,6 +328,8 @@ ExchangeMessage = (
     | MaskedUpdate
     | MaskedUpdateAck
     | SelfMaskSeeds
+    | ShardStatus
+    | ShardEvidence
 )
 """Messages that belong to only one way of exchanging updates: sealed updates, or secure aggregation."""
 
@@ -348,6 +352,9 @@ MeshMessage = (
     | RelayedEnvelope
     | ExchangeMessage
     | Revocations
+    | Offer
+    | OfferStatus
+    | TransferReport
 )
 
 # --- envelope contents ------------------------------------------------------------------------------------------------

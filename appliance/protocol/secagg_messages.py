@@ -37,6 +37,8 @@ class Cohort(Message, frozen=True, tag="Roster"):
         encoding: ``EXACT_ENCODING`` from protocol 2; unset before.
         reports: each member's report if the study shares site metrics. A member sends no seed share unless its own
             report is unchanged, and shares are bound to the cohort's id, so every share holder knows all to be genuine.
+        owners: the node that sums each shard, from protocol 2: members, or the leader. Before, the members push their
+            whole ``MaskedUpdate`` to the leader.
     """
 
     cluster: str
@@ -52,6 +54,7 @@ class Cohort(Message, frozen=True, tag="Roster"):
     holders: NodeNames
     encoding: Literal[2] | UnsetType = UNSET
     reports: SiteReports | UnsetType = UNSET
+    owners: NodeNames | UnsetType = UNSET
 
     @property
     def is_exact(self) -> bool:
@@ -101,7 +104,7 @@ class SeedShare(Message, frozen=True, tag="SumShare"):
 class SharesStored(Message, frozen=True, tag="SumHeld"):
     """Reports that the sender has durably stored a share of every self-mask seed of the cohort with the id ``roster``.
 
-    It is sent by share holders that contribute no update to the sum.
+    From a member, it also means that its masked update is ready. In protocol 1, only the other holders send it.
     """
 
     term: Term
@@ -139,8 +142,42 @@ class Ranges(Message, frozen=True, tag="Ranges"):
     levels: bytes
 
 
+class ShardStatus(Message, frozen=True, tag="ShardStatus"):
+    """Tells the leader which member an owner has waited for longest, while summing its shard takes time.
+
+    Attributes:
+        is_silent: whether the owner has given up, because that member sends nothing.
+    """
+
+    term: Term
+    round: Round
+    roster: CohortId
+    waits_for: NodeName
+    is_silent: bool = False
+
+
+class ShardDigest(Message, frozen=True, tag="ShardDigest"):
+    """An owner's signed statement of the digest of its shard's sum. It precedes the sum in the blob ``sum``.
+
+    Attributes:
+        certificate: the owner's certificate (DER).
+        signature: ECDSA P-256 with SHA-256, over a domain label, the cohort id and the digest.
+    """
+
+    digest: Digest
+    certificate: Annotated[bytes, Meta(max_length=4096)]
+    signature: Annotated[bytes, Meta(max_length=256)]
+
+
+class ShardEvidence(Message, frozen=True, tag="ShardEvidence"):
+    """An owner's statement as the sender received it. Nodes compare these if their masked sums differ."""
+
+    roster: CohortId
+    statement: ShardDigest
+
+
 class MaskedUpdate(Message, frozen=True, tag="Masked"):
-    """A member's masked update. It looks random; only the sum of all masked updates can be unmasked.
+    """A member's masked update, in protocol 1. It looks random; only the sum of all masked updates can be unmasked.
 
     Attributes:
         roster: the cohort id.

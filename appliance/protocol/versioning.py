@@ -22,6 +22,9 @@ SIGNED_CHANGES_VERSION = 2
 EXACT_ROUNDS_VERSION = 2
 """The first protocol version with exact secure aggregation, and with an exit from every rule that delays a study."""
 
+PULL_VERSION = 2
+"""The first protocol version in which model-sized data is pulled by its receiver, and the masked sum is sharded."""
+
 FEATURE_VERSIONS: dict[str, int] = {
     "AcceptProtocol": 2,
     "AuthorizeRollback": 2,
@@ -29,13 +32,21 @@ FEATURE_VERSIONS: dict[str, int] = {
     "Finished.report": 2,
     "GlobalModel.is_better": 2,
     "GlobalModel.study_digest": 2,
+    "GlobalModel.times": 2,
     "LockedSum.reports": 2,
     "MaskedRanges": 2,
+    "Offer": 2,
+    "OfferStatus": 2,
     "Promote": 2,
     "ProtocolUpgrade": 2,
     "Ranges": 2,
     "Roster.encoding": 2,
+    "Roster.owners": 2,
     "Roster.reports": 2,
+    "ShardDigest": 2,
+    "ShardEvidence": 2,
+    "ShardStatus": 2,
+    "TransferReport": 2,
     "UpgradeSigned": 2,
     "UpgradeWanted": 2,
     "privacy.site_metrics": 2,

@@ -7,8 +7,7 @@ from collections.abc import Set as AbstractSet
 from dataclasses import replace
 
 from appliance.common.ids import Digest, Monotonic, NodeName, RequestId, Round, Term
-from appliance.common.model_metadata import GlobalModel
-from appliance.protocol.messages import ModelStoredAck
+from appliance.common.model_metadata import GlobalModel, RoundTimes
 from appliance.protocol.secagg_messages import Cohort
 from appliance.rounds import actions
 from appliance.rounds.aggregator_state import (
@@ -25,7 +24,7 @@ from appliance.rounds.model_fetch import ModelFetcher
 from appliance.rounds.participation import STALL_TIMEOUT_S, RoundMembers
 from appliance.rounds.rollback_reasons import NOT_UNMASKED_REASON, NOT_VERIFIED_REASON, OPERATOR_ROLLBACK_REASON
 from appliance.rounds.round_plan import RoundPlan
-from appliance.rounds.timing import RoundPacer, TransferTimeEstimate
+from appliance.rounds.timing import RoundPacer, TransferActivity
 
 
 class Aggregator:
@@ -43,7 +42,7 @@ class Aggregator:
         members: frozenset[NodeName],
         stored: AbstractSet[Digest],
         *,
-        transfer: TransferTimeEstimate | None = None,
+        transfer: TransferActivity | None = None,
         key_rounds: int,
         rollback_for_metrics: Callable[[EvaluatedModel], RollbackTarget | None] = lambda _: None,
         rollback_for_cohort: Callable[[AbstractSet[NodeName]], RollbackTarget | None] = lambda _: None,
@@ -65,11 +64,11 @@ class Aggregator:
         self.plan: RoundPlan | None = None
         """The plan for the next or current round; None while there is no study to train. Read-only for callers."""
         self._stored = stored
-        self._transfer = transfer = transfer or TransferTimeEstimate()
+        self._transfer = transfer = transfer or TransferActivity(node)
         self._rollback_for_metrics = rollback_for_metrics
         self._rollback_for_cohort = rollback_for_cohort
         self._collector_factory = collector_factory
-        self._announcer = Announcer(cluster, node, key_rounds, transfer)
+        self._announcer = Announcer(cluster, node, key_rounds)
         self.membership = RoundMembers(node, members)
         self._phase = AggregatorPhase.INACTIVE
         self._phase_since = Monotonic(0.0)
@@ -84,6 +83,7 @@ class Aggregator:
 
         It is kept across terms.
         """
+        self._sum_times: dict[bytes, RoundTimes | None] = {}
         self._pacer = RoundPacer(0.0)
         self._transferring_leadership = False
         self._actions: list[actions.AggregatorAction] = []
@@ -117,7 +117,7 @@ class Aggregator:
                 return "it needs the sites that were summed on its model before"
             lacks_willing_sites = self.membership.lacks_willing_sites(current, current.received_count, now)
             return "too few sites are able and willing to train it" if lacks_willing_sites else ""
-        is_late = now >= self._phase_since + STALL_TIMEOUT_S + self._transfer.seconds
+        is_late = now >= max(self._phase_since, self._transfer.last_active_at([self._node])) + STALL_TIMEOUT_S
         is_lost = is_late and self._blocked_plan is not None and self._fetcher.is_exhausted(self.membership.live_peers)
         return "no live node has its model" if is_lost else ""
 
@@ -189,7 +189,6 @@ class Aggregator:
         if plan is not None:
             self._pacer.interval_s = plan.study.rounds.interval_s
             self.membership.study = plan.study
-            self._transfer.observe_size(plan.initial.model_bytes)
 
     def stop(self, now: Monotonic) -> list[actions.AggregatorAction]:
         """Abandon all work in progress and become inactive, because only the current leader may publish a model."""
@@ -385,10 +384,7 @@ class Aggregator:
         is_relevant = member in self.membership.members and self._is_current(message.term, message.round)
         if current is None or not is_relevant:
             return self._advance(now)
-        if isinstance(message, ModelStoredAck):
-            current.record_stored(member, message.digest)
-        else:
-            current.record_status(member, message)
+        current.record_message(member, message, now)
         return self._advance(now)
 
     def tick(self, now: Monotonic) -> list[actions.AggregatorAction]:
@@ -437,6 +433,7 @@ class Aggregator:
         plan = self.plan
         if plan is not None and plan.masked_sum is not None:
             self._current = self._new_round(plan, now)
+            self._current.sum_times = self._sum_times.get(plan.masked_sum.roster)
             self._enter(AggregatorPhase.UNMASKING, now)
             # Voters that have lost their shares never sign the model, however often it is proposed.
             if now >= self._first_proposals.get(plan.masked_sum.roster, now) + plan.study.rounds.deadline_s:
@@ -503,6 +500,7 @@ class Aggregator:
         result = current.collector.poll(current, now)
         self._actions += result.actions
         if result.should_announce:
+            current.delivery_at = now
             self._rebroadcast_round(now)
         if result.outcome is CollectionOutcome.ENOUGH:
             current.members = len(self.membership.members)
@@ -533,7 +531,9 @@ class Aggregator:
     def _replicate(self, current: RoundState, now: Monotonic, *, may_propose: bool) -> None:
         if len(current.stored_by) >= self.membership.quorum and may_propose:
             if current.produces_masked_sum:
-                self._actions.append(actions.ProposeSum(current.build_masked_sum(self._term, self._node, now)))
+                masked_sum = current.build_masked_sum(self._term, self._node, now)
+                self._sum_times = {masked_sum.roster: current.times(now)}
+                self._actions.append(actions.ProposeSum(masked_sum))
             else:
                 if (masked := current.plan.masked_sum) is not None:
                     self._first_proposals = {masked.roster: self._first_proposals.get(masked.roster, now)}

@@ -1,5 +1,6 @@
 """The aggregator's phases, and the state of the round in progress."""
 
+import math
 from dataclasses import dataclass, field
 from enum import Enum
 from typing import Literal
@@ -9,7 +10,7 @@ from msgspec import UNSET
 
 from appliance.common.absence_reasons import Absence, format_names
 from appliance.common.ids import Digest, Monotonic, NodeName, RequestId, Term, Version
-from appliance.common.model_metadata import GlobalModel, MaskedSum, Metrics, SampleTotal
+from appliance.common.model_metadata import GlobalModel, MaskedSum, Metrics, RoundTimes, SampleTotal
 from appliance.protocol.messages import ModelProposal, ModelStoredAck, Participation, UpdateReady
 from appliance.rounds.best_model import EvaluatedModel
 from appliance.rounds.exchange_interfaces import UpdateCollector
@@ -68,6 +69,8 @@ class RoundState(RoundParticipation):
         base_metrics: the metrics of the round's base model.
         rollback: if set, the updates are discarded and this earlier model becomes the current global model again.
         samples: the total number of training samples in an unmasked sum.
+        trained_at, delivery_at: when the last site reported its update, and when delivery last began.
+        sum_times: the times of the round up to its masked sum, if this leader collected that.
     """
 
     collector: UpdateCollector | None = None
@@ -78,6 +81,17 @@ class RoundState(RoundParticipation):
     base_metrics: Metrics | None = None
     rollback: RollbackTarget | None = None
     samples: SampleTotal = 0
+    trained_at: float = -math.inf
+    delivery_at: float = -math.inf
+    sum_times: RoundTimes | None = None
+
+    def times(self, now: Monotonic) -> RoundTimes | None:
+        """Return the times of the round so far; None if it collects no updates, or another leader did."""
+        if self.collector is not None:
+            trained_at = max(self.trained_at, self.opened_at)
+            return RoundTimes(trained_at - self.opened_at, now - max(trained_at, self.delivery_at))
+        earlier = self.sum_times
+        return earlier and RoundTimes(earlier.training_s, earlier.transfer_s + now - self.opened_at)
 
     @property
     def is_final_evaluation(self) -> bool:
@@ -131,10 +145,16 @@ class RoundState(RoundParticipation):
         subject = "masked sum" if self.produces_masked_sum else "proposed model"
         return f"waiting for {needed} members to store the {subject}: {len(self.stored_by)} so far"
 
-    def record_stored(self, member: NodeName, digest: Digest) -> None:
-        """Record a member's acknowledgement if it is for the proposed model."""
-        if digest == self.digest:
-            self.stored_by.add(member)
+    def record_message(self, member: NodeName, message: MemberMessage, now: Monotonic) -> None:
+        """Record a member's status, or its acknowledgement if it is for the proposed model."""
+        if isinstance(message, ModelStoredAck):
+            self.stored_by |= {member} if message.digest == self.digest else set()
+            return
+        finished = len(self.finished)
+        self.record_status(member, message)
+        is_awaited = not self.digest and self.collector is not None and self.collector.cohort is None
+        if len(self.finished) > finished and is_awaited:
+            self.trained_at = now
 
     @property
     def version(self) -> Version:
@@ -201,6 +221,7 @@ class RoundState(RoundParticipation):
             is_tally=self.is_final_evaluation,
             epsilon=max(self.epsilon, head_epsilon),
             is_better=UNSET if plan.vote is None or self.base_metrics is None else plan.vote.is_better,
+            times=UNSET if rollback else self.times(now) or UNSET,
         )
         return model if masked_sum is None else _with_sum_metadata(model, masked_sum, self.samples)
 

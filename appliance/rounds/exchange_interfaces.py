@@ -19,7 +19,7 @@ from appliance.rounds.actions import AggregatorAction, ParticipantAction
 from appliance.rounds.participant_state import ParticipantPhase
 from appliance.rounds.participation import RoundMembers, RoundParticipation
 from appliance.rounds.round_plan import RoundPlan
-from appliance.rounds.timing import TransferTimeEstimate
+from appliance.rounds.timing import TransferActivity
 
 DELIVERY_MARGIN_S = 5.0
 """The time reserved before a round's deadline for delivering the updates that are ready."""
@@ -30,7 +30,7 @@ class LeaderContext:
     """The per-term state that the aggregator shares with its collectors.
 
     Attributes:
-        transfer: the estimated time to transfer a model, by which timeouts are extended.
+        transfer: the observed transfers, by which timeouts are extended.
         attempts: yields the next ``Cohort.attempt`` number of this term, for secure aggregation.
     """
 
@@ -38,7 +38,7 @@ class LeaderContext:
     node: NodeName
     term: Term
     membership: RoundMembers
-    transfer: TransferTimeEstimate
+    transfer: TransferActivity
     attempts: Iterator[int]
 
 

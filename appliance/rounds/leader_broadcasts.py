@@ -6,7 +6,7 @@ from appliance.rounds.actions import BroadcastStatement, GenerateLeaderKey
 from appliance.rounds.aggregator_state import RoundState
 from appliance.rounds.exchange_interfaces import UpdateCollector
 from appliance.rounds.participation import RoundMembers
-from appliance.rounds.timing import Backoff, TransferTimeEstimate
+from appliance.rounds.timing import Backoff
 
 ANNOUNCE_INTERVAL_S = 1.0
 """The rebroadcast interval for the key and the open round, for nodes that have just started or have lost a message."""
@@ -19,14 +19,14 @@ class Announcer:
         announcement: the current leader key; None until it has been generated.
     """
 
-    def __init__(self, cluster: str, node: NodeName, key_rounds: int, transfer: TransferTimeEstimate) -> None:
-        """Start without a key. The key is rotated after ``key_rounds`` rounds; ``transfer`` extends retry intervals."""
+    def __init__(self, cluster: str, node: NodeName, key_rounds: int) -> None:
+        """Start without a key. The key is rotated after ``key_rounds`` rounds."""
         self.cluster = cluster
         self._node = node
         self._key_rounds = key_rounds
         self._rounds_with_key = 0
         self._next_broadcast_at = Monotonic(float("-inf"))
-        self._proposal_retry = Backoff(initial_s=1.0, max_s=10.0, transfer=transfer)
+        self._proposal_retry = Backoff(initial_s=1.0, max_s=10.0)
         self.announcement: LeaderKeyAnnouncement | None = None
 
     def rotate_key(self, term: Term) -> GenerateLeaderKey:
@@ -85,8 +85,9 @@ class Announcer:
         if self.announcement is None or not missing or not self._proposal_retry.is_due(now):
             return []
         proposal = round_.build_proposal(self.cluster, self._node, self.announcement.term)
-        # The first broadcast carries the body, since no other member can have it yet.
-        with_body = self._proposal_retry.attempts == 0 and proposal.kind in ("model", "sum")
+        # The first broadcast carries the body if no other member can have it yet.
+        is_new = proposal.kind == "model" or (proposal.kind == "sum" and not round_.plan.is_sharded)
+        with_body = self._proposal_retry.attempts == 0 and is_new
         self._proposal_retry.record_attempt(now)
         return [BroadcastStatement(proposal, to=missing, with_body=with_body)]
 

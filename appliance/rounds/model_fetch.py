@@ -5,15 +5,15 @@ from collections.abc import Collection
 from appliance.common.ids import Digest, Monotonic, NodeName, short_digest
 from appliance.rounds.actions import FetchModelFromPeer
 from appliance.rounds.round_plan import RoundPlan
-from appliance.rounds.timing import Backoff, TransferTimeEstimate
+from appliance.rounds.timing import Backoff, TransferActivity
 
 
 class ModelFetcher:
     """Asks the live peers in turn, with exponential backoff, starting with the node that produced the model."""
 
-    def __init__(self, transfer: TransferTimeEstimate) -> None:
+    def __init__(self, transfer: TransferActivity) -> None:
         """``transfer`` extends the retry intervals, so that a model in transit is not requested again."""
-        self._retry = Backoff(initial_s=1.0, max_s=10.0, transfer=transfer, fast_start=True)
+        self._retry = Backoff(initial_s=1.0, max_s=10.0, transfer=transfer)
 
     @property
     def next_request_at(self) -> Monotonic:

@@ -33,7 +33,7 @@ from appliance.rounds.exchange_interfaces import (
     UpdateSubmitter,
 )
 from appliance.rounds.participant_state import FAILURE_RETRY_S, ActiveTraining, OutsideTrainingHours, ParticipantPhase
-from appliance.rounds.timing import Backoff, TransferTimeEstimate
+from appliance.rounds.timing import Backoff, TransferActivity
 
 _SUBMISSION_PHASES = {
     ParticipantPhase.AWAITING_TOKEN,
@@ -59,7 +59,7 @@ class Participant:
         stored: AbstractSet[Digest],
         now: Monotonic,
         *,
-        transfer: TransferTimeEstimate | None = None,
+        transfer: TransferActivity | None = None,
         submitters: Mapping[ExchangeName, UpdateSubmitter],
     ) -> None:
         """Start from the state on disk: the pending update, if any, and the stored models.

@@ -72,6 +72,8 @@ class RoundMembers:
         byzantine: the number of Byzantine members that consensus tolerates.
         shutdown_reasons: the reasons that offline members gave when they shut down.
         study: the study of the current or next round.
+        outbound_only: the members that appear to accept no connections.
+        equivocators: the members that have signed two sums for one shard.
 
     Args:
         node: the leader itself, which is always live.
@@ -84,6 +86,8 @@ class RoundMembers:
         self.live_peers: frozenset[NodeName] = frozenset()
         self.shutdown_reasons: dict[NodeName, Absence] = {}
         self.study: Study | None = None
+        self.outbound_only: frozenset[NodeName] = frozenset()
+        self.equivocators: set[NodeName] = set()
         self._unresponsive: dict[NodeName, RoundPlan] = {}
 
     def set_members(self, members: frozenset[NodeName], byzantine: int) -> None:

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from appliance.common.ids import Digest, NodeName, Round
 from appliance.common.model_metadata import GlobalModel, MaskedSum, Metrics, RoundKind, SiteReport
 from appliance.common.study import InitialModel, Study
-from appliance.protocol.versioning import EXACT_ROUNDS_VERSION
+from appliance.protocol.versioning import EXACT_ROUNDS_VERSION, PULL_VERSION
 from appliance.rounds.site_metrics import Vote
 
 
@@ -57,6 +57,16 @@ class RoundPlan:
     def has_exact_rules(self) -> bool:
         """Whether the round follows the rules of ``EXACT_ROUNDS_VERSION``."""
         return self.protocol >= EXACT_ROUNDS_VERSION
+
+    @property
+    def is_sharded(self) -> bool:
+        """Whether the masked updates are summed by shard owners, rather than pushed to the leader."""
+        return self.uses_secagg and self.protocol >= PULL_VERSION
+
+    @property
+    def last_transfer_s(self) -> float:
+        """The time that the transfers of the study's last round took; 0 if it is unknown."""
+        return self.head.times.transfer_s if self.head is not None and self.head.times else 0.0
 
     @property
     def may_skip_evaluation(self) -> bool:

@@ -20,7 +20,7 @@ from appliance.rounds.actions import SubmitRequest
 from appliance.rounds.round_plan import RoundPlan
 from appliance.rounds.study_state import StudyState
 from appliance.rounds.study_state_machine import Studies
-from appliance.rounds.timing import Backoff, TransferTimeEstimate
+from appliance.rounds.timing import Backoff, TransferActivity
 
 DEFER_S = 60.0
 """The time for which a stalled study is deferred in favour of others."""
@@ -99,7 +99,7 @@ class ModelPrefetcher:
     while that node is down.
     """
 
-    def __init__(self, transfer: TransferTimeEstimate) -> None:
+    def __init__(self, transfer: TransferActivity) -> None:
         self._retry = Backoff(initial_s=PREFETCH_INTERVAL_S, max_s=PREFETCH_INTERVAL_S, transfer=transfer)
         self._request_counts: Counter[Digest] = Counter()
 

@@ -444,6 +444,17 @@ class Studies:
             return f"this site has not approved the study {name}; review it with p2pfl-node study show {name}"
         return "" if state.approvals[node] else f"this site has refused the study {name}"
 
+    def bases(self) -> frozenset[Digest]:
+        """Return the digests of the models from which the studies continue."""
+        states = self.by_name.values()
+        return frozenset((state.lineage.head or state.initial).digest for state in states)
+
+    def has_committed_sum(self, study: StudyName, cohort_id: bytes) -> bool:
+        """Return whether a cohort's masked sum awaits unmasking, or has produced its study's latest entry."""
+        state = self.by_name.get(study)
+        entry = self.masked_sum or (None if state is None else state.lineage.last_entry)
+        return entry is not None and entry.roster == cohort_id
+
     def retained_models(self, policy: Models) -> frozenset[Digest]:
         """Return the digests of the models and of any masked sum that a node retains on disk."""
         lineages = ((state.lineage, state.initial) for state in self.by_name.values())

@@ -1,47 +1,52 @@
-"""Timing for rounds: transfer time estimates, exponential backoff, and the pacing of rounds."""
+"""Timing for rounds: observed transfers, exponential backoff, and the pacing of rounds."""
 
-from appliance.common.ids import Monotonic
+from collections.abc import Iterable
 
-_BYTES_PER_S = 8 * 1024 * 1024
-"""The assumed throughput of a model transfer, including encryption and the anonymous route."""
+from appliance.common.ids import Monotonic, NodeName
+
+_NEVER = Monotonic(float("-inf"))
 
 
-class TransferTimeEstimate:
-    """The estimated time to transfer a model. It is shared within a node, and extends all timeouts for models."""
+class TransferActivity:
+    """When each node last moved or processed model-sized data. Timeouts for models count only the time since then.
 
-    def __init__(self, model_bytes: int = 0) -> None:
-        self._bytes = model_bytes
+    Attributes:
+        leader: the current leader, if any.
+        message_s: the measured time of this node's latest large message.
+        max_delay_s: the limit on what activity may add to a timeout, since a Byzantine peer can fake it.
+    """
 
-    @property
-    def seconds(self) -> float:
-        """The estimate for the largest model seen so far."""
-        return self._bytes / _BYTES_PER_S
+    def __init__(self, node: NodeName = "") -> None:
+        self.node = node
+        self.leader: NodeName | None = None
+        self.message_s = 0.0
+        self.max_delay_s = 0.0
+        self._active_at: dict[NodeName, Monotonic] = {}
 
-    def observe_size(self, model_bytes: int) -> None:
-        """Record the size of a model."""
-        self._bytes = max(self._bytes, model_bytes)
+    def observe(self, node: NodeName, at: Monotonic) -> None:
+        """Record that a node was active at this time."""
+        self._active_at[node] = max(at, self._active_at.get(node, at))
+
+    def last_active_at(self, nodes: Iterable[NodeName]) -> Monotonic:
+        """Return the latest time at which any of these nodes was active."""
+        return max((self._active_at.get(node, _NEVER) for node in nodes), default=_NEVER)
+
+    def extend(self, due: float, timeout_s: float, nodes: Iterable[NodeName]) -> Monotonic:
+        """Return the time at which a timeout that is ``due`` expires, if it counts only these nodes' silence."""
+        return Monotonic(max(due, min(self.last_active_at(nodes) + timeout_s, due + self.max_delay_s)))
 
 
 class Backoff:
     """Exponential backoff for retrying one operation."""
 
-    def __init__(
-        self,
-        *,
-        initial_s: float,
-        max_s: float,
-        transfer: TransferTimeEstimate | None = None,
-        fast_start: bool = False,
-    ) -> None:
+    def __init__(self, *, initial_s: float, max_s: float, transfer: TransferActivity | None = None) -> None:
         """Wait ``initial_s`` seconds after the first attempt, and double the delay each time, up to ``max_s``.
 
         Args:
-            transfer: for operations that wait for a model. The estimated transfer time is added to both delays.
-            fast_start: add the transfer time only to ``max_s``. For requests that are retried at another node, since
-                the previous one may not have the model at all.
+            transfer: for operations that wait for a model. A retry then waits until this node and the leader have been
+                inactive for ``initial_s``, plus the time of one message, which may be between two relays.
         """
-        self._transfer = transfer or TransferTimeEstimate()
-        self._fast_start = fast_start
+        self._transfer = transfer
         self._initial_s = initial_s
         self._max_s = max_s
         self._target: object = None
@@ -61,6 +66,14 @@ class Backoff:
         self.record_attempt(now)
         return True
 
+    @property
+    def next_at(self) -> Monotonic:
+        """The time of the next attempt."""
+        transfer = self._transfer
+        if transfer is None:
+            return self._due
+        return transfer.extend(self._due, self._initial_s + transfer.message_s, (transfer.node, transfer.leader or ""))
+
     def is_due(self, now: Monotonic) -> bool:
         """Return whether an attempt is due."""
         return now >= self.next_at
@@ -68,26 +81,21 @@ class Backoff:
     def record_attempt(self, now: Monotonic) -> None:
         """Record an attempt, and schedule the next one."""
         # The exponent is capped too: after a thousand attempts (a few hours), the power would overflow a float.
-        transfer_s = self._transfer.seconds
-        initial_s = self._initial_s + (0.0 if self._fast_start else transfer_s)
-        self.next_at = Monotonic(now + min(initial_s * 2.0 ** min(self.attempts, 30), self._max_s + transfer_s))
+        self._due = Monotonic(now + min(self._initial_s * 2.0 ** min(self.attempts, 30), self._max_s))
         self.attempts += 1
 
     def postpone(self, until: Monotonic) -> None:
         """Postpone the next attempt, without recording one."""
-        self.next_at = until
+        self._due = until
 
     def reset(self) -> None:
         """Make the next attempt due immediately, and return to the initial delay."""
         self.attempts = 0
-        self.next_at = Monotonic(float("-inf"))
+        self._due = _NEVER
 
 
 FAILURE_RETRY_S = 10.0, 600.0
 """The initial and the maximum delay before a round that failed on this node is retried."""
-
-
-_NEVER = Monotonic(float("-inf"))
 
 
 class RoundPacer:

@@ -33,6 +33,7 @@ INSTALLED = Path("/var/lib/p2pfl-node")
 RESPONSE_TIMEOUT_S = 60.0
 """Default response timeout. It is longer than the node's long poll for work."""
 RETRY_S = 0.5
+_CHUNK_BYTES = 2**20
 WARNING_DELAY_S = 10.0
 """Delay before an unreachable node is logged. A restarting node is back sooner."""
 STRATEGY_PREFIX = "aggregation."
@@ -133,7 +134,10 @@ class Site:
         # The node closes idle connections, so only a failure on a new connection means that it is down.
         was_open = self._connection.sock is not None
         try:
-            self._connection.request(method, path, body)
+            # In chunks, because the timeout applies to each as a whole.
+            view = memoryview(body or b"").cast("B")
+            chunks = (view[start : start + _CHUNK_BYTES] for start in range(0, len(view), _CHUNK_BYTES))
+            self._connection.request(method, path, chunks, {"Content-Length": str(len(view))})
             response = self._connection.getresponse()
             content = response.read()
         except (OSError, http.client.HTTPException) as error:

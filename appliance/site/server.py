@@ -14,12 +14,13 @@ from msgspec import Meta, Struct
 from appliance.aggregation.column_statistics import ColumnSums
 from appliance.aggregation.counts import Counts
 from appliance.aggregation.serialization import read_layout, read_network_layout
-from appliance.aggregation.update_validation import parse_update
+from appliance.aggregation.update_validation import validate_update
 from appliance.common.clock import Clock
 from appliance.common.errors import ApplianceError, RemoteError, StateError
 from appliance.common.ids import Digest, StudyName
 from appliance.common.model_metadata import ClassCount, Gain, MetricNames, ModelLayout, SampleCount
 from appliance.common.settings import NonNegative
+from appliance.common.zero_copy import Buffer
 from appliance.http.server import serve_routes, unix_listener
 from appliance.site.client import SOCKET, Ending, FailureKind
 from appliance.site.work_orders import Assignment, ValidationMetrics, WorkOrder, WorkResult
@@ -68,13 +69,19 @@ class _FailureQuery(Struct, frozen=True, forbid_unknown_fields=True):
 
 @contextlib.asynccontextmanager
 async def serve_site_api(
-    models: ModelStore, updates: UpdateStore, evaluations: EvaluationStore, *, state: Path, max_bytes: int, clock: Clock
+    models: ModelStore,
+    updates: UpdateStore,
+    evaluations: EvaluationStore,
+    *,
+    state: Path,
+    max_bytes: int | None,
+    clock: Clock,
 ) -> AsyncIterator[WorkQueue]:
     """Serve the API for the duration of the context, and yield its work queue.
 
     Args:
         state: the node's state directory, which the caller has locked.
-        max_bytes: the maximum size of an uploaded model.
+        max_bytes: the operator's size limit for an uploaded model, if any.
 
     Raises:
         StateError: the socket can't be created.
@@ -91,7 +98,7 @@ async def serve_site_api(
 
 
 class _Handlers:
-    def __init__(self, queue: WorkQueue, models: ModelStore, updates: UpdateStore, max_bytes: int) -> None:
+    def __init__(self, queue: WorkQueue, models: ModelStore, updates: UpdateStore, max_bytes: int | None) -> None:
         self._queue = queue
         self._models = models
         self._updates = updates
@@ -143,7 +150,7 @@ class _Handlers:
         query = {**request.query, "metrics": request.query.getall("metrics", [])}
         assignment, result = self._require_assignment(request), _convert(query, _UpdateQuery)
         with contextlib.ExitStack() as stack:
-            incoming = stack.enter_context(self._updates.weights.open_incoming())
+            incoming = stack.enter_context(self._updates.weights.open_incoming(request.content_length or 0))
             await self._receive_body(request, incoming)
             cleanup = stack.pop_all()  # the worker thread owns the file from here, even if the client disconnects
         digest = await asyncio.to_thread(self._store_weights, cleanup, incoming, assignment.order, result)
@@ -159,11 +166,11 @@ class _Handlers:
         size = 0
         async for chunk in request.content.iter_chunked(_CHUNK_BYTES):
             size += len(chunk)
-            if size > self._max_bytes:
+            if self._max_bytes is not None and size > self._max_bytes:
                 raise web.HTTPRequestEntityTooLarge(
                     self._max_bytes,
                     size,
-                    text=f"the model exceeds {self._max_bytes} bytes: raise envelopes.max_message_mib\n",
+                    text=f"the model exceeds {self._max_bytes} bytes: raise or remove envelopes.max_message_mib\n",
                 )
             incoming.write(chunk)
 
@@ -174,15 +181,19 @@ class _Handlers:
         with cleanup:
             if order.kind != "first" and not result.samples:
                 raise RemoteError("samples is missing: give the number of training samples")
-            content = incoming.content()
-            parse_update(content, self._expected_layout(order, content))
+            content = incoming.buffer()
+            validate_update(content, self._expected_layout(order, content))
             return incoming.commit()
 
-    def _expected_layout(self, order: WorkOrder, content: memoryview) -> ModelLayout:
+    def _expected_layout(self, order: WorkOrder, content: Buffer) -> ModelLayout:
         """Return the expected layout of the weights, which is empty for work that does not train."""
         if order.kind in ("describe", "judge"):
             return ()
-        return read_layout(content) if order.base is None else read_network_layout(self._models.view(order.base))
+        return (
+            read_layout(content)
+            if order.base is None
+            else read_network_layout(self._models.open_unverified(order.base))
+        )
 
     async def _post_validation_metrics(self, request: web.Request) -> web.Response:
         self._queue.on_validation_metrics(_work_number(request), _decode_json(await request.read(), ValidationMetrics))

@@ -132,6 +132,7 @@ class WorkQueue:
 
     def complete(self, assignment: Assignment, result: WorkResult) -> None:
         """Complete the current assignment with the trainer's result."""
+        self._record_contact()  # uploading and storing a large model takes longer than an idle trainer may be silent
         self._last_completed = assignment
         assignment.complete(result)
 

@@ -10,11 +10,13 @@ import errno
 import fcntl
 import itertools
 import os
+import shutil
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
 from appliance.common.errors import DiskFullError, StateError
+from appliance.common.sizes import RESERVED_BYTES, format_size
 from appliance.common.zero_copy import BytesLike
 
 
@@ -116,6 +118,22 @@ def write_fully(fd: int, content: BytesLike) -> None:
     view = memoryview(content)
     while view:
         view = view[os.write(fd, view) :]
+
+
+def require_space(directory: Path, size: int) -> None:
+    """Raise DiskFullError unless ``size`` more bytes fit on a directory's disk, with room for the consensus log."""
+    if not size:
+        return
+    try:
+        free = shutil.disk_usage(directory).free
+    except OSError as error:
+        raise state_error("open", directory, error) from error
+    if free < size + RESERVED_BYTES:
+        needed = format_size(size + RESERVED_BYTES)
+        raise DiskFullError(
+            f"can't write in {directory}: {needed} are needed, and the disk has {format_size(free)} free; "
+            "free some space, or retain fewer models (models.keep, models.hourly, models.daily)"
+        )
 
 
 def prepare_directory(directory: Path) -> None:

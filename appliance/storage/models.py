@@ -1,10 +1,12 @@
 """Durable stores for content-addressed models, the pending update and its compression residual."""
 
-import mmap
+import os
 import re
 import threading
-from collections.abc import Collection
+from collections import deque
+from collections.abc import Collection, Iterable
 from pathlib import Path
+from typing import TypeVar
 
 import msgspec
 from msgspec import Struct
@@ -12,21 +14,29 @@ from msgspec import Struct
 from appliance.common.errors import ApplianceError
 from appliance.common.ids import Digest, Identifier, Round, StudyName, compute_digest
 from appliance.common.model_metadata import Epsilon, SampleCount
-from appliance.common.zero_copy import EMPTY_VIEW, encode_parts
+from appliance.common.zero_copy import EMPTY_VIEW, BytesLike, encode_parts, hash_buffer
 from appliance.protocol.messages import UpdateId
 from appliance.storage.checksummed import CHECK_DISK, Absent, read_checksummed, read_or_default, write_checksummed
+from appliance.storage.file_buffer import FileBuffer
 from appliance.storage.files import (
     fsync_directory,
     prepare_directory,
     read_if_exists,
     remove_durably,
     replace_durably,
+    require_space,
+    state_error,
     write_atomically,
 )
 from appliance.storage.temp_files import IncomingFile
 
+T = TypeVar("T")
+
 _DIGEST = re.compile(r"sha256:([0-9a-f]{64})")
 _SUFFIX = ".safetensors"
+_REHASH_LIMIT_BYTES = 16 * 2**20
+_MAX_VERIFIED = 3
+"""A round reads its base model, its sum and its update several times. Above the limit, each is hashed only once."""
 
 
 class ModelStore:
@@ -36,57 +46,95 @@ class ModelStore:
         self._directory = directory
         self._marked: set[Digest] = set()
         self._lock = threading.Lock()
+        self._verified: deque[tuple[Digest, int, int]] = deque(maxlen=_MAX_VERIFIED)
+        """The digest, inode and change time of the large files that were verified last."""
         prepare_directory(directory)
 
     def put(self, content: bytes | memoryview) -> Digest:
         """Store a model durably and return its digest. An existing file is replaced only if it is corrupt."""
         digest = compute_digest(content)
-        with self._lock:
-            self._marked.discard(digest)
-        if isinstance(self.get(digest), bytes):
-            # The directory entry may not be durable yet, if a process was killed right after the rename.
-            fsync_directory(self._directory)
-        else:
+        if not self.keep(digest):
+            require_space(self._directory, len(content))
             write_atomically(self.path(digest), (content,))
         return digest
 
-    def open_incoming(self) -> IncomingFile:
-        """Return a temporary file for a model that is received in chunks."""
-        return IncomingFile(self._directory, self.path)
+    def put_chunks(self, chunks: Iterable[BytesLike], size: int = 0) -> Digest:
+        """Store a model of about ``size`` bytes durably, holding one chunk at a time, and return its digest."""
+        with self.open_incoming(size) as file:
+            for chunk in chunks:
+                file.write(chunk)
+            return file.commit()
 
-    def view(self, digest: Digest) -> memoryview:
-        """Memory-map a model without verifying its digest. Raises ApplianceError if it is missing."""
+    def keep(self, digest: Digest) -> bool:
+        """Cancel any pending deletion of a model, and return whether it is intact and durable."""
+        self._claim(digest)
+        if isinstance(self.open(digest), Absent):
+            return False
+        # The directory entry may not be durable yet, if a process was killed right after the rename.
+        fsync_directory(self._directory)
+        return True
+
+    def _claim(self, digest: Digest) -> Path:
+        with self._lock:
+            self._marked.discard(digest)
+        return self.path(digest)
+
+    def open_incoming(self, size: int = 0) -> IncomingFile:
+        """Return a temporary file for a model that is received in chunks. ``size`` bytes must fit on the disk."""
+        return IncomingFile(self._directory, self._claim, size)
+
+    def require_space(self, size: int) -> None:
+        """Raise DiskFullError unless ``size`` more bytes fit."""
+        require_space(self._directory, size)
+
+    def open_unverified(self, digest: Digest) -> FileBuffer:
+        """Open a model to read its header. Raises ApplianceError if it is missing."""
         try:
-            with self.path(digest).open("rb") as file:
-                return memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
-        except (OSError, ValueError) as error:  # ValueError: an empty file
+            return FileBuffer(os.open(self.path(digest), os.O_RDONLY), self._directory)
+        except OSError as error:
             raise ApplianceError(f"{digest} can't be read in {self._directory} ({error})") from None
 
-    @property
-    def largest_size(self) -> int:
-        """The size of the largest model in bytes."""
-        return max((path.stat().st_size for path in self._directory.glob(f"*{_SUFFIX}")), default=0)
+    def open(self, digest: Digest) -> FileBuffer | Absent:
+        """Like ``get``, but leave the model on disk."""
+        try:
+            file = FileBuffer(os.open(self.path(digest), os.O_RDONLY), self._directory)
+        except FileNotFoundError:
+            return self._missing(digest)
+        except OSError as error:
+            raise state_error("read", self.path(digest), error) from error
+        identity = digest, file.stat.st_ino, file.stat.st_ctime_ns
+        if identity not in tuple(self._verified):
+            if hash_buffer(file) != digest:
+                return self._remove_corrupt(digest)
+            if len(file) > _REHASH_LIMIT_BYTES:
+                self._verified.append(identity)
+        return file
 
     def get(self, digest: Digest) -> bytes | Absent:
         """Return a model's bytes, verified against the digest. A corrupt file is removed."""
-        path = self.path(digest)
-        content = read_if_exists(path)
+        content = read_if_exists(self.path(digest))
         if content is None:
-            return Absent(f"{digest} is not in {self._directory}")
-        if compute_digest(content) == digest:
-            return content
+            return self._missing(digest)
+        return content if compute_digest(content) == digest else self._remove_corrupt(digest)
+
+    def _missing(self, digest: Digest) -> Absent:
+        return Absent(f"{digest} is not in {self._directory}")
+
+    def _remove_corrupt(self, digest: Digest) -> Absent:
+        path = self.path(digest)
         remove_durably(path)
         return Absent(f"{path} did not match its digest, and was removed; {CHECK_DISK}", damaged=True)
 
     def require(self, digest: Digest, description: str) -> bytes:
         """Like ``get``, but raise ApplianceError if the model is missing. ``description`` names it in the error."""
-        content = self.get(digest)
-        if isinstance(content, Absent):
-            raise ApplianceError(f"{description} is missing: {content.reason}")
-        return content
+        return _require(self.get(digest), description)
+
+    def require_file(self, digest: Digest, description: str) -> FileBuffer:
+        """Like ``require``, but leave the model on disk."""
+        return _require(self.open(digest), description)
 
     def has(self, digest: Digest) -> bool:
-        """Return whether a file exists for this digest. Only ``get`` verifies its content."""
+        """Return whether a file exists for this digest. Its content is not verified."""
         return self.path(digest).is_file()
 
     def digests(self) -> frozenset[Digest]:
@@ -98,7 +146,7 @@ class ModelStore:
         )
 
     def mark_for_deletion(self, digests: Collection[Digest]) -> None:
-        """Mark models for ``delete_marked``. ``put`` clears the mark, because a model may be proposed again."""
+        """Mark models for ``delete_marked``. Storing a model clears its mark: it may be proposed again."""
         with self._lock:
             self._marked |= set(digests)
 
@@ -119,6 +167,12 @@ class ModelStore:
         if match is None:
             raise ValueError("not a digest")
         return self._directory / (match[1] + _SUFFIX)
+
+
+def _require(model: T | Absent, description: str) -> T:
+    if isinstance(model, Absent):
+        raise ApplianceError(f"{description} is missing: {model.reason}")
+    return model
 
 
 class PendingUpdate(Struct, frozen=True, forbid_unknown_fields=True):
@@ -173,16 +227,21 @@ class UpdateStore:
         self._remove_weights(keep=weights)
 
     def get(self) -> PendingUpdate | Absent:
-        """Return the pending update. An unreadable one is quarantined, and must be retrained."""
+        """Return the pending update, with memory-mapped weights. An unreadable one is quarantined."""
+        opened = self.open()
+        return opened if isinstance(opened, Absent) else msgspec.structs.replace(opened[0], weights=opened[1].view())
+
+    def open(self) -> tuple[PendingUpdate, FileBuffer] | Absent:
+        """Like ``get``, but return the weights separately, on disk."""
         weight_files = self._path.parent.glob(f"*{_SUFFIX}")
         record = read_checksummed(self._path, self._MAGIC, _record_decoder.decode, related=weight_files)
         if not isinstance(record, _Record):
             return record or Absent("there is no pending update")
-        weights = self.weights.get(record.weights)
+        weights = self.weights.open(record.weights)
         if isinstance(weights, Absent):
             remove_durably(self._path)
             return Absent(weights.reason, damaged=True)
-        return msgspec.structs.replace(record.update, weights=memoryview(weights))
+        return record.update, weights
 
     def clear(self) -> None:
         """Remove the pending update, if any, durably."""

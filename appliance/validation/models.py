@@ -94,7 +94,10 @@ def validate_model(entry: GlobalModel, context: Context) -> None:
         is_tally=is_final,
         epsilon=0.0 if head is None else head.epsilon,
         study_digest=study.digest,
+        times=entry.times if entry.updates else UNSET,
     )
+    is_plausible = not entry.times or entry.times.training_s + entry.times.transfer_s <= entry.duration_s + 1e-3
+    require(is_plausible, "its times of training and transfer exceed its duration")
     expected = downgrade_to(expected, context.studies.protocol)
     if head is None:
         pass  # the initial model, which the study's signed start request names

@@ -47,7 +47,7 @@ def undeclared(before: Surface, current: Surface, declared: Collection[str]) -> 
     """Return the undeclared features that older nodes can't read. A new value in a node's own message always counts."""
     new_inputs = set(feature_names(current, OPERATOR_INPUTS)) - set(feature_names(before, OPERATOR_INPUTS))
     new_fields = set(feature_names(current, NODE_FORMATS)) - set(feature_names(before, NODE_FORMATS)) - new_inputs
-    prefixes = tuple(f"{name}{end}" for name in declared for end in (".", " = "))
+    prefixes = tuple(f"{name}{end}" for name in declared for end in (".", " = ", "[]"))
     values = {name for name in new_fields if " = " in name and not name.startswith(prefixes)}
     return {name for name in new_inputs | new_fields if name not in declared and not name.startswith(prefixes)} | values
 

@@ -25,6 +25,8 @@ EXEMPT_FORMATS = {
     )
 }
 """Formats that a release's nodes send only to each other, or never. Later releases need not read them."""
+LIFTED_LIMITS = ("given / node.toml / envelopes.max_message_mib: default changed from 64 to None",)
+"""Defaults that only rejected input, and were lifted. A value that an operator has written still applies."""
 LOWER_BOUNDS, UPPER_BOUNDS = ("gt", "ge", "min_length"), ("lt", "le", "max_length")
 
 Surface = dict[str, Any]
@@ -115,7 +117,7 @@ def current_surface() -> Surface:
 
 @pytest.mark.parametrize("release", RELEASES, ids=lambda file: file.stem)
 def test_surface_is_compatible_with_release(release: Path, current_surface: Surface) -> None:
-    exempt = EXEMPT_FORMATS.get(release.stem, ())
+    exempt = EXEMPT_FORMATS.get(release.stem, ()) + LIFTED_LIMITS
     missing = [
         line
         for line in breaking_changes(json.loads(release.read_text()), current_surface)

@@ -24,7 +24,7 @@ from appliance.protocol.messages import (
 from appliance.rounds import actions
 from appliance.rounds.aggregator_state import AggregationResult
 from appliance.rounds.participant_state import OutsideTrainingHours
-from appliance.rounds.timing import TransferTimeEstimate
+from appliance.rounds.timing import TransferActivity
 from tests.scenarios.harness import Harness, Lines, Node, make_study, parse_encoding, parse_round
 from tests.scenarios.output import ROUND_KIND_SUFFIXES
 
@@ -60,7 +60,8 @@ def run_command(harness: Harness, line: str) -> Lines:
         )
         harness.key_rounds = int(match[6] or 100)
         harness.max_drop = float(match[8] or 1)
-        harness.transfer = TransferTimeEstimate(int(float(match[9] or 0) * 2**23))
+        harness.transfer = TransferActivity()
+        harness.transfer.message_s, harness.transfer.max_delay_s = float(match[9] or 0), float(match[2]) / 2
         return []
     if match := re.fullmatch(r"the study (\w+) is queued", line):
         harness.next_study = match[1]
@@ -201,6 +202,12 @@ def _token(harness: Harness, node: Node, match: re.Match[str]) -> Iterable[actio
 @command(r"its proposal is rejected")
 def _proposal_rejected(harness: Harness, node: Node, match: re.Match[str]) -> Iterable[actions.Action]:
     return node.aggregator.on_proposal_rejected(harness.now)
+
+
+@command(r"receives part of a model")
+def _receive_data(harness: Harness, node: Node, match: re.Match[str]) -> Iterable[actions.Action]:
+    harness.transfer.observe(harness.transfer.node, harness.now)
+    return []
 
 
 @command(r"is asked to transfer leadership")

@@ -14,7 +14,7 @@ from typing import get_args
 import msgspec
 
 from appliance.common.ids import Digest, Monotonic, NodeName, StudyName, compute_digest, short_digest
-from appliance.common.model_metadata import Encoding, GlobalModel, RoundKind
+from appliance.common.model_metadata import Encoding, GlobalModel, RoundKind, RoundTimes
 from appliance.common.settings import Delivery, Privacy, Rounds
 from appliance.common.study import InitialModel, Study
 from appliance.exchange.factory import create_collector, create_submitters
@@ -27,7 +27,7 @@ from appliance.rounds.best_model import EvaluatedModel
 from appliance.rounds.exchange_interfaces import FinishedUpdate
 from appliance.rounds.participant import Participant
 from appliance.rounds.round_plan import RoundPlan
-from appliance.rounds.timing import TransferTimeEstimate
+from appliance.rounds.timing import TransferActivity
 from tests.scenarios.output import format_action, format_wait
 
 MAX_LISTED_TIMES = 8
@@ -57,7 +57,7 @@ class Harness:
     nodes: dict[NodeName, Node] = field(default_factory=dict)
     size: int = 5
     study: Study = field(default_factory=lambda: make_study(Rounds(deadline_s=60.0, interval_s=10.0)))
-    transfer: TransferTimeEstimate = field(default_factory=TransferTimeEstimate)
+    transfer: TransferActivity = field(default_factory=TransferActivity)
     key_rounds: int = 100
     max_drop: float = 1.0
     best: tuple[str, float] | None = None
@@ -214,7 +214,8 @@ class Harness:
         """Return the lineage entry for a model name: ``m4`` belongs to round 4, and is based on ``m3``."""
         round_ = parse_round(name)
         base = self.digest(f"m{round_ - 1}") if round_ else None
-        return GlobalModel(self.study.name, round_, round_, term, "node0", self.digest(name), base, 5, 3, 300, 0.0)
+        model = GlobalModel(self.study.name, round_, round_, term, "node0", self.digest(name), base, 5, 3, 300, 0.0)
+        return msgspec.structs.replace(model, times=RoundTimes(0.0, self.transfer.message_s))
 
     def handle(self, update: str) -> int:
         """Return a new handle for a decrypted update."""

@@ -18,7 +18,12 @@ PACKAGE = ROOT / "appliance"
 PUBLIC = ROOT / "p2pfl_node"
 
 COMMON, PROTOCOL, CORE, EXCHANGE, CRYPTO, ADAPTER, JOBS, NODE, LOCAL, CLI, START = range(11)
-SECAGG_ARITHMETIC = "exchange.secagg.encoding", "exchange.secagg.decoding", "exchange.secagg.ranges"
+SECAGG_ARITHMETIC = (
+    "exchange.secagg.encoding",
+    "exchange.secagg.decoding",
+    "exchange.secagg.ranges",
+    "exchange.secagg.shards",
+)
 """Sans-I/O like the exchange's cores, but built on ``aggregation``."""
 LAYER = {
     "moved_modules": COMMON,
@@ -36,6 +41,7 @@ LAYER = {
     "exchange.sealed.participant": EXCHANGE,
     "exchange.sealed.anonymous_routing": CORE,
     "exchange.secagg.aggregator": EXCHANGE,
+    "exchange.secagg.attempt": EXCHANGE,
     "exchange.secagg.participant": EXCHANGE,
     "exchange.secagg.cohort_validation": EXCHANGE,
     **dict.fromkeys(SECAGG_ARITHMETIC, EXCHANGE),

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import msgspec
 
-from appliance.common.model_metadata import GlobalModel, MaskedSum, Metrics, Norms, SiteReport
+from appliance.common.model_metadata import GlobalModel, MaskedSum, Metrics, Norms, RoundTimes, SiteReport
 from appliance.common.settings import TaskSettings
 from appliance.common.study import InitialModel, Study
 from appliance.protocol.base import wire_tag
@@ -66,10 +66,14 @@ from appliance.protocol.secagg_messages import (
     Ranges,
     SeedShare,
     SelfMaskSeeds,
+    ShardDigest,
+    ShardEvidence,
+    ShardStatus,
     SharesMissing,
     SharesStored,
     UnmaskShares,
 )
+from appliance.protocol.transfer_messages import Offer, OfferStatus, TransferReport
 from appliance.protocol.versioning import FEATURE_VERSIONS
 
 FILE = Path(__file__).parent / "messages.json"
@@ -144,6 +148,11 @@ MESSAGES: dict[str, list[Message]] = {
         UpdateReady(term=3, round=7, report=REPORTS["node0"]),
         MaskedRanges(SECRET, b"numbers"),
         Ranges(SECRET, weight=108, levels=bytes([0, 37, 71])),
+        ShardStatus(3, 7, SECRET, "node1", is_silent=True),
+        ShardEvidence(SECRET, ShardDigest(DIGEST, b"certificate", b"signature")),
+        Offer(ID, 200_000, {"p2pfl-type": "SnapshotReply"}),
+        OfferStatus(ID, "receiving"),
+        TransferReport(1000, 4000, 500, is_computing=True),
     ],
     "statement": [
         LeaderKeyAnnouncement(cluster="c", leader="node0", term=3, key_id=bytes(32), public_key=KEY),
@@ -168,6 +177,7 @@ MESSAGES: dict[str, list[Message]] = {
         Cohort("c", "node0", 3, "loans", DIGEST, 7, 1, DIGEST, NAMES, NAMES, NAMES),
         ModelProposal(cluster="c", leader="node0", term=3, round=7, version=7, digest=DIGEST, kind="opened"),
         Cohort("c", "node0", 3, "loans", DIGEST, 7, 1, DIGEST, NAMES, NAMES, NAMES, encoding=2, reports=REPORTS),
+        Cohort("c", "node0", 3, "loans", DIGEST, 7, 1, DIGEST, NAMES, NAMES, NAMES, owners=NAMES),
     ],
     "to leader": [
         Update(
@@ -205,6 +215,7 @@ MESSAGES: dict[str, list[Message]] = {
         ),
         MaskedSum("loans", 7, 3, "node0", DIGEST, SECRET, DIGEST, NAMES, NAMES, 3, reports=REPORTS),
         GlobalModel("loans", 6, 7, 3, "node0", DIGEST, DIGEST, 5, 3, 300, 1.8e9, study_digest=DIGEST, is_better=False),
+        GlobalModel("loans", 6, 7, 3, "node0", DIGEST, DIGEST, 5, 3, 300, 1.8e9, 4.0, times=RoundTimes(1.0, 2.5)),
     ],
 }
 

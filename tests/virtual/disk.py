@@ -50,13 +50,14 @@ class Disks:
     @contextlib.contextmanager
     def patched(self) -> Iterator[None]:
         """Call ``Disk.write`` before each write in a node's directory, and before and after each fsync and rename."""
-        real = {name: getattr(os, name) for name in ("fsync", "fdatasync", "replace", "write")}
+        real = {name: getattr(os, name) for name in ("fsync", "fdatasync", "replace", "write", "pwrite")}
         try:
             for name in ("fsync", "fdatasync"):
                 # The page cache survives a killed process, so no real sync is needed.
                 setattr(os, name, self._wrap(lambda _: None, _fd_path, twice=True))
             os.replace = self._wrap(real["replace"], os.fspath, twice=True)
-            os.write = self._wrap(real["write"], _fd_path, twice=False)
+            for name in ("write", "pwrite"):
+                setattr(os, name, self._wrap(real[name], _fd_path, twice=False))
             yield
         finally:
             for name, function in real.items():

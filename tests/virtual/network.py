@@ -4,7 +4,9 @@ A message is handled in its receiver's context, so that log lines are attributed
 """
 
 import asyncio
+import contextlib
 import math
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
 from collections.abc import Set as AbstractSet
 from contextvars import copy_context
@@ -13,19 +15,26 @@ from random import Random
 from typing import Self
 
 from appliance.common.clock import Clock, WallClock
-from appliance.common.errors import RemoteError
+from appliance.common.errors import RemoteError, StateError
 from appliance.common.ids import NodeName
 from appliance.common.settings import Member
 from appliance.common.zero_copy import encode_parts, join
-from appliance.mesh.headers import build_headers
+from appliance.mesh.blobs import OpenBlob, Response
+from appliance.mesh.client import OutboundMessage
+from appliance.mesh.headers import LARGE_MESSAGE_TYPES, MAX_SMALL_MESSAGE_BYTES, build_headers
+from appliance.mesh.message_body import MessageFilter, OnMessage, Spool
 from appliance.mesh.misbehaviour_log import PeerFaultLog
 from appliance.mesh.relay import BufferedConnection
-from appliance.mesh.server import MessageFilter, OnMessage, Spool
 from appliance.mesh.stream_manager import StreamManager
+from appliance.mesh.transfers import Transfers
 from appliance.pki.identity import ALPN_STREAM, NodeIdentity
+from appliance.protocol.base import wire_tag
 from appliance.protocol.messages import MeshMessage, Revocations, decode_mesh
-from appliance.protocol.versioning import downgrade_to, is_supported
-from tests.virtual.connections import VirtualDialler, VirtualTransport
+from appliance.protocol.transfer_messages import BlobRequest
+from appliance.protocol.versioning import PULL_VERSION, downgrade_to, is_supported
+from tests.virtual.connections import RETRANSMIT_TIMEOUT_S, VirtualDialler, VirtualTransport
+
+PACKET_S = 0.05
 
 
 @dataclass
@@ -37,6 +46,11 @@ class Network:
         delay_s: the minimum and maximum one-way latency.
         outbound_only: the sites that accept no inbound connections.
         idle_timeout_s: a firewall silently drops connections that are idle for this long; 0 disables it.
+        bytes_per_s: the rate of each node's link, in each direction; unlimited for nodes that are not listed. Messages
+            and pulls share it. Consensus streams do not, as if they had priority.
+        large_bytes: messages above this size are pulled, from protocol 2.
+        sent: the bytes of messages and pulls that each node has sent.
+        resets: the number of times that all connections were reset.
         spool_threshold: mesh messages of at least this many bytes go to an unnamed file, as in the real mesh.
         spooled: the number of such messages.
         rejections: the receiver, sender and reason of each rejected mesh message.
@@ -50,6 +64,10 @@ class Network:
     delay_s: tuple[float, float] = (0.001, 0.003)
     outbound_only: frozenset[NodeName] = frozenset()
     idle_timeout_s: float = 0.0
+    bytes_per_s: dict[NodeName, float] = field(default_factory=dict)
+    large_bytes: int = MAX_SMALL_MESSAGE_BYTES
+    sent: Counter[NodeName] = field(default_factory=Counter)
+    resets: int = 0
     spool_threshold: float = math.inf
     spooled: int = 0
     rejections: list[tuple[NodeName, NodeName, str]] = field(default_factory=list)
@@ -60,6 +78,7 @@ class Network:
     def __post_init__(self) -> None:
         self._cut: set[tuple[NodeName, NodeName]] = set()
         self._link_rngs: dict[tuple[NodeName, NodeName], Random] = {}
+        self._free_at: dict[tuple[NodeName, bool], float] = {}
         self.meshes: dict[NodeName, VirtualMesh] = {}
 
     def cut(self, senders: Iterable[NodeName], receivers: Iterable[NodeName]) -> None:
@@ -74,13 +93,16 @@ class Network:
         self.cut(others, some)
 
     def heal(self) -> None:
-        """Remove partitions, packet loss and inbound blocks."""
+        """Remove partitions, packet loss, rate limits and inbound blocks."""
+        self.bytes_per_s.clear()
+        self._free_at.clear()
         self._cut.clear()
         self.loss = 0.0
         self.outbound_only = frozenset()
 
     def reset_connections(self) -> None:
         """Reset all connections at both ends, as a firewall might."""
+        self.resets += 1
         for transport in tuple(self.transports):
             transport.end(ConnectionResetError("closed by the peer"))
 
@@ -105,6 +127,21 @@ class Network:
     def delay(self, sender: NodeName, receiver: NodeName) -> float:
         """Draw the latency of the next message."""
         return self.link_rng(sender, receiver).uniform(*self.delay_s)
+
+    def packet_bytes(self, sender: NodeName, receiver: NodeName) -> int:
+        """Return the bytes that a flow sends at a time: what the slower link carries in ``PACKET_S``."""
+        rate = min(self.bytes_per_s.get(sender, math.inf), self.bytes_per_s.get(receiver, math.inf))
+        return max(1, int(min(rate * PACKET_S, 2**40)))
+
+    def transmit(self, sender: NodeName, receiver: NodeName, size: int) -> float:
+        """Queue bytes on the sender's uplink and the receiver's downlink, and return when they have passed both."""
+        self.sent[sender] += size
+        done_at = now = self.loop.time()
+        for link in ((sender, True), (receiver, False)):
+            if link[0] in self.bytes_per_s:
+                self._free_at[link] = max(now, self._free_at.get(link, now)) + size / self.bytes_per_s[link[0]]
+                done_at = max(done_at, self._free_at[link])
+        return done_at
 
     def disconnect(self, node: NodeName) -> None:
         """Disconnect a killed node, and reset its connections as its kernel would."""
@@ -132,17 +169,32 @@ class VirtualMesh:
         wall: WallClock,
         clock: Clock,
         spool: Spool | None = None,
+        open_blob: OpenBlob | None = None,
+        post_quantum: bool = False,
+        max_message_bytes: int = 2**26,
         cluster: str = "p2pfl",
         **_: object,
     ) -> None:
         self.node = node
         self._members = dict(members)
-        self._on_message, self._wants = on_message, wants
+        self._wants = wants
         self._network, self._wall, self._spool = network, wall, spool
         self._last_arrival: dict[NodeName, float] = {}
         self._revoked: Collection[int] = ()
         self.identity = identity
         self.streams = StreamManager(node, cluster, VirtualDialler(self, network), PeerFaultLog(clock), self._serve)
+        self.transfers = Transfers(
+            self._pull,
+            self._push,
+            PeerFaultLog(clock),
+            on_message=on_message,
+            open_blob=open_blob,
+            wants=wants,
+            spool=spool,
+            clock=clock,
+            max_bytes=max_message_bytes,
+            post_quantum=post_quantum,
+        )
         self.serials: dict[NodeName, int] = {}
         self.unreachable: dict[NodeName, str] = {}
         self.lost: dict[NodeName, int] = {}
@@ -157,6 +209,7 @@ class VirtualMesh:
     async def __aexit__(self, *_: object) -> None:
         if self._network.meshes.get(self.node) is self:
             del self._network.meshes[self.node]
+        await self.transfers.close()
         await self.streams.close()
 
     def accept(self, peer: NodeName, kind: str, transport: asyncio.Transport, through: NodeName = "") -> None:
@@ -187,6 +240,10 @@ class VirtualMesh:
         return self.streams.routes
 
     @property
+    def outbound_only(self) -> frozenset[NodeName]:
+        return self.streams.outbound_only
+
+    @property
     def peer_protocols(self) -> Mapping[NodeName, int]:
         return self.streams.protocols
 
@@ -198,12 +255,48 @@ class VirtualMesh:
         if not is_supported(message, self.protocol_version):
             return
         parts = encode_parts(downgrade_to(message, self.protocol_version))
+        is_large = sum(map(len, parts)) > self._network.large_bytes and wire_tag(type(message)) in LARGE_MESSAGE_TYPES
+        if is_large and self.protocol_version >= PULL_VERSION and peer in self.peers:
+            self.transfers.offered.offer(peer, OutboundMessage(build_headers(message).headers, parts, undelivered))
+        else:
+            self._push(peer, message, undelivered)
+
+    async def _pull(self, peer: NodeName, request: BlobRequest) -> Response:
+        """Yield a peer's response at the rate of the links. A partition silences it, and a reset or a crash ends it."""
+        network, other, resets = self._network, self._network.meshes.get(peer), self._network.resets
+        await asyncio.sleep(network.delay(self.node, peer) + network.delay(peer, self.node))
+
+        async def connected() -> "VirtualMesh":
+            while True:
+                is_up = network.meshes.get(peer) is other and network.meshes.get(self.node) is self
+                if other is None or not is_up or resets != network.resets:
+                    raise ConnectionResetError("closed by the peer")
+                if self._connects(other):
+                    return other
+                await asyncio.sleep(RETRANSMIT_TIMEOUT_S)
+
+        try:
+            async with contextlib.aclosing((await connected()).transfers.blobs.serve(self.node, request)) as response:
+                async for content in response:
+                    rest = memoryview(content)
+                    while rest:
+                        size = network.packet_bytes(peer, self.node)
+                        packet, rest = rest[:size], rest[size:]
+                        await asyncio.sleep(network.transmit(peer, self.node, len(packet)) - network.loop.time())
+                        await connected()
+                        yield packet
+        except (RemoteError, StateError) as error:
+            raise ConnectionResetError(str(error)) from None
+
+    def _push(self, peer: NodeName, message: MeshMessage, undelivered: Callable[[], None] | None) -> None:
+        parts = encode_parts(downgrade_to(message, self.protocol_version))
         content = memoryview(join(parts, sum(map(len, parts))))
         loop, network = self._network.loop, self._network
         if peer == self.node:
             loop.call_soon(self._receive, self.node, content)
         elif peer in self._members and network.meshes.get(self.node) is self:
-            at = max(loop.time() + network.delay(self.node, peer), self._last_arrival.get(peer, 0.0))
+            at = network.transmit(self.node, peer, len(content)) + network.delay(self.node, peer)
+            at = max(at, self._last_arrival.get(peer, 0.0))
             self._last_arrival[peer] = at
             loop.call_at(at, self._deliver, peer, content, undelivered, isinstance(message, Revocations))
 
@@ -248,13 +341,13 @@ class VirtualMesh:
     def _receive(self, peer: NodeName, content: memoryview) -> bool:
         """Pass a message to the node, as the mesh server does. Return whether the sender sees it as delivered."""
         if self._spool is not None and len(content) >= self._network.spool_threshold:
-            file = self._spool()
+            file = self._spool(len(content))
             file.write(bytes(content))
             content = file.content()
             self._network.spooled += 1
         try:
             if self._wants(peer, build_headers(decode_mesh(content))) is None:
-                self._on_message(peer, decode_mesh(content))
+                self.transfers.on_message(peer, decode_mesh(content))
         except RemoteError as error:
             self._network.rejections.append((self.node, peer, error.reason))
             return False

@@ -124,7 +124,7 @@ async def test_checker_detects_tampered_evidence(tmp_path: Path) -> None:
         content = await cluster["node1"].evidence("toy")
         models = cluster["node1"].lineage(study="toy")
         newest = tmp_path / "model.safetensors"
-        newest.write_bytes((await cluster["node1"].find_model("3", "toy"))[1])
+        newest.write_bytes((await cluster["node1"].find_model("3", "toy"))[1][:])
 
     file, authority = tmp_path / "evidence.json", tmp_path / "c/node0/tls/ca.pem"
     file.write_bytes(content)

@@ -25,7 +25,7 @@ async def test_new_leader_resumes_from_server_optimizer_state(tmp_path: Path) ->
         await cluster.run_rounds(2)
         pairs = [pair for pair in itertools.pairwise(cluster.lineage) if pair[0].term < pair[1].term]
         node = next(iter(cluster.up.values()))
-        before, after = [safetensors.numpy.load((await node.find_model(model.digest))[1]) for model in pairs[-1]]
+        before, after = [safetensors.numpy.load((await node.find_model(model.digest))[1][:]) for model in pairs[-1]]
         names = [name for name in before if name.startswith(SECOND_MOMENT_PREFIX)]
         assert len(names) == len(before) / 3
         assert any((before[name] > 2e-6).any() for name in names), "still near the initial value of 1e-6"

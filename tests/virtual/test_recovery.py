@@ -117,7 +117,7 @@ async def test_survivors_form_new_cluster_and_lost_nodes_rejoin(tmp_path: Path) 
         evidence = tmp_path / "evidence.json"
         evidence.write_bytes(await cluster[first].evidence("toy"))
         model = tmp_path / "model.safetensors"
-        model.write_bytes((await cluster[first].find_model(str(committed - 1), "toy"))[1])
+        model.write_bytes((await cluster[first].find_model(str(committed - 1), "toy"))[1][:])
         _, *members, unsigned, _, _, model_line, _ = check.check(evidence, tmp_path / "c/node0/tls/ca.pem", [model])
         members = [each.split(";")[0] for each in members]
         prefix = "founding members, to be confirmed independently: "

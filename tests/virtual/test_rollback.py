@@ -46,6 +46,7 @@ async def test_operator_rolls_back_to_earlier_model(tmp_path: Path) -> None:
         cluster.start(follower)
         await cluster.wait_for_round(rollback.version, follower)
         digest, content = await cluster[follower].find_model(str(rollback.version))
+        content = content[:]
         assert digest == rollback.digest == compute_digest(content)
 
 

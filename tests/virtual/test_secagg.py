@@ -20,7 +20,7 @@ from appliance.exchange.secagg.encoding import VectorLayout
 from appliance.node.handlers.secagg_participant import SecAggParticipantHandler
 from appliance.protocol.messages import MeshMessage
 from appliance.protocol.operator_requests import RollBack
-from appliance.protocol.secagg_messages import AdvertiseKeys, MaskedRanges, MaskedUpdate, SeedShare
+from appliance.protocol.secagg_messages import AdvertiseKeys, MaskedRanges, SeedShare, SharesStored
 from appliance.rounds.actions import AggregatorAction
 from appliance.rounds.aggregator_state import AggregationResult, AggregatorPhase
 from appliance.storage.checksummed import Absent
@@ -81,7 +81,7 @@ async def test_update_counts_if_site_crashes_after_masked_sum_is_committed(tmp_p
         assert cluster.lineage[round_].updates == 5
 
 
-@pytest.mark.parametrize("last", [AdvertiseKeys, SeedShare, MaskedRanges, MaskedUpdate])
+@pytest.mark.parametrize("last", [AdvertiseKeys, SeedShare, MaskedRanges, SharesStored])
 @on_virtual_time
 async def test_round_completes_without_site_that_crashes_during_masking(
     tmp_path: Path, last: type[MeshMessage]
@@ -216,8 +216,8 @@ async def test_site_dropout_reveals_neither_exact_sample_count_nor_class_counts(
     """The totals drop only by the site's reported values: a rounded count, and statistics of a subsample."""
     counts_by_round = dict[Round, Counts]()
 
-    def decode_sum(layout: VectorLayout, *arguments: Any) -> decoding.DecodedSum:
-        decoded = decoding.decode_sum(layout, *arguments)
+    def decode_sum(layout: VectorLayout, *arguments: Any, **options: Any) -> decoding.DecodedSum:
+        decoded = decoding.decode_sum(layout, *arguments, **options)
         if decoded.counts is not None:
             counts_by_round[layout.plan.round] = decoded.counts
         return decoded

@@ -17,6 +17,7 @@ from appliance.protocol.secagg_messages import Cohort
 from appliance.rounds.actions import AggregatorAction
 from appliance.rounds.exchange_interfaces import (
     DELIVERY_MARGIN_S,
+    REPLY_TIMEOUT_S,
     CollectionOutcome,
     CollectionResult,
     CollectorEvent,
@@ -125,18 +126,19 @@ class SealedCollector:
         should_announce, self._should_announce = self._should_announce, False
         outcome = CollectionOutcome.WAITING
         all_responded = self.received_count >= membership.expected_updates(round_, self.received_count)
-        if self.accepted_count >= membership.updates_needed and (all_responded or now >= round_.deadline):
+        # Delivery may begin just before the deadline, so the updates that are arriving then are waited for.
+        transfer = self._context.transfer
+        is_overdue = now >= transfer.extend(round_.deadline, REPLY_TIMEOUT_S, [self._context.node])
+        if self.accepted_count >= membership.updates_needed and (all_responded or is_overdue):
             outcome = CollectionOutcome.ENOUGH
-        elif now >= round_.deadline:
+        elif is_overdue:
             outcome = CollectionOutcome.TOO_FEW
         return CollectionResult(outcome, should_announce)
 
     def _training_cutoff(self, round_: RoundParticipation) -> float:
         """Return the time at which finished updates are delivered even if other sites are still training."""
         duration_s = round_.deadline - round_.opened_at
-        return round_.deadline - min(
-            self._window_s + self._context.transfer.seconds + DELIVERY_MARGIN_S, duration_s / 2
-        )
+        return round_.deadline - min(self._window_s + self._plan.last_transfer_s + DELIVERY_MARGIN_S, duration_s / 2)
 
     def missing_members(self, round_: RoundParticipation) -> dict[NodeName, Absence]:
         """Return the members whose updates are missing, with a reason for each.

@@ -17,14 +17,14 @@ from appliance.rounds.exchange_interfaces import (
     SubmitterEvent,
 )
 from appliance.rounds.participant_state import ParticipantPhase
-from appliance.rounds.timing import Backoff, TransferTimeEstimate
+from appliance.rounds.timing import Backoff, TransferActivity
 
 
 class SealedSubmitter:
     """The ``UpdateSubmitter`` of the sealed exchange."""
 
-    def __init__(self, transfer: TransferTimeEstimate) -> None:
-        """``transfer``, the estimated transfer time, delays retries so that an update in transit is not resent."""
+    def __init__(self, transfer: TransferActivity) -> None:
+        """``transfer`` delays retries so that an update in transit is not resent."""
         self._window_s = 0.0
         self._receipt: ReceiptReceived | None = None
         self._token_key = b""

@@ -12,7 +12,7 @@ from appliance.common.errors import RemoteError, StateError
 from appliance.common.zero_copy import BytesLike
 from appliance.crypto.envelope.header import Header
 from appliance.crypto.envelope.stream import PayloadReader
-from appliance.storage.temp_files import SpooledBuffer
+from appliance.storage.temp_files import SpoolFile
 
 
 class SealedUpdate:
@@ -21,8 +21,10 @@ class SealedUpdate:
     def __init__(self, directory: Path, envelope: BytesLike, content_key: bytes, header: Header) -> None:
         """Write the envelope to a temporary file. Raises StateError."""
         self._directory = directory
-        self._file = SpooledBuffer(directory, envelope)
-        self._reader = PayloadReader(self._file.read, self._file.size, content_key, header)
+        spool = SpoolFile(directory, len(envelope))
+        spool.write(envelope)
+        self._file = file = spool.buffer()
+        self._reader = PayloadReader(lambda start, stop: file[start:stop], len(file), content_key, header)
 
     def weights(self, encoded: EncodedUpdate, payload: bytes, base: Weights) -> Weights:
         """Return the update's weights, which are read lazily from the file until ``close``.

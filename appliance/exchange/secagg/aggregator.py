@@ -1,8 +1,7 @@
 """The aggregator's side of secure aggregation: chooses the cohort, tracks masked updates, and retries on dropout."""
 
 from collections import Counter
-from collections.abc import Collection
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from msgspec import UNSET
 
@@ -11,7 +10,9 @@ from appliance.common.ids import Monotonic, NodeName
 from appliance.common.model_metadata import EXACT_ENCODING, SampleTotal
 from appliance.common.norm_limits import with_min_limits
 from appliance.common.quorum import blocking_set
-from appliance.protocol.secagg_messages import Cohort, SharesMissing, SharesStored
+from appliance.exchange.secagg.attempt import ATTEMPT_TIMEOUT_S, Attempt
+from appliance.exchange.secagg.shards import choose_owners
+from appliance.protocol.secagg_messages import Cohort, ShardStatus, SharesMissing, SharesStored
 from appliance.rounds.actions import AggregatorAction, LogMessage
 from appliance.rounds.exchange_interfaces import (
     DELIVERY_MARGIN_S,
@@ -22,20 +23,14 @@ from appliance.rounds.exchange_interfaces import (
 )
 from appliance.rounds.participation import RoundParticipation
 from appliance.rounds.round_plan import RoundPlan
-from appliance.rounds.timing import TransferTimeEstimate
 
-ATTEMPT_TIMEOUT_S = 6.0
-"""The time that a cohort has to deliver its masked updates, in addition to transfer time.
-
-Members that have not responded by then are excluded from the next cohort, as long as enough others remain.
-"""
 MIN_REVISIONS = 2
 """The number of times that excluded nodes are readmitted in a round even if its deadline has passed."""
 
 
 @dataclass(frozen=True, slots=True)
 class MaskedUpdateReceived(CollectorEvent):
-    """A member's masked update has arrived."""
+    """A member's masked update has arrived, in protocol 1."""
 
     member: NodeName
     cohort_id: bytes
@@ -57,57 +52,20 @@ class ShareStatus(CollectorEvent):
     message: SharesStored | SharesMissing
 
 
-@dataclass(slots=True)
-class _Attempt:
-    """The state of one attempt to collect the masked updates of a cohort.
+@dataclass(frozen=True, slots=True)
+class ShardReported(CollectorEvent):
+    """An owner reports which member its shard waits for."""
 
-    Attributes:
-        deadline: the time at which the attempt fails.
-        absent: the reasons why sites were absent when the cohort was chosen. They may have recovered since.
-        needs_ranges: whether range agreement precedes masking.
-        sent_ranges: members whose inputs to range agreement have arrived.
-        arrived: members whose masked updates have arrived.
-        confirmed: holders outside the cohort's members that have confirmed their shares.
-        missing: for each holder, the members whose shares it reports as missing.
-    """
+    owner: NodeName
+    message: ShardStatus
 
-    cohort: Cohort
-    deadline: Monotonic
-    absent: dict[NodeName, Absence]
-    needs_ranges: bool
-    sent_ranges: set[NodeName] = field(default_factory=set)
-    arrived: set[NodeName] = field(default_factory=set)
-    confirmed: set[NodeName] = field(default_factory=set)
-    missing: dict[NodeName, frozenset[NodeName]] = field(default_factory=dict)
 
-    @property
-    def is_complete(self) -> bool:
-        """Whether all masked updates have arrived and all holders have their shares."""
-        return self.arrived >= set(self.cohort.members) and self.arrived | self.confirmed >= set(self.cohort.holders)
+@dataclass(frozen=True, slots=True)
+class ShardsGathered(CollectorEvent):
+    """This node has stored the masked sum or, with ``lost_owner``, has given up on that owner's shard."""
 
-    def has_failed(self, live: Collection[NodeName], now: Monotonic) -> bool:
-        """Return whether the deadline has passed or a holder is down."""
-        return now >= self.deadline or not set(self.cohort.holders) <= set(live)
-
-    def nodes_to_exclude(self, live: Collection[NodeName]) -> frozenset[NodeName]:
-        """Return the nodes to exclude from the next cohort.
-
-        Holders that are down are excluded. A report of a missing share implicates both nodes, since either could be
-        Byzantine, so the most implicated nodes are excluded until no report remains. If that excludes nobody, silent
-        holders are, unless no update has arrived at all, which suggests that the fault is this aggregator's.
-        """
-        down = frozenset(self.cohort.holders) - frozenset(live)
-        pairs = {frozenset((holder, other)) for holder, others in self.missing.items() for other in others - {holder}}
-        excluded = set(down)
-        while pairs := {pair for pair in pairs if not pair & excluded}:
-            blamed = Counter(node for pair in pairs for node in pair)
-            max_count = max(blamed.values())
-            excluded |= {node for node, count in blamed.items() if count == max_count}
-        # No member can mask its update until all have sent their ranges.
-        lacks_ranges = self.needs_ranges and not self.sent_ranges.issuperset(self.cohort.members)
-        responded = self.sent_ranges if lacks_ranges else self.arrived
-        silent = frozenset(self.cohort.holders) - responded - self.confirmed
-        return frozenset(excluded) or (silent if responded else frozenset())
+    cohort_id: bytes
+    lost_owner: NodeName | None = None
 
 
 class SecAggCollector:
@@ -120,8 +78,9 @@ class SecAggCollector:
     def __init__(self, plan: RoundPlan, context: LeaderContext) -> None:
         self._plan = plan
         self._context = context
-        self._attempt: _Attempt | None = None
+        self._attempt: Attempt | None = None
         self._excluded: frozenset[NodeName] = frozenset()
+        self._replaced_owners: frozenset[NodeName] = frozenset()
         self._failures: Counter[NodeName] = Counter()
         self._revisions = 0
 
@@ -132,8 +91,8 @@ class SecAggCollector:
 
     @property
     def accepted_count(self) -> int:
-        """The number of masked updates received in the current attempt."""
-        return 0 if self._attempt is None else len(self._attempt.arrived)
+        """The number of masked updates that are ready in the current attempt."""
+        return 0 if self._attempt is None else len(self._attempt.masked)
 
     @property
     def received_count(self) -> int:
@@ -144,25 +103,43 @@ class SecAggCollector:
         """Do nothing: the cohort is chosen after training."""
         return []
 
-    def handle_event(self, event: CollectorEvent, _: Monotonic, *, is_open: bool) -> list[AggregatorAction]:
-        """Record a masked update or a holder's report, if it belongs to the current cohort."""
+    def handle_event(self, event: CollectorEvent, now: Monotonic, *, is_open: bool) -> list[AggregatorAction]:
+        """Record a masked update or a node's report, if it belongs to the current cohort."""
         attempt = self._attempt
         if attempt is None or not is_open:
             return []
+        cohort, cohort_id = attempt.cohort, attempt.cohort.id
         match event:
-            case MaskedUpdateReceived(member, cohort_id) if cohort_id == attempt.cohort.id:
-                attempt.arrived.add(member)
-                self._context.membership.mark_responsive(member)
-            case MaskedRangesReceived(member, cohort_id) if cohort_id == attempt.cohort.id:
-                attempt.sent_ranges.add(member)
-            case ShareStatus(holder, message) if (
-                message.roster == attempt.cohort.id and holder in attempt.cohort.holders
-            ):
-                if isinstance(message, SharesMissing):
-                    attempt.missing[holder] = frozenset(message.missing).intersection(attempt.cohort.members)
-                elif holder not in attempt.cohort.members:
-                    attempt.confirmed.add(holder)
+            case MaskedUpdateReceived(member, roster) if roster == cohort_id:
+                self._record_masked(attempt, member, now)
+            case MaskedRangesReceived(member, roster) if roster == cohort_id:
+                attempt.record(attempt.sent_ranges, member, now)
+            case ShareStatus(holder, message) if message.roster == cohort_id and holder in cohort.holders:
+                self._record_shares(attempt, holder, message, now)
+            case ShardReported(owner, status) if status.roster == cohort_id and owner in (cohort.owners or ()):
+                if status.waits_for in cohort.members and status.waits_for != owner:
+                    attempt.shards[owner] = status
+                    attempt.silent_at = min(attempt.silent_at, now) if status.is_silent else attempt.silent_at
+            case ShardsGathered(roster, None) if roster == cohort_id:
+                attempt.is_summed = True
+            case ShardsGathered(roster, str(owner)) if roster == cohort_id:
+                attempt.lost_owners.add(owner)
+                attempt.silent_at = min(attempt.silent_at, now)
         return []
+
+    def _record_masked(self, attempt: Attempt, member: NodeName, now: Monotonic) -> None:
+        attempt.record(attempt.masked, member, now)
+        self._context.membership.mark_responsive(member)
+
+    def _record_shares(
+        self, attempt: Attempt, holder: NodeName, message: SharesStored | SharesMissing, now: Monotonic
+    ) -> None:
+        if isinstance(message, SharesMissing):
+            attempt.missing[holder] = frozenset(message.missing).intersection(attempt.cohort.members)
+        elif holder not in attempt.cohort.members:
+            attempt.record(attempt.confirmed, holder, now)
+        elif attempt.cohort.owners:
+            self._record_masked(attempt, holder, now)
 
     def poll(self, round_: RoundParticipation, now: Monotonic) -> CollectionResult:
         """Check the current attempt, and start a new one if there is none or it has failed."""
@@ -170,9 +147,16 @@ class SecAggCollector:
         actions: list[AggregatorAction] = []
         if attempt is not None and attempt.is_complete:
             return CollectionResult(CollectionOutcome.ENOUGH)
-        if attempt is not None and attempt.has_failed(live, now):
-            excluded = attempt.nodes_to_exclude(live)
+        if attempt is not None and attempt.has_failed(live, self._context.transfer, now):
+            excluded = attempt.nodes_to_exclude(live, self._context.membership.byzantine, self._context.transfer, now)
+            replaced = frozenset() if excluded else attempt.owners_to_replace()
             without = f", without {format_names(excluded)}" if excluded else ""
+            without += (
+                f", with no shard on {format_names(replaced - {self._context.node})}"
+                if replaced - {self._context.node}
+                else ""
+            )
+            self._replaced_owners = self._replaced_owners | replaced if not excluded else frozenset()
             actions.append(LogMessage("info", f"round {round_.round}: retrying secure aggregation{without}"))
             self._excluded |= excluded.intersection(live)  # a node that is down may take part once it is back
             self._failures.update(excluded.intersection(live))
@@ -199,6 +183,7 @@ class SecAggCollector:
         if plan.first_cohort is None and self._awaits_training(round_, now):
             return CollectionResult(actions=actions)
         reports = {member: round_.reports[member] for member in members if member in round_.reports}
+        candidates = set(members) - membership.outbound_only - membership.equivocators - self._replaced_owners
         cohort = Cohort(
             cluster=context.cluster,
             leader=context.node,
@@ -213,9 +198,12 @@ class SecAggCollector:
             holders=tuple(sorted(self._holders)),
             encoding=EXACT_ENCODING if plan.has_exact_rules else UNSET,
             reports=with_min_limits(reports, plan.recent_reports, plan.study.aggregation) or UNSET,
+            owners=choose_owners(plan, context.node, candidates) if plan.is_sharded else UNSET,
         )
-        deadline, needs_ranges = _attempt_deadline(context.transfer, now), cohort.is_exact and plan.kind == "train"
-        self._attempt = _Attempt(cohort, deadline, self._absence_reasons(round_), needs_ranges)
+        # An attempt that begins late, after waiting for a site or after a failure, may run past the round's deadline.
+        deadline = max(round_.deadline, now + max(plan.study.rounds.deadline_s / 2, ATTEMPT_TIMEOUT_S))
+        needs_ranges = cohort.is_exact and plan.kind == "train"
+        self._attempt = Attempt(cohort, Monotonic(deadline), now, self._absence_reasons(round_), needs_ranges)
         return CollectionResult(should_announce=True, actions=actions)
 
     def _readmit(self, round_: RoundParticipation) -> tuple[NodeName, ...] | None:
@@ -257,7 +245,7 @@ class SecAggCollector:
 
     def _training_cutoff(self, round_: RoundParticipation) -> float:
         duration_s = round_.deadline - round_.opened_at
-        return round_.deadline - min(2 * self._context.transfer.seconds + DELIVERY_MARGIN_S, duration_s / 2)
+        return round_.deadline - min(self._plan.last_transfer_s + DELIVERY_MARGIN_S, duration_s / 2)
 
     def missing_members(self, round_: RoundParticipation) -> dict[NodeName, Absence]:
         """Return the members outside the cohort, with a reason for each."""
@@ -275,6 +263,8 @@ class SecAggCollector:
         """Describe the round's progress for status output."""
         if self._attempt is not None:
             count = f"{self.accepted_count} of {len(self._attempt.cohort.members)}"
+            if self._attempt.cohort.owners and self.accepted_count == len(self._attempt.cohort.members):
+                return f"summing the {self.accepted_count} masked updates of round {round_.round}"
             return f"collecting the masked updates of round {round_.round}: {count} received"
         membership = self._context.membership
         expected = membership.expected_updates(round_, self.received_count)
@@ -285,7 +275,3 @@ class SecAggCollector:
         if awaited := set(self._plan.required_cohort(membership.members) or ()) - membership.available(round_):
             text += f"; it needs {format_names(awaited)}, as in the first sum on this model"
         return text
-
-
-def _attempt_deadline(transfer: TransferTimeEstimate, now: Monotonic) -> Monotonic:
-    return Monotonic(now + ATTEMPT_TIMEOUT_S + 2 * transfer.seconds)

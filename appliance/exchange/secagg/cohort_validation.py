@@ -46,6 +46,8 @@ def cohort_errors(cohort: Cohort, view: LocalView) -> Iterator[str]:
         yield "a different set of sites was already summed on this base model"
     if cohort.is_exact != plan.has_exact_rules:
         yield "its encoding is not that of the cluster's protocol"
+    if not _has_valid_owners(cohort, is_sharded=plan.is_sharded):
+        yield "its shard owners are not distinct members or the leader, or not those of the cluster's protocol"
     if cohort.voters != tuple(sorted(view.voters)):
         yield "its voters differ from this node's configuration"
     if not members <= holders <= view.voters:
@@ -60,6 +62,12 @@ def cohort_errors(cohort: Cohort, view: LocalView) -> Iterator[str]:
         cohort.reports, plan.recent_reports, plan.study.aggregation
     ):
         yield "its norm limits do not follow from the earlier rounds"
+
+
+def _has_valid_owners(cohort: Cohort, *, is_sharded: bool) -> bool:
+    if cohort.owners is UNSET or not is_sharded:
+        return cohort.owners is UNSET and not is_sharded
+    return 0 < len(cohort.owners) == len(set(cohort.owners) & {*cohort.members, cohort.leader})
 
 
 def _update_errors(cohort: Cohort, view: LocalView, *, shares_site_metrics: bool) -> Iterator[str]:

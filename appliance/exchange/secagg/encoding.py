@@ -17,19 +17,21 @@ import numpy as np
 from appliance.aggregation.column_statistics import ColumnSums
 from appliance.aggregation.count_rounding import round_down_count
 from appliance.aggregation.counts import Counts
+from appliance.aggregation.lazy_arrays import Weights, read_weights
 from appliance.aggregation.serialization import (
     element_count,
-    parse_model,
+    model_layouts,
     read_network_layout,
 )
 from appliance.aggregation.site_reports import MIN_SHARED_SAMPLES, build_report
 from appliance.aggregation.update_size import UpdateSize, by_tensor_kind, delta_chunks, measure_update
-from appliance.aggregation.update_validation import parse_update
+from appliance.aggregation.update_validation import validate_update
 from appliance.aggregation.wide_ring import WideRing, Words, to_words
 from appliance.common.ids import NodeName
 from appliance.common.model_metadata import SiteReport
 from appliance.common.norm_limits import allowed_norms, site_weights
 from appliance.common.random import RandomBytes
+from appliance.common.zero_copy import Buffer
 from appliance.exchange.secagg.ranges import MAX_LEVEL, WEIGHT_WORDS, bound_of, encode_weight, level_of, range_vector
 from appliance.protocol.secagg_messages import Ranges
 from appliance.rounds.round_plan import RoundPlan
@@ -50,7 +52,7 @@ class VectorLayout:
         words: the length of an input.
     """
 
-    def __init__(self, plan: RoundPlan, base: bytes | memoryview) -> None:
+    def __init__(self, plan: RoundPlan, base: Buffer) -> None:
         self.plan = plan
         self.base = base
         self.tensors = read_network_layout(base) if plan.kind == "train" else ()
@@ -63,6 +65,9 @@ class VectorLayout:
         levels = [1] * len(self.tensors)
         self.header = WideRing([WEIGHT_WORDS, 1, WEIGHT_WORDS, *levels, *self.empty_statistics.word_widths()])
         self.words = self.header.size + sum(map(element_count, self.tensors))
+
+    def base_weights(self) -> Weights:
+        return read_weights(self.base, *model_layouts(self.tensors)) if self.tensors else {}
 
     def split_header(self, header: Words) -> list[Words]:
         """Return the weight, the number of inputs, the agreed total weight, the levels and the statistics."""
@@ -90,7 +95,7 @@ class LocalResult:
         statistics: the encoded evaluation statistics of the base model, or the column sums.
     """
 
-    weights: bytes | memoryview
+    weights: Buffer
     samples: int
     statistics: bytes
 
@@ -112,8 +117,10 @@ class InputEncoder:
         if is_few and layout.plan.study.privacy.shares_site_metrics:
             self._statistics = layout.empty_statistics
         tensors = layout.tensors
-        self._update = parse_update(result.weights, tensors) if tensors else {}
-        self._base = parse_model(layout.base, tensors) if tensors else {}
+        if tensors and size is None:
+            validate_update(result.weights, tensors)
+        self._update = read_weights(result.weights, tensors) if tensors else {}
+        self._base = layout.base_weights()
         self.size = size or measure_update(self._update, self._base, tensors)
 
     def report(self) -> SiteReport:
@@ -174,7 +181,7 @@ class InputEncoder:
         for tensor, scale, level in zip(layout.tensors, self._scales(site, reports), levels, strict=True):
             factor = scale * self._weight / total_weight * SCALE / bound_of(level)
             for delta in delta_chunks(self._update[tensor.name], self._base[tensor.name]):
-                yield np.rint(delta * factor).astype(np.int32).view(np.uint32)
+                yield np.rint(np.multiply(delta, factor, out=delta), out=delta).astype(np.int32).view(np.uint32)
 
 
 def _scale_down(norm: float, allowed: float) -> float:

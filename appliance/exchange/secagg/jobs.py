@@ -3,33 +3,38 @@
 Jobs may run on any thread.
 """
 
+import functools
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 
+import msgspec
 import numpy as np
 
 from appliance.aggregation.counts import Counts
 from appliance.aggregation.lazy_arrays import chunk_slices
 from appliance.aggregation.update_size import CHUNK_SIZE, UpdateSize
-from appliance.aggregation.wide_ring import WORD_BYTES, WideRing, to_words
+from appliance.aggregation.wide_ring import WORD_BYTES, WideRing, add_words, to_words
 from appliance.common.errors import ApplianceError
 from appliance.common.ids import Digest, NodeName
 from appliance.common.model_metadata import MaskedSum, Metrics, SampleTotal, SiteReport
 from appliance.common.random import RandomBytes
+from appliance.common.zero_copy import Buffer
 from appliance.crypto.envelope.header import EnvelopeKind
 from appliance.crypto.envelope.keys import Suite, load_recipient
 from appliance.crypto.envelope.padding import pad, padded_length
 from appliance.crypto.envelope.seal import seal_parts
 from appliance.exchange.secagg import legacy_encoding
-from appliance.exchange.secagg.decoding import InvalidSumError, decode_sum
+from appliance.exchange.secagg.decoding import DecodedSum, InvalidSumError, decode_sum
 from appliance.exchange.secagg.encoding import InputEncoder, LocalResult, VectorLayout
 from appliance.exchange.secagg.masking import MaskAgreement, Masks, RingVector
 from appliance.exchange.secagg.ranges import range_ring
+from appliance.exchange.secagg.shards import VectorShape
 from appliance.exchange.secagg.share_store import CohortSecrets
 from appliance.protocol.messages import EnvelopeMessage, LeaderKeyAnnouncement, encode
 from appliance.protocol.secagg_messages import Ranges, UnmaskShares
 from appliance.rounds.round_plan import RoundPlan
 from appliance.storage.checksummed import Absent
+from appliance.storage.file_buffer import FileBuffer
 from appliance.storage.models import ModelStore, PendingUpdate, UpdateStore
 from appliance.storage.temp_files import SpoolFile
 
@@ -50,18 +55,11 @@ class UnmaskedSum:
 
 
 @dataclass(frozen=True, slots=True)
-class VectorShape:
-    """What the aggregator must know to add a round's masked vectors.
+class _Update:
+    """The pending update, with its weights on disk."""
 
-    Attributes:
-        size: their length in bytes.
-        header: the layout of their first words; None in the encoding of protocol 1, which has no wide integers.
-        tensors: the number of tensors in range agreement.
-    """
-
-    size: int
-    header: WideRing | None = None
-    tensors: int = 0
+    record: PendingUpdate
+    weights: FileBuffer
 
 
 class SecAggJobs:
@@ -75,11 +73,11 @@ class SecAggJobs:
         self,
         models: ModelStore,
         updates: UpdateStore,
-        spool: Callable[[], SpoolFile],
+        spool: Callable[[int], SpoolFile],
         random: RandomBytes,
         suite: Suite = "rsa",
     ) -> None:
-        """``spool`` creates a temporary file for a masked update."""
+        """``spool`` creates a temporary file for a masked update of a given size."""
         self._suite = suite
         self._models = models
         self._updates = updates
@@ -90,45 +88,46 @@ class SecAggJobs:
 
     def report(self, plan: RoundPlan) -> SiteReport | Absent:
         """Return this site's report on the pending update."""
-        record = self._pending_update(plan)
-        return record if isinstance(record, Absent) else self._encoder(record, plan).report()
+        update = self._pending_update(plan)
+        return update if isinstance(update, Absent) else self._encoder(update, plan).report()
 
     def mask_ranges(self, agreement: MaskAgreement, plan: RoundPlan) -> bytes | Absent:
         """Return this site's masked input to range agreement."""
-        record = self._pending_update(plan)
-        if isinstance(record, Absent):
-            return record
-        encoder = self._encoder(record, plan)
+        update = self._pending_update(plan)
+        if isinstance(update, Absent):
+            return update
+        encoder = self._encoder(update, plan)
         vector = encoder.range_vector(agreement.node, agreement.cohort.reports or {}, self._random)
         return agreement.create_range_masks().apply(vector, range_ring(len(encoder.size.max_changes))).tobytes()
 
-    def mask(self, agreement: MaskAgreement, plan: RoundPlan, ranges: Ranges | None = None) -> memoryview | Absent:
+    def mask(self, agreement: MaskAgreement, plan: RoundPlan, ranges: Ranges | None = None) -> FileBuffer | Absent:
         """Mask the pending update into a temporary file, and return its content. ``ranges``: as the cohort agreed."""
-        record = self._pending_update(plan)
-        if isinstance(record, Absent):
-            return record
-        chunks = self.input_vector(record, plan, agreement, ranges)
-        masks, file = agreement.create_masks(ranges), self._spool()
-        header = self.vector_shape(plan, is_exact=agreement.cohort.is_exact).header
-        file.write(masks.apply(next(chunks), header).tobytes())
+        update = self._pending_update(plan)
+        if isinstance(update, Absent):
+            return update
+        chunks = self.input_vector(update, plan, agreement, ranges)
+        shape = self.vector_shape(plan, is_exact=agreement.cohort.is_exact)
+        masks, file = agreement.create_masks(ranges), self._spool(shape.size)
+        file.write(masks.apply(next(chunks), shape.header).tobytes())
         for chunk in chunks:
-            file.write(masks.apply(chunk).tobytes())
-        return file.content()
+            file.write(masks.apply(chunk).data.cast("B"))
+        return file.buffer()
 
     def input_vector(
-        self, record: PendingUpdate, plan: RoundPlan, agreement: MaskAgreement, ranges: Ranges | None
+        self, update: _Update, plan: RoundPlan, agreement: MaskAgreement, ranges: Ranges | None
     ) -> Iterator[RingVector]:
         """Return an update's unmasked input: the header, then the rest chunk by chunk."""
         cohort, site = agreement.cohort, agreement.node
-        base = self._models.require(plan.base, "the base model")
         if not cohort.is_exact:
+            record = msgspec.structs.replace(update.record, weights=update.weights.view())
+            base = self._models.require(plan.base, "the base model")
             legacy_encoding.check_scale(record, plan, base, len(cohort.members))
             return legacy_encoding.input_vector(record, plan, base, len(cohort.members))
-        encoder, reports = self._encoder(record, plan, base), cohort.reports or {}
+        encoder, reports = self._encoder(update, plan), cohort.reports or {}
         if ranges is not None and not encoder.fits(site, reports, ranges):
             # Invalidate the sum. A refusal would tell a Byzantine leader the size of this update, and zeros would leave
             # it a sum of the other members alone.
-            return self._random_vector(VectorLayout(plan, base))
+            return self._random_vector(self._layout(plan))
         # The difference from the first sum on this base model would be the exact statistics of the sites that left.
         is_first_cohort = plan.first_cohort in (None, cohort.members)
         return encoder.vector(site, reports, ranges, with_evaluation=is_first_cohort)
@@ -139,18 +138,22 @@ class SecAggJobs:
         for chunk in chunk_slices(layout.words - layout.header.size, CHUNK_SIZE):
             yield noise.apply(np.zeros(chunk.stop - chunk.start, np.uint32))
 
-    def _pending_update(self, plan: RoundPlan) -> PendingUpdate | Absent:
-        record = self._updates.get()
-        if isinstance(record, Absent):
-            return record
+    def _pending_update(self, plan: RoundPlan) -> _Update | Absent:
+        opened = self._updates.open()
+        if isinstance(opened, Absent):
+            return opened
+        record, weights = opened
         if (record.study, record.round, record.base) != (plan.study.name, plan.round, plan.base):
             raise ApplianceError("the finished update belongs to another round")
-        return record
+        return _Update(record, weights)
 
-    def _encoder(self, record: PendingUpdate, plan: RoundPlan, base: bytes | None = None) -> InputEncoder:
-        layout = VectorLayout(plan, base or self._models.require(plan.base, "the base model"))
-        result = LocalResult(record.weights, record.samples, record.counts)
-        encoder = InputEncoder(layout, result, self._measured.get(record.update_id))
+    def _layout(self, plan: RoundPlan) -> VectorLayout:
+        return VectorLayout(plan, self._models.require_file(plan.base, "the base model"))
+
+    def _encoder(self, update: _Update, plan: RoundPlan) -> InputEncoder:
+        record = update.record
+        result = LocalResult(update.weights, record.samples, record.counts)
+        encoder = InputEncoder(self._layout(plan), result, self._measured.get(record.update_id))
         self._measured = {record.update_id: encoder.size}
         return encoder
 
@@ -168,25 +171,18 @@ class SecAggJobs:
 
     def vector_shape(self, plan: RoundPlan, *, is_exact: bool) -> VectorShape:
         """Return the shape of a round's masked vectors. Raises ApplianceError if the base model is missing."""
-        base = self._models.view(plan.base) if plan.kind == "train" else b""
+        base = self._models.open_unverified(plan.base) if plan.kind == "train" else b""
         if not is_exact:
             return VectorShape(WORD_BYTES * legacy_encoding.vector_words(plan, base))
         layout = VectorLayout(plan, base)
         return VectorShape(WORD_BYTES * layout.words, layout.header, len(layout.tensors))
 
     def sum_masked(self, masked: Mapping[NodeName, memoryview], shape: VectorShape) -> Digest:
-        """Sum masked updates, and store the masked sum durably. Raises StateError."""
+        """Sum the masked updates of protocol 1, and store the masked sum durably. Raises StateError."""
         vectors = [to_words(content) for content in masked.values()]
-        with self._models.open_incoming() as file:
-            if (header := shape.header) is not None:
-                file.write(header.add(vector[: header.size] for vector in vectors).tobytes())
-                vectors = [vector[header.size :] for vector in vectors]
-            for chunk in chunk_slices(vectors[0].size, CHUNK_SIZE):
-                total = vectors[0][chunk].copy()
-                for vector in vectors[1:]:
-                    total += vector[chunk]
-                file.write(total.tobytes())
-            return file.commit()
+        chunks = chunk_slices(vectors[0].size, CHUNK_SIZE)
+        sums = (add_words([vector[chunk] for vector in vectors]).tobytes() for chunk in chunks)
+        return self._models.put_chunks(sums, shape.size)
 
     def unmask(self, masked_sum: MaskedSum, seeds: list[bytes], plan: RoundPlan) -> UnmaskedSum:
         """Remove the self-masks from a committed sum, and compute and durably store the resulting model.
@@ -198,30 +194,31 @@ class SecAggJobs:
             ApplianceError: the sum or the base model is missing.
         """
         sites = len(masked_sum.members)
-        content = self._models.require(masked_sum.digest, "the masked sum")
-        base = self._models.require(plan.base, "the base model")
+        content, layout = self._models.require_file(masked_sum.digest, "the masked sum"), self._layout(plan)
         if len(content) != self.vector_shape(plan, is_exact=masked_sum.is_exact).size:
             raise InvalidSumError("the sum has another length than its round's updates")
-        read = _UnmaskingReader(to_words(content), Masks(subtracted=seeds)).read
+        read = _UnmaskingReader(content, Masks(subtracted=seeds)).read
+        result: DecodedSum[Digest] | DecodedSum[bytes]
         if masked_sum.is_exact:
-            layout = VectorLayout(plan, base)
-            result = decode_sum(layout, read(layout.header.size, layout.header), read, sites, masked_sum.reports or {})
+            store = functools.partial(self._models.put_chunks, size=len(layout.base))
+            header = read(layout.header.size, layout.header)
+            result = decode_sum(layout, header, read, sites, masked_sum.reports or {}, store=store)
         else:
-            result = legacy_encoding.decode_sum(plan, base, read, sites)
-        digest = plan.base if result.model is None else self._models.put(result.model)
+            result = legacy_encoding.decode_sum(plan, bytes(layout.base[:]), read, sites)
+        digest = self._models.put(result.model) if isinstance(result.model, bytes) else result.model or plan.base
         return UnmaskedSum(digest, result.samples, result.metrics, result.counts, result.has_invalid_statistics)
 
 
 class _UnmaskingReader:
     """Reads and unmasks a vector sequentially."""
 
-    def __init__(self, vector: RingVector, masks: Masks) -> None:
+    def __init__(self, vector: Buffer, masks: Masks) -> None:
         self._vector = vector
         self._masks = masks
         self._offset = 0
 
     def read(self, count: int, ring: WideRing | None = None) -> RingVector:
         """Return the next ``count`` elements, unmasked."""
-        chunk = self._vector[self._offset : self._offset + count]
-        self._offset += count
+        chunk = to_words(self._vector[self._offset : self._offset + WORD_BYTES * count])
+        self._offset += WORD_BYTES * count
         return self._masks.apply(chunk, ring)

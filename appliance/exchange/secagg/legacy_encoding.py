@@ -22,6 +22,7 @@ from appliance.aggregation.update_size import CHUNK_SIZE
 from appliance.aggregation.update_validation import parse_update
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.common.model_metadata import MAX_SAMPLES
+from appliance.common.zero_copy import Buffer
 from appliance.exchange.secagg.decoding import (
     MAX_SAMPLES_KEY,
     DecodedSum,
@@ -134,13 +135,13 @@ def input_vector(record: PendingUpdate, plan: RoundPlan, base: bytes, sites: int
         )
 
 
-def vector_words(plan: RoundPlan, base: bytes | memoryview) -> int:
+def vector_words(plan: RoundPlan, base: Buffer) -> int:
     """Return the length of a round's input vectors."""
     weights = sum(map(element_count, read_network_layout(base))) if plan.kind == "train" else 0
     return _WEIGHT_DIGITS + _CONTRIBUTOR_DIGITS + _statistics_digits(plan) + weights
 
 
-def decode_sum(plan: RoundPlan, base: bytes, read: ReadWords, sites: int) -> DecodedSum:
+def decode_sum(plan: RoundPlan, base: bytes, read: ReadWords, sites: int) -> DecodedSum[bytes]:
     """Decode the sum of ``sites`` input vectors. Raises InvalidSumError."""
     samples = int(wide_integers.unsigned_totals(read(_WEIGHT_DIGITS), 2 * _WEIGHT_DIGITS)[0])
     if read(_CONTRIBUTOR_DIGITS)[0] != sites or not 0 < samples <= sites * MAX_SAMPLES:
@@ -183,7 +184,7 @@ def _apply_statistics(base: bytes, statistics: RingVector, plan: RoundPlan) -> b
     magnitudes = np.flatnonzero(statistics[:_MAGNITUDES])
     reported_max = 10 ** int(magnitudes.max()) if magnitudes.size else MAX_SAMPLES
     sums = ColumnSums.from_digit_sums(statistics[_MAGNITUDES:], plan.initial.columns)
-    return with_column_sums(base, sums, min(reported_max, plan.study.aggregation.most_samples))
+    return b"".join(with_column_sums(base, sums, min(reported_max, plan.study.aggregation.most_samples)))
 
 
 def _encode_magnitude(samples: int) -> bytes:

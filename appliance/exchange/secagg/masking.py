@@ -39,15 +39,19 @@ class Masks:
         """Start one stream per 32-byte key."""
         self._added = [_prg(key) for key in added]
         self._subtracted = [_prg(key) for key in subtracted]
+        self._zeros, self._output = memoryview(b""), bytearray(AES.block_size // 8)
 
     def apply(self, chunk: RingVector, ring: WideRing | None = None) -> RingVector:
         """Apply the masks to the next chunk of the vector. ``ring`` is its layout if it has wide integers."""
-        zeros = bytes(WORD_BYTES * chunk.size)
+        size = WORD_BYTES * chunk.size
+        if len(self._zeros) < size:
+            self._zeros, self._output = memoryview(bytes(size)), bytearray(size + AES.block_size // 8)
+        zeros, mask = self._zeros[:size], np.frombuffer(self._output, "<u4", chunk.size)
         masked: NDArray[Any] = chunk.astype(np.uint32 if ring is None else np.int64)
-        for stream in self._added:
-            masked += np.frombuffer(stream.update(zeros), "<u4")
-        for stream in self._subtracted:
-            masked -= np.frombuffer(stream.update(zeros), "<u4")
+        for streams, operation in ((self._added, np.add), (self._subtracted, np.subtract)):
+            for stream in streams:
+                stream.update_into(zeros, self._output)
+                operation(masked, mask, out=masked)
         return masked if ring is None else ring.reduce(masked)
 
 

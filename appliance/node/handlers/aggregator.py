@@ -225,7 +225,7 @@ class AggregatorHandler:
             self._statements.send(action, b"")
             return
         if statement.kind == "sum":  # still masked, so it needs no encryption
-            self._statements.send(action, self._models.view(statement.digest))
+            self._statements.send(action, self._models.open_unverified(statement.digest).view())
             return
         seal = functools.partial(self._jobs.seal_proposed, statement.digest)
         self._executor.run_on_aggregator(seal, functools.partial(self._statements.send, action))

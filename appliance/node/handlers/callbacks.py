@@ -2,6 +2,8 @@
 
 from collections.abc import Callable, Iterable
 
+from appliance.common.absence_reasons import Absence
+from appliance.common.errors import DiskFullError, PrivacyError, StateError
 from appliance.common.ids import Digest
 from appliance.node.core import NodeCore
 from appliance.protocol.messages import LeaderStatement
@@ -23,3 +25,10 @@ def check_model_lost(digest: Digest, core: NodeCore, models: ModelStore) -> None
     """Tell the core if a failed job found a model corrupt and removed it, so that the model is fetched again."""
     if not models.has(digest):
         core.on_models_removed(frozenset({digest}))
+
+
+def absence_reason(error: Exception) -> Absence:
+    """Map a failure to the absence reason that other sites see. The error text stays on this node."""
+    if isinstance(error, StateError):
+        return "disk" if isinstance(error, DiskFullError) else "storage"
+    return "privacy" if isinstance(error, PrivacyError) else "task"

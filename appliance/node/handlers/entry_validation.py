@@ -24,7 +24,7 @@ from appliance.validation.validator import is_well_formed, validate
 
 FETCH_INTERVAL_S = 5.0
 COMMIT_TIMEOUT_S = 15.0
-"""The time within which an entry must be committed, in addition to the time for two model transfers.
+"""The time within which an entry must be committed, not counting the time in which the signers fetch its model.
 
 After it, the leader is replaced, and its successor drops the entries that have no quorum certificate.
 """
@@ -134,7 +134,9 @@ class ValidationHandler:
             self._position, self._stalled_since = position, now
         if self._objection and (self._objection[0], self._objection[1].index) <= position:
             self._objection = None
-        is_late = now - self._stalled_since >= COMMIT_TIMEOUT_S + 2 * self._core.transfer.seconds
+        core = self._core
+        awaited = core.aggregator.membership.members if core.leader == core.node else [core.node]
+        is_late = now >= core.transfer.extend(self._stalled_since + COMMIT_TIMEOUT_S, COMMIT_TIMEOUT_S, awaited)
         was_revoked = self._lease_revoked
         self._lease_revoked = self._objection is not None and (is_late or self._objection[1].is_invalid)
         if self._lease_revoked:

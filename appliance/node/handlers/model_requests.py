@@ -1,4 +1,8 @@
-"""Requests for models that this node lacks. The replies arrive at ``ParticipantHandler.on_reply``."""
+"""Requests for models that this node lacks.
+
+From protocol 2, they go to the ``ModelDownloader``. Before, a peer pushes the whole model in an envelope, which arrives
+at ``ParticipantHandler.on_reply``.
+"""
 
 import functools
 import logging
@@ -8,9 +12,11 @@ from appliance.common.random import RandomBytes
 from appliance.exchange.participant_jobs import ParticipantJobs
 from appliance.node.core import NodeCore
 from appliance.node.executor import Executor
+from appliance.node.handlers.model_downloads import ModelDownloader
 from appliance.node.handlers.sealed import EnvelopeSender
 from appliance.node.service_interfaces import ConsensusEngine, Mesh
 from appliance.protocol.messages import EnvelopeMessage
+from appliance.protocol.versioning import PULL_VERSION
 
 log = logging.getLogger(__name__)
 
@@ -23,6 +29,7 @@ class ModelRequester:
         core: NodeCore,
         executor: Executor,
         sender: EnvelopeSender,
+        downloader: ModelDownloader,
         *,
         jobs: ParticipantJobs,
         mesh: Mesh,
@@ -36,11 +43,14 @@ class ModelRequester:
         self._random = random
         self._executor = executor
         self._sender = sender
+        self._downloader = downloader
 
     def request(self, digest: Digest) -> None:
         """Request a model from the leader, encrypted to its key. If it has announced no key yet, ask a live peer."""
         announcement = self._core.participant.key_announcement
-        if announcement is not None:
+        if self._core.studies.protocol >= PULL_VERSION:
+            self._downloader.request(digest)
+        elif announcement is not None:
             log.debug("requesting model %s from the leader", short_digest(digest))
             request = functools.partial(self._jobs.seal_model_request, digest, announcement)
             self._executor.run_in_pool(request, self._on_request_sealed, self._on_seal_failed)
@@ -51,6 +61,9 @@ class ModelRequester:
 
     def request_from_peer(self, digest: Digest, peer: NodeName) -> None:
         """On the leader: request a committed model from a member."""
+        if self._core.studies.protocol >= PULL_VERSION:
+            self._downloader.request(digest)
+            return
         log.debug("asking %s for the committed model %s", peer, short_digest(digest), extra={"peer": peer})
         self._send_direct_request(digest, peer)
 

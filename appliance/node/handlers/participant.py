@@ -4,14 +4,13 @@ import functools
 import logging
 from typing import assert_never
 
-from appliance.common.absence_reasons import Absence
 from appliance.common.clock import Clock
-from appliance.common.errors import DiskFullError, PrivacyError, RemoteError, StateError
+from appliance.common.errors import RemoteError, StateError
 from appliance.common.ids import Digest, NodeName, Round, StudyName
 from appliance.exchange.participant_jobs import OpenedReceipt, ParticipantJobs
 from appliance.node.core import NodeCore
 from appliance.node.executor import Executor
-from appliance.node.handlers.callbacks import Dispatch, check_model_lost, ignore
+from appliance.node.handlers.callbacks import Dispatch, absence_reason, check_model_lost, ignore
 from appliance.node.handlers.model_requests import ModelRequester
 from appliance.node.service_interfaces import Mesh, Worker
 from appliance.protocol.messages import LeaderStatement, ModelProposal
@@ -67,6 +66,13 @@ class ParticipantHandler:
         """Buffer the model that the leader attached to a proposal, if any, until the core asks to store it."""
         if statement.leader == self._core.leader and isinstance(statement, ModelProposal) and body:
             self._buffered_proposal = statement, body
+
+    def store_committed(self, proposal: ModelProposal, body: memoryview) -> None:
+        """Store the model of a proposal whose round was committed while it was on its way, if it is still needed."""
+        if proposal.kind == "model" and proposal.digest in self._core.studies.bases() - self._core.stored:
+            store = functools.partial(self._jobs.store_proposed, body, self._round_key, proposal.digest)
+            on_unreadable = functools.partial(self._on_proposal_unreadable, proposal.digest)
+            self._executor.run_in_pool(store, self._on_model_stored, on_unreadable)
 
     def has_reply_key(self, key_id: bytes) -> bool:
         """Return whether ``key_id`` is one of this node's outstanding reply keys."""
@@ -136,7 +142,7 @@ class ParticipantHandler:
         self._failed_study = action.study
         self._executor.report_fault("training", error)
         check_model_lost(action.base, self._core, self._models)
-        self._dispatch(self._core.on_training_failed(str(error), _absence_reason(error), self._clock()))
+        self._dispatch(self._core.on_training_failed(str(error), absence_reason(error), self._clock()))
 
     def _on_reply_decrypted(self, reply: OpenedReceipt | Digest) -> None:
         if not isinstance(reply, OpenedReceipt):
@@ -148,7 +154,7 @@ class ParticipantHandler:
     def _on_reply_failed(self, peer: NodeName, error: Exception) -> None:
         self._executor.on_envelope_error(peer, error)
         if isinstance(error, StateError):
-            self._dispatch(self._core.on_store_failed(_absence_reason(error), self._clock()))
+            self._dispatch(self._core.on_store_failed(absence_reason(error), self._clock()))
 
     def _store_proposal(self, digest: Digest) -> None:
         buffered, self._buffered_proposal = self._buffered_proposal, None
@@ -168,10 +174,3 @@ class ParticipantHandler:
     def _on_model_stored(self, digest: Digest) -> None:
         self._executor.clear_fault("state")
         self._dispatch(self._core.on_model_stored(digest, self._clock()))
-
-
-def _absence_reason(error: Exception) -> Absence:
-    """Map a failure to the absence reason that other sites see. The error text stays on this node."""
-    if isinstance(error, StateError):
-        return "disk" if isinstance(error, DiskFullError) else "storage"
-    return "privacy" if isinstance(error, PrivacyError) else "task"

@@ -7,15 +7,17 @@ from appliance.common.clock import Clock
 from appliance.common.errors import ApplianceError, RemoteError
 from appliance.common.ids import Digest, NodeName, Round
 from appliance.crypto.envelope.seal import seal_under_key
-from appliance.exchange.secagg.aggregator import MaskedRangesReceived, MaskedUpdateReceived, ShareStatus
+from appliance.exchange.secagg.aggregator import MaskedRangesReceived, MaskedUpdateReceived, ShardReported, ShareStatus
 from appliance.exchange.secagg.decoding import InvalidSumError
-from appliance.exchange.secagg.jobs import SecAggJobs, VectorShape
+from appliance.exchange.secagg.jobs import SecAggJobs
 from appliance.exchange.secagg.ranges import agree_on_ranges, range_ring
+from appliance.exchange.secagg.shards import VectorShape
 from appliance.exchange.secagg.unmasking import SeedRecovery
 from appliance.node.core import NodeCore
 from appliance.node.executor import Executor
 from appliance.node.handlers.callbacks import Dispatch
 from appliance.node.handlers.secagg_participant import SecAggParticipantHandler
+from appliance.node.handlers.shards import ShardHandler
 from appliance.node.service_interfaces import Mesh
 from appliance.protocol.secagg_messages import (
     Cohort,
@@ -24,6 +26,7 @@ from appliance.protocol.secagg_messages import (
     MaskedUpdateAck,
     Ranges,
     SelfMaskSeeds,
+    ShardStatus,
     SharesMissing,
     SharesStored,
     UnmaskShares,
@@ -40,6 +43,7 @@ class SecAggAggregatorHandler:
         core: NodeCore,
         executor: Executor,
         participant: SecAggParticipantHandler,
+        shards: ShardHandler,
         *,
         jobs: SecAggJobs,
         mesh: Mesh,
@@ -53,6 +57,7 @@ class SecAggAggregatorHandler:
         self._clock = clock
         self._executor = executor
         self._participant = participant
+        self._shards = shards
         self._dispatch = dispatch
         self._cohort_id = b""
         self._shape = VectorShape(0)
@@ -94,21 +99,19 @@ class SecAggAggregatorHandler:
         self._dispatch(self._core.on_collector_event(MaskedRangesReceived(peer, message.roster), self._clock()))
 
     def on_masked_update(self, peer: NodeName, message: MaskedUpdate) -> None:
-        """Accept a cohort member's masked update. Raises RemoteError if it has the wrong length."""
+        """Accept a cohort member's masked update, in protocol 1. Raises RemoteError if it has the wrong length."""
         cohort = self._current_cohort(peer, message.roster)
-        if cohort is None:
+        if cohort is None or cohort.owners:
             return
         _check_length("masked update", len(message.numbers), self._shape.size)
         self._masked_updates.setdefault(peer, message.numbers)
         self._mesh.send(peer, MaskedUpdateAck(cohort.id))
         self._dispatch(self._core.on_collector_event(MaskedUpdateReceived(peer, cohort.id), self._clock()))
 
-    def on_share_status(self, peer: NodeName, message: SharesStored | SharesMissing) -> None:
-        """Handle a share holder's report on whether it has received its shares."""
-        term_and_round = message.term, message.round
-        self._dispatch(
-            self._core.on_collector_event(ShareStatus(peer, message), self._clock(), for_round=term_and_round)
-        )
+    def on_status(self, peer: NodeName, message: SharesStored | SharesMissing | ShardStatus) -> None:
+        """Handle a node's report on its shares, or on its shard."""
+        event = ShardReported(peer, message) if isinstance(message, ShardStatus) else ShareStatus(peer, message)
+        self._dispatch(self._core.on_collector_event(event, self._clock(), for_round=(message.term, message.round)))
 
     def handles_round(self, round_: Round) -> bool:
         """Return whether a round is the current one and uses secure aggregation."""
@@ -116,7 +119,7 @@ class SecAggAggregatorHandler:
         return plan is not None and plan.round == round_ and plan.uses_secagg
 
     def sum_updates(self, action: actions.Aggregate) -> None:
-        """Sum the masked updates, once all have arrived."""
+        """Report the masked sum that this node has gathered or, in protocol 1, sum the updates that have arrived."""
         updates, self._masked_updates, self._cohort_id = self._masked_updates, {}, b""
 
         def on_done(digest: Digest) -> None:
@@ -129,16 +132,19 @@ class SecAggAggregatorHandler:
             self._executor.report_fault("aggregation", error)
             self._dispatch(self._core.on_aggregation_failed(action.term, action.round, str(error), self._clock()))
 
-        self._executor.run_on_aggregator(
-            functools.partial(self._jobs.sum_masked, updates, self._shape), on_done, on_error
-        )
+        if updates:
+            sum_masked = functools.partial(self._jobs.sum_masked, updates, self._shape)
+            self._executor.run_on_aggregator(sum_masked, on_done, on_error)
+        else:
+            on_done(self._shards.masked_sum)
 
     def on_unmask_shares(self, holder: NodeName, message: UnmaskShares) -> None:
         """Handle a share holder's shares for the committed masked sum."""
-        masked_sum = self._core.studies.masked_sum
+        recovery = self._recovery
+        # A slow node may ask for the seeds after the round's model is committed.
+        masked_sum = self._core.studies.masked_sum or (recovery.masked_sum if recovery and self._seeds else None)
         if masked_sum is None or message.roster != masked_sum.roster or not self._core.is_leading:
             return
-        recovery = self._recovery
         if recovery is None or recovery.masked_sum != masked_sum:
             privacy = self._core.studies.by_name[masked_sum.study].study.privacy
             threshold = privacy.threshold(masked_sum.voters, self._core.aggregator.membership.byzantine)

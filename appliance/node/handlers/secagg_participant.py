@@ -5,10 +5,11 @@ import functools
 import logging
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 
 from appliance.common.clock import Clock
 from appliance.common.errors import OperatorError, RemoteError
-from appliance.common.ids import Monotonic, NodeName, Term
+from appliance.common.ids import Digest, Monotonic, NodeName, Term
 from appliance.common.model_metadata import MaskedSum, SiteReport
 from appliance.common.random import RandomBytes
 from appliance.crypto.envelope.header import parse_header
@@ -23,6 +24,7 @@ from appliance.exchange.secagg.share_store import CohortSecrets, ShareStore
 from appliance.node.core import NodeCore
 from appliance.node.executor import Executor
 from appliance.node.handlers.callbacks import Dispatch
+from appliance.node.handlers.shards import ShardHandler
 from appliance.node.service_interfaces import Mesh
 from appliance.protocol.messages import EnvelopeMessage
 from appliance.protocol.secagg_messages import (
@@ -37,10 +39,11 @@ from appliance.protocol.secagg_messages import (
     SharesMissing,
     SharesStored,
 )
-from appliance.rounds.exchange_interfaces import FinishedUpdate
+from appliance.rounds.exchange_interfaces import REPLY_TIMEOUT_S, FinishedUpdate
 from appliance.rounds.round_plan import RoundPlan
 from appliance.rounds.timing import Backoff
 from appliance.storage.checksummed import Absent
+from appliance.storage.file_buffer import FileBuffer
 from appliance.validation.context import UnmaskResult
 
 MAX_UNANSWERED_REQUESTS = 2
@@ -54,6 +57,20 @@ _INVALID_STATISTICS_TEXT = (
 log = logging.getLogger(__name__)
 
 
+@dataclass(slots=True)
+class _CommittedSum:
+    """A committed masked sum, the plan of its round, and its self-mask seeds once they have arrived."""
+
+    sum: MaskedSum
+    plan: RoundPlan
+    since: Monotonic
+    seeds: Sequence[bytes] = ()
+
+    @property
+    def pins(self) -> tuple[Digest, Digest]:
+        return self.sum.digest, self.sum.base
+
+
 class SecAggParticipantHandler:
     """Drives this node through a secure aggregation round, resending until the round ends. Runs on the event loop."""
 
@@ -61,6 +78,7 @@ class SecAggParticipantHandler:
         self,
         core: NodeCore,
         executor: Executor,
+        shards: ShardHandler,
         *,
         jobs: SecAggJobs,
         share_store: ShareStore,
@@ -74,6 +92,7 @@ class SecAggParticipantHandler:
         self._on_unmasked = on_unmasked
         self._core = core
         self._jobs = jobs
+        self._shards = shards
         self._share_store = share_store
         self._mesh = mesh
         self._random = random
@@ -86,11 +105,13 @@ class SecAggParticipantHandler:
         self._early_keys: dict[NodeName, AdvertiseKeys] = {}
         self._share_backoff = Backoff(initial_s=1.0, max_s=10.0)
         self._persist_started = False
-        self._outgoing: MaskedRanges | MaskedUpdate | None = None
+        self._outgoing: MaskedRanges | MaskedUpdate | SharesStored | None = None
         """The message that is resent to the leader until it replies."""
-        self._submit_backoff = Backoff(initial_s=3.0, max_s=30.0, transfer=core.transfer)
+        self._submit_backoff = Backoff(initial_s=3.0, max_s=30.0)
+        self._push_backoff = Backoff(initial_s=3.0, max_s=30.0, transfer=core.transfer)
         self._unmask_backoff = Backoff(initial_s=1.0, max_s=10.0)
         self._reply_secrets: OrderedDict[bytes, bytes] = OrderedDict()
+        self._committed: _CommittedSum | None = None
         self._unmasking_id: bytes = b""
         self._unverified_id: bytes = b""
         """The cohort id of a sum whose seeds this node could not verify: it is a share holder, but lacks the shares."""
@@ -130,15 +151,17 @@ class SecAggParticipantHandler:
                 self._executor.log_rejection("the leader's cohort", problem)
             return
         self._cohort, self._latest_attempt = cohort, (cohort.term, cohort.attempt)
+        state = self._core.studies.by_name[cohort.study]
+        if cohort.owners:
+            self._shards.start(cohort, self._core.studies.build_plan(state))
         if self._core.node not in cohort.holders:
             self._agreement = self._outgoing = None
             return
-        state = self._core.studies.by_name[cohort.study]
         max_faulty = self._core.aggregator.membership.byzantine
         threshold = state.study.privacy.threshold(len(cohort.voters), max_faulty)
         self._agreement = MaskAgreement(self._core.node, cohort, threshold, self._random)
         self._outgoing, self._persist_started = None, False
-        for backoff in (self._share_backoff, self._submit_backoff):
+        for backoff in (self._share_backoff, self._submit_backoff, self._push_backoff):
             backoff.reset()
         early_keys, self._early_keys = self._early_keys, {}
         for peer, key in early_keys.items():
@@ -167,13 +190,16 @@ class SecAggParticipantHandler:
             if peer == self._core.leader and isinstance(self._outgoing, MaskedRanges):
                 self._outgoing = None
                 self._mask(agreement, message)
-        elif peer == self._core.leader:
+        elif peer == self._core.leader and isinstance(self._outgoing, MaskedUpdate):
             self._outgoing = None
-            announcement = self._core.participant.key_announcement
-            if announcement is not None:
-                event = MaskedUpdateAccepted(agreement.cohort.round, announcement.key_id)
-                self._dispatch(self._core.on_submitter_event(event, self._clock()))
+            self._on_delivered(agreement)
         self.advance()
+
+    def _on_delivered(self, agreement: MaskAgreement) -> None:
+        announcement = self._core.participant.key_announcement
+        if announcement is not None:
+            event = MaskedUpdateAccepted(agreement.cohort.round, announcement.key_id)
+            self._dispatch(self._core.on_submitter_event(event, self._clock()))
 
     def _on_share(self, agreement: MaskAgreement, peer: NodeName, share: SeedShare) -> None:
         try:
@@ -185,6 +211,7 @@ class SecAggParticipantHandler:
     def advance(self) -> None:
         """Take the next protocol step, or retry one that is due. Also called on every tick."""
         now = self._clock()
+        self._advance_unmasking(now)
         if (masked_sum := self._core.studies.masked_sum) is not None:
             self._agreement = self._outgoing = None
             self._send_unmask_shares(masked_sum, now)
@@ -201,12 +228,11 @@ class SecAggParticipantHandler:
                 self._request_shares(agreement)
         elif not self._persist_started:
             self._persist_secrets(agreement)
-        elif self._submit_backoff.is_due(now):
-            self._submit_backoff.record_attempt(now)
-            if self._outgoing is not None:
+        elif self._outgoing is not None:
+            backoff = self._push_backoff if isinstance(self._outgoing, MaskedUpdate) else self._submit_backoff
+            if backoff.is_due(now):
+                backoff.record_attempt(now)
                 self._mesh.send(cohort.leader, self._outgoing)
-            elif not agreement.seed:
-                self._mesh.send(cohort.leader, SharesStored(cohort.term, cohort.round, agreement.cohort_id))
 
     def _request_shares(self, agreement: MaskAgreement) -> None:
         for member in agreement.missing:
@@ -221,7 +247,6 @@ class SecAggParticipantHandler:
     def _persist_secrets(self, agreement: MaskAgreement) -> None:
         """Persist the seed and shares needed for unmasking, before sending anything that could enter the sum."""
         self._persist_started = True
-        self._submit_backoff.postpone(Monotonic(float("inf")))
         cohort = agreement.cohort
         secrets = CohortSecrets(
             agreement.cohort_id,
@@ -236,7 +261,7 @@ class SecAggParticipantHandler:
             if agreement.seed:
                 self._mask(agreement)
             else:
-                self._start_submitting()
+                self._submit(SharesStored(cohort.term, cohort.round, agreement.cohort_id))
 
         self._executor.run_in_pool(functools.partial(self._share_store.save, secrets), on_persisted)
 
@@ -246,32 +271,81 @@ class SecAggParticipantHandler:
         if plan is None:
             return
 
-        def mask() -> MaskedRanges | MaskedUpdate | Absent:
-            if ranges is None and agreement.cohort.is_exact and plan.kind == "train":
-                vector = self._jobs.mask_ranges(agreement, plan)
-                return vector if isinstance(vector, Absent) else MaskedRanges(agreement.cohort_id, vector)
-            values = self._jobs.mask(agreement, plan, ranges)
-            return values if isinstance(values, Absent) else MaskedUpdate(agreement.cohort_id, values)
+        cohort = agreement.cohort
 
-        def on_masked(message: MaskedRanges | MaskedUpdate | Absent) -> None:
-            if isinstance(message, Absent):
-                self._on_update_lost(message)
-            elif agreement is self._agreement:
-                self._outgoing = message
-                self._start_submitting()
+        def mask() -> bytes | FileBuffer | Absent:
+            if ranges is None and cohort.is_exact and plan.kind == "train":
+                return self._jobs.mask_ranges(agreement, plan)
+            return self._jobs.mask(agreement, plan, ranges)
 
-        # A failure appears in this node's status, and the leader continues without this node.
-        self._executor.run_in_pool(mask, on_masked, functools.partial(self._executor.report_fault, "aggregation"))
+        def on_masked(masked: bytes | FileBuffer | Absent) -> None:
+            if isinstance(masked, Absent):
+                self._shards.on_masked(agreement.cohort_id, None)
+                self._on_update_lost(masked)
+            elif agreement is not self._agreement:
+                return
+            elif isinstance(masked, bytes):
+                self._submit(MaskedRanges(agreement.cohort_id, masked))
+            elif cohort.owners:
+                self._shards.on_masked(agreement.cohort_id, masked)
+                self._submit(SharesStored(cohort.term, cohort.round, agreement.cohort_id))
+                self._on_delivered(agreement)
+            else:
+                self._submit(MaskedUpdate(agreement.cohort_id, masked.view()))
+
+        def on_error(error: Exception) -> None:
+            """Show the failure in this node's status. The leader continues without this node."""
+            self._shards.on_masked(agreement.cohort_id, None)
+            self._executor.report_fault("aggregation", error)
+
+        self._executor.run_in_pool(mask, on_masked, on_error)
 
     def _on_update_lost(self, absent: Absent) -> None:
         if (update := self._core.participant.pending_update) is not None:
             self._dispatch(self._core.on_update_lost(update.update_id, absent.reason, self._clock()))
 
-    def _start_submitting(self) -> None:
+    def _submit(self, message: MaskedRanges | MaskedUpdate | SharesStored) -> None:
+        self._outgoing = message
         self._submit_backoff.reset()
         self.advance()
 
     # --- after the sum is committed ----------------------------------------------------------------------------------
+
+    def _advance_unmasking(self, now: Monotonic) -> None:
+        """Track the committed sum, and unmask it once its seeds and files are here.
+
+        A quorum may commit the round's model before that. This node still computes it, rather than download it.
+        """
+        core, committed, masked_sum = self._core, self._committed, self._core.studies.masked_sum
+        if committed is not None and self._unmasking_id != committed.sum.roster and self._is_obsolete(committed):
+            core.unpin_models(committed.pins)
+            self._dispatch(core.on_sum_obsolete(committed.sum.digest))
+            committed = self._committed = None
+        is_new = masked_sum is not None and (committed is None or committed.sum != masked_sum)
+        if masked_sum is not None and is_new and (plan := self._plan_for(masked_sum.study)) is not None:
+            core.unpin_models(() if committed is None else committed.pins)
+            committed = self._committed = _CommittedSum(masked_sum, plan, now)
+            for digest in committed.pins:
+                core.pin_model(digest)
+        if committed is not None and committed.seeds and core.stored.issuperset(committed.pins):
+            self._unmask(committed)
+
+    def _is_obsolete(self, committed: _CommittedSum) -> bool:
+        studies, masked_sum = self._core.studies, committed.sum
+        if studies.masked_sum == masked_sum:
+            return False
+        if not studies.has_committed_sum(masked_sum.study, masked_sum.roster) or self._has_unmasked(masked_sum):
+            return True
+        entry = studies.by_name[masked_sum.study].lineage.last_entry
+        return entry is None or entry.digest in self._core.stored
+
+    def may_produce(self, digest: Digest) -> bool:
+        """Return whether this node is about to compute a model that may be this one."""
+        committed = self._committed
+        if committed is None or digest in committed.pins or not self._core.stored.issuperset(committed.pins):
+            return False
+        awaits_seeds = self._clock() < committed.since + REPLY_TIMEOUT_S and not self._has_unmasked(committed.sum)
+        return awaits_seeds or bool(self._unmasking_id)
 
     def _send_unmask_shares(self, masked_sum: MaskedSum, now: Monotonic) -> None:
         """Send this node's shares to the leader, even after unmasking locally: a new leader may need them again."""
@@ -297,9 +371,9 @@ class SecAggParticipantHandler:
 
     def _on_seeds(self, peer: NodeName, message: SelfMaskSeeds) -> None:
         """Handle the self-mask seeds that the leader reconstructed for the committed sum."""
-        masked_sum = self._core.studies.masked_sum
-        if peer != self._core.leader or masked_sum is None or message.roster != masked_sum.roster:
+        if peer != self._core.leader or self._committed is None or message.roster != self._committed.sum.roster:
             return
+        masked_sum = self._committed.sum
         secret = self._reply_secrets.get(parse_header(message.sealed).key_id)
         if secret is None:
             return
@@ -311,12 +385,17 @@ class SecAggParticipantHandler:
         )
 
     def unmask(self, masked_sum: MaskedSum, seeds: Sequence[bytes]) -> None:
-        """Verify the seeds, unmask the committed sum, and compute the round's result."""
-        plan = self._plan_for(masked_sum.study)
-        if self._unmasking_id == masked_sum.roster or self._has_unmasked(masked_sum) or plan is None:
+        """Unmask the committed sum with these seeds, as soon as the sum and its base model are on this node."""
+        if self._committed is not None and self._committed.sum == masked_sum:
+            self._committed.seeds = seeds
+            self._advance_unmasking(self._clock())
+
+    def _unmask(self, committed: _CommittedSum) -> None:
+        """Verify the seeds, unmask the sum, and compute the round's result."""
+        masked_sum, plan, seeds = committed.sum, committed.plan, committed.seeds
+        committed.seeds = ()  # after a failure, wait until they are sent again
+        if self._unmasking_id == masked_sum.roster or self._has_unmasked(masked_sum):
             return
-        if masked_sum.digest not in self._core.stored or plan.base not in self._core.stored:
-            return  # both are being fetched, or this node will fetch the resulting model instead
         self._unmasking_id = masked_sum.roster
 
         def verify_and_unmask() -> UnmaskedSum:
@@ -335,7 +414,8 @@ class SecAggParticipantHandler:
                 self._executor.report_fault("metrics", OperatorError(_INVALID_STATISTICS_TEXT))
             else:
                 self._executor.clear_fault("metrics")
-            self._dispatch(self._core.on_sum_unmasked(result.digest, self._clock()))
+            if masked_sum.round == self._core.studies.next_round:
+                self._dispatch(self._core.on_sum_unmasked(result.digest, self._clock()))
             self._dispatch(self._core.on_model_stored(result.digest, self._clock()))
             self._on_unmasked()
 

@@ -77,6 +77,11 @@ def log_committed_round(lineage: Lineage) -> None:
     parts = [f"version {head.version} by {head.leader}"]
     if head.version:
         parts.append(f"{format_participation(head.members, head.updates, head.absent)}, {head.duration_s:.1f} s")
+    if head.times:
+        parts[-1] += (
+            f" (training {head.times.training_s:.1f}, transfer {head.times.transfer_s:.1f}, "
+            f"waiting {head.waiting_s:.1f})"
+        )
     if head.judged is not None:
         parts.append(f"version {head.version - 1} has {head.judged}")
     log.info("round %d: %s", head.round, "; ".join(parts), extra=fields)

@@ -31,22 +31,36 @@ class HangDetector:
 
 
 class StallTimer:
-    """Accumulates the time since the latest model during which enough sites were able to train."""
+    """Accumulates the time since the latest model during which enough sites were able to train.
+
+    Transfers do not count, up to a limit that lets the leader exclude each Byzantine site that sends slowly on purpose.
+    """
 
     def __init__(self, now: Monotonic) -> None:
         self._observed_at = now
         self._latest_model: object = None
-        self._trainable_s = 0.0
+        self._trainable_s = self._transfer_s = 0.0
 
     def observe(self, status: Status, rounds: Rounds, now: Monotonic) -> float:
         """Update the timer, and return the seconds by which it exceeds ``rounds.interval_s + rounds.deadline_s``."""
         latest_model = status.study, status.model and status.model.version
         elapsed_s, self._observed_at = now - self._observed_at, now
         if latest_model != self._latest_model or explain_idle(status) is not None:
-            self._latest_model, self._trainable_s = latest_model, 0.0
+            self._latest_model, self._trainable_s, self._transfer_s = latest_model, 0.0, 0.0
+        elif is_transferring(status) and self._transfer_s < max_transfer_s(status, rounds):
+            self._transfer_s += elapsed_s
         elif status.leader is not None and _enough_sites_can_train(status):
             self._trainable_s += elapsed_s
         return max(0.0, self._trainable_s - rounds.interval_s - rounds.deadline_s)
+
+
+def is_transferring(status: Status) -> bool:
+    return any(node.transfer is not None for node in status.nodes.values())
+
+
+def max_transfer_s(status: Status, rounds: Rounds) -> float:
+    """Return the time for which transfers explain why a round takes longer."""
+    return (1 + status.liars) * rounds.deadline_s
 
 
 def is_leader_stalled(status: Status, rounds: Rounds, overdue_s: float) -> bool:

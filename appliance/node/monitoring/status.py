@@ -29,6 +29,7 @@ from appliance.operator.views import (
     NetworkView,
     NodeView,
     SiteView,
+    SlowRoundView,
     StallView,
     Status,
     StudyPhase,
@@ -160,6 +161,7 @@ def build_status(
     engine: str = "p2pfl",
     nodes: Mapping[NodeName, NodeView] = MappingProxyType({}),
     stalls: Mapping[StudyName, StallView] = MappingProxyType({}),
+    slow_rounds: Mapping[StudyName, SlowRoundView | None] = MappingProxyType({}),
 ) -> Status:
     """Build the node's full status, including diagnosed problems and their remedies.
 
@@ -200,7 +202,7 @@ def build_status(
         watch=core.lineage.tracker.metric.name,
         better=core.lineage.tracker.metric.better,
         sites=_site_views(core, peers, nodes),
-        studies=study_views(core, peers, wall_now, nodes, stalls),
+        studies=study_views(core, peers, wall_now, nodes, stalls, slow_rounds=slow_rounds),
         study=None if core.studies.current is None else core.studies.latest,
         is_beginning=is_starting_first_study,
         cluster=cluster,
@@ -219,6 +221,8 @@ def study_views(
     wall_now: datetime,
     nodes: Mapping[NodeName, NodeView],
     stalls: Mapping[StudyName, StallView] = MappingProxyType({}),
+    *,
+    slow_rounds: Mapping[StudyName, SlowRoundView | None] = MappingProxyType({}),
 ) -> list[StudyView]:
     """Return a view of each study, in the order in which they were started."""
     announcement = core.participant.round_announcement
@@ -226,7 +230,13 @@ def study_views(
     sites = _site_views(core, peers, nodes)
     return [
         _study_view(
-            core, study_state, sites if study_state is current else None, peers, wall_now, stall=stalls.get(name)
+            core,
+            study_state,
+            sites if study_state is current else None,
+            peers,
+            wall_now,
+            stall=stalls.get(name),
+            slow_round=slow_rounds.get(name),
         )
         for name, study_state in core.studies.by_name.items()
     ]
@@ -240,6 +250,7 @@ def _study_view(
     wall_now: datetime,
     *,
     stall: StallView | None,
+    slow_round: SlowRoundView | None,
 ) -> StudyView:
     """Build a study's view. ``round_sites``: the sites' states in the open round; None except for the current study."""
     members = sorted((core.node, *peers.states()))
@@ -295,10 +306,12 @@ def _study_view(
         site_results_version=results_version,
         cohort=_required_cohort(core, study_state),
         stall=stall,
-        rejection=core.repeated_rejection(study_state),
-        repeats_model=core.repeats_model(study_state),
+        rejection=core.rejections.repeated_reason(study_state),
+        repeats_model=core.rejections.repeats_model(core.studies, study_state),
         problems=problems,
         notes=notes,
+        model_bytes=study_state.initial.model_bytes,
+        slow_round=slow_round,
     )
 
 
@@ -438,6 +451,9 @@ def lineage_view(
             epsilon=model.epsilon or None,
             answer=answers.get(model.digest),
             sites={} if study_state is None else site_results(study_state, model.version),
+            training_s=model.times.training_s if model.times else None,
+            transfer_s=model.times.transfer_s if model.times else None,
+            waiting_s=model.waiting_s,
         )
         for model, metrics in zip(models, evaluations, strict=False)
     ]

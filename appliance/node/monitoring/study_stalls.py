@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from appliance.common.absence_reasons import ABSENCE_TEXTS, STUDY_REFUSED_TEXT
 from appliance.common.ids import Monotonic, NodeName, StudyName
 from appliance.common.settings import Rounds
+from appliance.node.monitoring.stall_detection import is_transferring, max_transfer_s
 from appliance.operator.views import StallView, Status, StudyView
 from appliance.rounds.participation import STALL_TIMEOUT_S
 
@@ -28,11 +29,13 @@ class _Wait:
     Attributes:
         model: identifies its latest model.
         elapsed_s: the time in which it could have trained.
+        transfer_s: the part of that in which sites were receiving data.
         training, finished: the sites that were seen in these states.
     """
 
     model: object
     elapsed_s: float = 0.0
+    transfer_s: float = 0.0
     is_passed_over: bool = False
     training: set[NodeName] = field(default_factory=set)
     finished: set[NodeName] = field(default_factory=set)
@@ -64,6 +67,7 @@ class StudyStallDetector:
                 wait = _Wait(model)
             elif status.leader is not None and _is_within_hours(status, study):
                 wait.elapsed_s += elapsed_s
+                wait.transfer_s += elapsed_s if study is due and is_transferring(status) else 0.0
             wait.is_passed_over = study is not due
             # The leader gives up on a study only after this time. A shorter turn was a transition between studies.
             if wait.is_passed_over and wait.elapsed_s < min(STALL_TIMEOUT_S, rounds.deadline_s) / 2:
@@ -71,7 +75,7 @@ class StudyStallDetector:
             if study.state == "training":
                 _record_sites(wait, status, study)
             self._waits[study.name] = wait
-            if wait.elapsed_s > stall_limit_s(rounds):
+            if wait.elapsed_s > stall_limit_s(rounds) + min(wait.transfer_s, max_transfer_s(status, rounds)):
                 self.stalls[study.name] = StallView(wait.elapsed_s, wait.waits_for, wait.is_passed_over)
 
 

@@ -8,7 +8,7 @@ from appliance.common.errors import RemoteError
 from appliance.common.settings import Member
 from appliance.crypto.envelope.header import SALT_BYTES, EnvelopeKind, Header, format_header
 from appliance.mesh.mesh import HttpMesh
-from appliance.mesh.server import MessageFilter, Spool
+from appliance.mesh.message_body import MessageFilter, Spool
 from appliance.pki.authority import Authority
 from appliance.pki.identity import NodeIdentity
 from appliance.protocol.messages import MeshMessage, ResignRequest
@@ -58,6 +58,7 @@ class LoopbackCluster:
         identity: NodeIdentity | None = None,
         wants: MessageFilter | None = None,
         spool: Spool | None = None,
+        **options,
     ) -> HttpMesh:
         return HttpMesh(
             name,
@@ -67,6 +68,7 @@ class LoopbackCluster:
             on_message=self.inboxes[name],
             wants=wants,
             spool=spool,
+            **options,
         )
 
     @staticmethod

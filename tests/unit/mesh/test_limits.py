@@ -35,7 +35,7 @@ async def test_member_over_connection_limit_loses_oldest_connections(
     async with cluster.mesh("node0"), cluster.mesh("node2") as other:
         other.send("node0", ResignRequest(0))
         await cluster.inboxes["node0"].wait_for(1)
-        for _ in range(6):
+        for _ in range(server._MAX_CONNECTIONS_PER_MEMBER + 2):
             connections.append(await connect(port(cluster), tls))
             connections[-1].writer.write(request(encode(ResignRequest(1))))
             assert b" 204 " in await connections[-1].read_status()
@@ -43,7 +43,7 @@ async def test_member_over_connection_limit_loses_oldest_connections(
             await connection.wait_closed()
         assert all(connection.is_open for connection in connections[2:])
         other.send("node0", ResignRequest(2))
-        await cluster.inboxes["node0"].wait_for(8)
+        await cluster.inboxes["node0"].wait_for(len(connections) + 2)
         assert not other.unreachable
     assert count_logged(caplog, "node1: has too many connections") == 1
 
@@ -68,23 +68,25 @@ async def test_slow_request_headers_time_out(
         await slow_sender
 
 
-async def test_slow_request_body_times_out(
+async def test_request_body_times_out_only_once_it_stops(
     cluster: LoopbackCluster,
     connections: list[RawConnection],
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    monkeypatch.setattr(client, "_RESPONSE_TIMEOUT_S", 0.4)
+    monkeypatch.setattr(server, "PUSH_SILENCE_TIMEOUT_S", 1.0)
     tls = cluster.identity("node1").client_context()
     async with cluster.mesh("node0"):
         connection = await connect(port(cluster), tls)
         connections.append(connection)
-        connection.writer.write(request(b"", 100_000))
-        slow_sender = asyncio.create_task(send_slowly(connection, encode(SnapshotReply(1, bytes(90_000)))))
+        body = encode(SnapshotReply(1, bytes(10)))
+        connection.writer.write(request(b"", len(body), kind=SnapshotReply))
+        await send_slowly(connection, body)  # for longer than the timeout
+        assert b" 204 " in await connection.read_status()
+        connection.writer.write(request(body[:5], len(body), kind=SnapshotReply))
         assert b" 408 " in await connection.read_status()
         await connection.wait_closed()
-        await slow_sender
-    assert count_logged(caplog, "node1: sent a message too slowly") == 1
+    assert count_logged(caplog, "node1: stopped in the middle of a message") == 1
 
 
 async def test_concurrent_bodies_from_one_member_share_size_limit(
@@ -288,8 +290,7 @@ async def test_unresponsive_peer_does_not_affect_other_peers(
     cluster: LoopbackCluster, monkeypatch: pytest.MonkeyPatch, reads: bool
 ) -> None:
     """The peer never responds, and reads slowly or not at all. The request times out."""
-    monkeypatch.setattr(client, "_RESPONSE_TIMEOUT_S", 0.3)
-    monkeypatch.setattr(client, "MIN_BYTES_PER_S", 2 * 1024 * 1024)
+    monkeypatch.setattr(client, "PUSH_SILENCE_TIMEOUT_S", 2.0)
     started, finished = asyncio.Event(), asyncio.Event()
     served: set[asyncio.Task[None] | None] = set()
 

@@ -8,11 +8,10 @@ import time
 
 import pytest
 
-from appliance.common.clock import system_clock
-from appliance.mesh import listener, server
+from appliance.mesh import listener
 from appliance.pki.authority import Authority
 from appliance.protocol.messages import ResignRequest, encode
-from tests.unit.mesh.loopback_cluster import MAX_MESSAGE_BYTES, LoopbackCluster, until
+from tests.unit.mesh.loopback_cluster import LoopbackCluster, until
 from tests.unit.mesh.raw_connections import RawConnection, connect, count_logged, port, request, send_slowly
 
 
@@ -120,7 +119,7 @@ async def test_descriptor_exhaustion_is_logged_and_accept_is_retried(
 
 async def test_only_new_connections_use_updated_tls_context(cluster: LoopbackCluster) -> None:
     foreign = cluster.identity("node0", Authority.create("test")).server_context()
-    node = server.Server(cluster.members, MAX_MESSAGE_BYTES, cluster.inboxes["node0"], system_clock)
+    node = cluster.mesh("node0")._server
     await node.start("node0", "127.0.0.1", port(cluster), cluster.identity("node0").server_context())
     try:
         async with cluster.mesh("node1") as old, cluster.mesh("node2") as new:
@@ -150,7 +149,7 @@ def test_rate_limit_key_is_ipv4_address_or_ipv6_prefix(one: str, other: str, sam
 
 
 async def test_server_listens_on_resolved_host_name(cluster: LoopbackCluster) -> None:
-    node = server.Server(cluster.members, MAX_MESSAGE_BYTES, cluster.inboxes["node0"], system_clock)
+    node = cluster.mesh("node0")._server
     await node.start("node0", "localhost", port(cluster), cluster.identity("node0").server_context())
     try:
         async with cluster.mesh("node1") as sender:

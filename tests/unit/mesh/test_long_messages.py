@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from appliance.common.errors import DiskFullError
-from appliance.mesh import server
-from appliance.mesh.server import BodyBuffer, Spool
+from appliance.mesh import message_body
+from appliance.mesh.message_body import BodyBuffer, Spool
 from appliance.protocol.messages import EnvelopeMessage, RelayedEnvelope, ResignRequest
 from appliance.storage.temp_files import SpoolFile
 from tests.unit.mesh.loopback_cluster import LoopbackCluster, until
@@ -23,11 +23,11 @@ class Buffer(bytearray):
 
 @pytest.fixture(autouse=True)
 def _low_spool_threshold(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(server, "SPOOL_THRESHOLD_BYTES", THRESHOLD)
+    monkeypatch.setattr(message_body, "SPOOL_THRESHOLD_BYTES", THRESHOLD)
 
 
 def spool_in(directory: Path) -> Spool:
-    return lambda: SpoolFile(directory)
+    return lambda size: SpoolFile(directory, size)
 
 
 def count_mapped_files(directory: Path) -> int:
@@ -84,7 +84,7 @@ async def test_full_disk_at_receiver_is_logged_and_reported_to_sender(
             raise AssertionError("nothing was written")
 
     undelivered: list[int] = []
-    async with cluster.mesh("node0", spool=Full), cluster.mesh("node1") as sender:
+    async with cluster.mesh("node0", spool=lambda _: Full()), cluster.mesh("node1") as sender:
         sender.send(
             "node0", EnvelopeMessage(memoryview(cluster.envelope(bytes(THRESHOLD)))), lambda: undelivered.append(1)
         )

@@ -78,7 +78,28 @@ def test_invalid_cohort_is_rejected_with_reason(changes: dict[str, object], prob
 def test_cohort_must_have_the_encoding_of_the_protocol(protocol: int, encoding: object) -> None:
     core = trained_member()
     core.studies.protocol = protocol
-    assert (core.validate_cohort(replace(COHORT, encoding=encoding)) is None) is ((protocol == 2) == (encoding == 2))
+    cohort = replace(COHORT, encoding=encoding, owners=FIVE if protocol == 2 else msgspec.UNSET)
+    assert (core.validate_cohort(cohort) is None) is ((protocol == 2) == (encoding == 2))
+
+
+@pytest.mark.parametrize(
+    ("protocol", "owners", "is_valid"),
+    [
+        (2, ("node0", "node2"), True),
+        (2, ("node1",), True),  # the leader, though it is not a member
+        (2, ("node0", "node4"), False),
+        (2, ("node0", "node0"), False),
+        (2, (), False),
+        (2, msgspec.UNSET, False),
+        (1, ("node1",), False),
+    ],
+)
+def test_shard_owners_must_be_distinct_members_or_the_leader(protocol: int, owners: object, is_valid: bool) -> None:
+    core = trained_member()
+    core.studies.protocol = protocol
+    encoding = 2 if protocol == 2 else msgspec.UNSET
+    cohort = replace(COHORT, members=("node0", "node2", "node3"), encoding=encoding, owners=owners)
+    assert (core.validate_cohort(cohort) is None) is is_valid
 
 
 REPORTS = {name: SiteReport(100 + number) for number, name in enumerate(FIVE)}
@@ -103,7 +124,7 @@ def test_cohort_must_have_each_members_report_unchanged(site_metrics: object, re
     studies = trained_member(study).studies
     studies.protocol = 2
     update = FinishedUpdate(bytes(16), "digits", 1, model(0).digest, report=REPORTS["node0"])
-    cohort = replace(COHORT, study_digest=study.digest, encoding=2, reports=reports)
+    cohort = replace(COHORT, study_digest=study.digest, encoding=2, reports=reports, owners=FIVE)
     assert any(cohort_errors(cohort, LocalView("node0", frozenset(FIVE), studies, update))) is not is_valid
 
 

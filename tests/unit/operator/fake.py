@@ -110,7 +110,8 @@ class FakeNode:
     def studies(self) -> list[StudyDetails]:
         return self.details
 
-    async def store_initial_model(self, content: bytes) -> Digest:
+    async def store_initial_model(self, chunks, size: int) -> Digest:
+        content = b"".join([chunk async for chunk in chunks])
         digest = compute_digest(content)
         self.bytes[digest] = content
         return digest

@@ -14,7 +14,7 @@ from appliance.rounds.exchange_interfaces import LeaderContext
 from appliance.rounds.participation import RoundMembers
 from appliance.rounds.round_plan import RoundPlan
 from appliance.rounds.study_state_machine import Studies
-from appliance.rounds.timing import TransferTimeEstimate
+from appliance.rounds.timing import TransferActivity
 
 STUDY = Study("digits", delivery=Delivery(window_s=0.0), privacy=Privacy(trusted_sites=True))
 INITIAL_MODEL = InitialModel(compute_digest(b"m0"))
@@ -48,7 +48,7 @@ def round_plan(head: GlobalModel | None, **changes: object) -> RoundPlan:
 
 def leader_context(members: int = 3) -> LeaderContext:
     """Return the context of node0 as leader of term 1."""
-    transfer = TransferTimeEstimate()
+    transfer = TransferActivity()
     membership = RoundMembers("node0", frozenset(f"node{number}" for number in range(members)))
     return LeaderContext("c", "node0", 1, membership, transfer, itertools.count(1))
 

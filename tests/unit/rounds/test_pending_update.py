@@ -8,7 +8,7 @@ from appliance.exchange.factory import create_submitters
 from appliance.rounds.actions import DiscardUpdate
 from appliance.rounds.exchange_interfaces import FinishedUpdate
 from appliance.rounds.participant import Participant
-from appliance.rounds.timing import TransferTimeEstimate
+from appliance.rounds.timing import TransferActivity
 from tests.unit.rounds.entries import model
 
 NOW = Monotonic(0.0)
@@ -28,12 +28,12 @@ PENDING = FinishedUpdate(bytes(16), "digits", 5, compute_digest(b"m4"))
 def test_commit_discards_pending_update_with_key_id_of_its_round(
     committed: GlobalModel, expected: list[DiscardUpdate]
 ) -> None:
-    participant = Participant(PENDING, frozenset(), NOW, submitters=create_submitters(TransferTimeEstimate()))
+    participant = Participant(PENDING, frozenset(), NOW, submitters=create_submitters(TransferActivity()))
     assert participant.on_model_committed(committed, NOW) == expected
 
 
 def test_update_finished_after_commit_is_discarded_without_key_id() -> None:
-    participant = Participant(None, frozenset(), NOW, submitters=create_submitters(TransferTimeEstimate()))
+    participant = Participant(None, frozenset(), NOW, submitters=create_submitters(TransferActivity()))
     participant.on_model_committed(model(5), NOW)
     assert participant.on_trained(PENDING, NOW) == [DiscardUpdate(PENDING.update_id, b"")]
     assert participant.pending_update is None

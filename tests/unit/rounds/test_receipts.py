@@ -6,7 +6,7 @@ from appliance.exchange.sealed.actions import ReceiptReceived
 from appliance.rounds.actions import LogMessage
 from appliance.rounds.exchange_interfaces import FinishedUpdate
 from appliance.rounds.participant import Participant
-from appliance.rounds.timing import TransferTimeEstimate
+from appliance.rounds.timing import TransferActivity
 
 
 def test_control_characters_in_rejection_reason_are_replaced() -> None:
@@ -15,7 +15,7 @@ def test_control_characters_in_rejection_reason_are_replaced() -> None:
         FinishedUpdate(bytes(16), "digits", 5, compute_digest(b"m4")),
         frozenset(),
         now,
-        submitters=create_submitters(TransferTimeEstimate()),
+        submitters=create_submitters(TransferActivity()),
     )
     receipt = ReceiptReceived(bytes(16), bytes(32), accepted=False, reason="bad\x1b[2J\nnode1 leads\u202e, é")
     [message] = participant.on_submitter_event(receipt, now)

@@ -1,4 +1,4 @@
-"""Retries wait for the estimated transfer time of the data in flight."""
+"""Retries wait for as long as data is seen to move, up to a limit."""
 
 import pytest
 
@@ -10,7 +10,7 @@ from appliance.protocol.messages import LeaderKeyAnnouncement, ModelProposal, Ro
 from appliance.rounds.actions import FetchModel, ParticipantAction
 from appliance.rounds.exchange_interfaces import REPLY_TIMEOUT_S, FinishedUpdate
 from appliance.rounds.participant import Participant
-from appliance.rounds.timing import TransferTimeEstimate
+from appliance.rounds.timing import TransferActivity
 
 BASE = compute_digest(b"m4")
 PENDING = FinishedUpdate(bytes(16), "digits", 5, BASE)
@@ -19,7 +19,10 @@ NOW = Monotonic(0.0)
 
 
 def new_participant(pending: FinishedUpdate | None, stored: frozenset[Digest], transfer_s: float) -> Participant:
-    transfer = TransferTimeEstimate(int(transfer_s * 2**23))
+    """Return a participant that sees data move for ``transfer_s``."""
+    transfer = TransferActivity("node1")
+    transfer.max_delay_s = 100.0
+    transfer.observe("node1", Monotonic(transfer_s))
     participant = Participant(pending, stored, NOW, transfer=transfer, submitters=create_submitters(transfer))
     participant.set_study(Study("digits"))
     return participant
@@ -69,6 +72,11 @@ def test_model_fetch_retry_waits_for_transfer_time(transfer_s: float) -> None:
         second for second, action in run_participant(None, frozenset(), transfer_s) if isinstance(action, FetchModel)
     ]
     assert requested[:2] == [0, transfer_s + REPLY_TIMEOUT_S]
+
+
+def test_retry_is_not_delayed_beyond_limit_by_endless_transfer() -> None:
+    requested = [second for second, action in run_participant(None, frozenset(), 1e9) if isinstance(action, FetchModel)]
+    assert requested[:2] == [0, 100.0 + REPLY_TIMEOUT_S]
 
 
 def test_missing_model_is_requested_from_new_leader_immediately() -> None:

@@ -7,7 +7,7 @@ from appliance.rounds.actions import SubmitRequest
 from appliance.rounds.round_plan import RoundPlan
 from appliance.rounds.study_scheduler import DEFER_S, PREFETCH_INTERVAL_S, AutoApprover, ModelPrefetcher, StudyScheduler
 from appliance.rounds.study_state_machine import Studies
-from appliance.rounds.timing import TransferTimeEstimate
+from appliance.rounds.timing import TransferActivity
 from tests.unit.rounds.entries import Log
 
 NOW = Monotonic(100.0)
@@ -128,7 +128,7 @@ def test_auto_approver_does_not_override_operator_refusal() -> None:
 
 
 def test_prefetcher_rotates_through_initial_models_of_queued_studies() -> None:
-    log, prefetcher, scheduler = Log(), ModelPrefetcher(TransferTimeEstimate()), StudyScheduler(MEMBERS)
+    log, prefetcher, scheduler = Log(), ModelPrefetcher(TransferActivity()), StudyScheduler(MEMBERS)
     for name in ("now", "next", "later"):
         log.start(name, "node1")
     log.start("unwanted")
@@ -146,6 +146,6 @@ def test_prefetcher_rotates_through_initial_models_of_queued_studies() -> None:
 
 
 def test_prefetch_is_due_once_per_round_and_again_after_interval() -> None:
-    prefetcher = ModelPrefetcher(TransferTimeEstimate())
+    prefetcher = ModelPrefetcher(TransferActivity())
     times = [(3, 0.0), (3, 1.0), (4, 2.0), (4, 3.0), (4, 2.0 + PREFETCH_INTERVAL_S)]
     assert [prefetcher.is_due(round_, Monotonic(NOW + at)) for round_, at in times] == [True, False, True, False, True]

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-_IMAGE_MB, _SPACE_MB = 12, 16
+_IMAGE_MB, _SPACE_MB = 24, 28
 _PAGE = 4096
 """Block size, equal to the page size: a loop device reports success for a write that was only partly stored."""
 _TOOLS = ("mount", "umount", "mkfs.ext4", "fstrim")

@@ -8,7 +8,7 @@ import msgspec
 from msgspec.structs import replace
 
 from appliance.common.ids import compute_digest
-from appliance.common.model_metadata import GlobalModel, MaskedSum, Metrics, SiteReport
+from appliance.common.model_metadata import GlobalModel, MaskedSum, Metrics, RoundTimes, SiteReport
 from appliance.common.settings import Privacy, Rounds
 from appliance.common.study import InitialModel, Study
 from appliance.protocol.operator_requests import (
@@ -292,6 +292,10 @@ CASES = {
     "study from its start": case(VALID, *TRAINED, NEXT),
     "other initial model": case(INVALID, TRAINED[0], model(0, digest=DIGESTS[5])),
     "model of another study of this name": case(INVALID, replace(NEXT, study_digest=DIGESTS[0]), before=TRAINED),
+    "times within the duration": case(VALID, replace(NEXT, duration_s=3.0, times=RoundTimes(1.0, 2.0)), before=TRAINED),
+    "times beyond the duration": case(
+        INVALID, replace(NEXT, duration_s=2.0, times=RoundTimes(1.0, 2.0)), before=TRAINED
+    ),
     "field that 0.2 can't read": case(
         INVALID, replace(NEXT, study_digest=SEALED_STUDY.digest), before=TRAINED, protocol=1
     ),

@@ -67,7 +67,9 @@ class PlainSum:
             words, total = total[:count], total[count:]
             return words
 
-        return decode_sum(self.layout, read(self.layout.header.size), read, len(self.encoders), self.reports)
+        return decode_sum(
+            self.layout, read(self.layout.header.size), read, len(self.encoders), self.reports, store=b"".join
+        )
 
     def model(self, total: Words | None = None) -> Arrays:
         return parse_model(self.decode(self.total() if total is None else total).model, self.tensors)

@@ -11,7 +11,7 @@ from msgspec import UNSET
 
 from appliance.aggregation.counts import Counts
 from appliance.aggregation.serialization import Arrays, serialize
-from appliance.aggregation.wide_ring import to_words
+from appliance.aggregation.wide_ring import add_words, to_words
 from appliance.common.ids import Digest, NodeName, compute_digest
 from appliance.common.model_metadata import EXACT_ENCODING, GlobalModel, MaskedSum, ModelLayout, RoundKind, TensorLayout
 from appliance.common.settings import Aggregation, Privacy
@@ -134,7 +134,8 @@ class Sites:
     def mask(self, ranges: Mapping[NodeName, Ranges | None]) -> MaskedSum:
         """Mask each member's update with the ranges that it was sent, and store the masked sum at every site."""
         self.masked = {
-            name: self.sites[name].jobs.mask(self.agreements[name], self.plan, ranges[name]) for name in sorted(ranges)
+            name: self.sites[name].jobs.mask(self.agreements[name], self.plan, ranges[name]).view()
+            for name in sorted(ranges)
         }
         return self.sum(self.masked)
 
@@ -143,7 +144,12 @@ class Sites:
         cohort = self.cohort
         shape = self.sites["node0"].jobs.vector_shape(self.plan, is_exact=cohort.is_exact)
         assert {len(each) for each in masked.values()} == {shape.size}
-        [digest] = {site.jobs.sum_masked(masked, shape) for site in self.sites.values()}
+        if shape.header is None:
+            [digest] = {site.jobs.sum_masked(masked, shape) for site in self.sites.values()}
+        else:
+            vectors, split = [to_words(each) for each in masked.values()], shape.header.size
+            parts = shape.header.add(each[:split] for each in vectors), add_words([each[split:] for each in vectors])
+            [digest] = {site.models.put(np.concatenate(parts).tobytes()) for site in self.sites.values()}
         names = cohort.members, cohort.holders
         return MaskedSum(
             "loans",

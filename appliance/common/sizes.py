@@ -1,0 +1,23 @@
+"""The disk space that a study needs, and the display of sizes and rates."""
+
+DEFAULT_MESSAGE_BYTES = 64 * 2**20
+"""The size limit for a message, unless the operator sets one or a study's model needs more."""
+RESERVED_BYTES = 8 * 2**20
+"""Free space that no model may use, so that the consensus log can still be written."""
+MODELS_PER_ROUND = 4
+"""The model-sized files that a round writes: the update, the masked update, the masked sum and the next model."""
+MAX_MODEL_GROWTH = 3
+"""A global model can be this many times as large as the initial one, with both moments of a server optimizer."""
+
+
+def format_size(size: float) -> str:
+    """Return a number of bytes in decimal units, such as "9.6 MB" or "750 MB"."""
+    for unit, scale in (("TB", 1e12), ("GB", 1e9), ("MB", 1e6), ("kB", 1e3)):
+        if size >= 0.9995 * scale:
+            return f"{size / scale:.{1 if size < 9.95 * scale else 0}f} {unit}"
+    return f"{size:.0f} B"
+
+
+def format_rate(bytes_per_s: float) -> str:
+    """Return a rate in the unit in which links are sold, such as "47 Mbit/s"."""
+    return f"{format_size(8 * bytes_per_s).removesuffix('B')}bit/s"

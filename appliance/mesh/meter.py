@@ -1,0 +1,80 @@
+"""Measures the model-sized transfers of a node: their progress, their rate, and when bytes last moved."""
+
+import contextlib
+import math
+from collections import Counter, deque
+from collections.abc import Iterator
+
+from appliance.common.clock import Clock
+from appliance.common.ids import Monotonic, NodeName
+
+_RATE_WINDOW_S = 10.0
+_SAMPLE_INTERVAL_S = 0.5
+
+
+class Transfer:
+    """The progress of one incoming transfer, in bytes.
+
+    Attributes:
+        is_anonymous: whether it may be an envelope on its anonymous route, of which the leader must not learn.
+    """
+
+    def __init__(self, total: int, clock: Clock, *, is_anonymous: bool) -> None:
+        self.total = total
+        self.done = 0
+        self.is_anonymous = is_anonymous
+        self.started_at = clock()
+        self._clock = clock
+        self._samples = deque([(self.started_at, 0)])
+
+    def add(self, count: int) -> None:
+        self.done += count
+        now = self._clock()
+        if now >= self._samples[-1][0] + _SAMPLE_INTERVAL_S:
+            self._samples.append((now, self.done))
+        while self._samples[0][0] < now - _RATE_WINDOW_S:
+            self._samples.popleft()
+
+    @property
+    def bytes_per_s(self) -> float:
+        """The mean rate of the last ten seconds."""
+        since, done = self._samples[0]
+        return (self.done - done) / max(self._clock() - since, _SAMPLE_INTERVAL_S)
+
+
+class TransferMeter:
+    """The transfers of one node. Small messages do not count.
+
+    Attributes:
+        received, sent: the bytes since startup, per peer.
+        received_at: when bytes last arrived from each peer.
+        moved_at: when bytes last moved in either direction.
+        message_s: the time that the latest large message took to send or to receive.
+    """
+
+    def __init__(self, clock: Clock) -> None:
+        self.received: Counter[NodeName] = Counter()
+        self.sent: Counter[NodeName] = Counter()
+        self.received_at: dict[NodeName, Monotonic] = {}
+        self.moved_at = Monotonic(-math.inf)
+        self.message_s = 0.0
+        self.transfers: list[Transfer] = []
+        self._clock = clock
+
+    def on_received(self, peer: NodeName, count: int) -> None:
+        self.received[peer] += count
+        self.received_at[peer] = self.moved_at = self._clock()
+
+    def on_sent(self, peer: NodeName, count: int) -> None:
+        self.sent[peer] += count
+        self.moved_at = self._clock()
+
+    @contextlib.contextmanager
+    def track(self, total: int, *, is_anonymous: bool = False) -> Iterator[Transfer]:
+        """List an incoming transfer in ``transfers`` for the duration of the context."""
+        transfer = Transfer(total, self._clock, is_anonymous=is_anonymous)
+        self.transfers.append(transfer)
+        try:
+            yield transfer
+        finally:
+            self.transfers.remove(transfer)

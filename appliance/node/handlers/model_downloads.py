@@ -1,0 +1,122 @@
+"""Fetches the models that this node lacks, and serves those that it has, from protocol 2."""
+
+import asyncio
+import logging
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
+
+from appliance.common.clock import Clock
+from appliance.common.errors import OperatorError, StateError
+from appliance.common.ids import Digest, Monotonic, NodeName, Round, short_digest
+from appliance.common.sizes import format_size
+from appliance.common.zero_copy import Buffer
+from appliance.node.core import NodeCore
+from appliance.node.executor import Executor
+from appliance.node.handlers.callbacks import Dispatch, absence_reason, check_model_lost
+from appliance.node.handlers.model_download import ModelDownload
+from appliance.node.service_interfaces import ConsensusEngine, Mesh
+from appliance.storage.checksummed import Absent
+from appliance.storage.models import ModelStore
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(slots=True)
+class _Wanted:
+    """A model that was last requested in ``round``. ``task`` is None until its download starts."""
+
+    round: Round
+    since: Monotonic
+    task: asyncio.Task[None] | None = None
+
+
+class ModelDownloader:
+    """Runs one download per missing model. Runs on the event loop.
+
+    Args:
+        is_expected: returns whether this node is computing or receiving something that may turn out to be a model.
+    """
+
+    def __init__(
+        self,
+        core: NodeCore,
+        executor: Executor,
+        *,
+        mesh: Mesh,
+        consensus: ConsensusEngine,
+        models: ModelStore,
+        clock: Clock,
+        dispatch: Dispatch,
+        is_expected: Callable[[Digest], bool],
+    ) -> None:
+        self._core = core
+        self._executor = executor
+        self._mesh = mesh
+        self._consensus = consensus
+        self._models = models
+        self._clock = clock
+        self._dispatch = dispatch
+        self._is_expected = is_expected
+        self._wanted: dict[Digest, _Wanted] = {}
+
+    def request(self, digest: Digest) -> None:
+        """Download a model, unless that is under way."""
+        round_ = self._core.studies.next_round
+        self._wanted.setdefault(digest, _Wanted(round_, self._clock())).round = round_
+        self.advance()
+
+    def advance(self) -> None:
+        """Start the downloads that are due, and cancel those of models that are no longer needed."""
+        for digest, wanted in list(self._wanted.items()):
+            is_obsolete = wanted.round != self._core.studies.next_round and digest not in self._core.studies.bases()
+            if is_obsolete or digest in self._core.stored:
+                del self._wanted[digest]
+                if wanted.task is not None:
+                    wanted.task.cancel()
+            elif wanted.task is None and not self._is_deferred(digest, wanted):
+                wanted.task = self._executor.spawn(self._download(digest))
+
+    def _is_deferred(self, digest: Digest, wanted: _Wanted) -> bool:
+        return self._clock() < wanted.since + self._core.transfer.max_delay_s and self._is_expected(digest)
+
+    async def _download(self, digest: Digest) -> None:
+        log.debug("downloading model %s", short_digest(digest))
+        try:
+            await ModelDownload(
+                digest, self._sizes(digest), self._sources, self._mesh.transfers.blobs, self._models
+            ).run()
+        except OperatorError as error:
+            del self._wanted[digest]
+            self._executor.report_fault("state", error)
+            self._dispatch(self._core.on_store_failed(absence_reason(error), self._clock()))
+        else:
+            del self._wanted[digest]
+            self._executor.clear_fault("state")
+            self._dispatch(self._core.on_model_stored(digest, self._clock()))
+
+    def _sizes(self, digest: Digest) -> range:
+        """Return the sizes that a model can have. Raises StateError if it exceeds the operator's limit."""
+        limit = self._mesh.transfers.puller.max_bytes
+        initials = [state.initial for state in self._core.studies.by_name.values()]
+        size = next((each.model_bytes for each in initials if each.digest == digest), 0)
+        current = self._core.participant.round_announcement
+        state = None if current is None or current.base != digest else self._core.studies.by_name.get(current.study)
+        if (min_size := size or (0 if state is None else state.initial.model_bytes)) > limit:
+            raise StateError(
+                f"a model of {format_size(min_size)} exceeds envelopes.max_message_mib; remove that key, and restart"
+            )
+        return range(size, size + 1) if size else range(1, limit + 1)
+
+    def _sources(self) -> Collection[NodeName]:
+        """Return the live peers. The leader is among them even if this node has not heard from it yet."""
+        return {*self._consensus.live_peers(), self._core.leader or ""} & {*self._mesh.peers}
+
+    async def open_model(self, digest: Digest) -> Buffer | None:
+        """Return a verified model for a peer; None if this node does not have it."""
+        if digest not in self._core.stored:
+            return None
+        model = await asyncio.to_thread(self._models.open, digest)
+        if isinstance(model, Absent):
+            check_model_lost(digest, self._core, self._models)
+            return None
+        return model

@@ -1,0 +1,59 @@
+"""Groups the handlers of model-sized transfers: shards, model downloads and progress reports."""
+
+from appliance.common.errors import RemoteError
+from appliance.common.ids import NodeName
+from appliance.common.sizes import DEFAULT_MESSAGE_BYTES, MAX_MODEL_GROWTH
+from appliance.common.zero_copy import Buffer
+from appliance.node.core import NodeCore
+from appliance.node.handlers.model_downloads import ModelDownloader
+from appliance.node.handlers.shards import ShardHandler
+from appliance.node.monitoring.transfer_reports import TransferReporter
+from appliance.node.service_interfaces import Mesh
+from appliance.protocol.transfer_messages import BlobRequest, Offer, OfferStatus, TransferReport
+
+
+class TransferHandlers:
+    """Routes blob requests, and runs the periodic work of the three handlers. Runs on the event loop.
+
+    Args:
+        max_model_bytes: the operator's size limit, if any.
+    """
+
+    def __init__(
+        self,
+        core: NodeCore,
+        mesh: Mesh,
+        *,
+        shards: ShardHandler,
+        downloader: ModelDownloader,
+        reporter: TransferReporter,
+        max_model_bytes: int | None,
+    ) -> None:
+        self.shards = shards
+        self.downloader = downloader
+        self.reporter = reporter
+        self._core = core
+        self._mesh = mesh
+        self._max_model_bytes = max_model_bytes
+
+    async def open_blob(self, peer: NodeName, request: BlobRequest) -> Buffer | None:
+        """Return the model or shard that a peer requests."""
+        if request.kind == "model":
+            return await self.downloader.open_model(f"sha256:{request.id.hex()}")
+        return await self.shards.open_blob(peer, request)
+
+    def on_message(self, peer: NodeName, message: TransferReport | Offer | OfferStatus) -> None:
+        """Record a peer's report. Raises RemoteError for the others, which the mesh handles if they are genuine."""
+        if not isinstance(message, TransferReport):
+            raise RemoteError("sent an offer inside a large message")
+        self.reporter.on_report(peer, message)
+
+    def on_studies_changed(self) -> None:
+        """Adapt the size limit for messages and downloads to the studies' models."""
+        needed = DEFAULT_MESSAGE_BYTES + MAX_MODEL_GROWTH * self._core.largest_model_bytes
+        self._mesh.transfers.puller.max_bytes = self._max_model_bytes or needed
+
+    def tick(self) -> None:
+        self._core.on_routes_changed(self._mesh.outbound_only)
+        self.reporter.tick()
+        self.downloader.advance()
