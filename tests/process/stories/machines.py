@@ -113,6 +113,16 @@ class Machine:
 @contextlib.contextmanager
 def machines(folder: Path, addresses: Iterable[str]) -> Iterator[dict[str, Machine]]:
     """Start connected machines. Raises CalledProcessError if network namespaces are not permitted."""
+    with connected_namespaces(addresses) as namespaces, contextlib.ExitStack() as stack:
+        yield {
+            address: stack.enter_context(contextlib.closing(Machine(address, folder, namespace)))
+            for address, namespace in namespaces.items()
+        }
+
+
+@contextlib.contextmanager
+def connected_namespaces(addresses: Iterable[str]) -> Iterator[dict[str, str]]:
+    """Yield the name of a new network namespace for each address, all on one switch. Raises like ``machines``."""
     with contextlib.ExitStack() as stack:
         switch = _namespace(stack, "switch")
         _ip("-n", switch, "link", "add", "switch", "type", "bridge")
@@ -125,8 +135,7 @@ def machines(folder: Path, addresses: Iterable[str]) -> Iterator[dict[str, Machi
             _ip("-n", switch, "link", "set", port, "master", "switch", "up")
             _ip("-n", namespace, "address", "add", f"{address}/24", "dev", "eth0")
             _ip("-n", namespace, "link", "set", "eth0", "up")
-            by_address[address] = Machine(address, folder, namespace)
-            stack.callback(by_address[address].close)
+            by_address[address] = namespace
         yield by_address
 
 

@@ -27,13 +27,13 @@ TORCHRUN = ("-m", "torch.distributed.run", "--nproc-per-node", "2", "--master-po
 
 @contextlib.contextmanager
 def cluster_with_trainers(
-    folder: Path, *programs: list[str], privacy: Privacy | None = None
+    folder: Path, *programs: list[str], privacy: Privacy | None = None, rounds: Rounds | None = None
 ) -> Iterator[list[NodeProcess]]:
     """Run one node per program, with that program as its only trainer. ``privacy`` defaults to that of ``init``."""
     plan = ClusterPlan(
         nodes=len(programs),
         base_port=free_ports(PORTS_PER_NODE * len(programs)),
-        rounds=Rounds(interval_s=0.0),
+        rounds=rounds or Rounds(interval_s=0.0),
         privacy=privacy or default_privacy(len(programs)),
     )
     nodes = [NodeProcess.from_config(file) for file in create_cluster(folder / "c", plan)]
