@@ -44,6 +44,8 @@ def trainer(files: Sequence[Path], folder: Path | None, parent: int | None) -> N
     The trainer reads the data. It needs neither network access nor keys.
     """
     os.nice(NICENESS)
+    # Every mini-batch allocates its gradients anew. With huge pages, PyTorch spends far less time in page faults.
+    os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")
     configs = [load(file) for file in files]
     log_setup.configure_logging(configs[0].node, configs[0].logging.level)
     from appliance.trainer.supervisor import SupervisedProcess, Supervisor, exit_with_parent  # noqa: PLC0415 - imports PyTorch
@@ -57,6 +59,7 @@ def trainer(files: Sequence[Path], folder: Path | None, parent: int | None) -> N
                 functools.partial(_create_session, config, folder or config.state / "trainer"),
                 config.state / SOCKET,
                 folder or config.state / "trainer",
+                personalization=config.trainer.personalization,
             )
             for file, config in zip(files, configs, strict=True)
         ]
@@ -73,6 +76,13 @@ def _create_session(config: Config, folder: Path, study: Study) -> "Session":
     local_model = (
         None
         if study.is_evaluation_only
-        else LocalModel(study_trainer, study, folder, save_interval_s=checkpoint_interval_s, clock=system_clock)
+        else LocalModel(
+            study_trainer,
+            study,
+            folder,
+            save_interval_s=checkpoint_interval_s,
+            clock=system_clock,
+            enabled=config.trainer.personalization,
+        )
     )
     return Session(study_trainer, checkpoint_interval_s, folder / "checkpoint", system_clock, local_model=local_model)

@@ -212,12 +212,14 @@ class Machine(Section, frozen=True):
             checkpoints.
         hours: the windows of local time in which this site may train, such as ``22:00-06:00`` or
             ``Sat-Sun 00:00-24:00`` (``appliance.common.training_hours``). Empty means always.
+        personalization: whether the built-in trainer also trains a local model for each study.
     """
 
     threads: AtLeastOne = 1
     device: Literal["auto", "cpu", "cuda"] = "auto"
     checkpoint_s: NonNegative = 300.0
     hours: tuple[str, ...] = ()
+    personalization: bool = True
 
 
 class TaskSettings(Section, frozen=True):

@@ -6,7 +6,8 @@ checkpoint therefore produces the same bytes as an uninterrupted one.
 
 import hashlib
 import math
-from collections.abc import Callable
+import mmap
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Annotated
 
@@ -16,11 +17,11 @@ import torch
 from msgspec import Meta, Struct
 from torch import Tensor
 
-from appliance.aggregation.serialization import Array, parse, read_layout, serialize
+from appliance.aggregation.serialization import Array, parse, read_layout
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.common.ids import Digest, Round, compute_digest
-from appliance.common.model_metadata import TensorLayout
 from appliance.common.settings import Training
+from appliance.common.zero_copy import Parts, join
 from appliance.storage.checksummed import Absent, read_checksummed, write_checksummed
 from appliance.storage.files import prepare_directory, remove_durably
 from appliance.trainer.optimizers import LocalOptimizer
@@ -44,13 +45,25 @@ class TrainingState(Struct, frozen=True):
     tensors: bytes | memoryview
 
 
+class StateView(Struct, frozen=True):
+    """A ``TrainingState`` that shares memory with the run's tensors, so it is valid only until the next mini-batch."""
+
+    epoch: int
+    batches: int
+    tensors: Parts
+
+    def copy(self) -> TrainingState:
+        """Return a snapshot that stays valid."""
+        return TrainingState(self.epoch, self.batches, join(self.tensors, sum(map(len, self.tensors))))
+
+
 _MODEL_PREFIX, _OPTIMIZER_PREFIX = "model.", "steps."
 _SEPARATOR = "\0"
 """Separates name, dtype and shape of a packed tensor. It does not occur in PyTorch's tensor names."""
 
-CheckpointCallback = Callable[[Callable[[], TrainingState]], None]
-"""Called on the training thread after each mini-batch. Its argument is a function that takes a snapshot of the run, and
-that may be used only during the call."""
+CheckpointCallback = Callable[[Callable[[], StateView]], None]
+"""Called on the training thread after each mini-batch. Its argument is a function that returns the run's state. Both
+may be used only during the call."""
 
 
 def config_digest(
@@ -72,15 +85,26 @@ def samples_digest(task: Task, fingerprint: str) -> Digest:
     return f"sha256:{hasher.hexdigest()}"
 
 
-def capture_state(network: Network, optimizer: LocalOptimizer, epoch: int, batches: int) -> TrainingState:
-    """Return a snapshot of the network and the optimizer. All tensors are copied."""
+def view_state(network: Network, optimizer: LocalOptimizer, epoch: int, batches: int) -> StateView:
+    """Return the state of the network and the optimizer, without copying the tensors that are on the CPU."""
     tensors = {
         **{f"{_MODEL_PREFIX}{name}": tensor for name, tensor in network.state_dict().items()},
         **{f"{_OPTIMIZER_PREFIX}{name}": tensor for name, tensor in optimizer.state_dict().items()},
     }
     arrays = dict(_pack_tensor(name, tensor.detach().cpu()) for name, tensor in tensors.items())
-    layout = tuple(TensorLayout(name, "F32", arrays[name].shape) for name in sorted(arrays))
-    return TrainingState(epoch, batches, serialize(arrays, layout))
+    return StateView(epoch, batches, _serialize_parts(arrays))
+
+
+def _serialize_parts(arrays: Mapping[str, Array]) -> Parts:
+    """Return the bytes of ``serialization.serialize`` as a header and a view of each array."""
+    entries, views, offset = {}, [], 0
+    for name, array in sorted(arrays.items()):
+        entries[name] = {"dtype": "F32", "shape": array.shape, "data_offsets": (offset, offset + array.nbytes)}
+        views.append(np.ascontiguousarray(array).reshape(-1).view(np.uint8).data)
+        offset += array.nbytes
+    header = msgspec.json.encode(entries)
+    header += b" " * (-len(header) % 8)
+    return len(header).to_bytes(8, "little") + header, *views
 
 
 def _pack_tensor(name: str, tensor: Tensor) -> tuple[str, Array]:
@@ -95,29 +119,44 @@ def _pack_tensor(name: str, tensor: Tensor) -> tuple[str, Array]:
     )
 
 
-def _unpack_tensor(name: str, array: Array) -> tuple[str, Tensor]:
-    name, is_packed, suffix = name.partition(_SEPARATOR)
+def _unpack_tensor(name: str, array: Array) -> Tensor:
+    _, is_packed, suffix = name.partition(_SEPARATOR)
     if not is_packed:
-        return name, torch.tensor(array)
+        return torch.tensor(array)
     dtype_name, _, shape_text = suffix.partition(_SEPARATOR)
     dtype, shape = getattr(torch, dtype_name), [int(size) for size in shape_text.split("x") if size]
     if not isinstance(dtype, torch.dtype):
         raise TypeError(f"{dtype_name} is not a tensor's dtype")
     content = bytearray(array.tobytes()[: math.prod(shape) * dtype.itemsize])
-    return name, torch.frombuffer(content, dtype=dtype).reshape(shape) if content else torch.empty(shape, dtype=dtype)
+    return torch.frombuffer(content, dtype=dtype).reshape(shape) if content else torch.empty(shape, dtype=dtype)
+
+
+class _LazyTensors(Mapping[str, Tensor]):
+    """A snapshot's tensors whose names have a prefix. Each is unpacked on access, so they are never all copied."""
+
+    def __init__(self, arrays: Mapping[str, Array], prefix: str) -> None:
+        self._packed = {
+            name.partition(_SEPARATOR)[0].removeprefix(prefix): (name, array)
+            for name, array in arrays.items()
+            if name.startswith(prefix)
+        }
+
+    def __getitem__(self, name: str) -> Tensor:
+        return _unpack_tensor(*self._packed[name])
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._packed)
+
+    def __len__(self) -> int:
+        return len(self._packed)
 
 
 def restore_state(state: TrainingState, network: Network, optimizer: LocalOptimizer) -> None:
     """Load a snapshot into a network and its optimizer. Raises RemoteError if it does not match them."""
     arrays = parse(state.tensors, read_layout(state.tensors))
     try:
-        tensors = dict(_unpack_tensor(name, array) for name, array in arrays.items())
-        model_state, optimizer_state = (
-            {name.removeprefix(prefix): tensor for name, tensor in tensors.items() if name.startswith(prefix)}
-            for prefix in (_MODEL_PREFIX, _OPTIMIZER_PREFIX)
-        )
-        network.load_state_dict(model_state)
-        optimizer.load_state_dict(optimizer_state)
+        network.load_state_dict(_LazyTensors(arrays, _MODEL_PREFIX))
+        optimizer.load_state_dict(_LazyTensors(arrays, _OPTIMIZER_PREFIX))
     # PyTorch raises any of these for a mismatched state.
     except (KeyError, AttributeError, RuntimeError, TypeError, ValueError, OperatorError) as error:
         raise RemoteError("the checkpoint belongs to a different network or optimizer") from error
@@ -178,15 +217,28 @@ class CheckpointStore:
         self._path = directory / "checkpoint"
         prepare_directory(directory)
 
-    def save(self, checkpoint: Checkpoint) -> None:
-        """Durably replace the checkpoint, without copying its tensors."""
-        header = msgspec.msgpack.encode(checkpoint.header)
-        prefix = len(header).to_bytes(_LENGTH_BYTES, "little") + header
-        write_checksummed(self._path, _MAGIC, prefix, checkpoint.tensors)
+    def save(self, header: CheckpointHeader, *tensors: bytes | memoryview) -> None:
+        """Durably replace the checkpoint. ``tensors`` are the parts of its safetensors bytes; they are not copied."""
+        encoded = msgspec.msgpack.encode(header)
+        write_checksummed(self._path, _MAGIC, len(encoded).to_bytes(_LENGTH_BYTES, "little") + encoded, *tensors)
 
     def load(self) -> Checkpoint | Absent:
         """Return the checkpoint. A corrupt file is quarantined and reported as absent, so training starts over."""
-        return read_checksummed(self._path, _MAGIC, _decode) or Absent("there is no checkpoint")
+        return self._map() or read_checksummed(self._path, _MAGIC, _decode) or Absent("there is no checkpoint")
+
+    def _map(self) -> Checkpoint | None:
+        """Return an intact checkpoint from a memory map, or None to leave the diagnosis to ``read_checksummed``.
+
+        The kernel can reclaim mapped pages, so a run that fits in the memory limit can also resume within it.
+        """
+        try:
+            with self._path.open("rb") as file:
+                content = memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
+            start = len(_MAGIC) + hashlib.sha256().digest_size
+            is_intact = content[:start] == _MAGIC + hashlib.sha256(content[start:]).digest()
+            return _decode(content[start:]) if is_intact else None
+        except (OSError, ValueError, RecursionError, msgspec.MsgspecError):
+            return None
 
     def delete(self) -> None:
         """Durably delete the checkpoint, if there is one."""

@@ -11,6 +11,7 @@ import msgspec
 import numpy as np
 
 from appliance.common.errors import OperatorError
+from appliance.common.ids import compute_digest
 from appliance.common.settings import Data
 from appliance.storage.files import remove_durably, state_error
 from appliance.trainer.shards import Examples, Shard, partition, read_shard
@@ -24,6 +25,7 @@ _MNIST_FILES = (
 )
 _PREPARE_TIMEOUT_S = 300.0
 """Reading MNIST takes about three seconds, and can take much longer on a network file system."""
+_MAX_HASHED_BYTES = 64 * 2**20
 
 
 def load(data: Data, cache: Path) -> Shard:
@@ -54,16 +56,21 @@ def prepare_all(sites: Iterable[tuple[Data, Path]]) -> None:
         _run_prepare(jobs)
 
 
-def described(data: Data) -> str:
-    """Return a dataset's path, file count and SHA-256, so that an audit can identify a model's training data."""
+def describe(data: Data) -> str:
+    """Identify a dataset for the log: its path, a file's size, and a small file's digest.
+
+    A directory is not even listed, because it may hold millions of files on a network file system.
+    """
     if data.path is None:
         return data.source
-    files = sorted(path for path in data.path.rglob("*") if path.is_file()) if data.path.is_dir() else [data.path]
-    hasher = hashlib.sha256()
-    for path in files:
-        with path.open("rb") as file:
-            hasher.update(hashlib.file_digest(file, "sha256").digest())
-    return f"{data.path}, {len(files)} file{'s' if len(files) > 1 else ''}, sha256:{hasher.hexdigest()}"
+    if not data.path.is_file():
+        return str(data.path)
+    size = data.path.stat().st_size
+    if size > _MAX_HASHED_BYTES:
+        return f"{data.path}, {size} bytes"
+    with data.path.open("rb") as file:
+        # A hash of the file's hash, so that it can be compared with the logs of earlier releases.
+        return f"{data.path}, {size} bytes, {compute_digest(hashlib.file_digest(file, 'sha256').digest())}"
 
 
 def require(data: Data) -> None:

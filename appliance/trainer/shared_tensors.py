@@ -13,6 +13,7 @@ from appliance.trainer.task import Task
 
 _VARIANCE_SUFFIX = "running_var"
 """BatchNorm's variance buffer, which must not be negative because its square root is taken."""
+_COPY_CHUNK_BYTES = 2**20
 
 
 class Network:
@@ -23,6 +24,7 @@ class Network:
         parameters: the trainable parameters. Tied parameters appear once, as in PyTorch.
         layout: the names and shapes of the tensors that sites exchange, sorted by name.
         is_fresh: whether the module still has its initial weights.
+        total_bytes: the size of all parameters and buffers, including frozen ones.
     """
 
     def __init__(self, task: Task, seed: int, device: torch.device | None = None) -> None:
@@ -43,6 +45,9 @@ class Network:
         self._initial_counters = {name: counter.clone() for name, counter in _batch_counters(self.module).items()}
         self.shared_tensors()
         self.is_fresh = True
+        self.total_bytes = sum(
+            tensor.numel() * tensor.element_size() for tensor in (*self.module.parameters(), *self.module.buffers())
+        )
 
     def load(self, model: bytes) -> nn.Module:
         """Load a model's weights and return the module. Ignores any aggregation strategy state in the bytes.
@@ -57,9 +62,7 @@ class Network:
 
     def to_bytes(self) -> bytes:
         """Return the model as safetensors bytes, always float32. Raises OperatorError."""
-        return serialize(
-            {name: to_float32(name, tensor) for name, tensor in self.shared_tensors().items()}, self.layout
-        )
+        return serialize({name: _to_array(name, tensor) for name, tensor in self.shared_tensors().items()}, self.layout)
 
     def shared_tensors(self) -> dict[str, Tensor]:
         """Return the module's shared tensors, detached. Raises OperatorError."""
@@ -85,8 +88,7 @@ class Network:
                 *(name for name in self._initial_counters if name in values),
             ]
             for name, tensor in self._lookup(names).items():
-                value = values[name]
-                tensor.copy_(value if isinstance(value, Tensor) else torch.tensor(value))
+                _copy_into(tensor, values[name])
                 if name.endswith(_VARIANCE_SUFFIX):  # quantization or a server optimizer may have made it negative
                     tensor.clamp_(min=0.0)
 
@@ -100,6 +102,25 @@ class Network:
             raise OperatorError(
                 f"the network's tensor {missing.args[0]} is missing; it was removed during training"
             ) from None
+
+
+def _to_array(name: str, tensor: Tensor) -> Array:
+    """Return a tensor as a float32 array. A float32 tensor skips the range check, which needs temporary arrays."""
+    if tensor.dtype == torch.float32 and tensor.layout is torch.strided and not tensor.is_meta:
+        return tensor.numpy(force=True)
+    return to_float32(name, tensor)
+
+
+def _copy_into(tensor: Tensor, value: Array | Tensor) -> None:
+    """Overwrite a tensor. PyTorch can't wrap a read-only array without copying it, so a large one goes in chunks."""
+    if isinstance(value, Tensor):
+        tensor.copy_(value)
+    elif value.nbytes <= _COPY_CHUNK_BYTES:
+        tensor.copy_(torch.tensor(value))
+    else:
+        step = max(1, len(value) * _COPY_CHUNK_BYTES // value.nbytes)
+        for start in range(0, len(value), step):
+            tensor[start : start + step].copy_(torch.tensor(value[start : start + step]))
 
 
 def _shared_tensors(module: nn.Module) -> dict[str, Tensor]:

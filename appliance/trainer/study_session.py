@@ -16,8 +16,8 @@ from appliance.site.client import Ending
 from appliance.site.work_orders import WorkOrder
 from appliance.storage.checksummed import Absent
 from appliance.trainer import task_loader
-from appliance.trainer.checkpoint import Checkpoint, CheckpointHeader, CheckpointStore, TrainingId, TrainingState
-from appliance.trainer.datasets import described
+from appliance.trainer.checkpoint import CheckpointHeader, CheckpointStore, StateView, TrainingId, TrainingState
+from appliance.trainer.datasets import describe
 from appliance.trainer.personalization.local_model import LocalModel
 from appliance.trainer.privacy.study_setup import open_account
 from appliance.trainer.trainer import Trainer, TrainingResult
@@ -58,7 +58,7 @@ def create_trainer(
             f"([data.{name}] epsilon in node.toml): add privacy.epsilon to the study"
         )
     task = task_loader.load(study.task, datasets[name], directory / "data", code_dir)
-    log.info("study %s (%s) uses the data %s: %s", study.name, study.digest, name, described(datasets[name]))
+    log.info("study %s (%s) uses the data %s: %s", study.name, study.digest, name, describe(datasets[name]))
     account = open_account(directory / "privacy", name, limit, study, task)
     return Trainer(study.training, task, machine, share_subset=study.privacy.hides_row_counts, account=account)
 
@@ -128,20 +128,18 @@ class Session:
         self, order: WorkOrder, fetch: Callable[[], bytes], reporter: "_ProgressReporter"
     ) -> TrainingResult | None:
         epochs, checkpoint_s = order.study.training.epochs, self._checkpoint_s
-        training_id = TrainingId(order.round, order.base or "", self.trainer.config_digest)
-        resume = self._load_checkpoint(training_id) if checkpoint_s else None
         next_save_at = self._clock() + checkpoint_s
 
         def progress(epoch: int, epoch_fraction: float) -> None:
             reporter.fraction = min(1.0, (epoch + epoch_fraction) / epochs)
 
-        def after_batch(capture: Callable[[], TrainingState]) -> None:
+        def after_batch(view: Callable[[], StateView]) -> None:
             nonlocal next_save_at
             ending = reporter()
             # Repeating a DP-SGD run gives different weights and spends budget again, so save its final state too.
             is_due = self._clock() >= next_save_at or (self.trainer.has_privacy_budget and reporter.fraction >= 1.0)
             if checkpoint_s and (ending == "pause" or (not ending and is_due)):
-                reporter.problem = self._save_checkpoint(training_id, capture())
+                reporter.problem = self._save_checkpoint(order, view())
                 # Measured from the end of the save, so that a slow disk can't starve training.
                 next_save_at = self._clock() + checkpoint_s
 
@@ -151,7 +149,7 @@ class Session:
                 round=order.round,
                 stop=reporter.stop,
                 progress=progress,
-                resume=resume,
+                resume=self._load_checkpoint(order) if checkpoint_s else None,  # no variable may keep it alive
                 checkpoint=after_batch,
                 heartbeat=reporter,
             )
@@ -160,7 +158,11 @@ class Session:
                 self._checkpoints.delete()  # otherwise every retry could fail from the same state
             raise
 
-    def _load_checkpoint(self, training_id: TrainingId) -> TrainingState | None:
+    def _training_id(self, order: WorkOrder) -> TrainingId:
+        """Identify a run. The first call hashes in-memory training data, so call it only for a checkpoint."""
+        return TrainingId(order.round, order.base or "", self.trainer.config_digest)
+
+    def _load_checkpoint(self, order: WorkOrder) -> TrainingState | None:
         """Return this run's checkpointed state, if any. Deletes a checkpoint that belongs to another run."""
         try:
             checkpoint = self._checkpoints.load()
@@ -168,21 +170,20 @@ class Session:
                 if checkpoint.damaged:
                     log.warning("%s", checkpoint.reason)
                 return None
-            if checkpoint.header.training != training_id:
+            if checkpoint.header.training != self._training_id(order):
                 self._checkpoints.delete()
                 return None
         except StateError as error:
             log.warning("the checkpoint is unusable, so training starts over: %s", error)
             return None
-        log.info(
-            "resuming training for round %d from its checkpoint", training_id.round, extra={"round": training_id.round}
-        )
+        log.info("resuming training for round %d from its checkpoint", order.round, extra={"round": order.round})
         return TrainingState(checkpoint.header.epoch, checkpoint.header.batches, checkpoint.tensors)
 
-    def _save_checkpoint(self, training_id: TrainingId, state: TrainingState) -> str:
+    def _save_checkpoint(self, order: WorkOrder, state: StateView) -> str:
         """Write a checkpoint; return an error message or an empty string. A failure does not stop training."""
         try:
-            self._checkpoints.save(Checkpoint(CheckpointHeader(training_id, state.epoch, state.batches), state.tensors))
+            header = CheckpointHeader(self._training_id(order), state.epoch, state.batches)
+            self._checkpoints.save(header, *state.tensors)
         except StateError as error:
             log.warning("can't write the checkpoint: %s", error)
             return f"checkpoint: {error}"

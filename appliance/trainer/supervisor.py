@@ -30,7 +30,10 @@ HANG_TIMEOUT_S = 300.0
 """Time without a heartbeat after which a busy task process is killed. It is longer than any single step: a mini-batch,
 fetching the base model, an evaluation batch, or submitting an update."""
 SHUTDOWN_TIMEOUT_S = 15.0
-"""Time allowed for writing a checkpoint after SIGTERM."""
+"""Time after SIGTERM within which a task process must exit or send a heartbeat."""
+CHECKPOINT_TIMEOUT_S = 120.0
+"""Time after SIGTERM for a task process that has sent a heartbeat since. It is writing a checkpoint, which is three
+times the size of the model. ``TimeoutStopSec`` of p2pfl-trainer.service must be longer."""
 POLL_INTERVAL_S = 2.0
 REPORT_TIMEOUT_S = 5.0
 """Timeout for reporting a failure to the node. A hung node must not block this process: systemd's watchdog would kill
@@ -83,7 +86,13 @@ class SupervisedProcess:
     """The task process of one node. If it fails, the reason is reported to the node and the process is restarted."""
 
     def __init__(
-        self, approvals: Approvals, create_session: Callable[[Study], Session], socket: Path, directory: Path
+        self,
+        approvals: Approvals,
+        create_session: Callable[[Study], Session],
+        socket: Path,
+        directory: Path,
+        *,
+        personalization: bool = True,
     ) -> None:
         """
         Args:
@@ -91,7 +100,9 @@ class SupervisedProcess:
             create_session: loads a study's data and creates its session; called in the task process.
             socket: the node's site API socket.
             directory: the trainer's state directory.
+            personalization: whether to train local models between work orders.
         """
+        self._personalization = personalization
         self._approvals = approvals
         self._create_session = create_session
         self._socket = socket
@@ -100,6 +111,7 @@ class SupervisedProcess:
         self._pid: int | None = None
         self._kill_at = self._last_heartbeat_at = 0.0
         self._heartbeats = -1
+        self._terminated_at: float | None = None
         self._backoff = Backoff(initial_s=1.0, max_s=60.0)
 
     def poll(self, now: Monotonic, *, stopping: bool) -> bool:
@@ -120,8 +132,9 @@ class SupervisedProcess:
             self._start(now)  # a clean exit, to switch to another study
             return True
         if stopping and self._kill_at == float("inf"):
+            self._record_heartbeats(now)  # only later ones may extend the deadline
             os.kill(self._pid, signal.SIGTERM)
-            self._kill_at = now + SHUTDOWN_TIMEOUT_S
+            self._terminated_at, self._kill_at = now, now + SHUTDOWN_TIMEOUT_S
         self._kill_if_hung(self._pid, now)
         return True
 
@@ -137,12 +150,26 @@ class SupervisedProcess:
             return
         os.setpgid(0, 0)
         exit_with_parent(parent)
-        serve(self._approvals, self._create_session, self._socket, self._directory, self._status)
+        serve(
+            self._approvals,
+            self._create_session,
+            self._socket,
+            self._directory,
+            self._status,
+            personalization=self._personalization,
+        )
+
+    def _record_heartbeats(self, now: float) -> bool:
+        """Return whether the process has sent a heartbeat since the last call."""
+        previous, self._heartbeats = self._heartbeats, self._status.heartbeats
+        # Hang detection applies only during a work order: between rounds, the process sends no heartbeats.
+        if self._heartbeats != previous or self._status.current_work is None:
+            self._last_heartbeat_at = now
+        return self._heartbeats != previous
 
     def _kill_if_hung(self, pid: int, now: float) -> None:
-        # Hang detection applies only during a work order: between rounds, the process sends no heartbeats.
-        if self._status.heartbeats != self._heartbeats or self._status.current_work is None:
-            self._heartbeats, self._last_heartbeat_at = self._status.heartbeats, now
+        if self._record_heartbeats(now) and self._terminated_at is not None:
+            self._kill_at = self._terminated_at + CHECKPOINT_TIMEOUT_S
         if now - self._last_heartbeat_at > HANG_TIMEOUT_S:
             self._status.exit_reason = f"the task hangs: it has not finished a mini-batch for {HANG_TIMEOUT_S:g} s"
             self._kill_at = now

@@ -13,8 +13,10 @@ from typing import NoReturn
 
 import msgspec
 
-from appliance.common.errors import ApplianceError, NodeGoneError, PrivacyError, RemoteError
+from appliance.aggregation.counts import Counts
+from appliance.common.errors import ApplianceError, NodeGoneError, OperatorError, PrivacyError, RemoteError
 from appliance.common.ids import Digest, compute_digest
+from appliance.common.model_metadata import Gain
 from appliance.common.study import Study
 from appliance.site.client import Ending, RoundOverError, Site, Work
 from appliance.site.work_orders import WorkOrder
@@ -23,6 +25,7 @@ from appliance.trainer.cpu_priority import set_background_priority
 from appliance.trainer.import_errors import describe_import_error
 from appliance.trainer.personalization.background_training import BackgroundTrainer
 from appliance.trainer.study_session import Session
+from appliance.trainer.trainer import Trainer, TrainingResult
 
 _HEADER = struct.Struct("=Qqi")
 _REASON_BYTES = 4000
@@ -92,6 +95,8 @@ def serve(
     socket: Path,
     directory: Path,
     status: SharedStatus,
+    *,
+    personalization: bool,
 ) -> NoReturn:
     """Execute the node's work orders until SIGTERM or an order for another study, then exit the process.
 
@@ -101,7 +106,7 @@ def serve(
     """
     try:
         _init_process()
-        _Worker(approvals, create_session, socket, directory, status).run()
+        _Worker(approvals, create_session, socket, directory, status, personalization=personalization).run()
     except ApplianceError as error:
         status.exit_reason = str(error)
     except ImportError as error:
@@ -134,13 +139,17 @@ class _Worker:
         socket: Path,
         directory: Path,
         status: SharedStatus,
+        *,
+        personalization: bool,
     ) -> None:
         self._approvals = approvals
         self._create_session = create_session
         self._session: Session | None = None
         self._study: Study | None = None
         self._site = Site(socket)
-        self._background = BackgroundTrainer(approvals, self._get_session, socket, directory, self._exit)
+        self._background = BackgroundTrainer(
+            approvals, self._get_session, socket, directory, self._exit, enabled=personalization
+        )
         self._status = status
         self._pid = os.getpid()
         self._stopping = False
@@ -189,6 +198,8 @@ class _Worker:
             self._study = study
             self._session = self._create_session(study)
             self._background.on_study_loaded(study, self._session.local_model)
+            if self._session.local_model is not None and (reason := self._session.local_model.inactive_reason):
+                log.info("study %s: %s", study.name, reason)
         return self._session
 
     def _execute(self, work: Work, order: WorkOrder) -> None:
@@ -214,12 +225,30 @@ class _Worker:
         )
         if session.local_model is not None and order.kind in ("train", "judge") and order.base is not None:
             session.local_model.enqueue(order.base)
+            if reason := session.local_model.inactive_reason:
+                self._report_no_local_model(order.study, order.base, trainer, result, reason)
         if order.kind == "train":
             log_args = (order.study.name, order.round, result.samples, order.study.task.data)
             log.info("study %s, round %d: trained on %d rows of %s", *log_args, extra={"round": order.round})
+            del result  # the network holds the same weights
             # After submitting, so that the round is not delayed: this evaluation is only for the site's status.
-            metrics = trainer.evaluate(result.weights, self._status.heartbeat)
+            metrics = trainer.evaluate_loaded(self._status.heartbeat)
             work.judged(metrics.accuracy, metrics.loss)
+
+    def _report_no_local_model(
+        self, study: Study, base: Digest, trainer: Trainer, result: TrainingResult, reason: str
+    ) -> None:
+        """Show the reason in this site's status. The report needs the base model's metrics, so reuse the round's."""
+        empty = Counts.none(trainer.classes, trainer.metrics)
+        metrics = sum((empty.parsed(part) for part in (result.counts, result.kept) if part), start=empty).metrics()
+        if metrics is None:
+            return
+        if trainer.has_privacy_budget:  # the status takes the metrics of such a report to be exact
+            reason += "; the metric includes DP noise"
+        try:
+            self._site.gained(study.name, msgspec.json.encode(Gain(base, metrics, why=reason)))
+        except OperatorError as error:
+            log.debug("can't report the state of personalization to the node: %s", error)
 
     def _fetch_base(self, digest: Digest) -> bytes:
         content = self._site.model(digest)

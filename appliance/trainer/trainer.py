@@ -8,7 +8,6 @@ from threading import Event
 import numpy as np
 import torch
 from msgspec import Struct
-from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from appliance.aggregation.column_statistics import (
@@ -231,13 +230,16 @@ class Trainer:
             loop = self._create_loop(round)
             if resume is not None and progress is not None:
                 progress(resume.epoch, resume.batches / loop.num_batches)
-            for epoch, fraction in loop.run(resume):
+            steps = loop.run(resume)
+            del resume  # the loop frees it once it is restored
+            for epoch, fraction in steps:
                 if progress is not None:
                     progress(epoch, fraction)
                 if checkpoint is not None:
-                    checkpoint(loop.capture)
+                    checkpoint(loop.view)
                 if stop.is_set():
                     return None
+            del loop  # free the optimizer's state before the weights are serialized
         self._check_finite(f"training of round {round}")
         weights = self.network.to_bytes()
         if self._account is not None:
@@ -288,7 +290,7 @@ class Trainer:
             next(loop.run())
             batch_summary = f"{min(self._settings.batch_size, train_size)} rows, loss {loop.loss:.4f}"
             if loop.num_batches > 1 and self._account is None:
-                next(loop.run(replace(loop.capture(), batches=loop.num_batches - 1)))
+                next(loop.skip_to_last_batch())
             self._check_finite("a mini-batch")
         self.evaluator.evaluate(self.network.module)
         kind = f"{task.classes} classes" if task.classes else "no classification"
@@ -351,7 +353,12 @@ class Trainer:
 
     def evaluate(self, model: bytes, heartbeat: HeartbeatCallback | None = None) -> Metrics:
         """Return a model's exact metrics on the whole validation set. Raises the same errors as ``evaluate_shared``."""
-        metrics = self.evaluator.evaluate(self.network.load(model), heartbeat=heartbeat).metrics()
+        self.network.load(model)
+        return self.evaluate_loaded(heartbeat)
+
+    def evaluate_loaded(self, heartbeat: HeartbeatCallback | None = None) -> Metrics:
+        """Like ``evaluate``, for the weights that the network holds, such as those that ``train`` has just returned."""
+        metrics = self.evaluator.evaluate(self.network.module, heartbeat=heartbeat).metrics()
         assert metrics is not None  # noqa: S101 - the validation set is never empty
         return metrics
 
@@ -388,8 +395,13 @@ class Trainer:
         return empty if encoded is None else empty.parsed(encoded)
 
     def _check_finite(self, stage: str) -> None:
-        if not all(bool(torch.isfinite(tensor).all()) for tensor in self.network.shared_tensors().values()):
+        if not all(map(_is_finite, self.network.shared_tensors().values())):
             raise OperatorError(
                 f"{stage} diverged (a weight is not finite); lower training.learning_rate, which is "
                 f"{self._settings.learning_rate:g}"
             )
+
+
+def _is_finite(tensor: torch.Tensor) -> bool:
+    """Check only the extremes, which NaN propagates to: ``isfinite`` of the whole tensor would allocate a copy."""
+    return not tensor.numel() or bool(torch.stack(torch.aminmax(tensor)).isfinite().all())

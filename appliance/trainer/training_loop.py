@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from appliance.common.settings import Training
-from appliance.trainer.checkpoint import TrainingState, capture_state, restore_state
+from appliance.trainer.checkpoint import StateView, TrainingState, restore_state, view_state
 from appliance.trainer.optimizers import Adam, Gradients, LocalOptimizer, ProximalTerm, TorchOptimizer
 from appliance.trainer.sample_datasets import Batch, split_indices
 from appliance.trainer.shared_tensors import Network
@@ -48,6 +48,10 @@ class TrainingLoop:
         if resume is not None:
             restore_state(resume, self._network, self._optimizer)
             start_epoch, skip = resume.epoch, resume.batches
+            del resume  # three times the size of the model
+        yield from self._run_from(start_epoch, skip)
+
+    def _run_from(self, start_epoch: int, skip: int) -> Iterator[tuple[int, float]]:
         with flush_denormals():
             for epoch in range(start_epoch, self._settings.epochs):
                 for done, (features, targets) in enumerate(self._batches(epoch, skip), start=skip + 1):
@@ -61,9 +65,13 @@ class TrainingLoop:
         """The loss of the last mini-batch."""
         return sum(loss.item() for loss in self._losses)
 
-    def capture(self) -> TrainingState:
-        """Return a snapshot of the run. All tensors are copied."""
-        return capture_state(self._network, self._optimizer, *self._position)
+    def view(self) -> StateView:
+        """Return the run's state, which is valid until the next mini-batch."""
+        return view_state(self._network, self._optimizer, *self._position)
+
+    def skip_to_last_batch(self) -> Iterator[tuple[int, float]]:
+        """Like ``run``, but start at the last mini-batch of the first epoch."""
+        return self._run_from(0, self.num_batches - 1)
 
     def _batches(self, epoch: int, skip: int) -> Iterator[Batch]:
         """Yield an epoch's shuffled mini-batches, omitting the first ``skip``."""

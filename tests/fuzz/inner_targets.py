@@ -67,7 +67,7 @@ def checkpoint(content: bytes, scratch: Path) -> None:
     if not isinstance(loaded, Checkpoint):
         assert not (directory / "checkpoint").exists(), "an unreadable file must be moved away"
         return
-    store.save(loaded)
+    store.save(loaded.header, loaded.tensors)
     assert store.load() == loaded
 
 

@@ -24,8 +24,8 @@ from appliance.trainer.personalization.local_model import LocalModel
 from appliance.trainer.personalization.store import LocalModelRecord, LocalModelStore
 
 POLL_INTERVAL_S, RETRY_INTERVAL_S = 60.0, 2.0
-"""Intervals between checks for pending work. The shorter one applies after a failed check, and while the node does not
-yet know the list of studies."""
+"""Intervals between checks for pending work. The shorter one applies after a failed check, while the node does not
+yet know the list of studies, and while a large model waits for the cluster to become idle."""
 PERMISSION_CHECK_INTERVAL_S = 2.0
 """Local-only training stops within this time after the study's approval is revoked."""
 STOP_TIMEOUT_S = 20.0
@@ -51,6 +51,8 @@ class BackgroundTrainer:
         socket: Path,
         directory: Path,
         exit_process: Callable[[], object],
+        *,
+        enabled: bool = True,
     ) -> None:
         """
         Args:
@@ -58,7 +60,9 @@ class BackgroundTrainer:
             socket: the node's site API socket.
             directory: the trainer's state directory.
             exit_process: exits this process, which is needed to switch studies: a process loads only one study's data.
+            enabled: ``trainer.personalization``. If false, the thread only removes the local models of deleted studies.
         """
+        self._enabled = enabled
         self._study: Study | None = None
         self._local_model: LocalModel | None = None
         self._approvals = approvals
@@ -87,6 +91,8 @@ class BackgroundTrainer:
             if self._future is not None:
                 self._future.result(STOP_TIMEOUT_S)
         except TimeoutError:
+            if self._needs_idle_cluster:  # one mini-batch or checkpoint may take this long, so it is not a hang
+                self.mark_clean_exit()
             return False
         return True
 
@@ -95,6 +101,10 @@ class BackgroundTrainer:
         with contextlib.suppress(ApplianceError):
             if self._study is not None:
                 self._store.end_attempt(self._study.name)
+
+    @property
+    def _needs_idle_cluster(self) -> bool:
+        return self._local_model is not None and self._local_model.needs_idle_cluster
 
     def _run(self, preempted: threading.Event) -> None:
         with Site(self._socket) as site:
@@ -110,13 +120,15 @@ class BackgroundTrainer:
                 preempted.wait(POLL_INTERVAL_S if polled else RETRY_INTERVAL_S)
 
     def _poll(self, site: Site, preempted: threading.Event) -> bool:
-        """Run any pending work; return whether the node knew the list of studies."""
+        """Run any pending work; return False if the next check should come soon."""
         policy = msgspec.convert(site.spare_time(), IdlePolicy)
         if policy.studies is None:
             return False
         self._prune_deleted_studies(policy.studies)
-        if not policy.may_train:
+        if not self._enabled or not policy.may_train:
             return True
+        if self._needs_idle_cluster and not policy.is_idle:
+            return False
         # Don't switch studies while one is running: its next round needs this process, which serves only one study.
         unfinished = self._find_unfinished(policy.studies) if policy.is_idle else None
         if self._study is None and unfinished is not None:
@@ -140,9 +152,10 @@ class BackgroundTrainer:
 
     def _may_continue(self, site: Site, study: Study) -> bool:
         try:
-            return self._is_approved(study) and msgspec.convert(site.spare_time(), IdlePolicy).may_train
+            policy = msgspec.convert(site.spare_time(), IdlePolicy)
         except OperatorError:
             return False
+        return self._is_approved(study) and policy.may_train and (policy.is_idle or not self._needs_idle_cluster)
 
     def _find_unfinished(self, studies: Mapping[StudyName, Digest]) -> LocalModelRecord | None:
         """Return the record of another approved study that still has global models to compare."""

@@ -41,6 +41,11 @@ def load_personalized(directory: Path, study: StudyName, global_digest: Digest) 
     if record.why:
         raise OperatorError(record.why)
     weights, content = record.parts.get(global_digest), store.get_model(record)
+    if weights is None and global_digest in record.waiting:
+        raise OperatorError(
+            "this site has not compared this version with its local model yet; "
+            "a large model waits until no study is training"
+        )
     if weights is None or content is None:
         raise OperatorError("this site has not compared this version with its local model")
     return PersonalizedModel(content, record.kind, weights)

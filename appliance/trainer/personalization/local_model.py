@@ -19,8 +19,8 @@ from appliance.common.study import Study
 from appliance.trainer.evaluation import MIN_VALIDATION_SAMPLES
 from appliance.trainer.personalization.ensemble import load_local_network
 from appliance.trainer.personalization.federation_gain import Interrupted, compare
-from appliance.trainer.personalization.local_training import LocalTraining
-from appliance.trainer.personalization.store import LOCAL_MODELS_DIR, LocalModelRecord, LocalModelStore, ModelKind
+from appliance.trainer.personalization.local_training import LocalTraining, is_large
+from appliance.trainer.personalization.store import LocalModelRecord, LocalModelStore, ModelKind
 from appliance.trainer.sample_datasets import Samples
 from appliance.trainer.trainer import Trainer
 
@@ -28,6 +28,8 @@ MAX_ROUNDS = 50
 """Limits local-only training to the epochs of this many rounds, if the study has no round limit."""
 MAX_STORED_WEIGHTS = 1000
 _MAX_CRASHES = 2
+TURNED_OFF = "personalization is turned off (trainer.personalization in node.toml)"
+NEEDS_IDLE_CLUSTER = "the model is large, so personalization runs only while no study is training"
 
 _FetchModel = Callable[[Digest], bytes | None]
 """Returns a global model, or None if the node has deleted it. Raises Interrupted if the node is unreachable."""
@@ -38,20 +40,34 @@ log = logging.getLogger(__name__)
 
 
 class LocalModel:
-    """The local model of one study. It shares the trainer's ``Network``, so it must not run during a work order."""
+    """The local model of one study. It shares the trainer's ``Network``, so it must not run during a work order.
+
+    Attributes:
+        needs_idle_cluster: whether the model is so large that ``run`` must wait until no study is training.
+    """
 
     def __init__(
-        self, trainer: Trainer, study: Study, directory: Path, *, save_interval_s: float, clock: Clock
+        self,
+        trainer: Trainer,
+        study: Study,
+        directory: Path,
+        *,
+        save_interval_s: float,
+        clock: Clock,
+        enabled: bool = True,
     ) -> None:
         """
         Args:
             directory: the trainer's state directory.
             save_interval_s: the minimum time between periodic checkpoints (``trainer.checkpoint_s``); 0 disables them.
+            enabled: ``trainer.personalization``. If false, nothing is queued.
         """
+        self.needs_idle_cluster = is_large(trainer)
+        self._enabled = enabled
         self._trainer = trainer
         self._study = study
         self._store = LocalModelStore(directory)
-        self._training_dir = directory / LOCAL_MODELS_DIR / "learning"
+        self._training_dir = self._store.training_dir(study.name, is_large=self.needs_idle_cluster)
         self._save_interval_s = save_interval_s or float("inf")
         self._clock = clock
         self._training: LocalTraining | None = None
@@ -59,12 +75,19 @@ class LocalModel:
 
     def enqueue(self, global_digest: Digest) -> None:
         """Queue a round's base model for comparison with the local model."""
+        if not self._enabled:
+            return
         try:
             record = self._load_record()
             if global_digest not in record.parts and global_digest not in record.waiting:
-                self._save_record(replace(record, waiting=(*record.waiting, global_digest)))
+                self._save_record(replace(record, waiting=(*record.waiting, global_digest)[-MAX_STORED_WEIGHTS:]))
         except StateError as error:
             log.warning("study %s: can't save the local model: %s", self._study.name, error)
+
+    @property
+    def inactive_reason(self) -> str:
+        """The reason why the model is not trained between rounds, or an empty string if it is."""
+        return TURNED_OFF if not self._enabled else NEEDS_IDLE_CLUSTER if self.needs_idle_cluster else ""
 
     def run(self, stop: Event, fetch: _FetchModel, report: _ReportGain) -> None:
         """Train the local model and compare it with the queued global models, until done or ``stop`` is set.
@@ -83,6 +106,9 @@ class LocalModel:
             self._store.end_attempt(name)
         except StateError as error:
             log.warning("study %s: can't save the local model: %s", name, error)
+        finally:
+            if self.needs_idle_cluster:
+                self._training = None  # it may hold copies of the model
 
     def _run_pending(self, record: LocalModelRecord, stop: Event, fetch: _FetchModel, report: _ReportGain) -> None:
         while not stop.is_set():
@@ -160,6 +186,8 @@ class LocalModel:
 
     def _train_network(self, global_digests: Sequence[Digest], fetch: _FetchModel, stop: Event) -> bytes:
         if self._training is None:
+            if self.needs_idle_cluster:
+                log.info("study %s: the cluster is idle; training the local model", self._study.name)
             max_epochs = (self._study.rounds.last or MAX_ROUNDS) * self._study.training.epochs
             # Regression targets are scaled by the pooled standard deviation; losses are comparable only on that scale.
             global_model = None if self._trainer.task.classes or not global_digests else fetch(global_digests[-1])

@@ -12,20 +12,27 @@ from appliance.common.clock import Clock
 from appliance.common.ids import Digest
 from appliance.storage.checksummed import Absent
 from appliance.storage.files import read_if_exists, remove_durably, write_atomically
-from appliance.trainer.checkpoint import Checkpoint, CheckpointHeader, CheckpointStore, TrainingId, TrainingState
+from appliance.trainer.checkpoint import CheckpointHeader, CheckpointStore, StateView, TrainingId, TrainingState
 from appliance.trainer.trainer import Trainer
 from appliance.trainer.training_loop import TrainingLoop
 
 PATIENCE = 10
 """Early stopping: the number of epochs without improvement after which training ends."""
-_MAX_IN_MEMORY_BYTES = 64 * 2**20
-"""A larger model or training state is kept on disk instead of in memory while local-only training is paused."""
+LARGE_MODEL_BYTES = 16 * 2**20
+"""Up to this size, a paused run stays in memory: the best model and the training state take at most 64 MiB."""
+
+
+def is_large(trainer: Trainer) -> bool:
+    """Return whether a network is too large to train between rounds. Frozen weights count: they cost time too."""
+    return trainer.network.total_bytes > LARGE_MODEL_BYTES
 
 
 class LocalTraining:
     """A local-only training run that can resume after an interruption or a restart.
 
-    Its directory holds the checkpoint and the model with the lowest validation loss so far.
+    Its directory holds the checkpoint and the model with the lowest validation loss so far. For a large model, an
+    interruption saves nothing, so that the waiting round starts at once: discard the instance, and a new one resumes
+    from the last periodic checkpoint.
     """
 
     def __init__(
@@ -48,6 +55,7 @@ class LocalTraining:
         Raises StateError.
         """
         self._trainer = trainer
+        self._is_large = is_large(trainer)
         self._max_epochs = max_epochs
         self._clock = clock
         self._save_interval_s = save_interval_s
@@ -65,6 +73,10 @@ class LocalTraining:
             self._save_best(self._initial_model(columns))
         self._best_loss = math.inf
         self._best_epoch = -1 if self._state is None else self._state.epoch
+        if self._is_large:
+            self._best = None
+        if self._state is not None and trainer.task.has_own_loop:
+            self._custom_loop_state, self._state = (self._state.epoch, bytes(self._state.tensors)), None
 
     @property
     def best_model(self) -> bytes:
@@ -93,17 +105,22 @@ class LocalTraining:
         remove_durably(self._best_path)
 
     def _run_builtin_loop(self, stop: Event) -> bool:
-        trainer, network, state = self._trainer, self._trainer.network, self._state or self._load_checkpoint()
-        if state is None:
+        trainer, network = self._trainer, self._trainer.network
+        if self._state is None:
             network.load(self.best_model)
         network.module.train()
         loop = TrainingLoop(trainer.task, network, replace(trainer.settings, epochs=self._max_epochs, proximal=0.0), 0)
-        for epoch, fraction in loop.run(state):
+        steps = loop.run(self._state)
+        if self._is_large:
+            self._state = None  # the loop frees it once it is restored
+        for epoch, fraction in steps:
             if fraction == 1.0 and self._end_epoch(epoch, stop):
                 return True
             is_preempted = stop.is_set()
-            if is_preempted or self._clock() >= self._next_save_at:
-                self._save_state(loop.capture())
+            if is_preempted and not self._is_large:
+                self._state = loop.view().copy()
+            if self._clock() >= self._next_save_at and not (is_preempted and self._is_large):
+                self._save_checkpoint(loop.view())
             if is_preempted:
                 return False
         return self._pending_evaluation is None
@@ -120,6 +137,8 @@ class LocalTraining:
             self._custom_loop_state = epoch + trainer.settings.epochs, weights
             if self._end_epoch(epoch, stop):
                 return True
+            if self._is_large and self._clock() >= self._next_save_at and not stop.is_set():
+                self._save_checkpoint(StateView(epoch + trainer.settings.epochs, 0, (weights,)))
         return self._pending_evaluation is None
 
     def _end_epoch(self, epoch: int, stop: Event) -> bool:
@@ -148,21 +167,16 @@ class LocalTraining:
 
     def _save_best(self, model: bytes) -> None:
         """Keep the best model in memory, or on disk if it is large."""
-        is_large = len(model) > _MAX_IN_MEMORY_BYTES
-        self._best = None if is_large else model
-        if is_large:
+        self._best = None if self._is_large else model
+        if self._is_large:
             write_atomically(self._best_path, model)
 
-    def _save_state(self, state: TrainingState) -> None:
-        """Keep the training state in memory unless it is large; write it to disk if it is large or a save is due."""
-        is_large = len(state.tensors) > _MAX_IN_MEMORY_BYTES
-        self._state = None if is_large else state
-        if is_large or self._clock() >= self._next_save_at:
-            if self._best is not None:
-                write_atomically(self._best_path, self._best)
-            header = CheckpointHeader(self._id, state.epoch, state.batches)
-            self._checkpoints.save(Checkpoint(header, state.tensors))
-            self._next_save_at = self._clock() + self._save_interval_s
+    def _save_checkpoint(self, state: StateView) -> None:
+        """Write the training state to disk. A custom loop's state is only its weights."""
+        if self._best is not None:
+            write_atomically(self._best_path, self._best)
+        self._checkpoints.save(CheckpointHeader(self._id, state.epoch, state.batches), *state.tensors)
+        self._next_save_at = self._clock() + self._save_interval_s
 
     def _load_checkpoint(self) -> TrainingState | None:
         checkpoint = self._checkpoints.load()

@@ -3,8 +3,11 @@
 own/STUDY.json           metadata of the local model, and the ensemble weights for each global model
 own/STUDY.safetensors    the local model
 own/STUDY.trying         exists during local-only training, and counts the attempts that crashed the process
+own/learning/            the unfinished local-only training of a small model
+own/STUDY.learning/      that of a large model, which must survive the studies that interrupt it
 """
 
+import shutil
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Literal
@@ -89,8 +92,13 @@ class LocalModelStore:
         names = [path.name.removesuffix(".json") for path in sorted(self._directory.glob("*.json"))]
         return {name: record for name in names if (record := self.get(name)) is not None}
 
+    def training_dir(self, study: StudyName, *, is_large: bool) -> Path:
+        """Return the directory for a study's unfinished local-only training."""
+        return self._path(study, "learning") if is_large else self._directory / "learning"
+
     def remove(self, study: StudyName) -> None:
         """Remove all files of a study."""
+        shutil.rmtree(self.training_dir(study, is_large=True), ignore_errors=True)
         for suffix in ("safetensors", "trying", "json"):
             remove_durably(self._path(study, suffix))
 

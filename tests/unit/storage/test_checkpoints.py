@@ -14,7 +14,7 @@ TENSORS = bytes(range(256)) * 9
 
 def _store_with_checkpoint(directory: Path) -> tuple[CheckpointStore, Path]:
     store = CheckpointStore(directory / "training")
-    store.save(Checkpoint(HEADER, TENSORS))
+    store.save(HEADER, TENSORS)
     return store, directory / "training" / "checkpoint"
 
 
@@ -27,7 +27,7 @@ def test_checkpoint_survives_restart_and_is_owner_only(tmp_path: Path) -> None:
 def test_save_replaces_checkpoint_and_delete_removes_it(tmp_path: Path) -> None:
     store, _ = _store_with_checkpoint(tmp_path)
     newer = Checkpoint(CheckpointHeader(HEADER.training, 3, 0), b"")
-    store.save(newer)
+    store.save(newer.header, newer.tensors)
     assert store.load() == newer
     for _ in range(2):
         store.delete()
@@ -62,7 +62,7 @@ def test_checkpoint_from_other_version_is_quarantined(tmp_path: Path, magic: byt
             f"{file} has a valid checksum, but this version of p2pfl-node can't read it; it was moved to {name}"
         )
         assert file.with_name(name).read_bytes() == content
-    store.save(Checkpoint(HEADER, TENSORS))
+    store.save(HEADER, TENSORS)
     assert store.load() == Checkpoint(HEADER, TENSORS)
 
 

@@ -22,7 +22,7 @@ from appliance.common.settings import SERVER_OPTIMIZERS, Aggregation, Training
 from appliance.common.study import Study
 from appliance.site.client import Ending
 from appliance.site.work_orders import WorkOrder
-from appliance.trainer.checkpoint import TrainingState
+from appliance.trainer.checkpoint import StateView, TrainingState
 from appliance.trainer.study_session import Session
 from appliance.trainer.task import Rows, Samples, Task
 from appliance.trainer.trainer import Trainer
@@ -66,8 +66,8 @@ def interrupted(task: Task, after: int) -> Arrays:
     """Return the same for a training that stops after ``after`` batches and is resumed by a new trainer."""
     trainer, stop, states = Trainer(SETTINGS, task), threading.Event(), list[TrainingState]()
 
-    def checkpoint(capture: Callable[[], TrainingState]) -> None:
-        states.append(capture())
+    def checkpoint(view: Callable[[], StateView]) -> None:
+        states.append(view().copy())
         if len(states) == after:
             stop.set()
 

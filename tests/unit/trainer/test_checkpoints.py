@@ -165,7 +165,7 @@ def test_unusable_checkpoint_is_tried_only_once(tmp_path: Path, uninterrupted: b
     assert not site.train(after=11)
     loaded = site.store.load()
     assert isinstance(loaded, Checkpoint)
-    site.store.save(Checkpoint(loaded.header, b"of another version"))
+    site.store.save(loaded.header, b"of another version")
     with pytest.raises(ApplianceError):
         site.train()
     assert site.checkpoint is None

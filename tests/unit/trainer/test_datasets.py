@@ -183,3 +183,19 @@ def test_real_mnist_splits_into_five_shards_of_12000(tmp_path: Path) -> None:
     assert len(shard.training) == 12_000
     assert len(shard.held_out) == 2000
     assert np.bincount(shard.held_out.labels, minlength=10).min() > 150, "a fair sample"
+
+
+def test_description_hashes_small_file_but_reads_no_directory_or_large_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    small, large = tmp_path / "small.csv", tmp_path / "large.csv"
+    small.write_bytes(b"a,b\n")
+    large.touch()
+    os.truncate(large, 2**30)
+    digest = hashlib.sha256(hashlib.sha256(b"a,b\n").digest()).hexdigest()
+    assert datasets.describe(Data("table", small)) == f"{small}, 4 bytes, sha256:{digest}"
+    with monkeypatch.context() as patch:
+        for owner, name in ((Path, "open"), (os, "scandir"), (os, "listdir")):
+            patch.setattr(owner, name, None)
+        descriptions = [datasets.describe(Data("table", path)) for path in (large, tmp_path)]
+    assert descriptions == [f"{large}, {2**30} bytes", str(tmp_path)]

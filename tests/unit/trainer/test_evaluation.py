@@ -48,7 +48,7 @@ def test_summed_site_statistics_equal_centralized_evaluation() -> None:
 def test_training_result_includes_base_evaluation_even_after_resume() -> None:
     trainer, states = Trainer(Training(batch_size=100), AnnTask(digits())), list[TrainingState]()
     trainer.train(
-        trainer.initial_model(), round=1, stop=NEVER_STOP, checkpoint=lambda capture: states.append(capture())
+        trainer.initial_model(), round=1, stop=NEVER_STOP, checkpoint=lambda view: states.append(view().copy())
     )
     whole, resumed = trained(trainer), trained(trainer, states[0])
     assert Counts.parse(whole.counts, 10) == trainer.evaluate_shared(trainer.initial_model())

@@ -8,9 +8,10 @@ import numpy as np
 import pytest
 import torch
 
+from appliance.aggregation.serialization import parse, read_layout, serialize
 from appliance.common.errors import RemoteError
 from appliance.common.settings import Machine, Training
-from appliance.trainer.checkpoint import TrainingState, capture_state, restore_state
+from appliance.trainer.checkpoint import StateView, TrainingState, restore_state, view_state
 from appliance.trainer.image_tasks import AnnTask
 from appliance.trainer.optimizers import Adam
 from appliance.trainer.shards import Shard
@@ -22,17 +23,16 @@ from tests.unit.trainer.test_trainer import digits
 SETTINGS = Training(epochs=3, batch_size=50)
 BATCHES = 6
 """Per epoch, over a fifth of the digits' training images."""
-Capture = Callable[[], TrainingState]
 
 
 def interrupted(trainer: Trainer, base: bytes, after: int, resume: TrainingState | None = None) -> TrainingState:
     """Train for ``after`` mini-batches, and return the state at that point."""
     stop, done, states = threading.Event(), [0], []
 
-    def after_batch(capture: Capture) -> None:
+    def after_batch(view: Callable[[], StateView]) -> None:
         done[0] += 1
         if done[0] == after:
-            states.append(capture())
+            states.append(view().copy())
             stop.set()
 
     result = trainer.train(base, round=4, stop=stop, resume=resume, checkpoint=after_batch)
@@ -72,7 +72,7 @@ def test_captured_state_is_snapshot_without_side_effects() -> None:
     trainer = Trainer(SETTINGS, AnnTask(digits()))
     base = trainer.initial_model()
     states: list[TrainingState] = []
-    result = trainer.train(base, round=4, stop=threading.Event(), checkpoint=lambda capture: states.append(capture()))
+    result = trainer.train(base, round=4, stop=threading.Event(), checkpoint=lambda view: states.append(view().copy()))
     assert result == resumed(base, None)
     assert len({bytes(state.tensors) for state in states}) == len(states) == 3 * BATCHES
     assert all(resumed(base, state) == result for state in states[::7])
@@ -111,12 +111,24 @@ def test_state_restores_network_and_optimizer_and_rejects_other_network() -> Non
     ours, again, other = (Network(_Linear(outputs), seed) for outputs, seed in ((2, 0), (2, 1), (4, 0)))
     adam, restored, mismatched = (Adam(network.parameters, 1e-2) for network in (ours, again, other))
     adam.step([torch.ones_like(parameter) for parameter in ours.parameters])
-    state = capture_state(ours, adam, 1, 2)
+    state = view_state(ours, adam, 1, 2).copy()
     restore_state(state, again, restored)
-    assert capture_state(again, restored, 1, 2) == state
+    assert view_state(again, restored, 1, 2).copy() == state
     assert restored.state_dict()["count.0"] == 1.0
     with pytest.raises(RemoteError, match="different network or optimizer"):
         restore_state(state, other, mismatched)
+
+
+def test_state_view_shares_memory_with_network_and_is_canonical_safetensors() -> None:
+    network = Network(_Linear(2), 0)
+    view = view_state(network, Adam(network.parameters, 1e-2), 0, 1)
+    before = view.copy().tensors
+    network.parameters[0].detach().fill_(7.0)
+    after = view.copy().tensors
+    assert after != before
+    arrays = parse(after, read_layout(after))
+    assert (arrays["model.weight"] == 7.0).all()
+    assert after == serialize(arrays, read_layout(after))
 
 
 def test_config_digest_covers_settings_and_data_but_not_schedule() -> None:

@@ -1,5 +1,6 @@
 """The trainer's supervisor process."""
 
+import re
 import signal
 import socket
 import subprocess
@@ -31,6 +32,34 @@ def test_exit_report_to_unresponsive_node_times_out(tmp_path: Path, monkeypatch:
         started = time.monotonic()
         supervisor.SupervisedProcess(Approvals(tmp_path, "ask"), _never, path, tmp_path)._report_exit(0, system_clock())
     assert 0.2 <= time.monotonic() - started < 5
+
+
+@pytest.mark.parametrize("responds", [True, False], ids=["writes a checkpoint", "hangs"])
+def test_stopping_task_gets_more_time_only_if_it_sends_heartbeat(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, responds: bool
+) -> None:
+    killed: list[int] = []
+    monkeypatch.setattr(supervisor, "_kill_group", killed.append)
+    task = supervisor.SupervisedProcess(Approvals(tmp_path, "ask"), _never, tmp_path / "site.sock", tmp_path)
+    code = "import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN); print(flush=True); input()"
+    with subprocess.Popen([sys.executable, "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
+        try:
+            child.stdout.readline()
+            task._pid, task._kill_at, task._status.current_work = child.pid, float("inf"), 1
+            task.poll(0.0, stopping=True)
+            if responds:
+                task._status.heartbeat()
+            task.poll(supervisor.SHUTDOWN_TIMEOUT_S, stopping=True)
+            assert killed == ([] if responds else [child.pid])
+            task.poll(supervisor.CHECKPOINT_TIMEOUT_S, stopping=True)
+            assert child.pid in killed
+        finally:
+            child.kill()
+
+
+def test_service_allows_time_for_checkpoint() -> None:
+    unit = (Path(__file__).parents[3] / "systemd" / "p2pfl-trainer.service").read_text()
+    assert int(re.search(r"^TimeoutStopSec=(\d+)$", unit, re.MULTILINE)[1]) > supervisor.CHECKPOINT_TIMEOUT_S
 
 
 def test_supervisor_imports_run_no_tensor_operations() -> None:

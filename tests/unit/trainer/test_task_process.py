@@ -11,7 +11,8 @@ import pytest
 from appliance.aggregation.counts import Counts
 from appliance.common.errors import OperatorError, PrivacyError
 from appliance.common.ids import Digest
-from appliance.common.settings import Privacy, Rounds, StudiesSettings, TaskSettings, Training
+from appliance.common.model_metadata import Gain
+from appliance.common.settings import Machine, Privacy, Rounds, StudiesSettings, TaskSettings, Training
 from appliance.common.study import Study
 from appliance.config import template
 from appliance.config.cluster_init import ClusterPlan, create_cluster
@@ -19,6 +20,7 @@ from appliance.config.config import load
 from appliance.site.work_orders import WorkKind, WorkOrder, WorkResult
 from appliance.storage.evaluations import LocalEvaluation
 from appliance.trainer.approvals import Approvals
+from appliance.trainer.personalization.local_model import NEEDS_IDLE_CLUSTER, TURNED_OFF
 from appliance.trainer.task_code import code_digest
 from tests.ports import free_ports
 from tests.process.cluster import cli
@@ -39,18 +41,24 @@ class Line(Task):
     def network(self):
         return torch.nn.Linear(1, 2)
 
+class Wide(Line):
+    def network(self):
+        network = super().network()
+        network.backbone = torch.nn.Parameter(torch.zeros(5_000_000), requires_grad=False)
+        return network
+
 def make(data, options, cache):
     rows = torch.linspace(-1, 1, 40).unsqueeze(1)
     samples = Samples(rows, (rows[:, 0] > 0).long())
-    return Line(samples, samples)
+    return (Wide if options.get("wide") else Line)(samples, samples)
 """
 
 
 class TrainerProcess:
     """A trainer process, and a fake node that sends it the test's work orders."""
 
-    def __init__(self, directory: Path) -> None:
-        [file] = create_cluster(directory / "cluster", ClusterPlan(nodes=1))
+    def __init__(self, directory: Path, machine: Machine | None = None) -> None:
+        [file] = create_cluster(directory / "cluster", ClusterPlan(nodes=1, machine=machine or Machine()))
         config = msgspec.structs.replace(load(file), studies=StudiesSettings(accept="ask", code=directory))
         file.write_text(template.render(config))
         (directory / "line_of_ours.py").write_text(TASK)
@@ -176,6 +184,39 @@ def test_long_local_only_training_yields_to_rounds_and_needs_approval(trainer: T
     until(lambda: _is_busy(child), "local-only training continues")
     trainer.approvals.remove(study)
     until(lambda: not _is_busy(child), "local-only training stops")
+
+
+def test_large_model_reports_that_it_waits_and_is_personalized_when_idle(trainer: TrainerProcess) -> None:
+    task = msgspec.structs.replace(trainer.study.task, options={"wide": True})
+    study = msgspec.structs.replace(trainer.study, task=task, rounds=Rounds(last=1))
+    trainer.approvals.add(study, "alice")
+    trainer.node.set_idle_policy(studies={"line": study.digest}, is_idle=False)
+    base = trainer.store_model(trainer.execute("first", study=study))
+    trained = trainer.execute("train", base, study)
+    gain = until(lambda: _evaluation_with_gain(trainer.node), "the trainer reports that it waits").gain
+    assert gain == Gain(base, Counts.parse(trained.counts, 2).metrics(), why=NEEDS_IDLE_CLUSTER)
+    last = trainer.store_model(trained)
+    trainer.execute("judge", last, study)
+    assert [path.name for path in (trainer.directory / "own").iterdir() if path.suffix != ".tmp"] == ["line.json"]
+    trainer.node.set_idle_policy(studies={"line": study.digest})
+    until(lambda: trainer.node.evaluations.get("line").gain.own, "the local model is trained and compared")
+    gain = trainer.node.evaluations.get("line").gain
+    assert (gain.model, gain.why) == (last, "")
+
+
+def test_site_can_turn_personalization_off(tmp_path: Path) -> None:
+    trainer = TrainerProcess(tmp_path, Machine(personalization=False))
+    trainer.approvals.add(trainer.study, "alice")
+    with trainer.node, trainer.start() as process:
+        try:
+            trainer.node.set_idle_policy(studies={"line": trainer.study.digest})
+            base = trainer.store_model(trainer.execute("first"))
+            trainer.execute("train", base)
+            trainer.execute("judge", base)
+        finally:
+            process.kill()
+    assert trainer.node.evaluations.get("line").gain.why == TURNED_OFF
+    assert not (trainer.directory / "own").exists()
 
 
 def _evaluation_with_gain(node: Node) -> LocalEvaluation | None:

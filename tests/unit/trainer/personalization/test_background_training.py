@@ -8,6 +8,7 @@ import pytest
 
 from appliance.common.clock import system_clock
 from appliance.common.ids import compute_digest
+from appliance.common.settings import Rounds, Training
 from appliance.common.study import Study
 from appliance.site.work_orders import WorkOrder
 from appliance.trainer.approvals import Approvals
@@ -18,7 +19,7 @@ from appliance.trainer.personalization.store import LocalModelRecord, LocalModel
 from appliance.trainer.trainer import Trainer
 from tests.process.waiting import until
 from tests.unit.site.server import Node
-from tests.unit.trainer.personalization.test_local_model import STUDY, Sums, samples
+from tests.unit.trainer.personalization.test_local_model import STUDY, Large, Sums, samples
 
 
 class FakeTaskProcess:
@@ -34,12 +35,14 @@ class FakeTaskProcess:
         self.loaded: list[str] = []
         self.background = self.create_background()
 
-    def create_background(self) -> BackgroundTrainer:
-        return BackgroundTrainer(self.approvals, self.load_study, self.node.socket, self.directory, self.exited.set)
+    def create_background(self, *, enabled: bool = True) -> BackgroundTrainer:
+        return BackgroundTrainer(
+            self.approvals, self.load_study, self.node.socket, self.directory, self.exited.set, enabled=enabled
+        )
 
-    def load_study(self, study: Study) -> None:
+    def load_study(self, study: Study, task: Sums | None = None) -> None:
         self.loaded.append(study.name)
-        trainer = Trainer(study.training, Sums(samples(120), samples(40, 1)))
+        trainer = Trainer(study.training, task or Sums(samples(120), samples(40, 1)))
         self.background.on_study_loaded(
             study, LocalModel(trainer, study, self.directory, save_interval_s=0, clock=system_clock)
         )
@@ -103,6 +106,52 @@ def test_background_training_does_not_run_unless_allowed_and_idle(process: FakeT
     assert not process.loaded
     assert _compared_record(process) is None
     assert process.store.get(STUDY.name) is not None
+
+
+def _wait_for_checks(process: FakeTaskProcess, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Wait until the background thread has begun and finished a check for pending work."""
+    checks, poll = [], process.background._poll
+    monkeypatch.setattr(process.background, "_poll", lambda *args: checks.append(poll(*args)))
+    until(lambda: checks, "the background thread checks for pending work")
+
+
+def test_small_model_is_trained_while_study_trains(process: FakeTaskProcess) -> None:
+    process.add_pending_comparison()
+    process.load_study(STUDY)
+    process.node.set_idle_policy(studies={STUDY.name: STUDY.digest}, is_idle=False)
+    until(lambda: _compared_record(process), "the local model is trained and compared")
+
+
+def test_large_model_is_trained_only_while_cluster_is_idle(
+    process: FakeTaskProcess, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(background_training, "PERMISSION_CHECK_INTERVAL_S", 0.01)
+    endless = Study("endless", rounds=Rounds(last=10_000_000), training=Training(learning_rate=1e-5))
+    task, studies = Large(samples(120), samples(40, 1)), {endless.name: endless.digest}
+    process.approvals.add(endless, "alice")
+    process.add_pending_comparison(endless)
+    process.load_study(endless, task)
+    process.node.set_idle_policy(studies=studies, is_idle=False)
+    _wait_for_checks(process, monkeypatch)
+    assert task.steps == 0
+    process.node.set_idle_policy(studies=studies)
+    until(lambda: task.steps, "local-only training starts")
+    process.node.set_idle_policy(studies=studies, is_idle=False)
+    until(lambda: not (process.directory / "own" / "endless.trying").exists(), "local-only training stops")
+    assert process.store.get(endless.name).model is None
+
+
+def test_unfinished_comparison_is_not_resumed_if_personalization_is_off(
+    process: FakeTaskProcess, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert process.background.stop()
+    process.add_pending_comparison()
+    process.node.set_idle_policy(studies={STUDY.name: STUDY.digest})
+    process.background = process.create_background(enabled=False)
+    process.background.start()
+    _wait_for_checks(process, monkeypatch)
+    assert not process.loaded
+    assert process.store.get(STUDY.name).waiting
 
 
 def test_local_model_of_deleted_study_is_removed(process: FakeTaskProcess) -> None:

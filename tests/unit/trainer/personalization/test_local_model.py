@@ -1,5 +1,6 @@
 """A site's local model: interruptible training, restarts, failures, and comparison with the global model."""
 
+import gc
 import itertools
 from collections.abc import Callable
 from pathlib import Path
@@ -11,11 +12,14 @@ import torch
 from torch import nn
 
 from appliance.common.clock import system_clock
+from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest, compute_digest
 from appliance.common.model_metadata import Gain
 from appliance.common.settings import Rounds, Training
 from appliance.common.study import Study
+from appliance.trainer.personalization.ensemble import load_personalized
 from appliance.trainer.personalization.local_model import LocalModel
+from appliance.trainer.personalization.local_training import LARGE_MODEL_BYTES, LocalTraining
 from appliance.trainer.personalization.store import LocalModelRecord, LocalModelStore
 from appliance.trainer.task import Samples, Task
 from appliance.trainer.trainer import Trainer
@@ -53,6 +57,25 @@ class CustomLoop(Sums):
             self.loss(network(rows), targets).backward()  # type: ignore[no-untyped-call]
             optimizer.step()
             tell(done / 5)
+
+
+class Large(Sums):
+    """Has frozen weights just over the size limit, and counts its training steps."""
+
+    steps = 0
+
+    def network(self) -> nn.Module:
+        network = nn.Linear(3, 2)
+        network.backbone = nn.Parameter(torch.zeros(LARGE_MODEL_BYTES // 4), requires_grad=False)
+        return network
+
+    def loss(self, outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
+        self.steps += outputs.requires_grad
+        return super().loss(outputs, targets)
+
+
+class LargeCustomLoop(Large, CustomLoop):
+    pass
 
 
 def samples(rows: int, seed: int = 0, kind: type[Task] = Sums) -> Samples:
@@ -140,6 +163,38 @@ def test_interrupted_training_reaches_same_loss_as_uninterrupted(tmp_path: Path,
     assert interrupted is not None
     assert uninterrupted is not None
     assert interrupted.loss == pytest.approx(uninterrupted.loss, abs=0.05)
+
+
+@pytest.mark.parametrize("kind", [Large, LargeCustomLoop])
+def test_interrupted_large_model_holds_no_memory_and_resumes_from_disk(tmp_path: Path, kind: type[Large]) -> None:
+    whole, parts = (Site(tmp_path / name, kind(samples(120), samples(40, 1)), 1e-9) for name in ("whole", "parts"))
+    whole.add_global_model()
+    whole.run()
+    digest = parts.add_global_model()
+    stop = Event()
+    stop.is_set = lambda: parts.task.steps >= whole.task.steps // 2
+    parts.run(stop)
+    assert not parts.gains
+    with pytest.raises(OperatorError, match="waits until no study is training"):
+        load_personalized(tmp_path / "parts", STUDY.name, digest)
+    assert not [each for each in gc.get_objects() if type(each) is LocalTraining and each._trainer is parts.trainer]
+    other = Study("other", rounds=STUDY.rounds)  # a small study trains in between
+    small = Trainer(other.training, Sums(samples(120), samples(40, 1)))
+    LocalModel(small, other, tmp_path / "parts", save_interval_s=0, clock=system_clock).run(Event(), {}.get, print)
+    parts.task.steps = 0
+    parts.run()
+    assert 0 < parts.task.steps < whole.task.steps
+    assert parts.gains[0].alone.loss == pytest.approx(whole.gains[0].alone.loss, abs=0.05)
+    assert load_personalized(tmp_path / "parts", STUDY.name, digest)
+
+
+def test_removing_study_removes_unfinished_training_of_large_model(tmp_path: Path) -> None:
+    site = Site(tmp_path, Large(samples(120), samples(40, 1)), 1e-9)
+    site.add_global_model()
+    site.run(SetAfterPolls(9))
+    assert list(tmp_path.rglob("checkpoint"))
+    site.store.remove(STUDY.name)
+    assert not list((tmp_path / "own").iterdir())
 
 
 @pytest.mark.parametrize(

@@ -23,7 +23,7 @@ def train(
     states: list[TrainingState] = []
     base = site.initial_model()
     result = site.train(
-        base, round=round_, stop=NEVER_STOP, resume=resume, checkpoint=lambda capture: states.append(capture())
+        base, round=round_, stop=NEVER_STOP, resume=resume, checkpoint=lambda view: states.append(view().copy())
     )
     assert result is not None
     return result, states

@@ -1,0 +1,89 @@
+"""The trainer makes no needless copies of a large model."""
+
+import re
+import threading
+from collections.abc import Callable
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+
+from appliance.aggregation.serialization import parse, serialize
+from appliance.common.ids import compute_digest
+from appliance.common.settings import Training
+from appliance.common.study import Study
+from appliance.site.work_orders import WorkOrder
+from appliance.trainer.checkpoint import CheckpointStore
+from appliance.trainer.study_session import Session
+from appliance.trainer.task import Samples, Task
+from appliance.trainer.trainer import Trainer
+
+WIDTH = 3500
+MODEL_BYTES = 4 * WIDTH * WIDTH
+"""Over 32 MiB, from which glibc returns freed memory to the kernel at once."""
+STUDY = Study("wide", training=Training(batch_size=4))
+BASE = compute_digest(b"base")
+
+
+class Wide(Task):
+    name = "wide"
+
+    def __init__(self) -> None:
+        samples = Samples(torch.ones(12, WIDTH), torch.zeros(12, dtype=torch.int64))
+        super().__init__(samples, samples)
+
+    def network(self) -> torch.nn.Module:
+        return torch.nn.Linear(WIDTH, WIDTH, bias=False)
+
+
+def _memory(field: str) -> int:
+    return 1024 * int(re.search(rf"{field}:\s+(\d+)", Path("/proc/self/status").read_text())[1])
+
+
+def peak_in_models(run: Callable[[], object]) -> float:
+    """Return how much the process grows at most during a call, in multiples of the model's size."""
+    Path("/proc/self/clear_refs").write_text("5")  # resets VmHWM (proc(5))
+    before = _memory("VmRSS")
+    run()
+    return (_memory("VmHWM") - before) / MODEL_BYTES
+
+
+@pytest.fixture
+def trainer() -> Trainer:
+    trainer = Trainer(STUDY.training, Wide())
+    trainer.train(trainer.initial_model(), round=0, stop=threading.Event())  # loads PyTorch's kernels
+    return trainer
+
+
+def test_loading_model_is_exact_and_makes_no_copy(trainer: Trainer) -> None:
+    weights = np.random.default_rng(0).random((WIDTH, WIDTH), np.float32)
+    model = serialize({"weight": weights}, trainer.layout)
+    assert peak_in_models(lambda: trainer.network.load(model)) < 0.5
+    assert np.array_equal(parse(trainer.network.to_bytes(), trainer.layout)["weight"], weights)
+
+
+def test_round_with_checkpoints_needs_only_gradients_and_optimizer_state(trainer: Trainer, tmp_path: Path) -> None:
+    session = Session(trainer, 0.5, tmp_path, iter(range(1000)).__next__)  # a checkpoint is due after every batch
+    order = WorkOrder("train", 1, BASE, STUDY)
+    assert peak_in_models(lambda: session.execute(order, trainer.network.to_bytes, lambda *_: "")) < 3.5
+    assert (tmp_path / "checkpoint").exists()
+
+
+def test_resumed_round_frees_its_checkpoint(trainer: Trainer, tmp_path: Path) -> None:
+    session = Session(trainer, 300.0, tmp_path, lambda: 0.0, report_interval_s=0.0)
+    order, before, held = WorkOrder("train", 1, BASE, STUDY), _memory("VmRSS"), []
+    session.execute(order, trainer.network.to_bytes, lambda fraction, _: "pause" if fraction else "")
+    anonymous = _memory("RssAnon")
+    checkpoint = CheckpointStore(tmp_path).load()
+    assert len(checkpoint.tensors) > 3 * MODEL_BYTES
+    assert _memory("RssAnon") - anonymous < MODEL_BYTES / 2, "the checkpoint is mapped, not read"
+    del checkpoint
+
+    def report(fraction: float, _: str) -> str:
+        held.append((fraction, (_memory("VmRSS") - before) / MODEL_BYTES))
+        return ""
+
+    session.execute(order, trainer.network.to_bytes, report)
+    assert [fraction for fraction, _ in held] == [2 / 3, 1.0]
+    assert max(models for _, models in held) < 2.5, "between mini-batches, only Adam's two moments are held"
