@@ -1,0 +1,4 @@
+"""Network namespaces behind rate-limited links, for benchmarks and tests.
+
+``network`` builds the links. ``forwarder`` adds packet loss and delay, and ``throughput`` measures plain TCP on them.
+"""
