@@ -52,6 +52,14 @@ def run_isolated(module: str) -> int:
                 child.kill()
 
 
+def enter_namespaces(module: str) -> None:
+    """Return only inside the namespaces. Outside, run ``module`` in them and exit with its code."""
+    exit_on_sigterm()
+    if not is_isolated():
+        sys.exit(run_isolated(module))
+    exit_with_parent()
+
+
 def exit_on_sigterm() -> None:
     """Turn SIGTERM into SystemExit, so that context managers unwind and stop their child processes."""
 

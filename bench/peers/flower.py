@@ -61,7 +61,7 @@ class Flower:
     @contextmanager
     def running(self, job: RunConfig) -> Iterator["FlowerRun"]:
         """Start all processes, and submit the run."""
-        programs = Programs(job)
+        programs = Programs(job.directory, job.shards)
         try:
             run = FlowerRun(programs, job)
             run.start()

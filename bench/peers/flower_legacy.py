@@ -30,7 +30,7 @@ class FlowerLegacy:
     @contextmanager
     def running(self, job: RunConfig) -> Iterator["FlowerLegacyRun"]:
         """Start the server and the clients."""
-        programs = Programs(job)
+        programs = Programs(job.directory, job.shards)
         try:
             run = FlowerLegacyRun(programs, job.rounds)
             run.start()

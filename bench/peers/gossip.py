@@ -35,7 +35,7 @@ class Gossip:
     @contextmanager
     def running(self, job: RunConfig) -> Iterator["GossipRun"]:
         """Start five nodes. The first one waits until all are connected and starts training."""
-        programs = Programs(job)
+        programs = Programs(job.directory, job.shards)
         try:
             for index in range(PARTICIPANTS):
                 module = ("-m", "bench.peers.foreign.p2pfl_without_ray")

@@ -1,4 +1,4 @@
-"""Manages the other frameworks' processes, each with its own log, and reads the models that they report."""
+"""Manages the processes of a run, each with its own log, and reads the models that other frameworks report."""
 
 import contextlib
 import json
@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from bench import isolation
-from bench.peers.contender import ModelRecord, RunConfig
+from bench.peers.contender import ModelRecord
 from bench.peers.environments import REPOSITORY
 
 MODELS_FILE = "models.jsonl"
@@ -26,27 +26,28 @@ _COMMON_ENV = {
 
 
 class Programs:
-    """The processes of one run of a third-party framework."""
+    """The processes of one run. ``shards`` is the directory with the data for ``foreign.task``, if they use it."""
 
-    def __init__(self, job: RunConfig) -> None:
-        self._job = job
+    def __init__(self, directory: Path, shards: Path | None = None) -> None:
+        self.directory = directory
+        self._shards = shards
         self._running: dict[str, subprocess.Popen[bytes]] = {}
         self._killed: set[str] = set()
 
     def start(self, name: str, *command: str, **environment: str) -> None:
-        """Start a program in the job's directory, and write its log there."""
+        """Start a program in the run's directory, and write its log there."""
         variables = {
             **os.environ,
             **_COMMON_ENV,
             "PYTHONPATH": str(REPOSITORY),
-            "HOME": str(self._job.directory),
-            "P2PFL_BENCH_SHARDS": str(self._job.shards),
-            "P2PFL_BENCH_MODELS": str(self._job.directory / MODELS_FILE),
+            "HOME": str(self.directory),
+            "P2PFL_BENCH_SHARDS": str(self._shards or ""),
+            "P2PFL_BENCH_MODELS": str(self.directory / MODELS_FILE),
             **environment,
         }
         with self._log_path(name).open("ab") as log:
             self._running[name] = subprocess.Popen(
-                command, cwd=self._job.directory, env=variables, stdin=subprocess.DEVNULL, stdout=log, stderr=log
+                command, cwd=self.directory, env=variables, stdin=subprocess.DEVNULL, stdout=log, stderr=log
             )
         self._killed.discard(name)
 
@@ -63,6 +64,10 @@ class Programs:
         self._running[name].send_signal(signal.SIGKILL)
         self._running[name].wait()
 
+    def pid(self, name: str) -> int:
+        """Return a program's process ID."""
+        return self._running[name].pid
+
     def alive(self) -> list[str]:
         """Return the names of the running programs."""
         return [name for name, program in self._running.items() if program.poll() is None]
@@ -77,7 +82,7 @@ class Programs:
     def models(self) -> Sequence[ModelRecord]:
         """Return the global models that the programs have reported, in order."""
         with contextlib.suppress(FileNotFoundError):
-            content = (self._job.directory / MODELS_FILE).read_text()
+            content = (self.directory / MODELS_FILE).read_text()
             return [
                 ModelRecord(**json.loads(line)) for line in content.splitlines(keepends=True) if line.endswith("\n")
             ]
@@ -94,4 +99,4 @@ class Programs:
             program.wait()
 
     def _log_path(self, name: str) -> Path:
-        return self._job.directory / f"{name}.log"
+        return self.directory / f"{name}.log"

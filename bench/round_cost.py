@@ -1,0 +1,214 @@
+"""Measures what a round costs a node besides training: CPU time, memory, traffic and disk writes.
+
+    python -m bench.round_cost [--mb 100] [--nodes 5] [--keep 2] [--baseline OTHER/bin/p2pfl-node]
+    python -m bench.round_cost --suite      # the cases of docs/results.md
+
+Real nodes with default settings run on the loopback interface, and their NumPy sites train nothing. The sites' own
+cost is not included. The floor is the CPU time of the work that no node can avoid, measured in the same run: one pass
+each of TLS out, TLS in, encoding, decoding and writing, two of SHA-256, and one mask for each node.
+
+Prints JSON, by case and release. The round time needs an idle machine; the other figures depend much less on that.
+Exits with 1 if a run is incomplete, except with --suite, where that is a result.
+"""
+
+import argparse
+import hashlib
+import json
+import os
+import re
+import statistics
+import sys
+import tempfile
+import time
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
+
+from appliance.common.errors import OperatorError
+from bench import isolation
+from bench.arguments import add_run_options, at_least
+from bench.synthetic_cluster import Release, SyntheticCluster, observe_rounds, temporary_programs
+
+FLOOR_CHUNK = 1 << 16
+MIN_FLOOR_PARAMETERS = 1 << 22
+"""The floor of a smaller model is too short to time, so it is scaled down from this size."""
+
+
+@dataclass(frozen=True, slots=True)
+class Case:
+    """A model size and a cluster. ``keep`` is ``models.keep``; None leaves its default."""
+
+    mb: float
+    nodes: int
+    exchange: str = "sum"
+    keep: int | None = None
+
+
+SUITE = {"100": Case(100, 5), "750": Case(750, 3, keep=2)}
+
+
+@dataclass(frozen=True, slots=True)
+class Cost:
+    """The cost of a round, as a mean over the nodes and the measured rounds. It is None if the run is incomplete.
+
+    Attributes:
+        updates: the number of updates in each round, including the warm-up.
+        models_sent, models_written: a node's traffic and disk writes, in multiples of the model's size.
+        peak_mb: the largest peak resident set size (VmHWM) of any node, since it started.
+    """
+
+    updates: list[int]
+    elections: int
+    failure: str = ""
+    round_s: float | None = None
+    cpu_s: float | None = None
+    floor_s: float | None = None
+    cpu_to_floor: float | None = None
+    models_sent: float | None = None
+    models_written: float | None = None
+    peak_mb: float | None = None
+
+
+class Counters(NamedTuple):
+    """Totals over all nodes."""
+
+    cpu_s: float
+    sent_bytes: int
+    written_bytes: int
+
+
+def measure_floor_s(megabytes: float, nodes: int) -> float:
+    """Return the median CPU seconds of three passes of a node's unavoidable work."""
+    parameters = round(megabytes * 1e6 / 4)
+    timed = max(parameters, MIN_FLOOR_PARAMETERS)
+    return statistics.median(_time_floor(timed, nodes) for _ in range(3)) * parameters / timed
+
+
+def _time_floor(parameters: int, nodes: int) -> float:
+    values, zeros, out = np.ones(FLOOR_CHUNK, np.float32), bytes(4 * FLOOR_CHUNK), bytearray(4 * FLOOR_CHUNK + 16)
+    masks = Cipher(algorithms.AES(bytes(32)), modes.CTR(bytes(16))).encryptor()
+    tls = Cipher(algorithms.AES(bytes(32)), modes.GCM(bytes(12))).encryptor()
+    digest, start = hashlib.sha256(), time.process_time()
+    with tempfile.TemporaryFile() as file:
+        for _ in range(parameters // FLOOR_CHUNK):
+            total = np.rint((values - values) * np.float32(1e6)).astype(np.int32).view(np.uint32)
+            for _ in range(nodes):
+                masks.update_into(zeros, out)
+                total += np.frombuffer(out, "<u4", FLOOR_CHUNK)
+            for _ in range(2):
+                tls.update_into(zeros, out)
+                digest.update(zeros)
+            file.write((values + total.view(np.int32).astype(np.float32) * np.float32(1e-6)).data)
+        file.flush()
+        os.fsync(file.fileno())
+    return time.process_time() - start
+
+
+def read_counters(pids: list[int]) -> Counters:
+    """Return the counters of these processes, and of the loopback interface."""
+    stats = [Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split() for pid in pids]
+    ticks = sum(int(utime) + int(stime) for utime, stime in (stat[11:13] for stat in stats))
+    written = sum(_read_field(pid, "io", "write_bytes") for pid in pids)
+    return Counters(ticks / os.sysconf("SC_CLK_TCK"), isolation.loopback_bytes(), written)
+
+
+def _read_field(pid: int, file: str, name: str) -> int:
+    return int(re.findall(rf"^{name}:\s*(\d+)", Path(f"/proc/{pid}/{file}").read_text(), re.MULTILINE)[0])
+
+
+def edit_config(text: str, case: Case, *, raise_limits: bool) -> str:
+    """Return the text of a ``node.toml`` for a case. Release 0.2 needs ``raise_limits`` for a large model."""
+    if case.keep is not None:
+        text += f"\n[models]\nkeep = {case.keep}\n"
+    if raise_limits:
+        text = text.replace("[consensus]", "[consensus]\nelection_timeout_s = 10.0")
+        text += f"\n[envelopes]\nmax_message_mib = {max(64, round(1.25 * case.mb))}\n"
+    return text
+
+
+def measure(case: Case, release: Release, options: argparse.Namespace, logs: Path | None, raise_limits: bool) -> Cost:
+    """Run a cluster of one release."""
+    with temporary_programs(logs) as programs:
+        cluster = SyntheticCluster(programs, release, case.nodes)
+        cluster.start(case.mb, case.exchange, lambda text: edit_config(text, case, raise_limits=raise_limits))
+        observed = observe_rounds(
+            programs,
+            cluster.commits,
+            lambda: read_counters(cluster.pids),
+            warm_up=options.warm_up,
+            rounds=options.rounds,
+            timeout_s=options.timeout,
+        )
+        elections = cluster.count_elections()
+        if observed.failure:
+            return Cost(observed.updates, elections, observed.failure)
+        peak_bytes = 1024 * max(_read_field(pid, "status", "VmHWM") for pid in cluster.pids)
+    before, after, rounds = observed.span
+    cpu_s, sent, written = ((end - start) / rounds / case.nodes for start, end in zip(before, after, strict=True))
+    floor_s = measure_floor_s(case.mb, case.nodes)
+    return Cost(
+        observed.updates,
+        elections,
+        round_s=round(observed.round_s, 2),
+        cpu_s=round(cpu_s, 3),
+        floor_s=round(floor_s, 4),
+        cpu_to_floor=round(cpu_s / floor_s, 2),
+        models_sent=round(sent / 1e6 / case.mb, 2),
+        models_written=round(written / 1e6 / case.mb, 2),
+        peak_mb=round(peak_bytes / 1e6),
+    )
+
+
+def _parse_arguments() -> argparse.Namespace:
+    raw = argparse.RawDescriptionHelpFormatter
+    parser = argparse.ArgumentParser("python -m bench.round_cost", description=__doc__, formatter_class=raw)
+    add_run_options(parser, megabytes=100, warm_up=2)
+    parser.add_argument("--keep", type=at_least(2), help="models.keep (default: not set)")
+    parser.add_argument("--baseline", type=Path, help="another release's p2pfl-node, in its virtual environment")
+    parser.add_argument(
+        "--raise-limits",
+        nargs="*",
+        choices=("current", "baseline"),
+        default=["baseline"],
+        help="the releases that get a max_message_mib for the model and an election timeout of 10 s, "
+        "as release 0.2 needs them (default: baseline)",
+    )
+    parser.add_argument("--suite", action="store_true", help="run the cases of docs/results.md instead of one case")
+    return parser.parse_args()
+
+
+def _run(options: argparse.Namespace) -> bool:
+    """Measure all cases and print the results; return whether all runs were complete."""
+    releases = {"current": Release()}
+    if options.baseline is not None:
+        releases["baseline"] = Release.installed_at(options.baseline)
+    custom = Case(options.mb, options.nodes, options.exchange, options.keep)
+    output, complete = {}, True
+    for name, case in (SUITE if options.suite else {"custom": custom}).items():
+        output[name] = asdict(case)
+        for key, release in releases.items():
+            logs = options.logs and options.logs / name / key
+            cost = measure(case, release, options, logs, key in options.raise_limits)
+            print(f"{name}, {key}: {cost.failure or f'{cost.round_s} s per round'}", file=sys.stderr, flush=True)
+            output[name][key] = asdict(cost)
+            complete = complete and not cost.failure
+    print(json.dumps(output, indent=2))
+    return complete
+
+
+def main() -> None:
+    """Run the command line."""
+    options = _parse_arguments()
+    try:
+        isolation.enter_namespaces("bench.round_cost")
+        complete = _run(options)
+    except OperatorError as error:
+        sys.exit(str(error))
+    sys.exit(0 if complete or options.suite else 1)
+
+
+if __name__ == "__main__":
+    main()

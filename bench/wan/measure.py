@@ -1,0 +1,128 @@
+"""Measures one case. Each framework gets a new network, so that it inherits no TCP state."""
+
+import sys
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from bench.links.network import SiteNamespace, limited_network
+from bench.links.throughput import measure_tcp_mbit
+from bench.peers.programs import Programs
+from bench.synthetic_cluster import Commit, Observation, Release, SyntheticCluster, observe_rounds, temporary_programs
+from bench.wan.cases import Case, FlowerVariant
+from bench.wan.flower import FlowerDeployment
+
+OURS = "p2pfl-node"
+TCP_S = 2.0
+IMPAIRED_TCP_S = 10.0
+"""Under loss and delay, slow start takes longer and the rate varies more."""
+
+
+@dataclass(frozen=True, slots=True)
+class Schedule:
+    """The length and the time limit of each run."""
+
+    warm_up: int
+    rounds: int
+    timeout_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class Result:
+    """One framework's run. The measured values are None if it is incomplete.
+
+    Attributes:
+        updates: the number of updates in each round, including the warm-up.
+        all_sites: whether the run is complete, and every round has an update from every site.
+        elections: those after the first leader's; None for Flower.
+        to_all_reduce, to_aggregator: the ratios of the round time to the two bounds.
+        models_sent: each site's traffic per round, including headers, in multiples of the model's size.
+    """
+
+    updates: list[int]
+    all_sites: bool
+    failure: str = ""
+    elections: int | None = None
+    round_s: float | None = None
+    to_all_reduce: float | None = None
+    to_aggregator: float | None = None
+    models_sent: list[float] | None = None
+
+
+def summarize(case: Case, observed: Observation[list[int]]) -> Result:
+    """Return the result of a run whose counters are the bytes that each site has sent."""
+    if observed.failure:
+        return Result(observed.updates, all_sites=False, failure=observed.failure)
+    before, after, rounds = observed.span
+    return Result(
+        observed.updates,
+        all_sites=set(observed.updates) == {len(case.links)},
+        round_s=round(observed.round_s, 2),
+        to_all_reduce=round(observed.round_s / case.all_reduce_bound_s, 2),
+        to_aggregator=round(observed.round_s / case.aggregator_bound_s, 2),
+        models_sent=[
+            round((end - start) / rounds / case.mb / 1e6, 2) for start, end in zip(before, after, strict=True)
+        ],
+    )
+
+
+def measure_case(case: Case, schedule: Schedule, logs: Path | None) -> dict[str, Any]:
+    """Return the case with its bounds, plain TCP's throughput on the slowest link, and each framework's result."""
+    with _network(case) as sites:
+        tcp_mbit = _measure_tcp(case, sites)
+    runs = {OURS: _report(OURS, _measure_ours(case, schedule, logs and logs / OURS))}
+    for variant in case.flower:
+        name = f"flower-{variant}"
+        runs[name] = _report(name, _measure_flower(case, variant, schedule, logs and logs / name))
+    default_congestion_control = Path("/proc/sys/net/ipv4/tcp_congestion_control").read_text().strip()
+    return {
+        "mb": case.mb,
+        "mbit": [link.mbit for link in case.links],
+        "outbound_only": [index for index, link in enumerate(case.links) if link.outbound_only],
+        "exchange": case.exchange,
+        "impairment": case.impairment and asdict(case.impairment),
+        "congestion_control": case.congestion_control or default_congestion_control,
+        "aggregator_bound_s": round(case.aggregator_bound_s, 2),
+        "all_reduce_bound_s": round(case.all_reduce_bound_s, 2),
+        "tcp_mbit": round(tcp_mbit, 2),
+        "runs": runs,
+    }
+
+
+def _network(case: Case) -> AbstractContextManager[list[SiteNamespace]]:
+    return limited_network(case.links, case.impairment, case.congestion_control)
+
+
+def _measure_tcp(case: Case, sites: Sequence[SiteNamespace]) -> float:
+    by_rate = sorted(sites, key=lambda site: case.links[site.index].mbit)
+    receiver = next(site for site in reversed(by_rate) if not case.links[site.index].outbound_only)
+    sender = next(site for site in by_rate if site is not receiver)
+    return measure_tcp_mbit(sender, receiver, TCP_S if case.impairment is None else IMPAIRED_TCP_S)
+
+
+def _measure_ours(case: Case, schedule: Schedule, logs: Path | None) -> Result:
+    with _network(case) as sites, temporary_programs(logs) as programs:
+        cluster = SyntheticCluster(programs, Release(), len(sites), sites)
+        cluster.start(case.mb, case.exchange)
+        result = summarize(case, _observe(programs, cluster.commits, sites, schedule))
+        return replace(result, elections=cluster.count_elections())
+
+
+def _measure_flower(case: Case, variant: FlowerVariant, schedule: Schedule, logs: Path | None) -> Result:
+    with _network(case) as sites, temporary_programs(logs) as programs:
+        deployment = FlowerDeployment(programs, case, variant, sites)
+        deployment.start()
+        return summarize(case, _observe(programs, deployment.commits, sites, schedule))
+
+
+def _observe(
+    programs: Programs, commits: Callable[[], Sequence[Commit]], sites: Sequence[SiteNamespace], schedule: Schedule
+) -> Observation[list[int]]:
+    return observe_rounds(programs, commits, lambda: [site.sent_bytes() for site in sites], **asdict(schedule))
+
+
+def _report(name: str, result: Result) -> dict[str, Any]:
+    print(f"  {name}: {result.failure or f'{result.round_s} s per round'}", file=sys.stderr, flush=True)
+    return asdict(result)
