@@ -8,5 +8,6 @@ extract from its output. Results are saved in docs/results.json, with the comman
 table templates, and ``pages`` renders them into the documentation, between ``<!-- measured: NAME -->`` and
 ``<!-- end -->``. The surrounding text is written by hand. The machine should be otherwise idle.
 
-``peers`` runs only if ``--only`` names it, because it installs 4 GB of third-party software.
+``peers`` and ``links`` run only if ``--only`` names them, because they install gigabytes of third-party software.
+DATA can be omitted if no selected benchmark uses it.
 """

@@ -33,12 +33,14 @@ def main() -> None:
     if arguments.write:
         pages.write(store.load())
         return
-    if arguments.data is None or not (arguments.data / "MNIST" / "raw").is_dir():
+    selected = arguments.only or [name for name, benchmark in BENCHMARKS.items() if not benchmark.opt_in]
+    needs_data = any("DATA" in BENCHMARKS[name].command for name in selected)
+    if needs_data and (arguments.data is None or not (arguments.data / "MNIST" / "raw").is_dir()):
         parser.error("DATA must be a directory that contains MNIST/raw")
     if (load := os.getloadavg()[0]) > MAX_IDLE_LOAD:
         log_progress(f"this machine is not idle (load {load:.1f}): timings will be too high")
-    selected = arguments.only or [name for name, benchmark in BENCHMARKS.items() if not benchmark.opt_in]
-    failed = [name for name in selected if not run_benchmark(name, BENCHMARKS[name], arguments.data.absolute())]
+    data = (arguments.data or Path()).absolute()
+    failed = [name for name in selected if not run_benchmark(name, BENCHMARKS[name], data)]
     pages.write(store.load())
     if failed:
         sys.exit(f"failed benchmarks: {', '.join(failed)}")

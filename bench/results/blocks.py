@@ -46,6 +46,21 @@ PEERS = {
     "flower": flower.Flower.title,
     "p2pfl": gossip.Gossip.title,
 }
+LINKS = {
+    "base": "5 sites, 10 MB, 50 Mbit/s",
+    "large": "5 sites, 40 MB, 100 Mbit/s",
+    "ten": "10 sites, 10 MB, 20 Mbit/s",
+    "lossy": "as the first, with 3 % loss and 50 ms of delay",
+    "uneven": "as the first, with one site at 5 Mbit/s",
+    "sealed": 'as the first, with `exchange = "sealed"`',
+}
+LINK_PEERS = {
+    "p2pfl-node": "p2pfl-node, secure aggregation",
+    "flower-fedavg": f"Flower {flower.VERSION}, SuperLink, FedAvg",
+    "flower-secaggplus": f"Flower {flower.VERSION}, SuperLink, SecAgg+",
+    "flower-start_server": f"Flower {flower.VERSION}, `start_server`, FedAvg",
+}
+COSTS = {"100": "100 MB, 5 nodes", "750": "750 MB, 3 nodes, `keep = 2`"}
 
 
 def _table(headings: Iterable[str], rows: Iterable[Iterable[str]]) -> str:
@@ -143,6 +158,61 @@ BLOCKS: Mapping[str, str] = {
                 f"{{large[{millions} trainer_gb]:.2f}}",
             )
             for millions in (10, 100)
+        ),
+    ),
+    "links": _table(
+        (
+            "",
+            "Seconds per round",
+            "Bound, one aggregator",
+            "Bound, all-reduce",
+            "Ratio to all-reduce",
+            "Fewest sites in a round",
+            "Elections",
+            "TCP, Mbit/s",
+        ),
+        (
+            (
+                label,
+                f"{{links[{case} p2pfl-node round_s]:.1f}}",
+                f"{{links[{case} aggregator_bound_s]:.1f}}",
+                f"{{links[{case} all_reduce_bound_s]:.1f}}",
+                f"{{links[{case} p2pfl-node to_all_reduce]:.2f}}",
+                f"{{links[{case} p2pfl-node sites]:.0f}}",
+                f"{{links[{case} p2pfl-node elections]:.0f}}",
+                f"{{links[{case} tcp_mbit]:.1f}}",
+            )
+            for case, label in LINKS.items()
+        ),
+    ),
+    "link_peers": _table(
+        (LINKS["base"], "Seconds per round", "Models sent per round by the busiest site"),
+        (
+            (label, f"{{links[base {key} round_s]:.1f}}", f"{{links[base {key} models_sent]:.1f}}")
+            for key, label in LINK_PEERS.items()
+        ),
+    ),
+    "cost": _table(
+        (
+            "",
+            "Seconds per round",
+            "CPU seconds",
+            "Ratio to the floor",
+            "Peak memory, MB",
+            "Models sent",
+            "Models written",
+        ),
+        (
+            (
+                label,
+                f"{{cost[{case} round_s]:.1f}}",
+                f"{{cost[{case} cpu_s]:.2f}}",
+                f"{{cost[{case} cpu_to_floor]:.1f}}",
+                f"{{cost[{case} peak_mb]:,.0f}}",
+                f"{{cost[{case} models_sent]:.1f}}",
+                f"{{cost[{case} models_written]:.1f}}",
+            )
+            for case, label in COSTS.items()
         ),
     ),
     "attacks": _table(

@@ -180,6 +180,28 @@ def _peers(output: Any) -> Results:
     return results
 
 
+def _optional(value: float | None) -> list[float]:
+    return [] if value is None else [value]
+
+
+def _links(output: Any) -> Results:
+    """Extract each case's bounds and each framework's run. An incomplete run has no time and no traffic."""
+    results: Results = {}
+    for name, case in output.items():
+        results |= {f"{name} {key}": [case[key]] for key in ("aggregator_bound_s", "all_reduce_bound_s", "tcp_mbit")}
+        for framework, run in case["runs"].items():
+            values = {key: run[key] for key in ("round_s", "to_all_reduce", "elections")}
+            values["sites"] = min(run["updates"], default=None)
+            values["models_sent"] = max(run["models_sent"] or [], default=None)
+            results |= {f"{name} {framework} {key}": _optional(value) for key, value in values.items()}
+    return results
+
+
+def _cost(output: Any) -> Results:
+    keys = ("round_s", "cpu_s", "cpu_to_floor", "peak_mb", "models_sent", "models_written")
+    return {f"{name} {key}": _optional(case["current"][key]) for name, case in output.items() for key in keys}
+
+
 BENCHMARKS: Mapping[str, Benchmark] = {
     "fraud": Benchmark("python -m bench.fraud --seeds 3", dict),
     "joining": Benchmark("python -m bench.personalization", _personalization),
@@ -190,6 +212,8 @@ BENCHMARKS: Mapping[str, Benchmark] = {
     "sums": Benchmark("python -m bench.secagg --sites 5 40", _secagg),
     "scaling": Benchmark("python -m bench.scaling --nodes 5 10 20 --exchanges sum --rounds 6 --out OUT", _scaling),
     "large": Benchmark("python -m bench.large_cluster --millions 10 100 --rounds 3 --out OUT", _large_cluster),
+    "links": Benchmark("python -m bench.wan --suite", _links, opt_in=True),
+    "cost": Benchmark("python -m bench.round_cost --suite", _cost),
     "attacks": Benchmark("python -m bench.attacks DATA --images 3000 --out OUT", _attacks),
     "exactness": Benchmark("python -m bench.exactness DATA", _exactness),
     "faults": Benchmark("python -m bench.faults DATA", _faults),

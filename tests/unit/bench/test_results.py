@@ -10,7 +10,7 @@ import pytest
 
 from appliance.local.experiment import failover, report, table_one
 from appliance.local.experiment.result import Result
-from bench import large_cluster, scaling
+from bench import large_cluster, round_cost, scaling
 from bench.peers.measure import Recovery
 from bench.peers.table import FrameworkResults, as_json
 from bench.results import pages, store
@@ -18,6 +18,7 @@ from bench.results.__main__ import build_command, read_output
 from bench.results.blocks import BLOCKS
 from bench.results.parts import BENCHMARKS
 from bench.results.store import Measurement, Values
+from bench.wan import cases, measure
 from tests.unit.bench.test_figures import run
 from tests.unit.local.experiment.test_sweeps import KILLS
 from tests.unit.local.experiment.test_table_one import GOOD
@@ -110,6 +111,33 @@ def test_framework_without_recovery_has_no_recovery_time() -> None:
     values = BENCHMARKS["peers"].extract(json.loads(json.dumps(as_json(entries))))
     assert (values["ours next_model_s"], values["other next_model_s"]) == ([1.5], [])
     assert (values["ours round_s"], values["broken round_s"]) == ([2.0], [])
+
+
+def test_link_tables_show_every_case_and_a_dash_for_a_stalled_run() -> None:
+    complete = measure.Result([5, 4], False, "", 0, 4.0, 1.5, 0.3, [1.6, 1.8])
+    stalled = measure.Result([], False, "only 0 of 3 rounds", 2)
+    output = {
+        name: {
+            **dict.fromkeys(("aggregator_bound_s", "all_reduce_bound_s", "tcp_mbit"), 9.0),
+            "runs": {
+                framework: dataclasses.asdict(stalled if name == "ten" else complete)
+                for framework in (measure.OURS, *(f"flower-{variant}" for variant in case.flower))
+            },
+        }
+        for name, case in cases.SUITE.items()
+    }
+    measured = {"links": Measurement("", "", BENCHMARKS["links"].extract(output))}
+    table = BLOCKS["links"].format_map(measured)
+    assert table.count("| 4.0 | 9.0 | 9.0 | 1.50 | 4 | 0 | 9.0 |") == len(cases.SUITE) - 1
+    assert "20 Mbit/s | – | 9.0 | 9.0 | – | – | 2 | 9.0 |" in table
+    assert BLOCKS["link_peers"].format_map(measured).count("| 4.0 | 1.8 |") == 4
+
+
+def test_cost_table_shows_every_case() -> None:
+    cost = dataclasses.asdict(round_cost.Cost([3], 0, "", 5.0, 1.5, 0.5, 3.0, 1.6, 2.0, 200))
+    figures = BENCHMARKS["cost"].extract({name: {"current": cost} for name in round_cost.SUITE})
+    table = BLOCKS["cost"].format_map({"cost": Measurement("", "", figures)})
+    assert table.count("| 5.0 | 1.50 | 3.0 | 200 | 1.6 | 2.0 |") == len(round_cost.SUITE)
 
 
 def test_single_value_is_formatted_without_range() -> None:
