@@ -24,7 +24,7 @@ from numpy.typing import NDArray
 
 from appliance.common.errors import RemoteError
 from appliance.common.model_metadata import ModelLayout, TensorLayout
-from appliance.common.zero_copy import Buffer, BufferSlice, join
+from appliance.common.zero_copy import Buffer, BufferSlice, Parts, join
 
 Array = NDArray[np.float32]
 Arrays = dict[str, Array]
@@ -64,11 +64,15 @@ def serialize(arrays: Mapping[str, NDArray[Any]], layout: ModelLayout, metadata:
     Raises:
         ValueError: the arrays do not match the layout.
     """
+    parts = serialize_parts(arrays, layout, metadata)
+    return join(parts, sum(map(len, parts)))
+
+
+def serialize_parts(arrays: Mapping[str, NDArray[Any]], layout: ModelLayout, metadata: Metadata | None = None) -> Parts:
+    """Like ``serialize``, but return the header and a view of each array, without copying them."""
     if len(arrays) != len(layout):
         raise ValueError(f"got {len(arrays)} tensors, but the layout has {len(layout)}")
-    views = [_tensor_bytes(arrays[tensor.name], tensor) for tensor in layout]
-    header = encode_header(layout, metadata)
-    return join([header, *views], len(header) + data_size(layout))
+    return encode_header(layout, metadata), *(_tensor_bytes(arrays[tensor.name], tensor) for tensor in layout)
 
 
 def parse(content: bytes | memoryview, *layouts: ModelLayout) -> Arrays:

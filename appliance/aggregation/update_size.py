@@ -10,6 +10,7 @@ from numpy.typing import NDArray
 
 from appliance.aggregation.lazy_arrays import LazyFloatArray, Weights, chunk_slices
 from appliance.aggregation.serialization import is_batch_norm_statistic
+from appliance.common.errors import RemoteError
 from appliance.common.model_metadata import ModelLayout, Norms
 
 CHUNK_SIZE = 64 * 1024
@@ -58,11 +59,14 @@ def delta_chunks(update: LazyFloatArray, base: LazyFloatArray) -> Iterator[NDArr
 
 
 def measure_update(update: Weights, base: Weights, layout: ModelLayout) -> UpdateSize:
-    """Measure an update in one pass."""
+    """Measure an update in one pass. Raises RemoteError if it has a value that is not finite."""
     max_changes, accumulator = {tensor.name: 0.0 for tensor in layout}, NormAccumulator()
     for tensor in layout:
         name = tensor.name
         for delta in delta_chunks(update[name], base[name]):
-            max_changes[name] = max(max_changes[name], float(delta.max()), -float(delta.min()))
+            change = max(float(delta.max()), -float(delta.min()))  # NaN if any value is
+            if not math.isfinite(change):
+                raise RemoteError(f"the tensor {name} holds a value that is not finite")
+            max_changes[name] = max(max_changes[name], change)
             accumulator.add(name, delta)
     return UpdateSize(max_changes, accumulator.norms)

@@ -12,7 +12,8 @@ from appliance.rounds.timing import Backoff
 
 BACKOFF_RESET_S = 60.0
 """A trainer that ran this long started successfully, so the restart backoff is reset."""
-SHUTDOWN_TIMEOUT_S = 15.0
+SHUTDOWN_TIMEOUT_S = 135.0
+"""As in the trainer's unit. The trainer itself ends a task that hangs, and waits only for a large checkpoint."""
 
 _SYSTEMD_VARIABLES = {"NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID"}
 

@@ -1,9 +1,9 @@
 """Durable stores for content-addressed models, the pending update and its compression residual."""
 
+import math
 import os
 import re
 import threading
-from collections import deque
 from collections.abc import Collection, Iterable
 from pathlib import Path
 from typing import TypeVar
@@ -11,6 +11,7 @@ from typing import TypeVar
 import msgspec
 from msgspec import Struct
 
+from appliance.common.clock import system_clock
 from appliance.common.errors import ApplianceError
 from appliance.common.ids import Digest, Identifier, Round, StudyName, compute_digest
 from appliance.common.model_metadata import Epsilon, SampleCount
@@ -35,8 +36,8 @@ T = TypeVar("T")
 _DIGEST = re.compile(r"sha256:([0-9a-f]{64})")
 _SUFFIX = ".safetensors"
 _REHASH_LIMIT_BYTES = 16 * 2**20
-_MAX_VERIFIED = 3
-"""A round reads its base model, its sum and its update several times. Above the limit, each is hashed only once."""
+_VERIFIED_FOR_S = 600.0
+"""A round writes and reads its files several times. Above the limit, one that is unchanged is not hashed again so soon."""
 
 
 class ModelStore:
@@ -46,8 +47,8 @@ class ModelStore:
         self._directory = directory
         self._marked: set[Digest] = set()
         self._lock = threading.Lock()
-        self._verified: deque[tuple[Digest, int, int]] = deque(maxlen=_MAX_VERIFIED)
-        """The digest, inode and change time of the large files that were verified last."""
+        self._verified: dict[tuple[Digest, int, int], float] = {}
+        """When each large file was hashed, by its digest, inode and change time."""
         prepare_directory(directory)
 
     def put(self, content: bytes | memoryview) -> Digest:
@@ -81,7 +82,7 @@ class ModelStore:
 
     def open_incoming(self, size: int = 0) -> IncomingFile:
         """Return a temporary file for a model that is received in chunks. ``size`` bytes must fit on the disk."""
-        return IncomingFile(self._directory, self._claim, size)
+        return IncomingFile(self._directory, self._claim, self._on_verified, size)
 
     def require_space(self, size: int) -> None:
         """Raise DiskFullError unless ``size`` more bytes fit."""
@@ -102,13 +103,18 @@ class ModelStore:
             return self._missing(digest)
         except OSError as error:
             raise state_error("read", self.path(digest), error) from error
-        identity = digest, file.stat.st_ino, file.stat.st_ctime_ns
-        if identity not in tuple(self._verified):
-            if hash_buffer(file) != digest:
-                return self._remove_corrupt(digest)
-            if len(file) > _REHASH_LIMIT_BYTES:
-                self._verified.append(identity)
+        if system_clock() < self._verified.get(_identity(digest, file), -math.inf) + _VERIFIED_FOR_S:
+            return file
+        if hash_buffer(file) != digest:
+            return self._remove_corrupt(digest)
+        self._on_verified(digest, file)
         return file
+
+    def _on_verified(self, digest: Digest, file: FileBuffer) -> None:
+        if len(file) > _REHASH_LIMIT_BYTES:
+            now = system_clock()
+            recent = {key: at for key, at in self._verified.items() if now < at + _VERIFIED_FOR_S}
+            self._verified = {**recent, _identity(digest, file): now}
 
     def get(self, digest: Digest) -> bytes | Absent:
         """Return a model's bytes, verified against the digest. A corrupt file is removed."""
@@ -167,6 +173,10 @@ class ModelStore:
         if match is None:
             raise ValueError("not a digest")
         return self._directory / (match[1] + _SUFFIX)
+
+
+def _identity(digest: Digest, file: FileBuffer) -> tuple[Digest, int, int]:
+    return digest, file.stat.st_ino, file.stat.st_ctime_ns
 
 
 def _require(model: T | Absent, description: str) -> T:

@@ -50,10 +50,17 @@ class IncomingFile(_TemporaryFile):
     Use either ``write`` or ``write_at``. The methods block, and raise StateError.
     """
 
-    def __init__(self, directory: Path, claim: Callable[[Digest], Path], size: int = 0) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        claim: Callable[[Digest], Path],
+        on_stored: Callable[[Digest, FileBuffer], None],
+        size: int,
+    ) -> None:
         """``claim`` returns the final path for a digest, in the same directory. ``size`` must fit on the disk."""
         require_space(directory, size)
         self._claim = claim
+        self._on_stored = on_stored
         self._digest = hashlib.sha256()
         self._hashed_bytes = 0
         try:
@@ -103,6 +110,7 @@ class IncomingFile(_TemporaryFile):
         except OSError as error:
             raise state_error("write in", self._directory, error) from error
         fsync_directory(self._directory)
+        self._on_stored(digest, self.buffer())
         return digest
 
 

@@ -17,9 +17,10 @@ import torch
 from msgspec import Meta, Struct
 from torch import Tensor
 
-from appliance.aggregation.serialization import Array, parse, read_layout
+from appliance.aggregation.serialization import Array, parse, read_layout, serialize_parts
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.common.ids import Digest, Round, compute_digest
+from appliance.common.model_metadata import TensorLayout
 from appliance.common.settings import Training
 from appliance.common.zero_copy import Parts, join
 from appliance.storage.checksummed import Absent, read_checksummed, write_checksummed
@@ -96,15 +97,7 @@ def view_state(network: Network, optimizer: LocalOptimizer, epoch: int, batches:
 
 
 def _serialize_parts(arrays: Mapping[str, Array]) -> Parts:
-    """Return the bytes of ``serialization.serialize`` as a header and a view of each array."""
-    entries, views, offset = {}, [], 0
-    for name, array in sorted(arrays.items()):
-        entries[name] = {"dtype": "F32", "shape": array.shape, "data_offsets": (offset, offset + array.nbytes)}
-        views.append(np.ascontiguousarray(array).reshape(-1).view(np.uint8).data)
-        offset += array.nbytes
-    header = msgspec.json.encode(entries)
-    header += b" " * (-len(header) % 8)
-    return len(header).to_bytes(8, "little") + header, *views
+    return serialize_parts(arrays, tuple(TensorLayout(name, "F32", arrays[name].shape) for name in sorted(arrays)))
 
 
 def _pack_tensor(name: str, tensor: Tensor) -> tuple[str, Array]:

@@ -25,7 +25,6 @@ from appliance.aggregation.serialization import (
 )
 from appliance.aggregation.site_reports import MIN_SHARED_SAMPLES, build_report
 from appliance.aggregation.update_size import UpdateSize, by_tensor_kind, delta_chunks, measure_update
-from appliance.aggregation.update_validation import validate_update
 from appliance.aggregation.wide_ring import WideRing, Words, to_words
 from appliance.common.ids import NodeName
 from appliance.common.model_metadata import SiteReport
@@ -117,8 +116,6 @@ class InputEncoder:
         if is_few and layout.plan.study.privacy.shares_site_metrics:
             self._statistics = layout.empty_statistics
         tensors = layout.tensors
-        if tensors and size is None:
-            validate_update(result.weights, tensors)
         self._update = read_weights(result.weights, tensors) if tensors else {}
         self._base = layout.base_weights()
         self.size = size or measure_update(self._update, self._base, tensors)
