@@ -9,11 +9,10 @@ from appliance.common.absence_reasons import ABSENCE_TEXTS
 from appliance.common.errors import OperatorError, RemoteError, StateError
 from appliance.common.ids import Digest, Monotonic, NodeName, RequestId, Term, Version
 from appliance.common.log_throttle import Throttle
-from appliance.common.settings import Cluster, Member
+from appliance.common.settings import Member
 from appliance.common.zero_copy import EMPTY_VIEW
 from appliance.config.config import Config
 from appliance.crypto.envelope.header import parse_header
-from appliance.exchange.aggregator_jobs import ExchangeInput
 from appliance.exchange.sealed.actions import (
     AddUpdate,
     RequestToken,
@@ -26,26 +25,14 @@ from appliance.exchange.secagg.participant import PrepareReport
 from appliance.mesh.headers import MessageHeaders
 from appliance.node.core import NodeCore
 from appliance.node.executor import Executor
-from appliance.node.handlers.aggregator import AggregatorHandler, Proposer, StatementSender
 from appliance.node.handlers.callbacks import ignore
-from appliance.node.handlers.data_checks import DataCheckHandler
-from appliance.node.handlers.entry_validation import ValidationHandler
-from appliance.node.handlers.model_downloads import ModelDownloader
-from appliance.node.handlers.model_requests import ModelRequester
-from appliance.node.handlers.operator_requests import RequestHandler, RequestProcessor, is_cluster_member
-from appliance.node.handlers.participant import ParticipantHandler
-from appliance.node.handlers.protocol_upgrade import ProtocolUpgradeHandler
-from appliance.node.handlers.sealed import EnvelopeSender, SealedAggregatorHandler, SealedParticipantHandler
-from appliance.node.handlers.secagg_aggregator import SecAggAggregatorHandler
-from appliance.node.handlers.secagg_participant import SecAggParticipantHandler
-from appliance.node.handlers.shards import ShardHandler
-from appliance.node.handlers.transfers import TransferHandlers
+from appliance.node.handlers.operator_requests import is_cluster_member
+from appliance.node.handlers.sealed import EnvelopeSender
+from appliance.node.handlers.wiring import Handlers
 from appliance.node.monitoring.history import ElectionHistory, History
 from appliance.node.monitoring.log_events import LeaderChangeLogger, log_committed_round
-from appliance.node.monitoring.peer_reports import PeerReports, PeerVersions, check_duplicate_identities
-from appliance.node.monitoring.transfer_reports import TransferReporter
+from appliance.node.monitoring.peer_reports import check_duplicate_identities
 from appliance.node.services import Services
-from appliance.pki.shard_statements import ShardSigner
 from appliance.protocol.base import wire_tag
 from appliance.protocol.messages import (
     DirectModelRequest,
@@ -85,7 +72,6 @@ from appliance.protocol.secagg_messages import (
     ShardStatus,
     SharesMissing,
     SharesStored,
-    UnmaskShares,
 )
 from appliance.protocol.transfer_messages import Offer, OfferStatus, TransferReport
 from appliance.raft.fault_detection import Equivocation
@@ -97,7 +83,6 @@ from appliance.rounds.actions import (
     Aggregate,
     CommonParticipantAction,
     ExchangeAction,
-    FetchModel,
     LogMessage,
     RemoveModels,
     SubmitRequest,
@@ -132,180 +117,19 @@ class Dispatcher:
         self._sender = sender
         self._resign_throttle = Throttle(RESIGN_REQUEST_INTERVAL_S)
         self._leader_change_logger = LeaderChangeLogger(core.period_s)
-        self._create_transfer_handlers(config.max_model_bytes)
-        self._create_round_handlers()
-        self._create_cluster_handlers(config.cluster)
-        self._data_checks = DataCheckHandler(
-            core, executor, self._secagg_participant, jobs=services.participant_jobs, models=services.models
+        self.handlers = Handlers(
+            core,
+            services,
+            executor,
+            sender,
+            config=config,
+            dispatch=self._dispatch,
+            on_statement=self._on_statement,
+            roll_back=self.roll_back,
         )
         self.history = History()
         self._trainer_status, self._trainer_status_since = TrainerStatus(), self._now()
         self._check_training_hours()  # before any event can start training
-
-    def _create_transfer_handlers(self, max_model_bytes: int | None) -> None:
-        core, services, executor = self._core, self._services, self._executor
-        mesh, models, clock = services.mesh, services.models, services.clock
-        shards = ShardHandler(
-            core,
-            executor,
-            jobs=services.secagg_jobs,
-            signer=ShardSigner(lambda: services.credentials.identity, services.verifier),
-            mesh=mesh,
-            models=models,
-            clock=clock,
-            dispatch=self._dispatch,
-            on_stored=self._advance_secagg,
-        )
-        downloader = ModelDownloader(
-            core,
-            executor,
-            mesh=mesh,
-            consensus=services.consensus,
-            models=models,
-            clock=clock,
-            dispatch=self._dispatch,
-            is_expected=self._is_model_expected,
-        )
-        reporter = TransferReporter(core, executor, mesh=mesh, clock=clock)
-        self.transfers = TransferHandlers(
-            core, mesh, shards=shards, downloader=downloader, reporter=reporter, max_model_bytes=max_model_bytes
-        )
-
-    def _is_model_expected(self, digest: Digest) -> bool:
-        """Return whether this node is computing, receiving or storing something that may turn out to be this model."""
-        is_attached = self._services.mesh.transfers.puller.is_receiving_statement(self._core.leader or "")
-        is_computed = self.transfers.shards.may_produce(digest) or self._secagg_participant.may_produce(digest)
-        return is_attached or is_computed or self._executor.has_pool_jobs
-
-    def _create_round_handlers(self) -> None:
-        """Create the handlers for both round roles and both exchanges."""
-        core, services, executor, sender = self._core, self._services, self._executor, self._sender
-        mesh, consensus, models, clock = services.mesh, services.consensus, services.models, services.clock
-        aggregator_jobs, participant_jobs = services.aggregator_jobs, services.participant_jobs
-        dispatch = self._dispatch
-        requester = ModelRequester(
-            core,
-            executor,
-            sender,
-            self.transfers.downloader,
-            jobs=participant_jobs,
-            mesh=mesh,
-            consensus=consensus,
-            random=services.random,
-        )
-        statements = StatementSender(mesh=mesh, credentials=services.credentials, deliver_locally=self._on_statement)
-        proposer = Proposer(
-            core,
-            executor,
-            consensus=consensus,
-            mesh=mesh,
-            clock=clock,
-            wall_clock=services.wall_clock,
-            dispatch=dispatch,
-        )
-        self._aggregator = AggregatorHandler(
-            core,
-            executor,
-            sender,
-            statements=statements,
-            proposer=proposer,
-            requester=requester,
-            jobs=aggregator_jobs,
-            mesh=mesh,
-            models=models,
-            clock=clock,
-            dispatch=dispatch,
-            on_exchange_message=self._on_decrypted,
-        )
-        self._participant = ParticipantHandler(
-            core,
-            executor,
-            requester,
-            jobs=participant_jobs,
-            thread=services.participant_thread,
-            mesh=mesh,
-            models=models,
-            clock=clock,
-            dispatch=dispatch,
-        )
-        self._sealed_aggregator = SealedAggregatorHandler(
-            core, executor, sender, jobs=aggregator_jobs, mesh=mesh, models=models, clock=clock, dispatch=dispatch
-        )
-        self._sealed_participant = SealedParticipantHandler(
-            core, executor, sender, jobs=participant_jobs, mesh=mesh, models=models, clock=clock, dispatch=dispatch
-        )
-        self._secagg_participant = SecAggParticipantHandler(
-            core,
-            executor,
-            self.transfers.shards,
-            jobs=services.secagg_jobs,
-            share_store=services.share_store,
-            mesh=mesh,
-            random=services.random,
-            clock=clock,
-            dispatch=dispatch,
-            on_unmasked=self._advance_secagg,
-        )
-        self._secagg_aggregator = SecAggAggregatorHandler(
-            core,
-            executor,
-            self._secagg_participant,
-            self.transfers.shards,
-            jobs=services.secagg_jobs,
-            mesh=mesh,
-            clock=clock,
-            dispatch=dispatch,
-        )
-
-    def _create_cluster_handlers(self, cluster: Cluster) -> None:
-        """Create the handlers for peer reports, entry validation, protocol upgrades and operator requests."""
-        core, services, executor = self._core, self._services, self._executor
-        mesh, consensus, credentials, clock = services.mesh, services.consensus, services.credentials, services.clock
-        self.peer_reports = PeerReports()
-        self.peer_versions = PeerVersions(core, mesh, self.peer_reports)
-        self.validation = ValidationHandler(
-            core,
-            executor,
-            cluster,
-            self._secagg_participant,
-            consensus=consensus,
-            credentials=credentials,
-            clock=clock,
-            wall_clock=services.wall_clock,
-            fetch=self._fetch,
-        )
-        self.upgrade = ProtocolUpgradeHandler(
-            core,
-            executor,
-            cluster,
-            consensus=consensus,
-            mesh=mesh,
-            credentials=credentials,
-            clock=clock,
-            is_signed=self.validation.may_propose,
-        )
-        processor = RequestProcessor(
-            core,
-            cluster,
-            consensus=consensus,
-            wall_clock=services.wall_clock,
-            peer_versions=self.peer_versions,
-            roll_back=self.roll_back,
-            validation=self.validation,
-            upgrade=self.upgrade,
-        )
-        self.requests = RequestHandler(
-            core,
-            executor,
-            cluster,
-            consensus=consensus,
-            mesh=mesh,
-            credentials=credentials,
-            random=services.random,
-            clock=clock,
-            peer_versions=self.peer_versions,
-            processor=processor,
-        )
 
     # --- events ------------------------------------------------------------------------------------------------------
 
@@ -320,7 +144,7 @@ class Dispatcher:
         was_leading = self._core.is_leading
         self._dispatch(self._core.on_role_changed(role, term, leader, self._now()))
         if was_leading and not self._core.is_leading:
-            self._aggregator.on_leadership_lost()
+            self.handlers.aggregator.on_leadership_lost()
 
     def on_committed(self, entries: Sequence[Entry]) -> None:
         """Consensus callback: apply committed entries."""
@@ -328,15 +152,15 @@ class Dispatcher:
         actions = self._core.on_entries_committed(entries, self._now())
         head = self._core.lineage.head
         if head is not None and head is not previous_head:
-            self._participant.on_round_committed()
+            self.handlers.participant.on_round_committed()
             self._executor.clear_fault("aggregation")  # a round has completed, under whichever leader
             log_committed_round(self._core.lineage)
         self._services.mesh.protocol_version = self._core.studies.protocol
-        self.transfers.on_studies_changed()
-        self.upgrade.maybe_bootstrap()
+        self.handlers.transfers.on_studies_changed()
+        self.handlers.upgrade.maybe_bootstrap()
         self._dispatch(actions)
-        self._advance_secagg()
-        self._data_checks.advance()
+        self.handlers.advance_secagg()
+        self.handlers.data_checks.advance()
 
     def on_certified(self, certified: CertifiedEntries, voter_history: VoterHistory) -> None:
         """Consensus callback: store committed entries and their quorum certificate as audit evidence."""
@@ -373,10 +197,10 @@ class Dispatcher:
         """Consensus callback: replace the state with a snapshot."""
         self._dispatch(self._core.restore(state, self._now()))
         self._services.mesh.protocol_version = self._core.studies.protocol
-        self.transfers.on_studies_changed()
+        self.handlers.transfers.on_studies_changed()
         head = self._core.lineage.head
         if head is not None:
-            self._participant.on_round_committed()
+            self.handlers.participant.on_round_committed()
             log.info("restored a snapshot at round %d, version %d", head.round, head.version)
 
     def fetch_snapshot(self, nodes: Sequence[NodeName]) -> None:
@@ -400,7 +224,7 @@ class Dispatcher:
         return None
 
     def _can_decrypt(self, key_id: bytes) -> bool:
-        return key_id == self._core.aggregator.key_id or self._participant.has_reply_key(key_id)
+        return key_id == self._core.aggregator.key_id or self.handlers.participant.has_reply_key(key_id)
 
     def on_message(self, peer: NodeName, message: MeshMessage) -> None:
         """Mesh callback: handle a message from an authenticated peer.
@@ -426,13 +250,13 @@ class Dispatcher:
             case SnapshotRequest() | SnapshotReply():
                 self._on_snapshot_message(peer, message)
             case ForwardedRequest() | ForwardedReply():
-                self.requests.on_message(peer, message)
+                self.handlers.requests.on_message(peer, message)
             case UpgradeRequest() | UpgradeReply():
-                self.upgrade.on_message(peer, message)
+                self.handlers.upgrade.on_message(peer, message)
             case Revocations() | ShutdownNotice() | NodeReport() | ResignRequest():
                 self._on_peer_notice(peer, message)
             case TransferReport() | Offer() | OfferStatus():
-                self.transfers.on_message(peer, message)
+                self.handlers.transfers.on_message(peer, message)
             case _:
                 self._on_exchange_message(peer, message)
 
@@ -440,19 +264,19 @@ class Dispatcher:
         """Route a message that is specific to the sealed exchange or to secure aggregation."""
         match message:
             case TokenRequest():
-                self._sealed_aggregator.on_token_request(peer, message)
+                self.handlers.sealed_aggregator.on_token_request(peer, message)
             case TokenReply():
-                self._sealed_participant.on_token_reply(peer, message)
+                self.handlers.sealed_participant.on_token_reply(peer, message)
             case MaskedRanges():
-                self._secagg_aggregator.on_masked_ranges(peer, message)
+                self.handlers.secagg_aggregator.on_masked_ranges(peer, message)
             case MaskedUpdate():
-                self._secagg_aggregator.on_masked_update(peer, message)
+                self.handlers.secagg_aggregator.on_masked_update(peer, message)
             case SharesStored() | SharesMissing() | ShardStatus():
-                self._secagg_aggregator.on_status(peer, message)
+                self.handlers.secagg_aggregator.on_status(peer, message)
             case ShardEvidence():
-                self.transfers.shards.on_evidence(message)
+                self.handlers.transfers.shards.on_evidence(message)
             case AdvertiseKeys() | SeedShare() | Ranges() | MaskedUpdateAck() | SelfMaskSeeds():
-                self._secagg_participant.on_message(peer, message)
+                self.handlers.secagg_participant.on_message(peer, message)
             case _:
                 assert_never(message)
 
@@ -475,7 +299,7 @@ class Dispatcher:
             self._on_resign_request(peer, message.term)
             return
         if isinstance(message, NodeReport):
-            self.peer_reports.on_report(peer, message, self._services.wall_clock())
+            self.handlers.peer_reports.on_report(peer, message, self._services.wall_clock())
             return
         if isinstance(message, ShutdownNotice):
             self._core.on_peer_shutdown(peer, message.reason)
@@ -501,30 +325,18 @@ class Dispatcher:
         if self._services.credentials.tick(now):
             for crl in self._services.credentials.revocations():
                 self._services.mesh.broadcast(crl)
-        self.upgrade.maybe_bootstrap()
-        self.transfers.tick()
-        self.validation.tick()
-        self.requests.tick()
+        self.handlers.upgrade.maybe_bootstrap()
+        self.handlers.transfers.tick()
+        self.handlers.validation.tick()
+        self.handlers.requests.tick()
         self._check_training_hours()
         self._check_trainer()
         check_duplicate_identities(self._services.mesh, self._executor)
         self._dispatch(self._core.on_live_peers_changed(live, now))
         self._dispatch(self._core.tick(now))
-        self._participant.tick()
-        self._data_checks.advance()
-        self._advance_secagg()
-
-    def _on_decrypted(self, peer: NodeName, content: ExchangeInput) -> None:
-        """Route the decrypted content of an envelope to the handler of its exchange."""
-        if isinstance(content, UnmaskShares):
-            self._secagg_aggregator.on_unmask_shares(peer, content)
-        else:
-            self._sealed_aggregator.on_update(content)
-
-    def _advance_secagg(self) -> None:
-        self._secagg_participant.advance()
-        self.transfers.shards.advance()
-        self._secagg_aggregator.advance()
+        self.handlers.participant.tick()
+        self.handlers.data_checks.advance()
+        self.handlers.advance_secagg()
 
     def _check_training_hours(self) -> None:
         now = self._now()
@@ -575,22 +387,22 @@ class Dispatcher:
 
     def _on_statement(self, statement: LeaderStatement, body: memoryview = EMPTY_VIEW) -> None:
         if isinstance(statement, Cohort):
-            self._secagg_participant.on_cohort(statement)
+            self.handlers.secagg_participant.on_cohort(statement)
         elif isinstance(statement, ModelProposal):
             if body and statement.round < self._core.studies.next_round:
-                self._participant.store_committed(statement, body)
+                self.handlers.participant.store_committed(statement, body)
                 return
-            self.transfers.shards.on_proposal(statement)
-        self._participant.on_statement(statement, body)
+            self.handlers.transfers.shards.on_proposal(statement)
+        self.handlers.participant.on_statement(statement, body)
         self._dispatch(self._core.on_leader_statement(statement, self._now(), with_body=bool(body)))
 
     def _on_envelope(self, peer: NodeName, envelope: memoryview) -> None:
         """Decrypt an envelope if it is for this node's leader key or for one of its outstanding reply keys."""
         key_id = parse_header(envelope).key_id
         if key_id == self._core.aggregator.key_id:
-            self._aggregator.on_envelope(peer, envelope)
-        elif self._participant.has_reply_key(key_id):
-            self._participant.on_reply(peer, envelope, key_id)
+            self.handlers.aggregator.on_envelope(peer, envelope)
+        elif self.handlers.participant.has_reply_key(key_id):
+            self.handlers.participant.on_reply(peer, envelope, key_id)
 
     def _on_direct_model_request(self, peer: NodeName, request: DirectModelRequest) -> None:
         """Serve an unencrypted model request if it is from the leader, or from any peer while no leader key exists."""
@@ -602,9 +414,6 @@ class Dispatcher:
 
     # --- action dispatch ---------------------------------------------------------------------------------------------
 
-    def _fetch(self, digest: Digest) -> None:
-        self._dispatch([FetchModel(digest)])
-
     def _dispatch(self, actions: Iterable[Action]) -> None:
         for action in actions:
             self._execute(action)
@@ -615,26 +424,26 @@ class Dispatcher:
             if action.at is not None:
                 self.history.add(action.at, action.text)
         elif isinstance(action, SubmitRequest):
-            self.requests.submit_nowait(action)
+            self.handlers.requests.submit_nowait(action)
         elif isinstance(action, RemoveModels):
             self._services.models.mark_for_deletion(action.digests)
             self._executor.run_in_pool(self._services.models.delete_marked, ignore)
         elif isinstance(action, ExchangeAction):
             self._execute_exchange_action(action)
         elif isinstance(action, CommonParticipantAction):
-            self._participant.execute(action)
-        elif isinstance(action, Aggregate) and self._secagg_aggregator.handles_round(action.round):
-            self._secagg_aggregator.sum_updates(action)
+            self.handlers.participant.execute(action)
+        elif isinstance(action, Aggregate) and self.handlers.secagg_aggregator.handles_round(action.round):
+            self.handlers.secagg_aggregator.sum_updates(action)
         else:
-            self._aggregator.execute(action)
+            self.handlers.aggregator.execute(action)
 
     def _execute_exchange_action(self, action: ExchangeAction) -> None:
         if isinstance(action, RequestToken | SendUpdate):
-            self._sealed_participant.execute(action)
+            self.handlers.sealed_participant.execute(action)
         elif isinstance(action, StartCollecting | SignToken | AddUpdate | SendReceipt):
-            self._sealed_aggregator.execute(action)
+            self.handlers.sealed_aggregator.execute(action)
         elif isinstance(action, PrepareReport):
-            self._secagg_participant.prepare_report(action.update)
+            self.handlers.secagg_participant.prepare_report(action.update)
         else:
             raise TypeError(f"no handler for {action}")
 

@@ -151,8 +151,8 @@ class RunningNode:
         )
 
     def _node_views(self, disk: DiskView | None) -> dict[NodeName, NodeView]:
-        views = self._dispatcher.peer_reports.views(self._core.node, self._own_report(disk), self.members())
-        transfers = self._dispatcher.transfers.reporter.views()
+        views = self._dispatcher.handlers.peer_reports.views(self._core.node, self._own_report(disk), self.members())
+        transfers = self._dispatcher.handlers.transfers.reporter.views()
         return {node: msgspec.structs.replace(view, transfer=transfers.get(node)) for node, view in views.items()}
 
     def _disk_usage(self) -> DiskView | None:
@@ -164,7 +164,12 @@ class RunningNode:
     @property
     def _all_faults(self) -> dict[str, str]:
         keys = {"keys": self._key_pool.fault} if self._key_pool.fault else {}
-        return {**self._faults, **self._services.consensus.faults, **self._dispatcher.validation.faults, **keys}
+        return {
+            **self._faults,
+            **self._services.consensus.faults,
+            **self._dispatcher.handlers.validation.faults,
+            **keys,
+        }
 
     def _latest_update(self) -> UpdateView | None:
         assignment, samples = self._services.participant_jobs.latest or (None, 0)
@@ -226,7 +231,7 @@ class RunningNode:
         if isinstance(request, RemoveMember) and request.node not in self._services.consensus.status().membership.names:
             # Reject it here: the leader would treat the node as one that was just removed.
             raise OperatorError(f"{request.node} is not a member of the cluster")
-        await self._dispatcher.requests.submit(request)
+        await self._dispatcher.handlers.requests.submit(request)
 
     def _require_membership(self) -> None:
         if not self._core.is_member:
@@ -403,12 +408,12 @@ class RunningNode:
         mesh = self._services.mesh
         if came_up or now >= self._next_health_check:
             report = self._own_report(self._disk_usage())
-            if recipients := self._dispatcher.peer_reports.due_recipients(report, mesh.peers, came_up, now):
+            if recipients := self._dispatcher.handlers.peer_reports.due_recipients(report, mesh.peers, came_up, now):
                 mesh.broadcast(report, to=recipients)
 
     def _check_health(self, now: Monotonic) -> None:
         self._services.trainer.idle_policy = self._idle_policy(now)
-        self._estimator.observe(self._core, self._dispatcher.transfers.reporter.views(), now)
+        self._estimator.observe(self._core, self._dispatcher.handlers.transfers.reporter.views(), now)
         status, study = self.status(), self._core.current_study
         rounds = Rounds() if study is None else study.rounds
         self._overdue_s = self._stall_timer.observe(status, rounds, now)

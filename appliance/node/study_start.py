@@ -139,7 +139,7 @@ class StudyStarter:
             if problem:
                 raise OperatorError(problem)
             await self._wait_for_protocol()
-            self._dispatcher.peer_versions.check(study)
+            self._dispatcher.handlers.peer_versions.check(study)
             initial_model = await self._create_initial_model(study, initial or self._resolve_base_model(study))
             if problem := find_initial_model_error(study, initial_model):
                 raise OperatorError(problem)
@@ -148,14 +148,14 @@ class StudyStarter:
             self._dispatcher.on_model_stored(initial_model.digest)
             self._check_size(initial_model.model_bytes)
             initial_model = downgrade_to(initial_model, self._mesh.protocol_version, "StartStudy.first")
-            await self._dispatcher.requests.submit(StartStudy(study, initial_model))
+            await self._dispatcher.handlers.requests.submit(StartStudy(study, initial_model))
         finally:
             self._core.unpin_models(pins)
 
     async def _wait_for_protocol(self) -> None:
         """Wait until a new cluster has committed its protocol version, which decides the keys that a study may use."""
         deadline = self._clock() + BOOTSTRAP_TIMEOUT_S
-        while self._dispatcher.upgrade.is_bootstrapping:
+        while self._dispatcher.handlers.upgrade.is_bootstrapping:
             if self._clock() >= deadline:
                 raise OperatorError("there is no leader, so the study was not started; see p2pfl-node status")
             await asyncio.sleep(BOOTSTRAP_POLL_S)

@@ -82,7 +82,7 @@ class DispatcherProxy:
 
     async def open_blob(self, peer: NodeName, request: BlobRequest) -> Buffer | None:
         """Forward a peer's request for a model or a shard."""
-        return None if self.target is None else await self.target.transfers.open_blob(peer, request)
+        return None if self.target is None else await self.target.handlers.transfers.open_blob(peer, request)
 
     # Consensus makes no callbacks before its own task runs, and the dispatcher exists by then.
 
@@ -102,10 +102,10 @@ class DispatcherProxy:
         self._dispatcher.on_members(members)
 
     def is_well_formed(self, data: bytes) -> bool:
-        return self._dispatcher.validation.accepts(data)
+        return self._dispatcher.handlers.validation.accepts(data)
 
     def validate(self, proposal: Proposal) -> Objection | None:
-        return self._dispatcher.validation.validate(proposal)
+        return self._dispatcher.handlers.validation.validate(proposal)
 
     def snapshot(self) -> bytes:
         return self._dispatcher.snapshot()

@@ -93,7 +93,7 @@ class Adversary:
         study = node._core.studies.latest
         assert study is not None
         with contextlib.suppress(OperatorError):  # it lost leadership, and retries in its next term as leader
-            await node._dispatcher.requests.submit(RemoveMember(victim))
+            await node._dispatcher.handlers.requests.submit(RemoveMember(victim))
             await consensus.remove_member(victim)
             request = SiteRequest(bytes(16), victim, 1000, SetStudyState(study, "stop"))
             forged = sign_request(request, node._services.credentials.identity, node._config.cluster.name)

@@ -43,6 +43,7 @@ from tests.virtual.trainer import BATCHES, virtual_trainer
 _CODE = Path(__file__).parent
 TOY = TaskSettings(name="toy:make", code=code_digest("toy:make", _CODE))
 WIDE_TOY = TaskSettings(name="toy:make_wide", code=TOY.code)
+LARGE_TOY = TaskSettings(name="toy:make_large", code=TOY.code)
 BACK_TO_BACK_ROUNDS = Rounds(interval_s=0.0, deadline_s=60.0)
 SLOW_HEARTBEATS = Consensus(heartbeat_interval_s=0.6, election_timeout_s=1.8)
 """At the product's default interval, heartbeats take over half of a test's CPU time."""

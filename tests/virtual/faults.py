@@ -101,6 +101,12 @@ async def _degrade_network(cluster: Cluster, random: Random) -> str:
     return f"packets: {network.loss:.0%} lost, up to {network.delay_s[1]:g} s late"
 
 
+async def _slow_link(cluster: Cluster, random: Random) -> str:
+    name, rate = random.choice(sorted(cluster.configs)), random.choice((500.0, 5e3, 30e3))
+    cluster.network.bytes_per_s[name] = rate
+    return f"the link of {name} carries {rate:g} bytes a second"
+
+
 async def _fill_disk(cluster: Cluster, random: Random) -> str:
     name = _pick_node(cluster, random)
     if name is None:
@@ -190,6 +196,7 @@ FAULTS: dict[str, ChaosAction] = {
     "close sites": _block_inbound,
     "heal": _heal,
     "spoil the network": _degrade_network,
+    "slow a link": _slow_link,
     "fill a disk": _fill_disk,
     "free the disks": _free_disks,
     "set a clock": _skew_clock,

@@ -10,10 +10,15 @@ from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
+from random import Random
 from typing import Any
+from unittest import mock
 
+from appliance.exchange.secagg import shards
 from tests.virtual.cluster import Cluster, running
 from tests.virtual.loop import START_TIME, run_on_virtual_time
+
+LINK_BYTES_PER_S = (100e3, 300e3, 1e6)
 
 
 @dataclass
@@ -44,17 +49,28 @@ class HistoryResult:
 
 
 def play(result: HistoryResult, scenario: Callable[[Cluster], Awaitable[str | None]], **settings: Any) -> HistoryResult:
-    """Run a scenario on a new cluster, and fill in the result. The scenario may return the outcome."""
+    """Run a scenario on a new cluster, and fill in the result. The scenario may return the outcome.
+
+    In two of three histories, the toy model counts as large: it is sharded, its envelopes are pulled, and each site has
+    a link with a limited rate.
+    """
+    is_large, random = result.seed % 3 > 0, Random(f"links {result.seed}")
 
     async def run(directory: Path) -> None:
         async with running(directory, **settings) as cluster:
+            if is_large:
+                cluster.network.large_bytes = 2000
+                cluster.network.bytes_per_s = {name: random.choice(LINK_BYTES_PER_S) for name in cluster.configs}
             try:
                 result.outcome = await scenario(cluster) or result.outcome
             finally:
                 result.rounds, result.virtual_s = len(cluster.lineage), cluster.loop.time() - START_TIME
                 result.trace = tuple(f"{line.at - START_TIME:8.3f} {line.node:6}{line.text}" for line in cluster.log)
 
-    with tempfile.TemporaryDirectory(prefix="history.", dir=_tmpfs_directory()) as directory:
+    with (
+        tempfile.TemporaryDirectory(prefix="history.", dir=_tmpfs_directory()) as directory,
+        mock.patch.object(shards, "MIN_SHARD_BYTES", 16 if is_large else shards.MIN_SHARD_BYTES),
+    ):
         try:
             run_on_virtual_time(run(Path(directory)))
         except Exception as error:

@@ -6,7 +6,7 @@ A message is handled in its receiver's context, so that log lines are attributed
 import asyncio
 import contextlib
 import math
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Mapping
 from collections.abc import Set as AbstractSet
 from contextvars import copy_context
@@ -180,6 +180,7 @@ class VirtualMesh:
         self._wants = wants
         self._network, self._wall, self._spool = network, wall, spool
         self._last_arrival: dict[NodeName, float] = {}
+        self._queues: dict[NodeName, deque[tuple[memoryview, Callable[[], None] | None, bool]]] = {}
         self._revoked: Collection[int] = ()
         self.identity = identity
         self.streams = StreamManager(node, cluster, VirtualDialler(self, network), PeerFaultLog(clock), self._serve)
@@ -295,10 +296,26 @@ class VirtualMesh:
         if peer == self.node:
             loop.call_soon(self._receive, self.node, content)
         elif peer in self._members and network.meshes.get(self.node) is self:
-            at = network.transmit(self.node, peer, len(content)) + network.delay(self.node, peer)
-            at = max(at, self._last_arrival.get(peer, 0.0))
-            self._last_arrival[peer] = at
-            loop.call_at(at, self._deliver, peer, content, undelivered, isinstance(message, Revocations))
+            queue = self._queues.setdefault(peer, deque())
+            queue.append((content, undelivered, isinstance(message, Revocations)))
+            if len(queue) == 1:
+                self._transmit(peer, 0)
+
+    def _transmit(self, peer: NodeName, offset: int) -> None:
+        """Send the next packet of the first queued message. Only messages of several packets hold up the queue."""
+        network, queue = self._network, self._queues[peer]
+        while queue and network.meshes.get(self.node) is self:
+            rest, size = len(queue[0][0]) - offset, network.packet_bytes(self.node, peer)
+            at = network.transmit(self.node, peer, min(rest, size))
+            if rest > size:
+                if (other := network.meshes.get(peer)) is not None and self._connects(other):
+                    self.transfers.meter.on_sent(peer, size)
+                    other.transfers.meter.on_received(self.node, size)
+                network.loop.call_at(at, self._transmit, peer, offset + size)
+                return
+            at = self._last_arrival[peer] = max(at + network.delay(self.node, peer), self._last_arrival.get(peer, 0.0))
+            network.loop.call_at(at, self._deliver, peer, *queue.popleft())
+            offset = 0
 
     def broadcast(self, message: MeshMessage, *, to: Collection[NodeName] | None = None) -> None:
         for peer in sorted(self.peers if to is None else self.peers & set(to)):

@@ -300,7 +300,7 @@ class Observer:
     # --- deliveries --------------------------------------------------------------------------------------------------
 
     def _watch_deliveries(self, name: NodeName, node: RunningNode) -> None:
-        handler = node._dispatcher._aggregator
+        handler = node._dispatcher.handlers.aggregator
         open_, broadcast = handler.on_envelope, handler._broadcast_statement
         announced: tuple[Round, bool] | None = None
         since = node._services.clock()

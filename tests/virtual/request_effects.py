@@ -34,7 +34,7 @@ class RequestEffects:
 
     def watch(self, process: VirtualProcess, node: RunningNode) -> None:
         """Record the requests submitted at this node, and their replies."""
-        requests, submit = node._dispatcher.requests, node._dispatcher.requests.submit
+        requests, submit = node._dispatcher.handlers.requests, node._dispatcher.handlers.requests.submit
 
         async def watched(request: Request, id_: RequestId | None = None) -> None:
             id_ = id_ or node._services.random(16)

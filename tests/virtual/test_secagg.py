@@ -36,7 +36,7 @@ SUM = Privacy(exchange="sum")
 def withhold_unmask_shares(cluster: Cluster, *names: NodeName) -> None:
     """Stop these nodes from sending unmask shares."""
     for name in names:
-        vars(cluster[name]._dispatcher._secagg_participant)["_send_unmask_shares"] = lambda *_: None
+        vars(cluster[name]._dispatcher.handlers.secagg_participant)["_send_unmask_shares"] = lambda *_: None
 
 
 def send_shares_until(is_over: Callable[[], bool]) -> Callable[..., None]:
@@ -153,7 +153,7 @@ async def test_committed_sum_is_unmasked_after_set_of_live_nodes_changes(tmp_pat
         cluster.kill(second)
         cluster.start(first)
         for name in (leader, *others):
-            del vars(cluster[name]._dispatcher._secagg_participant)["_send_unmask_shares"]
+            del vars(cluster[name]._dispatcher.handlers.secagg_participant)["_send_unmask_shares"]
         await cluster.wait_for_round(round_, within_s=20.0)
         assert cluster.lineage[round_].updates == 4
 

@@ -172,7 +172,7 @@ async def test_initial_model_stays_pinned_while_its_source_study_is_deleted(tmp_
     """Two studies start from the same model. The starting site keeps it until both are committed."""
     async with running(tmp_path, nodes=3, rounds=SHORT) as cluster:
         await wait_until_finished(cluster, "toy")
-        requests, may_submit = cluster["node1"]._dispatcher.requests, asyncio.Event()
+        requests, may_submit = cluster["node1"]._dispatcher.handlers.requests, asyncio.Event()
         submit = requests.submit
 
         async def delayed_submit(request: Request, id_: RequestId | None = None) -> None:

@@ -71,6 +71,21 @@ def make_wide(data: Data, options: dict[str, Any], cache: Path) -> Task:
     return WideToy(toy.training, toy.held_out, shard=data.shard)
 
 
+class LargeToy(Toy):
+    """The same data with a model of 1.4 MB, so that each of five sites owns a shard."""
+
+    name = "large toy"
+
+    def network(self) -> nn.Module:
+        return nn.Sequential(nn.Linear(4, 50_000), nn.ReLU(), nn.Linear(50_000, 2))
+
+
+def make_large(data: Data, options: dict[str, Any], cache: Path) -> Task:
+    """Build a site's ``LargeToy``, with the data of ``make``."""
+    toy = make(data, options, cache)
+    return LargeToy(toy.training, toy.held_out, shard=data.shard)
+
+
 class TabularToy(Toy):
     """The same task with a statistics round for its columns."""
 

@@ -60,7 +60,7 @@ class ModelDownload:
         self._sizes: dict[NodeName, int] = {}
         """The size that each source claims."""
         self._probes: dict[NodeName, asyncio.Task[None]] = {}
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks: list[asyncio.Task[None]] = []
         self._changed = asyncio.Event()
 
     async def run(self) -> None:
@@ -128,7 +128,7 @@ class ModelDownload:
 
     def _spawn(self, coroutine: Coroutine[object, object, None]) -> asyncio.Task[None]:
         task = self._loop.create_task(coroutine)
-        self._tasks.add(task)
+        self._tasks.append(task)
         task.add_done_callback(lambda _: self._changed.set())
         return task
 

@@ -47,6 +47,8 @@ class ShardedSum:
         self.silent_member: NodeName | None = None
         self._waited_s: dict[NodeName, float] = {}
         self._waiting: tuple[NodeName, float] | None = None
+        # Each owner begins with another member, so that they do not all wait for the same uplink.
+        self._sources = sorted(set(cohort.members) - {node}, key=lambda member: (member < node, member))
         if node not in cohort.members:
             self.masked.set_result(None)
 
@@ -92,9 +94,8 @@ class ShardedSum:
         shards = shape.shards(self.cohort.owners or ())
         self._shards.set_result(shards)
         masked, own = await asyncio.shield(self.masked), shards.get(self._node)
-        sources = [member for member in self.cohort.members if member != self._node]
         others = {owner: shard for owner, shard in shards.items() if owner != self._node}
-        total = len(sources) * len(own or ()) + sum(STATEMENT_BYTES + len(shard) for shard in others.values())
+        total = len(self._sources) * len(own or ()) + sum(STATEMENT_BYTES + len(shard) for shard in others.values())
         with self._blobs.meter.track(total) as transfer:
             # Gather afterwards: the other nodes wait for this node's shard, which thus gets all of its bandwidth.
             if own is not None:
@@ -120,8 +121,7 @@ class ShardedSum:
             async with contextlib.AsyncExitStack() as stack:
                 readers = [
                     await stack.enter_async_context(self._blobs.reader(member, request, transfer))
-                    for member in self.cohort.members
-                    if member != self._node
+                    for member in self._sources
                 ]
                 await _run_all(self._open(reader, readers) for reader in readers)
                 for part, ring in _parts(shape, shard, len(readers)):
