@@ -3,7 +3,7 @@
     python -m bench.secagg [--sites 5 10 40] [--thousands 392 100000] [--repeats 2]
 
 Runs one node's part of a round on one core, without a network: key agreement with all peers, its report, range
-agreement, masking its update, and unmasking the sum, as every member does. The aggregator also adds up the masked
+agreement, masking its update, and unmasking the sum, as every member does. The shard owners also add up the masked
 updates. The encoding of protocol 1 runs in turns with the current one. The model has 200 tensors, about as many as
 BERT. Prints JSON to stdout: the least CPU seconds of the repetitions, and the sizes of what a node sends.
 """
@@ -29,12 +29,14 @@ from appliance.common.model_metadata import EXACT_ENCODING, GlobalModel, MaskedS
 from appliance.common.settings import Privacy
 from appliance.common.study import InitialModel, Study
 from appliance.exchange.secagg.decoding import MAX_SAMPLES_KEY
-from appliance.exchange.secagg.jobs import SecAggJobs, VectorShape
+from appliance.exchange.secagg.jobs import SecAggJobs
 from appliance.exchange.secagg.masking import MaskAgreement, Masks, RingVector
 from appliance.exchange.secagg.ranges import level_of
+from appliance.exchange.secagg.shards import VectorShape
 from appliance.protocol.messages import encode
 from appliance.protocol.secagg_messages import Cohort, Ranges
 from appliance.rounds.round_plan import RoundPlan
+from appliance.storage.file_buffer import FileBuffer
 from appliance.storage.files import prepare_directory
 from appliance.storage.models import ModelStore, PendingUpdate, UpdateStore
 from appliance.storage.temp_files import SpoolFile
@@ -96,13 +98,15 @@ class Node:
         ranges_s, range_vector = timed(lambda: jobs.mask_ranges(agreement, plan)) if is_exact else (0.0, b"")
         ranges = Ranges(cohort.id, SAMPLES * len(names), bytes([level_of(CHANGE)] * TENSORS)) if is_exact else None
         mask_s, masked = timed(lambda: jobs.mask(agreement, plan, ranges))
-        assert isinstance(masked, memoryview)
+        assert isinstance(masked, FileBuffer)
         seeds, shape = [secrets.token_bytes(32) for _ in names], jobs.vector_shape(plan, is_exact=is_exact)
-        digest = self._store_masked_sum(jobs.input_vector(self._updates.get(), plan, agreement, ranges), shape, seeds)
+        digest = self._store_masked_sum(
+            jobs.input_vector(jobs._pending_update(plan), plan, agreement, ranges), shape, seeds
+        )
         masked_sum = MaskedSum("bench", ROUND, 1, "node00", base, cohort.id, digest, names, names, len(names))
         masked_sum = msgspec.structs.replace(masked_sum, reports=cohort.reports)
         unmask_s, _ = timed(lambda: jobs.unmask(masked_sum, seeds, plan))
-        add_s, _ = timed(lambda: jobs.sum_masked({"one": masked, "other": masked}, shape))
+        add_s, _ = timed(lambda: jobs.sum_masked({"one": masked.view(), "other": masked.view()}, shape))
         reply = peers[0].handle_keys("node00", agreement.advertisement)
         assert reply is not None
         key_bytes = (len(names) - 1) * (len(encode(agreement.advertisement)) + len(encode(reply)))

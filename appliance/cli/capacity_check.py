@@ -5,6 +5,7 @@ import os
 import shutil
 from collections.abc import Iterator
 
+from appliance.cli.disclosure import format_warning
 from appliance.common.capacity import SLOWEST_LINK_BYTES_PER_S, bottleneck_bytes, suggested_deadline_s
 from appliance.common.errors import OperatorError
 from appliance.common.sizes import MODELS_PER_ROUND, format_rate, format_size
@@ -34,16 +35,16 @@ def capacity_warnings(config: Config, study: Study, model_bytes: int, bytes_per_
     retained = config.models.keep + config.models.hourly + config.models.daily
     needed += min(retained, retained if study.rounds.last is None else study.rounds.last) * model_bytes
     if free < needed:
-        yield (
-            f"Warning: the retained models can grow to {format_size(needed)}, and {disk}; "
+        yield format_warning(
+            f"the retained models can grow to {format_size(needed)}, and {disk}; "
             "free some space, or lower models.keep, models.hourly and models.daily"
         )
     rate = bytes_per_s or SLOWEST_LINK_BYTES_PER_S
     transfer_s = bottleneck_bytes(study, model_bytes, len(config.cluster.members)) / rate
     if transfer_s > study.rounds.deadline_s and not study.is_evaluation_only:
         links = f"at the measured {format_rate(rate)}" if bytes_per_s else f"if a link has only {format_rate(rate)}"
-        yield (
-            f"Warning: {links}, a round with a model of {size} transfers for {format_duration(transfer_s)}, which "
+        yield format_warning(
+            f"{links}, a round with a model of {size} transfers for {format_duration(transfer_s)}, which "
             f"exceeds rounds.deadline_s = {study.rounds.deadline_s:g}; set it to {suggested_deadline_s(transfer_s)} "
             "plus the time of a round's training"
         )

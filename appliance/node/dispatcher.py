@@ -389,8 +389,9 @@ class Dispatcher:
         if isinstance(statement, Cohort):
             self.handlers.secagg_participant.on_cohort(statement)
         elif isinstance(statement, ModelProposal):
-            if body and statement.round < self._core.studies.next_round:
-                self.handlers.participant.store_committed(statement, body)
+            if statement.round < self._core.studies.next_round:  # on a slow link, the commit overtakes the proposal
+                if body:
+                    self.handlers.participant.store_committed(statement, body)
                 return
             self.handlers.transfers.shards.on_proposal(statement)
         self.handlers.participant.on_statement(statement, body)

@@ -11,17 +11,16 @@ A model-sized field is always the last one of its message, and is encoded withou
 (``appliance.common.zero_copy``).
 """
 
-from typing import Annotated, Literal, TypeVar
+from typing import Annotated, Literal
 
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from appliance.common.absence_reasons import Absence
-from appliance.common.errors import RemoteError
 from appliance.common.ids import Digest, Identifier, NodeName, RequestId, Round, StudyName, Term, Version
 from appliance.common.model_metadata import Encoding, Epsilon, RoundKind, SampleCount, SiteReport, WallTime
 from appliance.common.zero_copy import EMPTY_VIEW, BytesLike
-from appliance.protocol.base import ByteCount, Message, ReplySecret
+from appliance.protocol.base import ByteCount, Message, ReplySecret, decode_with
 from appliance.protocol.operator_requests import ProtocolNumber, Request, SignedRequest
 from appliance.protocol.secagg_messages import (
     AdvertiseKeys,
@@ -39,8 +38,6 @@ from appliance.protocol.secagg_messages import (
     UnmaskShares,
 )
 from appliance.protocol.transfer_messages import Offer, OfferStatus, TransferReport
-
-T = TypeVar("T")
 
 Key = Annotated[bytes, Meta(min_length=32, max_length=32)]
 PublicKey = Annotated[bytes, Meta(min_length=256, max_length=2048)]
@@ -439,35 +436,19 @@ def encode(message: MeshMessage | LeaderStatement | ToLeader | ToParticipant) ->
 
 def decode_mesh(content: BytesLike) -> MeshMessage:
     """Decode a mesh message. Raises RemoteError if it is malformed."""
-    return _decode(_mesh_decoder, content)
+    return decode_with(_mesh_decoder, content)
 
 
 def decode_statement(content: bytes) -> LeaderStatement:
     """Decode the payload of a ``SignedStatement``. Raises RemoteError if it is malformed."""
-    return _decode(_statement_decoder, content)
+    return decode_with(_statement_decoder, content)
 
 
 def decode_to_leader(content: bytes | memoryview) -> ToLeader:
     """Decode the plaintext of an envelope for the leader. Raises RemoteError if it is malformed."""
-    return _decode(_to_leader_decoder, content)
+    return decode_with(_to_leader_decoder, content)
 
 
 def decode_to_participant(content: bytes | memoryview) -> ToParticipant:
     """Decode the plaintext of an envelope for a participant. Raises RemoteError if it is malformed."""
-    return _decode(_to_participant_decoder, content)
-
-
-def _decode(decoder: msgspec.msgpack.Decoder[T], content: BytesLike) -> T:
-    try:
-        return decoder.decode(content)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise RemoteError(f"malformed message{_safe_error_detail(str(error))}") from None
-
-
-def _safe_error_detail(problem: str) -> str:
-    """Return a msgspec error as a suffix if it names only our own types and fields; otherwise an empty string.
-
-    Other errors quote the peer's input (the name of an unknown field) or offsets in it. A malicious peer could use them
-    for log injection, and each of its messages would be logged as a distinct reason.
-    """
-    return f": {problem}" if problem.startswith(("Expected `", "Object missing required field")) else ""
+    return decode_with(_to_participant_decoder, content)

@@ -12,7 +12,7 @@ from msgspec import UNSET, Meta, UnsetType
 
 from appliance.common.ids import Digest, NodeName, Round, StudyName, Term
 from appliance.common.model_metadata import EXACT_ENCODING, SiteReports
-from appliance.protocol.base import ExchangeKey, Message, ReplySecret
+from appliance.protocol.base import ExchangeKey, Message, ReplySecret, decode_with
 
 CohortId = Annotated[bytes, Meta(min_length=32, max_length=32)]
 """The SHA-256 of a domain label and the encoded ``Cohort``."""
@@ -220,3 +220,11 @@ class UnmaskShares(Message, frozen=True, tag="Unlock"):
     lock: Annotated[bytes, Meta(max_length=32)]
     shares: Annotated[tuple[ShareWithHash, ...], Meta(max_length=1000)]
     reply_secret: ReplySecret
+
+
+_shard_digest_decoder = msgspec.msgpack.Decoder(ShardDigest)
+
+
+def decode_shard_digest(content: bytes) -> ShardDigest:
+    """Decode a ``ShardDigest``. Raises RemoteError if it is malformed."""
+    return decode_with(_shard_digest_decoder, content)

@@ -5,9 +5,8 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
-from appliance.common.errors import RemoteError
 from appliance.common.ids import Identifier
-from appliance.protocol.base import ByteCount, Message
+from appliance.protocol.base import ByteCount, Message, decode_with
 
 BlobKind = Literal["model", "masked", "sum", "message"]
 _Header = Annotated[str, Meta(max_length=100)]
@@ -65,7 +64,4 @@ _request_decoder = msgspec.msgpack.Decoder(BlobRequest)
 
 def decode_blob_request(content: bytes) -> BlobRequest:
     """Decode a ``BlobRequest``. Raises RemoteError if it is malformed."""
-    try:
-        return _request_decoder.decode(content)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-        raise RemoteError("sent a malformed blob request") from None
+    return decode_with(_request_decoder, content)

@@ -1,5 +1,6 @@
 """Durable stores for content-addressed models, the pending update and its compression residual."""
 
+import logging
 import math
 import os
 import re
@@ -38,6 +39,8 @@ _SUFFIX = ".safetensors"
 _REHASH_LIMIT_BYTES = 16 * 2**20
 _VERIFIED_FOR_S = 600.0
 """A round reads its files several times. An unchanged one above the size limit is not hashed again so soon."""
+
+log = logging.getLogger(__name__)
 
 
 class ModelStore:
@@ -129,7 +132,9 @@ class ModelStore:
     def _remove_corrupt(self, digest: Digest) -> Absent:
         path = self.path(digest)
         remove_durably(path)
-        return Absent(f"{path} did not match its digest, and was removed; {CHECK_DISK}", damaged=True)
+        reason = f"{path} did not match its digest, and was removed; {CHECK_DISK}"
+        log.warning("%s", reason)  # here, because most callers only fetch the model again
+        return Absent(reason, damaged=True)
 
     def require(self, digest: Digest, description: str) -> bytes:
         """Like ``get``, but raise ApplianceError if the model is missing. ``description`` names it in the error."""

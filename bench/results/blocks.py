@@ -73,6 +73,8 @@ BLOCKS: Mapping[str, str] = {
     "headlines": """
 | | p2pfl-node | Baseline |
 |---|---|---|
+| A round of five sites with a 10 MB model at 50 Mbit/s | **{links[base p2pfl-node round_s]:.1f} s**, with secure \
+aggregation | {links[base flower-start_server round_s]:.1f} s with Flower's fastest server, without it |
 | Fraud detection by five banks, F1 | **{fraud[together].median:.3f}** | {fraud[alone].median:.3f} local-only; \
 {fraud[pooled].median:.3f} centralized |
 | Sites worse off than with local-only training | **{joining[worse own]:.0f} of {joining[sites]:.0f}** | \

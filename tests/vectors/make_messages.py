@@ -73,7 +73,7 @@ from appliance.protocol.secagg_messages import (
     SharesStored,
     UnmaskShares,
 )
-from appliance.protocol.transfer_messages import Offer, OfferStatus, TransferReport
+from appliance.protocol.transfer_messages import BlobRequest, Offer, OfferStatus, TransferReport
 from appliance.protocol.versioning import FEATURE_VERSIONS
 
 FILE = Path(__file__).parent / "messages.json"
@@ -106,6 +106,8 @@ REQUESTS: tuple[Request, ...] = (
 SIGNED_REQUEST = SignedRequest(1.8e9, b"content", b"certificate", b"signature")
 Message = (
     MeshMessage
+    | BlobRequest
+    | ShardDigest
     | LeaderStatement
     | ToLeader
     | ToParticipant
@@ -154,6 +156,8 @@ MESSAGES: dict[str, list[Message]] = {
         OfferStatus(ID, "receiving"),
         TransferReport(1000, 4000, 500, is_computing=True),
     ],
+    "blob request": [BlobRequest("masked", SECRET, 1000, 4000)],
+    "shard": [ShardDigest(DIGEST, b"certificate", b"signature")],
     "statement": [
         LeaderKeyAnnouncement(cluster="c", leader="node0", term=3, key_id=bytes(32), public_key=KEY),
         RoundAnnouncement(

@@ -5,6 +5,7 @@ A message is handled in its receiver's context, so that log lines are attributed
 
 import asyncio
 import contextlib
+import functools
 import math
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Mapping
@@ -18,7 +19,7 @@ from appliance.common.clock import Clock, WallClock
 from appliance.common.errors import RemoteError, StateError
 from appliance.common.ids import NodeName
 from appliance.common.settings import Member
-from appliance.common.zero_copy import encode_parts, join
+from appliance.common.zero_copy import Buffer, encode_parts, join
 from appliance.mesh.blobs import OpenBlob, Response
 from appliance.mesh.client import OutboundMessage
 from appliance.mesh.headers import LARGE_MESSAGE_TYPES, MAX_SMALL_MESSAGE_BYTES, build_headers
@@ -189,7 +190,7 @@ class VirtualMesh:
             self._push,
             PeerFaultLog(clock),
             on_message=on_message,
-            open_blob=open_blob,
+            open_blob=open_blob and functools.partial(self._open_in_own_context, open_blob),
             wants=wants,
             spool=spool,
             clock=clock,
@@ -261,6 +262,9 @@ class VirtualMesh:
             self.transfers.offered.offer(peer, OutboundMessage(build_headers(message).headers, parts, undelivered))
         else:
             self._push(peer, message, undelivered)
+
+    async def _open_in_own_context(self, open_blob: OpenBlob, peer: NodeName, request: BlobRequest) -> Buffer | None:
+        return await self._network.loop.create_task(open_blob(peer, request), context=self.context.copy())
 
     async def _pull(self, peer: NodeName, request: BlobRequest) -> Response:
         """Yield a peer's response at the rate of the links. A partition silences it, and a reset or a crash ends it."""

@@ -20,7 +20,7 @@ async def test_replayed_leader_announcement_is_rejected(tmp_path: Path) -> None:
         hostile = next(name for name in cluster.configs if name != leader)
         mesh = cluster.network.meshes[hostile]
         announcements: list[SignedStatement] = []
-        on_message = mesh._on_message
+        on_message = mesh.transfers._on_message
 
         def listen(peer: NodeName, message: MeshMessage) -> None:
             if isinstance(message, SignedStatement) and isinstance(
@@ -29,7 +29,7 @@ async def test_replayed_leader_announcement_is_rejected(tmp_path: Path) -> None:
                 announcements.append(message)
             on_message(peer, message)
 
-        mesh._on_message = listen
+        mesh.transfers._on_message = listen
         await cluster.until(lambda: len({message.payload for message in announcements}) > 1)
 
         async def replay() -> None:

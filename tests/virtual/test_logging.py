@@ -101,7 +101,7 @@ async def test_persistent_fault_is_not_logged_as_recovered(tmp_path: Path, monke
     monkeypatch.setattr(UpdateStore, "save", failing_save)
     rounds = Rounds(interval_s=2, deadline_s=600)
     async with running(tmp_path, nodes=3, rounds=rounds, training_s=training_s) as cluster:
-        await cluster.until(lambda: len(cluster.find_logs("training for round", "node0")) == 2)
+        await cluster.until(lambda: len(cluster.find_logs("training for round", "node0")) >= 2)
         cluster.configure_trainer("node0", hours=("00:00-00:01",))
         cluster["node0"].reload()
         await cluster.until(lambda: cluster["node0"]._core.participant.phase is ParticipantPhase.OUTSIDE_HOURS)

@@ -1,10 +1,16 @@
 """Slow is not dead: rounds, initial models and catching up on links that take far longer than any timeout."""
 
+import shutil
+from pathlib import Path
+
 import pytest
 
+from appliance.common.errors import OperatorError
 from appliance.common.settings import Delivery, Envelopes, Privacy, Rounds
+from appliance.operator import host_diagnostics
 from tests.virtual.cluster import LARGE_TOY, running
 from tests.virtual.loop import on_virtual_time
+from tests.virtual.operators import start, toy_study
 
 MODEL_BYTES = 1.4e6
 RATE = 50e3
@@ -69,6 +75,21 @@ async def test_cut_connections_resume_at_their_offset(tmp_path, privacy):
             if len(cluster.lineage) > 2:
                 break
         assert [model.updates for model in cluster.lineage[:3]] == [0, 3, 3]
+
+
+@on_virtual_time
+async def test_short_outage_late_in_a_transfer_does_not_restart_it(tmp_path):
+    async with slow_cluster(tmp_path) as cluster:
+        await cluster.wait_for_round(1)
+        limit(cluster)
+        site = next(name for name in cluster.configs if name != cluster.leader)
+        await cluster.run(30.0)
+        cluster.network.partition([site], cluster.configs)
+        await cluster.run(4.0)
+        cluster.network.heal()
+        await cluster.wait_for_round(2)
+        assert cluster.lineage[2].updates == 5
+        assert not cluster.find_logs("retrying")
 
 
 @on_virtual_time
@@ -155,3 +176,40 @@ async def test_status_names_a_deadline_that_fits(tmp_path):
         assert 1.6 * MODEL_BYTES / RATE < value < 4 * 1.6 * MODEL_BYTES / RATE
         cluster.network.heal()
         await cluster.until(lambda: not any(map(advice, cluster.up.values())))
+
+
+@on_virtual_time
+async def test_lagging_node_pulls_a_snapshot_that_takes_longer_than_any_timeout(tmp_path):
+    async with running(tmp_path, rounds=Rounds(interval_s=0.0, last=12), compact_after=6) as cluster:
+        await cluster.wait_for_round(1)
+        name = next(name for name in cluster.configs if name != cluster.leader)
+        cluster.kill(name)
+        await cluster.until(lambda: cluster[cluster.leader].status().studies[0].state == "finished", within_s=200)
+        snapshot_bytes = len(cluster[cluster.leader]._services.consensus.snapshot())
+        cluster.network.large_bytes, cluster.network.bytes_per_s[name] = 2000, snapshot_bytes / 12
+        cluster.start(name)
+        await cluster.until(lambda: name in cluster.up and cluster[name].lineage()[-1].round >= 12, within_s=90)
+        received = cluster[name].status().network.bytes_received
+        del received[cluster.leader]  # it includes the announcements
+        assert snapshot_bytes <= max(received.values()) < 2 * snapshot_bytes
+
+
+@on_virtual_time
+async def test_disk_without_room_for_a_round_is_named_and_refuses_a_study(tmp_path, monkeypatch):
+    async with slow_cluster(tmp_path, nodes=3) as cluster:
+        await cluster.wait_for_round(1)
+        usage = shutil.disk_usage(tmp_path)
+        small = usage._replace(free=int(3 * MODEL_BYTES))
+        monkeypatch.setattr(host_diagnostics, "LOW_DISK_BYTES", MODEL_BYTES)
+        monkeypatch.setattr(shutil, "disk_usage", lambda path: small if "node2" in Path(path).parts else usage)
+
+        def named(node):
+            return [each.node for each in node.status().problems if each.kind == "disk-too-small"]
+
+        await cluster.until(lambda: all(named(node) == ["node2"] for node in cluster.up.values()))
+        with pytest.raises(OperatorError, match=r"the disk has 4\.2 MB free"):
+            await start(cluster, "node2", toy_study("second"))
+        assert [study.name for study in cluster["node0"].status().studies] == ["toy"]
+        monkeypatch.undo()
+        await cluster.run_rounds(2)
+        assert cluster.lineage[-1].updates == 3

@@ -43,8 +43,8 @@ async def test_lagging_node_fetches_only_latest_model(tmp_path: Path) -> None:
         await cluster.until(lambda: SLOW in {name for name, _, _ in cluster.observer.trained[runs_before:]}, within_s=5)
         restores = [line for line in cluster.find_logs("restored a snapshot", SLOW) if line.at > came_back_at]
         assert len(restores) <= 2, "expected at most its own snapshot and the leader's"
-        requests = [line for line in cluster.find_logs("requesting model", SLOW) if line.at > came_back_at]
-        assert len(requests) == 1, "expected one request, for the latest model"
+        requests = [line for line in cluster.find_logs("downloading model", SLOW) if line.at > came_back_at]
+        assert 1 <= len(requests) <= 2, "expected the latest model, and at most one proposal that it was asked to sign"
         assert not any(cluster.has_model(SLOW, model) for model in cluster.lineage[missed_from + 1 : back_at - 1])
         rejoined_at = len(cluster.lineage)
         await cluster.run_rounds(4)
@@ -56,14 +56,15 @@ async def test_late_update_is_rejected_and_node_continues(tmp_path: Path) -> Non
     """Training ends just before the deadline, so the update is sent at about the time that the round closes."""
 
     def training_s(random: Random, name: NodeName) -> float:
-        return random.uniform(3.9, 4.0) if name == SLOW else short_training_s(random, name)
+        return random.uniform(7.8, 8.0) if name == SLOW else short_training_s(random, name)
 
-    rounds, delivery = Rounds(deadline_s=4.0, interval_s=0), Delivery(window_s=0.3)
+    rounds, delivery = Rounds(deadline_s=8.0, interval_s=0), Delivery(window_s=0.3)
     async with running(tmp_path, nodes=3, training_s=training_s, rounds=rounds, delivery=delivery) as cluster:
+        cluster.network.delay_s = 0.02, 0.03  # so that the commit takes long enough for an update to arrive
         await cluster.until(lambda: cluster.find_logs("rejected our update", SLOW), within_s=300)
         assert cluster.find_logs("late: round ", SLOW)
         runs_before = len(cluster.observer.trained)
-        await cluster.run(20)
+        await cluster.run(40)
         trained = {round_ for name, round_, _ in cluster.observer.trained[runs_before:] if name == SLOW}
         assert len(trained) >= 4, "it did not train in the following rounds"
 

@@ -1,7 +1,7 @@
 """Secure aggregation (``exchange = "sum"``): the cluster learns the sum of a round's updates, but no individual update.
 
 The protocol is a variant of SecAgg, from Bonawitz et al. 2017, "Practical Secure Aggregation for Privacy-Preserving
-Machine Learning". The aggregator has the role of their server. Each member u of a cohort sends, modulo 2^32,
+Machine Learning". The aggregator coordinates, as their server does. Each member u of a cohort offers, modulo 2^32,
 
     y_u = x_u + PRG(b_u) + (sum of PRG(s_uv) for v > u) - (sum of PRG(s_uv) for v < u)
 
@@ -23,13 +23,14 @@ which all nodes derive the weights and the norm limits. The rounds of Bonawitz e
 1. ShareKeys: each member replies with an encrypted share of its seed (``SeedShare``). This exchange also establishes
    the pairwise keys. Nodes store their shares durably before they continue.
 2. MaskedInputCollection: in a training round, the members first agree on the total weight and each tensor's range, by a
-   small masked sum (``MaskedRanges``, ``Ranges``). Each member then sends y_u (``MaskedUpdate``), and the other holders
-   confirm their shares (``SharesStored``). The aggregator adds up the masked updates.
+   small masked sum (``MaskedRanges``, ``Ranges``). Each member then computes y_u, and all holders confirm their
+   shares (``SharesStored``). Each shard owner adds one range of all y_u, and every node pulls these sums.
 3. ConsistencyCheck: a quorum stores the masked sum, and consensus commits it (``MaskedSum``).
 4. Unmasking: holders send their shares (``UnmaskShares``). The aggregator reconstructs the seeds and sends them to the
    nodes (``SelfMaskSeeds``), which unmask the sum, check it, and compute the next global model.
 
-Protocol 1 has no range agreement, wide integers or site reports (``legacy_encoding``).
+Protocol 1 has no range agreement, wide integers or site reports (``legacy_encoding``). Nor has it shards: members send
+y_u to the aggregator (``MaskedUpdate``).
 
 Deviations from Bonawitz et al.
 -------------------------------
@@ -42,6 +43,7 @@ Deviations from Bonawitz et al.
 - The sum is committed while still masked. The aggregator is an elected node that can fail, and its successor must be
   able to finish the round with the same sum.
 - Every node unmasks the sum itself and accepts only the model it computed, so the aggregator cannot substitute one.
+- The sum is sharded. An owner sees only what their server sees: masked values.
 - Keys and shares are sent peer to peer, not through the server. The mTLS mesh already authenticates peers.
 - Share holders include reachable nodes outside the cohort's members, so that every quorum contains a correct holder.
 - Key agreement combines X25519 with ML-KEM-768, so that recorded traffic stays secret from a future quantum computer.
@@ -60,6 +62,8 @@ Modules
 -------
 
 - ``aggregator``: chooses cohorts, tracks masked updates, and retries after dropouts.
+- ``attempt``: the progress of one cohort, and whom to exclude if it fails.
+- ``shards``: the owners and their ranges.
 - ``participant``: reports a finished update and tracks its acknowledgement.
 - ``cohort_validation``: the checks that a node makes before it joins a cohort.
 - ``masking``: key agreement, seed sharing and mask generation.

@@ -15,7 +15,7 @@ from appliance.exchange.secagg.shards import VectorShape
 from appliance.mesh.blobs import BlobReader, Blobs, TransferError
 from appliance.mesh.meter import Transfer
 from appliance.pki.shard_statements import ShardSigner
-from appliance.protocol.secagg_messages import Cohort, ShardDigest
+from appliance.protocol.secagg_messages import Cohort, ShardDigest, decode_shard_digest
 from appliance.protocol.transfer_messages import BlobRequest
 from appliance.storage.temp_files import IncomingFile
 
@@ -167,12 +167,10 @@ class ShardedSum:
         self.statements[owner] = statement
 
     def _verify(self, owner: NodeName, content: bytes) -> ShardDigest:
-        try:
-            statement = msgspec.msgpack.decode(content[2 : 2 + int.from_bytes(content[:2], "big")], type=ShardDigest)
+        with contextlib.suppress(RemoteError):
+            statement = decode_shard_digest(content[2 : 2 + int.from_bytes(content[:2], "big")])
             if self._signer.verify(self.cohort_id, statement) == owner:
                 return statement
-        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, RemoteError):
-            pass
         raise TransferError(owner, "sent a shard without its valid signature")
 
 

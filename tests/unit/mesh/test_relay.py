@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+from collections import Counter
 from collections.abc import AsyncIterator, Collection
 
 import pytest
@@ -12,6 +13,7 @@ from appliance.mesh.mesh import HttpMesh
 from appliance.mesh.relay import BufferedConnection
 from appliance.pki.identity import ALPN_RELAY
 from appliance.protocol.messages import ResignRequest, SnapshotReply
+from appliance.protocol.versioning import PULL_VERSION
 from tests.ports import free_ports
 from tests.unit.mesh.loopback_cluster import MAX_MESSAGE_BYTES, LoopbackCluster, until
 from tests.unit.mesh.raw_connections import RawConnection, connect, count_logged, port
@@ -137,3 +139,27 @@ async def test_relayed_connections_are_limited_per_member(
             *(connection.wait_closed() for connection in connections)
         )  # the inner handshake never happens
         assert nodes["node0"].streams.relay._relayed_count.total() == 0
+
+
+async def test_transfer_moves_from_a_silent_relay_to_another(tmp_path, monkeypatch) -> None:
+    """The relay that carries the transfer stays connected, but stops forwarding in the middle of it."""
+    cluster, forward = LoopbackCluster(tmp_path, ("node0", "node1", "node2", "node3")), relay._Pipe.data_received
+    carried: Counter[int] = Counter()
+    silent: list[int] = []
+
+    def forward_until_silent(pipe: relay._Pipe, data: bytes) -> None:
+        relay_port = pipe._other.get_extra_info("sockname")[1]
+        carried[relay_port] += len(data)
+        if not silent and carried[relay_port] > 1_000_000:
+            silent.append(relay_port)
+        if relay_port not in silent:
+            forward(pipe, data)
+
+    monkeypatch.setattr(relay._Pipe, "data_received", forward_until_silent)
+    async with meshes(cluster, "node2", "node3") as nodes:
+        await until(lambda: count_streams(nodes["node2"], "node3") == count_streams(nodes["node3"], "node2") == 2)
+        for node in nodes.values():
+            node.protocol_version = PULL_VERSION
+        nodes["node2"].send("node3", LARGE)
+        assert await cluster.inboxes["node3"].wait_for(1) == [("node2", LARGE)]
+        assert silent

@@ -12,7 +12,7 @@ from appliance.common.model_metadata import Metrics
 from appliance.common.settings import Member
 from appliance.operator.diagnostics import diagnose
 from appliance.operator.metrics import render_metrics
-from appliance.operator.views import EvaluationView, MembersView, SiteView
+from appliance.operator.views import EvaluationView, MembersView, NodeView, SiteView, TransferView
 from tests.browser.scenes import node_view, study
 from tests.unit.operator.fake import NO_LEADER, FakeNode
 
@@ -124,3 +124,25 @@ def test_spare_members_counts_voters_that_can_still_fail(
     peers = {name: "up" if number < up else "down" for number, name in enumerate(names) if number}
     node.state = msgspec.structs.replace(node.state, peers={**peers, "learner": "up"}, voters=names)
     assert scrape(node, tmp_path)["p2pfl_spare_members",] == spare
+
+
+def test_metrics_show_each_sites_transfer(node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    status = node.status()
+    nodes = {
+        "node0": NodeView(),
+        "node1": NodeView(transfer=TransferView(1000, 4000, 500.0, 6.0)),
+        "node2": NodeView(transfer=TransferView(0, 4000, 0.0, None)),
+    }
+    network = msgspec.structs.replace(status.network, bytes_received={"node1": 7}, bytes_sent={"node1": 9})
+    monkeypatch.setattr(node, "status", lambda: msgspec.structs.replace(status, nodes=nodes, network=network))
+    samples = scrape(node, tmp_path)
+    assert {key: value for key, value in samples.items() if key[0].startswith("p2pfl_transfer_")} == {
+        ("p2pfl_transfer_done_bytes", "node1"): 1000,
+        ("p2pfl_transfer_done_bytes", "node2"): 0,
+        ("p2pfl_transfer_size_bytes", "node1"): 4000,
+        ("p2pfl_transfer_size_bytes", "node2"): 4000,
+        ("p2pfl_transfer_bytes_per_second", "node1"): 500,
+        ("p2pfl_transfer_bytes_per_second", "node2"): 0,
+        ("p2pfl_transfer_left_seconds", "node1"): 6,
+    }
+    assert (samples["p2pfl_received_bytes_total", "node1"], samples["p2pfl_sent_bytes_total", "node1"]) == (7, 9)

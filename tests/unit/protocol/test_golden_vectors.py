@@ -15,12 +15,16 @@ from appliance.protocol import base, messages
 from appliance.protocol.base import wire_tag
 from appliance.protocol.log_entries import decode_entry_payload
 from appliance.protocol.operator_requests import Request, SetApproval, SetStudyState, SignedRequest, StartStudy
+from appliance.protocol.secagg_messages import decode_shard_digest
+from appliance.protocol.transfer_messages import decode_blob_request
 from appliance.protocol.versioning import FEATURE_VERSIONS
 from tests.vectors.make_messages import FILE, MESSAGES, Message, vector_name
 
 VECTORS: dict[str, dict[str, str]] = json.loads(FILE.read_text())
 DECODERS: dict[str, Callable[[bytes], object]] = {
     "mesh": messages.decode_mesh,
+    "blob request": decode_blob_request,
+    "shard": decode_shard_digest,
     "statement": messages.decode_statement,
     "to leader": messages.decode_to_leader,
     "to participant": messages.decode_to_participant,

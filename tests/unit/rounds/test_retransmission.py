@@ -86,8 +86,8 @@ def test_missing_model_is_requested_from_new_leader_immediately() -> None:
         assert FetchModel(BASE) in announce_round(participant, at, leader, term)
 
 
-def test_wait_for_receipt_does_not_depend_on_model_size() -> None:
-    participant = new_participant(PENDING, frozenset({BASE}), 60.0)
+def test_wait_for_receipt_is_short_once_the_proposal_has_arrived() -> None:
+    participant = new_participant(PENDING, frozenset({BASE}), 0.0)
     announce_round(participant, NOW, "node0", 1)
     participant.on_submitter_event(sealed.TokenReceived(KEY), NOW)
     proposed = ModelProposal("c", "node0", 1, 5, 5, compute_digest(b"m5"))
