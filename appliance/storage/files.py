@@ -131,7 +131,7 @@ def require_space(directory: Path, size: int) -> None:
     if free < size + RESERVED_BYTES:
         needed = format_size(size + RESERVED_BYTES)
         raise DiskFullError(
-            f"can't write in {directory}: {needed} are needed, and the disk has {format_size(free)} free; "
+            f"can't write in {directory}: the disk is full ({needed} needed, {format_size(free)} free); "
             "free some space, or retain fewer models (models.keep, models.hourly, models.daily)"
         )
 

@@ -207,7 +207,7 @@ async def test_disk_without_room_for_a_round_is_named_and_refuses_a_study(tmp_pa
             return [each.node for each in node.status().problems if each.kind == "disk-too-small"]
 
         await cluster.until(lambda: all(named(node) == ["node2"] for node in cluster.up.values()))
-        with pytest.raises(OperatorError, match=r"the disk has 4\.2 MB free"):
+        with pytest.raises(OperatorError, match=r"4\.2 MB free"):
             await start(cluster, "node2", toy_study("second"))
         assert [study.name for study in cluster["node0"].status().studies] == ["toy"]
         monkeypatch.undo()

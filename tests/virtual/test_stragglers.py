@@ -44,7 +44,7 @@ async def test_lagging_node_fetches_only_latest_model(tmp_path: Path) -> None:
         restores = [line for line in cluster.find_logs("restored a snapshot", SLOW) if line.at > came_back_at]
         assert len(restores) <= 2, "expected at most its own snapshot and the leader's"
         requests = [line for line in cluster.find_logs("downloading model", SLOW) if line.at > came_back_at]
-        assert 1 <= len(requests) <= 2, "expected the latest model, and at most one proposal that it was asked to sign"
+        assert len(requests) == 1, "expected one request, for the latest model"
         assert not any(cluster.has_model(SLOW, model) for model in cluster.lineage[missed_from + 1 : back_at - 1])
         rejoined_at = len(cluster.lineage)
         await cluster.run_rounds(4)

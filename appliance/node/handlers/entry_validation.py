@@ -1,5 +1,6 @@
 """Connects the validator to consensus: supplies this node's observations, and reacts to stalled entries."""
 
+import contextlib
 import logging
 from collections.abc import Callable
 
@@ -17,7 +18,7 @@ from appliance.node.service_interfaces import ConsensusEngine
 from appliance.pki.request_signing import has_current_certificate, verify_request
 from appliance.protocol.log_entries import decode_entry_payload
 from appliance.protocol.operator_requests import SignedRequest
-from appliance.raft.messages import Index
+from appliance.raft.messages import Entry, Index
 from appliance.raft.validator_interface import Objection, Proposal
 from appliance.validation.context import Observations
 from appliance.validation.validator import is_well_formed, validate
@@ -116,10 +117,10 @@ class ValidationHandler:
         return objection
 
     def _fetch_missing(self, proposal: Proposal, index: Index, now: Monotonic) -> None:
-        entry = next(candidate for candidate in proposal.entries if candidate.index == index)
-        decoded = decode_entry_payload(entry.data) if entry.kind == "data" else None
+        decoded, *later = (_decode_model(entry) for entry in proposal.entries if entry.index >= index)
         masked_sum = self._core.studies.masked_sum
-        if not isinstance(decoded, GlobalModel | MaskedSum):
+        # A leader proposes one model at a time. If another follows, this one is committed, and needs no signature.
+        if decoded is None or any(later):
             return
         needed = (decoded.digest,) if masked_sum is None else (masked_sum.base, masked_sum.digest, decoded.digest)
         missing = next((digest for digest in needed if digest not in self._core.stored), None)
@@ -161,3 +162,10 @@ class ValidationHandler:
             return {}
         text = f"this node is not signing entry {objection.index} from leader {self._core.leader}: {objection.reason}"
         return {"validation": text}
+
+
+def _decode_model(entry: Entry) -> GlobalModel | MaskedSum | None:
+    with contextlib.suppress(RemoteError):
+        decoded = decode_entry_payload(entry.data) if entry.kind == "data" else None
+        return decoded if isinstance(decoded, GlobalModel | MaskedSum) else None
+    return None

@@ -30,8 +30,9 @@ def train(model, rows):
 """
 
 
-def _block(language: str) -> str:
-    match = re.search(rf"^```{language}\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
+def _block(heading: str, language: str) -> str:
+    section = PAGE.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+    match = re.search(rf"^```{language}\n(.*?)^```", section, re.MULTILINE | re.DOTALL)
     assert match is not None
     return match[1]
 
@@ -51,7 +52,7 @@ def test_curl_example_submits_update(tmp_path: Path, environment: dict[str, str]
     with Node(tmp_path) as node:
         assignment = node.assign(_order(node, "train", 7))
         result = subprocess.run(
-            ["bash", "-euc", _block("sh")],
+            ["bash", "-euc", _block("Example with curl", "sh")],
             env=environment,
             cwd=tmp_path,
             capture_output=True,
@@ -70,7 +71,9 @@ def test_python_example_handles_every_work_kind(tmp_path: Path, environment: dic
     """One script handles the initial model, the statistics round, training and the final evaluation."""
     submitted: dict[WorkKind, dict[str, float]] = {}
     with Node(tmp_path) as node:
-        script = subprocess.Popen([sys.executable, "-c", EXISTING_SCRIPT + _block("python")], env=environment)
+        script = subprocess.Popen(
+            [sys.executable, "-c", EXISTING_SCRIPT + _block("Python client", "python")], env=environment
+        )
         kinds: tuple[WorkKind, ...] = ("first", "describe", "train", "judge")
         try:
             for round_, kind in enumerate(kinds):
