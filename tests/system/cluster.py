@@ -120,7 +120,7 @@ def show(guest: Guest, *properties: str, unit: str = "p2pfl-node") -> dict[str, 
     return dict(line.split("=", 1) for line in output.splitlines())
 
 
-def train_single_node(guest: Guest, options: str, extra_toml: str = "") -> None:
+def train_single_node(guest: Guest, options: str, extra_toml: str = "", within_s: float = 90.0) -> None:
     """Create a single-node cluster and wait for its first trained model. ``extra_toml`` is appended to the study."""
     guest.run(f"""
 systemctl stop p2pfl-node p2pfl-trainer
@@ -134,4 +134,4 @@ cat >>/etc/p2pfl-node/study.toml <<'END'
 END
 systemctl start p2pfl-node || {{ journalctl --no-pager -n 30; exit 1; }}
 """)
-    Cluster([guest]).wait_version(1)  # Version 0 is the untrained model.
+    Cluster([guest]).wait_version(1, within_s=within_s)  # Version 0 is the untrained model.

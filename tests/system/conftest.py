@@ -16,6 +16,7 @@ ORDER = (
     "test_founding",
     "test_packages",
     "test_trainer",
+    "test_large_model",
     "test_provisioning",
     "test_failures",
     "test_operations",
