@@ -120,18 +120,25 @@ def show(guest: Guest, *properties: str, unit: str = "p2pfl-node") -> dict[str, 
     return dict(line.split("=", 1) for line in output.splitlines())
 
 
-def train_single_node(guest: Guest, options: str, extra_toml: str = "", within_s: float = 90.0) -> None:
+def install_script(folder: str) -> str:
+    """Return a script that installs a node's folder from ``init`` as the service's configuration."""
+    return f"""
+install -o p2pfl-node -g p2pfl-node -m 0600 {folder}/tls/* {PKI}
+sed -e 's,^state = .*,state = "{STATE}",' -e 's,"tls/,"pki/,' {folder}/node.toml >{CONFIGURATION}
+sed 's/^interval_s = .*/interval_s = 1.0/' {folder}/study.toml >/etc/p2pfl-node/study.toml
+"""
+
+
+def train_single_node(guest: Guest, options: str, extra_toml: str = "") -> None:
     """Create a single-node cluster and wait for its first trained model. ``extra_toml`` is appended to the study."""
     guest.run(f"""
 systemctl stop p2pfl-node p2pfl-trainer
 rm -rf /root/made {STATE}/* {PKI}/*
 p2pfl-node init /root/made --nodes 1 {options}
-install -o p2pfl-node -g p2pfl-node -m 0600 /root/made/node0/tls/* {PKI}
-sed -e 's,^state = .*,state = "{STATE}",' -e 's,"tls/,"pki/,' /root/made/node0/node.toml >{CONFIGURATION}
-sed 's/^interval_s = .*/interval_s = 1.0/' /root/made/node0/study.toml >/etc/p2pfl-node/study.toml
+{install_script("/root/made/node0")}
 cat >>/etc/p2pfl-node/study.toml <<'END'
 {extra_toml}
 END
 systemctl start p2pfl-node || {{ journalctl --no-pager -n 30; exit 1; }}
 """)
-    Cluster([guest]).wait_version(1, within_s=within_s)  # Version 0 is the untrained model.
+    Cluster([guest]).wait_version(1)  # Version 0 is the untrained model.
