@@ -11,7 +11,7 @@ from pathlib import Path
 
 import click
 
-from appliance.cli.capacity_check import capacity_warnings, measured_rate
+from appliance.cli.capacity_check import capacity_warnings, observed_network
 from appliance.cli.disclosure import trusted_sites_warning
 from appliance.cli.options import config_option
 from appliance.cli.row_counts import no_metrics_warning, rounding_report
@@ -21,6 +21,7 @@ from appliance.config.config import Config, load
 from appliance.config.study_file import load_study, load_study_with_warning, read_initial_model
 from appliance.config.toml import read_config_text
 from appliance.node.preflight import run_preflight
+from appliance.operator.views import NetworkView
 from appliance.site.client import INSTALLED
 from appliance.trainer.import_errors import describe_import_error
 
@@ -67,13 +68,13 @@ def _check_study(config: Config, study_file: Path, study: Study) -> str:
     """Dry-run a study without leaving files behind, and return a report. Raises OperatorError."""
     warning = trusted_sites_warning(study, len(config.cluster.members))
     suffix = f"\n{warning}" if warning else ""
-    initial, rate = read_initial_model(study, study_file.parent), measured_rate(config)
+    initial, network = read_initial_model(study, study_file.parent), observed_network(config)
     if importlib.util.find_spec("torch") is None:
-        suffix += "".join(f"\n{line}" for line in capacity_warnings(config, study, len(initial or b""), rate))
+        suffix += "".join(f"\n{line}" for line in capacity_warnings(config, study, len(initial or b""), network))
         return f"{study_file}: skipped, because PyTorch is not installed in this Python{suffix}"
 
     def dry_run() -> str:
-        return _dry_run(config, study, initial, rate)
+        return _dry_run(config, study, initial, network)
 
     report = _run_as_service(TRAINER_USER, config, dry_run)
     return f"{study_file}: this site can run the study {study.name}\n{report}{suffix}"
@@ -112,7 +113,7 @@ def _run_as_user(name: str, func: Callable[[], str]) -> str:
     return text
 
 
-def _dry_run(config: Config, study: Study, initial: bytes | None, bytes_per_s: float | None) -> str:
+def _dry_run(config: Config, study: Study, initial: bytes | None, network: NetworkView | None) -> str:
     from appliance.trainer.evaluation import MIN_VALIDATION_SAMPLES  # noqa: PLC0415 - imports PyTorch (slow)
     from appliance.trainer.study_session import create_trainer  # noqa: PLC0415 - imports PyTorch (slow)
     from appliance.trainer.tabular.schema_check import match_report  # noqa: PLC0415 - PyArrow is optional
@@ -122,7 +123,7 @@ def _dry_run(config: Config, study: Study, initial: bytes | None, bytes_per_s: f
         try:
             trainer = create_trainer(study, config.data, config.trainer, Path(cache), code_dir)
             model = trainer.initial_model(initial)
-            capacity = list(capacity_warnings(config, study, len(model), bytes_per_s))
+            capacity = list(capacity_warnings(config, study, len(model), network))
             report = trainer.dry_run(model)
             columns = match_report(study.task, config.data[study.task.data])
             training, validation = len(trainer.task.training), len(trainer.task.held_out)

@@ -204,6 +204,13 @@ class ConsensusDriver:
         """Return the peers that recently sent an authenticated message."""
         return self._liveness.live_peers(self._clock())
 
+    def set_grace(self, grace_s: float) -> None:
+        """Tolerate this much more silence of the leader and of other peers, because transfers saturate the links."""
+        if grace_s < self._liveness.grace_s:
+            self._wakeup.set()
+        self._liveness.grace_s = grace_s
+        self._raft.set_grace(grace_s)
+
     def snapshot(self) -> bytes | None:
         """Return the latest snapshot, encoded for a follower that requests it; None if there is none."""
         snapshot = self._raft.log.snapshot

@@ -19,6 +19,8 @@ class Liveness:
     """A failure detector. It tracks when a message was last received from, and last sent to, each peer."""
 
     def __init__(self, peers: Collection[NodeName], now: Monotonic) -> None:
+        self.grace_s = 0.0
+        """Extends the time for which a silent peer counts as live."""
         self._last_received: dict[NodeName, Monotonic] = {}
         self._last_sent: dict[NodeName, Monotonic] = {}
         self.set_peers(peers, now)
@@ -47,7 +49,7 @@ class Liveness:
 
     def live_peers(self, now: Monotonic) -> frozenset[NodeName]:
         """Return the peers that count as live."""
-        timeout_s = LIVENESS_INTERVALS * self._ping_interval_s
+        timeout_s = LIVENESS_INTERVALS * self._ping_interval_s + self.grace_s
         return frozenset(peer for peer, received_at in self._last_received.items() if now - received_at <= timeout_s)
 
     def due_for_ping(self, now: Monotonic) -> list[NodeName]:

@@ -163,6 +163,10 @@ class RaftosEngine:
         """Return the peers that recently sent a message."""
         return self._liveness.live_peers(self._clock())
 
+    def set_grace(self, grace_s: float) -> None:
+        """Extend only the failure detector's timeout: those of raftos are fixed."""
+        self._liveness.grace_s = grace_s
+
     def revoke_lease(self) -> None:
         """Do nothing: raftos follows a leader for as long as it receives its heartbeats."""
 

@@ -16,12 +16,15 @@ class Transfer:
     """The progress of one incoming transfer, in bytes.
 
     Attributes:
+        moving_s: the time from its first byte to its latest.
         is_anonymous: whether it may be an envelope on its anonymous route, of which the leader must not learn.
     """
 
     def __init__(self, total: int, clock: Clock, *, is_anonymous: bool) -> None:
         self.total = total
         self.done = 0
+        self.moving_s = 0.0
+        self._first_at: Monotonic | None = None
         self.is_anonymous = is_anonymous
         self.started_at = clock()
         self._clock = clock
@@ -30,6 +33,8 @@ class Transfer:
     def add(self, count: int) -> None:
         self.done += count
         now = self._clock()
+        self._first_at = now if self._first_at is None else self._first_at
+        self.moving_s = now - self._first_at
         if now >= self._samples[-1][0] + _SAMPLE_INTERVAL_S:
             self._samples.append((now, self.done))
         while self._samples[0][0] < now - _RATE_WINDOW_S:

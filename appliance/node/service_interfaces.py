@@ -118,6 +118,8 @@ class ConsensusEngine(Protocol):
 
     def live_peers(self) -> frozenset[NodeName]: ...
 
+    def set_grace(self, grace_s: float) -> None: ...
+
     @property
     def rejected_counts(self) -> Mapping[NodeName | None, int]:
         """The number of rejected messages per peer. The key None counts those from non-members."""

@@ -5,10 +5,11 @@ import functools
 from collections.abc import AsyncIterable
 from pathlib import Path
 
+from appliance.common.capacity import round_disk_bytes
 from appliance.common.clock import Clock
 from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest, Monotonic
-from appliance.common.sizes import MODELS_PER_ROUND, format_size
+from appliance.common.sizes import format_size
 from appliance.common.study import InitialModel, Study, find_initial_model_error, find_study_error
 from appliance.config.study_file import STUDY_REF_PREFIX, load_study, read_initial_model
 from appliance.exchange.participant_jobs import ParticipantJobs
@@ -114,14 +115,14 @@ class StudyStarter:
         self._core.pin_model(digest)
         return digest
 
-    def _check_size(self, model_bytes: int) -> None:
+    def _check_size(self, study: Study, model_bytes: int) -> None:
         """Raise OperatorError if the cluster's protocol or this node's disk rules out a model of this size."""
         if self._core.studies.protocol < PULL_VERSION and model_bytes > self._max_message_bytes:
             raise OperatorError(
                 f"the model of {format_size(model_bytes)} exceeds the message size of protocol 1: upgrade all nodes "
                 "and run p2pfl-node member finalize, or raise envelopes.max_message_mib on each"
             )
-        self._models.require_space(MODELS_PER_ROUND * model_bytes)
+        self._models.require_space(round_disk_bytes(study, model_bytes))
 
     async def start(self, study: Study, initial: Digest | None) -> None:
         """Start a study in the cluster, and return once it is committed.
@@ -146,7 +147,7 @@ class StudyStarter:
             pins.append(initial_model.digest)
             self._core.pin_model(initial_model.digest)
             self._dispatcher.on_model_stored(initial_model.digest)
-            self._check_size(initial_model.model_bytes)
+            self._check_size(study, initial_model.model_bytes)
             initial_model = downgrade_to(initial_model, self._mesh.protocol_version, "StartStudy.first")
             await self._dispatcher.handlers.requests.submit(StartStudy(study, initial_model))
         finally:

@@ -6,6 +6,7 @@ import functools
 import logging
 import os
 import signal
+import traceback
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -182,6 +183,8 @@ def stop_on_bugs(stop: asyncio.Event, bugs: list[Exception], clock: Clock) -> No
 
     def handle(_: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         error, message = context.get("exception"), context.get("message")
+        if _is_repeated_close(error):
+            return
         if isinstance(error, Exception) and not isinstance(error, OSError):
             log.critical("stopping because of a bug: %s; report it with the lines below", message, exc_info=error)
             bugs.append(error)
@@ -191,6 +194,16 @@ def stop_on_bugs(stop: asyncio.Event, bugs: list[Exception], clock: Clock) -> No
             log.warning("event loop: %s%s; %s", message, "" if error is None else f" ({error})", remedy)
 
     asyncio.get_running_loop().set_exception_handler(handle)
+
+
+def _is_repeated_close(error: object) -> bool:
+    """Return whether asyncio has closed a transport twice. It does if a reset coincides with a drained write buffer."""
+    if not isinstance(error, AttributeError):
+        return False
+    frame = traceback.extract_tb(error.__traceback__)[-1:]
+    return [(Path(each.filename).name, each.name) for each in frame] == [
+        ("selector_events.py", "_call_connection_lost")
+    ]
 
 
 @contextlib.asynccontextmanager

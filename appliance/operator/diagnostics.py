@@ -179,6 +179,8 @@ def _relay_problems(status: Status) -> Iterator[ProblemView]:
 
 def _fault_problem(status: Status, area: str, text: str) -> ProblemView:
     local_node, remedy = status.node, FAULT_REMEDIES.get(area, DEFAULT_FAULT_REMEDY)
+    if area == "training" and "the disk is full" in text:  # the node's own disk, which the trainer's log does not show
+        remedy = ABSENCE_REMEDIES["disk"]
     description, advice = f"{local_node}: {text}", remedy.advice.format(node=local_node)
     if area in _AREAS_WITH_REMEDY:
         description, _, embedded_advice = text.rpartition(": ") if ": " in text else (text, "", "")

@@ -50,8 +50,10 @@ def _deadline_problem(study: StudyView, times: SlowRoundView) -> ProblemView:
 
 def _disk_problems(status: Status, study: StudyView) -> Iterator[ProblemView]:
     needed = MODELS_PER_ROUND * study.model_bytes
+    is_idle = not any(each.state == "training" for each in status.studies)
     for node, view in status.nodes.items():
-        if view.disk is not None and view.disk.free < needed and not is_disk_low(view.disk):
+        has_round_files = not is_idle and view.state != "missing"  # its free space then excludes what it has written
+        if view.disk is not None and view.disk.free < needed and not (has_round_files or is_disk_low(view.disk)):
             yield ProblemView(
                 "disk-too-small",
                 f"A round of {study.name} needs {format_size(needed)}, and the disk of {node} has "

@@ -110,6 +110,7 @@ class LeaderState:
     ) -> None:
         self.elected_at = now
         self.heartbeat_due = now
+        self.grace_s = 0.0
         self.pending_transfer: LeadershipTransfer | None = None
         self._node = node
         self._term = term
@@ -171,7 +172,8 @@ class LeaderState:
         def last_contact(follower: FollowerProgress) -> float:
             return self.elected_at if follower.last_reply_at is None or follower.is_ahead else follower.last_reply_at
 
-        return Monotonic(self._quorum_value(float("inf"), last_contact) + self._settings.election_timeout_s)
+        timeout_s = self._settings.election_timeout_s + self.grace_s
+        return Monotonic(self._quorum_value(float("inf"), last_contact) + timeout_s)
 
     def _quorum_value(self, own_value: Number, get_value: Callable[[FollowerProgress], Number]) -> Number:
         """Return the largest value that a quorum of the voters has reached."""

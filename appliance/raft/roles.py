@@ -85,13 +85,20 @@ class Roles:
     def next_deadline(self) -> Monotonic:
         """The time at which ``tick`` must be called next."""
         if self.leader_state is None:
-            due = (
-                self._election_timer.due
-                if self.campaign is None
-                else min(self._election_timer.due, self.campaign.retry_at)
-            )
+            due = self._campaign_due if self.campaign is None else min(self._campaign_due, self.campaign.retry_at)
             return due if self.is_voter else Monotonic(float("inf"))
         return self.leader_state.next_deadline
+
+    @property
+    def _campaign_due(self) -> Monotonic:
+        is_following = self.campaign is None and self.lease.leader is not None
+        return Monotonic(self._election_timer.due + (self.lease.grace_s if is_following else 0.0))
+
+    def set_grace(self, grace_s: float) -> None:
+        """Extend the time for which a follower waits for its leader, and a leader for its quorum."""
+        self.lease.grace_s = grace_s
+        if self.leader_state is not None:
+            self.leader_state.grace_s = grace_s
 
     def tick(self, now: Monotonic) -> None:
         """Run the expired timers."""
@@ -104,7 +111,7 @@ class Roles:
             ):  # there is no transferee, so get a new election QC
                 self._step_down(now)
                 self._start_campaign(now, pre_vote=True)
-        elif now >= self._election_timer.due and self.is_voter:
+        elif now >= self._campaign_due and self.is_voter:
             self._start_campaign(now, pre_vote=True)
         elif self.campaign is not None and now >= self.campaign.retry_at:
             self._request_votes(self.campaign, now)
@@ -224,6 +231,7 @@ class Roles:
             election_qc=election_qc,
             now=now,
         )
+        self.leader_state.grace_s = self.lease.grace_s
         self.leader_state.start_term(now)
         self._report_role()
         self.step_down_if_removed(now)

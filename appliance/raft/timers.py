@@ -71,12 +71,14 @@ class Lease:
         term: the latest leader's term. It is below this node's own term if the node entered a later one in a failed
             election. The node then replicates the log without signing.
         election_point: the prepared point in the leader's election QC. The log must match it before this node signs.
+        grace_s: the time for which a leader may be silent or disconnected, beyond the election timeout.
     """
 
     def __init__(self, settings: Consensus, now: Monotonic) -> None:
         self.leader: NodeName | None = None
         self.term: Term = 0
         self.election_point = GENESIS
+        self.grace_s = 0.0
         self._settings = settings
         self._renewed_at = now
         self._released_until = now
@@ -89,7 +91,7 @@ class Lease:
 
     def holds(self, now: Monotonic) -> bool:
         """Return whether the leader was heard from recently, and its lease is not released, revoked or too old."""
-        is_fresh = now < self._renewed_at + self._settings.election_timeout_s
+        is_fresh = now < self._renewed_at + self._settings.election_timeout_s + self.grace_s
         return self.leader is not None and now >= self._released_until and is_fresh and not self._is_exhausted(now)
 
     def _is_exhausted(self, now: Monotonic) -> bool:

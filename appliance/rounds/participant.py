@@ -412,7 +412,8 @@ class Participant:
         return ParticipantPhase.FETCHING
 
     def _submit(self, pending: FinishedUpdate, round_: OpenRound, now: Monotonic) -> ParticipantPhase:
-        if self._submitter.needs_base(round_.announcement) and round_.announcement.base not in self._stored:
+        is_disk_ready = round_.announcement.base in self._stored and self._storing_retry.is_due(now)
+        if self._submitter.needs_base(round_.announcement) and not is_disk_ready:
             return self._fetch_base(round_.announcement, now)
         result = self._submitter.submit(pending, round_, now)
         self._actions += result.actions

@@ -1,4 +1,4 @@
-"""Timing for rounds: observed transfers, exponential backoff, and the pacing of rounds."""
+"""Timing for rounds: observed transfers and congestion, exponential backoff, and the pacing of rounds."""
 
 from collections.abc import Iterable
 
@@ -34,6 +34,32 @@ class TransferActivity:
     def extend(self, due: float, timeout_s: float, nodes: Iterable[NodeName]) -> Monotonic:
         """Return the time at which a timeout that is ``due`` expires, if it counts only these nodes' silence."""
         return Monotonic(max(due, min(self.last_active_at(nodes) + timeout_s, due + self.max_delay_s)))
+
+
+class CongestionGrace:
+    """The time by which consensus extends its timeouts, because transfers take long.
+
+    A long transfer saturates a link, whose queue then delays and drops heartbeats. An election would restart that
+    transfer, and a quick failover gains little if a round takes long anyway.
+    """
+
+    MAX_S = 6.0
+    _HARMLESS_S = 0.25
+    _MAX_REMEMBERED_S = 1200.0
+
+    def __init__(self) -> None:
+        self._grace_s = 0.0
+        self._until = _NEVER
+
+    def observe(self, transfer_s: float, now: Monotonic) -> None:
+        """Record a transfer's duration. It counts for twenty times that, so also when the next round's begin."""
+        grace_s = min(self.MAX_S, 4 * (transfer_s - self._HARMLESS_S))
+        until = Monotonic(now + min(20 * transfer_s, self._MAX_REMEMBERED_S))
+        if grace_s > 0 and grace_s >= self.seconds(now):
+            self._grace_s, self._until = grace_s, max(self._until, until)
+
+    def seconds(self, now: Monotonic) -> float:
+        return self._grace_s if now < self._until else 0.0
 
 
 class Backoff:

@@ -1,5 +1,6 @@
 """Reads a file in slices. Unlike a memory map, this does not add the file to the process's resident memory."""
 
+import contextlib
 import mmap
 import os
 import weakref
@@ -34,6 +35,8 @@ class FileBuffer:
                 start += len(piece)
         except OSError as error:
             raise state_error("read in", self._directory, error) from error
+        if start < stop and not os.fstat(self._fd).st_nlink:
+            raise ConnectionAbortedError("the data was discarded")  # a peer was still pulling it
         if start < stop:
             raise StateError(f"can't read in {self._directory}: unexpected end of a file")
         return b"".join(pieces)
@@ -44,6 +47,11 @@ class FileBuffer:
             return memoryview(mmap.mmap(self._fd, 0, access=mmap.ACCESS_READ)) if len(self) else EMPTY_VIEW
         except OSError as error:
             raise state_error("read in", self._directory, error) from error
+
+    def discard(self) -> None:
+        """Free an anonymous file's space at once. A cancelled task's traceback can keep the file open for long."""
+        with contextlib.suppress(OSError):
+            os.ftruncate(self._fd, 0)
 
     def close(self) -> None:
         """Close the file. This also happens on garbage collection."""

@@ -129,9 +129,9 @@ def require_space(directory: Path, size: int) -> None:
     except OSError as error:
         raise state_error("open", directory, error) from error
     if free < size + RESERVED_BYTES:
-        needed = format_size(size + RESERVED_BYTES)
+        needed, lacking = format_size(size + RESERVED_BYTES), format_size(size + RESERVED_BYTES - free)
         raise DiskFullError(
-            f"can't write in {directory}: the disk is full ({needed} needed, {format_size(free)} free); "
+            f"can't write in {directory}: the disk is full ({needed} needed, {lacking} more than is free); "
             "free some space, or retain fewer models (models.keep, models.hourly, models.daily)"
         )
 

@@ -77,6 +77,7 @@ class IncomingFile(_TemporaryFile):
     ) -> None:
         with contextlib.suppress(FileNotFoundError):
             os.unlink(self._temporary)
+            self.buffer().discard()
 
     def write(self, chunk: BytesLike) -> None:
         """Append a chunk."""

@@ -1,16 +1,19 @@
 """Slow is not dead: rounds, initial models and catching up on links that take far longer than any timeout."""
 
+import contextlib
+import gc
 import shutil
 from pathlib import Path
 
 import pytest
 
 from appliance.common.errors import OperatorError
-from appliance.common.settings import Delivery, Envelopes, Privacy, Rounds
+from appliance.common.settings import Aggregation, Delivery, Envelopes, Privacy, Rounds
 from appliance.operator import host_diagnostics
+from appliance.protocol.operator_requests import SetStudyState
 from tests.virtual.cluster import LARGE_TOY, running
 from tests.virtual.loop import on_virtual_time
-from tests.virtual.operators import start, toy_study
+from tests.virtual.operators import start, submit_request, toy_study
 
 MODEL_BYTES = 1.4e6
 RATE = 50e3
@@ -77,19 +80,71 @@ async def test_cut_connections_resume_at_their_offset(tmp_path, privacy):
         assert [model.updates for model in cluster.lineage[:3]] == [0, 3, 3]
 
 
+@pytest.mark.parametrize("is_leader", [False, True])
 @on_virtual_time
-async def test_short_outage_late_in_a_transfer_does_not_restart_it(tmp_path):
+async def test_short_outage_in_a_long_transfer_does_not_restart_it(tmp_path, is_leader):
     async with slow_cluster(tmp_path) as cluster:
         await cluster.wait_for_round(1)
         limit(cluster)
-        site = next(name for name in cluster.configs if name != cluster.leader)
-        await cluster.run(30.0)
+        site = next(name for name in cluster.configs if (name == cluster.leader) == is_leader)
+        await cluster.run(15.0)
+        cluster.network.reset_connections()
+        await cluster.run(15.0)
         cluster.network.partition([site], cluster.configs)
         await cluster.run(4.0)
         cluster.network.heal()
         await cluster.wait_for_round(2)
-        assert cluster.lineage[2].updates == 5
+        assert (cluster.lineage[2].updates, cluster.lineage[2].term) == (5, cluster.lineage[1].term)
         assert not cluster.find_logs("retrying")
+
+
+@on_virtual_time
+async def test_leader_that_dies_in_a_long_transfer_is_replaced_within_seconds(tmp_path):
+    async with slow_cluster(tmp_path) as cluster:
+        await cluster.wait_for_round(1)
+        limit(cluster)
+        await cluster.run(15.0)
+        cluster.kill(old := cluster.leader)
+        await cluster.until(lambda: cluster.leader not in (None, old), within_s=8.0)
+
+
+def deleted_bytes(folder):
+    """Return the disk space of the files below a folder that are deleted, but still open."""
+    total = 0
+    for link in Path("/proc/self/fd").iterdir():
+        with contextlib.suppress(OSError):
+            if link.readlink().is_relative_to(folder) and not (status := link.stat()).st_nlink:
+                total += 512 * status.st_blocks
+    return total
+
+
+@pytest.mark.parametrize("privacy", [SUM, SEALED])
+@pytest.mark.parametrize("action", ["pause", "delete"])
+@on_virtual_time
+async def test_abandoned_round_ends_its_transfers_and_frees_its_files(tmp_path, privacy, action, request):
+    """The garbage collector may not run for hours, so nothing may depend on it."""
+    request.addfinalizer(gc.enable)
+    gc.disable()
+    async with slow_cluster(tmp_path, privacy, nodes=3) as cluster:
+        await cluster.wait_for_round(1)
+        limit(cluster)
+        await cluster.run(25.0)
+        await submit_request(cluster, cluster.leader, SetStudyState("toy", action))
+        await cluster.run(3.0 if privacy is SUM else 200.0)  # an envelope does not show its study
+        assert not any(view.transfer for node in cluster.up.values() for view in node.status().nodes.values())
+        assert deleted_bytes(tmp_path) < (1 if privacy is SUM else 1.1 * MODEL_BYTES)  # the leader's accepted update
+        assert not list(tmp_path.rglob(".arriving.*"))
+        assert not cluster.faults()
+
+
+@on_virtual_time
+async def test_node_names_its_size_limit_once_a_server_optimizer_outgrows_it(tmp_path):
+    async with slow_cluster(tmp_path, start=False, aggregation=Aggregation("fedadam")) as cluster:
+        cluster.configure(["node4"], envelopes=Envelopes(max_message_mib=2))
+        cluster.start("node0", "node1", "node2", "node3")
+        await cluster.wait_for_round(2)
+        cluster.start("node4")
+        await cluster.until(lambda: "max_message_mib" in str(cluster.faults().get("node4")), within_s=20)
 
 
 @on_virtual_time
@@ -162,10 +217,14 @@ async def test_followers_do_not_report_the_envelopes_that_they_relay(tmp_path):
         assert has_relayed
 
 
+@pytest.mark.parametrize(("owners", "models"), [(5, 1.6), (1, 8)])
 @on_virtual_time
-async def test_status_names_a_deadline_that_fits(tmp_path):
-    async with slow_cluster(tmp_path, deadline_s=30.0) as cluster:
-        await cluster.wait_for_round(1)
+async def test_status_names_a_deadline_that_fits(tmp_path, owners, models):
+    async with slow_cluster(tmp_path, deadline_s=20.0 * models, start=False) as cluster:
+        cluster.network.outbound_only = frozenset(sorted(cluster.configs)[owners:])
+        cluster.start()
+        await cluster.run(15.0)
+        await cluster.run_rounds(1)
         limit(cluster)
 
         def advice(node):
@@ -173,8 +232,8 @@ async def test_status_names_a_deadline_that_fits(tmp_path):
 
         await cluster.until(lambda: all(map(advice, cluster.up.values())), within_s=20)
         value = float(advice(cluster["node0"])[0].partition("deadline_s = ")[2].split()[0])
-        assert 1.6 * MODEL_BYTES / RATE < value < 4 * 1.6 * MODEL_BYTES / RATE
-        cluster.network.heal()
+        assert models * MODEL_BYTES / RATE < value < 4 * models * MODEL_BYTES / RATE
+        cluster.network.bytes_per_s.clear()
         await cluster.until(lambda: not any(map(advice, cluster.up.values())))
 
 
@@ -207,7 +266,7 @@ async def test_disk_without_room_for_a_round_is_named_and_refuses_a_study(tmp_pa
             return [each.node for each in node.status().problems if each.kind == "disk-too-small"]
 
         await cluster.until(lambda: all(named(node) == ["node2"] for node in cluster.up.values()))
-        with pytest.raises(OperatorError, match=r"4\.2 MB free"):
+        with pytest.raises(OperatorError, match="the disk is full"):
             await start(cluster, "node2", toy_study("second"))
         assert [study.name for study in cluster["node0"].status().studies] == ["toy"]
         monkeypatch.undo()

@@ -147,9 +147,7 @@ class SecAggCollector:
         actions: list[AggregatorAction] = []
         if attempt is not None and attempt.is_complete:
             return CollectionResult(CollectionOutcome.ENOUGH)
-        if attempt is not None:
-            attempt.observe(live, now)
-        if attempt is not None and attempt.has_failed(self._context.transfer, now):
+        if attempt is not None and attempt.has_failed(live, self._context.transfer, now):
             excluded = attempt.nodes_to_exclude(live, self._context.membership.byzantine, self._context.transfer, now)
             replaced = frozenset() if excluded else attempt.owners_to_replace()
             without = f", without {format_names(excluded)}" if excluded else ""

@@ -23,7 +23,7 @@ class Attempt:
 
     Attributes:
         deadline: the time at which the attempt fails even though it is making progress.
-        began_at, responded_at: the time of the announcement, and of the latest first response to it.
+        responded_at: the time of the announcement, or of the latest first response to it.
         absent: the reasons why sites were absent when the cohort was chosen. They may have recovered since.
         needs_ranges: whether range agreement precedes masking.
         sent_ranges: members whose inputs to range agreement have arrived.
@@ -33,16 +33,14 @@ class Attempt:
         shards: the latest report of each owner whose shard takes time.
         silent_at: when the first owner gave up on a member, or the leader on an owner.
         lost_owners: the owners whose shard the leader could not get.
-        down_since: since when a holder has been down; infinite while none is.
         is_summed: whether the leader has stored the sum of all shards.
     """
 
     cohort: Cohort
     deadline: Monotonic
-    began_at: Monotonic
+    responded_at: Monotonic
     absent: dict[NodeName, Absence]
     needs_ranges: bool
-    responded_at: float = -math.inf
     sent_ranges: set[NodeName] = field(default_factory=set)
     masked: set[NodeName] = field(default_factory=set)
     confirmed: set[NodeName] = field(default_factory=set)
@@ -50,7 +48,6 @@ class Attempt:
     shards: dict[NodeName, ShardStatus] = field(default_factory=dict)
     silent_at: float = math.inf
     lost_owners: set[NodeName] = field(default_factory=set)
-    down_since: float = math.inf
     is_summed: bool = False
 
     def record(self, responses: set[NodeName], node: NodeName, now: Monotonic) -> None:
@@ -75,15 +72,9 @@ class Attempt:
     def _unresponsive(self) -> frozenset[NodeName]:
         return frozenset(self.cohort.holders) - self._responded - self.confirmed
 
-    def observe(self, live: Collection[NodeName], now: Monotonic) -> None:
-        """Note whether any holder is down."""
-        self.down_since = math.inf if set(self.cohort.holders) <= set(live) else min(self.down_since, now)
-
-    def has_failed(self, activity: TransferActivity, now: Monotonic) -> bool:
-        """Return whether a node has been down or silent for too long, or the deadline has passed."""
-        # A new cohort repeats all transfers, so the longer they have run, the longer a holder may take to reconnect.
-        grace_s = min(ATTEMPT_TIMEOUT_S, (now - self.began_at) / 4)
-        if now >= min(self.deadline, self.silent_at + REPORT_GRACE_S, self.down_since + grace_s):
+    def has_failed(self, live: Collection[NodeName], activity: TransferActivity, now: Monotonic) -> bool:
+        """Return whether a holder is down, a node has been silent for too long, or the deadline has passed."""
+        if now >= min(self.deadline, self.silent_at + REPORT_GRACE_S) or not set(self.cohort.holders) <= set(live):
             return True
         return bool(self._unresponsive) and self._is_silent(self._unresponsive, activity, now)
 
@@ -112,7 +103,7 @@ class Attempt:
         return find_culprits(self._waits, self.cohort.leader, max_faulty)
 
     def _is_silent(self, nodes: Collection[NodeName], activity: TransferActivity, now: Monotonic) -> bool:
-        return now >= max(self.began_at, self.responded_at, activity.last_active_at(nodes)) + ATTEMPT_TIMEOUT_S
+        return now >= max(self.responded_at, activity.last_active_at(nodes)) + ATTEMPT_TIMEOUT_S
 
     def owners_to_replace(self) -> frozenset[NodeName]:
         """Return the owners to do without, if the attempt has failed and no member can be blamed.

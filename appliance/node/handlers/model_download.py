@@ -45,11 +45,20 @@ class ModelDownload:
     Args:
         peers: returns the peers to ask.
         sizes: the sizes that the model can have.
+        on_too_large: called with the size that a peer claims, if it is too large and there is no other source.
     """
 
     def __init__(
-        self, digest: Digest, sizes: range, peers: Callable[[], Collection[NodeName]], blobs: Blobs, models: ModelStore
+        self,
+        digest: Digest,
+        sizes: range,
+        *,
+        peers: Callable[[], Collection[NodeName]],
+        blobs: Blobs,
+        models: ModelStore,
+        on_too_large: Callable[[int], None],
     ) -> None:
+        self._on_too_large = on_too_large
         self._digest = digest
         self._id = bytes.fromhex(digest.removeprefix("sha256:"))
         self._valid_sizes = sizes
@@ -143,6 +152,8 @@ class ModelDownload:
                 if size in self._valid_sizes:
                     self._sizes[peer] = size
                     return
+                if size >= self._valid_sizes.stop and not self._sizes:
+                    self._on_too_large(size)
             await asyncio.sleep(interval_s)
             interval_s = min(2 * interval_s, PROBE_INTERVAL_RANGE_S[1])
 

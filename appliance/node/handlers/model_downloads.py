@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from appliance.common.clock import Clock
 from appliance.common.errors import OperatorError, StateError
 from appliance.common.ids import Digest, Monotonic, NodeName, Round, short_digest
-from appliance.common.sizes import format_size
+from appliance.common.sizes import DEFAULT_MESSAGE_BYTES, MAX_MODEL_GROWTH, format_size
 from appliance.common.zero_copy import Buffer
 from appliance.node.core import NodeCore
 from appliance.node.executor import Executor
@@ -83,7 +83,12 @@ class ModelDownloader:
         log.debug("downloading model %s", short_digest(digest))
         try:
             await ModelDownload(
-                digest, self._sizes(digest), self._sources, self._mesh.transfers.blobs, self._models
+                digest,
+                self._sizes(digest),
+                peers=self._sources,
+                blobs=self._mesh.transfers.blobs,
+                models=self._models,
+                on_too_large=self._on_too_large,
             ).run()
         except OperatorError as error:
             del self._wanted[digest]
@@ -102,10 +107,14 @@ class ModelDownloader:
         current = self._core.participant.round_announcement
         state = None if current is None or current.base != digest else self._core.studies.by_name.get(current.study)
         if (min_size := size or (0 if state is None else state.initial.model_bytes)) > limit:
-            raise StateError(
-                f"a model of {format_size(min_size)} exceeds envelopes.max_message_mib; remove that key, and restart"
-            )
+            raise _too_large_error(min_size)
         return range(size, size + 1) if size else range(1, limit + 1)
+
+    def _on_too_large(self, size: int) -> None:
+        """Report a model that has outgrown the operator's limit. The download goes on, since the claim may be false."""
+        limit = self._mesh.transfers.puller.max_bytes
+        if limit < size <= MAX_MODEL_GROWTH * self._core.largest_model_bytes + DEFAULT_MESSAGE_BYTES:
+            self._executor.report_fault("state", _too_large_error(size))
 
     def _sources(self) -> Collection[NodeName]:
         """Return the live peers. The leader is among them even if this node has not heard from it yet."""
@@ -120,3 +129,7 @@ class ModelDownloader:
             check_model_lost(digest, self._core, self._models)
             return None
         return model
+
+
+def _too_large_error(size: int) -> StateError:
+    return StateError(f"a model of {format_size(size)} exceeds envelopes.max_message_mib; remove that key, and restart")

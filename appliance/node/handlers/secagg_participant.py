@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from appliance.common.clock import Clock
-from appliance.common.errors import OperatorError, RemoteError
+from appliance.common.errors import OperatorError, RemoteError, StateError
 from appliance.common.ids import Digest, Monotonic, NodeName, Term
 from appliance.common.model_metadata import MaskedSum, SiteReport
 from appliance.common.random import RandomBytes
@@ -23,7 +23,7 @@ from appliance.exchange.secagg.participant import MaskedUpdateAccepted
 from appliance.exchange.secagg.share_store import CohortSecrets, ShareStore
 from appliance.node.core import NodeCore
 from appliance.node.executor import Executor
-from appliance.node.handlers.callbacks import Dispatch
+from appliance.node.handlers.callbacks import Dispatch, absence_reason
 from appliance.node.handlers.shards import ShardHandler
 from appliance.node.service_interfaces import Mesh
 from appliance.protocol.messages import EnvelopeMessage
@@ -297,6 +297,8 @@ class SecAggParticipantHandler:
             """Show the failure in this node's status. The leader continues without this node."""
             self._shards.on_masked(agreement.cohort_id, None)
             self._executor.report_fault("aggregation", error)
+            if isinstance(error, StateError):
+                self._dispatch(self._core.on_store_failed(absence_reason(error), self._clock()))
 
         self._executor.run_in_pool(mask, on_masked, on_error)
 

@@ -17,6 +17,7 @@ from appliance.mesh.meter import Transfer
 from appliance.pki.shard_statements import ShardSigner
 from appliance.protocol.secagg_messages import Cohort, ShardDigest, decode_shard_digest
 from appliance.protocol.transfer_messages import BlobRequest
+from appliance.storage.file_buffer import FileBuffer
 from appliance.storage.temp_files import IncomingFile
 
 STATEMENT_BYTES = 4608
@@ -40,7 +41,7 @@ class ShardedSum:
         self._blobs = blobs
         self._signer = signer
         self._loop = asyncio.get_running_loop()
-        self.masked: asyncio.Future[Buffer | None] = self._loop.create_future()
+        self.masked: asyncio.Future[FileBuffer | None] = self._loop.create_future()
         self._own_sum: asyncio.Future[Buffer | None] = self._loop.create_future()
         self._shards: asyncio.Future[dict[NodeName, range]] = self._loop.create_future()
         self.statements: dict[NodeName, ShardDigest] = {}
@@ -73,14 +74,17 @@ class ShardedSum:
     def release_masked_update(self) -> None:
         """Stop serving the masked update, which frees its file."""
         if self.masked.done():
+            if (masked := self.masked.result()) is not None:
+                masked.discard()
             self.masked = self._loop.create_future()
         self.masked.set_result(None)
 
     def abandon(self) -> None:
         """Answer all requests for what is not ready: it never will be."""
-        for future in (self.masked, self._own_sum):
-            if not future.done():
-                future.set_result(None)
+        if not self.masked.done():
+            self.masked.set_result(None)
+        if not self._own_sum.done():
+            self._own_sum.set_result(None)
         if not self._shards.done():
             self._shards.set_result({})
 
@@ -100,7 +104,6 @@ class ShardedSum:
             # Gather afterwards: the other nodes wait for this node's shard, which thus gets all of its bandwidth.
             if own is not None:
                 await self._sum_shard(shape, own, masked, file, transfer)
-            del masked  # so that ``release_masked_update`` frees its file
             await _run_all(self._gather(owner, shard, file, transfer) for owner, shard in others.items())
 
     async def _sum_shard(

@@ -1,13 +1,14 @@
 """Runs this node's ``ShardedSum`` for the current cohort, reports on it to the leader, and detects equivocation."""
 
 import asyncio
+import contextlib
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from appliance.common.absence_reasons import format_names
 from appliance.common.clock import Clock
 from appliance.common.errors import ApplianceError, OperatorError, StateError
-from appliance.common.ids import Digest, NodeName, Round
+from appliance.common.ids import Digest, NodeName
 from appliance.common.zero_copy import Buffer
 from appliance.exchange.secagg.aggregator import ShardsGathered
 from appliance.exchange.secagg.jobs import SecAggJobs
@@ -22,6 +23,7 @@ from appliance.protocol.messages import ModelProposal
 from appliance.protocol.secagg_messages import Cohort, ShardEvidence, ShardStatus
 from appliance.protocol.transfer_messages import BlobRequest
 from appliance.rounds.round_plan import RoundPlan
+from appliance.storage.file_buffer import FileBuffer
 from appliance.storage.models import ModelStore
 
 STATUS_INTERVAL_S = 1.0
@@ -33,6 +35,7 @@ class _Current:
 
     Attributes:
         expires_at: when its files are released, if no other cohort has followed.
+        files: holds the incomplete sum, from which this node serves its own shard even if another is lost.
         digest: the masked sum as this node gathered it; empty until then.
         proposed: the masked sum that the leader proposes; empty until then.
         published: the owners whose statements this node has sent to its peers.
@@ -42,6 +45,7 @@ class _Current:
     next_status_at: float
     expires_at: float
     task: asyncio.Task[None] = field(init=False)
+    files: contextlib.ExitStack = field(default_factory=contextlib.ExitStack)
     digest: Digest = ""
     proposed: Digest = ""
     published: set[NodeName] = field(default_factory=set)
@@ -77,7 +81,7 @@ class ShardHandler:
         self._dispatch = dispatch
         self._on_stored = on_stored
         self._current: _Current | None = None
-        self._stored_sums: dict[Digest, Round] = {}
+        self._stored_sums: dict[Digest, Cohort] = {}
         self._equivocators: set[NodeName] = set()
 
     def start(self, cohort: Cohort, plan: RoundPlan) -> None:
@@ -93,9 +97,11 @@ class ShardHandler:
         if self._current is not None:
             self._current.task.cancel()
             self._current.sum.abandon()
+            self._current.sum.release_masked_update()
+            self._current.files.close()
             self._current = None
 
-    def on_masked(self, cohort_id: bytes, masked: Buffer | None) -> None:
+    def on_masked(self, cohort_id: bytes, masked: FileBuffer | None) -> None:
         """Serve this node's masked update to the owners; None if masking has failed."""
         if (current := self._find(cohort_id)) is not None and not current.sum.masked.done():
             current.sum.masked.set_result(masked)
@@ -122,9 +128,9 @@ class ShardHandler:
         sharded, cohort = current.sum, current.sum.cohort
         try:
             shape = await asyncio.to_thread(self._jobs.vector_shape, plan, is_exact=True)
-            with self._models.open_incoming(shape.size) as file:
-                await sharded.run(shape, file)
-                digest = await self._executor.to_thread(file.commit)
+            file = current.files.enter_context(self._models.open_incoming(shape.size))
+            await sharded.run(shape, file)
+            digest = await self._executor.to_thread(file.commit)
         except TransferError as error:
             if sharded.silent_member is not None:
                 self._send_status(current)
@@ -133,12 +139,13 @@ class ShardHandler:
                 self._report(ShardsGathered(sharded.cohort_id, error.peer))
         except StateError as error:
             sharded.abandon()
+            current.files.close()
             self._executor.report_fault("state", error)
             self._dispatch(self._core.on_aggregation_failed(cohort.term, cohort.round, str(error), self._clock()))
-        except ApplianceError:
-            sharded.abandon()  # this node lacks the base model, and fetches the sum instead
+        except (ApplianceError, ConnectionAbortedError):
+            sharded.abandon()  # this node lacks the base model or its update, and fetches the sum instead
         else:
-            current.digest, self._stored_sums[digest] = digest, cohort.round
+            current.digest, self._stored_sums[digest] = digest, cohort
             self._dispatch(self._core.on_model_stored(digest, self._clock()))
             self._report(ShardsGathered(sharded.cohort_id))
             self._compare_sums(current)
@@ -150,15 +157,20 @@ class ShardHandler:
     def advance(self) -> None:
         """Report a slow shard to the leader, and release the files that are no longer needed."""
         studies, current, now = self._core.studies, self._current, self._clock()
-        for digest in [digest for digest, round_ in self._stored_sums.items() if round_ < studies.next_round]:
-            del self._stored_sums[digest]
-            self._dispatch(self._core.on_sum_obsolete(digest))
+        for digest, cohort in list(self._stored_sums.items()):
+            if cohort.round < studies.next_round or cohort.study not in studies.by_name:
+                del self._stored_sums[digest]
+                self._dispatch(self._core.on_sum_obsolete(digest))
         if current is None:
             return
         cohort = current.sum.cohort
+        state = studies.by_name.get(cohort.study)
+        is_abandoned = not current.proposed and (
+            cohort.term != self._core.term or state is None or state.state != "open"
+        )
         if studies.has_committed_sum(cohort.study, current.sum.cohort_id):
             current.sum.release_masked_update()
-        elif cohort.round != studies.next_round or (cohort.term != self._core.term and not current.proposed):
+        elif cohort.round != studies.next_round or is_abandoned:
             self._stop()
         elif now >= current.next_status_at:
             self._send_status(current)

@@ -7,6 +7,7 @@ from appliance.common.capacity import bottleneck_bytes
 from appliance.common.ids import Digest, Monotonic, NodeName, Round
 from appliance.node.core import NodeCore
 from appliance.operator.views import SlowRoundView, TransferView
+from appliance.protocol.versioning import PULL_VERSION
 from appliance.rounds.study_state import StudyState
 
 MIN_MEASURED_S = 5.0
@@ -50,7 +51,10 @@ class RoundEstimator:
         current.bytes_per_s = max(current.bytes_per_s, *(each.bytes_per_s for each in transfers.values()))
         if now >= current.transfer_at + MIN_MEASURED_S and current.bytes_per_s:
             self.bytes_per_s = current.bytes_per_s
-            size = bottleneck_bytes(state.study, state.initial.model_bytes, max(1, announcement.expected))
+            sites, membership = max(1, announcement.expected), core.aggregator.membership
+            accepting = len(membership.members - membership.outbound_only)
+            owners = min(sites, accepting) if core.studies.protocol >= PULL_VERSION else 1
+            size = bottleneck_bytes(state.study, state.initial.model_bytes, sites, owners)
             training_s = min(current.transfer_at - current.opened_at, state.study.rounds.deadline_s)
             self._estimates[state.digest] = announcement.round, training_s, size / current.bytes_per_s
 

@@ -13,6 +13,7 @@ from appliance.node.executor import Executor
 from appliance.node.service_interfaces import Mesh
 from appliance.operator.views import TransferView
 from appliance.protocol.transfer_messages import TransferReport
+from appliance.rounds.timing import CongestionGrace
 
 REPORT_INTERVAL_S = 1.0
 """The interval of reports to the leader. Shorter transfers are not reported at all."""
@@ -34,12 +35,15 @@ class TransferReporter:
         self._informed: dict[NodeName, None] = {}
         """The peers that take this node to be busy, the least recently informed first."""
         self._next_report_at = clock()
+        self.congestion = CongestionGrace()
 
     def on_report(self, peer: NodeName, report: TransferReport) -> None:
         previous, now = self._received.get(peer, (_IDLE,))[0], self._clock()
         self._received[peer] = report, now
         if report.is_computing or (report.total and report.done != previous.done):
             self._core.transfer.observe(peer, now)
+        if report.bytes_per_s and previous.total and report.done > previous.done:
+            self.congestion.observe(report.done / report.bytes_per_s, now)
 
     def tick(self) -> None:
         """Pass this node's own observations to the core, and send a report if one is due."""
@@ -48,6 +52,7 @@ class TransferReporter:
         core.transfer.observe(core.node, now if self._is_computing else meter.moved_at)
         for peer, at in meter.received_at.items():
             core.transfer.observe(peer, at)
+        self.congestion.observe(max((each.moving_s for each in meter.transfers), default=0.0), now)
         # The leader could trace an envelope to its author if relays told it when they receive one.
         report = self._summarize(each for each in meter.transfers if core.is_leading or not each.is_anonymous)
         if report == _IDLE and self._informed:

@@ -35,15 +35,17 @@ def test_rounds_survive_cut_connections_and_a_silent_relay(programs):
         until(lambda: (commits := cluster.commits()) and commits[-1].updates == 5, "a round of all sites", within_s=120)
         until(lambda: all(view.transfer for view in node0.status().nodes.values()), "each site's progress")
 
+        leader, elections = int(node0.status().leader.removeprefix("node")), cluster.count_elections()
         first, sent, cuts = len(cluster.commits()), sites[4].sent_bytes(), []
 
         def cut_until_two_rounds():
-            sites[4].cut_connections()
+            sites[leader if len(cuts) % 2 else 4].cut_connections()
             cuts.append(time.monotonic())
             return len(cluster.commits()) >= first + 2
 
-        until(cut_until_two_rounds, "two rounds with cut connections", within_s=90, every_s=2.3)
-        assert len(cuts) > 4
+        until(cut_until_two_rounds, "two rounds with cut connections", within_s=90, every_s=2.7)
+        assert len(cuts) > 3
+        assert cluster.count_elections() == elections
         assert [commit.updates for commit in cluster.commits()[first : first + 2]] == [5, 5]
         assert sites[4].sent_bytes() - sent < 3 * MEGABYTES * 1e6, "an update was sent again from its start"
 

@@ -64,7 +64,7 @@ def test_read_of_truncated_file_raises_state_error(tmp_path: Path) -> None:
 def test_file_that_cannot_fit_is_rejected_before_any_write(tmp_path: Path) -> None:
     models = ModelStore(tmp_path)
     for create in (models.open_incoming, lambda size: SpoolFile(tmp_path, size)):
-        with pytest.raises(DiskFullError, match=r"1000 TB needed, .* free"):
+        with pytest.raises(DiskFullError, match=r"1000 TB needed, .* more than is free"):
             create(10**15)
     assert list(tmp_path.iterdir()) == []
 
