@@ -6,11 +6,9 @@ from msgspec.structs import replace
 
 from appliance.common.absence_reasons import STUDY_REFUSED_TEXT, format_names
 from appliance.common.capacity import suggested_deadline_s
-from appliance.common.sizes import MODELS_PER_ROUND, format_size
 from appliance.operator.cluster_health import missing_cohort_members
 from appliance.operator.formatting import as_sentence, explain_idle, format_duration
-from appliance.operator.host_diagnostics import is_disk_low
-from appliance.operator.remedies import ABSENCE_REMEDIES, STATUS_COMMAND, remedy_command
+from appliance.operator.remedies import STATUS_COMMAND
 from appliance.operator.views import ProblemView, SlowRoundView, StallView, Status, StudyView
 from appliance.protocol.versioning import EXACT_ROUNDS_VERSION
 
@@ -24,7 +22,6 @@ def study_problems(status: Status) -> Iterator[ProblemView]:
             problem = _cohort_problem(status, study) or _rejection_problem(status, study)
             if study.slow_round is not None:
                 yield _deadline_problem(study, study.slow_round)
-            yield from _disk_problems(status, study)
             if problem is None and study.stall is not None:
                 problem = _stall_problem(status, study, study.stall)
             if problem is not None:
@@ -46,24 +43,6 @@ def _deadline_problem(study: StudyView, times: SlowRoundView) -> ProblemView:
         study=study.name,
         on="any node",
     )
-
-
-def _disk_problems(status: Status, study: StudyView) -> Iterator[ProblemView]:
-    needed = MODELS_PER_ROUND * study.model_bytes
-    is_idle = not any(each.state == "training" for each in status.studies)
-    for node, view in status.nodes.items():
-        has_round_files = not is_idle and view.state != "missing"  # its free space then excludes what it has written
-        if view.disk is not None and view.disk.free < needed and not (has_round_files or is_disk_low(view.disk)):
-            yield ProblemView(
-                "disk-too-small",
-                f"A round of {study.name} needs {format_size(needed)}, and the disk of {node} has "
-                f"{format_size(view.disk.free)} left.",
-                f"Free up disk space on {node}, or lower models.keep, models.hourly and models.daily there.",
-                remedy_command(status, node, ABSENCE_REMEDIES["disk"]),
-                node,
-                study.name,
-                on=node,
-            )
 
 
 def _cohort_problem(status: Status, study: StudyView) -> ProblemView | None:

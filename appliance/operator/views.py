@@ -278,7 +278,6 @@ class StudyView(Struct, frozen=True):
         repeats_model: whether its next result equals an earlier model, which protocol 1 can't commit.
         problems: those of ``Status.problems`` that follow from its replicated state, such as an outlying site.
         notes: sentences about it that call for no action.
-        model_bytes: the size of its initial model; 0 if unknown.
         slow_round: set if its rounds do not fit into their deadline.
     """
 
@@ -307,7 +306,6 @@ class StudyView(Struct, frozen=True):
     repeats_model: bool = False
     problems: list[ProblemView] = []
     notes: list[str] = []
-    model_bytes: int = 0
     slow_round: SlowRoundView | None = None
 
 

@@ -9,7 +9,6 @@ import pytest
 
 from appliance.common.errors import OperatorError
 from appliance.common.settings import Aggregation, Delivery, Envelopes, Privacy, Rounds
-from appliance.operator import host_diagnostics
 from appliance.protocol.operator_requests import SetStudyState
 from tests.virtual.cluster import LARGE_TOY, running
 from tests.virtual.loop import on_virtual_time
@@ -259,11 +258,10 @@ async def test_disk_without_room_for_a_round_is_named_and_refuses_a_study(tmp_pa
         await cluster.wait_for_round(1)
         usage = shutil.disk_usage(tmp_path)
         small = usage._replace(free=int(3 * MODEL_BYTES))
-        monkeypatch.setattr(host_diagnostics, "LOW_DISK_BYTES", MODEL_BYTES)
         monkeypatch.setattr(shutil, "disk_usage", lambda path: small if "node2" in Path(path).parts else usage)
 
         def named(node):
-            return [each.node for each in node.status().problems if each.kind == "disk-too-small"]
+            return [each.node for each in node.status().problems if "disk is full" in each.what]
 
         await cluster.until(lambda: all(named(node) == ["node2"] for node in cluster.up.values()))
         with pytest.raises(OperatorError, match="the disk is full"):

@@ -310,7 +310,6 @@ def _study_view(
         repeats_model=core.rejections.repeats_model(core.studies, study_state),
         problems=problems,
         notes=notes,
-        model_bytes=study_state.initial.model_bytes,
         slow_round=slow_round,
     )
 

@@ -3,6 +3,7 @@
 import asyncio
 import errno
 import logging
+import socket
 
 import pytest
 
@@ -32,3 +33,28 @@ async def test_file_descriptor_exhaustion_is_logged_once_and_not_fatal(caplog: p
     warnings = [record for record in caplog.records if record.levelno == logging.WARNING]
     assert len(warnings) == 1
     assert "Too many open files" in warnings[0].getMessage()
+
+
+async def test_transport_that_fails_as_its_buffer_drains_does_not_stop_the_node():
+    """TLS writes when the buffer has drained. If that finds the connection reset, asyncio closes it twice."""
+    loop, stop, bugs, lost = asyncio.get_running_loop(), asyncio.Event(), [], asyncio.Event()
+    stop_on_bugs(stop, bugs, system_clock)
+
+    class FailsOnResume(asyncio.Protocol):
+        def resume_writing(self):
+            writer.abort()
+
+        def connection_lost(self, _):
+            loop.call_soon(lost.set)
+
+    ours, theirs = socket.socketpair()
+    writer, _ = await loop.create_connection(FailsOnResume, sock=ours)
+    reader, _ = await loop.create_connection(asyncio.Protocol, sock=theirs)
+    writer.write(bytes(1_000_000))
+    await lost.wait()
+    reader.close()
+    assert not bugs
+
+    loop.call_soon(lambda: stop.missing)
+    await stop.wait()
+    assert [type(bug) for bug in bugs] == [AttributeError]
