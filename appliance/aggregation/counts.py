@@ -7,6 +7,7 @@ import functools
 import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, fields, replace
+from typing import Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -27,6 +28,17 @@ _CONFIDENCE_BINS = 10
 """Number of equal-width confidence bins for the expected calibration error."""
 _SUM_BYTES, _ROWS_BYTES = 16, 8
 _BIN_WIDTH = _MILLION // _CONFIDENCE_BINS
+
+
+class TaskOutputs(Protocol):
+    """The properties of a task that determine the shape of its evaluation statistics."""
+
+    @property
+    def classes(self) -> int: ...
+    @property
+    def metrics(self) -> Iterable[str]: ...
+    @property
+    def is_multi_label(self) -> bool: ...
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -71,6 +83,11 @@ class Counts:
         )
         own = dict.fromkeys(metrics, 0)
         return cls(0, 0, 0, *empty, own=own, defined=dict(own))
+
+    @classmethod
+    def empty_for(cls, task: TaskOutputs) -> "Counts":
+        """Return a task's statistics of an empty validation set."""
+        return cls.none(task.classes, task.metrics)
 
     @classmethod
     def of(cls, cases: int, right: int, loss: float) -> "Counts":
@@ -161,9 +178,9 @@ class Counts:
             raise RemoteError(f"inconsistent evaluation statistics: {problem}")
         return counts
 
-    def parsed(self, content: bytes) -> "Counts":
-        """Decode one site's statistics, expecting this instance's classes and metrics. Raises RemoteError."""
-        return Counts.parse(content, self.classes, self.own)
+    def parsed(self, content: bytes, sites: int = 1) -> "Counts":
+        """Like ``parse``, for statistics with this instance's classes and metrics."""
+        return Counts.parse(content, self.classes, self.own, sites)
 
     def __add__(self, other: "Counts") -> "Counts":
         """Add element-wise. Raises ValueError if the classes or metrics differ."""
@@ -192,6 +209,10 @@ class Counts:
     def classes(self) -> int:
         """The number of classes; 0 unless the task is classification."""
         return len(self.answers[0])
+
+    @property
+    def is_multi_label(self) -> bool:
+        return False
 
     def encode(self) -> bytes:
         """Encode one site's statistics. The length is the same for all sites.

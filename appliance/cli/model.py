@@ -4,7 +4,7 @@ import time
 from collections.abc import Mapping
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 import msgspec
@@ -13,6 +13,9 @@ from numpy.typing import NDArray
 
 from appliance.aggregation.model_diff import Distance, compare_models
 from appliance.aggregation.serialization import STATE_PREFIX
+from appliance.cli.model_export import export
+from appliance.cli.model_options import VERSION, study_option
+from appliance.cli.model_predict import predict
 from appliance.cli.options import config_option
 from appliance.cli.site_results import print_site_results
 from appliance.common.absence_reasons import format_names
@@ -20,28 +23,13 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import StudyName, Version
 from appliance.common.metrics import ACCURACY, MetricSpec
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.config.config import Config, load
+from appliance.config.config import load
 from appliance.operator.client import NodeApi
 from appliance.operator.views import LineageEntry
 from appliance.protocol.operator_requests import RollBack
-from appliance.site.client import INSTALLED
-from appliance.storage.files import write_atomically
-
-if TYPE_CHECKING:  # imports PyTorch (slow)
-    from appliance.trainer.personalization.ensemble import PersonalizedModel
 
 COMMIT_TIMEOUT_S = 60.0
 POLL_INTERVAL_S = 0.2
-VERSION = click.IntRange(min=0, max=2**62 - 1)
-study_option = click.option("--study", help="Study name.  [default: the most recently trained study]")
-METADATA_FILE = "p2pfl-node.json"
-"""Name of the metadata file inside an exported .pt2 archive. Every export also writes the metadata to FILE.json."""
-
-
-_TRAINER_SERVICE_DIR = Path("/var/lib/p2pfl-trainer")
-_LOCAL_MODEL_WARNING = (
-    "this program includes a local model trained on one site's data alone; it should not leave that site"
-)
 
 
 @click.group(short_help="List, export, apply, compare and roll back models.")
@@ -106,131 +94,8 @@ def _format_entry(entry: LineageEntry, metric: MetricSpec) -> str:
     )
 
 
-@model.command(short_help="Export a model version to a file.")
-@config_option
-@click.argument("version", type=VERSION)
-@click.option("--out", type=click.Path(path_type=Path), required=True, help="Output file; metadata goes to FILE.json.")
-@click.option(
-    "--format",
-    "form",
-    type=click.Choice(["safetensors", "torch"]),
-    default="safetensors",
-    show_default=True,
-    help="The weights as committed, or a torch.export program (.pt2) for serving.",
-)
-@click.option("--own", is_flag=True, help="Export the personalized model, which includes this site's local model.")
-@click.option("--force", is_flag=True, help="Overwrite existing files.")
-@study_option
-def export(
-    file: Path, version: Version, out: Path, form: str, study: StudyName | None, *, own: bool, force: bool
-) -> None:
-    """Export model VERSION to a file, verified against its digest, with its lineage entry as metadata."""
-    if own and form != "torch":
-        raise OperatorError("--own combines two models into one program: add --format torch")
-    config, metadata_file = load(file), out.with_name(out.name + ".json")
-    _check_overwrite(out, metadata_file, force=force)
-    api = NodeApi(config.state)
-    entry = api.lineage_entry(version, study)
-    content = api.model(entry)
-    metadata = _export_metadata(entry, config.cluster.name, form)
-    if form == "torch":
-        from appliance.trainer import task_loader  # noqa: PLC0415 - imports PyTorch
-        from appliance.trainer.export import TORCH_VERSION, export_program  # noqa: PLC0415 - imports PyTorch
-        from appliance.trainer.personalization.ensemble import load_personalized  # noqa: PLC0415 - imports PyTorch
-
-        study_config = api.study(entry.study).study
-        settings = study_config.task
-        # Record the PyTorch version: exported programs are not guaranteed to load in another one.
-        extra = {"task": settings, "torch": TORCH_VERSION, **({"warning": _LOCAL_MODEL_WARNING} if own else {})}
-        metadata = _export_metadata(entry, config.cluster.name, form, **extra)
-        personalized = load_personalized(_trainer_dir(config), entry.study, entry.digest) if own else None
-        if settings.data not in config.data:
-            raise OperatorError(f"this site has no dataset {settings.data}, which is needed to test the program")
-        task = task_loader.load(settings, config.data[settings.data], config.state / "data", config.studies.code)
-        content = export_program(
-            task, content, {METADATA_FILE: metadata.decode()}, study_config.training.seed, personalized
-        )
-    for path, written in ((out, content), (metadata_file, metadata + b"\n")):
-        write_atomically(path, written, 0o644, overwrite=force)
-        if path.read_bytes() != written:
-            raise OperatorError(f"{path} differs from what was written to it; check the disk")
-    click.echo(f"{out}: version {version}, {form}, {len(content)} bytes; {metadata_file}: metadata")
-
-
-def _trainer_dir(config: Config) -> Path:
-    """Return the trainer's state directory. The installed trainer service has a separate one."""
-    default = config.state / "trainer"
-    return _TRAINER_SERVICE_DIR if config.state == INSTALLED and not default.exists() else default
-
-
-def _check_overwrite(*paths: Path, force: bool) -> None:
-    for path in paths:
-        if path.exists() and not force:
-            raise OperatorError(f"{path} already exists; use --force to overwrite it")
-
-
-def _export_metadata(entry: LineageEntry, cluster: str, file_format: str, **extra: object) -> bytes:
-    """Return an export's metadata as JSON. ``extra`` adds keys such as the task, which names the input columns."""
-    # An export may be passed on, and the sites share their results only with the members.
-    omitted = ("here", "answer", "sites")
-    lineage = {name: getattr(entry, name) for name in entry.__struct_fields__ if name not in omitted}
-    metadata = {
-        "cluster": cluster,
-        "version": entry.version,
-        "digest": entry.digest,
-        "format": file_format,
-        "lineage": lineage,
-        **extra,
-    }
-    return msgspec.json.format(msgspec.json.encode(metadata), indent=2)
-
-
-@model.command()
-@config_option
-@click.argument("version", type=VERSION)
-@click.argument("table", type=click.Path(path_type=Path))
-@click.option("--out", type=click.Path(path_type=Path), required=True, help="Output CSV file.")
-@click.option("--common", is_flag=True, help="Use the global model only, without personalization.")
-@click.option("--force", is_flag=True, help="Overwrite an existing file.")
-@study_option
-def predict(
-    file: Path, version: Version, table: Path, out: Path, study: StudyName | None, *, common: bool, force: bool
-) -> None:
-    """Write the rows of TABLE with the predictions of model VERSION.
-
-    TABLE is a CSV or Parquet file. For classification, each row gets the predicted class and the class probabilities.
-    For regression, it gets the predicted value and an 80 % prediction interval.
-    """
-    from appliance.trainer.tabular.predict import predict as predict_table  # noqa: PLC0415 - imports PyTorch (slow)
-
-    _check_overwrite(out, force=force)
-    config = load(file)
-    api = NodeApi(config.state)
-    entry = api.lineage_entry(version, study)
-    task = api.study(entry.study).study.task
-    if task.name != "tabular":
-        raise OperatorError(f"the study {entry.study} does not use tabular data; export its model instead")
-    data_config = config.data.get(task.data)
-    personalized, model_description = (
-        _load_personalized_model(config, entry) if "classes" in task.options and not common else (None, "")
-    )
-    content = api.model(entry)
-    rows, summary = predict_table(task.options, content, table, out, data_config, personalized=personalized)
-    click.echo(f"{out}: {rows} rows")
-    for name, value in summary.items():
-        click.echo(f"{value:8.15g} {escape_unprintable(name)}")
-    if model_description:
-        click.echo(f"predicted by {model_description}")
-
-
-def _load_personalized_model(config: Config, entry: LineageEntry) -> tuple["PersonalizedModel | None", str]:
-    """Return this site's personalized model for a global model, if any, and a description of the model in use."""
-    from appliance.trainer.personalization.ensemble import load_personalized  # noqa: PLC0415 - imports PyTorch (slow)
-
-    try:
-        return load_personalized(_trainer_dir(config), entry.study, entry.digest), "the global and the local model"
-    except OperatorError as error:
-        return None, f"the global model only: {error}"
+model.add_command(export)
+model.add_command(predict)
 
 
 @model.command(short_help="Compare two model versions.")

@@ -99,6 +99,7 @@ class Rounds(Section, frozen=True):
         watch: the monitored metric, by which models are compared: a key of ``BUILTIN_METRICS``, or a custom metric.
             Use ``auroc`` for imbalanced classes: a model that never predicts the rare class has a high accuracy.
         better: the direction in which a custom metric improves. Not needed for ``REGRESSION_METRICS``.
+        validation_only: the sites that evaluate each model, but never train.
     """
 
     last: AtLeastZero | None = None
@@ -108,6 +109,7 @@ class Rounds(Section, frozen=True):
     interval_s: NonNegative = 60.0
     watch: MetricName = "accuracy"
     better: MetricDirection | UnsetType = UNSET
+    validation_only: Annotated[tuple[NodeName, ...], Meta(min_length=1, max_length=1000)] | UnsetType = UNSET
 
     @property
     def monitored_metric(self) -> MetricSpec:

@@ -3,10 +3,10 @@
 import hashlib
 import math
 from collections.abc import Iterator
-from typing import Annotated
+from typing import Annotated, Literal
 
 import msgspec
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
 
 from appliance.common.ids import Digest, StudyName
 from appliance.common.legacy_wording import display_text
@@ -79,6 +79,7 @@ class InitialModel(Struct, frozen=True, forbid_unknown_fields=True):
         columns: the number of columns in the statistics round (``appliance.aggregation.column_statistics``).
         model_bytes: the size of the study's serialized models.
         metrics: the names of the task's custom metrics.
+        multi_label: set if a sample may belong to any number of the classes.
     """
 
     digest: Digest
@@ -87,6 +88,11 @@ class InitialModel(Struct, frozen=True, forbid_unknown_fields=True):
     columns: Annotated[int, Meta(ge=0, le=100_000)] = 0
     model_bytes: Annotated[int, Meta(ge=0, lt=2**50)] = 0
     metrics: MetricNames = ()
+    multi_label: Literal[True] | UnsetType = UNSET
+
+    @property
+    def is_multi_label(self) -> bool:
+        return self.multi_label is True
 
 
 def supports_secure_aggregation(study: Study, members: int) -> bool:

@@ -147,7 +147,7 @@ class AggregatorJobs:
         self._round = round_
         self._round_key = self._random(ROUND_KEY_BYTES)
         self._drop_updates()
-        counts = Counts.none(initial_model.classes, initial_model.metrics)
+        counts = Counts.empty_for(initial_model)
         self._empty_statistics = ColumnSums.zeros(initial_model.columns) if kind == "describe" else counts
         self._max_samples = study.aggregation.most_samples
         self._kind, self._base, is_training = kind, base, kind == "train"

@@ -7,6 +7,8 @@ from collections import OrderedDict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from msgspec import UNSET
+
 from appliance.aggregation.column_statistics import columns_to_report
 from appliance.aggregation.counts import Counts
 from appliance.common.errors import OperatorError, RemoteError, StateError
@@ -237,7 +239,7 @@ class ParticipantJobs:
     def _record_evaluation(self, order: WorkOrder, *counts: bytes) -> None:
         if order.base is None or order.kind == "describe":
             return
-        empty = Counts.none(order.classes, order.metrics)
+        empty = Counts.empty_for(order)
         metrics = sum(map(empty.parsed, counts), start=empty).metrics()
         if metrics is not None:
             self.evaluations.add(order.study.name, order.base, metrics)
@@ -259,9 +261,8 @@ class ParticipantJobs:
         digest = self._models.put_chunks(read_chunks(content), len(content))
         weights.mark_for_deletion({digest})
         weights.delete_marked()
-        return InitialModel(
-            digest, result.task, result.classes, columns_to_report(content), len(content), result.metrics
-        )
+        sizes = result.classes, columns_to_report(content), len(content)
+        return InitialModel(digest, result.task, *sizes, result.metrics, True if result.is_multi_label else UNSET)
 
     def discard_update(self, update_id: bytes, key_id: bytes) -> None:
         """Delete the pending update after its round is committed, unless a newer update has replaced it.

@@ -45,7 +45,7 @@ class SimulatedSite:
     def initial_model(self) -> tuple[Counts, bytes]:
         """Return empty evaluation statistics and an untrained initial model."""
         trainer = _trainer(self)
-        return Counts.none(trainer.classes, trainer.metrics), trainer.initial_model()
+        return Counts.empty_for(trainer), trainer.initial_model()
 
     def describe(self, has_columns: bool) -> tuple[int, bytes]:
         """Return the site's result of the statistics round: its sample count, and its encoded column sums."""
@@ -69,7 +69,7 @@ class SimulatedSite:
 
     def _result(self, weights: bytes, shared: bytes, withheld: bytes) -> _RoundResult:
         trainer = _trainer(self)
-        empty = Counts.none(trainer.classes, trainer.metrics)
+        empty = Counts.empty_for(trainer)
         counts = empty.parsed(shared)
         if counts.cases < MIN_VALIDATION_SAMPLES and not trainer.has_privacy_budget:
             shared = empty.encode()

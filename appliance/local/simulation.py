@@ -14,6 +14,7 @@ from typing import Any
 
 import joblib
 import msgspec
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from appliance.aggregation.column_statistics import ColumnSums, columns_to_report, with_statistics
@@ -128,7 +129,15 @@ class Simulation:
         limits = replace(study.rounds, last=rounds, patience=None)
         study = replace(study, rounds=limits, aggregation=aggregation, privacy=privacy)
         columns, metrics = columns_to_report(model), tuple(counts.own)
-        initial = InitialModel(compute_digest(model), "", counts.classes, columns, len(model), metrics)
+        initial = InitialModel(
+            compute_digest(model),
+            "",
+            counts.classes,
+            columns,
+            len(model),
+            metrics,
+            True if counts.is_multi_label else UNSET,
+        )
         return SimulatedLog(study, initial, model, self.names)
 
     @functools.cached_property

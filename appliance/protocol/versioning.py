@@ -46,10 +46,12 @@ FEATURE_VERSIONS: dict[str, int] = {
     "ShardDigest": 2,
     "ShardEvidence": 2,
     "ShardStatus": 2,
+    "StartStudy.first.multi_label": 2,
     "TransferReport": 2,
     "UpgradeSigned": 2,
     "UpgradeWanted": 2,
     "privacy.site_metrics": 2,
+    "rounds.validation_only": 2,
 }
 """The features added after protocol 1, each with the version that introduced it. Older nodes can't decode them.
 

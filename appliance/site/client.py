@@ -207,6 +207,7 @@ class Work:
         counts: Encodable | bytes | None = None,
         task: str = "",
         classes: int = 0,
+        multi_label: bool = False,
         metrics: Sequence[str] = (),
         epsilon: float = 0.0,
         kept: Encodable | bytes | None = None,
@@ -219,6 +220,7 @@ class Work:
             counts: evaluation statistics of the base model on this site's validation set.
             task, classes, metrics: only for an initial model: the task's fingerprint, its number of classes, and the
                 names of its custom metrics.
+            multi_label: only for an initial model: whether a sample may belong to any number of the classes.
             epsilon: the privacy budget that the study has spent so far, if you train with differential privacy.
             kept: evaluation statistics of the base model on further held-out samples. They are used for this site's
                 status and never leave the site.
@@ -231,7 +233,7 @@ class Work:
                 self._site.ask("PUT", f"/v1/work/{self.number}/{route}", content)
         if self.kind == "judge":
             weights = {}  # final evaluation: only the statistics are needed
-        task_info = {"task": task, "classes": classes, "metrics": metrics}
+        task_info = {"task": task, "classes": classes, "metrics": metrics} | ({"multi_label": 1} if multi_label else {})
         query = urllib.parse.urlencode({"samples": samples, "epsilon": epsilon, **task_info}, doseq=True)
         self._site.ask("PUT", f"/v1/work/{self.number}/update?{query}", _encode_weights(weights))
 

@@ -59,6 +59,7 @@ class _UpdateQuery(Struct, frozen=True, forbid_unknown_fields=True):
     samples: SampleCount = 0
     task: Annotated[str, Meta(max_length=300)] = ""
     classes: ClassCount = 0
+    multi_label: bool = False
     metrics: MetricNames = ()
     epsilon: NonNegative = 0.0
 
@@ -159,7 +160,8 @@ class _Handlers:
         received = self._received_counts(assignment)
         counts, kept = received.get("counts") or _empty_statistics(assignment.order).encode(), received.get("kept", b"")
         task_info = result.task, result.classes, result.metrics
-        self._queue.complete(assignment, WorkResult(digest, result.samples, counts, *task_info, result.epsilon, kept))
+        done = WorkResult(digest, result.samples, counts, *task_info, result.epsilon, kept, result.multi_label)
+        self._queue.complete(assignment, done)
         return web.Response(status=204)
 
     async def _receive_body(self, request: web.Request, incoming: IncomingFile) -> None:
@@ -226,7 +228,7 @@ class _Handlers:
 
 
 def _empty_statistics(order: WorkOrder) -> Counts | ColumnSums:
-    return ColumnSums.zeros(order.columns) if order.kind == "describe" else Counts.none(order.classes, order.metrics)
+    return ColumnSums.zeros(order.columns) if order.kind == "describe" else Counts.empty_for(order)
 
 
 def _work_ended_error() -> web.HTTPConflict:

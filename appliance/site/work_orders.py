@@ -36,6 +36,9 @@ class WorkOrder(Struct, frozen=True):
         number: an ID that is unique on this node, assigned when the work is queued. The round number can't serve
             as the ID: a round may be reopened for another study, and a study's initial model is created while a round
             is open.
+        is_multi_label: whether a sample may belong to any number of the classes.
+        study_round: the number of the study's training round, from 1. ``round`` counts across all studies.
+        schedule_round: the round number for learning rate schedules and random seeds; 0 selects ``round``.
     """
 
     kind: WorkKind
@@ -47,6 +50,9 @@ class WorkOrder(Struct, frozen=True):
     columns: int = 0
     metrics: MetricNames = ()
     number: int = 0
+    is_multi_label: bool = False
+    study_round: int = 0
+    schedule_round: int = 0
 
 
 class WorkResult(Struct, frozen=True):
@@ -60,6 +66,7 @@ class WorkResult(Struct, frozen=True):
         task, classes, metrics: the task's fingerprint, its number of classes, and the names of its custom metrics. Only
             set for an initial model.
         epsilon: the privacy budget that the study has spent at this site, or 0 without differential privacy.
+        is_multi_label: whether the task is multi-label classification. Only set for an initial model.
     """
 
     digest: Digest
@@ -70,6 +77,7 @@ class WorkResult(Struct, frozen=True):
     metrics: MetricNames = ()
     epsilon: NonNegative = 0.0
     kept: bytes = b""
+    is_multi_label: bool = False
 
 
 class ValidationMetrics(Struct, frozen=True, forbid_unknown_fields=True):

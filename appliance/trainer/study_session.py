@@ -146,7 +146,7 @@ class Session:
         try:
             return self.trainer.train(
                 fetch(),
-                round=order.round,
+                round=order.schedule_round or order.round,
                 stop=reporter.stop,
                 progress=progress,
                 resume=self._load_checkpoint(order) if checkpoint_s else None,  # no variable may keep it alive

@@ -35,6 +35,8 @@ class Task(ABC):
         held_out: this site's validation set. Metrics are pooled over all sites, so validation sets should be disjoint.
         classes: the number of classes, identical at every site. The network returns one logit per class, and targets
             are zero-based class indices. With 0, the only built-in metrics are accuracy and loss.
+        multi_label: whether a sample may belong to any number of the ``classes``. Targets are then 0 or 1, of shape
+            [samples, classes].
         metrics: custom metrics by name, such as "error in euros", identical at every site. Each maps a batch's outputs
             and targets to one value per sample, and is averaged over the samples of all sites.
         class_names: the class names in order, which become part of the fingerprint; empty to skip this check. If sites
@@ -52,6 +54,7 @@ class Task(ABC):
     name: str
     version: str = "1"
     classes: int = 0
+    multi_label: bool = False
     metrics: Mapping[str, Callable[[Tensor, Tensor], Tensor]] = {}
     largest_gradient: float | None = None
     parts: int = 1

@@ -220,6 +220,7 @@ class _Worker:
             kept=result.kept or None,
             task=trainer.fingerprint,
             classes=trainer.classes,
+            multi_label=trainer.is_multi_label,
             metrics=trainer.metrics,
             epsilon=trainer.epsilon,
         )
@@ -228,7 +229,7 @@ class _Worker:
             if reason := session.local_model.inactive_reason:
                 self._report_no_local_model(order.study, order.base, trainer, result, reason)
         if order.kind == "train":
-            log_args = (order.study.name, order.round, result.samples, order.study.task.data)
+            log_args = (order.study.name, order.study_round, result.samples, order.study.task.data)
             log.info("study %s, round %d: trained on %d rows of %s", *log_args, extra={"round": order.round})
             del result  # the network holds the same weights
             # After submitting, so that the round is not delayed: this evaluation is only for the site's status.
@@ -239,7 +240,7 @@ class _Worker:
         self, study: Study, base: Digest, trainer: Trainer, result: TrainingResult, reason: str
     ) -> None:
         """Show the reason in this site's status. The report needs the base model's metrics, so reuse the round's."""
-        empty = Counts.none(trainer.classes, trainer.metrics)
+        empty = Counts.empty_for(trainer)
         metrics = sum((empty.parsed(part) for part in (result.counts, result.kept) if part), start=empty).metrics()
         if metrics is None:
             return

@@ -131,6 +131,11 @@ class Trainer:
         return 0 if self._account else self.task.classes
 
     @property
+    def is_multi_label(self) -> bool:
+        """Whether the statistics for other sites are those of multi-label classification."""
+        return self.task.multi_label and self.classes > 0
+
+    @property
     def metrics(self) -> tuple[str, ...]:
         """The names of the custom metrics that are shared with other sites."""
         return () if self._account else tuple(self.task.metrics)
@@ -367,7 +372,7 @@ class Trainer:
         return compute_digest(model) if self._account else ""
 
     def _shared_counts(self, query_key: str, stop: Event | None, heartbeat: HeartbeatCallback | None) -> Counts:
-        empty, account = Counts.none(self.classes, self.metrics), self._account
+        empty, account = Counts.empty_for(self), self._account
         if not self._can_share_evaluation:
             return empty
         if account is None:

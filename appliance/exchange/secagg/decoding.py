@@ -144,7 +144,7 @@ def _decode_evaluation(
     """Return the metrics, the statistics, and whether those are invalid. The update may be valid in any case."""
     reported = pool_reports(reports.values())
     try:
-        counts = Counts.parse(statistics.tobytes(), empty.classes, empty.own, sites)
+        counts = empty.parsed(statistics.tobytes(), sites)
     except RemoteError:
         return reported, None, True
     metrics = counts.metrics()

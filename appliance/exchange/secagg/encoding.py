@@ -57,9 +57,7 @@ class VectorLayout:
         self.tensors = read_network_layout(base) if plan.kind == "train" else ()
         initial = plan.initial
         self.empty_statistics = (
-            ColumnSums.zeros(initial.columns)
-            if plan.kind == "describe"
-            else Counts.none(initial.classes, initial.metrics)
+            ColumnSums.zeros(initial.columns) if plan.kind == "describe" else Counts.empty_for(initial)
         )
         levels = [1] * len(self.tensors)
         self.header = WideRing([WEIGHT_WORDS, 1, WEIGHT_WORDS, *levels, *self.empty_statistics.word_widths()])

@@ -195,7 +195,7 @@ def _encode_magnitude(samples: int) -> bytes:
 
 
 def _empty_counts(plan: RoundPlan) -> Counts:
-    return Counts.none(plan.initial.classes, plan.initial.metrics)
+    return Counts.empty_for(plan.initial)
 
 
 def _statistics_digits(plan: RoundPlan) -> int:

@@ -119,7 +119,7 @@ class DataCheckHandler:
             return
         self._checked_counts = own
         try:
-            counts = Counts.parse(own.content, state.initial.classes, state.initial.metrics)
+            counts = Counts.empty_for(state.initial).parsed(own.content)
         except RemoteError:
             return
         total = self._class_totals(state.study, entry, counts)

@@ -115,7 +115,16 @@ class ParticipantHandler:
             return
         initial = state.initial
         schema = initial.task, initial.classes, initial.columns, initial.metrics
-        order = WorkOrder(action.kind, action.round, action.base, state.study, *schema)
+        order = WorkOrder(
+            action.kind,
+            action.round,
+            action.base,
+            state.study,
+            *schema,
+            is_multi_label=initial.is_multi_label,
+            study_round=action.round,
+            schedule_round=action.round,
+        )
         assignment = self._jobs.assign(order)
         if (action.round, action.base) == self._last_trained:
             log.info(

@@ -1,0 +1,25 @@
+"""Options and helpers that the ``model`` commands share."""
+
+from pathlib import Path
+
+import click
+
+from appliance.common.errors import OperatorError
+from appliance.config.config import Config
+from appliance.site.client import INSTALLED
+
+VERSION = click.IntRange(min=0, max=2**62 - 1)
+study_option = click.option("--study", help="Study name.  [default: the most recently trained study]")
+_TRAINER_SERVICE_DIR = Path("/var/lib/p2pfl-trainer")
+
+
+def trainer_dir(config: Config) -> Path:
+    """Return the trainer's state directory. The installed trainer service has a separate one."""
+    default = config.state / "trainer"
+    return _TRAINER_SERVICE_DIR if config.state == INSTALLED and not default.exists() else default
+
+
+def check_overwrite(*paths: Path, force: bool) -> None:
+    for path in paths:
+        if path.exists() and not force:
+            raise OperatorError(f"{path} already exists; use --force to overwrite it")
