@@ -68,12 +68,20 @@ class Encoder(nn.Module):
         return torch.cat([scaled, missing[:, : self._numbers].float(), one_hot.float()], dim=1)
 
 
-def read_table(path: Path, options: Options, mapping: ColumnMapping | None) -> Table:
-    """Read a study's feature columns and label column. Raises OperatorError."""
+def read_table(
+    path: Path,
+    options: Options,
+    mapping: ColumnMapping | None,
+    *,
+    identifiers: Sequence[str] = (),
+    times: Sequence[str] = (),
+) -> Table:
+    """Read a study's feature columns and label column, and any further columns. Raises OperatorError."""
+    texts = [*options.categories, *identifiers, *times]
     if options.classes:
-        return Table(path, options.numbers, [options.label, *options.categories], mapping)
+        return Table(path, options.numbers, [options.label, *texts], mapping)
     try:
-        return Table(path, [*options.numbers, options.label], [*options.categories], mapping)
+        return Table(path, [*options.numbers, options.label], texts, mapping)
     except NumericColumnError as error:
         if error.name != options.label:
             raise

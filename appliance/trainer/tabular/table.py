@@ -222,6 +222,21 @@ class Table:
                 raise encoding_error(self.location(int(np.argmax(indices == value_index))))
         return values, indices
 
+    def identifier_column(self, name: str) -> tuple[list[str], NDArray[np.int64]]:
+        """Return a column of identifiers like ``categorical_column``, with "" for a missing one."""
+        values, indices = self.categorical_column(name)
+        distinct, inverse = np.unique(["" if is_missing(value) else value for value in values], return_inverse=True)
+        return distinct.tolist(), inverse[indices]
+
+    def time_column(self, name: str) -> NDArray[np.float64]:
+        """Return a column of numbers, or of dates as days since 1970, with NaN for missing values."""
+        values, indices = self.identifier_column(name)
+        try:
+            times = np.array([value or "nan" for value in values], np.float64)
+        except ValueError:
+            times = (np.array([*map(str.upper, values)], "M8[us]") - np.datetime64(0, "us")) / np.timedelta64(1, "D")
+        return times[indices]
+
     def summary(self, name: str) -> ColumnSummary:
         """Return statistics of a column that was read as strings. ``name`` is one of ``names``."""
         index = self._index_by_unique_name[name]
