@@ -3,16 +3,16 @@
 All metrics are computed from the total, so they equal the metrics on the pooled validation sets.
 """
 
-import functools
 import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, fields, replace
 from typing import Protocol
 
 import numpy as np
+from msgspec import structs
 from numpy.typing import NDArray
 
-from appliance.aggregation import score_histograms, wide_integers
+from appliance.aggregation import class_metrics, score_histograms, wide_integers
 from appliance.aggregation.wide_integers import Digits
 from appliance.common.errors import RemoteError
 from appliance.common.metrics import derive_display_metrics
@@ -53,7 +53,7 @@ class Counts:
             and of samples labelled with it.
         levels: int64 [3, 10], for the expected calibration error: for each confidence bin, the sum of confidences in
             millionths, the number of correct top-1 predictions, and the number of samples. The shape is [3, 0] if
-            there are no classes.
+            there are no classes, or the task is multi-label.
         histograms: int64 score histograms for AUROC and average precision; see ``score_histograms.histogram_shape``.
         own: the sum of each custom metric of the task, in millionths, by name.
         defined: the number of samples for which each custom metric is defined.
@@ -69,17 +69,18 @@ class Counts:
     defined: dict[str, int] = field(default_factory=dict, kw_only=True)
 
     @classmethod
-    def none(cls, classes: int, metrics: Iterable[str] = ()) -> "Counts":
+    def none(cls, classes: int, metrics: Iterable[str] = (), *, multi_label: bool = False) -> "Counts":
         """Return the statistics of an empty validation set.
 
         Args:
             classes: the number of classes; 0 unless the task is classification.
             metrics: the names of the task's custom metrics.
+            multi_label: whether a sample may belong to any number of the classes.
         """
-        levels = _CONFIDENCE_BINS if classes else 0
+        levels = _CONFIDENCE_BINS if classes and not multi_label else 0
         empty = (
             np.zeros(shape, np.int64)
-            for shape in ((3, classes), (3, levels), score_histograms.histogram_shape(classes))
+            for shape in ((3, classes), (3, levels), score_histograms.histogram_shape(classes, multi_label=multi_label))
         )
         own = dict.fromkeys(metrics, 0)
         return cls(0, 0, 0, *empty, own=own, defined=dict(own))
@@ -87,7 +88,7 @@ class Counts:
     @classmethod
     def empty_for(cls, task: TaskOutputs) -> "Counts":
         """Return a task's statistics of an empty validation set."""
-        return cls.none(task.classes, task.metrics)
+        return cls.none(task.classes, task.metrics, multi_label=task.is_multi_label)
 
     @classmethod
     def of(cls, cases: int, right: int, loss: float) -> "Counts":
@@ -105,8 +106,7 @@ class Counts:
             loss: the mean loss.
         """
         cases, classes = logits.shape
-        float32_max = float(np.finfo(np.float32).max)
-        finite = np.nan_to_num(logits.astype(np.float64), nan=0.0, posinf=float32_max, neginf=-float32_max)
+        finite = _finite(logits)
         odds, predicted = score_histograms.log_odds(finite), finite.argmax(1)
         correct = predicted == targets
         answers = [np.bincount(values, minlength=classes) for values in (targets[correct], predicted, targets)]
@@ -117,6 +117,19 @@ class Counts:
             np.add.at(levels[row], bin_index, values)
         histograms = score_histograms.build_histograms(odds, targets)
         return cls(cases, right, _total_millionths(loss, cases), np.array(answers, np.int64), levels, histograms)
+
+    @classmethod
+    def of_labels(cls, logits: NDArray[np.floating], targets: NDArray[np.generic], right: int, loss: float) -> "Counts":
+        """Like ``of_classes``, for multi-label classification: ``targets`` are 0 or 1, [samples, classes].
+
+        A label counts as predicted if its probability exceeds 0.5.
+        """
+        finite, actual = _finite(logits), targets.astype(np.bool_)
+        predicted = finite > 0
+        answers = np.array([values.sum(0) for values in (predicted & actual, predicted, actual)], np.int64)
+        histograms = score_histograms.build_label_histograms(finite, actual)
+        total_loss = _total_millionths(loss, len(logits))
+        return cls(len(logits), right, total_loss, answers, np.zeros((3, 0), np.int64), histograms)
 
     def with_own(self, means: Mapping[str, float], defined: Mapping[str, int] | None = None) -> "Counts":
         """Return a copy with the task's custom metrics, given as means by name.
@@ -130,24 +143,28 @@ class Counts:
     @classmethod
     def parse(cls, content: bytes, classes: int, metrics: Iterable[str] = (), sites: int = 1) -> "Counts":
         """Decode the statistics of one site, or the total of ``sites``. Raises RemoteError if they are invalid."""
-        template, length = cls.none(classes, metrics), encoded_length(classes)
-        sums_end = length + _SUM_BYTES * len(template.own)
+        return cls.none(classes, metrics).parsed(content, sites)
+
+    def parsed(self, content: bytes, sites: int = 1) -> "Counts":
+        """Like ``parse``, for statistics of the same task as this instance."""
+        length = _SUM_BYTES + 8 * (2 + self.answers.size + self.levels.size) + 4 * self.histograms.size
+        sums_end = length + _SUM_BYTES * len(self.own)
         # An older encoding (git commit b76272b) lacks ``defined``; its metrics are defined for all samples.
-        if len(content) not in (sums_end, sums_end + _ROWS_BYTES * len(template.own)):
+        if len(content) not in (sums_end, sums_end + _ROWS_BYTES * len(self.own)):
             raise RemoteError("the evaluation statistics have the wrong length")
-        shapes = [array.shape for array in _arrays(template)]
+        shapes = [array.shape for array in _arrays(self)]
         offsets = range(length, sums_end, _SUM_BYTES)
-        own = {name: _read_sum(offset, content) for name, offset in zip(template.own, offsets, strict=True)}
+        own = {name: _read_sum(offset, content) for name, offset in zip(self.own, offsets, strict=True)}
         loss, rest = _read_sum(0, content), content[_SUM_BYTES:length]
         counters = np.frombuffer(rest, "<u8", 2 + sum(rows * columns for rows, columns in shapes[:2]))
         if counters.max() > MAX_EVALUATED_SAMPLES * _MILLION * sites:
             raise RemoteError("a count is too large")
         cases, right = counters[:2].tolist()
-        rows = np.frombuffer(content[sums_end:], "<u8").tolist() or [cases] * len(template.own)
-        answers, levels = np.split(counters[2:].astype(np.int64), [3 * classes])
+        rows = np.frombuffer(content[sums_end:], "<u8").tolist() or [cases] * len(self.own)
+        answers, levels = np.split(counters[2:].astype(np.int64), [3 * self.classes])
         histograms = np.frombuffer(rest, "<u4", offset=counters.nbytes).astype(np.int64)
         arrays = (array.reshape(shape) for array, shape in zip((answers, levels, histograms), shapes, strict=True))
-        counts = cls(cases, right, loss, *arrays, own=own, defined=dict(zip(own, rows, strict=True)))
+        counts = Counts(cases, right, loss, *arrays, own=own, defined=dict(zip(own, rows, strict=True)))
         if problem := _find_inconsistency(counts, sites):
             raise RemoteError(f"inconsistent evaluation statistics: {problem}")
         return counts
@@ -177,10 +194,6 @@ class Counts:
         if problem := _find_inconsistency(counts, sites):
             raise RemoteError(f"inconsistent evaluation statistics: {problem}")
         return counts
-
-    def parsed(self, content: bytes, sites: int = 1) -> "Counts":
-        """Like ``parse``, for statistics with this instance's classes and metrics."""
-        return Counts.parse(content, self.classes, self.own, sites)
 
     def __add__(self, other: "Counts") -> "Counts":
         """Add element-wise. Raises ValueError if the classes or metrics differ."""
@@ -212,7 +225,7 @@ class Counts:
 
     @property
     def is_multi_label(self) -> bool:
-        return False
+        return self.classes > 0 and not self.levels.size
 
     def encode(self) -> bytes:
         """Encode one site's statistics. The length is the same for all sites.
@@ -231,48 +244,36 @@ class Counts:
         counters, custom = 2 + self.answers.size + self.levels.size, len(self.own)
         return [4, *[2] * counters, *[1] * self.histograms.size, *[4] * custom, *[2] * custom]
 
-    def metrics(self) -> Metrics | None:
-        """Compute the metrics over all samples, or return None if there are no samples."""
+    def metrics(self, *, by_class: bool = False) -> Metrics | None:
+        """Compute the metrics over all samples, or return None if there are no samples.
+
+        ``by_class`` adds the results for each class, which protocol 1 can't carry.
+        """
         if not self.cases:
             return None
         accuracy, loss = self.right / self.cases, self.loss / _MILLION / self.cases
         means = {name: total / _MILLION / rows for name, total in self.own.items() if (rows := self.defined[name])}
-        own = derive_display_metrics(means)
+        metrics = Metrics(accuracy, loss, self.cases, own=derive_display_metrics(means))
         if not self.classes:
-            return Metrics(accuracy, loss, self.cases, own=own)
+            return metrics
+        metrics = class_metrics.with_class_metrics(
+            metrics, self.answers, self.histograms, multi_label=self.is_multi_label, by_class=by_class
+        )
+        if self.is_multi_label:
+            return metrics
         confidence, correct, _ = self.levels
         calibration_error = float(np.abs(confidence / _MILLION - correct).sum() / self.cases)
-        f1 = auroc = average_precision = None
-        if self.answers[2].all():
-            true_positives, predicted, actual = self.answers
-            class_f1 = 2 * true_positives / (predicted + actual)
-            f1 = float(class_f1[1] if self.classes == 2 else class_f1.mean())
-            if len(self.histograms):
-                auroc, average_precision = np.mean(
-                    [score_histograms.curve_areas(*pair) for pair in self.histograms], axis=0
-                ).tolist()
         majority_baseline = float(self.answers[2].max() / self.cases)
-        return Metrics(
-            accuracy,
-            loss,
-            self.cases,
-            f1,
-            auroc,
-            average_precision,
-            min(calibration_error, 1.0),
-            own,
-            majority_baseline,
-        )
-
-
-@functools.cache
-def encoded_length(classes: int) -> int:
-    """Return the encoded size in bytes, excluding custom metrics. It depends only on the number of classes."""
-    return len(Counts.none(classes).encode())
+        return structs.replace(metrics, calibration_error=min(calibration_error, 1.0), usual=majority_baseline)
 
 
 def _arrays(counts: Counts) -> tuple[NDArray[np.int64], NDArray[np.int64], NDArray[np.int64]]:
     return counts.answers, counts.levels, counts.histograms
+
+
+def _finite(logits: NDArray[np.floating]) -> NDArray[np.float64]:
+    float32_max = float(np.finfo(np.float32).max)
+    return np.nan_to_num(logits.astype(np.float64), nan=0.0, posinf=float32_max, neginf=-float32_max)
 
 
 def _total_millionths(mean: float, samples: int) -> int:
@@ -288,7 +289,7 @@ def _read_sum(offset: int, content: bytes) -> int:
     return int.from_bytes(content[offset : offset + _SUM_BYTES], "little", signed=True)
 
 
-def _find_inconsistency(counts: Counts, sites: int = 1) -> str | None:  # noqa: PLR0911 - one return per check
+def _find_inconsistency(counts: Counts, sites: int = 1) -> str | None:
     """Name the statistics that are inconsistent, or return None. The caller has ruled out negative counts."""
     samples = counts.cases
     sums = map(abs, (counts.loss, *counts.own.values()))
@@ -299,14 +300,23 @@ def _find_inconsistency(counts: Counts, sites: int = 1) -> str | None:  # noqa: 
     if not counts.classes:
         return None
     true_positives, predicted, actual = counts.answers
-    if (true_positives > np.minimum(predicted, actual)).any() or not predicted.sum() == actual.sum() == samples:
+    if (true_positives > np.minimum(predicted, actual)).any() or (predicted + actual - true_positives > samples).any():
+        return "predictions by class"
+    if not counts.is_multi_label and (problem := _find_single_label_inconsistency(counts)):
+        return problem
+    scored = actual[counts.classes - len(counts.histograms) :]
+    by_score = counts.histograms.sum(2)
+    return None if np.array_equal(by_score, np.stack([scored, samples - scored], 1)) else "samples by score"
+
+
+def _find_single_label_inconsistency(counts: Counts) -> str | None:
+    true_positives, predicted, actual = counts.answers
+    if not predicted.sum() == actual.sum() == counts.cases:
         return "predictions by class"
     confidence, correct, bin_sizes = counts.levels
-    if (correct > bin_sizes).any() or bin_sizes.sum() != samples or correct.sum() != true_positives.sum():
+    if (correct > bin_sizes).any() or bin_sizes.sum() != counts.cases or correct.sum() != true_positives.sum():
         return "predictions by confidence"
     lowest = np.arange(_CONFIDENCE_BINS) * _BIN_WIDTH * bin_sizes
     if (confidence < lowest).any() or (confidence > lowest + _BIN_WIDTH * bin_sizes).any():
         return "confidence"
-    scored = actual[counts.classes - len(counts.histograms) :]
-    by_score = counts.histograms.sum(2)
-    return None if np.array_equal(by_score, np.stack([scored, samples - scored], 1)) else "samples by score"
+    return None

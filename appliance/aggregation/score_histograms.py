@@ -22,9 +22,9 @@ _SUB_BINS = 8
 """Number of sub-bins over which the count of a bin is interpolated."""
 
 
-def histogram_shape(classes: int) -> tuple[int, int, int]:
+def histogram_shape(classes: int, *, multi_label: bool = False) -> tuple[int, int, int]:
     """Return (scored classes, 2, bins); axis 1 is positives and negatives. Binary tasks score only class 1."""
-    scored = 1 if classes == 2 else classes if classes <= _MAX_CLASSES else 0
+    scored = 1 if classes == 2 and not multi_label else classes if classes <= _MAX_CLASSES else 0
     return scored, 2, max(_TOTAL_BINS // scored, _MIN_BINS) if scored else 0
 
 
@@ -58,6 +58,17 @@ def build_histograms(odds: NDArray[np.float64], targets: NDArray[np.int64]) -> N
         bin_indices = _bin_indices(odds[:, label] + chance_offset, bins)
         for side, selected in enumerate((targets == label, targets != label)):
             counts[index, side] = np.bincount(bin_indices[selected], minlength=bins)
+    return counts
+
+
+def build_label_histograms(logits: NDArray[np.float64], targets: NDArray[np.bool_]) -> NDArray[np.int64]:
+    """Like ``build_histograms``, for multi-label classification. Both arrays have shape [samples, classes]."""
+    counts = np.zeros(histogram_shape(logits.shape[1], multi_label=True), np.int64)
+    scored, _, bins = counts.shape
+    for label in range(scored):
+        bin_indices = _bin_indices(logits[:, label], bins)
+        for side, selected in enumerate((targets[:, label], ~targets[:, label])):
+            counts[label, side] = np.bincount(bin_indices[selected], minlength=bins)
     return counts
 
 

@@ -3,6 +3,7 @@
 import math
 from collections.abc import Iterable
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from appliance.aggregation.counts import MAX_EVALUATED_SAMPLES, MAX_LOSS, Counts
@@ -20,12 +21,12 @@ def build_report(samples: int, counts: Counts | None, norms: Norms) -> SiteRepor
 
 
 def _shareable_metrics(counts: Counts) -> Metrics | None:
-    metrics = counts.metrics()
+    metrics = counts.metrics(by_class=True)
     if metrics is None or not counts.classes:
         return metrics
-    class_sizes = counts.answers[2]
-    if class_sizes.min() < MIN_SHARED_SAMPLES:
-        metrics = replace(metrics, f1=None, auroc=None, average_precision=None)
+    metrics, class_sizes = replace(metrics, by_class=UNSET), counts.answers[2]
+    if min(class_sizes.min(), counts.cases - class_sizes.max()) < MIN_SHARED_SAMPLES:
+        metrics = replace(metrics, f1=None, auroc=None, average_precision=None, sensitivity=UNSET, specificity=UNSET)
     if min(class_sizes.max(), counts.cases - class_sizes.max()) < MIN_SHARED_SAMPLES:
         metrics = replace(metrics, usual=None)
     return metrics

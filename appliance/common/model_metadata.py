@@ -44,6 +44,32 @@ RoundKind = Literal["describe", "train", "judge"]
 """
 
 
+MAX_REPORTED_CLASSES = 100
+"""Tasks with more classes have no results by class, because each entry of the lineage would carry them."""
+_CountByClass = Annotated[tuple[SampleCount, ...], Meta(max_length=MAX_REPORTED_CLASSES)]
+
+
+class ClassResults(Struct, frozen=True, forbid_unknown_fields=True):
+    """A classifier's results, with one item per class in each field.
+
+    Attributes:
+        samples: the samples of the class.
+        predicted: the samples that were predicted as the class.
+        correct: the true positives.
+        auroc: one-vs-rest; None if no sample or every sample has the class.
+    """
+
+    samples: _CountByClass
+    predicted: _CountByClass
+    correct: _CountByClass
+    auroc: Annotated[tuple[Accuracy | None, ...], Meta(max_length=MAX_REPORTED_CLASSES)]
+
+    def __post_init__(self) -> None:
+        rows = zip(self.samples, self.predicted, self.correct, self.auroc, strict=True)
+        if any(correct > min(samples, predicted) for samples, predicted, correct, _ in rows):
+            raise ValueError("a class has more true positives than samples or predictions")
+
+
 class Metrics(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """A model's evaluation results on validation data.
 
@@ -56,6 +82,8 @@ class Metrics(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tru
         calibration_error: the expected calibration error (ECE).
         own: the task's custom metrics by name, each averaged over the samples for which it is defined.
         usual: the majority-class baseline: the accuracy of always predicting the most frequent class.
+        sensitivity, specificity: in binary classification, the recall of the second and of the first class.
+        by_class: the results for each class. These three are set from protocol 2, for pooled metrics.
     """
 
     accuracy: Accuracy
@@ -67,6 +95,9 @@ class Metrics(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tru
     calibration_error: Accuracy | None = None
     own: Annotated[dict[MetricName, Loss], Meta(max_length=MAX_METRICS)] = {}
     usual: Accuracy | None = None
+    sensitivity: Accuracy | UnsetType = UNSET
+    specificity: Accuracy | UnsetType = UNSET
+    by_class: ClassResults | UnsetType = UNSET
 
     @property
     def has_accuracy(self) -> bool:

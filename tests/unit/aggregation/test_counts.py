@@ -13,13 +13,17 @@ from hypothesis.extra.numpy import arrays
 from numpy.typing import NDArray
 from sklearn.metrics import average_precision_score, f1_score, log_loss, roc_auc_score
 
-from appliance.aggregation.counts import MAX_EVALUATED_SAMPLES, MAX_LOSS, Counts, encoded_length
+from appliance.aggregation.counts import MAX_EVALUATED_SAMPLES, MAX_LOSS, Counts
 from appliance.common.errors import RemoteError
 from appliance.common.model_metadata import Metrics
 
 SITES = 5
 Predictions = tuple[NDArray[np.float32], NDArray[np.int64]]
 """Logits [samples, classes] and the true classes."""
+
+
+def encoded_length(classes):
+    return len(Counts.none(classes).encode())
 
 
 def site_statistics(logits: NDArray[np.float32], targets: NDArray[np.int64]) -> Counts:
