@@ -36,10 +36,17 @@ def trusted_sites_warning(study: Study, members: int) -> str:
     )
 
 
-def shared_data(details: StudyDetails) -> Iterator[str]:
+def shared_data(details: StudyDetails, site: NodeName) -> Iterator[str]:
     """Yield what leaves a site that approves the study."""
     study = details.study
     statistics = "evaluation statistics from this site's validation set"
+    if not study.trains_at(site):
+        yield f"each round: {statistics}; no weights, and no column statistics"
+        if study.privacy.shares_site_metrics:
+            yield "by name, to all members: this site's validation metrics"
+        else:
+            yield "if this site misses a round, the others can estimate its validation rows, also per class"
+        return
     yield f"once: {statistics}" if study.is_evaluation_only else f"each round: the trained weights, and {statistics}"
     if study.privacy.shares_site_metrics:
         count = "exact " if study.privacy.epsilon is None else ""
@@ -114,6 +121,6 @@ def _has_summed(details: StudyDetails, site: NodeName) -> bool:
     study, view = details.study, details.view
     if study.privacy.exchange != "sum" or study.privacy.trusted_sites or study.is_evaluation_only:
         return False
-    if view.state == "finished" or view.model is None or site not in view.sites:
+    if view.state == "finished" or view.model is None or site not in view.sites or not study.trains_at(site):
         return False
     return view.sites[site].reason != ABSENCE_TEXTS["approval"]

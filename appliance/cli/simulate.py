@@ -1,7 +1,6 @@
 """``p2pfl-node simulate``: trains a study on simulated sites, without nodes or a network."""
 
 import contextlib
-import itertools
 import tempfile
 import textwrap
 from collections.abc import Iterator, Mapping, Sequence
@@ -29,6 +28,9 @@ from appliance.local.simulation import Events, Simulation
 from appliance.operator.formatting import select_metric
 
 DEFAULT_ROUNDS = 10
+
+_Curve = dict[int, Metrics]
+"""The metrics of the model after each training round; at 0, those of the initial model."""
 
 
 class _RepeatableOption(click.Option):
@@ -95,13 +97,15 @@ def simulate(
         name: _aggregation_settings(study, name, sites) for name in strategies or (study.aggregation.strategy,)
     }
     with _open_simulation(study, _partition_data(data, sites, alpha), code) as (simulation, progress):
-        curves, events = dict[StrategyName, list[Metrics]](), dict[StrategyName, Events]()
+        curves, events = dict[StrategyName, _Curve](), dict[StrategyName, Events]()
         for name, aggregation in aggregations.items():
-            curves[name] = list(progress.track(simulation.run(rounds, aggregation), rounds + 1, description=name))
-            events[name] = simulation.events
+            results = list(progress.track(simulation.run(rounds, aggregation), rounds + 1, description=name))
+            curves[name], events[name] = {}, simulation.events
+            for round_, metrics in zip(events[name].trained_rounds, results, strict=True):
+                curves[name].setdefault(round_, metrics)  # a repeat after a rollback evaluates an earlier round's model
         # Shards of one source are validated on samples from all of it, so per-site gains would not reflect real sites.
         gains = simulation.gains() if len(data) > 1 else ()
-    metric = select_metric(next(iter(curves.values()))[-1], study.rounds.monitored_metric)
+    metric = select_metric([*next(iter(curves.values())).values()][-1], study.rounds.monitored_metric)
     metric_name = metric.name.replace("_", " ")
     click.echo(f"{study.name} on {sites} sites: {metric_name} on all validation samples")
     console().print(_metrics_table(curves, metric))
@@ -151,10 +155,12 @@ def _open_simulation(study: Study, shards: Sequence[Data], code: Path | None) ->
         yield simulation, progress
 
 
-def _metrics_table(curves: Mapping[StrategyName, Sequence[Metrics]], metric: MetricSpec) -> Table:
+def _metrics_table(curves: Mapping[StrategyName, _Curve], metric: MetricSpec) -> Table:
     result = table("after round", *curves, right=("after round", *curves))
-    for round_number, round_metrics in enumerate(itertools.zip_longest(*curves.values())):
-        values = ("" if metrics is None else _format_metric(metric, metrics) for metrics in round_metrics)
+    for round_number in sorted(set[int]().union(*curves.values())):
+        values = (
+            _format_metric(metric, each[round_number]) if round_number in each else "" for each in curves.values()
+        )
         result.add_row(str(round_number), *values)
     return result
 
@@ -192,18 +198,18 @@ def _format_metric(metric: MetricSpec, metrics: Metrics) -> str:
     return "-" if value is None else f"{value:.4f}"
 
 
-def _chart_series(name: str, curve: Sequence[Metrics], metric: MetricSpec) -> Line:
+def _chart_series(name: str, curve: _Curve, metric: MetricSpec) -> Line:
     """Return a strategy's chart series, skipping rounds that lack this metric."""
     values = {
         round_number: value
-        for round_number, metrics in enumerate(curve)
+        for round_number, metrics in curve.items()
         if (value := metric.get_value(metrics)) is not None
     }
     return Line(name, list(values), list(values.values()))
 
 
 def _write_plots(
-    study: Study, sites: int, curves: Mapping[StrategyName, Sequence[Metrics]], folder: Path, metric: MetricSpec
+    study: Study, sites: int, curves: Mapping[StrategyName, _Curve], folder: Path, metric: MetricSpec
 ) -> None:
     lines = [_chart_series(name, curve, metric) for name, curve in curves.items()]
     title = f"{study.name} on {sites} simulated sites"

@@ -15,6 +15,7 @@ from appliance.cli import disclosure
 from appliance.cli.options import config_option
 from appliance.cli.rendering import console, table
 from appliance.cli.site_results import print_site_results
+from appliance.common.absence_reasons import format_names
 from appliance.common.ids import short_digest
 from appliance.common.metrics import MetricSpec
 from appliance.common.settings import MIN_UPDATES, Data, TaskSettings
@@ -128,12 +129,17 @@ def _review_rows(details: StudyDetails, config: Config, studies: list[Study]) ->
     early_stopping = f"; early stopping on {rounds.watch}, patience {rounds.patience}" if rounds.patience else ""
     evaluation_only = "none: the sites only evaluate an existing model" if details.study.is_evaluation_only else ""
     yield "rounds", evaluation_only or round_limit + early_stopping
+    if details.study.validation_sites:
+        yield (
+            "validation only",
+            f"{format_names(details.study.validation_sites)}: evaluating each model, never training",
+        )
     yield "exchange", _EXCHANGE_TEXTS[details.study.privacy.exchange]
     if (
         not evaluation_only and details.study.updates_needed(members=2) < MIN_UPDATES
     ):  # a larger cluster may lose members
         yield "", "trusted_sites: in a round with two sites, the other site can compute this site's update"
-    for index, text in enumerate(disclosure.shared_data(details)):
+    for index, text in enumerate(disclosure.shared_data(details, config.node)):
         yield "" if index else "data shared", text
     for index, text in enumerate(disclosure.remaining_risks(details.study)):
         yield "" if index else "risks", text
@@ -144,8 +150,9 @@ def _review_rows(details: StudyDetails, config: Config, studies: list[Study]) ->
         unmet.append(f"the dataset {task.data}: configure it in node.toml under [data.{task.data}]")
     for index, text in enumerate(unmet or ["nothing"]):
         yield "" if index else "missing here", text
-    state_texts = _EVALUATION_STATE_TEXTS if evaluation_only else _TRAINING_STATE_TEXTS
     for index, (site, site_view) in enumerate(details.view.sites.items()):
+        trains = details.study.trains_at(site) and not evaluation_only
+        state_texts = _TRAINING_STATE_TEXTS if trains else _EVALUATION_STATE_TEXTS
         yield "" if index else "sites", f"{site}: {site_view.reason or state_texts[site_view.state]}"
     if details.view.state != "finished" and details.view.sites[config.node].reason in disclosure.NOT_APPROVED:
         yield (

@@ -2,13 +2,14 @@
 
 import hashlib
 import math
-from collections.abc import Iterator
-from typing import Annotated, Literal
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from typing import Annotated, Literal, TypeVar
 
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
 
-from appliance.common.ids import Digest, StudyName
+from appliance.common.absence_reasons import format_names
+from appliance.common.ids import Digest, NodeName, StudyName
 from appliance.common.legacy_wording import display_text
 from appliance.common.metrics import BUILTIN_METRICS, REGRESSION_METRICS, display_metric_names
 from appliance.common.model_metadata import ClassCount, MetricNames
@@ -32,6 +33,8 @@ _TRUSTED_SITES_HINT = (
 )
 MAX_OPTIONS_DEPTH = 8
 """The nesting limit for tables and lists in ``task.options``."""
+
+T = TypeVar("T")
 
 
 class Study(Section, frozen=True):
@@ -62,10 +65,29 @@ class Study(Section, frozen=True):
         """Whether the sites only evaluate an existing model, without training."""
         return self.rounds.last == 0
 
+    @property
+    def validation_sites(self) -> tuple[NodeName, ...]:
+        """The sites that evaluate each model, but never train."""
+        return self.rounds.validation_only or ()
+
+    def trains_at(self, site: NodeName) -> bool:
+        return site not in self.validation_sites
+
+    def training_sites(self, sites: Iterable[NodeName]) -> frozenset[NodeName]:
+        """Return ``sites`` without the validation-only ones."""
+        return frozenset(sites).difference(self.validation_sites)
+
+    def of_training_sites(self, by_site: Mapping[NodeName, T]) -> dict[NodeName, T]:
+        """Return a mapping without the entries of validation-only sites."""
+        return {site: value for site, value in by_site.items() if self.trains_at(site)}
+
     def updates_needed(self, members: int) -> int:
-        """Return the number of updates that a round needs: ``rounds.quorum``, or a majority of ``members``.
+        """Return the number of training sites that a round needs: ``rounds.quorum``, or a majority of ``members``.
 
         It is never below the minimum for the strategy and for privacy, even after members are removed.
+
+        Args:
+            members: the number of members, without the validation-only ones.
         """
         return max(self.rounds.quorum or members // 2 + 1, self.aggregation.min_updates, self.privacy.min_updates)
 
@@ -117,13 +139,10 @@ def _study_errors(study: Study, members: int | None) -> Iterator[str]:
     # invalid study is committed, its error becomes replicated state, whose hash nodes of different releases compare.
     rounds, aggregation, privacy = study.rounds, study.aggregation, study.privacy
     min_updates = aggregation.min_updates
-    if members is not None and (needed := study.updates_needed(members)) > members:
-        key, hint = "rounds.quorum", ""
-        if min_updates > members:
-            key = "aggregation.strategy"
-        elif privacy.min_updates > members:
-            key, hint = "privacy", _TRUSTED_SITES_HINT
-        yield f"{key}: a round needs {needed} updates, and the cluster has only {members} members{hint}"
+    if study.validation_sites:
+        yield from _validation_site_errors(study)
+    if members is not None:
+        yield from _cluster_size_errors(study, members)
     if study.is_evaluation_only and study.initial is None:
         yield (
             "initial: is missing; with rounds.last = 0 the sites only judge a finished model: name its safetensors "
@@ -151,6 +170,41 @@ def _study_errors(study: Study, members: int | None) -> Iterator[str]:
         )
     elif len(msgspec.msgpack.encode(study)) > MAX_STUDY_BYTES:
         yield f"is longer than {MAX_STUDY_BYTES // 1024} KiB: every member keeps it in its log; shorten task.options"
+
+
+def _cluster_size_errors(study: Study, members: int) -> Iterator[str]:
+    trainers = members - len(study.validation_sites)
+    if trainers < 1 <= members:
+        yield f"rounds.validation_only: leaves none of the {members} members to train; remove a site from it"
+    if (needed := study.updates_needed(trainers)) > trainers:
+        key, hint = "rounds.quorum", ""
+        if study.aggregation.min_updates > trainers:
+            key = "aggregation.strategy"
+        elif study.privacy.min_updates > trainers:
+            key, hint = "privacy", _TRUSTED_SITES_HINT
+        suffix = " outside rounds.validation_only" if study.validation_sites else ""
+        yield f"{key}: a round needs {needed} updates, and the cluster has only {trainers} members{suffix}{hint}"
+
+
+def _validation_site_errors(study: Study) -> Iterator[str]:
+    if len(set(study.validation_sites)) < len(study.validation_sites):
+        yield "rounds.validation_only: names a site twice"
+    if study.is_evaluation_only:
+        yield "rounds.validation_only: has no effect with rounds.last = 0, where no site trains; remove this key"
+    if study.privacy.exchange != "sum":
+        yield (
+            'rounds.validation_only: needs privacy.exchange = "sum": sealed updates are anonymous, so the leader '
+            "can't tell which sites have trained"
+        )
+
+
+def find_unknown_site_error(study: Study, members: Collection[NodeName]) -> str:
+    """Return the error if the study names a site that is not a member; otherwise an empty string."""
+    unknown = set(study.validation_sites).difference(members)
+    if not unknown:
+        return ""
+    verb = "is not a member" if len(unknown) == 1 else "are not members"
+    return f"rounds.validation_only: {format_names(unknown)} {verb}; the members are {format_names(members)}"
 
 
 def _secagg_errors(study: Study, members: int | None) -> Iterator[str]:

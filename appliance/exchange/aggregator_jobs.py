@@ -14,7 +14,14 @@ from appliance.aggregation.compression import parse_encoded
 from appliance.aggregation.counts import Counts
 from appliance.aggregation.factory import create_strategy
 from appliance.aggregation.lazy_arrays import Weights, flatten_arrays
-from appliance.aggregation.serialization import parse_model, read_network_layout, serialize_model
+from appliance.aggregation.model_header import with_metadata
+from appliance.aggregation.serialization import (
+    Metadata,
+    parse_model,
+    read_metadata,
+    read_network_layout,
+    serialize_model,
+)
 from appliance.aggregation.strategy import Strategy
 from appliance.aggregation.update_validation import check_samples
 from appliance.common.errors import ApplianceError, RemoteError
@@ -44,12 +51,14 @@ from appliance.protocol.messages import (
     decode_to_leader,
 )
 from appliance.protocol.secagg_messages import UnmaskShares
+from appliance.protocol.versioning import EXACT_ROUNDS_VERSION, PROTOCOL_VERSION
 from appliance.rounds.aggregator_state import AggregationResult
 from appliance.storage.checksummed import Absent
 from appliance.storage.files import prepare_directory
 from appliance.storage.models import ModelStore
 
 ROUND_KEY_BYTES = 32
+_NO_STATISTICS_METADATA = {"column_statistics": "none"}
 
 ExchangeInput = UpdateDecrypted | UnmaskShares
 """The decrypted messages that go to an exchange protocol. The only other kind is a model request."""
@@ -108,7 +117,9 @@ class AggregatorJobs:
         self._added_updates: list[SealedUpdate] = []
         self._layout: ModelLayout = ()
         self._kind: RoundKind = "train"
+        self._protocol = PROTOCOL_VERSION
         self._base: Digest = ""
+        self._base_metadata: Metadata = {}
         self._empty_statistics: Counts | ColumnSums = Counts.none(0)
         self._site_statistics: list[Counts | ColumnSums] = []
 
@@ -132,7 +143,14 @@ class AggregatorJobs:
         self._round_key = self._random(ROUND_KEY_BYTES)
 
     def start_round(
-        self, round_: Round, base: Digest, study: Study, initial_model: InitialModel, *, kind: RoundKind = "train"
+        self,
+        round_: Round,
+        base: Digest,
+        study: Study,
+        initial_model: InitialModel,
+        *,
+        kind: RoundKind = "train",
+        protocol: int = PROTOCOL_VERSION,
     ) -> bytes:
         """Start a round with fresh keys, and return the public token key.
 
@@ -144,7 +162,7 @@ class AggregatorJobs:
         Raises:
             ApplianceError: the base model is missing or corrupt. The round then cannot be aggregated.
         """
-        self._round = round_
+        self._round, self._protocol = round_, protocol
         self._round_key = self._random(ROUND_KEY_BYTES)
         self._drop_updates()
         counts = Counts.empty_for(initial_model)
@@ -152,6 +170,8 @@ class AggregatorJobs:
         self._max_samples = study.aggregation.most_samples
         self._kind, self._base, is_training = kind, base, kind == "train"
         layout = self._layout = self._read_layout(base) if is_training else ()
+        keeps_metadata = is_training and protocol >= EXACT_ROUNDS_VERSION
+        self._base_metadata = read_metadata(self._models.open_unverified(base)) if keeps_metadata else {}
         encoding = self._encoding = study.delivery.compression if is_training else "float32"
         base_arrays = functools.cache(lambda: parse_model(self._read_model(base), layout))
         self._base_weights = {} if encoding == "float32" else flatten_arrays(base_arrays())
@@ -289,18 +309,26 @@ class AggregatorJobs:
                     (statistics for statistics in self._site_statistics if isinstance(statistics, ColumnSums)),
                     start=self._empty_statistics,
                 )
-                return AggregationResult(
-                    self._models.put(with_statistics(self._read_model(self._base), sums.pooled_statistics()))
-                )
+                return AggregationResult(self._models.put(self._with_column_sums(sums)))
             metrics = sum(
                 (statistics for statistics in self._site_statistics if isinstance(statistics, Counts)),
                 start=self._empty_statistics,
             ).metrics()
             if self._kind == "judge":
                 return AggregationResult(self._base, metrics)
-            return AggregationResult(self._models.put(serialize_model(strategy.result(), self._layout)), metrics)
+            model = serialize_model(strategy.result(), self._layout, self._base_metadata)
+            return AggregationResult(self._models.put(model), metrics)
         finally:
             self._drop_updates()
+
+    def _with_column_sums(self, sums: ColumnSums) -> bytes:
+        """Return the model that results from a statistics round."""
+        base = self._read_model(self._base)
+        model = with_statistics(base, sums.pooled_statistics())
+        if self._protocol >= EXACT_ROUNDS_VERSION:
+            return with_metadata(model, read_metadata(base))
+        # Protocol 1 repeats the round until its result differs from the initial model, which too few rows prevent.
+        return with_metadata(model, _NO_STATISTICS_METADATA) if model == base else model
 
     def seal_proposed(self, digest: Digest) -> bytes:
         """Encrypt a proposed model under the round key, which participants get with their receipts."""

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from msgspec import UNSET
 
-from appliance.aggregation.column_statistics import columns_to_report
+from appliance.aggregation.column_statistics import ColumnSums, columns_to_report
 from appliance.aggregation.counts import Counts
 from appliance.common.errors import OperatorError, RemoteError, StateError
 from appliance.common.ids import DataName, Digest, Round, Term, compute_digest
@@ -213,7 +213,10 @@ class ParticipantJobs:
             raise
         if result is None:
             return None
-        fields = order.study.name, order.round, order.base, result.samples, result.counts, result.epsilon
+        samples, statistics = 0 if order.is_validation_only else result.samples, result.counts
+        if order.is_validation_only and order.kind == "describe":
+            statistics = ColumnSums.zeros(order.columns).encode()  # its own sums only serve this site's data checks
+        fields = order.study.name, order.round, order.base, samples, statistics, result.epsilon
         update = PendingUpdate(self._random(16), *fields)
         with self._update_lock:
             self._updates.save(update, result.digest)

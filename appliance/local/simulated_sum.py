@@ -10,7 +10,6 @@ import numpy as np
 
 from appliance.aggregation.wide_ring import Words
 from appliance.common.ids import NodeName
-from appliance.common.norm_limits import with_min_limits
 from appliance.exchange.secagg.decoding import DecodedSum, decode_sum
 from appliance.exchange.secagg.encoding import InputEncoder, LocalResult, VectorLayout
 from appliance.exchange.secagg.ranges import agree_on_ranges
@@ -41,7 +40,7 @@ class SimulatedSum:
         self._encoders = {site: InputEncoder(self._layout, results[site]) for site in sorted(results)}
         is_shared = plan.study.privacy.shares_site_metrics
         reports = {site: encoder.report() for site, encoder in self._encoders.items() if is_shared}
-        self.reports = with_min_limits(reports, plan.recent_reports, plan.study.aggregation)
+        self.reports = plan.with_min_limits(reports)
 
     def decode(self, behavior: SiteBehavior) -> DecodedSum[bytes]:
         """Add the sites' inputs, and return the round's result. Raises InvalidSumError."""

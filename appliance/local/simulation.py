@@ -5,7 +5,6 @@ Elections, site failures, encryption and network costs are not simulated.
 
 import functools
 import importlib
-import itertools
 import os
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -21,8 +20,10 @@ from appliance.aggregation.column_statistics import ColumnSums, columns_to_repor
 from appliance.aggregation.counts import Counts
 from appliance.aggregation.factory import create_strategy
 from appliance.aggregation.lazy_arrays import flatten_arrays
-from appliance.aggregation.serialization import parse_model, read_network_layout, serialize_model
+from appliance.aggregation.model_header import with_metadata
+from appliance.aggregation.serialization import parse_model, read_metadata, read_network_layout, serialize_model
 from appliance.aggregation.update_validation import parse_update
+from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName, compute_digest
 from appliance.common.model_metadata import Gain, Metrics
 from appliance.common.norm_limits import limited_sites
@@ -52,12 +53,14 @@ class Events:
         limited: for each site whose update exceeded the norm limit, the rounds in which it did.
         outliers: for each site whose shared metrics stood apart, the latest evidence.
         pause: the round and the reason if the study was paused, which ends the run; otherwise empty.
+        trained_rounds: for each result of the run, the number of training rounds before it. A rollback repeats one.
     """
 
     rollbacks: list[str] = field(default_factory=list)
     limited: dict[NodeName, list[int]] = field(default_factory=dict)
     outliers: dict[NodeName, str] = field(default_factory=dict)
     pause: str = ""
+    trained_rounds: list[int] = field(default_factory=list)
 
 
 class Simulation:
@@ -77,6 +80,8 @@ class Simulation:
             cache: a directory for preprocessed data.
             code: a directory of task modules that are not installed.
         """
+        if study.validation_sites:
+            raise OperatorError("rounds.validation_only: simulated sites all train; remove this key to simulate them")
         self._study = study
         self.events = Events()
         self._cache, self._code = cache, code
@@ -90,7 +95,8 @@ class Simulation:
         if columns := columns_to_report(self._new_model):
             empty = ColumnSums.zeros(columns)
             sums = (empty.parsed(result.statistics) for _, result in self._descriptions)
-            self.initial_model = with_statistics(self._new_model, sum(sums, start=empty).pooled_statistics())
+            model = with_statistics(self._new_model, sum(sums, start=empty).pooled_statistics())
+            self.initial_model = with_metadata(model, read_metadata(self._new_model))
         self.best_model = self.last_model = self.initial_model
 
     @property
@@ -108,16 +114,18 @@ class Simulation:
         """
         log, behavior = self._start(rounds, aggregation), behavior or SiteBehavior()
         self.events = Events()
-        for round_ in itertools.count(1):
+        while True:
             if log.plan.kind == "describe" and log.plan.uses_secagg:
                 self._sum(log, self._descriptions, behavior, 0)
             elif log.plan.kind == "describe":
                 log.commit_result(self.initial_model, None)
+            round_ = log.state.trained_rounds + 1
+            self.events.trained_rounds.append(round_ - 1)
             metrics = self._run_round(log, behavior, round_)
             self.best_model, self.last_model = log.best, log.head
             self.events.outliers |= find_outliers(log.state.progress.sites, log.state.study)
             if log.state.state == "paused":
-                self.events.pause = f"after round {round_}: {log.state.state_reason}"
+                self.events.pause = f"in round {round_}: {log.state.state_reason}"
             yield metrics
             if log.state.state != "open":
                 return
@@ -173,7 +181,7 @@ class Simulation:
             counts += counts.parsed(result.statistics)
             if plan.kind == "train":
                 strategy.add(flatten_arrays(parse_update(result.weights[:], layout)), result.samples)
-        model = serialize_model(strategy.result(), layout) if plan.kind == "train" else None
+        model = serialize_model(strategy.result(), layout, read_metadata(base)) if plan.kind == "train" else None
         self._record_rollback(round_, log.commit_result(model, counts.metrics()))
 
     def _sum(self, log: SimulatedLog, results: _Results, behavior: SiteBehavior, round_: int) -> None:
@@ -205,7 +213,7 @@ class Simulation:
 
     def _record_rollback(self, round_: int, reason: str) -> None:
         if reason:
-            self.events.rollbacks.append(f"after round {round_}: {reason}")
+            self.events.rollbacks.append(f"in round {round_}: {reason}")
 
     def gains(self) -> list[tuple[Gain, int]]:
         """Return, for each site, how the best model compares with its local-only model, and its training set size."""

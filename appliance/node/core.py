@@ -138,8 +138,12 @@ class NodeCore:
         return self.aggregator.phase is not AggregatorPhase.INACTIVE
 
     def required_sites(self, study: StudyState) -> int:
-        """Return how many sites a study needs in each round."""
+        """Return how many training sites a study needs in each round."""
         return self._scheduler.sites_needed(study)
+
+    def missing_approvals(self, study: StudyState) -> int:
+        """Return how many more training sites must approve a study before it can train."""
+        return self._scheduler.missing_approvals(study)
 
     @property
     def largest_model_bytes(self) -> int:
@@ -249,8 +253,7 @@ class NodeCore:
             self.studies.apply_masked_sum(model) if isinstance(model, MaskedSum) else self.studies.apply_model(model)
         ):
             message = (
-                f"ignoring the entry for round {model.round} from term {model.term}: "
-                "it does not extend the study's lineage"
+                f"ignoring an entry of {model.study} from term {model.term}: it does not extend the study's lineage"
             )
             if model.round == self.studies.next_round:
                 self.rejections.record(self.studies, model.study, "it does not extend the study's lineage")
@@ -283,11 +286,11 @@ class NodeCore:
         """Abandon this leader's model or masked sum, which has become invalid (say, its study is being deleted)."""
         if self.aggregator.phase is not AggregatorPhase.COMMITTING:
             return []
-        if self.aggregator.plan is not None:
-            self.rejections.record(self.studies, self.aggregator.plan.study.name, reason)
+        if (plan := self.aggregator.plan) is not None:
+            self.rejections.record(self.studies, plan.study.name, reason)
         attempt = self.term, self.studies.next_round
         is_repeated, self._rejected_attempt = self._rejected_attempt == attempt, attempt
-        text = f"not proposing the result of round {self.studies.next_round}: {reason}"
+        text = f"not proposing the result of {'the round' if plan is None else plan.name}: {reason}"
         message = LogMessage("warning" if is_repeated else "info", text)
         switched = self.aggregator.switch_study(self._next_plan(now), now)
         # A leader that keeps computing an invalid result is faulty. It must resign by itself, because it proposes
@@ -369,7 +372,8 @@ class NodeCore:
             raise RemoteError(f"round: the announced exchange does not match that of study {announcement.study}")
         self.participant.set_study(state.study)
         self.participant.exclude(self.studies.exclusion_reason(announcement.study, self.node))
-        return list(self.participant.on_round_announcement(announcement, now))
+        trains = state.study.trains_at(self.node)
+        return list(self.participant.on_round_announcement(announcement, now, state.untrained_versions, trains=trains))
 
     def validate_cohort(self, cohort: Cohort) -> str | None:
         """Return the reason why a cohort is invalid, None if it is valid, or "" if this node can't tell yet."""

@@ -154,7 +154,7 @@ class Dispatcher:
         if head is not None and head is not previous_head:
             self.handlers.participant.on_round_committed()
             self._executor.clear_fault("aggregation")  # a round has completed, under whichever leader
-            log_committed_round(self._core.lineage)
+            log_committed_round(self._core.studies.by_name[head.study])
         self._services.mesh.protocol_version = self._core.studies.protocol
         self.handlers.transfers.on_studies_changed()
         self.handlers.upgrade.maybe_bootstrap()
@@ -201,7 +201,7 @@ class Dispatcher:
         head = self._core.lineage.head
         if head is not None:
             self.handlers.participant.on_round_committed()
-            log.info("restored a snapshot at round %d, version %d", head.round, head.version)
+            log.info("restored a snapshot at version %d of %s", head.version, head.study)
 
     def fetch_snapshot(self, nodes: Sequence[NodeName]) -> None:
         """Consensus callback: request a snapshot, because the leader has compacted entries that this node lacks."""

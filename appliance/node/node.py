@@ -175,9 +175,8 @@ class RunningNode:
         assignment, samples = self._services.participant_jobs.latest or (None, 0)
         if assignment is None or assignment.validation_metrics is None:
             return None
-        return UpdateView(
-            assignment.order.round, samples, assignment.validation_metrics.accuracy, assignment.validation_metrics.loss
-        )
+        order, metrics = assignment.order, assignment.validation_metrics
+        return UpdateView(order.round, samples, metrics.accuracy, metrics.loss, order.study_round)
 
     def _network(self) -> NetworkView:
         rejected = {peer or "strangers": count for peer, count in self._services.consensus.rejected_counts.items()}

@@ -82,8 +82,10 @@ def spare_sites(status: Status) -> float:
     if study is None:
         return math.inf
     if study.cohort is not None:
-        return -len(missing_cohort_members(status, study)) - max(0, study.needs - len(study.cohort))
-    return len(set(status.voters) - _absent_sites(status)) - study.needs
+        return -len(missing_cohort_members(status, study)) - max(
+            0, study.needs - len(study.training_sites(study.cohort))
+        )
+    return len(study.training_sites(status.voters) - _absent_sites(status)) - study.needs
 
 
 def _active_study(status: Status) -> StudyView | None:
@@ -110,7 +112,9 @@ def blocking_sites(status: Status) -> set[NodeName]:
     study = _active_study(status)
     if study is None or spare_sites(status) >= 0:
         return set()
-    return _absent_sites(status) if study.cohort is None else set(missing_cohort_members(status, study))
+    if study.cohort is None:
+        return study.training_sites(_absent_sites(status))
+    return set(missing_cohort_members(status, study))
 
 
 def _absent_sites(status: Status) -> set[NodeName]:
@@ -175,7 +179,7 @@ def _participation_state(status: Status, node: NodeName) -> dict[str, str]:
         return {"state": "waiting", "text": "is idle"}
     if site.state == "missing":
         return {"state": "resting", "text": f"is inactive: {site.reason}"}
-    is_evaluating = any(study.state == "training" and study.is_ending for study in status.studies)
+    is_evaluating = (study := _active_study(status)) is not None and (study.is_ending or node in study.validation_only)
     return {
         "state": site.state,
         "text": (_EVALUATION_STATE_TEXTS if is_evaluating else _TRAINING_STATE_TEXTS)[site.state],
@@ -225,7 +229,7 @@ def _describe_bft(status: Status) -> Iterator[str]:
 
 
 def _describe_cohort(status: Status, study: StudyView, cohort: Sequence[NodeName]) -> str:
-    if len(cohort) < study.needs:
+    if len(study.training_sites(cohort)) < study.needs:
         return "Training does not resume automatically."
     if missing := missing_cohort_members(status, study):
         return f"Training resumes automatically once {format_names(missing)} can participate."
@@ -247,7 +251,7 @@ def describe_resilience(status: Status) -> Iterator[str]:
     elif study is not None and study.cohort is not None and (site_margin < 0 or site_margin == 0 < spare):
         yield _describe_cohort(status, study, study.cohort)
     elif site_margin < 0:
-        absent, needed = sorted(_absent_sites(status)), int(-site_margin)
+        absent, needed = sorted(blocking_sites(status)), int(-site_margin)
         names = format_any_of(absent, needed) if absent else f"{needed} more {_plural('site', needed)}"
         yield f"Training resumes automatically once {names} can participate."
     elif site_margin == 0 < spare:

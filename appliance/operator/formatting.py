@@ -72,7 +72,7 @@ def explain_idle(status: Status) -> tuple[str, str] | None:
     paused = [study.name for study in status.studies if study.state == "paused"]
     if queue and all(study.lacks for study in queue):
         waiting_text = f"{format_names([study.name for study in queue])} {'is' if len(queue) == 1 else 'are'} waiting"
-        too_few_sites = all(study.needs > len(status.voters) for study in queue)
+        too_few_sites = all(study.needs > len(study.training_sites(status.voters)) for study in queue)
         return "Not training yet.", f"{waiting_text} for {'more sites' if too_few_sites else 'approvals'}."
     if queue or (not status.studies and status.is_beginning):
         return None
@@ -90,7 +90,8 @@ def approval_problems(status: Status) -> Iterator[ProblemView]:
         if not study.lacks or study.age_s < APPROVAL_GRACE_S:
             continue
         undecided = [node for node, site in study.sites.items() if site.reason == ABSENCE_TEXTS["approval"]]
-        if study.needs > len(status.voters):  # members have been removed
+        undecided = sorted(study.training_sites(undecided))
+        if study.needs > len(study.training_sites(status.voters)):  # members have been removed
             advice, command = (
                 "Add nodes to the cluster, or stop the study, and start one that needs fewer sites.",
                 "stop",
@@ -111,7 +112,7 @@ def describe_activity(status: Status) -> str:
     if idle_texts := explain_idle(status):
         return idle_texts[1]
     if status.leader is None:
-        return f"Round {status.round} is waiting for a leader."
+        return f"{f'Round {status.study_round}' if status.study_round else 'The next round'} is waiting for a leader."
     approved = [study for study in _queued_studies(status) if not study.lacks]
     current = next((study for study in approved if study.state == "training"), approved[0] if approved else None)
     if current is None or current.model is None:
@@ -128,15 +129,17 @@ def _describe_round(status: Status, study: StudyView) -> str:
             node for node, site in study.sites.items() if site.state != "finished" and site.reason != STUDY_REFUSED_TEXT
         ]
         expected_sites = sum(site.reason != STUDY_REFUSED_TEXT for site in study.sites.values())
-        return f"Round {status.round}: {format_training_progress(expected_sites, pending, 'judge')}."
+        return f"{format_training_progress(expected_sites, pending, 'judge')}."
     expected = len(training) + sum(site.state == "finished" for site in status.sites.values())
-    if not expected:
-        return f"Round {status.round} is next."
     if study.is_ending:
-        return f"Round {status.round}: the sites are evaluating the final model."
-    if len(training) == expected > 1:
-        return f"Round {status.round}: all {expected} sites are training."
-    return f"Round {status.round}: {format_training_progress(expected, training)}."
+        return "The sites are evaluating the final model." if expected else "The final evaluation is next."
+    if study.study_round is None:
+        return "The sites are computing statistics of their data." if expected else "The statistics round is next."
+    if not expected:
+        return f"Round {study.study_round} is next."
+    if len(training) == expected > 1 and not study.validation_only:
+        return f"Round {study.study_round}: all {expected} sites are training."
+    return f"Round {study.study_round}: {format_training_progress(expected, training)}."
 
 
 def describe_trend(status: Status) -> str:

@@ -48,14 +48,14 @@ def _deadline_problem(study: StudyView, times: SlowRoundView) -> ProblemView:
 def _cohort_problem(status: Status, study: StudyView) -> ProblemView | None:
     if study.cohort is None:
         return None
-    name = study.name
-    if len(study.cohort) < study.needs:
+    name, trainers = study.name, len(study.training_sites(study.cohort))
+    if trainers < study.needs:
         # Only the study that trained most recently can be rolled back.
         can_roll_back = status.study == name and study.state == "training"
         restart = "export its model, stop the study, and start a new one from that model."
         return ProblemView(
             "cohort-too-small",
-            f"The study {name} has too few sites that may train its model again: {len(study.cohort)} of the "
+            f"The study {name} has too few sites that may train its model again: {trainers} of the "
             f"{study.needs} that a round needs.",
             "Only the sites of the first sum on a model may train it again. "
             + (f"Roll back to another version. Or {restart}" if can_roll_back else f"To continue, {restart}"),

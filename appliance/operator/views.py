@@ -1,6 +1,7 @@
 """Response types of the operator API, such as the JSON of ``/v1/status``. The field names are a public interface."""
 
 import math
+from collections.abc import Iterable
 from typing import Literal
 
 from msgspec import Struct
@@ -159,7 +160,7 @@ class SiteResultView(Struct, frozen=True):
     """One site's report on a model and on its update from it, with ``privacy.site_metrics = "shared"``.
 
     Attributes:
-        samples: its training samples.
+        samples: its training samples; 0 at a validation-only site.
         share: its fraction of the round's total FedAvg weight.
         metrics: the model's metrics on its validation set; None if it reported none.
         norm: the L2 norm of its update's parameters, rounded up, before any limit.
@@ -188,6 +189,8 @@ class LineageEntry(Struct, frozen=True):
         answer: the metrics of this site's predictions with this model, on its own validation set.
         sites: each site's result for this model; empty if site metrics are not shared, or no longer retained.
         training_s, transfer_s, waiting_s: the parts of ``duration_s`` (``RoundTimes``); None if they were not recorded.
+        study_round: the study's training round that produced it, from 1; None for the initial model, the result of a
+            statistics round and a rollback. ``round`` counts across all studies.
     """
 
     study: StudyName
@@ -214,6 +217,7 @@ class LineageEntry(Struct, frozen=True):
     training_s: float | None = None
     transfer_s: float | None = None
     waiting_s: float | None = None
+    study_round: int | None = None
 
     @property
     def accuracy(self) -> float:
@@ -257,7 +261,7 @@ class StudyView(Struct, frozen=True):
     Attributes:
         state: ``training``: it is the active study. ``waiting``: it is queued, or lacks approvals.
         text: the state and its reason, for display.
-        round: the last round that produced a model; None before the first.
+        round: the last round that produced a model, counted across all studies; None before the first.
         metrics: the metrics of its latest evaluated model.
         best: its best model.
         sites: each member's participation.
@@ -279,6 +283,8 @@ class StudyView(Struct, frozen=True):
         problems: those of ``Status.problems`` that follow from its replicated state, such as an outlying site.
         notes: sentences about it that call for no action.
         slow_round: set if its rounds do not fit into their deadline.
+        study_round: its open or next training round, from 1; None before the first is due, and after the last.
+        validation_only: the sites that only evaluate its models. They count towards neither ``needs`` nor ``lacks``.
     """
 
     name: StudyName
@@ -307,6 +313,12 @@ class StudyView(Struct, frozen=True):
     problems: list[ProblemView] = []
     notes: list[str] = []
     slow_round: SlowRoundView | None = None
+    study_round: int | None = None
+    validation_only: list[NodeName] = []
+
+    def training_sites(self, sites: Iterable[NodeName]) -> set[NodeName]:
+        """Return ``sites`` without the validation-only ones."""
+        return set(sites).difference(self.validation_only)
 
 
 class StudyDetails(Struct, frozen=True):
@@ -349,6 +361,7 @@ class UpdateView(Struct, frozen=True):
     samples: int
     accuracy: float
     loss: float
+    study_round: int = 0
 
 
 class CertificateView(Struct, frozen=True):
@@ -388,7 +401,8 @@ class Status(Struct, frozen=True):
     Attributes:
         role, leader, term: this node's consensus state.
         participant, aggregator: this node's roles in training. Every node participates, and the leader also aggregates.
-        round: the current training round, or the next one if none is open.
+        round: the current round, or the next one if none is open, counted across all studies.
+        study_round: ``StudyView.study_round`` of the study that is training; None if none is.
         model: the latest committed model.
         period_left_s: seconds until this node resigns as leader, on schedule; None if it is not the leader.
         ready: whether the node is the leader or follows one.
@@ -481,6 +495,7 @@ class Status(Struct, frozen=True):
     protocol: int = PROTOCOL_VERSION
     engine: str = "p2pfl"
     overdue_s: float = 0.0
+    study_round: int | None = None
 
 
 class EventView(Struct, frozen=True):

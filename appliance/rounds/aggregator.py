@@ -361,7 +361,7 @@ class Aggregator:
             delay_s = self._pacer.on_failure(now)
             next_step = "transferring leadership" if delay_s is None else f"retrying in {delay_s:.0f} s"
             self._actions.append(
-                actions.LogMessage("info", f"round {round_} can't be aggregated here: {reason}; {next_step}")
+                actions.LogMessage("info", f"{current.plan.name} can't be aggregated here: {reason}; {next_step}")
             )
             if delay_s is None:
                 self._transferring_leadership = True

@@ -135,7 +135,7 @@ class RoundState(RoundParticipation):
     def describe_missed_quorum(self, quorum: int) -> str:
         """Return the log message for a round that missed its quorum at the deadline."""
         return (
-            f"round {self.round} reached its deadline with {self.accepted_count} of the {quorum} updates that "
+            f"{self.plan.name} reached its deadline with {self.accepted_count} of the {quorum} updates that "
             "it needs, "
             "and is reopened; check p2pfl-node status for missing sites, or raise rounds.deadline_s"
         )

@@ -146,10 +146,11 @@ class FinishedUpdate:
 
 @dataclass(frozen=True, slots=True)
 class OpenRound:
-    """The latest announcement of the open round, with its deadline on the local clock."""
+    """The latest announcement of the open round, with its deadline on the local clock and its name for people."""
 
     announcement: RoundAnnouncement
     deadline: Monotonic
+    name: str
 
 
 class SubmitterEvent:

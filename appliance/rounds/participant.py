@@ -33,6 +33,7 @@ from appliance.rounds.exchange_interfaces import (
     UpdateSubmitter,
 )
 from appliance.rounds.participant_state import FAILURE_RETRY_S, ActiveTraining, OutsideTrainingHours, ParticipantPhase
+from appliance.rounds.round_names import format_round
 from appliance.rounds.timing import Backoff, TransferActivity
 
 _SUBMISSION_PHASES = {
@@ -79,6 +80,8 @@ class Participant:
         """The current leader's key; None while it is unknown."""
         self._round_announcement: RoundAnnouncement | None = None
         self._deadline = now
+        self._round_name = ""
+        self._activity = "training"
         self._proposal: ModelProposal | None = None
         self._has_body = False
         self._reported_absence: tuple[Absence | None] | None = None
@@ -115,7 +118,7 @@ class Participant:
         """The condition that the participant is waiting for."""
         reason, until = self._phase.value, None
         if self._phase is ParticipantPhase.TRAINING and self._training.job:
-            reason = f"training for round {self._training.job[0]}"
+            reason = f"{self._activity} for {self._round_name}"
         elif self._phase is ParticipantPhase.FETCHING and self._fetching:
             reason, until = (
                 f"waiting for model {short_digest(self._fetching)} from the leader",
@@ -170,13 +173,22 @@ class Participant:
         self.key_announcement = announcement
         return self._advance(now)
 
-    def on_round_announcement(self, announcement: RoundAnnouncement, now: Monotonic) -> list[ParticipantAction]:
-        """Handle the current leader's announcement of the open round."""
+    def on_round_announcement(
+        self, announcement: RoundAnnouncement, now: Monotonic, untrained_versions: int = 0, *, trains: bool = True
+    ) -> list[ParticipantAction]:
+        """Handle the current leader's announcement of the open round.
+
+        Args:
+            untrained_versions: as in ``RoundPlan``.
+            trains: False at a validation-only site.
+        """
         if announcement.round > self._committed_round:
             if announcement.study != self._study:
                 self._study = announcement.study
                 self._training.retry.reset()  # earlier failures belong to another study's task
             self._round_announcement = announcement
+            self._round_name = format_round(announcement.kind, announcement.base_version - untrained_versions)
+            self._activity = "training" if trains and announcement.kind == "train" else "computing statistics"
             self._reported_absence = None  # reply to every announcement: the leader takes silence for a mesh failure
             self._deadline = Monotonic(now + announcement.deadline_s)
         return self._advance(now)
@@ -209,7 +221,7 @@ class Participant:
         uses_secagg = self._round_announcement is not None and self._round_announcement.sealed is None
         is_mismatch = proposal.kind == "opened" and self._unmasked_digest not in {None, proposal.digest}
         if is_mismatch or (proposal.kind == "model" and uses_secagg):
-            return f"{proposal.leader} proposes a model for round {proposal.round} that differs from the unmasked sum"
+            return f"{proposal.leader} proposes a model that differs from the unmasked sum"
         return ""
 
     def on_sum_unmasked(self, digest: Digest, now: Monotonic) -> list[ParticipantAction]:
@@ -263,7 +275,7 @@ class Participant:
         if pending is not None and pending.update_id == update_id:
             self._pending_update = None
             self._submitter.reset()
-            text = f"the pending update for round {pending.round} is lost; training it again: {reason}"
+            text = f"the pending update is lost; training it again: {reason}"
             self._actions.append(LogMessage("warning", text))
         return self._advance(now)
 
@@ -387,7 +399,7 @@ class Participant:
             announcement.base,
             announcement.study,
         ):
-            return self._submit(pending, OpenRound(announcement, self._deadline), now)
+            return self._submit(pending, OpenRound(announcement, self._deadline, self._round_name), now)
         return self._train(announcement, now)
 
     def _train(self, announcement: RoundAnnouncement, now: Monotonic) -> ParticipantPhase:
@@ -421,7 +433,8 @@ class Participant:
 
     @property
     def _open_round(self) -> OpenRound | None:
-        return None if self._round_announcement is None else OpenRound(self._round_announcement, self._deadline)
+        announcement = self._round_announcement
+        return None if announcement is None else OpenRound(announcement, self._deadline, self._round_name)
 
     def _store(self, digest: Digest) -> None:
         if self._storing != digest:

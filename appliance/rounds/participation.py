@@ -1,6 +1,6 @@
 """The aggregator's view of the members: liveness, participation in the current round, and quorum sizes."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 
 from appliance.common.absence_reasons import OFFLINE_REASONS, Absence
@@ -124,8 +124,12 @@ class RoundMembers:
 
     @property
     def updates_needed(self) -> int:
-        """The number of updates that a round needs."""
-        return self.quorum if self.study is None else self.study.updates_needed(len(self.members))
+        """The number of updates from training sites that a round needs."""
+        return self.quorum if self.study is None else self.study.updates_needed(self.count_training_sites(self.members))
+
+    def count_training_sites(self, sites: Collection[NodeName]) -> int:
+        """Count the sites whose updates count towards ``updates_needed``: all but the validation-only ones."""
+        return len(sites if self.study is None else self.study.training_sites(sites))
 
     def expected_updates(self, round_: RoundParticipation, received: int) -> int:
         """Return the number of updates that the round expects.
@@ -140,7 +144,8 @@ class RoundMembers:
         Returns an empty string otherwise, and also if they are too few for the consensus quorum.
         """
         min_updates = 1 if self.study is None else self.study.privacy.min_updates
-        if self.quorum <= self._possible_updates(round_, received) < min_updates:
+        has_quorum = max(len(self.available(round_)), received) >= self.quorum
+        if has_quorum and self._possible_updates(round_, received) < min_updates:
             return f"; it needs updates from {min_updates} sites, or one site could derive another's"
         return ""
 
@@ -149,7 +154,9 @@ class RoundMembers:
 
         The sites first get a grace period in which to report and to retry.
         """
-        unwilling = sum(absence in ("approval", "task") for absence in round_.absent.values())
+        unwilling = self.count_training_sites(
+            [site for site, why in round_.absent.items() if why in ("approval", "task")]
+        )
         expected = self._possible_updates(round_, received)
         grace_period_over = round_.missed_deadlines or now >= round_.opened_at + STALL_TIMEOUT_S
         return bool(grace_period_over) and expected < self.updates_needed <= expected + unwilling
@@ -159,8 +166,8 @@ class RoundMembers:
         resting = {member for member, absence in round_.absent.items() if absence == "hours"}
         possible, required = self.available(round_) | resting, round_.plan.required_cohort(self.members)
         if required is None:
-            return len(possible) < self.updates_needed
-        return len(required) < self.updates_needed or not possible.issuperset(required)
+            return self.count_training_sites(possible) < self.updates_needed
+        return self.count_training_sites(required) < self.updates_needed or not possible.issuperset(required)
 
     def still_training(self, round_: RoundParticipation) -> frozenset[NodeName]:
         """Return the awaited nodes that have not finished their updates."""
@@ -176,7 +183,8 @@ class RoundMembers:
 
     def _possible_updates(self, round_: RoundParticipation, received: int) -> int:
         """Return the number of possible updates: one per live node that can train, including the leader."""
-        return max(len(self.available(round_)), received)
+        validating = len(self.members) - self.count_training_sites(self.members)
+        return max(self.count_training_sites(self.available(round_)), received - validating)
 
     def absent(self, round_: RoundParticipation, previous: Mapping[NodeName, Absence]) -> dict[NodeName, Absence]:
         """Return the members that can't send an update, with their reasons.

@@ -1,12 +1,16 @@
 """The plan for a study's next round."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
+from msgspec.structs import replace
+
 from appliance.common.ids import Digest, NodeName, Round
-from appliance.common.model_metadata import GlobalModel, MaskedSum, Metrics, RoundKind, SiteReport
+from appliance.common.model_metadata import GlobalModel, MaskedSum, Metrics, Norms, RoundKind, SiteReport
+from appliance.common.norm_limits import with_min_limits
 from appliance.common.study import InitialModel, Study
 from appliance.protocol.versioning import EXACT_ROUNDS_VERSION, PULL_VERSION
+from appliance.rounds.round_names import format_round
 from appliance.rounds.site_metrics import Vote
 
 
@@ -37,6 +41,7 @@ class RoundPlan:
         protocol: the cluster's protocol version.
         vote: the sites' vote on the base model, once ``masked_sum`` is committed; None without one.
         recent_reports: the sites' reports of the latest rounds, oldest first. The norm limits depend on them.
+        untrained_versions: the number of versions after the initial model that do not count as training rounds.
     """
 
     study: Study
@@ -52,6 +57,14 @@ class RoundPlan:
     protocol: int = 1
     vote: Vote | None = None
     recent_reports: tuple[dict[NodeName, SiteReport], ...] = ()
+    untrained_versions: int = 0
+
+    @property
+    def name(self) -> str:
+        """The round's name for people, such as "round 3"."""
+        if self.head is None:
+            return "the commit of the initial model"
+        return format_round(self.kind, self.head.version - self.untrained_versions)
 
     @property
     def has_exact_rules(self) -> bool:
@@ -82,6 +95,12 @@ class RoundPlan:
         if self.first_cohort is None or not self.has_exact_rules:
             return self.first_cohort
         return tuple(site for site in self.first_cohort if site in voters and site not in self.refused)
+
+    def with_min_limits(self, reports: Mapping[NodeName, SiteReport]) -> dict[NodeName, SiteReport]:
+        """Fill in the norm limits that each training site retains from the recent rounds."""
+        training = self.study.of_training_sites
+        limited = with_min_limits(training(reports), map(training, self.recent_reports), self.study.aggregation)
+        return {site: limited.get(site) or replace(each, min_limits=Norms()) for site, each in reports.items()}
 
     @property
     def base(self) -> Digest:

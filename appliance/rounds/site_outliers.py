@@ -11,6 +11,7 @@ from statistics import median
 from appliance.common.ids import NodeName
 from appliance.common.metrics import margin_of_error
 from appliance.common.model_metadata import Metrics, SiteReport
+from appliance.common.norm_limits import site_weights
 from appliance.common.study import Study
 from appliance.rounds.site_metrics import SiteHistory
 
@@ -54,18 +55,19 @@ def _round_outliers(reports: Mapping[NodeName, SiteReport], study: Study) -> Ite
     }
     if len(metrics) <= MIN_OTHER_SITES:
         return
-    weights = {site: min(report.samples, study.aggregation.most_samples) for site, report in reports.items()}
+    weights = site_weights(study.of_training_sites(reports), study.aggregation)
     total = sum(weights.values())
     # Faulty sites that agree must not hide each other, as long as they are a minority.
     accomplices = min(study.aggregation.attackers, (len(metrics) - 1) // 2) - 1
     for site, own in metrics.items():
         others = [each for name, each in metrics.items() if name != site]
-        is_heavy = weights[site] * (len(weights) - 1) > MAX_RELATIVE_WEIGHT * (total - weights[site])
+        weight = weights.get(site, 0)
+        is_heavy = weight * (len(weights) - 1) > MAX_RELATIVE_WEIGHT * (total - weight)
         reason = (
             _inverted_auroc(own, others, accomplices)
             or _accuracy_gap(own, others, accomplices, is_heavy=is_heavy)
             or _loss_gap(own, others, accomplices)
-            or _dominant_claim(own, others, weights[site] / total)
+            or _dominant_claim(own, others, weight / total)
         )
         if reason:
             yield site, reason

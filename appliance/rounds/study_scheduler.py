@@ -43,8 +43,12 @@ class StudyScheduler:
         self._deferred_until: dict[StudyName, Monotonic] = {}
 
     def sites_needed(self, state: StudyState) -> int:
-        """Return the number of sites that a study needs."""
-        return state.study.updates_needed(len(self.members))
+        """Return the number of training sites that a study needs."""
+        return state.study.updates_needed(len(state.study.training_sites(self.members)))
+
+    def missing_approvals(self, state: StudyState) -> int:
+        """Return the number of further training sites that must approve a study before it can train."""
+        return max(0, self.sites_needed(state) - len(state.approvers(state.study.training_sites(self.members))))
 
     def next_plan(self, studies: Studies, current: RoundPlan | None, now: Monotonic) -> RoundPlan | None:
         """Return the plan for the first study in the queue that enough sites have approved.
@@ -66,7 +70,7 @@ class StudyScheduler:
 
     def runnable(self, studies: Studies) -> list[StudyState]:
         """Return the open studies that enough sites have approved, in queue order."""
-        return [state for state in studies.queue() if len(state.approvers(self.members)) >= self.sites_needed(state)]
+        return [state for state in studies.queue() if not self.missing_approvals(state)]
 
     def defer(self, name: StudyName, now: Monotonic) -> None:
         """Defer a stalled study, so that others train first."""

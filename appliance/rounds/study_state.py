@@ -3,13 +3,13 @@
 The texts here enter the replicated state or the log, so they must stay byte for byte.
 """
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import InitVar, dataclass, field
 from typing import Literal
 
 from msgspec import UNSET, Struct
 
-from appliance.common.ids import Digest, NodeName
+from appliance.common.ids import Digest, NodeName, Version
 from appliance.common.model_metadata import GlobalModel, RoundKind, WallTime
 from appliance.common.study import InitialModel, Study
 from appliance.rounds.best_model import MAX_FAILED_ROUNDS, EvaluatedModel
@@ -34,11 +34,13 @@ class Progress(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tr
             statistics round.
         failures: the number of invalid sums and automatic rollbacks since the best model.
         sites: the sites' reports, if the study shares site metrics.
+        predates_upgrade: whether the study committed a model under protocol 1.
     """
 
     untrained: int = 0
     failures: int = 0
     sites: SiteHistory = SiteHistory()
+    predates_upgrade: bool = False
 
 
 @dataclass(slots=True)
@@ -85,6 +87,45 @@ class StudyState:
         return bool(self.initial.columns) or self.study.privacy.exchange == "sum"
 
     @property
+    def untrained_versions(self) -> int:
+        """The number of versions after the initial model that do not count towards ``rounds.last``."""
+        return self.has_statistics_round + self.progress.untrained
+
+    @property
+    def trained_rounds(self) -> int:
+        """The number of rounds that count towards ``rounds.last`` so far."""
+        head = self.lineage.head
+        return 0 if head is None else max(0, head.version - self.untrained_versions)
+
+    @property
+    def study_round(self) -> int | None:
+        """The number of the next round among the study's training rounds, from 1; None if it is not one of them."""
+        is_training = self.state != "finished" and self.lineage.head is not None and self.next_round_kind == "train"
+        return self.trained_rounds + 1 if is_training else None
+
+    def study_rounds(self) -> Iterator[tuple[Version, int | None]]:
+        """Yield each retained version, newest first, with the training round that produced it, if one did."""
+        untrained, models = self.untrained_versions, self.lineage.models
+        for index in reversed(range(len(models))):
+            model = models[index]
+            is_statistics = index > 0 and self._needs_statistics(models[index - 1])
+            is_trained = model.version > 0 and model.rolled_back_to is None and not is_statistics
+            yield model.version, model.version - untrained if is_trained else None
+            untrained -= model.study_digest is not UNSET and self._is_uncounted(model, is_statistics=is_statistics)
+
+    def _is_uncounted(self, model: GlobalModel, *, is_statistics: bool) -> bool:
+        """Return whether protocol 2 adds an entry to ``Progress.untrained``."""
+        # A privacy budget is planned for ``rounds.last`` rounds, and a discarded round spends it too.
+        is_free = self.study.privacy.epsilon is None and model.version > self.has_statistics_round
+        return is_free and (model.rolled_back_to is not None or is_statistics)
+
+    def _needs_statistics(self, base: GlobalModel) -> bool:
+        # The statistics round is repeated after a rollback to the initial model. Its own result may have the same
+        # bytes, if no site has enough rows.
+        is_result = base.updates and base.study_digest is not UNSET
+        return base.digest == self.initial.digest and self.has_statistics_round and not is_result
+
+    @property
     def stop_reason(self) -> str:
         """The reason why training has ended; empty while it continues. The text enters the replicated state."""
         rounds, head, tracker = self.study.rounds, self.lineage.head, self.lineage.tracker
@@ -92,8 +133,7 @@ class StudyState:
             return ""
         if self.study.is_evaluation_only:
             return "it has judged its model"
-        trained = head.version - self.has_statistics_round - self.progress.untrained
-        if rounds.last is not None and trained >= rounds.last:
+        if rounds.last is not None and self.trained_rounds >= rounds.last:
             return f"it has trained {_format_rounds(rounds.last)}"
         if rounds.patience and tracker.since_best >= rounds.patience:
             return f"{tracker.metric.name} has not improved for {_format_rounds(rounds.patience)}"
@@ -103,10 +143,7 @@ class StudyState:
     def next_round_kind(self) -> RoundKind:
         """The work that sites do in the study's next round."""
         head = self.lineage.head
-        # The statistics round is repeated after a rollback to the initial model. Its own result may have the same
-        # bytes, if no site has enough rows.
-        is_result = head is not None and head.updates and head.study_digest is not UNSET
-        if head is not None and head.digest == self.initial.digest and self.has_statistics_round and not is_result:
+        if head is not None and self._needs_statistics(head):
             return "describe"
         return "judge" if self.stop_reason else "train"
 
@@ -127,9 +164,7 @@ class StudyState:
         progress, best = self.progress, self.lineage.tracker.best
         untrained, failures, sites = progress.untrained, progress.failures, progress.sites
         is_rollback = model.rolled_back_to is not None
-        # A privacy budget is planned for ``rounds.last`` rounds, and a discarded round spends it too.
-        is_free = self.study.privacy.epsilon is None and model.version > self.has_statistics_round
-        untrained += is_free and (is_rollback or plan.kind == "describe")
+        untrained += self._is_uncounted(model, is_statistics=plan.kind == "describe")
         if best != previous_best or (best is None and model.updates):
             failures = 0
         if model.request is not None:
@@ -137,12 +172,12 @@ class StudyState:
         elif is_rollback:
             failures += model.because not in TIMEOUT_REASONS
         if plan.masked_sum is not None and plan.masked_sum.reports and model.judged is not None:
-            reports = plan.masked_sum.reports
+            reports = self.study.of_training_sites(plan.masked_sum.reports)
             if not self.lineage.is_trained(plan.base):
                 sites = sites.with_untrained(reports)
             elif not sites.reference or (best is not None and best.digest == plan.base):
                 sites = sites.with_best(reports, is_new=best != previous_best)
-        self.progress = Progress(untrained, failures, sites)
+        self.progress = Progress(untrained, failures, sites, progress.predates_upgrade)
         recent = self.lineage.models[-MAX_FAILED_ROUNDS:]
         keeps_failing = all(each.rolled_back_to is not None and each.request is None for each in recent)
         if (

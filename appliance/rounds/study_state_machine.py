@@ -209,6 +209,10 @@ class Studies:
 
     def upgrade(self, entry: ProtocolUpgrade) -> None:
         """Activate a protocol version."""
+        if self.protocol < EXACT_ROUNDS_VERSION <= entry.protocol:
+            for state in self.by_name.values():
+                if state.lineage.head is not None and state.state != "finished":
+                    state.progress = msgspec.structs.replace(state.progress, predates_upgrade=True)
         self.protocol = max(self.protocol, entry.protocol)
 
     def is_replay(self, request: RequestId, by: NodeName, number: int) -> bool:
@@ -412,7 +416,8 @@ class Studies:
         relevant = state.approvals if state.study.is_evaluation_only else first_cohort or ()
         vote = None
         if masked_sum is not None and masked_sum.reports:
-            vote = state.progress.sites.vote(masked_sum.reports, state.study, masked_sum.voters)
+            reports = state.study.of_training_sites(masked_sum.reports)
+            vote = state.progress.sites.vote(reports, state.study, masked_sum.voters)
         return RoundPlan(
             state.study,
             state.initial,
@@ -429,7 +434,17 @@ class Studies:
             protocol=self.protocol,
             vote=vote,
             recent_reports=state.progress.sites.recent,
+            untrained_versions=state.untrained_versions,
         )
+
+    def schedule_round(self, state: StudyState) -> int:
+        """Return the number that a study's next training round has in learning rate schedules and random seeds.
+
+        Trainers of release 0.2 use the cluster-wide number. A study that they may have trained keeps it, so that its
+        schedule does not jump.
+        """
+        is_cluster_wide = self.protocol < EXACT_ROUNDS_VERSION or state.progress.predates_upgrade
+        return self.next_round if is_cluster_wide else state.trained_rounds + 1
 
     # --- per-node queries ---------------------------------------------------------------------------------------------
 

@@ -163,7 +163,9 @@ class Work:
             - ``judge``: evaluate the base model, and submit only the evaluation statistics (``counts``).
             - ``describe``: a statistics round; submit only the number of samples.
         number: an ID that is unique on this node.
-        round: the round that the work belongs to. For an initial model, the next round.
+        round: the round that the work belongs to, counted across all studies. For an initial model, the next round.
+        study_round: the number of the study's training round, from 1; 0 outside the training rounds. Use it for
+            learning rate schedules and random seeds.
         base: the digest of the base model, which is the global model to start from; None if there is no model yet.
         study: the contents of the study file. ``study["training"]`` has the hyperparameters.
         task: the fingerprint of the study's task: its name, version and a hash of its tensor layout.
@@ -178,6 +180,7 @@ class Work:
         self.kind: str = order["kind"]
         self.number: int = order["number"]
         self.round: int = order["round"]
+        self.study_round: int = order.get("study_round", self.round)  # a node of release 0.2 sends none
         self.base: str | None = order["base"]
         self.study: dict[str, Any] = order["study"]
         self.task: str = order["task"]
@@ -232,7 +235,7 @@ class Work:
                 content = statistics if isinstance(statistics, bytes) else statistics.encode()
                 self._site.ask("PUT", f"/v1/work/{self.number}/{route}", content)
         if self.kind == "judge":
-            weights = {}  # final evaluation: only the statistics are needed
+            weights = {}  # only the statistics are needed
         task_info = {"task": task, "classes": classes, "metrics": metrics} | ({"multi_label": 1} if multi_label else {})
         query = urllib.parse.urlencode({"samples": samples, "epsilon": epsilon, **task_info}, doseq=True)
         self._site.ask("PUT", f"/v1/work/{self.number}/update?{query}", _encode_weights(weights))

@@ -181,7 +181,7 @@ class _Handlers:
     ) -> Digest:
         """Validate the weights and store them durably. Raises RemoteError."""
         with cleanup:
-            if order.kind != "first" and not result.samples:
+            if order.kind != "first" and not order.is_validation_only and not result.samples:
                 raise RemoteError("samples is missing: give the number of training samples")
             content = incoming.buffer()
             validate_update(content, self._expected_layout(order, content))

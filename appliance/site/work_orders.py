@@ -25,7 +25,7 @@ class WorkOrder(Struct, frozen=True):
             - ``train``: evaluate the base model, then train from it.
             - ``judge``: only evaluate the base model.
             - ``describe``: return this site's column statistics.
-        round: the round that the work belongs to. For an initial model, the next round.
+        round: the round that the work belongs to, counted across all studies. For an initial model, the next round.
         base: the digest of the base model, which is the model to start from. None only with ``first``, for a newly
             initialized network.
         study: the complete study definition.
@@ -37,8 +37,9 @@ class WorkOrder(Struct, frozen=True):
             as the ID: a round may be reopened for another study, and a study's initial model is created while a round
             is open.
         is_multi_label: whether a sample may belong to any number of the classes.
-        study_round: the number of the study's training round, from 1. ``round`` counts across all studies.
+        study_round: the number of the study's training round, from 1; 0 outside the training rounds.
         schedule_round: the round number for learning rate schedules and random seeds; 0 selects ``round``.
+        is_validation_only: whether this site only evaluates the study's models (``rounds.validation_only``).
     """
 
     kind: WorkKind
@@ -53,6 +54,7 @@ class WorkOrder(Struct, frozen=True):
     is_multi_label: bool = False
     study_round: int = 0
     schedule_round: int = 0
+    is_validation_only: bool = False
 
 
 class WorkResult(Struct, frozen=True):

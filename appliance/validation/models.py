@@ -44,6 +44,8 @@ def validate_masked_sum(entry: MaskedSum, context: Context) -> None:
     require(len(context.membership.voters.keys() & cohort.holders) >= required, "it has too few share holders")
     required_cohort = plan.required_cohort(context.membership.voters)
     require(required_cohort in (None, cohort.members), "other sites were already summed on its base model")
+    needed = plan.study.updates_needed(len(plan.study.training_sites(cohort.voters)))
+    require(len(plan.study.training_sites(cohort.members)) >= needed, "it has too few training sites")
     expected = MaskedSum(
         study=cohort.study,
         round=cohort.round,

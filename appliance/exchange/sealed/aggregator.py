@@ -104,14 +104,13 @@ class SealedCollector:
 
     def _rejection_reason(self, update: UpdateDecrypted, *, is_open: bool) -> str:
         """Return the reason to reject an update, or an empty string to accept it."""
-        open_round = self._plan.round
-        if update.round != open_round:
-            return f"it is for round {update.round}, but round {open_round} is open"
+        if update.round != self._plan.round:
+            return f"it is for another round, but {self._plan.name} is open"
         accepted_id = self._update_ids.get(update.token)
         if accepted_id is not None:
             return "" if accepted_id == update.update_id else "its token was used for another update"
         if not is_open:
-            return f"late: round {open_round} has closed"
+            return f"late: {self._plan.name} has closed"
         if update.base != self._plan.base:
             return "it was trained on another base model"
         return update.rejection
@@ -170,8 +169,8 @@ class SealedCollector:
         expected = membership.expected_updates(round_, self.received_count)
         if not self._delivery_allowed:
             return (
-                f"round {round_.round}: "
+                f"{self._plan.name}: "
                 f"{format_training_progress(expected, membership.still_training(round_), self._plan.kind)}"
             )
         count = f"{self.accepted_count} of {expected} (quorum {membership.updates_needed})"
-        return f"waiting for updates of round {round_.round}: {count}"
+        return f"waiting for updates of {self._plan.name}: {count}"

@@ -93,7 +93,7 @@ class SealedSubmitter:
                 is_duplicate = self._receipt is not None and self._receipt.key_id == event.key_id
                 self._receipt = event
                 if not event.accepted and not is_duplicate:
-                    text = f"the leader rejected our update for round {pending.round}: {_printable(event.reason)}"
+                    text = f"the leader rejected our update: {_printable(event.reason)}"
                     remedy = "if this persists, compare this node's settings with the leader's"
                     return [LogMessage("warning", f"{text}; {remedy}")]
         return []
@@ -106,7 +106,7 @@ class SealedSubmitter:
                 return phase.value, self._token_retry.next_at
             case ParticipantPhase.FINISHED:
                 text = format_training_progress(announcement.expected, announcement.training, announcement.kind)
-                return f"round {announcement.round}: {text}", round_.deadline
+                return f"{round_.name}: {text}", round_.deadline
             case ParticipantPhase.DELIVERING:
                 times = "once" if self._delivery_retry.attempts == 1 else f"{self._delivery_retry.attempts} times"
                 return f"waiting for the leader's receipt (sent {times})", self._delivery_retry.next_at
@@ -114,7 +114,7 @@ class SealedSubmitter:
                 reason = _printable(self._receipt.reason)
                 return f"update rejected ({reason}), waiting for the next round", round_.deadline
         count = f"{announcement.accepted} of {announcement.expected} updates (quorum {announcement.quorum})"
-        return f"waiting for round {announcement.round} to close: {count}", round_.deadline
+        return f"waiting for {round_.name} to close: {count}", round_.deadline
 
 
 def _sealing_parameters(announcement: RoundAnnouncement) -> SealingParameters:

@@ -8,7 +8,6 @@ from msgspec import UNSET
 from appliance.common.absence_reasons import Absence, format_names, format_training_progress
 from appliance.common.ids import Monotonic, NodeName
 from appliance.common.model_metadata import EXACT_ENCODING, SampleTotal
-from appliance.common.norm_limits import with_min_limits
 from appliance.common.quorum import blocking_set
 from appliance.exchange.secagg.attempt import ATTEMPT_TIMEOUT_S, Attempt
 from appliance.exchange.secagg.shards import choose_owners
@@ -157,7 +156,7 @@ class SecAggCollector:
                 else ""
             )
             self._replaced_owners = self._replaced_owners | replaced if not excluded else frozenset()
-            actions.append(LogMessage("info", f"round {round_.round}: retrying secure aggregation{without}"))
+            actions.append(LogMessage("info", f"{self._plan.name}: retrying secure aggregation{without}"))
             self._excluded |= excluded.intersection(live)  # a node that is down may take part once it is back
             self._failures.update(excluded.intersection(live))
             if not attempt.missing:  # a missing share does not show which of two nodes is at fault
@@ -197,7 +196,7 @@ class SecAggCollector:
             members=members,
             holders=tuple(sorted(self._holders)),
             encoding=EXACT_ENCODING if plan.has_exact_rules else UNSET,
-            reports=with_min_limits(reports, plan.recent_reports, plan.study.aggregation) or UNSET,
+            reports=plan.with_min_limits(reports) or UNSET,
             owners=choose_owners(plan, context.node, candidates) if plan.is_sharded else UNSET,
         )
         # An attempt that begins late, after waiting for a site or after a failure, may run past the round's deadline.
@@ -224,7 +223,8 @@ class SecAggCollector:
         ready = membership.available(round_) & round_.finished & self._holders
         required = self._plan.required_cohort(membership.members)
         members = tuple(sorted(ready)) if required is None else required
-        is_enough = len(members) >= membership.updates_needed and len(self._holders) >= self._min_holders
+        has_updates = membership.count_training_sites(members) >= membership.updates_needed
+        is_enough = has_updates and len(self._holders) >= self._min_holders
         return members if is_enough and ready.issuperset(members) else None
 
     def _awaits_training(self, round_: RoundParticipation, now: Monotonic) -> bool:
@@ -264,12 +264,12 @@ class SecAggCollector:
         if self._attempt is not None:
             count = f"{self.accepted_count} of {len(self._attempt.cohort.members)}"
             if self._attempt.cohort.owners and self.accepted_count == len(self._attempt.cohort.members):
-                return f"summing the {self.accepted_count} masked updates of round {round_.round}"
-            return f"collecting the masked updates of round {round_.round}: {count} received"
+                return f"summing the {self.accepted_count} masked updates of {self._plan.name}"
+            return f"collecting the masked updates of {self._plan.name}: {count} received"
         membership = self._context.membership
         expected = membership.expected_updates(round_, self.received_count)
         text = format_training_progress(expected, membership.still_training(round_), self._plan.kind)
-        text = f"round {round_.round}: {text} (quorum {membership.updates_needed})"
+        text = f"{self._plan.name}: {text} (quorum {membership.updates_needed})"
         if (available := len(self._holders)) < (needed := self._min_holders):
             text += f"; unmasking needs {needed} members, and {available} are up"
         if awaited := set(self._plan.required_cohort(membership.members) or ()) - membership.available(round_):

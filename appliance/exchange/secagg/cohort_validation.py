@@ -8,7 +8,6 @@ from msgspec.structs import replace
 
 from appliance.common.ids import NodeName
 from appliance.common.model_metadata import Norms
-from appliance.common.norm_limits import with_min_limits
 from appliance.protocol.secagg_messages import Cohort
 from appliance.rounds.exchange_interfaces import FinishedUpdate
 from appliance.rounds.study_state_machine import Studies
@@ -54,13 +53,13 @@ def cohort_errors(cohort: Cohort, view: LocalView) -> Iterator[str]:
         yield "not all its members are share holders, or not all holders are voters"
     if any(names != tuple(sorted(set(names))) for names in (cohort.members, cohort.holders)):
         yield "its node names are not sorted and unique"
-    needed = state.study.updates_needed(len(view.voters))
-    if len(members) < needed or len(holders) < privacy.threshold(len(view.voters), view.max_faulty):
-        yield f"{len(members)} members and {len(holders)} share holders are too few"
+    # The updates of validation-only sites are zero, so they hide no other site's.
+    trainers = len(state.study.training_sites(members))
+    needed = state.study.updates_needed(len(state.study.training_sites(view.voters)))
+    if trainers < needed or len(holders) < privacy.threshold(len(view.voters), view.max_faulty):
+        yield f"{trainers} training members and {len(holders)} share holders are too few"
     yield from _update_errors(cohort, view, shares_site_metrics=privacy.shares_site_metrics)
-    if cohort.reports and cohort.reports != with_min_limits(
-        cohort.reports, plan.recent_reports, plan.study.aggregation
-    ):
+    if cohort.reports and cohort.reports != plan.with_min_limits(cohort.reports):
         yield "its norm limits do not follow from the earlier rounds"
 
 

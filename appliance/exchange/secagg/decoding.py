@@ -27,7 +27,7 @@ from appliance.aggregation.update_size import CHUNK_SIZE, NormAccumulator
 from appliance.aggregation.wide_ring import Words, to_integer
 from appliance.common.errors import ApplianceError, RemoteError
 from appliance.common.model_metadata import MAX_SAMPLES, Metrics, SampleTotal
-from appliance.common.norm_limits import exceeds_limits, site_weights
+from appliance.common.norm_limits import exceeds_limits
 from appliance.common.zero_copy import Buffer, read_chunks
 from appliance.exchange.secagg.encoding import SCALE, Reports, VectorLayout
 from appliance.exchange.secagg.ranges import bound_of
@@ -73,15 +73,26 @@ class DecodedSum(Generic[T]):
 
 
 def decode_sum(
-    layout: VectorLayout, header: Words, read: ReadWords, sites: int, reports: Reports, *, store: Store[T]
+    layout: VectorLayout,
+    header: Words,
+    read: ReadWords,
+    sites: int,
+    reports: Reports,
+    *,
+    store: Store[T],
+    validating: int = 0,
 ) -> DecodedSum[T]:
-    """Decode the sum of ``sites`` inputs. The result is bit-identical on every node. Raises InvalidSumError."""
-    plan = layout.plan
+    """Decode the sum of ``sites`` inputs. The result is bit-identical on every node. Raises InvalidSumError.
+
+    Args:
+        validating: the number of those inputs that come from validation-only sites.
+    """
+    plan, trainers = layout.plan, sites - validating
     weight, inputs, agreed_weight, level_sums, statistics = layout.split_header(header)
     samples = to_integer(weight)
-    if to_integer(inputs) != sites or not sites <= samples <= sites * MAX_SAMPLES:
+    if to_integer(inputs) != sites or not trainers <= samples <= trainers * MAX_SAMPLES:
         raise InvalidSumError(f"it is not the sum of {sites} updates")
-    if reports and samples != sum(site_weights(reports, plan.study.aggregation).values()):
+    if reports and samples != layout.total_weight(reports):
         raise InvalidSumError("its weight differs from the row counts that the sites reported")
     empty = layout.empty_statistics
     if isinstance(empty, ColumnSums):
@@ -96,7 +107,8 @@ def decode_sum(
         is_too_coarse = (levels > layout.max_levels(reports)).any()
         if to_integer(agreed_weight) != sites * samples or remainders.any() or is_too_coarse:
             raise InvalidSumError("its members did not agree on the weights and ranges")
-        model = store(_next_model(layout, _decode_mean(layout, levels.tolist(), read, sites, reports)))
+        mean = _decode_mean(layout, levels.tolist(), read, trainers, plan.study.of_training_sites(reports))
+        model = store(_next_model(layout, mean))
     return DecodedSum(model, samples, *_decode_evaluation(statistics, empty, sites, reports))
 
 

@@ -7,6 +7,7 @@ constant 1, the agreed total weight, the agreed level of each tensor, and the si
 
 where ``bound`` is the tensor's agreed range (``ranges``), at most 16 times the largest change of any site. The sum of
 n inputs is therefore the weighted mean of the deltas to within n * 2^-27 of that change, and nothing is clipped.
+The input of a validation-only site has weight 0 and no changes.
 """
 
 from collections.abc import Iterator, Mapping
@@ -27,7 +28,7 @@ from appliance.aggregation.site_reports import MIN_SHARED_SAMPLES, build_report
 from appliance.aggregation.update_size import UpdateSize, by_tensor_kind, delta_chunks, measure_update
 from appliance.aggregation.wide_ring import WideRing, Words, to_words
 from appliance.common.ids import NodeName
-from appliance.common.model_metadata import SiteReport
+from appliance.common.model_metadata import Norms, SiteReport
 from appliance.common.norm_limits import allowed_norms, site_weights
 from appliance.common.random import RandomBytes
 from appliance.common.zero_copy import Buffer
@@ -70,11 +71,18 @@ class VectorLayout:
         """Return the weight, the number of inputs, the agreed total weight, the levels and the statistics."""
         return np.split(header, np.cumsum([WEIGHT_WORDS, 1, WEIGHT_WORDS, len(self.tensors)]))
 
+    def allowed_norms(self, reports: Reports) -> dict[NodeName, Norms]:
+        """Return the norms that each training site's update may have."""
+        return allowed_norms(self.plan.study.of_training_sites(reports), self.plan.study.aggregation)
+
+    def total_weight(self, reports: Reports) -> int:
+        return sum(site_weights(self.plan.study.of_training_sites(reports), self.plan.study.aggregation).values())
+
     def max_levels(self, reports: Reports) -> list[int]:
         """Return the cap on each tensor's level. With norm limits, nobody can have the updates rounded to zero."""
         if not reports:
             return [MAX_LEVEL] * len(self.tensors)
-        allowed = allowed_norms(reports, self.plan.study.aggregation).values()
+        allowed = self.allowed_norms(reports).values()
         parameter = level_of(2 * max(each.parameters for each in allowed))
         batch_norm = level_of(2 * max(each.batch_norm for each in allowed))
         return [
@@ -88,7 +96,8 @@ class LocalResult:
     """A site's result of one round.
 
     Attributes:
-        weights: the trained model as safetensors bytes.
+        weights: the trained model as safetensors bytes. Ignored without samples.
+        samples: the number of training samples; 0 at a validation-only site.
         statistics: the encoded evaluation statistics of the base model, or the column sums.
     """
 
@@ -114,14 +123,15 @@ class InputEncoder:
         if is_few and layout.plan.study.privacy.shares_site_metrics:
             self._statistics = layout.empty_statistics
         tensors = layout.tensors
-        self._update = read_weights(result.weights, tensors) if tensors else {}
         self._base = layout.base_weights()
+        self._update = read_weights(result.weights, tensors) if tensors and result.samples else self._base
         self.size = size or measure_update(self._update, self._base, tensors)
 
     def report(self) -> SiteReport:
         """Return what the site shares by name if the study shares site metrics."""
         counts = self._statistics if isinstance(self._statistics, Counts) else None
-        return build_report(self._samples, counts, self.size.norms)
+        # A report has at least one sample. Those of a validation-only site are never used.
+        return build_report(max(1, self._samples), counts, self.size.norms)
 
     @property
     def _weight(self) -> int:
@@ -132,7 +142,7 @@ class InputEncoder:
     def _scales(self, site: NodeName, reports: Reports) -> list[float]:
         """Return the factor for each tensor's delta that enforces the site's norm limits."""
         norms = self.size.norms
-        allowed = allowed_norms(reports, self._layout.plan.study.aggregation)[site] if reports else norms
+        allowed = self._layout.allowed_norms(reports)[site] if reports and self._samples else norms
         parameter = _scale_down(norms.parameters, allowed.parameters)
         batch_norm = _scale_down(norms.batch_norm, allowed.batch_norm)
         return [
@@ -150,10 +160,10 @@ class InputEncoder:
 
     def fits(self, site: NodeName, reports: Reports, ranges: Ranges) -> bool:
         """Return whether the update can be encoded with these ranges. It always can, unless a node is faulty."""
-        settings, levels = self._layout.plan.study.aggregation, self._levels(site, reports)
-        if reports and ranges.weight != sum(site_weights(reports, settings).values()):
+        levels = self._levels(site, reports)
+        if reports and ranges.weight != self._layout.total_weight(reports):
             return False
-        if ranges.weight < self._weight or len(ranges.levels) != len(levels):
+        if ranges.weight < max(1, self._weight) or len(ranges.levels) != len(levels):
             return False
         return all(own <= agreed for own, agreed in zip(levels, ranges.levels, strict=True))
 

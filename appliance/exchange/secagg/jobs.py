@@ -202,7 +202,8 @@ class SecAggJobs:
         if masked_sum.is_exact:
             store = functools.partial(self._models.put_chunks, size=len(layout.base))
             header = read(layout.header.size, layout.header)
-            result = decode_sum(layout, header, read, sites, masked_sum.reports or {}, store=store)
+            reports, validating = masked_sum.reports or {}, sites - len(plan.study.training_sites(masked_sum.members))
+            result = decode_sum(layout, header, read, sites, reports, store=store, validating=validating)
         else:
             result = legacy_encoding.decode_sum(plan, bytes(layout.base[:]), read, sites)
         digest = self._models.put(result.model) if isinstance(result.model, bytes) else result.model or plan.base

@@ -89,4 +89,4 @@ class SecAggSubmitter:
         if phase is ParticipantPhase.AWAITING_SUM:
             return f"{phase.value}: {announcement.accepted} of {announcement.expected} received", round_.deadline
         text = format_training_progress(announcement.expected, announcement.training, announcement.kind)
-        return f"round {announcement.round}: {text}", round_.deadline
+        return f"{round_.name}: {text}", round_.deadline

@@ -69,7 +69,7 @@ def _node_cells(name: NodeName, state: Status | None) -> tuple[Text | ProgressBa
         Text(name, style="bold"),
         Text(state.role, style=_ROLE_STYLES[state.role]),
         Text(str(state.term)),
-        Text(str(state.round)),
+        Text(str(state.study_round or "")),
         Text(accuracy),
         training,
         Text(f"{peers_up}/{len(state.peers)} up"),
@@ -80,7 +80,7 @@ def table_one(
     start: LineageEntry, updates: dict[NodeName, UpdateView], aggregated: LineageEntry, *, is_mnist: bool
 ) -> Table:
     """Build Table I of Behera et al. for one round: the metrics of each update, and of the aggregated global model."""
-    table = Table(box=SIMPLE_HEAD, title=f"Table I: round {aggregated.round}", title_justify="left")
+    table = Table(box=SIMPLE_HEAD, title=f"Table I: round {aggregated.study_round}", title_justify="left")
     table.add_column("model")
     for heading in ("samples", "accuracy", "loss", "paper (MNIST)"):
         table.add_column(heading, justify="right")

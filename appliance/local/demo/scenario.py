@@ -234,14 +234,14 @@ class DemoScenario:
         self._statuses = dict(zip((node.name for node in nodes), reports, strict=True))
         for name, state in self._statuses.items():
             if state is not None and is_retraining(state):
-                raise OperatorError(f"{name} is retraining for round {state.round}: its pending update was lost")
+                raise OperatorError(f"{name} is retraining for round {state.study_round}: its pending update was lost")
             if state is not None and state.update is not None:
                 self.updates[state.update.round][name] = state.update
         self._display.show_statuses(self._statuses)
         newest = self._newest_model()
         if newest is not None and newest.version > self._version:
             self._version = newest.version
-            text = f"round {newest.round} is committed: {newest.updates} of {newest.members} updates"
+            text = f"round {newest.study_round} is committed: {newest.updates} of {newest.members} updates"
             if newest.version:
                 text += f"; version {newest.version - 1} has accuracy {self.lineage[-2].accuracy:.2%}"
             else:

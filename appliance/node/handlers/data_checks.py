@@ -96,6 +96,7 @@ class DataCheckHandler:
         check.model = head.digest
         entry = next((model for model in state.lineage.models if model.round == check.own.round), None)
         is_included = entry is None or (entry.updates > 0 and self._core.node not in entry.absent)
+        is_included &= state.study.trains_at(self._core.node)
 
         def on_done(warnings: list[str]) -> None:
             check.warnings = warnings

@@ -18,7 +18,7 @@ from appliance.common.log_throttle import Throttle
 from appliance.common.model_metadata import MAX_WALL_TIME
 from appliance.common.random import RandomBytes
 from appliance.common.settings import Cluster, Member
-from appliance.common.study import Study, find_study_error
+from appliance.common.study import Study, find_study_error, find_unknown_site_error
 from appliance.consensus.addresses import resolve_members
 from appliance.node.core import NodeCore
 from appliance.node.credentials import Credentials
@@ -78,12 +78,12 @@ def check_addition(node: NodeName, member: Member, current: MembersView) -> None
 
 def check_removal(node: NodeName, current: MembersView, studies: Iterable[Study]) -> None:
     """Raise OperatorError if the removal leaves fewer nodes than a training or waiting study needs."""
-    remaining = len(current.voters.keys() - {node})
     for study in studies if node in current.voters else ():
-        needed = study.updates_needed(remaining)
-        if remaining < needed:
+        remaining = len(study.training_sites(current.voters.keys() - {node}))
+        needed, noun = study.updates_needed(remaining), "training sites" if study.validation_sites else "nodes"
+        if remaining < needed and study.trains_at(node):
             raise OperatorError(
-                f"removing {node} would leave {remaining} nodes, but study {study.name} needs {needed} updates "
+                f"removing {node} would leave {remaining} {noun}, but study {study.name} needs {needed} updates "
                 f"per round; stop it first: p2pfl-node study stop {study.name}"
             )
 
@@ -169,7 +169,7 @@ class RequestProcessor:
             return "the requesting site's signature is invalid, or its certificate is revoked or expired"
         if is_new:
             self._peer_versions.check(request.change)
-        if isinstance(request.change, StartStudy) and (problem := find_study_error(request.change.study)):
+        if isinstance(request.change, StartStudy) and (problem := self._check_study(request.change, is_new=is_new)):
             return problem  # reject it before it is replicated
         if isinstance(request.change, AddMember):
             is_pending = self._check_addition(request.change)
@@ -187,6 +187,10 @@ class RequestProcessor:
                 self._check_removal(node)
             rejection = await self._commit(id_, signed, is_new=is_new)
             return await self._remove(node) if rejection == "" and wanted else rejection
+
+    def _check_study(self, request: StartStudy, *, is_new: bool) -> str:
+        members = self._consensus.status().membership.names
+        return find_study_error(request.study) or (find_unknown_site_error(request.study, members) if is_new else "")
 
     async def _commit(self, id_: RequestId, signed: SignedRequest, *, is_new: bool) -> str | None:
         if is_new:

@@ -16,6 +16,7 @@ from appliance.node.service_interfaces import Mesh, Worker
 from appliance.protocol.messages import LeaderStatement, ModelProposal
 from appliance.rounds import actions
 from appliance.rounds.exchange_interfaces import FinishedUpdate
+from appliance.rounds.round_names import format_round
 from appliance.site.work_orders import WorkOrder
 from appliance.storage.models import ModelStore
 
@@ -113,25 +114,26 @@ class ParticipantHandler:
         if state is None:  # the study was just deleted
             self._dispatch(self._core.on_training_stopped(self._clock()))
             return
-        initial = state.initial
+        initial, studies, trains = state.initial, self._core.studies, state.study.trains_at(self._core.node)
+        is_training_round = action.kind == "train"
         schema = initial.task, initial.classes, initial.columns, initial.metrics
         order = WorkOrder(
-            action.kind,
+            "judge" if is_training_round and not trains else action.kind,
             action.round,
             action.base,
             state.study,
             *schema,
             is_multi_label=initial.is_multi_label,
-            study_round=action.round,
-            schedule_round=action.round,
+            study_round=state.trained_rounds + 1 if is_training_round else 0,
+            schedule_round=studies.schedule_round(state) if is_training_round else 0,
+            is_validation_only=not trains,
         )
         assignment = self._jobs.assign(order)
+        name, fields = format_round(action.kind, state.trained_rounds), {"round": action.round}
         if (action.round, action.base) == self._last_trained:
-            log.info(
-                "repeating training for round %d: the update was lost", action.round, extra={"round": action.round}
-            )
+            log.info("repeating training for %s: the update was lost", name, extra=fields)
         else:
-            log.debug("training for round %d", action.round, extra={"round": action.round})
+            log.debug("training for %s", name, extra=fields)
         self._thread.submit(
             functools.partial(self._jobs.train, assignment),
             self._on_trained,

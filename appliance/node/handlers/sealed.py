@@ -218,7 +218,7 @@ class SealedAggregatorHandler:
             self._dispatch(self._core.on_aggregation_failed(term, round_, str(error), self._clock()))
 
         args = (round_, plan.base, plan.study, plan.initial)
-        start = functools.partial(self._jobs.start_round, *args, kind=plan.kind)
+        start = functools.partial(self._jobs.start_round, *args, kind=plan.kind, protocol=plan.protocol)
         self._executor.run_on_aggregator(start, on_started, on_error)
 
     def _sign_token(self, member: NodeName, blinded: bytes) -> None:

@@ -425,7 +425,7 @@ class SecAggParticipantHandler:
             self._unmasking_id = b""
             if isinstance(error, InvalidSumError):
                 self.last_result = masked_sum, error
-                log.error("round %d: the sum of the updates is invalid: %s", masked_sum.round, error)
+                log.error("%s: the sum of the updates is invalid: %s", plan.name, error)
                 self._on_unmasked()
             elif isinstance(error, RemoteError):
                 self._executor.log_rejection("the leader's self-mask seeds", error.reason)

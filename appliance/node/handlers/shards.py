@@ -135,7 +135,7 @@ class ShardHandler:
             if sharded.silent_member is not None:
                 self._send_status(current)
             elif error.peer != self._core.node:
-                self._executor.log_rejection(f"a shard of round {cohort.round}", str(error))
+                self._executor.log_rejection(f"a shard of the study {cohort.study}", str(error))
                 self._report(ShardsGathered(sharded.cohort_id, error.peer))
         except StateError as error:
             sharded.abandon()

@@ -10,8 +10,8 @@ from appliance.node.monitoring.status import Component
 from appliance.operator.diagnostics import EXPIRY_KINDS
 from appliance.operator.views import ProblemView, Status
 from appliance.rounds.actions import WaitReason
-from appliance.rounds.lineage import Lineage
 from appliance.rounds.rollback_reasons import OPERATOR_ROLLBACK_REASON
+from appliance.rounds.study_state import StudyState
 
 PROBLEM_LOG_DELAY_S = 10.0
 """A problem is logged only after it has lasted this long. A restarted node is back within this time."""
@@ -58,14 +58,14 @@ def _is_logged_elsewhere(problem: ProblemView, local_node: NodeName) -> bool:
     return problem.kind in _LOGGED_ELSEWHERE or problem.kind.startswith("fault-") or is_own_absence
 
 
-def log_committed_round(lineage: Lineage) -> None:
+def log_committed_round(state: StudyState) -> None:
     """Log the latest committed round in one line. On a healthy cluster, nothing else is logged about a round."""
-    head = lineage.head
+    head = state.lineage.head
     if head is None:
         return
     fields = {"round": head.round}
     if head.rolled_back_to is not None:
-        text = f"round {head.round}: version {head.version} is a rollback to version {head.rolled_back_to}"
+        text = f"study {head.study}: version {head.version} is a rollback to version {head.rolled_back_to}"
         if head.because == OPERATOR_ROLLBACK_REASON:
             log.info("%s: %s", text, head.because, extra=fields)
         else:
@@ -84,7 +84,9 @@ def log_committed_round(lineage: Lineage) -> None:
         )
     if head.judged is not None:
         parts.append(f"version {head.version - 1} has {head.judged}")
-    log.info("round %d: %s", head.round, "; ".join(parts), extra=fields)
+    _, study_round = next(state.study_rounds())
+    name = f"round {study_round}" if study_round else "statistics round" if head.version else "initial model"
+    log.info("study %s, %s: %s", head.study, name, "; ".join(parts), extra=fields)
 
 
 SLOW_WAIT_MARGIN_S = 5.0

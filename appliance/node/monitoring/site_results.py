@@ -11,10 +11,13 @@ def site_results(state: StudyState, version: Version | None) -> dict[NodeName, S
     reports = None if version is None else state.progress.sites.reports.get(version)
     if not reports:
         return {}
-    weights, limited = site_weights(reports, state.study.aggregation), limited_sites(reports, state.study.aggregation)
+    training, settings = state.study.of_training_sites(reports), state.study.aggregation
+    weights, limited = site_weights(training, settings), limited_sites(training, settings)
     total = sum(weights.values())
     return {
         site: SiteResultView(each.samples, weights[site] / total, each.metrics, each.norms.parameters, site in limited)
+        if site in training
+        else SiteResultView(0, 0.0, each.metrics, 0.0, limited=False)
         for site, each in sorted(reports.items())
     }
 

@@ -78,7 +78,7 @@ def is_leader_stalled(status: Status, rounds: Rounds, overdue_s: float) -> bool:
 
 
 def _enough_sites_can_train(status: Status) -> bool:
-    outside_hours = sum(status.nodes[node].state == "resting" for node in status.voters)
+    active = [node for node in status.voters if status.nodes[node].state != "resting"]
+    queue = [study for study in status.studies if study.state in ("training", "waiting")]
     # A cluster without studies is about to start its first one.
-    required = min((study.needs for study in status.studies if study.state in ("training", "waiting")), default=1)
-    return len(status.voters) - outside_hours >= required
+    return any(len(study.training_sites(active)) >= study.needs for study in queue) if queue else bool(active)

@@ -3,6 +3,7 @@
 import math
 from collections.abc import Collection, Mapping
 from datetime import datetime
+from itertools import islice
 from types import MappingProxyType
 from typing import Literal
 
@@ -42,10 +43,12 @@ from appliance.rounds.actions import WaitReason
 from appliance.rounds.aggregator_state import AggregatorPhase
 from appliance.rounds.lineage import Lineage
 from appliance.rounds.participant_state import ParticipantPhase
+from appliance.rounds.round_names import format_round
 from appliance.rounds.study_state import StudyState
 from appliance.storage.evaluations import LocalEvaluation
 
 _RECENT_ROUNDS = 3
+_NO_METRICS_TEXT = "; the sites had too few validation rows to evaluate its model, or reported no metrics"
 
 Component = Literal["node", "participant", "aggregator"]
 
@@ -169,6 +172,7 @@ def build_status(
         nodes: the latest information about each node's machine.
     """
     head = core.lineage.head
+    studies = study_views(core, peers, wall_now, nodes, stalls, slow_rounds=slow_rounds)
     status = Status(
         node=core.node,
         role=core.role.value,
@@ -202,7 +206,7 @@ def build_status(
         watch=core.lineage.tracker.metric.name,
         better=core.lineage.tracker.metric.better,
         sites=_site_views(core, peers, nodes),
-        studies=study_views(core, peers, wall_now, nodes, stalls, slow_rounds=slow_rounds),
+        studies=studies,
         study=None if core.studies.current is None else core.studies.latest,
         is_beginning=is_starting_first_study,
         cluster=cluster,
@@ -211,8 +215,15 @@ def build_status(
         liars=core.aggregator.membership.byzantine,
         protocol=core.studies.protocol,
         nodes=dict(nodes),
+        study_round=next((study.study_round for study in studies if study.state == "training"), None),
     )
     return diagnose(status)
+
+
+def _current_state(core: NodeCore) -> StudyState | None:
+    """Return the study whose round is open, or else the one that trained most recently."""
+    announcement = core.participant.round_announcement
+    return core.studies.current if announcement is None else core.studies.by_name.get(announcement.study)
 
 
 def study_views(
@@ -225,9 +236,7 @@ def study_views(
     slow_rounds: Mapping[StudyName, SlowRoundView | None] = MappingProxyType({}),
 ) -> list[StudyView]:
     """Return a view of each study, in the order in which they were started."""
-    announcement = core.participant.round_announcement
-    current = core.studies.current if announcement is None else core.studies.by_name.get(announcement.study)
-    sites = _site_views(core, peers, nodes)
+    current, sites = _current_state(core), _site_views(core, peers, nodes)
     return [
         _study_view(
             core,
@@ -255,7 +264,7 @@ def _study_view(
     """Build a study's view. ``round_sites``: the sites' states in the open round; None except for the current study."""
     members = sorted((core.node, *peers.states()))
     lineage, needed, voters = study_state.lineage, core.required_sites(study_state), core.aggregator.membership.members
-    missing_approvals = max(0, needed - len(study_state.approvers(voters))) if study_state.state == "open" else 0
+    missing_approvals = core.missing_approvals(study_state) if study_state.state == "open" else 0
     is_training = round_sites is not None and study_state.state == "open" and not missing_approvals
     sites = {**dict.fromkeys(members, SiteView("waiting")), **(round_sites or {} if is_training else {})}
     sites |= {
@@ -268,16 +277,14 @@ def _study_view(
     text = "is queued"
     if study_state.state != "open":
         state, text = study_state.state, f"{study_state.state}: {display_text(study_state.state_reason)}"
-    elif needed > len(voters):
-        text = f"is waiting for more sites: a round needs {needed}, but the cluster has {len(voters)}"
+        text += _NO_METRICS_TEXT if _ended_without_metrics(study_state) else ""
+    elif needed > (trainers := len(study_state.study.training_sites(voters))):
+        text = f"is waiting for more sites: a round needs {needed}, but the cluster has {trainers}"
+        text += " that train" if trainers < len(voters) else ""
     elif missing_approvals:
         text = f"is waiting for approvals: it has {needed - missing_approvals} of {needed}"
     elif is_training:
-        state, round_ = "training", f"round {current_round(core)}"
-        text = (
-            f"is finishing: {round_} evaluates the final model" if study_state.stop_reason else f"is training: {round_}"
-        )
-        text = f"is evaluating its model: {round_}" if study_state.study.is_evaluation_only else text
+        state, text = "training", _describe_training(study_state)
     epsilon = None
     if (budget := study_state.study.privacy.epsilon) is not None:
         epsilon = 0.0 if lineage.last_entry is None else lineage.last_entry.epsilon
@@ -311,7 +318,24 @@ def _study_view(
         problems=problems,
         notes=notes,
         slow_round=slow_round,
+        study_round=study_state.study_round,
+        validation_only=sorted(study_state.study.validation_sites),
     )
+
+
+def _ended_without_metrics(state: StudyState) -> bool:
+    """Return whether sites took part in the final evaluation without a result, and ``state_reason`` omits that."""
+    last = state.lineage.last_entry
+    is_evaluated = last is not None and last.is_tally and last.updates > 0
+    return is_evaluated and state.lineage.last_evaluated is None and not state.study.is_evaluation_only
+
+
+def _describe_training(state: StudyState) -> str:
+    if state.study.is_evaluation_only:
+        return "is evaluating its model"
+    if state.stop_reason:
+        return "is finishing: the sites evaluate the final model"
+    return f"is training: {format_round(state.next_round_kind, state.trained_rounds)}"
 
 
 def _required_cohort(core: NodeCore, study_state: StudyState) -> list[NodeName] | None:
@@ -427,6 +451,7 @@ def lineage_view(
     entries = lineage.entries
     final_metrics = entries[-1].judged if entries and entries[-1].is_tally else None
     evaluations = (*(model.judged for model in models[1:]), final_metrics)
+    study_rounds = {} if study_state is None else dict(islice(study_state.study_rounds(), len(models)))
     return [
         LineageEntry(
             study=model.study,
@@ -453,6 +478,7 @@ def lineage_view(
             training_s=model.times.training_s if model.times else None,
             transfer_s=model.times.transfer_s if model.times else None,
             waiting_s=model.waiting_s,
+            study_round=study_rounds.get(model.version),
         )
         for model, metrics in zip(models, evaluations, strict=False)
     ]
@@ -464,7 +490,7 @@ def _certificate_view(wall_now: datetime, expires_at: datetime, ca_expires_at: d
 
 
 def current_round(core: NodeCore) -> int:
-    """Return the number of the open round, or else of the next one."""
+    """Return the number of the open round, or else of the next one, counted across all studies."""
     announcement = core.participant.round_announcement
     next_round = core.studies.next_round
     return next_round if announcement is None else max(announcement.round, next_round)
@@ -474,7 +500,9 @@ def summary(core: NodeCore, peers: PeerLiveness) -> str:
     """Return one line, such as "leader of term 5, round 12, 4/4 peers up"."""
     if not core.is_member:
         return _non_member_text(core)
-    count = f"round {current_round(core)}, {len(peers.live)}/{len(peers.states())} peers up"
+    count, state = f"{len(peers.live)}/{len(peers.states())} peers up", _current_state(core)
+    if state is not None and state.state == "open" and state.study_round:
+        count = f"round {state.study_round}, {count}"
     if core.role is Role.LEADER:
         return f"leader of term {core.term}, {count}"
     if core.leader is not None:

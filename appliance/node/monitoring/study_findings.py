@@ -55,7 +55,7 @@ def _site_problems(state: StudyState) -> Iterator[ProblemView]:
     limited = {
         site: version
         for version in sorted(history.reports)[-RECENT_ROUNDS:]
-        for site in limited_sites(history.reports[version], state.study.aggregation)
+        for site in limited_sites(state.study.of_training_sites(history.reports[version]), state.study.aggregation)
     }
     for site, version in sorted(limited.items()):
         description = (
@@ -108,7 +108,7 @@ def _report_notes(state: StudyState, members: int) -> Iterator[str]:
     history, settings = state.progress.sites.reports, state.study.aggregation
     if not history or state.study.is_evaluation_only:
         return
-    reports = history[max(history)]
+    reports = state.study.of_training_sites(history[max(history)])
     weights = site_weights(reports, settings)
     heaviest, total = max(weights, key=weights.__getitem__), sum(weights.values())
     if len(reports) > 1 and 2 * weights[heaviest] > total:

@@ -82,7 +82,8 @@ class StudyStallDetector:
 def _eligible_sites(status: Status, study: StudyView) -> set[NodeName]:
     if study.cohort is not None:
         return set(study.cohort)
-    return set(status.voters) - {node for node, site in study.sites.items() if site.reason == STUDY_REFUSED_TEXT}
+    refused = {node for node, site in study.sites.items() if site.reason == STUDY_REFUSED_TEXT}
+    return study.training_sites(status.voters) - refused
 
 
 def _sites_needed(study: StudyView) -> int:
