@@ -14,7 +14,7 @@ can read a model with any state or none, whatever its own strategy. Updates carr
 """
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Annotated, Any, Literal
 
 import msgspec
@@ -24,7 +24,7 @@ from numpy.typing import NDArray
 
 from appliance.common.errors import RemoteError
 from appliance.common.model_metadata import ModelLayout, TensorLayout
-from appliance.common.zero_copy import Buffer, BufferSlice, Parts, join
+from appliance.common.zero_copy import Buffer, BufferSlice, Parts, join, read_chunks
 
 Array = NDArray[np.float32]
 Arrays = dict[str, Array]
@@ -35,6 +35,8 @@ _DTYPES: dict[str, np.dtype[Any]] = {"F32": np.dtype("<f4"), "F16": np.dtype("<f
 _LENGTH_BYTES = 8
 MAX_HEADER_BYTES = 16 * 2**20
 """Header limit for models from this site's own trainer; enough for 100,000 tensors."""
+MAX_METADATA_BYTES = 256 * 1024
+"""Limit on the encoded schema in a model's header (``model_schema``)."""
 _METADATA = "__metadata__"
 _Offset = Annotated[int, Meta(ge=0, lt=2**53)]
 
@@ -139,6 +141,14 @@ def read_metadata(content: Buffer) -> dict[str, str]:
         raise RemoteError("not a safetensors model: its metadata can't be read") from None
 
 
+def with_metadata(content: Buffer, metadata: Metadata) -> Iterator[bytes | memoryview]:
+    """Yield a model in chunks, with its metadata replaced. Raises like ``read_layout``."""
+    layout = read_layout(content)
+    yield encode_header(layout, metadata)
+    for tensor in tensor_buffers(content, layout).values():
+        yield from read_chunks(tensor)
+
+
 def element_count(tensor: TensorLayout) -> int:
     """Return the number of elements in a tensor."""
     return math.prod(tensor.shape)
@@ -182,7 +192,8 @@ def _tensor_bytes(array: NDArray[Any], tensor: TensorLayout) -> memoryview:
 def _read_header(content: Buffer, layouts: Sequence[ModelLayout]) -> tuple[dict[str, _Entry], int]:
     """Return the header entries by name, and the offset of the tensor data."""
     # Reject a header longer than these layouts can need before parsing it: parsed JSON takes many times its size.
-    return _parse_entries(content, 4096 + 4 * max(len(encode_header(layout)) for layout in layouts))
+    longest = max(len(encode_header(layout)) for layout in layouts)
+    return _parse_entries(content, MAX_METADATA_BYTES + 4096 + 4 * longest)
 
 
 def _parse_entries(content: Buffer, max_bytes: int) -> tuple[dict[str, _Entry], int]:

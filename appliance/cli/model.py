@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 
 from appliance.aggregation.model_diff import Distance, compare_models
 from appliance.aggregation.serialization import STATE_PREFIX
+from appliance.cli.class_results import print_class_results
 from appliance.cli.model_export import export
 from appliance.cli.model_options import VERSION, study_option
 from appliance.cli.model_predict import predict
@@ -22,8 +23,10 @@ from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
 from appliance.common.ids import StudyName, Version
 from appliance.common.metrics import ACCURACY, MetricSpec
+from appliance.common.model_metadata import MAX_REPORTED_CLASSES
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.config import load
+from appliance.config.initial_schema import model_schema, study_schema
 from appliance.operator.client import NodeApi
 from appliance.operator.views import LineageEntry
 from appliance.protocol.operator_requests import RollBack
@@ -41,12 +44,13 @@ def model() -> None:
 @config_option
 @click.option("--json", "as_json", is_flag=True, help="Print the JSON of /v1/lineage.")
 @click.option("--sites", "by_site", is_flag=True, help="List each site's results for the best and recent versions.")
+@click.option("--classes", "by_class", is_flag=True, help="List the best model's results for each class.")
 @study_option
-def list_(file: Path, study: StudyName | None, *, as_json: bool, by_site: bool) -> None:
+def list_(file: Path, study: StudyName | None, *, as_json: bool, by_site: bool, by_class: bool) -> None:
     """List a study's model versions with their metrics, oldest first.
 
-    "local" is the watched metric of this site's predictions on its own validation set. "disk" shows whether the model
-    file is stored on this node.
+    "round" is the training round that produced the version. "local" is the watched metric of this site's predictions on
+    its own validation set. "sites" counts the updates. "disk" shows whether the model file is stored on this node.
     """
     api = NodeApi(load(file).state)
     if as_json:
@@ -57,8 +61,12 @@ def list_(file: Path, study: StudyName | None, *, as_json: bool, by_site: bool) 
         return
     view = next((details.view for details in api.studies() if details.study.name == lineage[-1].study), None)
     metric = ACCURACY if view is None else MetricSpec(view.watch, view.better)
+    if by_class:
+        _print_classes(api, lineage, None if view is None or view.best is None else view.best.version)
+        if not by_site:
+            return
     if not by_site:
-        click.echo("version  accuracy    loss   local  updates  time (UTC)        digest        disk")
+        click.echo("version round  accuracy    loss   local  sites  time (UTC)        digest    disk")
         for entry in lineage:
             click.echo(_format_entry(entry, metric))
     elif results := {entry.version: entry.sites for entry in lineage if entry.sites}:
@@ -67,6 +75,24 @@ def list_(file: Path, study: StudyName | None, *, as_json: bool, by_site: bool) 
         click.echo('No site has shared results. That needs privacy.site_metrics = "shared".')
     if view is not None and view.best is not None:
         click.echo(f"Version {view.best.version} is the best by {metric.name.replace('_', ' ')}.")
+
+
+def _print_classes(api: NodeApi, lineage: list[LineageEntry], best: Version | None) -> None:
+    """Print the results by class of the best model, or else of the latest evaluated one."""
+    evaluated = [entry for entry in lineage if entry.metrics is not None]
+    if not evaluated:
+        raise OperatorError("no model of this study has been evaluated yet")
+    entry = next((each for each in evaluated if each.version == best), evaluated[-1])
+    if entry.metrics is None or not entry.metrics.by_class:
+        raise OperatorError(
+            f"version {entry.version} has no results by class. They need a task with 2 to {MAX_REPORTED_CLASSES} "
+            "classes, a study without privacy.epsilon, and an evaluation under protocol 2 (member finalize)"
+        )
+    study = api.study(entry.study).study
+    schema = study_schema(study) or (model_schema(api.model(entry), study) if entry.here else None)
+    best_note = " (the best)" if entry.version == best else ""
+    click.echo(f"{entry.study}, version {entry.version}{best_note}: {entry.metrics.samples} validation rows")
+    print_class_results(entry.metrics.by_class, entry.metrics.samples, schema.classes if schema else ())
 
 
 def _format_entry(entry: LineageEntry, metric: MetricSpec) -> str:
@@ -89,8 +115,9 @@ def _format_entry(entry: LineageEntry, metric: MetricSpec) -> str:
     value = None if entry.answer is None else metric.get_value(entry.answer)
     local_metric = "-" if value is None else f"{value:.4f}"
     return (
-        f"{entry.version:7}  {global_metrics}  {local_metric:>6}  {entry.updates:3}/{entry.members:<3}  "
-        f"{timestamp}  {entry.digest.removeprefix('sha256:')[:12]}  {'yes' if entry.here else '-':4}{note}"
+        f"{entry.version:7} {entry.study_round or '-':>5}  {global_metrics}  {local_metric:>6}  "
+        f"{entry.updates:2}/{entry.members:<2}  "
+        f"{timestamp}  {entry.digest.removeprefix('sha256:')[:8]}  {'yes' if entry.here else '-':4}{note}"
     )
 
 

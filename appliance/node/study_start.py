@@ -5,12 +5,17 @@ import functools
 from collections.abc import AsyncIterable
 from pathlib import Path
 
+from msgspec.structs import replace
+
+from appliance.aggregation.model_schema import SCHEMA_KEY
+from appliance.aggregation.serialization import read_metadata, with_metadata
 from appliance.common.capacity import round_disk_bytes
 from appliance.common.clock import Clock
 from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest, Monotonic
 from appliance.common.sizes import format_size
 from appliance.common.study import InitialModel, Study, find_initial_model_error, find_study_error
+from appliance.config.initial_schema import validate_initial_schema
 from appliance.config.study_file import STUDY_REF_PREFIX, load_study, read_initial_model
 from appliance.exchange.participant_jobs import ParticipantJobs
 from appliance.node.core import NodeCore
@@ -22,10 +27,13 @@ from appliance.protocol.versioning import PULL_VERSION, downgrade_to
 from appliance.rounds.timing import Backoff
 from appliance.site.work_orders import WorkOrder
 from appliance.storage.models import ModelStore
+from appliance.trainer.tabular.options import parse_options
 
 FOLLOWER_START_DELAY_S = 10.0
 """The leader starts the cluster's first study. If it has not done so after this delay, followers try."""
 BOOTSTRAP_TIMEOUT_S, BOOTSTRAP_POLL_S = 30.0, 0.05
+SCHEMA_VERSION = 2
+_FINALIZE_HINT = "upgrade all nodes, and run p2pfl-node member finalize"
 
 
 class StudyStarter:
@@ -141,7 +149,13 @@ class StudyStarter:
                 raise OperatorError(problem)
             await self._wait_for_protocol()
             self._dispatcher.handlers.peer_versions.check(study)
-            initial_model = await self._create_initial_model(study, initial or self._resolve_base_model(study))
+            self._check_task_options(study)
+            base = initial or self._resolve_base_model(study)
+            if base is not None:
+                await asyncio.to_thread(self._validate_schema, study, base, self._find_origin(study, base))
+            initial_model = await self._create_initial_model(study, base)
+            if self._core.studies.protocol < SCHEMA_VERSION:
+                initial_model = await self._downgrade(initial_model, pins)
             if problem := find_initial_model_error(study, initial_model):
                 raise OperatorError(problem)
             pins.append(initial_model.digest)
@@ -152,6 +166,43 @@ class StudyStarter:
             await self._dispatcher.handlers.requests.submit(StartStudy(study, initial_model))
         finally:
             self._core.unpin_models(pins)
+
+    def _check_task_options(self, study: Study) -> None:
+        if study.task.name != "tabular" or self._core.studies.protocol >= SCHEMA_VERSION:
+            return
+        if keys := parse_options(study.task.options).protocol_2_keys:
+            raise OperatorError(f"task.options.{keys[0]}: this value needs protocol 2; {_FINALIZE_HINT}")
+
+    def _find_origin(self, study: Study, model: Digest) -> Study | None:
+        """Return the study that produced a model, if this cluster has it."""
+        by_name = self._core.studies.by_name
+        if (study.initial or "").startswith(STUDY_REF_PREFIX):
+            return by_name[(study.initial or "").removeprefix(STUDY_REF_PREFIX)].study
+        producers = (
+            state.study
+            for state in by_name.values()
+            if any(entry.digest == model and entry.digest != state.initial.digest for entry in state.lineage.models)
+        )
+        return next(producers, None)
+
+    def _validate_schema(self, study: Study, model: Digest, origin: Study | None) -> None:
+        validate_initial_schema(study, self._models.open_unverified(model), origin)
+
+    async def _downgrade(self, initial: InitialModel, pins: list[Digest]) -> InitialModel:
+        """Return an initial model for protocol 1, which has no schema. Raises OperatorError if that is impossible."""
+        if initial.is_multi_label:
+            raise OperatorError(f"a multi-label task needs protocol 2; {_FINALIZE_HINT}")
+        pins.append(initial.digest)
+        self._core.pin_model(initial.digest)
+        self._dispatcher.on_model_stored(initial.digest)  # so that it is deleted once it is unpinned
+        return await asyncio.to_thread(self._store_without_schema, initial)
+
+    def _store_without_schema(self, initial: InitialModel) -> InitialModel:
+        model = self._models.open_unverified(initial.digest)
+        if SCHEMA_KEY not in read_metadata(model):
+            return initial
+        digest = self._models.put_chunks(with_metadata(model, {}), len(model))
+        return replace(initial, digest=digest, model_bytes=len(self._models.open_unverified(digest)))
 
     async def _wait_for_protocol(self) -> None:
         """Wait until a new cluster has committed its protocol version, which decides the keys that a study may use."""

@@ -1,6 +1,7 @@
-"""A stable train/validation split, based on a hash of each row's content."""
+"""Train/validation splits: by a hash of each row's content, by group, or by time."""
 
 import hashlib
+from collections.abc import Sequence
 
 import numpy as np
 from numpy.typing import NDArray
@@ -26,6 +27,33 @@ def validation_mask(
         mask[scores.argmin()] = True
         mask[scores.argmax()] = False
     return mask
+
+
+def group_mask(names: Sequence[str], groups: NDArray[np.int64], fraction: float, seed: int) -> NDArray[np.bool_]:
+    """Return a mask of the validation rows, in which all rows of a group are on the same side.
+
+    A group's side depends only on its name, so it is the same at every site and in every study with this fraction.
+
+    Args:
+        groups: each row's index into ``names``.
+    """
+    prefix = f"held out {seed} ".encode()
+    hashes = b"".join(hashlib.blake2b(prefix + name.encode(), digest_size=8).digest() for name in names)
+    return (np.frombuffer(hashes, "<u8") / 2.0**64 < fraction)[groups]
+
+
+def first_times(times: NDArray[np.float64], groups: NDArray[np.int64]) -> NDArray[np.float64]:
+    """Return, for each row, the earliest time of its group."""
+    earliest = np.full(groups.max() + 1, np.inf)
+    np.minimum.at(earliest, groups, times)
+    return earliest[groups]
+
+
+def latest_start(times: NDArray[np.float64], fraction: float) -> float:
+    """Return the time from which the share of rows is nearest to ``fraction``, leaving an earlier row if one exists."""
+    values, counts = np.unique(times, return_counts=True)
+    shares = counts[::-1].cumsum()[::-1] / len(times)
+    return float(values[1 + np.abs(shares[1:] - fraction).argmin()] if len(values) > 1 else values[0])
 
 
 def _row_scores(rows: NDArray[np.float32], labels: NDArray[np.unsignedinteger], seed: int) -> NDArray[np.float64]:

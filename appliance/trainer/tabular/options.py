@@ -2,12 +2,14 @@
 
 from collections import Counter
 from collections.abc import Mapping
+from datetime import UTC, datetime
 from typing import Annotated
 
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
 from appliance.aggregation.column_statistics import MAX_COLUMNS
+from appliance.aggregation.model_schema import Schema
 from appliance.common.config_errors import format_validation_error
 from appliance.common.errors import OperatorError
 from appliance.common.settings import Section
@@ -17,7 +19,40 @@ from appliance.trainer.tabular.value_matching import normalize_value
 _Values = Annotated[list[str], Meta(min_length=1, max_length=1000)]
 MAX_TARGET = 1e15
 """Bound on the absolute value of a regression target. Larger values are usually placeholders for missing data."""
+_ColumnName = Annotated[str, Meta(min_length=1)]
+_SECONDS_PER_DAY = 86_400
 HashBuckets = Annotated[int, Meta(ge=2, le=4096)]
+
+
+class Bounds(Section, frozen=True):
+    """The bounds of a regression target, either of which may be absent."""
+
+    min: float | UnsetType = UNSET
+    max: float | UnsetType = UNSET
+
+
+class Split(Section, frozen=True):
+    """The rule that assigns rows to the validation set.
+
+    Attributes:
+        group: a column, such as a patient's ID. Rows with the same value stay on the same side.
+        time: a column of dates or numbers. The latest rows, or groups, form the validation set.
+        start: the time at which the validation set begins. The default follows from ``Options.held_out``.
+    """
+
+    group: _ColumnName | UnsetType = UNSET
+    time: _ColumnName | UnsetType = UNSET
+    start: str | float | UnsetType = UNSET
+
+    @property
+    def start_time(self) -> float | None:
+        """``start`` as a number; a date counts in days since 1970. Raises ValueError."""
+        if not isinstance(self.start, str):
+            return None if self.start is UNSET else self.start
+        if self.start.isdigit():  # ISO 8601 would read 20240101 as a date, but a table has it as a number
+            return float(self.start)
+        moment = datetime.fromisoformat(self.start)
+        return moment.replace(tzinfo=moment.tzinfo or UTC).timestamp() / _SECONDS_PER_DAY
 
 
 class Options(Section, frozen=True):
@@ -32,7 +67,8 @@ class Options(Section, frozen=True):
         hidden: sizes of the hidden layers.
         held_out: the fraction of a site's rows used for validation, unless the site has a separate validation file.
         class_weights: each class's weight in the training loss, typically higher for rare classes.
-        range: the minimum and maximum of the regression target. Values outside are clipped.
+        range: the minimum and maximum of the regression target. Targets and predictions are clipped to it.
+        split: how rows are assigned to the validation set. By default, each row is assigned on its own.
     """
 
     label: str
@@ -42,7 +78,28 @@ class Options(Section, frozen=True):
     hidden: Annotated[tuple[Annotated[int, Meta(ge=1, le=65_536)], ...], Meta(max_length=16)] = (64, 32)
     held_out: Annotated[float, Meta(gt=0, lt=1)] = 0.2
     class_weights: list[Annotated[float, Meta(gt=0)]] | None = None
-    range: tuple[float, float] | UnsetType = UNSET
+    # Later options must default to UNSET: the encoded options determine the task's fingerprint.
+    range: tuple[float, float] | Bounds | UnsetType = UNSET
+    split: Split | UnsetType = UNSET
+
+    @property
+    def bounds(self) -> tuple[float | None, float | None]:
+        """The min and max of the regression target; None where there is no bound."""
+        if isinstance(self.range, Bounds):
+            low, high = self.range.min, self.range.max
+            return None if low is UNSET else low, None if high is UNSET else high
+        return self.range or (None, None)
+
+    @property
+    def schema(self) -> Schema:
+        """The schema of the models that these options define."""
+        categories = {name: each if isinstance(each, int) else tuple(each) for name, each in self.categories.items()}
+        return Schema(self.label, self.numbers, categories, tuple(self.classes))
+
+    @property
+    def protocol_2_keys(self) -> list[str]:
+        """The options in use that the trainers of version 0.2 can't read."""
+        return ["range"] * isinstance(self.range, Bounds) + ["split"] * (self.split is not UNSET)
 
 
 def parse_options(options: Mapping[str, object]) -> Options:
@@ -65,7 +122,7 @@ def parse_options(options: Mapping[str, object]) -> Options:
             raise OperatorError(
                 f"task.options.{escape_unprintable(key)}: {escape_unprintable(duplicate)} is listed twice"
             )
-    if problem := _validate_regression_options(parsed):
+    if problem := _validate_regression_options(parsed) or _validate_split(parsed, options):
         raise OperatorError(f"task.options.{problem}")
     if parsed.class_weights is not None and len(parsed.class_weights) != len(parsed.classes):
         raise OperatorError(f"task.options.class_weights: must be {len(parsed.classes)} numbers, one for each class")
@@ -79,9 +136,39 @@ def _validate_regression_options(options: Options) -> str:
         return ""
     if options.classes:
         return "range: has no effect on classes; remove it, or remove classes for regression"
-    if -MAX_TARGET <= options.range[0] < options.range[1] <= MAX_TARGET:
+    low, high = options.bounds
+    given = [bound for bound in (low, high) if bound is not None]
+    if given and max(map(abs, given)) <= MAX_TARGET and (len(given) == 1 or given[0] < given[1]):
         return ""
-    return "range: must be the minimum and maximum of the target, such as [0, 100000]"
+    return "range: must be the minimum and maximum of the target, such as [0, 100000], or one bound: { min = 0 }"
+
+
+def _validate_split(options: Options, given: Mapping[str, object]) -> str:
+    split = options.split
+    if split is UNSET:
+        return ""
+    if split.time is UNSET and (split.group is UNSET or split.start is not UNSET):
+        return 'split: must name a column, such as { group = "patient" } or { time = "admitted" }; start needs time'
+    if normalize_value(options.label) in {normalize_value(name) for name in (split.group, split.time) if name}:
+        return "split: can't use the label; name a column of identifiers or of times"
+    try:
+        has_start = split.start_time is not None
+    except ValueError:
+        return 'split.start: must be a number, or a date in quotes such as "2024-01-01"'
+    return "held_out: has no effect with split.start; remove one of them" if has_start and "held_out" in given else ""
+
+
+def find_privacy_conflict(options: Options) -> str:
+    """Return the reason why these options can't be used with differential privacy; empty if they can."""
+    if not options.classes and None in options.bounds:
+        return (
+            "task.options.range: regression with privacy.epsilon needs both bounds of the target, "
+            "such as range = [0, 100000]; choose them without looking at the data"
+        )
+    # The guarantee holds only if no row can move other rows between the training set and the validation set.
+    if options.split and options.split.time and (options.split.group or options.split.start is UNSET):
+        return "task.options.split: with privacy.epsilon, a split by time needs start, and can't have a group"
+    return ""
 
 
 def _first_duplicate(names: list[str]) -> str | None:

@@ -15,24 +15,29 @@ from appliance.trainer.tabular.feature_encoder import Encoder
 
 LOWER_QUANTILE, UPPER_QUANTILE = 0.1, 0.9
 """The quantiles that bound the prediction interval."""
+_UNBOUNDED = 1e25
+"""Stands for an absent bound. It is finite, because a non-finite output is a sign of divergence."""
 
 
 class RegressionNetwork(nn.Module):
-    """A regression network with outputs of shape [samples, 5].
+    """A regression network with outputs of shape [samples, 7].
 
-    The first three outputs are the predicted mean and the two quantiles, standardized. The last two are the target's
-    mean and standard deviation over all sites. Standardizing makes training independent of the target's scale.
+    The first three outputs are the predicted mean and the two quantiles, standardized. Then follow the target's mean
+    and standard deviation over all sites, and its bounds. Standardizing makes training independent of its scale.
     """
 
-    def __init__(self, encoder: Encoder, layers: nn.Module) -> None:
+    def __init__(self, encoder: Encoder, layers: nn.Module, low: float | None, high: float | None) -> None:
         super().__init__()
         self.encoder = encoder
         self.layers = layers
+        bounds = [-_UNBOUNDED if low is None else low, _UNBOUNDED if high is None else high]
+        self._bounds = nn.Buffer(torch.tensor(bounds, dtype=torch.float32), persistent=False)
 
     def forward(self, rows: Tensor) -> Tensor:
-        """Return the five outputs for rows in the input format of ``Encoder``."""
+        """Return the seven outputs for rows in the input format of ``Encoder``."""
         standardized = self.layers(self.encoder(rows))
-        return torch.cat([standardized, self.encoder.label.expand(standardized.shape[0], 2)], dim=1)
+        constants = torch.cat([self.encoder.label, self._bounds])
+        return torch.cat([standardized, constants.expand(standardized.shape[0], 4)], dim=1)
 
 
 def to_predictions(outputs: Tensor) -> Tensor:
@@ -40,8 +45,9 @@ def to_predictions(outputs: Tensor) -> Tensor:
 
     The quantiles are learned independently of the mean and may cross it, so the interval is widened to cover all three.
     """
-    standardized, mean, std = outputs[:, :3], outputs[:, 3:4], outputs[:, 4:]
-    return mean + std * torch.stack([standardized[:, 0], standardized.amin(1), standardized.amax(1)], dim=1)
+    standardized, mean, std = outputs[:, :3], outputs[:, 3:4], outputs[:, 4:5]
+    predictions = mean + std * torch.stack([standardized[:, 0], standardized.amin(1), standardized.amax(1)], dim=1)
+    return predictions.clamp(outputs[:, 5:6], outputs[:, 6:7])
 
 
 def loss(outputs: Tensor, targets: Tensor) -> Tensor:
@@ -59,12 +65,18 @@ def _standardize_targets(outputs: Tensor, targets: Tensor) -> Tensor:
     return (targets - outputs[:, 3]) / outputs[:, 4]
 
 
+def _clipped(outputs: Tensor) -> Tensor:
+    """Return the three standardized predictions within the bounds. The loss is not clipped, to keep its gradient."""
+    low, high = (_standardize_targets(outputs, outputs[:, column])[:, None] for column in (5, 6))
+    return outputs[:, :3].clamp(low, high)
+
+
 def _residual(outputs: Tensor, targets: Tensor) -> Tensor:
-    return _standardize_targets(outputs, targets) - outputs[:, 0]
+    return _standardize_targets(outputs, targets) - _clipped(outputs)[:, 0]
 
 
 def _is_in_interval(outputs: Tensor, targets: Tensor) -> Tensor:
-    label, predicted = _standardize_targets(outputs, targets), outputs[:, :3]
+    label, predicted = _standardize_targets(outputs, targets), _clipped(outputs)
     return (predicted.amin(1) <= label) & (label <= predicted.amax(1))
 
 

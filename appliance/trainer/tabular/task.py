@@ -1,35 +1,29 @@
 """The built-in task ``tabular``: classification or regression on the rows of a table."""
 
+import copy
 import hashlib
 from collections.abc import Mapping
 from itertools import pairwise
 from pathlib import Path
-from typing import Any
 
 import msgspec
 import numpy as np
 import torch
-from msgspec import UNSET
 from numpy.typing import NDArray
 from torch import Tensor, nn
 from torch.nn import functional
 
+from appliance.aggregation.model_schema import Schema
 from appliance.common.errors import OperatorError
 from appliance.common.settings import Data
-from appliance.common.text_sanitizing import escape_unprintable
 from appliance.trainer.shards import partition
 from appliance.trainer.tabular import regression
 from appliance.trainer.tabular.column_mapping import ColumnMapping
-from appliance.trainer.tabular.feature_encoder import Encoder, feature_matrix, read_table
-from appliance.trainer.tabular.holdout_split import validation_mask
-from appliance.trainer.tabular.options import MAX_TARGET, Options, parse_options
-from appliance.trainer.tabular.schema_check import format_report, value_mapping_hint
-from appliance.trainer.tabular.table import Table
-from appliance.trainer.tabular.value_matching import is_missing, normalize_value
+from appliance.trainer.tabular.dataset import Labels, overlap_warnings, read_dataset, validation_mask
+from appliance.trainer.tabular.feature_encoder import Encoder
+from appliance.trainer.tabular.options import Options, parse_options
 from appliance.trainer.task import Samples, Task
 
-Labels = NDArray[Any]
-"""Class indices (uint8) or regression targets (float32)."""
 _DECILES = np.arange(1, 10) / 10
 
 
@@ -43,6 +37,7 @@ class TabularTask(Task):
     name = "tabular"
     training: Samples
     held_out: Samples
+    has_validation_file = False
 
     def __init__(self, options: Options, training: Samples, held_out: Samples, shard: int) -> None:
         super().__init__(training, held_out, shard=shard)
@@ -58,6 +53,21 @@ class TabularTask(Task):
     def table(self) -> NDArray[np.float32] | None:
         """The numeric features and their logarithms; see ``Task.table``."""
         return Encoder(self._options).numbers(self._training.features).numpy() if self._options.numbers else None
+
+    @property
+    def schema(self) -> Schema:
+        """The study's columns, category values and classes."""
+        return self._options.schema
+
+    def with_all_rows_held_out(self) -> Task:
+        """Return a task that evaluates on the whole table, or on the site's separate validation file if it has one."""
+        if self.has_validation_file:
+            return self
+        task, parts = copy.copy(self), (self.training, self.held_out)
+        task.held_out = Samples(
+            torch.cat([part.features for part in parts]), torch.cat([part.targets for part in parts])
+        )
+        return task
 
     def network(self) -> nn.Module:
         """Return the encoder followed by linear layers with ReLU activations."""
@@ -76,7 +86,8 @@ class RegressionTask(TabularTask):
 
     def __init__(self, options: Options, training: Samples, held_out: Samples, shard: int) -> None:
         super().__init__(options, training, held_out, shard)
-        self.table_ends = None if options.range is UNSET else options.range
+        low, high = options.bounds
+        self.table_ends = None if low is None or high is None else (low, high)
 
     @property
     def table(self) -> NDArray[np.float32]:
@@ -101,7 +112,7 @@ def build_network(options: Options) -> nn.Module:
         layers += [nn.Linear(inputs, outputs), nn.ReLU()]
     if options.classes:
         return nn.Sequential(encoder, *layers[:-1])
-    return regression.RegressionNetwork(encoder, nn.Sequential(*layers[:-1]))
+    return regression.RegressionNetwork(encoder, nn.Sequential(*layers[:-1]), *options.bounds)
 
 
 def tabular(data: Data, options: Mapping[str, object], cache: Path) -> Task:  # noqa: ARG001 - tables are not cached
@@ -109,18 +120,22 @@ def tabular(data: Data, options: Mapping[str, object], cache: Path) -> Task:  # 
     settings = parse_options(options)
     if data.path is None:
         raise OperatorError("data: path is missing; the task tabular needs a CSV or Parquet file")
-    features, labels, notes = _read_dataset(data.path, settings, ColumnMapping(data))
+    dataset = validation_file = read_dataset(data.path, settings, ColumnMapping(data))
+    features, labels, notes = dataset.features, dataset.labels, dataset.notes
     if data.held_out is not None:
-        validation_features, validation_labels, validation_notes = _read_dataset(
-            data.held_out, settings, ColumnMapping(data)
-        )
-        notes += [f"{data.held_out}: {note}" for note in validation_notes if note.startswith("WARNING")]
-        training, validation = np.arange(len(labels)), np.arange(len(validation_labels))
+        validation_file = read_dataset(data.held_out, settings, ColumnMapping(data))
+        warnings = [*validation_file.notes, *overlap_warnings(dataset, validation_file, settings)]
+        notes += [f"{data.held_out}: {note}" for note in warnings if note.startswith("WARNING")]
+        training, validation = np.arange(len(labels)), np.arange(len(validation_file.labels))
     else:
-        validation_features, validation_labels = features, labels
-        label_bits = labels if settings.classes else labels.view(np.uint32)
-        is_held_out = validation_mask(features, label_bits, settings.held_out, data.seed)
+        is_held_out = validation_mask(dataset, settings, data.seed)
         training, validation = np.flatnonzero(~is_held_out), np.flatnonzero(is_held_out)
+    if settings.split and not (len(training) and len(validation)):
+        raise OperatorError(
+            f"{data.path}: task.options.split puts all {len(labels)} rows into the "
+            f"{'training' if len(training) else 'validation'} set; it needs more groups or times, another start, "
+            "or a separate file (held_out in node.toml)"
+        )
     validation = validation[data.shard :: data.shards]
     if not len(validation) or data.shards > len(training):
         raise OperatorError(
@@ -132,58 +147,11 @@ def tabular(data: Data, options: Mapping[str, object], cache: Path) -> Task:  # 
     task = (TabularTask if settings.classes else RegressionTask)(
         settings,
         _select_samples(features, labels, shard_indices),
-        _select_samples(validation_features, validation_labels, validation),
+        _select_samples(validation_file.features, validation_file.labels, validation),
         data.shard,
     )
-    task.notes = notes
+    task.notes, task.has_validation_file = notes, data.held_out is not None
     return task
-
-
-def _read_dataset(
-    path: Path, options: Options, mapping: ColumnMapping
-) -> tuple[NDArray[np.float32], Labels, list[str]]:
-    """Return a file's feature matrix, its labels, and the schema report. Unlabelled rows are dropped."""
-    table = read_table(path, options, mapping)
-    labels, labelled = (_class_labels if options.classes else _regression_targets)(table, options)
-    if not labelled.any():
-        raise OperatorError(f"{path}: no row has a value of {escape_unprintable(options.label)}")
-    rows, notes = feature_matrix(table, options), format_report(table, options)
-    return (rows, labels, notes) if labelled.all() else (rows[labelled], labels[labelled], notes)
-
-
-def _regression_targets(table: Table, options: Options) -> tuple[NDArray[np.float32], NDArray[np.bool_]]:
-    """Return the regression targets, and a mask of the rows that have one."""
-    targets = table.numeric_column(options.label)
-    if options.range is not UNSET:
-        targets = targets.clip(*options.range)
-    too_large = np.abs(targets) > MAX_TARGET
-    if too_large.any():
-        row = int(np.argmax(too_large))
-        raise OperatorError(
-            f"{table.location(row)}: {escape_unprintable(options.label)} is {targets[row]:g}, "
-            f"but targets are limited to {MAX_TARGET:g}; "
-            "leave it empty if the value is unknown"
-        )
-    return targets, ~np.isnan(targets)
-
-
-def _class_labels(table: Table, options: Options) -> tuple[NDArray[np.uint8], NDArray[np.bool_]]:
-    """Return the class indices, and a mask of the rows that have a label."""
-    values, indices = table.categorical_column(options.label, options.classes)
-    classes = {normalize_value(name): class_index for class_index, name in enumerate(options.classes)}
-    for index, value in enumerate(values):
-        if value not in classes and not is_missing(value):
-            location, listed = (
-                table.location(int(np.argmax(indices == index))),
-                escape_unprintable(", ".join(options.classes))[:300],
-            )
-            raise OperatorError(
-                f"{location}: {escape_unprintable(options.label)} is {value[:40]!r}, "
-                f"but the study lists only {listed}. "
-                f"{value_mapping_hint(options.label, value, options.classes)}"
-            )
-    class_indices = np.array([classes.get(value, -1) for value in values], np.int16)[indices]
-    return class_indices.astype(np.uint8), class_indices >= 0
 
 
 def _select_samples(features: NDArray[np.float32], labels: Labels, indices: NDArray[np.int64]) -> Samples:

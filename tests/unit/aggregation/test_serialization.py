@@ -10,13 +10,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 from safetensors import SafetensorError
 
-from appliance.aggregation.serialization import parse, serialize
+from appliance.aggregation.serialization import MAX_METADATA_BYTES, parse, serialize
 from appliance.common.errors import RemoteError
 from appliance.common.model_metadata import TensorLayout
 from tests.unit.aggregation.layouts import SMALL, models, random_model
 
 FLOATS = st.floats(width=32)
 VALID = serialize(random_model(0), SMALL)
+LONG_HEADER = MAX_METADATA_BYTES + 8008
 
 
 def with_header(change: Callable[[dict[str, dict[str, object]]], object], tail: bytes = b"") -> bytes:
@@ -78,7 +79,7 @@ def test_parse_accepts_metadata_and_reordered_tensors() -> None:
         ((2**40).to_bytes(8, "little") + b"{}", "length is wrong"),
         ((4).to_bytes(8, "little") + b"nope" * 9, "can't be read"),
         ((2).to_bytes(8, "little") + b"{}", "lacks the tensor a.bias"),
-        ((8 + 8000).to_bytes(8, "little") + b" " * 8008, "length is wrong"),
+        pytest.param(LONG_HEADER.to_bytes(8, "little") + b" " * LONG_HEADER, "length is wrong", id="long header"),
         (VALID[:-1], "truncated"),
         (VALID + b"\0", "bytes after"),
         (with_header(lambda header: header.pop("scale")), "lacks the tensor scale"),

@@ -4,6 +4,7 @@ import sys
 
 import numpy as np
 import pytest
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from appliance.aggregation.counts import MAX_EVALUATED_SAMPLES, MAX_LOSS, Counts
@@ -29,7 +30,9 @@ def counts(*class_sizes: int, loss: float = 0.5) -> Counts:
 )
 def test_metrics_that_depend_on_a_small_class_are_omitted(class_sizes, omitted) -> None:
     statistics = counts(*class_sizes)
-    assert build_report(1, statistics, Norms()).metrics == replace(statistics.metrics(), **dict.fromkeys(omitted))
+    unset = dict.fromkeys(["by_class", *(["sensitivity", "specificity"] if omitted else [])], UNSET)
+    expected = replace(statistics.metrics(by_class=True), **dict.fromkeys(omitted), **unset)
+    assert build_report(1, statistics, Norms()).metrics == expected
 
 
 @pytest.mark.parametrize("statistics", [None, Counts.none(2)])

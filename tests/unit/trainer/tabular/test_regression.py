@@ -118,7 +118,7 @@ def test_exported_program_returns_prediction_and_interval(tmp_path: Path) -> Non
 
 
 def test_prediction_interval_always_contains_mean() -> None:
-    outputs = torch.tensor([[0.0, -1.0, 2.0, 100.0, 10.0], [3.0, 1.0, -1.0, 100.0, 10.0]])
+    outputs = torch.tensor([[0.0, -1.0, 2.0, 100.0, 10.0, 0.0, 1e3], [3.0, 1.0, -1.0, 100.0, 10.0, 0.0, 1e3]])
     assert regression.to_predictions(outputs).tolist() == [[100, 90, 120], [130, 90, 130]]
 
 
@@ -170,7 +170,7 @@ def test_target_outside_range_is_clipped(tmp_path: Path) -> None:
         ({"classes": ["a", "b"], "range": [0, 1]}, "range: has no effect on classes; remove it"),
         ({"range": [5, 5]}, "range: must be the minimum and maximum"),
         ({"range": [0, 1e300]}, "range: must be the minimum and maximum"),
-        ({"range": 5}, "range: must be a list"),
+        ({"range": 5}, "range: must be a table or a list"),
         ({"range": [5]}, "range: "),
         ({"classes": []}, "classes: has 0 entries; at least 2 are needed"),
     ],

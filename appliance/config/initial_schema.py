@@ -1,0 +1,63 @@
+"""The schema check for a study that starts from an existing model."""
+
+from pathlib import Path
+
+import msgspec
+from msgspec import Struct
+
+from appliance.aggregation.model_schema import Schema, find_schema_difference, read_schema
+from appliance.aggregation.serialization import with_metadata
+from appliance.common.errors import OperatorError, RemoteError
+from appliance.common.ids import Digest, compute_digest
+from appliance.common.study import Study
+from appliance.common.zero_copy import Buffer
+from appliance.trainer.tabular.options import parse_options
+
+
+class _ExportMetadata(Struct):
+    digest: Digest
+    schema: Schema
+
+
+def study_schema(study: Study) -> Schema | None:
+    """Return the schema that a study's settings define; None unless its task is ``tabular``."""
+    return parse_options(study.task.options).schema if study.task.name == "tabular" else None
+
+
+def model_schema(model: Buffer, origin: Study | None) -> Schema | None:
+    """Return a model's schema. A model stored without one has that of ``origin``, the study that produced it."""
+    try:
+        schema = read_schema(model)
+    except RemoteError as error:
+        raise OperatorError(f"initial: the model is unusable: {error.reason}") from None
+    return schema or (None if origin is None else study_schema(origin))
+
+
+def validate_initial_schema(study: Study, model: Buffer, origin: Study | None) -> None:
+    """Raise OperatorError if a model does not suit a ``tabular`` study. The trainer checks custom tasks."""
+    expected = study_schema(study)
+    found = expected and model_schema(model, origin)
+    if expected and found and (difference := find_schema_difference(found, expected)):
+        raise OperatorError(f"initial: {difference}")
+
+
+def missing_schema_warning(study: Study, model: bytes | None, origin: Study | None) -> str:
+    """Return a warning if nothing shows whether a model file suits a ``tabular`` study; otherwise an empty string."""
+    if model is None or study_schema(study) is None or model_schema(model, origin):
+        return ""
+    return (
+        f"Warning: {study.initial} has no schema, so only its shapes can be checked. If it was trained with other "
+        "columns, category values or classes, or in another order, its predictions are wrong. Export it again, and "
+        "keep FILE.json beside it."
+    )
+
+
+def with_exported_schema(model: bytes, path: Path) -> bytes:
+    """Return a model file's content, with the schema from its export metadata (FILE.json) if it has none itself."""
+    try:
+        metadata = msgspec.json.decode(path.with_name(f"{path.name}.json").read_bytes(), type=_ExportMetadata)
+        if read_schema(model) is None and metadata.digest == compute_digest(model):
+            return b"".join(with_metadata(model, metadata.schema.to_metadata()))
+    except (OSError, msgspec.MsgspecError, RemoteError):
+        pass  # ``missing_schema_warning`` and the trainer report these cases
+    return model

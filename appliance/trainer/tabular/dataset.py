@@ -1,0 +1,150 @@
+"""A site's labelled rows for the task ``tabular``, and their split into a training set and a validation set."""
+
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from appliance.common.errors import OperatorError
+from appliance.common.text_sanitizing import escape_unprintable
+from appliance.trainer.tabular import holdout_split
+from appliance.trainer.tabular.column_mapping import ColumnMapping
+from appliance.trainer.tabular.feature_encoder import feature_matrix, read_table
+from appliance.trainer.tabular.options import MAX_TARGET, Options, Split
+from appliance.trainer.tabular.schema_check import format_report, value_mapping_hint
+from appliance.trainer.tabular.table import Table
+from appliance.trainer.tabular.value_matching import is_missing, normalize_value
+
+Labels = NDArray[Any]
+"""Class indices (uint8) or regression targets (float32)."""
+
+
+@dataclass(frozen=True, slots=True)
+class Dataset:
+    """The labelled rows of one file.
+
+    Attributes:
+        notes: the report on the file, for this site's operator.
+        group_names, groups: the values of the column ``split.group``, and each row's index into them.
+        times: the values of the column ``split.time``.
+    """
+
+    path: Path
+    features: NDArray[np.float32]
+    labels: Labels
+    notes: list[str]
+    group_names: list[str]
+    groups: NDArray[np.int64] | None
+    times: NDArray[np.float64] | None
+
+
+def read_dataset(path: Path, options: Options, mapping: ColumnMapping) -> Dataset:
+    """Read a file's rows, except those without a label, group or time. Raises OperatorError."""
+    split = options.split or Split()
+    identifiers, time_columns = ([name] if name else [] for name in (split.group, split.time))
+    table = read_table(path, options, mapping, identifiers=identifiers, times=time_columns)
+    labels, keep = (_class_labels if options.classes else _regression_targets)(table, options)
+    if not keep.any():
+        raise OperatorError(f"{path}: no row has a value of {escape_unprintable(options.label)}")
+    features = feature_matrix(table, options)
+    names, groups = table.identifier_column(split.group) if split.group else ([], None)
+    times = table.time_column(split.time) if split.time else None
+    notes = format_report(table, options)
+    for column, is_known in (
+        (split.group, None if groups is None else np.array([*map(bool, names)])[groups]),
+        (split.time, None if times is None else ~np.isnan(times)),
+    ):
+        if is_known is not None and (unknown := keep & ~is_known).any():
+            name, keep = escape_unprintable(str(column)), keep & is_known
+            if not keep.any():
+                raise OperatorError(f"{path}: no row has a value of {name}, which task.options.split needs")
+            notes.append(
+                f"WARNING: {unknown.sum()} rows without {name} can't be split, and are left out; the first is "
+                f"{table.location(int(unknown.argmax()))}"
+            )
+    rows = slice(None) if keep.all() else keep
+    labels = labels[rows]
+    if not options.classes:
+        notes += _range_notes(labels, options)
+        labels = labels if options.bounds == (None, None) else labels.clip(*options.bounds)
+    groups, times = (None if column is None else column[rows] for column in (groups, times))
+    return Dataset(path, features[rows], labels, notes, names, groups, times)
+
+
+def validation_mask(dataset: Dataset, options: Options, seed: int) -> NDArray[np.bool_]:
+    """Return a mask of the rows that belong to the validation set."""
+    groups, times = dataset.groups, dataset.times
+    if times is not None:
+        times = times if groups is None else holdout_split.first_times(times, groups)
+        start = (options.split or Split()).start_time
+        return times >= (holdout_split.latest_start(times, options.held_out) if start is None else start)
+    if groups is not None:
+        return holdout_split.group_mask(dataset.group_names, groups, options.held_out, seed)
+    label_bits = dataset.labels if options.classes else dataset.labels.view(np.uint32)
+    return holdout_split.validation_mask(dataset.features, label_bits, options.held_out, seed)
+
+
+def overlap_warnings(training: Dataset, validation: Dataset, options: Options) -> list[str]:
+    """Return warnings if a separate validation file does not follow the study's split."""
+    split, warnings = options.split or Split(), []
+    if training.groups is not None and validation.groups is not None:
+        ours, theirs = (
+            {dataset.group_names[index] for index in np.unique(groups)}
+            for dataset, groups in ((training, training.groups), (validation, validation.groups))
+        )
+        if shared := len(ours & theirs):
+            warnings.append(f"{shared} values of {split.group} also occur in the training file")
+    elif training.times is not None and validation.times is not None:
+        early = int((validation.times <= training.times.max()).sum())
+        if early:
+            warnings.append(f"{early} rows are no later in {split.time} than the training file's last row")
+    return [f"WARNING: {escape_unprintable(text)}, so the metrics may be too optimistic" for text in warnings]
+
+
+def _range_notes(targets: NDArray[np.float32], options: Options) -> list[str]:
+    (low, high), label = options.bounds, escape_unprintable(options.label)
+    outside = sum(
+        int(compare(targets, np.float32(bound)).sum())
+        for compare, bound in ((np.less, low), (np.greater, high))
+        if bound is not None
+    )
+    if outside:
+        return [f"WARNING: {label}: {outside} of {len(targets)} targets are outside the range, and are clipped to it"]
+    if low is None and 0 <= targets.min() < targets.std():
+        return [f"WARNING: {label} is never negative, but predictions may be; set range = {{ min = 0 }} in the study"]
+    return []
+
+
+def _regression_targets(table: Table, options: Options) -> tuple[NDArray[np.float32], NDArray[np.bool_]]:
+    """Return the regression targets, and a mask of the rows that have one."""
+    targets = table.numeric_column(options.label)
+    too_large = np.abs(targets if options.bounds == (None, None) else targets.clip(*options.bounds)) > MAX_TARGET
+    if too_large.any():
+        row = int(np.argmax(too_large))
+        raise OperatorError(
+            f"{table.location(row)}: {escape_unprintable(options.label)} is {targets[row]:g}, "
+            f"but targets are limited to {MAX_TARGET:g}; "
+            "leave it empty if the value is unknown"
+        )
+    return targets, ~np.isnan(targets)
+
+
+def _class_labels(table: Table, options: Options) -> tuple[NDArray[np.uint8], NDArray[np.bool_]]:
+    """Return the class indices, and a mask of the rows that have a label."""
+    values, indices = table.categorical_column(options.label, options.classes)
+    classes = {normalize_value(name): class_index for class_index, name in enumerate(options.classes)}
+    for index, value in enumerate(values):
+        if value not in classes and not is_missing(value):
+            location, listed = (
+                table.location(int(np.argmax(indices == index))),
+                escape_unprintable(", ".join(options.classes))[:300],
+            )
+            raise OperatorError(
+                f"{location}: {escape_unprintable(options.label)} is {value[:40]!r}, "
+                f"but the study lists only {listed}. "
+                f"{value_mapping_hint(options.label, value, options.classes)}"
+            )
+    class_indices = np.array([classes.get(value, -1) for value in values], np.int16)[indices]
+    return class_indices.astype(np.uint8), class_indices >= 0
