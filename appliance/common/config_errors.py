@@ -114,5 +114,6 @@ def _type_at(path: Sequence[str], root: type) -> type:
         else:
             current = next(field.type for field in msgspec.structs.fields(current) if field.name == part)
         if msgspec.UnsetType in get_args(current):  # an optional key
-            current = get_args(current)[0]
+            choices = get_args(current)
+            current = next((choice for choice in choices if hasattr(choice, "__struct_fields__")), choices[0])
     return current  # type: ignore[no-any-return]  # introspection returns Any
