@@ -14,13 +14,13 @@ from appliance.aggregation.compression import parse_encoded
 from appliance.aggregation.counts import Counts
 from appliance.aggregation.factory import create_strategy
 from appliance.aggregation.lazy_arrays import Weights, flatten_arrays
-from appliance.aggregation.model_header import with_metadata
 from appliance.aggregation.serialization import (
     Metadata,
     parse_model,
     read_metadata,
     read_network_layout,
     serialize_model,
+    with_metadata,
 )
 from appliance.aggregation.strategy import Strategy
 from appliance.aggregation.update_validation import check_samples
@@ -326,9 +326,9 @@ class AggregatorJobs:
         base = self._read_model(self._base)
         model = with_statistics(base, sums.pooled_statistics())
         if self._protocol >= EXACT_ROUNDS_VERSION:
-            return with_metadata(model, read_metadata(base))
+            return b"".join(with_metadata(model, read_metadata(base)))
         # Protocol 1 repeats the round until its result differs from the initial model, which too few rows prevent.
-        return with_metadata(model, _NO_STATISTICS_METADATA) if model == base else model
+        return b"".join(with_metadata(model, _NO_STATISTICS_METADATA)) if model == base else model
 
     def seal_proposed(self, digest: Digest) -> bytes:
         """Encrypt a proposed model under the round key, which participants get with their receipts."""

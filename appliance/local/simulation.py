@@ -20,8 +20,13 @@ from appliance.aggregation.column_statistics import ColumnSums, columns_to_repor
 from appliance.aggregation.counts import Counts
 from appliance.aggregation.factory import create_strategy
 from appliance.aggregation.lazy_arrays import flatten_arrays
-from appliance.aggregation.model_header import with_metadata
-from appliance.aggregation.serialization import parse_model, read_metadata, read_network_layout, serialize_model
+from appliance.aggregation.serialization import (
+    parse_model,
+    read_metadata,
+    read_network_layout,
+    serialize_model,
+    with_metadata,
+)
 from appliance.aggregation.update_validation import parse_update
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName, compute_digest
@@ -96,7 +101,7 @@ class Simulation:
             empty = ColumnSums.zeros(columns)
             sums = (empty.parsed(result.statistics) for _, result in self._descriptions)
             model = with_statistics(self._new_model, sum(sums, start=empty).pooled_statistics())
-            self.initial_model = with_metadata(model, read_metadata(self._new_model))
+            self.initial_model = b"".join(with_metadata(model, read_metadata(self._new_model)))
         self.best_model = self.last_model = self.initial_model
 
     @property

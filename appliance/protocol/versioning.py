@@ -70,7 +70,10 @@ T = TypeVar("T", bound=Struct)
 
 def required_features(subject: Study | Request | Change) -> Mapping[str, int]:
     """Return the entries of ``FEATURE_VERSIONS`` that a study or a request uses."""
-    subject = subject.study if isinstance(subject, StartStudy) else subject
+    if isinstance(subject, StartStudy):
+        names = _feature_names("StartStudy.first", msgspec.to_builtins(subject.first))
+        initial = {name: FEATURE_VERSIONS[name] for name in names if name in FEATURE_VERSIONS}
+        return {**required_features(subject.study), **initial}
     tag = "" if isinstance(subject, Study) else wire_tag(type(subject))
     return {
         name: FEATURE_VERSIONS[name]

@@ -63,7 +63,7 @@ class RoundPlan:
     def name(self) -> str:
         """The round's name for people, such as "round 3"."""
         if self.head is None:
-            return "the commit of the initial model"
+            return "the initial model"
         return format_round(self.kind, self.head.version - self.untrained_versions)
 
     @property

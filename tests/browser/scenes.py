@@ -123,6 +123,7 @@ def study(
         state=state,
         text=text,
         round=version,
+        study_round=None if version is None else version + 1,
         model=None if version is None else ModelView(version, compute_digest(name.encode()), None, None, 12.0),
         metrics=classification_metrics(version - 1) if version else None,
         best=None,
@@ -150,6 +151,7 @@ def healthy(**changes: object) -> Status:
         participant="active",
         aggregator="inactive",
         round=MODELS,
+        study_round=MODELS,
         model=ModelView(MODELS - 1, compute_digest(b"head"), None, None, 12.0),
         peers=dict.fromkeys(NODES[1:], "up"),
         period_left_s=None,
@@ -258,7 +260,7 @@ def _first_approvals() -> Status:
 
 
 def _without_a_model(**changes: object) -> Status:
-    return healthy(model=None, judged=None, best=None, sites={}, round=0, study=None, **changes)
+    return healthy(model=None, judged=None, best=None, sites={}, round=0, study_round=None, study=None, **changes)
 
 
 def _regression() -> Status:

@@ -172,7 +172,7 @@ def test_journal_entries_have_structured_fields(cluster: Cluster) -> None:
     leader, _ = cluster.wait_leader()
     matches = cluster.journal(leader, "P2PFL_ROUND=1")
     assert matches, "journalctl -u p2pfl-node P2PFL_ROUND=1 finds nothing"
-    committed = [entry for entry in matches if entry["MESSAGE"].startswith("round 1: version 1 by ")]
+    committed = [entry for entry in matches if ": version 1 by " in entry["MESSAGE"]]
     assert committed[0]["PRIORITY"] == "6"
     assert committed[0]["P2PFL_NODE"] == leader.name
     assert int(committed[0]["P2PFL_TERM"]) >= 1

@@ -4,6 +4,7 @@
 trace and the command that replays it.
 """
 
+import dataclasses
 import functools
 from dataclasses import dataclass
 from datetime import timedelta
@@ -20,7 +21,7 @@ from tests.virtual.cluster import EVERY_OTHER_MINUTE, Cluster
 from tests.virtual.faults import FAULTS, REPAIRS, clear_all_faults
 from tests.virtual.histories import HistoryResult, main, play
 from tests.virtual.operators import require_approval
-from tests.virtual.study_actions import STUDY_ACTIONS, draw_studies, finish_all_studies
+from tests.virtual.study_actions import STUDY_ACTIONS, draw_studies, finish_all_studies, with_validation_site
 
 MODULE = "tests.virtual.chaos"
 
@@ -91,7 +92,7 @@ class History:
         faults = random.sample(sorted(FAULTS.keys() - REPAIRS), random.randint(2, 5))
         kinds, rate = [*faults, *faults, *sorted(REPAIRS), *STUDY_ACTIONS, *STUDY_ACTIONS], random.choice((1.0, 3.0))
         events = [Event(random.expovariate(rate), random.choice(kinds), random.getrandbits(30)) for _ in range(25)]
-        return cls(
+        history = cls(
             seed,
             settings,
             failing=random.choice((0.0, 0.05)),
@@ -100,6 +101,8 @@ class History:
             asking=tuple(f"node{number}" for number in range(nodes) if random.random() < 0.2),
             events=tuple(events),
         )
+        second, third = history.studies
+        return dataclasses.replace(history, studies=(second, with_validation_site(third, f"node{seed % nodes}")))
 
     def __str__(self) -> str:
         settings = [f"{key} = {value}" for key, value in self.settings.items() if not callable(value)]

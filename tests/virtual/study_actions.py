@@ -36,6 +36,12 @@ def draw_studies(random: Random, nodes: int) -> tuple[Study, ...]:
     )
 
 
+def with_validation_site(study: Study, site: NodeName) -> Study:
+    """Make a site validation-only, if the study's exchange allows that."""
+    rounds = msgspec.structs.replace(study.rounds, validation_only=(site,))
+    return msgspec.structs.replace(study, rounds=rounds) if study.privacy.exchange == "sum" else study
+
+
 def is_broken(study: Study) -> bool:
     """Return whether the study's task fails at most sites."""
     return bool(study.task.options)
@@ -154,4 +160,4 @@ def _runnable_studies(cluster: Cluster) -> list[StudyState]:
 
 
 def _approvers(cluster: Cluster, state: StudyState) -> frozenset[NodeName]:
-    return state.approvers(cluster.configs)
+    return state.approvers(state.study.training_sites(cluster.configs))

@@ -73,7 +73,7 @@ async def test_malicious_updates_are_rejected_with_reason(tmp_path: Path) -> Non
             "an update must have 1 to": lambda: impostor.update(valid, samples=0),
             "encoded as int8": lambda: impostor.update(valid, encoding="int8"),
             "it was trained on another base model": lambda: impostor.update(valid, base="sha256:" + "0" * 64),
-            "it is for round 999999": lambda: impostor.update(valid, round_=999_999),
+            "it is for another round": lambda: impostor.update(valid, round_=999_999),
             "token: its signature is not valid": lambda: impostor.update(valid, token=Token(bytes(32), bytes(256))),
         }
         for reason, make in cases.items():

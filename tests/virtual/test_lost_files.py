@@ -30,7 +30,7 @@ async def test_lost_or_corrupt_pending_update_is_retrained(tmp_path: Path, damag
         await cluster.wait_for_round(round_, within_s=30)
         assert cluster.lineage[round_].updates == len(cluster.configs)
         assert cluster.find_logs(f"repeating training for round {round_}", name)
-        assert cluster.find_logs(f"the pending update for round {round_} is lost", name)
+        assert cluster.find_logs("the pending update is lost", name)
 
 
 @on_virtual_time

@@ -37,7 +37,7 @@ async def test_operator_rolls_back_to_earlier_model(tmp_path: Path) -> None:
         assert (after.base, after.updates) == (rollback.digest, 3)
         assert all(cluster.has_model(name, rollback) for name in cluster.configs)
         assert cluster.find_logs(
-            f"round {rollback.round}: version {rollback.version} is a rollback to version 1: an operator asked for it",
+            f"study toy: version {rollback.version} is a rollback to version 1: an operator asked for it",
             follower,
         )
 

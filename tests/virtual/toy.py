@@ -43,13 +43,14 @@ class Toy(Task):
 def make(data: Data, options: dict[str, Any], cache: Path) -> Task:
     """Build a site's task. Each shard has different samples.
 
-    Options: ``odd`` injects a fault, ``at`` limits it to these shards, ``more`` adds samples, and ``classes`` sets
-    ``Task.classes``.
+    Options: ``odd`` injects a fault, ``at`` limits it to these shards, ``more`` adds samples, ``validation`` sets the
+    size of the validation set, and ``classes`` sets ``Task.classes``.
     """
     count = MIN_SAMPLES * 2 ** (data.shard % 10) + options.get("more", 0)
     features = torch.from_numpy(np.random.default_rng(data.shard).standard_normal((count + 20, 4)).astype(np.float32))
     targets = (features.sum(1) > 0).long()
-    task = Toy(Samples(features[20:], targets[20:]), Samples(features[:20], targets[:20]), shard=data.shard)
+    size = options.get("validation", 20)
+    task = Toy(Samples(features[20:], targets[20:]), Samples(features[:size], targets[:size]), shard=data.shard)
     task.classes = options.get("classes", 0)
     at = options.get("at")
     task.odd = options.get("odd", "") if at is None or data.shard in at else ""

@@ -135,6 +135,7 @@ function drawSelection(list) {
   const absent = Object.entries(model.absent || {}).map(([node, reason]) => `${node} (${reason})`);
   const parts = [
     value !== null ? `${metricLabel(store.metric)}: ${formatMetric(store.metric, value)}` : model.metrics ? `${metricLabel(store.metric)}: none` : "not evaluated yet",
+    model.study_round ? `round ${model.study_round}` : "",
     model.leader ? `leader: ${model.leader}` : "",
     model.members ? `${model.updates} of ${model.members} sites` + (absent.length ? `, absent: ${absent.join(", ")}` : "") : "",
     model.because || "",

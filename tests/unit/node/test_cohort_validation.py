@@ -49,6 +49,13 @@ def commit_sum(core: NodeCore, masked_sum: MaskedSum = MASKED_SUM) -> None:
     core.on_entries_committed([Entry(1, 1, "data", msgspec.msgpack.encode(masked_sum))], START)
 
 
+def test_validation_only_sites_do_not_count_towards_cohort_size() -> None:
+    study = replace(SECAGG_STUDY, rounds=replace(STUDY.rounds, validation_only=FIVE[3:]))
+    core, cohort = trained_member(study), replace(COHORT, study_digest=study.digest)
+    assert core.validate_cohort(replace(cohort, members=FIVE[:3])) is None
+    assert "too few" in core.validate_cohort(replace(cohort, members=(*FIVE[:2], *FIVE[3:])))
+
+
 def test_valid_cohort_is_accepted() -> None:
     assert trained_member().validate_cohort(COHORT) is None
 

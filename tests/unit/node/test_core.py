@@ -146,7 +146,7 @@ def test_second_model_for_round_is_ignored_and_logged() -> None:
     core.on_entries_committed([commit(model(0)), commit(model(1))], START)
     [message] = core.on_entries_committed([commit(model(1, "other", term=2), 2)], START)
     assert isinstance(message, do.LogMessage)
-    assert re.search(r"ignoring .*round 1", message.text)
+    assert re.search(r"ignoring .*digits from term 2", message.text)
     assert core.lineage.head == model(1)
 
 

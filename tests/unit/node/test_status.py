@@ -131,9 +131,9 @@ def test_waiting_view_uses_seconds_relative_to_now() -> None:
 
 def test_summary_line_for_each_role() -> None:
     core, peers = new_core(), _liveness("node1")
-    assert summary(core, peers) == "follower in term 0, no leader, round 0, 1/2 peers up"
+    assert summary(core, peers) == "follower in term 0, no leader, 1/2 peers up"
     core.on_role_changed(Role.CANDIDATE, 1, None, START)
-    assert summary(core, peers) == "candidate in term 1, no leader, round 0, 1/2 peers up"
+    assert summary(core, peers) == "candidate in term 1, no leader, 1/2 peers up"
     follow(core, "node1", 2)
     core.on_entries_committed([commit(model(0))], START)
     assert summary(core, peers) == "follower of node1 in term 2, round 1, 1/2 peers up"
@@ -201,8 +201,9 @@ def test_study_views_show_state_and_description() -> None:
         texts.append(_status(core, _liveness("node1", "node2")).studies[0].text)
     assert texts == [
         "is training: round 1",
-        "is finishing: round 2 evaluates the final model",
-        "finished: it has trained one round",
+        "is finishing: the sites evaluate the final model",
+        "finished: it has trained one round; the sites had too few validation rows to evaluate its model, or "
+        "reported no metrics",
     ]
 
 

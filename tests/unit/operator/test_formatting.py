@@ -67,7 +67,7 @@ def test_new_cluster_is_healthy_while_preparing_initial_model() -> None:
 
 
 def test_final_round_is_described_as_evaluation() -> None:
-    assert healthy(studies=[study(is_ending=True)]).underway == "Round 64: the sites are evaluating the final model."
+    assert healthy(studies=[study(is_ending=True)]).underway == "The sites are evaluating the final model."
 
 
 def test_evaluation_only_study_waits_for_all_sites_that_have_not_refused() -> None:
@@ -78,7 +78,7 @@ def test_evaluation_only_study_waits_for_all_sites_that_have_not_refused() -> No
         "node3": SiteView("missing", STUDY_REFUSED_TEXT),
     }
     status = healthy(studies=[replace(study(is_ending=True), only_judges=True, sites=sites)])
-    assert status.underway == "Round 64: 1 of 3 have evaluated the model, not yet node1 and node2."
+    assert status.underway == "1 of 3 have evaluated the model, not yet node1 and node2."
     assert status.trend.startswith("Evaluation only")
 
 

@@ -179,11 +179,17 @@ OTHER_BASE = rollback(3, 0, base=DIGESTS[1], because="a site is gone")
 AFTER_ABANDONED_SUM = [*started(SECAGG_STUDY), model(1), masked(cohort(2)), rollback(2, 1, because="too few")]
 STOP = signed("c", SetStudyState("s", "stop"))
 PAUSE_REQUEST = signed("c", PAUSE)
-STALE, FEW = cohort(term=0), cohort(members=ALL[:2], holders=ALL[:2])
+STALE, FEW = cohort(term=0), cohort(holders=ALL[:2])
 OTHER_SITES = cohort(3, base=DIGESTS[1], members=ALL[1:])
-SAME_SITES, WITHOUT_C = replace(OTHER_SITES, members=ALL[:3]), replace(OTHER_SITES, members=ALL[:2])
+SAME_SITES, WITHOUT_C = replace(OTHER_SITES, members=ALL[:3]), replace(OTHER_SITES, members=("a", "b", "d"))
+AFTER_SUM_OF_ALL = [*STARTED, model(1), masked(cohort(2, members=ALL)), rollback(2, 1, because="too few")]
 REFUSAL = signed("c", SetApproval("s", SECAGG_STUDY.digest, False))
 SKIPPED = replace(FINAL, updates=0, judged=None)
+
+VALIDATED_STUDY = replace(SECAGG_STUDY, rounds=Rounds(last=9, validation_only=("d",)))
+THREE_TRAIN, TWO_TRAIN = (cohort(study_digest=VALIDATED_STUDY.digest, members=each) for each in (ALL, ALL[1:]))
+
+MULTI_LABEL = signed("a", StartStudy(SECAGG_STUDY, InitialModel(DIGESTS[0], multi_label=True)))
 
 SHARED_STUDY = Study("s", rounds=Rounds(last=9), privacy=Privacy("sum", site_metrics="shared"))
 
@@ -226,6 +232,8 @@ CASES = {
     "no-op": case(INVALID, Entry(1, 1, "no-op", b"")),
     "unsigned request of version 0.1": case(INVALID, CommittedChange(REQUEST, "a", 0.0, PAUSE)),
     "unreadable data": case(INVALID, Entry(1, 1, "data", b"x")),
+    "multi-label study": case(VALID, MULTI_LABEL),
+    "multi-label study before the upgrade": case(INVALID, MULTI_LABEL, protocol=1),
     # Membership
     "initial membership": case(VALID, FOUR, is_bootstrap=True, **BOOTSTRAP),
     "different initial membership": case(INVALID, make_membership("abc"), is_bootstrap=True),
@@ -387,18 +395,24 @@ CASES = {
     "other base after the upgrade": case(INVALID, OTHER_BASE, before=AFTER_ABANDONED_SUM, waited_s=600.0),
     "second sum of the same sites": case(VALID, masked(SAME_SITES), before=AFTER_ABANDONED_SUM, cohort=SAME_SITES),
     "second sum of other sites": case(INVALID, masked(OTHER_SITES), before=AFTER_ABANDONED_SUM, cohort=OTHER_SITES),
-    "second sum without a silent site": case(INVALID, masked(WITHOUT_C), before=AFTER_ABANDONED_SUM, cohort=WITHOUT_C),
+    "second sum without a silent site": case(INVALID, masked(WITHOUT_C), before=AFTER_SUM_OF_ALL, cohort=WITHOUT_C),
     "second sum without a site that refused": case(
-        VALID, REFUSAL, masked(WITHOUT_C), before=AFTER_ABANDONED_SUM, cohort=WITHOUT_C
+        VALID, REFUSAL, masked(WITHOUT_C), before=AFTER_SUM_OF_ALL, cohort=WITHOUT_C
     ),
     "second sum without a site that refused, before the upgrade": case(
-        INVALID, REFUSAL, masked(WITHOUT_C), before=AFTER_ABANDONED_SUM, cohort=WITHOUT_C, protocol=1
+        INVALID, REFUSAL, masked(WITHOUT_C), before=AFTER_SUM_OF_ALL, cohort=WITHOUT_C, protocol=1
     ),
     "final evaluation skipped at the deadline": case(VALID, SKIPPED, before=LAST, waited_s=600.0),
     "final evaluation skipped before the deadline": case(UNVERIFIED, SKIPPED, before=LAST),
     "final evaluation skipped before the upgrade": case(INVALID, SKIPPED, before=LAST, waited_s=600.0, protocol=1),
     "sum that hides its encoding": case(
         INVALID, masked(cohort(encoding=2), reports=msgspec.UNSET), before=STARTED, cohort=cohort(encoding=2)
+    ),
+    "sum of three training sites and a validation-only one": case(
+        VALID, masked(THREE_TRAIN), before=started(VALIDATED_STUDY), cohort=THREE_TRAIN
+    ),
+    "sum of two training sites and a validation-only one": case(
+        INVALID, masked(TWO_TRAIN), before=started(VALIDATED_STUDY), cohort=TWO_TRAIN
     ),
     # Shared site metrics
     "sum with site reports": case(VALID, masked(REPORTING), **WITH_REPORTS),
