@@ -101,7 +101,7 @@ def simulate(
         for name, aggregation in aggregations.items():
             results = list(progress.track(simulation.run(rounds, aggregation), rounds + 1, description=name))
             curves[name], events[name] = {}, simulation.events
-            for round_, metrics in zip(events[name].trained_rounds, results, strict=True):
+            for round_, metrics in zip(simulation.trained_rounds, results, strict=True):
                 curves[name].setdefault(round_, metrics)  # a repeat after a rollback evaluates an earlier round's model
         # Shards of one source are validated on samples from all of it, so per-site gains would not reflect real sites.
         gains = simulation.gains() if len(data) > 1 else ()

@@ -58,14 +58,12 @@ class Events:
         limited: for each site whose update exceeded the norm limit, the rounds in which it did.
         outliers: for each site whose shared metrics stood apart, the latest evidence.
         pause: the round and the reason if the study was paused, which ends the run; otherwise empty.
-        trained_rounds: for each result of the run, the number of training rounds before it. A rollback repeats one.
     """
 
     rollbacks: list[str] = field(default_factory=list)
     limited: dict[NodeName, list[int]] = field(default_factory=dict)
     outliers: dict[NodeName, str] = field(default_factory=dict)
     pause: str = ""
-    trained_rounds: list[int] = field(default_factory=list)
 
 
 class Simulation:
@@ -75,6 +73,7 @@ class Simulation:
         names: the sites' names: site0, site1 and so on.
         initial_model: the model that training starts from.
         best_model, last_model, events: the best model, the newest model and the events of the last run.
+        trained_rounds: for each result of the last run, the training rounds before it. A rollback repeats a number.
     """
 
     def __init__(self, study: Study, sites: Sequence[Data], cache: Path, code: Path | None = None) -> None:
@@ -88,7 +87,7 @@ class Simulation:
         if study.validation_sites:
             raise OperatorError("rounds.validation_only: simulated sites all train; remove this key to simulate them")
         self._study = study
-        self.events = Events()
+        self.events, self.trained_rounds = Events(), list[int]()
         self._cache, self._code = cache, code
         self.names = [f"site{number}" for number in range(len(sites))]
         self._sites = [self._site_args(number, data) for number, data in enumerate(sites)]
@@ -118,14 +117,14 @@ class Simulation:
         Raises OperatorError if a site can't train.
         """
         log, behavior = self._start(rounds, aggregation), behavior or SiteBehavior()
-        self.events = Events()
+        self.events, self.trained_rounds = Events(), []
         while True:
             if log.plan.kind == "describe" and log.plan.uses_secagg:
                 self._sum(log, self._descriptions, behavior, 0)
             elif log.plan.kind == "describe":
                 log.commit_result(self.initial_model, None)
             round_ = log.state.trained_rounds + 1
-            self.events.trained_rounds.append(round_ - 1)
+            self.trained_rounds.append(round_ - 1)
             metrics = self._run_round(log, behavior, round_)
             self.best_model, self.last_model = log.best, log.head
             self.events.outliers |= find_outliers(log.state.progress.sites, log.state.study)

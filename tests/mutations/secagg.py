@@ -59,7 +59,7 @@ SECAGG = (
     Mutation(
         "cohort below the study's quorum",
         COHORT_VALIDATION,
-        "len(members) < needed or ",
+        "trainers < needed or ",
         "",
         "a leader excludes a site, and compares the sums with and without it",
     ),

@@ -234,7 +234,7 @@ class DemoScenario:
         self._statuses = dict(zip((node.name for node in nodes), reports, strict=True))
         for name, state in self._statuses.items():
             if state is not None and is_retraining(state):
-                raise OperatorError(f"{name} is retraining for round {state.study_round}: its pending update was lost")
+                raise OperatorError(f"{name} is retraining: its pending update was lost")
             if state is not None and state.update is not None:
                 self.updates[state.update.round][name] = state.update
         self._display.show_statuses(self._statuses)

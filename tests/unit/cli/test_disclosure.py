@@ -28,7 +28,8 @@ def test_rounding_report_is_empty_if_study_uses_all_rows(privacy: Privacy) -> No
 
 @pytest.mark.parametrize(("privacy", "is_named"), [(SHARED, True), (ROUNDED, False), (Privacy(), False)])
 def test_shared_data_has_results_by_name_only_with_site_metrics(privacy: Privacy, is_named: bool) -> None:
-    assert any("by name" in line for line in shared_data(details(replace(FIRST, privacy=privacy)))) is is_named
+    lines = shared_data(details(replace(FIRST, privacy=privacy)), "node0")
+    assert any("by name" in line for line in lines) is is_named
 
 
 @pytest.mark.parametrize(

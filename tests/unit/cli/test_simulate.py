@@ -121,6 +121,7 @@ def test_simulate_names_limited_site_only_for_strategy_that_is_summed(tmp_path: 
     ("text", "words", "expected"),
     [
         ('name = "a"', ["--sites", "4", "--strategy", "krum"], "krum needs 5 sites to tolerate 1 "),
+        ('name = "a"\nrounds.validation_only = ["b"]\nprivacy.exchange = "sum"', [], "rounds.validation_only: simul"),
         ('name = "a"', ["--sites", "9999"], "data.shards is 9999, but digits has only 1437"),
         ('name = "a"\n[task]\nname = "tabular"', [], "task.options: "),
         ('name = "A"', [], "name: "),

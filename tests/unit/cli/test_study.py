@@ -103,6 +103,15 @@ async def test_show_prints_summary_and_exact_settings(folder: Path, fake: FakeNo
     assert max(map(len, settings.splitlines())) <= 100
 
 
+@pytest.mark.parametrize("site", ["node0", "node1"])
+async def test_show_names_validation_only_sites_and_what_they_share(folder: Path, fake: FakeNode, site: str) -> None:
+    rounds = msgspec.structs.replace(LOANS.rounds, validation_only=(site,))
+    fake.details = [details(msgspec.structs.replace(LOANS, rounds=rounds, privacy=Privacy("sum")))]
+    output = (await _invoke(folder, fake, "study", "show", "loans")).stdout
+    assert f"validation only  {site}" in output
+    assert ("the trained weights" in output) is (site != "node0")
+
+
 async def test_terminal_control_characters_from_other_sites_are_escaped(folder: Path, fake: FakeNode) -> None:
     """Operators approve what they see, so a remote site must not be able to hide text."""
     hidden = "\x1b[2J\x9b1A\u202e harmless"

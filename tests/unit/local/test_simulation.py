@@ -121,6 +121,7 @@ def test_much_worse_model_is_rolled_back_and_that_round_does_not_count(tmp_path:
     assert len(run.rollbacks) == 1
     assert len(curve) == 6
     assert curve[4] == curve[2]
+    assert run.trained_rounds == [0, 1, 2, 3, 3, 4]
 
 
 class _Garbage(SiteBehavior):

@@ -157,6 +157,16 @@ def test_work_iterator_filters_by_study(node: Node, site: Site) -> None:
         assert work.result(10).study["name"] == "four"
 
 
+def test_validation_only_site_needs_no_training_samples(node: Node, site: Site) -> None:
+    assignment = node.assign(
+        WorkOrder("judge", 41, store_base(node), Study("s"), study_round=3, is_validation_only=True)
+    )
+    work = next_work(site)
+    assert (work.kind, work.round, work.study_round) == ("judge", 41, 3)
+    work.submit(WEIGHTS)
+    assert assignment.wait().samples == 0
+
+
 @pytest.mark.parametrize(
     ("change", "samples", "message"),
     [

@@ -84,5 +84,5 @@ def test_poll_fails_when_node_retrains_for_same_round() -> None:
         node.progress = None
         demo.poll()
         node.progress = 0.4
-        with pytest.raises(OperatorError, match=rf"node1 .*retraining .*round {STATUS.round}"):
+        with pytest.raises(OperatorError, match=r"node1 .*retraining"):
             demo.poll()
