@@ -33,7 +33,7 @@ _LOCAL_MODEL_WARNING = (
     show_default=True,
     help="The weights as committed, or a torch.export program (.pt2) for serving.",
 )
-@click.option("--own", is_flag=True, help="Export the personalized model, which includes this site's local model.")
+@click.option("--own", is_flag=True, help="Export the personalized model, with this site's local model or layers.")
 @click.option("--force", is_flag=True, help="Overwrite existing files.")
 @study_option
 def export(
@@ -41,7 +41,7 @@ def export(
 ) -> None:
     """Export model VERSION to a file, verified against its digest, with its lineage entry as metadata."""
     if own and form != "torch":
-        raise OperatorError("--own combines two models into one program: add --format torch")
+        raise OperatorError("--own combines the global model and this site's part into one program: add --format torch")
     config, metadata_file = load(file), out.with_name(out.name + ".json")
     check_overwrite(out, metadata_file, force=force)
     api = NodeApi(config.state)
@@ -51,6 +51,7 @@ def export(
     if form == "torch":
         from appliance.trainer import task_loader  # noqa: PLC0415 - imports PyTorch
         from appliance.trainer.export import TORCH_VERSION, export_program  # noqa: PLC0415 - imports PyTorch
+        from appliance.trainer.local_layer_store import LocalLayerStore  # noqa: PLC0415 - only this format needs it
         from appliance.trainer.personalization.ensemble import load_personalized  # noqa: PLC0415 - imports PyTorch
 
         study_config = api.study(entry.study).study
@@ -58,12 +59,18 @@ def export(
         # Record the PyTorch version: exported programs are not guaranteed to load in another one.
         extra = {"task": settings, "torch": TORCH_VERSION, **({"warning": _LOCAL_MODEL_WARNING} if own else {})}
         metadata = _export_metadata(entry, config.cluster.name, form, **extra)
-        personalized = load_personalized(trainer_dir(config), entry.study, entry.digest) if own else None
         if settings.data not in config.data:
             raise OperatorError(f"this site has no dataset {settings.data}, which is needed to test the program")
         task = task_loader.load(settings, config.data[settings.data], config.state / "data", config.studies.code)
+        layers = LocalLayerStore(trainer_dir(config), study_config) if own and task.local_layers else None
+        personalized = load_personalized(trainer_dir(config), entry.study, entry.digest) if own and not layers else None
         content = export_program(
-            task, content, {METADATA_FILE: metadata.decode()}, study_config.training.seed, personalized
+            task,
+            content,
+            {METADATA_FILE: metadata.decode()},
+            study_config.training.seed,
+            personalized,
+            layer_store=layers,
         )
     for path, written in ((out, content), (metadata_file, metadata + b"\n")):
         write_atomically(path, written, 0o644, overwrite=force)

@@ -71,11 +71,12 @@ def _create_session(config: Config, folder: Path, study: Study) -> "Session":
     from appliance.trainer.study_session import Session, create_trainer  # noqa: PLC0415 - as above
 
     log_setup.configure_logging(config.node, config.logging.level)
-    study_trainer = create_trainer(study, config.data, config.trainer, folder, config.studies.code)
+    study_trainer = create_trainer(study, config.data, config.trainer, folder, config.studies.code, node=config.node)
     checkpoint_interval_s = config.trainer.checkpoint_s
     local_model = (
         None
-        if study.is_evaluation_only
+        # Local layers personalize the model already, and local-only training would overwrite them.
+        if study.is_evaluation_only or not study_trainer.may_train or study_trainer.network.local_names
         else LocalModel(
             study_trainer,
             study,

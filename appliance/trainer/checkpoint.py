@@ -96,6 +96,16 @@ def view_state(network: Network, optimizer: LocalOptimizer, epoch: int, batches:
     return StateView(epoch, batches, _serialize_parts(arrays))
 
 
+def serialize_tensors(tensors: Mapping[str, Tensor]) -> bytes:
+    """Return tensors of any dtype as safetensors bytes, exactly."""
+    return b"".join(_serialize_parts(dict(_pack_tensor(name, each.detach().cpu()) for name, each in tensors.items())))
+
+
+def parse_tensors(content: bytes) -> Mapping[str, Tensor]:
+    """Reverse ``serialize_tensors``. Raises RemoteError."""
+    return _LazyTensors(parse(content, read_layout(content)), "")
+
+
 def _serialize_parts(arrays: Mapping[str, Array]) -> Parts:
     return serialize_parts(arrays, tuple(TensorLayout(name, "F32", arrays[name].shape) for name in sorted(arrays)))
 

@@ -1,20 +1,28 @@
 """Evaluation of a network on this site's validation set."""
 
 import functools
+import itertools
+import logging
+import math
 import os
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from threading import Event
+from typing import NamedTuple
 
 import msgspec
 import torch
 from torch import Tensor, nn
 
-from appliance.aggregation.counts import MAX_EVALUATED_SAMPLES, Counts
+from appliance.aggregation.counts import MAX_EVALUATED_SAMPLES, MAX_LOSS, Counts
 from appliance.common.errors import OperatorError
 from appliance.common.model_metadata import MAX_CLASSES, MAX_METRICS, MetricNames
-from appliance.trainer.sample_datasets import Batch, split_indices
+from appliance.trainer.classification import IGNORE_INDEX, binary_labels, class_indices, main_output, require_logits
+from appliance.trainer.forward_pass import compute_loss, ignores_all_targets, run_network
+from appliance.trainer.nested_tensors import Nested, batch_length, select, to_device
+from appliance.trainer.sample_checks import SampleChecker
+from appliance.trainer.sample_datasets import Batch, UnevenSamplesError, split_indices
 from appliance.trainer.task import Task
 
 MIN_VALIDATION_SAMPLES = 10
@@ -32,20 +40,43 @@ _MAX_THREADS = 4
 HeartbeatCallback = Callable[[], object]
 """Called periodically during long operations to signal liveness."""
 
+log = logging.getLogger(__name__)
+
+
+class Scored(NamedTuple):
+    """A batch's statistics, and whether its outputs and loss are numbers that the statistics can represent."""
+
+    counts: Counts
+    is_finite: bool = True
+
+
+class _Failure(NamedTuple):
+    """A batch whose result is not finite or an exception, either because of its data or because of the model."""
+
+    batch: Batch
+    indices: Tensor
+    result: Counts | Exception
+
 
 class Evaluator:
     """Computes evaluation statistics (``Counts``) on a task's validation set. Thread-safe.
 
+    Bad data never enters the statistics. A model that fails on valid data has diverged, and gets ``MAX_LOSS`` and no
+    correct predictions, so that it is rolled back. Samples whose targets the loss ignores are not counted.
+
     Attributes:
         empty: all-zero statistics with the task's classes and metrics, the starting value for summing batches.
-        batch_size: the maximum number of samples per forward pass.
+        batch_size: the maximum number of samples per forward pass; 1 once samples of different shapes were found.
     """
 
-    def __init__(self, task: Task, device: torch.device, threads: int, batch_size: int) -> None:
+    def __init__(
+        self, task: Task, device: torch.device, threads: int, batch_size: int, *, omit_bad_samples: bool = False
+    ) -> None:
         """
         Args:
             threads: the number of PyTorch's intra-op threads.
             batch_size: the training batch size.
+            omit_bad_samples: instead of raising an error, which would reveal them despite differential privacy.
 
         Raises OperatorError if the task's number of classes or its metric names are invalid.
         """
@@ -54,6 +85,8 @@ class Evaluator:
                 f"the task {task.name}: classes is {task.classes}; it must be 2 to {MAX_CLASSES}, or 0 for "
                 "accuracy and loss only"
             )
+        if task.multi_label and not task.classes:
+            raise OperatorError(f"the task {task.name} has multi_label = True; set classes to the number of labels")
         try:
             names = msgspec.convert([*task.metrics], MetricNames)
         except msgspec.ValidationError:
@@ -61,7 +94,9 @@ class Evaluator:
                 f"the task {task.name}: its metrics are {[*task.metrics]}; at most {MAX_METRICS} are allowed, with "
                 "names of up to 40 letters, digits, spaces and %._/()-, starting with a letter or digit"
             ) from None
-        self.empty = Counts.none(task.classes, names)
+        self.empty = Counts.none(task.classes, names, multi_label=task.multi_label)
+        self._omit_bad_samples = omit_bad_samples
+        self._warnings = set[str]()
         self._task = task
         self._device = device
         self.batch_size = min(_BATCH_SIZE_FACTOR * batch_size, _MAX_BATCH_SIZE)
@@ -84,65 +119,122 @@ class Evaluator:
             heartbeat: called between batches, each of which may take a minute with a large network.
             indices: the samples to evaluate; None for all.
 
-        Raises OperatorError if the task's outputs, targets or metrics are invalid.
+        Raises BadSampleError, or OperatorError if the task's outputs, targets or metrics are invalid.
         """
         network.train(mode=False)
         if indices is None:
             indices = torch.arange(min(len(self._task.held_out), MAX_EVALUATED_SAMPLES))
+        try:
+            return sum(self._evaluate_batches(network, stop, heartbeat, indices, self.batch_size), self.empty)
+        except UnevenSamplesError:
+            self.batch_size = 1
+            return sum(self._evaluate_batches(network, stop, heartbeat, indices, 1), self.empty)
+
+    def find_labelled(self, network: nn.Module, heartbeat: HeartbeatCallback | None = None) -> Tensor:
+        """Return the indices of the samples that ``evaluate`` counts. Slow, because it evaluates each alone."""
+        indices = torch.arange(min(len(self._task.held_out), MAX_EVALUATED_SAMPLES))
+        results = self._evaluate_batches(network.train(mode=False), None, heartbeat, indices, 1)
+        return indices[torch.tensor([counts.cases > 0 for counts in results])]
+
+    def _evaluate_batches(
+        self, network: nn.Module, stop: Event | None, heartbeat: HeartbeatCallback | None, indices: Tensor, size: int
+    ) -> Iterator[Counts]:
+        checker = SampleChecker(self._task, self._device, network, is_training=False)
+        places = split_indices(indices, size)
+        batches = zip(self._task.held_out.batches(places), places, strict=True)
         evaluate_batch = functools.partial(self._evaluate_batch, network, stop)
-        total = self.empty
-        for index, counts in enumerate(
-            _map_batches(
-                evaluate_batch, self._task.held_out.batches(split_indices(indices, self.batch_size)), self._threads
-            )
-        ):
+        for index, result in enumerate(_map_batches(evaluate_batch, batches, self._threads)):
             if index and heartbeat is not None:
                 heartbeat()
-            total += counts
-        return total
+            yield self._resolve(result, network, checker) if isinstance(result, _Failure) else result
 
-    def _evaluate_batch(self, network: nn.Module, stop: Event | None, batch: Batch) -> Counts:
+    def _evaluate_batch(
+        self, network: nn.Module, stop: Event | None, batch: Batch, indices: Tensor
+    ) -> Counts | _Failure:
         if stop is not None and stop.is_set():
             return self.empty
-        # Not inference_mode: a network may cache a tensor from this pass and use it in training later.
-        with torch.no_grad():  # thread-local
-            features, targets = (tensor.to(self._device) for tensor in batch)
-            return self.score_batch(network(self._task.inputs(features)), targets)
+        features, targets = (to_device(part, self._device) for part in batch)
+        try:
+            # Not inference_mode: a network may cache a tensor from this pass and use it in training later.
+            with torch.no_grad():  # thread-local
+                counts, is_finite = self._score(run_network(self._task, network, features), targets, len(indices))
+        except OperatorError:
+            raise
+        except Exception as error:  # a plug-in may raise anything
+            return _Failure((features, targets), indices, error)
+        return counts if is_finite else _Failure((features, targets), indices, counts)
 
-    def score_batch(self, outputs: Tensor, targets: Tensor) -> Counts:
-        """Return the statistics of one batch of outputs. Raises the same errors as ``evaluate``."""
-        task = self._task
-        correct, loss = task.right(outputs, targets), task.loss(outputs, targets).item()
-        custom_metrics = {
-            name: self._metric_mean(name, metric(outputs, targets), len(targets))
-            for name, metric in task.metrics.items()
-        }
-        means, defined = (
-            {name: mean for name, (mean, _) in custom_metrics.items()},
-            {name: num_samples for name, (_, num_samples) in custom_metrics.items()},
-        )
-        if not 0 <= correct <= len(targets):
+    def _resolve(self, failure: _Failure, network: nn.Module, checker: SampleChecker) -> Counts:
+        """Return the statistics of a failed batch if the model is the cause, and raise an error otherwise."""
+        batch, indices, result = failure
+        if not self._omit_bad_samples:
+            checker.check_batch(batch, indices)
+        elif len(indices) > 1:
+            samples = zip(checker.split(batch, indices), split_indices(indices, 1), strict=True)
+            results = (self._evaluate_batch(network, None, *sample) for sample in samples)
+            return sum(
+                (self._resolve(each, network, checker) if isinstance(each, _Failure) else each for each in results),
+                self.empty,
+            )
+        elif checker.find_defect(batch):
+            self._warn_once("the evaluation omits bad samples of the validation set; p2pfl-node check names them")
+            return self.empty
+        if isinstance(result, Exception):
+            raise result
+        return result
+
+    def score_batch(self, outputs: Nested, targets: Nested) -> Counts:
+        """Return the statistics of one batch of outputs, without looking for bad samples. Raises OperatorError."""
+        return self._score(outputs, targets, batch_length(targets)).counts
+
+    def _score(self, outputs: Nested, targets: Nested, count: int) -> Scored:
+        task, labels = self._task, None
+        if task.classes:
+            labels = self._labels(require_logits(outputs), targets, count)
+            if not task.multi_label and not (is_labelled := labels != IGNORE_INDEX).all():
+                outputs, targets, labels = select((outputs, targets, labels), is_labelled)
+                count = len(labels)
+        loss = self._loss(outputs, targets) if count else None
+        if loss is None:
+            return Scored(self.empty)
+        if labels is not None and main_output(outputs).isnan().any():
+            loss = math.nan
+        is_finite = abs(loss) < MAX_LOSS
+        correct = 0 if math.isnan(loss) else task.right(outputs, targets)
+        if not 0 <= correct <= count:
             raise OperatorError(
-                f"the task reports {correct} correct predictions for {len(targets)} samples: "
-                f"{type(task).__name__}.right "
+                f"the task reports {correct} correct predictions for {count} samples: {type(task).__name__}.right "
                 "must return the number of correct predictions in a batch"
             )
-        if not task.classes:
-            return Counts.of(len(targets), correct, loss).with_own(means, defined)
-        if outputs.shape != (len(targets), task.classes) or targets.shape != (len(targets),):
-            raise OperatorError(
-                f"the task {task.name} has {task.classes} classes, but its outputs have shape {tuple(outputs.shape)} "
-                f"for targets of shape {tuple(targets.shape)}; it must return one logit per class"
-            )
-        labels = targets.cpu().numpy()
-        if labels.min() < 0 or labels.max() >= task.classes:
-            raise OperatorError(
-                f"the task {task.name} has {task.classes} classes (from 0), but a target is out of range"
-            )
-        return Counts.of_classes(outputs.float().cpu().numpy(), labels, correct, loss).with_own(means, defined)
+        means, defined = {}, {}
+        for name, metric in task.metrics.items():
+            means[name], defined[name] = self._metric_mean(name, metric(outputs, targets), count, is_finite=is_finite)
+        if labels is None:
+            counts = Counts.of(count, correct, loss)
+        else:
+            build = Counts.of_labels if task.multi_label else Counts.of_classes
+            counts = build(main_output(outputs).float().cpu().numpy(), labels.cpu().numpy(), correct, loss)
+        return Scored(counts.with_own(means, defined), is_finite)
 
-    def _metric_mean(self, name: str, values: Tensor, num_samples: int) -> tuple[float, int]:
-        """Return the mean and the count of the values that are not NaN."""
+    def _loss(self, outputs: Nested, targets: Nested) -> float | None:
+        """Return a batch's loss, or None if it ignores all targets."""
+        loss = compute_loss(self._task, outputs, targets).item()
+        return None if math.isnan(loss) and ignores_all_targets(self._task, outputs, targets) else loss
+
+    def _labels(self, logits: Tensor, targets: Nested, count: int) -> Tensor:
+        task, shape = self._task, tuple(getattr(targets, "shape", ()))
+        allowed = [(count, task.classes), *([] if task.multi_label else [(count,), (count, 1)])]
+        if logits.shape != (count, task.classes) or shape not in allowed:
+            remedy = "; for segmentation, sequences or a single logit, set classes = 0"
+            is_other_kind = logits.ndim != 2 or logits.shape[1] == 1
+            raise OperatorError(
+                f"the task {task.name} has {task.classes} classes, but its outputs have shape {tuple(logits.shape)} "
+                f"for targets of shape {shape}; it must return one logit per class{remedy if is_other_kind else ''}"
+            )
+        return binary_labels(targets) if task.multi_label else class_indices(logits, targets)
+
+    def _metric_mean(self, name: str, values: Tensor, num_samples: int, *, is_finite: bool) -> tuple[float, int]:
+        """Return the mean and the count of the defined values. Infinity counts only if the model has diverged."""
         if values.numel() != num_samples:
             raise OperatorError(
                 f"the task {self._task.name}: "
@@ -151,18 +243,28 @@ class Evaluator:
             )
         values = values.float().reshape(-1)
         valid = values[~values.isnan()]
+        if is_finite and valid.isinf().any():
+            self._warn_once(f"the metric {name} is infinite for some validation samples; its mean omits them")
+            valid = valid[valid.isfinite()]
         return valid.mean().item() if len(valid) else 0.0, len(valid)
 
+    def _warn_once(self, message: str) -> None:
+        if message not in self._warnings:
+            self._warnings.add(message)
+            log.warning("%s", message)
 
-def _map_batches(evaluate_batch: Callable[[Batch], Counts], batches: Iterable[Batch], threads: int) -> Iterator[Counts]:
-    """Yield the statistics of each batch in order, prefetching about one batch per thread."""
-    if threads == 1:
-        yield from map(evaluate_batch, batches)  # inline: PyTorch starts a new thread pool for every calling thread
+
+def _map_batches(
+    evaluate_batch: Callable[[Batch, Tensor], Counts | _Failure], batches: Iterable[tuple[Batch, Tensor]], threads: int
+) -> Iterator[Counts | _Failure]:
+    """Yield the result of each batch in order, prefetching about one batch per thread."""
+    if threads == 1:  # inline: PyTorch starts a new thread pool for every calling thread
+        yield from itertools.starmap(evaluate_batch, batches)
         return
-    pending = deque[Future[Counts]]()
+    pending = deque[Future[Counts | _Failure]]()
     with ThreadPoolExecutor(threads, "evaluate") as pool:
         for batch in batches:
-            pending.append(pool.submit(evaluate_batch, batch))
+            pending.append(pool.submit(evaluate_batch, *batch))
             if len(pending) > threads:
                 yield pending.popleft().result()
         for future in pending:

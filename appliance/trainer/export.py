@@ -2,6 +2,7 @@
 
 import io
 from collections.abc import Mapping
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -9,7 +10,12 @@ from torch.export import Dim, ExportedProgram
 from torch.fx import GraphModule
 
 from appliance.common.errors import OperatorError
+from appliance.trainer.forward_pass import run_network
+from appliance.trainer.local_layer_state import LocalLayerState
+from appliance.trainer.local_layer_store import LocalLayerStore
+from appliance.trainer.nested_tensors import Nested, map_tensors, tensors_in
 from appliance.trainer.personalization.ensemble import EnsembleModule, PersonalizedModel, load_local_network
+from appliance.trainer.sample_datasets import UnevenSamplesError
 from appliance.trainer.shared_tensors import Network
 from appliance.trainer.task import Samples, Task
 
@@ -17,6 +23,8 @@ TORCH_VERSION = str(torch.__version__)
 
 _VERIFY_BATCH_SIZES = (1, 2, 7)
 """Batch sizes with which the exported program is verified."""
+_SHAPE_SAMPLES = 32
+"""The number of validation samples from which the dimensions of varying size are found."""
 _MAX_BATCH_SIZE = 2**40
 """Upper bound of the dynamic batch dimension. Without one, PyTorch 2.5 can't export a network that slices its batch."""
 
@@ -27,10 +35,13 @@ def export_program(
     extra_files: Mapping[str, str],
     seed: int = 0,
     personalized: PersonalizedModel | None = None,
+    *,
+    layer_store: LocalLayerStore | None = None,
 ) -> bytes:
     """Return a .pt2 archive whose program maps a batch of raw features to predictions.
 
-    The batch dimension is dynamic. The preprocessing of ``Task.inputs``, such as scaling, is part of the program.
+    The batch dimension is dynamic, and so is any in which the validation samples differ. The preprocessing of
+    ``Task.inputs``, such as scaling, is part of the program.
 
     The archive is meant to be shared, so it contains neither this site's samples nor local paths.
 
@@ -44,21 +55,22 @@ def export_program(
         extra_files: text files by name, stored in the archive next to the program.
         seed: the study's seed.
         personalized: this site's local model, which is ensembled with ``model``.
+        layer_store: this site's local layers, which a task with local layers needs.
 
     Raises:
         RemoteError: the model does not match the network's layout.
         OperatorError: the export fails, would contain this site's samples, or changes the predictions.
     """
-    predictor = Network(task, seed).load(model)
+    predictor = _load_network(task, model, seed, layer_store)
     if personalized is not None:
         local_network = load_local_network(personalized.kind, personalized.model, Network(task, seed).load)
         predictor = EnsembleModule(predictor, local_network, personalized.weights)
     network = _Program(task, predictor).train(mode=False)
     # The archive stores the example input, so use zeros, not real data. A single sample would fix the batch size at 1.
-    example = torch.zeros_like(_validation_features(task, 3))
+    example = map_tensors(torch.zeros_like, _validation_features(task, 3))
+    shapes = (_dynamic_shapes(task, example),)
     try:
         # The default of ``strict`` depends on PyTorch's version.
-        shapes = ({0: Dim("batch", max=_MAX_BATCH_SIZE)},)
         program = torch.export.export(network, (example,), dynamic_shapes=shapes, strict=False)
     except Exception as error:
         # PyTorch raises many exception types for networks that it can't export.
@@ -72,9 +84,39 @@ def export_program(
     reloaded = torch.export.load(io.BytesIO(content)).module()
     with torch.inference_mode():
         for inputs in (_validation_features(task, size) for size in _VERIFY_BATCH_SIZES):
-            if not torch.allclose(reloaded(inputs), network(inputs), rtol=1e-5, atol=1e-6):
+            pairs = zip(tensors_in(reloaded(inputs)), tensors_in(network(inputs)), strict=True)
+            if not all(torch.allclose(*pair, rtol=1e-5, atol=1e-6) for pair in pairs):
                 raise OperatorError("the exported program's outputs differ from the network's; nothing was written")
     return content
+
+
+def _load_network(task: Task, model: bytes, seed: int, layer_store: LocalLayerStore | None) -> nn.Module:
+    network = Network(task, seed)
+    if network.local_names and layer_store is None:
+        raise OperatorError(
+            f"the task {task.name} has local_layers, which the global model lacks; add --own to include this site's"
+        )
+    layers = LocalLayerState(network, layer_store)
+    layers.load(model)
+    if not layers.fit_model:
+        raise OperatorError(
+            "this site has no trained local layers for this version; export a recent version that it has evaluated"
+        )
+    return network.load(model)
+
+
+def _dynamic_shapes(task: Task, example: Nested) -> Any:
+    """Return the dynamic dimensions of each tensor of the features."""
+    singles = task.held_out.batches(torch.arange(min(len(task.held_out), _SHAPE_SAMPLES)).split(1))
+    shapes = zip(*([tensor.shape for tensor in tensors_in(features)] for features, _ in singles), strict=True)
+    batch = Dim("batch", max=_MAX_BATCH_SIZE)
+
+    def dimensions(tensor: Tensor) -> dict[int, Any]:
+        sizes = zip(tensor.shape, *next(shapes), strict=True)
+        varying = {axis: Dim.AUTO for axis, each in enumerate(sizes) if len(set(each)) > 1}
+        return {**varying, 0: batch} if tensor.shape[:1] == (3,) else varying
+
+    return map_tensors(dimensions, example)
 
 
 def _check_no_data_leak(task: Task, program: ExportedProgram) -> None:
@@ -83,7 +125,9 @@ def _check_no_data_leak(task: Task, program: ExportedProgram) -> None:
     PyTorch saves the entire storage of a view, so even a view of one element would leak all samples.
     """
     in_memory = [dataset for dataset in (task.training, task.held_out) if isinstance(dataset, Samples)]
-    data_ranges = [_storage_range(tensor) for dataset in in_memory for tensor in (dataset.features, dataset.targets)]
+    data_ranges = [
+        _storage_range(tensor) for dataset in in_memory for tensor in tensors_in((dataset.features, dataset.targets))
+    ]
     for name, tensor in {**program.state_dict, **program.constants}.items():
         if isinstance(tensor, Tensor) and tensor.layout is torch.strided:
             start, end = _storage_range(tensor)
@@ -107,18 +151,22 @@ def _remove_stack_traces(program: ExportedProgram) -> None:
                 node.meta.pop("stack_trace", None)
 
 
-def _validation_features(task: Task, count: int) -> torch.Tensor:
-    """Return the features of ``count`` validation samples, repeating samples if there are too few."""
+def _validation_features(task: Task, count: int) -> Nested:
+    """Return the features of ``count`` validation samples, repeating samples if there are too few or shapes differ."""
     indices = torch.arange(count) % len(task.held_out)
-    features, _ = next(iter(task.held_out.batches([indices])))
-    return features
+    try:
+        features, _ = next(iter(task.held_out.batches([indices])))
+    except UnevenSamplesError:
+        features, _ = next(iter(task.held_out.batches([indices[-1:].repeat(count)])))
+    # torch.export accepts no other mappings, such as a tokenizer's BatchEncoding.
+    return dict(features) if isinstance(features, Mapping) else features
 
 
 class _Program(nn.Module):
     def __init__(self, task: Task, network: nn.Module) -> None:
         super().__init__()
         self.network = network
-        self._inputs, self._answers = task.inputs, task.answers
+        self._task = task
 
-    def forward(self, features: Tensor) -> Tensor:
-        return self._answers(self.network(self._inputs(features)))
+    def forward(self, features: Nested) -> Nested:
+        return self._task.answers(run_network(self._task, self.network, features))

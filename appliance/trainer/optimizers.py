@@ -100,8 +100,9 @@ class TorchOptimizer:
         """See ``LocalOptimizer.step``."""
         for group, learning_rate in zip(self._optimizer.param_groups, self._base_lrs, strict=True):
             group["lr"] = learning_rate * lr_factor
+        needs_sparse = isinstance(self._optimizer, torch.optim.SparseAdam)
         for parameter, gradient in zip(self._parameters, gradients, strict=True):
-            parameter.grad = gradient
+            parameter.grad = gradient.to_sparse(1) if needs_sparse and gradient is not None else gradient
         self._optimizer.step()
         self._optimizer.zero_grad(set_to_none=True)
 

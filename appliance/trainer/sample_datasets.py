@@ -1,8 +1,9 @@
 """Datasets for training and evaluation, either held in memory or loaded lazily."""
 
+import functools
 import hashlib
 import random
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, Protocol
 
@@ -10,8 +11,15 @@ import numpy as np
 import torch
 from torch import Tensor
 
-Batch = tuple[Tensor, Tensor]
+from appliance.common.errors import OperatorError
+from appliance.trainer.nested_tensors import Nested, batch_length, leaves, map_tensors, tensors_in
+
+Batch = tuple[Nested, Nested]
 """Features for ``Task.inputs`` and targets for ``Task.loss``."""
+
+
+class UnevenSamplesError(OperatorError):
+    """Samples of different shapes can't be stacked into a batch."""
 
 
 def split_indices(indices: Tensor, size: int) -> list[Tensor]:
@@ -41,27 +49,33 @@ class Samples:
     Attributes:
         features: [samples, ...] of any dtype; ``Task.inputs`` converts a batch of them to network inputs.
         targets: [samples, ...], in the form that ``Task.loss`` expects.
+
+    Each is a tensor, or a mapping or tuple of tensors.
     """
 
-    features: Tensor
-    targets: Tensor
+    features: Nested
+    targets: Nested
 
     def __post_init__(self) -> None:
-        if not 0 < len(self.features) == len(self.targets):
-            raise ValueError(f"{len(self.features)} features and {len(self.targets)} targets")
+        for leaf in leaves((self.features, self.targets)):
+            if not isinstance(leaf, Tensor):
+                raise TypeError(f"Samples needs tensors, not {type(leaf).__name__}; convert with torch.as_tensor")
+            if len(leaf) != len(self):
+                raise ValueError(f"{len(leaf)} features and {len(self)} targets")
 
     def __len__(self) -> int:
-        return len(self.targets)
+        return batch_length(self.targets)
 
     def batches(self, places: Iterable[Tensor], seed: int = 0) -> Iterator[Batch]:  # noqa: ARG002 - no randomness
         """See ``Rows.batches``."""
         for indices in places:
-            yield self.features.index_select(0, indices), self.targets.index_select(0, indices)
+            take = functools.partial(torch.index_select, dim=0, index=indices)
+            yield map_tensors(take, self.features), map_tensors(take, self.targets)
 
     def digest(self) -> bytes:
         """Return the SHA-256 of the features and targets."""
         hasher = hashlib.sha256()
-        for tensor in (self.features, self.targets):
+        for tensor in tensors_in((self.features, self.targets)):
             # As integers of the same size, because NumPy has neither bfloat16 nor the 8-bit floats.
             bits = tensor.detach().view({1: torch.uint8, 2: torch.int16}.get(tensor.itemsize, tensor.dtype))
             hasher.update(np.ascontiguousarray(bits.numpy()).data)
@@ -77,13 +91,13 @@ class Stored:
     Args:
         dataset: supports ``len``, and ``dataset[index]`` returns (features, target).
         workers: the number of prefetching processes; 0 loads in the training process.
+        collate_fn: merges a list of samples into (features, targets), for example with padding. None stacks them.
     """
 
-    def __init__(self, dataset: Any, workers: int = 0) -> None:
-        if not len(dataset):
-            raise ValueError("the dataset is empty")
+    def __init__(self, dataset: Any, workers: int = 0, *, collate_fn: Callable[[list[Any]], Any] | None = None) -> None:
         self._dataset = dataset
         self._workers = workers
+        self.collate_fn = collate_fn
 
     def __len__(self) -> int:
         return len(self._dataset)
@@ -93,10 +107,15 @@ class Stored:
         from torch.utils.data import DataLoader  # noqa: PLC0415 - few tasks need it
 
         # The loader treats a whole batch as one item, so the worker that loads a batch also receives its seed.
-        batches: Any = _SeededBatches(self._dataset)
+        batches: Any = _SeededBatches(self._dataset, self.collate_fn)
         sampler = [(batch_seed, indices.tolist()) for batch_seed, indices in enumerate(places, start=seed)]
-        for features, targets in DataLoader(batches, sampler=sampler, batch_size=None, num_workers=self._workers):
-            yield features, torch.as_tensor(targets)
+        workers = self._workers if len(sampler) > 1 else 0
+        for batch in DataLoader(batches, sampler=sampler, batch_size=None, num_workers=workers):
+            if isinstance(batch, OperatorError):
+                raise batch
+            features, targets = batch
+            is_numbers = all(isinstance(leaf, int | float) for leaf in leaves(targets))
+            yield features, torch.as_tensor(targets) if is_numbers and not isinstance(targets, Mapping) else targets
 
     def digest(self) -> bytes:
         """Return a digest of the dataset's class name and length only, since reading all samples may take hours."""
@@ -106,14 +125,32 @@ class Stored:
 class _SeededBatches:
     """A view of a dataset whose items are batches, keyed by (seed, indices)."""
 
-    def __init__(self, dataset: Any) -> None:
+    def __init__(self, dataset: Any, collate_fn: Callable[[list[Any]], Any] | None) -> None:
         self._dataset = dataset
+        self._collate_fn = collate_fn
 
     def __getitem__(self, key: tuple[int, list[int]]) -> Any:
+        """Return a batch or an OperatorError. A worker that raised it would add a traceback to its message."""
         from torch.utils.data import default_collate  # noqa: PLC0415 - few tasks need it
 
         seed, indices = key
         torch.default_generator.manual_seed(seed)
         np.random.seed(seed % 2**32)
         random.seed(seed)
-        return default_collate([self._dataset[index] for index in indices])
+        samples = [self._dataset[index] for index in indices]
+        try:
+            batch = (self._collate_fn or default_collate)(samples)
+        except RuntimeError:
+            shapes = [[getattr(leaf, "shape", ()) for leaf in leaves(sample)] for sample in samples]
+            other = next((index for index, shape in zip(indices, shapes, strict=True) if shape != shapes[0]), None)
+            if other is None or self._collate_fn is not None:
+                raise
+            return UnevenSamplesError(
+                f"the samples {indices[0]} and {other} have different shapes, so they can't form a batch; give them "
+                "one shape, pass a collate_fn to Stored, or set training.batch_size = 1"
+            )
+        if not isinstance(batch, tuple | list) or len(batch) != 2:
+            source = "the dataset" if self._collate_fn is None else "collate_fn"
+            found = f"{len(batch)} values" if isinstance(batch, tuple | list) else f"a {type(batch).__name__}"
+            return OperatorError(f"{source} returns {found}; it must return the pair (features, target)")
+        return batch

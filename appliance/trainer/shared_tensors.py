@@ -4,11 +4,15 @@ from collections.abc import Iterable, Mapping
 
 import torch
 from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
 
 from appliance.aggregation.serialization import Array, parse_model, serialize
 from appliance.common.errors import OperatorError
 from appliance.common.model_metadata import ModelLayout, TensorLayout
 from appliance.site.float32_conversion import to_float32
+from appliance.trainer.forward_pass import run_network
+from appliance.trainer.local_layers import find_local_tensors
+from appliance.trainer.nested_tensors import to_device
 from appliance.trainer.task import Task
 
 _VARIANCE_SUFFIX = "running_var"
@@ -23,6 +27,7 @@ class Network:
         module: the PyTorch module.
         parameters: the trainable parameters. Tied parameters appear once, as in PyTorch.
         layout: the names and shapes of the tensors that sites exchange, sorted by name.
+        local_names: the names of the tensors of ``Task.local_layers``, sorted. ``load`` leaves them unchanged.
         is_fresh: whether the module still has its initial weights.
         total_bytes: the size of all parameters and buffers, including frozen ones.
     """
@@ -35,15 +40,24 @@ class Network:
         with torch.random.fork_rng(devices=[]):
             torch.default_generator.manual_seed(seed)
             self.module = task.network().to(device)
+            _initialize_lazy_modules(task, self.module, seed, device)
         self.parameters = [parameter for parameter in self.module.parameters() if parameter.requires_grad]
         if not self.parameters:
             raise OperatorError(f"the task {task.name}: its network has no trainable parameter (requires_grad)")
+        self.local_names = tuple(sorted(find_local_tensors(task, self.module)))
+        shared, unshared = _partition_state(self.module, self.local_names)
+        if not any(tensor.requires_grad for tensor in shared.values()):
+            raise OperatorError(f"the task {task.name}: local_layers leaves no trainable parameter to share")
         self.layout: ModelLayout = tuple(
-            TensorLayout(name, "F32", tuple(tensor.shape))
-            for name, tensor in sorted(_shared_tensors(self.module).items())
+            TensorLayout(name, "F32", tuple(tensor.shape)) for name, tensor in sorted(shared.items())
         )
-        self._initial_counters = {name: counter.clone() for name, counter in _batch_counters(self.module).items()}
-        self.shared_tensors()
+        self._initial_buffers = {name: buffer.clone() for name, buffer in unshared.items()}
+        for name, tensor in self.shared_tensors().items():
+            if not is_finite(tensor):
+                raise OperatorError(
+                    f"the task {task.name}: its network's parameter {name} is not finite before training, but sites "
+                    "exchange only finite numbers; initialize it, or use a large number such as -1e4 for infinity"
+                )
         self.is_fresh = True
         self.total_bytes = sum(
             tensor.numel() * tensor.element_size() for tensor in (*self.module.parameters(), *self.module.buffers())
@@ -55,9 +69,8 @@ class Network:
         Raises RemoteError if the model doesn't have this layout.
         """
         self.load_state_dict(parse_model(model, self.layout))
-        counters = self._lookup(self._initial_counters)
-        for name, initial in self._initial_counters.items():
-            counters[name].copy_(initial)
+        for name, buffer in self._lookup(self._initial_buffers).items():
+            buffer.copy_(self._initial_buffers[name])
         return self.module
 
     def to_bytes(self) -> bytes:
@@ -67,7 +80,12 @@ class Network:
     def shared_tensors(self) -> dict[str, Tensor]:
         """Return the module's shared tensors, detached. Raises OperatorError."""
         tensors = self._lookup(tensor.name for tensor in self.layout)
-        for name, tensor in tensors.items():
+        for entry, (name, tensor) in zip(self.layout, tensors.items(), strict=True):
+            if tensor.shape != entry.shape:
+                raise OperatorError(
+                    f"the network's tensor {name} has changed its shape from {entry.shape} to {tuple(tensor.shape)}; "
+                    "create it with its final shape, or register a cache with persistent=False"
+                )
             if not tensor.is_floating_point():
                 raise OperatorError(
                     f"the network's tensor {name} has dtype {tensor.dtype}, but only real tensors can be shared; store "
@@ -75,17 +93,26 @@ class Network:
                 )
         return tensors
 
+    def local_tensors(self) -> dict[str, Tensor]:
+        """Return the tensors of the local layers, detached."""
+        return self._lookup(self.local_names)
+
+    def load_local_tensors(self, values: Mapping[str, Tensor]) -> None:
+        """Overwrite the tensors of the local layers."""
+        for name, tensor in self.local_tensors().items():
+            tensor.copy_(values[name])
+
     def state_dict(self) -> dict[str, Tensor]:
-        """Return the shared tensors and BatchNorm's batch counters, which is the state needed to resume training."""
-        return {**self.shared_tensors(), **self._lookup(self._initial_counters)}
+        """Return the state needed to resume training: the shared and local tensors, and the other buffers."""
+        return {**self.shared_tensors(), **self.local_tensors(), **self._lookup(self._initial_buffers)}
 
     def load_state_dict(self, values: Mapping[str, Array | Tensor]) -> None:
-        """Overwrite all shared tensors, and those batch counters that are present in ``values``."""
+        """Overwrite all shared tensors, and those other tensors of ``state_dict`` that are present in ``values``."""
         self.is_fresh = False
         with torch.no_grad():
             names = [
                 *(tensor.name for tensor in self.layout),
-                *(name for name in self._initial_counters if name in values),
+                *(name for name in (*self._initial_buffers, *self.local_names) if name in values),
             ]
             for name, tensor in self._lookup(names).items():
                 _copy_into(tensor, values[name])
@@ -123,21 +150,47 @@ def _copy_into(tensor: Tensor, value: Array | Tensor) -> None:
             tensor[start : start + step].copy_(torch.tensor(value[start : start + step]))
 
 
-def _shared_tensors(module: nn.Module) -> dict[str, Tensor]:
-    trainable: dict[str, Tensor] = {
-        name: parameter for name, parameter in module.named_parameters() if parameter.requires_grad
-    }
-    persistent = module.state_dict(keep_vars=True)
-    # BatchNorm's running statistics are shared. Its batch counters are integers and stay local.
-    statistics = {
-        name: buffer for name, buffer in module.named_buffers() if name in persistent and buffer.is_floating_point()
-    }
-    return {**trainable, **statistics}
+def is_finite(tensor: Tensor) -> bool:
+    """Check only the extremes, which NaN propagates to: ``isfinite`` of the whole tensor would allocate a copy."""
+    if tensor.is_complex():
+        tensor = torch.view_as_real(tensor)
+    return not tensor.numel() or bool(torch.stack(torch.aminmax(tensor)).isfinite().all())
 
 
-def _batch_counters(module: nn.Module) -> dict[str, Tensor]:
-    """Return BatchNorm's batch counters. They are reset before each training run, for reproducibility."""
-    persistent = module.state_dict(keep_vars=True)
-    return {
-        name: buffer for name, buffer in module.named_buffers() if name in persistent and not buffer.is_floating_point()
+def _initialize_lazy_modules(task: Task, module: nn.Module, seed: int, device: torch.device | None) -> None:
+    """Run one sample through a network with lazy modules, which take their shapes from it."""
+
+    def uninitialized() -> str:
+        named = (*module.named_parameters(), *module.named_buffers())
+        return next((name for name, tensor in named if is_lazy(tensor)), "")
+
+    if not uninitialized():
+        return
+    dataset = task.training if len(task.training) else task.held_out
+    features, _ = next(iter(dataset.batches([torch.zeros(1, dtype=torch.int64)])))
+    torch.default_generator.manual_seed(seed + 1)  # loading may have drawn numbers, depending on the site's data
+    with torch.no_grad():
+        run_network(task, module.train(mode=False), to_device(features, device or torch.device("cpu")))
+    module.train()
+    if name := uninitialized():
+        raise OperatorError(
+            f"the task {task.name}: its lazy tensor {name} is unused in evaluation mode, so its shape is unknown; "
+            "create that layer with explicit sizes"
+        )
+
+
+def _partition_state(module: nn.Module, local: Iterable[str]) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
+    """Return the shared tensors, and the buffers that are reset before each run. Local layers are in neither.
+
+    Buffers are shared if float32 can hold them, like BatchNorm's running statistics, but unlike its batch counters or
+    an attention mask with -inf.
+    """
+    skipped, persistent = set(local), module.state_dict(keep_vars=True)
+    shared: dict[str, Tensor] = {
+        name: each for name, each in module.named_parameters() if each.requires_grad and name not in skipped
     }
+    unshared = {}
+    for name, buffer in module.named_buffers():
+        if name in persistent and name not in skipped and buffer.layout is torch.strided:
+            (shared if buffer.is_floating_point() and is_finite(buffer.float()) else unshared)[name] = buffer
+    return shared, unshared

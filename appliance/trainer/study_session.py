@@ -9,7 +9,7 @@ from typing import assert_never
 from appliance.aggregation.serialization import serialize
 from appliance.common.clock import Clock
 from appliance.common.errors import OperatorError, PrivacyError, RemoteError, StateError
-from appliance.common.ids import DataName
+from appliance.common.ids import DataName, NodeName
 from appliance.common.settings import Data, Machine
 from appliance.common.study import Study
 from appliance.site.client import Ending
@@ -18,6 +18,7 @@ from appliance.storage.checksummed import Absent
 from appliance.trainer import task_loader
 from appliance.trainer.checkpoint import CheckpointHeader, CheckpointStore, StateView, TrainingId, TrainingState
 from appliance.trainer.datasets import describe
+from appliance.trainer.local_layer_store import LocalLayerStore
 from appliance.trainer.personalization.local_model import LocalModel
 from appliance.trainer.privacy.study_setup import open_account
 from appliance.trainer.trainer import Trainer, TrainingResult
@@ -32,14 +33,21 @@ log = logging.getLogger(__name__)
 
 
 def create_trainer(
-    study: Study, datasets: Mapping[DataName, Data], machine: Machine, directory: Path, code_dir: Path | None
+    study: Study,
+    datasets: Mapping[DataName, Data],
+    machine: Machine,
+    directory: Path,
+    code_dir: Path | None,
+    *,
+    node: NodeName | None = None,
 ) -> Trainer:
     """Load this site's data and create a study's trainer. The caller must have checked that the study is approved.
 
     Args:
         datasets: this site's datasets by name.
-        directory: the trainer's state directory, for cached data and privacy ledgers.
+        directory: the trainer's state directory, for cached data, privacy ledgers and local layers.
         code_dir: the directory of task modules that are not installed.
+        node: this site's name, which the study may list as one that only validates.
 
     Raises:
         OperatorError: the task, the data or the device is unusable.
@@ -59,16 +67,32 @@ def create_trainer(
         )
     task = task_loader.load(study.task, datasets[name], directory / "data", code_dir)
     log.info("study %s (%s) uses the data %s: %s", study.name, study.digest, name, describe(datasets[name]))
+    may_train = node not in study.validation_sites
+    if not may_train:
+        task = task.with_all_rows_held_out()
+        if task.local_layers:
+            raise OperatorError(
+                f"the task {task.name} has local_layers, which a site in rounds.validation_only never trains; remove "
+                "one of the two"
+            )
     account = open_account(directory / "privacy", name, limit, study, task)
-    return Trainer(study.training, task, machine, share_subset=study.privacy.hides_row_counts, account=account)
+    return Trainer(
+        study.training,
+        task,
+        machine,
+        share_subset=study.privacy.hides_row_counts,
+        account=account,
+        layer_store=LocalLayerStore(directory, study),
+        may_train=may_train,
+    )
 
 
 class Session:
     """Executes the work orders of one study, one at a time.
 
     Attributes:
-        local_model: the model that this site trains on its own data only, for personalization; None for an
-            evaluation-only study.
+        local_model: the model that this site trains on its own data only, for personalization; None if the
+            site does not train, or the task has local layers.
     """
 
     def __init__(
@@ -113,6 +137,11 @@ class Session:
                 )
             case "judge":
                 counts = trainer.evaluate_shared(fetch(), reporter.stop, reporter).encode()
+                if order.study.is_evaluation_only and not trainer.local_layers.fit_model:
+                    raise OperatorError(
+                        f"the task {trainer.task.name} has local_layers, and this site has trained none for this "
+                        "model; only sites that took part in its training can evaluate it"
+                    )
                 withheld_counts = trainer.evaluate_withheld(reporter.stop, reporter)
                 return (
                     None
@@ -152,6 +181,7 @@ class Session:
                 resume=self._load_checkpoint(order) if checkpoint_s else None,  # no variable may keep it alive
                 checkpoint=after_batch,
                 heartbeat=reporter,
+                study_round=order.study_round,
             )
         except (OperatorError, RemoteError):
             if checkpoint_s:
@@ -176,7 +206,8 @@ class Session:
         except StateError as error:
             log.warning("the checkpoint is unusable, so training starts over: %s", error)
             return None
-        log.info("resuming training for round %d from its checkpoint", order.round, extra={"round": order.round})
+        number = order.study_round or order.round
+        log.info("resuming training for round %d from its checkpoint", number, extra={"round": order.round})
         return TrainingState(checkpoint.header.epoch, checkpoint.header.batches, checkpoint.tensors)
 
     def _save_checkpoint(self, order: WorkOrder, state: StateView) -> str:

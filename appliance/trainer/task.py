@@ -9,10 +9,11 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor, nn
-from torch.nn import functional
 
 from appliance.common.model_metadata import ModelLayout
 from appliance.common.settings import Training
+from appliance.trainer import classification
+from appliance.trainer.nested_tensors import Nested
 from appliance.trainer.sample_datasets import Rows, Samples, Stored
 
 if TYPE_CHECKING:  # loads PyTorch's compiler: a second and 75 MB
@@ -24,8 +25,8 @@ __all__ = ["Rows", "Samples", "Stored", "Task", "fingerprint"]
 class Task(ABC):
     """A study's network, one site's data, and hooks for training and evaluation. Only network and data are required.
 
-    The default is classification with int64 class indices [samples] as targets and logits as outputs, trained with
-    Adam.
+    The default is classification with class indices [samples] as targets and logits as outputs, trained with Adam.
+    Features, targets and outputs are tensors, or mappings or tuples of tensors.
 
     Attributes:
         name, version: identify the task. Together with the shapes of the tensors that sites exchange, they form the
@@ -49,6 +50,8 @@ class Task(ABC):
         table_ends: the minimum and maximum of the last column of ``table``, if the study specifies them and no value is
             missing. Under differential privacy, they make its mean and standard deviation more accurate.
         parts: the number of micro-batches per mini-batch (gradient accumulation), to save memory.
+        local_layers: the layers that each site trains for itself and never sends (FedBN), as module types or as
+            patterns for the names of modules or tensors, such as ``(nn.BatchNorm2d, "head", "blocks.*.norm")``.
     """
 
     name: str
@@ -61,6 +64,7 @@ class Task(ABC):
     table_ends: tuple[float, float] | None = None
     class_names: Sequence[str] = ()
     notes: Sequence[str] = ()
+    local_layers: Sequence[type[nn.Module] | str] = ()
 
     def __init__(self, training: Rows, held_out: Rows, *, shard: int = 0) -> None:
         self.training = training
@@ -75,26 +79,33 @@ class Task(ABC):
         as frozen pretrained weights, must be identical at every site.
         """
 
-    def inputs(self, features: Tensor) -> Tensor:
+    def inputs(self, features: Nested) -> Nested:
         """Return the network's inputs for a batch of features."""
         return features
 
-    def answers(self, outputs: Tensor) -> Tensor:
+    def answers(self, outputs: Nested) -> Nested:
         """Convert a batch of network outputs to the predictions that an exported program returns."""
-        return outputs
+        return classification.main_output(outputs)
 
-    def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
+    def loss(self, outputs: Nested, targets: Nested) -> Tensor:
         """Return the mean loss of a batch, a scalar. Class weights belong here."""
-        return functional.cross_entropy(outputs, targets)
+        if self.multi_label:
+            return classification.binary_cross_entropy(outputs, targets)
+        return classification.cross_entropy(outputs, targets)
 
-    def right(self, outputs: Tensor, targets: Tensor) -> int:
+    def right(self, outputs: Nested, targets: Nested) -> int:
         """Return the number of correct predictions in a batch, for the accuracy.
 
-        The default returns 0 unless the outputs are class logits. A regression task therefore has no accuracy.
+        The default returns 0 unless the outputs are class logits. A regression task therefore has no accuracy. With
+        ``multi_label``, a prediction is correct if all its labels are, at a probability of 0.5.
         """
-        if outputs.ndim != 2 or outputs.shape[1] < 2 or targets.is_floating_point():
-            return 0
-        return int((outputs.argmax(1) == targets).sum())
+        return classification.count_correct(
+            outputs, targets, has_classes=self.classes > 0, multi_label=self.multi_label
+        )
+
+    def with_all_rows_held_out(self) -> "Task":
+        """Return the task for a site that only validates. Override it to evaluate on the training set, too."""
+        return self
 
     # Subclasses use the arguments.
     def optimizer(self, parameters: Sequence[nn.Parameter], settings: Training) -> "Optimizer | None":  # noqa: ARG002
@@ -102,7 +113,7 @@ class Task(ABC):
         return None
 
     def schedule(self, round_: int, share: float) -> float:  # noqa: ARG002 - used by overrides
-        """Return a learning rate multiplier. ``share`` is the completed fraction of the round's training, 0 to 1."""
+        """Return a learning rate multiplier. ``round_`` counts from 1; ``share`` is its completed fraction, 0 to 1."""
         return 1.0
 
     @property
@@ -131,8 +142,11 @@ class Task(ABC):
 def fingerprint(task: Task, layout: ModelLayout) -> str:
     """Return a task's fingerprint, such as "ann 1 (3f1c0b9a7d42)": its name, its version and a hash.
 
-    The hash covers the tensor layout, the names of the custom metrics, and the class names if there are any.
+    The hash covers the tensor layout, the names of the custom metrics, and the class names and ``multi_label`` if set.
+    Local layers change the layout.
     """
     names = [list(map(str, task.class_names))] if len(task.class_names) else []
-    content = msgspec.json.encode([*layout, *task.metrics, *names])
+    content = msgspec.json.encode(
+        [*layout, *task.metrics, *names, *([{"multi_label": True}] if task.multi_label else [])]
+    )
     return f"{task.name} {task.version} ({hashlib.sha256(content).hexdigest()[:12]})"

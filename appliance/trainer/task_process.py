@@ -184,7 +184,7 @@ class _Worker:
             except PrivacyError as error:
                 work.fail(str(error), "privacy")
             except RoundOverError:
-                log.debug("round %d is over", work.round)
+                log.debug("round %d is over", order.study_round or order.round)
             except NodeGoneError as error:
                 log.info("%s; training resumes when it is back", error)
             self._status.current_work = None  # from here on, SIGTERM exits immediately
@@ -229,7 +229,7 @@ class _Worker:
             if reason := session.local_model.inactive_reason:
                 self._report_no_local_model(order.study, order.base, trainer, result, reason)
         if order.kind == "train":
-            log_args = (order.study.name, order.study_round, result.samples, order.study.task.data)
+            log_args = (order.study.name, order.study_round or order.round, result.samples, order.study.task.data)
             log.info("study %s, round %d: trained on %d rows of %s", *log_args, extra={"round": order.round})
             del result  # the network holds the same weights
             # After submitting, so that the round is not delayed: this evaluation is only for the site's status.

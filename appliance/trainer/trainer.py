@@ -27,7 +27,10 @@ from appliance.common.model_metadata import Metrics, SampleCount
 from appliance.common.settings import Machine, Training
 from appliance.trainer.checkpoint import CheckpointCallback, TrainingState, config_digest, samples_digest
 from appliance.trainer.device import select_device
+from appliance.trainer.dry_run import format_report
 from appliance.trainer.evaluation import MIN_VALIDATION_SAMPLES, Evaluator, HeartbeatCallback
+from appliance.trainer.local_layer_state import LocalLayerState
+from appliance.trainer.local_layer_store import LocalLayerStore
 from appliance.trainer.privacy.accounting import COLUMNS_FRACTION
 from appliance.trainer.privacy.dp_sgd import DpSgdLoop
 from appliance.trainer.privacy.ledger import PrivacyAccount
@@ -38,7 +41,9 @@ from appliance.trainer.privacy.noisy_statistics import (
     privatize_counts,
 )
 from appliance.trainer.privacy.study_setup import reject_batch_norm
+from appliance.trainer.sample_checks import SampleChecker
 from appliance.trainer.shared_tensors import Network
+from appliance.trainer.shared_tensors import is_finite as is_finite_tensor
 from appliance.trainer.task import Task, fingerprint
 from appliance.trainer.training_loop import TrainingLoop, derive_seed, flush_denormals, seed_all
 
@@ -76,6 +81,8 @@ class Trainer:
         layout: the names and shapes of the tensors that sites exchange, identical for every model of this task.
         fingerprint: the task's name, version and hash, which must match at all sites (``task.fingerprint``).
         samples: the size of the training set; noisy if the study has a privacy budget.
+        may_train: False at a site that only validates.
+        local_layers: the state of the layers that stay at this site.
     """
 
     def __init__(
@@ -87,6 +94,8 @@ class Trainer:
         min_validation_samples: int = MIN_VALIDATION_SAMPLES,
         share_subset: bool = False,
         account: PrivacyAccount | None = None,
+        layer_store: LocalLayerStore | None = None,
+        may_train: bool = True,
     ) -> None:
         """Raises OperatorError if the task's network can't be trained or evaluated, or the device is unavailable.
 
@@ -95,23 +104,24 @@ class Trainer:
             share_subset: compute the statistics for other sites on a subset of the samples, to hide the exact sample
                 count under secure aggregation (``aggregation.count_rounding``).
             account: the privacy account, which is charged for everything that is shared with other sites.
+            layer_store: stores the task's local layers. Without one, they only stay in the network.
         """
+        require_samples(task, may_train=may_train)
+        self.may_train = may_train
         torch.set_num_threads(machine.threads)
         self._settings = settings
         self._machine = machine
         self.device = select_device(machine)
         self.task = task
         self._account = account
-        self.evaluator = Evaluator(task, self.device, machine.threads, settings.batch_size)
-        self._share_subset = share_subset and account is None  # differential privacy already protects samples better
-        validation_size = min(len(task.held_out), MAX_EVALUATED_SAMPLES)
-        shared_indices = (
-            torch.from_numpy(subset_indices(validation_size)) if self._share_subset else torch.arange(validation_size)
+        self.evaluator = Evaluator(
+            task, self.device, machine.threads, settings.batch_size, omit_bad_samples=account is not None
         )
+        self._share_subset = share_subset and account is None  # differential privacy already protects samples better
         self._min_validation_samples = min_validation_samples
-        self._can_share_evaluation = len(shared_indices) >= min_validation_samples
-        self._shared_indices = shared_indices if self._can_share_evaluation else shared_indices[:0]
+        self._select_shared(torch.arange(min(len(task.held_out), MAX_EVALUATED_SAMPLES)))
         self.network = Network(task, settings.seed, self.device)
+        self.local_layers = LocalLayerState(self.network, layer_store)
         if account is not None:
             reject_batch_norm(task, self.network.module)
             self._private_evaluator = PerSampleEvaluator(task, self.device, machine.threads, settings.batch_size)
@@ -119,6 +129,12 @@ class Trainer:
         self.samples = len(task.training) if account is None else account.plan.rows
         self.layout = self.network.layout
         self.fingerprint = fingerprint(task, self.layout)
+
+    def _select_shared(self, indices: torch.Tensor) -> None:
+        """Choose which of these validation samples count in the statistics for other sites."""
+        shared = indices[torch.from_numpy(subset_indices(len(indices)))] if self._share_subset else indices
+        self._can_share_evaluation = len(shared) >= self._min_validation_samples
+        self._shared_indices = shared if self._can_share_evaluation else shared[:0]
 
     @property
     def settings(self) -> Training:
@@ -197,6 +213,7 @@ class Trainer:
         resume: TrainingState | None = None,
         checkpoint: CheckpointCallback | None = None,
         heartbeat: HeartbeatCallback | None = None,
+        study_round: int = 0,
     ) -> TrainingResult | None:
         """Evaluate the base model, then train from it.
 
@@ -210,18 +227,22 @@ class Trainer:
             checkpoint: may capture the state after each mini-batch; not called by a custom training loop.
             heartbeat: signals liveness during evaluation and in a custom training loop, where ``checkpoint`` is not
                 called.
+            study_round: the round's number in messages; 0 selects ``round``.
 
         Returns:
             The trained weights and the base model's evaluation statistics, or None if training was stopped.
 
         Raises:
             RemoteError: the base doesn't have this layout.
-            OperatorError: training diverged, or the task's outputs can't be evaluated.
+            OperatorError: a sample is bad, training diverged, or the task's outputs can't be evaluated.
             PrivacyError: the privacy budget is spent.
         """
+        if not self.may_train:
+            raise OperatorError("this site is named in the study's rounds.validation_only, so it does not train")
         if self._account is not None and resume is None:
             self._account.check_round_budget()
         network, query_key = self.network.load(base), self._query_key(base)
+        self.local_layers.assign(base, is_first_round=(study_round or round) == 1)
         del base  # the weights are loaded, so free their serialized copy
         counts = self._shared_counts(query_key, stop, heartbeat)
         withheld_counts = self.evaluate_withheld(stop, heartbeat)
@@ -244,8 +265,9 @@ class Trainer:
                     checkpoint(loop.view)
                 if stop.is_set():
                     return None
-            del loop  # free the optimizer's state before the weights are serialized
-        self._check_finite(f"training of round {round}")
+            del loop, steps  # free the optimizer's state before the weights are serialized
+        self._check_finite(f"training of round {study_round or round}", heartbeat)
+        self.local_layers.save()
         weights = self.network.to_bytes()
         if self._account is not None:
             self._account.charge_round(compute_digest(weights))
@@ -278,39 +300,38 @@ class Trainer:
                 self.task.fit(self.network.module, self._settings, report_progress)
         except _Stopped:
             return False
+        except (IndexError, RuntimeError, ValueError):
+            self._scan_training_set(heartbeat)
+            raise
         return True
 
     def dry_run(self, model: bytes) -> str:
-        """Train two mini-batches from a model and return a readable report. Raises the same errors as ``train``.
+        """Look for bad data, train two mini-batches and evaluate. Return a report, or raise like ``train``.
 
         Runs the first mini-batch and the last one, which may be too small for some networks.
         """
-        task, train_size = self.task, len(self.task.training)
-        if columns_to_report(model):  # in a cluster, these statistics come from all sites
+        task, settings, module = self.task, self._settings, self.network.module
+        is_untrained = self.network.is_fresh and model == self.network.to_bytes()
+        if columns_to_report(model) and len(self._table):  # in a cluster, these statistics come from all sites
             model = with_statistics(model, ColumnSums.from_table(self._table).pooled_statistics())
-        self.network.load(model).train()
-        batch_summary = "not run (custom training loop)"
-        if not task.has_own_loop:
-            loop = self._create_loop(0)
+        self.network.load(model)
+        searched, batch_summary = len(task.training), "not run (this site only validates)"
+        if self._account is not None:  # its evaluator omits bad samples
+            SampleChecker(task, self.device, module, is_training=False).scan(settings.batch_size)
+        if self.may_train:
+            checker = SampleChecker(task, self.device, module, is_training=True, is_untrained=is_untrained)
+            searched = checker.scan(-(-settings.batch_size // task.parts))
+            batch_summary = "not run (custom training loop)"
+        if self.may_train and not task.has_own_loop:
+            module.train()
+            loop = self._create_loop(1)
             next(loop.run())
-            batch_summary = f"{min(self._settings.batch_size, train_size)} rows, loss {loop.loss:.4f}"
+            batch_summary = f"{min(settings.batch_size, len(task.training))} rows, loss {loop.loss:.4f}"
             if loop.num_batches > 1 and self._account is None:
                 next(loop.skip_to_last_batch())
             self._check_finite("a mini-batch")
-        self.evaluator.evaluate(self.network.module)
-        kind = f"{task.classes} classes" if task.classes else "no classification"
-        trainable, total = (
-            sum(parameter.numel() for parameter in parameters)
-            for parameters in (self.network.parameters, self.network.module.parameters())
-        )
-        size = f"{self.model_bytes / 1e6:.1f} MB" if self.model_bytes >= 1e5 else f"{self.model_bytes / 1e3:.0f} kB"
-        frozen = f", {total - trainable} frozen" if total > trainable else ""
-        return (
-            f"  task        {self.fingerprint}, {kind}\n"
-            f"  data        {train_size} training rows, {len(task.held_out)} validation rows\n"
-            f"  model       {trainable} trainable parameters{frozen}; {size} per update\n"
-            f"  one batch   {batch_summary}"
-        )
+        self.evaluate_loaded()
+        return format_report(task, self.network, self.fingerprint, searched, batch_summary)
 
     def column_sums(self) -> ColumnSums:
         """Return the column sums to share with other sites. Raises OperatorError if the task has no table."""
@@ -343,6 +364,7 @@ class Trainer:
         evaluated.
         """
         self.network.load(model)
+        self.local_layers.assign(model)
         return self._shared_counts(self._query_key(model), stop, heartbeat)
 
     def evaluate_withheld(self, stop: Event | None = None, heartbeat: HeartbeatCallback | None = None) -> bytes:
@@ -350,7 +372,7 @@ class Trainer:
 
         Empty unless shared statistics are restricted to a subset of the samples.
         """
-        if not self._share_subset:
+        if not self._share_subset or not self.local_layers.fit_model:
             return b""
         is_withheld = torch.ones(min(len(self.task.held_out), MAX_EVALUATED_SAMPLES), dtype=torch.bool)
         is_withheld[self._shared_indices] = False
@@ -359,12 +381,14 @@ class Trainer:
     def evaluate(self, model: bytes, heartbeat: HeartbeatCallback | None = None) -> Metrics:
         """Return a model's exact metrics on the whole validation set. Raises the same errors as ``evaluate_shared``."""
         self.network.load(model)
+        self.local_layers.load(model)
         return self.evaluate_loaded(heartbeat)
 
     def evaluate_loaded(self, heartbeat: HeartbeatCallback | None = None) -> Metrics:
         """Like ``evaluate``, for the weights that the network holds, such as those that ``train`` has just returned."""
         metrics = self.evaluator.evaluate(self.network.module, heartbeat=heartbeat).metrics()
-        assert metrics is not None  # noqa: S101 - the validation set is never empty
+        if metrics is None:
+            raise OperatorError("bad data: the validation set has no sample with a usable target; add labelled samples")
         return metrics
 
     def _query_key(self, model: bytes) -> str:
@@ -373,10 +397,16 @@ class Trainer:
 
     def _shared_counts(self, query_key: str, stop: Event | None, heartbeat: HeartbeatCallback | None) -> Counts:
         empty, account = Counts.empty_for(self), self._account
-        if not self._can_share_evaluation:
+        if not self._can_share_evaluation or not self.local_layers.fit_model:
             return empty
         if account is None:
             counts = self.evaluator.evaluate(self.network.module, stop, heartbeat, self._shared_indices)
+            if self._share_subset and counts.cases < len(self._shared_indices) and not (stop and stop.is_set()):
+                # The number of samples must stay rounded, although some have no label.
+                self._select_shared(self.evaluator.find_labelled(self.network.module, heartbeat))
+                counts = self.evaluator.evaluate(self.network.module, stop, heartbeat, self._shared_indices)
+            if counts.cases < self._min_validation_samples:
+                return empty
             # A custom metric may be defined for only a few samples, which its sum would then reveal.
             suppressed = {
                 name: 0 for name, num_samples in counts.defined.items() if num_samples < self._min_validation_samples
@@ -399,14 +429,28 @@ class Trainer:
             return empty
         return empty if encoded is None else empty.parsed(encoded)
 
-    def _check_finite(self, stage: str) -> None:
-        if not all(map(_is_finite, self.network.shared_tensors().values())):
-            raise OperatorError(
-                f"{stage} diverged (a weight is not finite); lower training.learning_rate, which is "
-                f"{self._settings.learning_rate:g}"
-            )
+    def _check_finite(self, stage: str, heartbeat: HeartbeatCallback | None = None) -> None:
+        tensors = self.network.shared_tensors().values()
+        if all(map(is_finite_tensor, tensors)) and self.local_layers.is_finite:
+            return
+        self._scan_training_set(heartbeat)  # a bad sample may spoil the weights although its loss is finite
+        remedy = f"lower training.learning_rate, which is {self._settings.learning_rate:g}"
+        if any(parameter.dtype == torch.float16 for parameter in self.network.parameters):
+            remedy = "float16 weights have too small a range; use bfloat16, or float32 weights with torch.autocast"
+        raise OperatorError(f"{stage} diverged (a weight is not finite); {remedy}")
+
+    def _scan_training_set(self, heartbeat: HeartbeatCallback | None) -> None:
+        if self._account is None:  # DP-SGD omits bad samples, so none can be the cause
+            checker = SampleChecker(self.task, self.device, self.network.module, is_training=True)
+            checker.scan(-(-self._settings.batch_size // self.task.parts), heartbeat)
 
 
-def _is_finite(tensor: torch.Tensor) -> bool:
-    """Check only the extremes, which NaN propagates to: ``isfinite`` of the whole tensor would allocate a copy."""
-    return not tensor.numel() or bool(torch.stack(torch.aminmax(tensor)).isfinite().all())
+def require_samples(task: Task, *, may_train: bool) -> None:
+    """Raise OperatorError if a dataset that this site needs is empty."""
+    if not len(task.held_out):
+        raise OperatorError(f"the task {task.name}: its validation set (held_out) is empty")
+    if may_train and not len(task.training):
+        raise OperatorError(
+            f"the task {task.name}: its training set is empty; add samples, or name this site in the study's "
+            "rounds.validation_only"
+        )

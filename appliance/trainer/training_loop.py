@@ -1,18 +1,26 @@
 """The local training loop of one round, with a reproducible batch order."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from appliance.aggregation.counts import MAX_LOSS
+from appliance.common.errors import OperatorError
 from appliance.common.settings import Training
 from appliance.trainer.checkpoint import StateView, TrainingState, restore_state, view_state
+from appliance.trainer.forward_pass import compute_loss, ignores_all_targets, run_network
+from appliance.trainer.nested_tensors import Nested, is_stacked, select, to_device
 from appliance.trainer.optimizers import Adam, Gradients, LocalOptimizer, ProximalTerm, TorchOptimizer
+from appliance.trainer.sample_checks import SampleChecker
 from appliance.trainer.sample_datasets import Batch, split_indices
-from appliance.trainer.shared_tensors import Network
+from appliance.trainer.shared_tensors import Network, is_finite
 from appliance.trainer.task import Task
+
+_SINGLE_VALUE_ERROR = "Expected more than 1 value per channel"
+"""BatchNorm's message for a batch of one sample."""
 
 
 class TrainingLoop:
@@ -38,11 +46,15 @@ class TrainingLoop:
         self._proximal = ProximalTerm(network.parameters, settings.proximal)
         self._position = 0, 0
         self._losses: list[Tensor] = []
+        self._indices = torch.arange(0)
+        self._checker = SampleChecker(task, self._device, network.module, is_training=True)
+        self._has_diverged = False
 
     def run(self, resume: TrainingState | None = None) -> Iterator[tuple[int, float]]:
         """Train all epochs. After each mini-batch, yield the zero-based epoch and its completed fraction.
 
-        A run that continues from ``resume`` gives the same bytes as an uninterrupted one.
+        A run that continues from ``resume`` gives the same bytes as an uninterrupted one. It ends early if a weight
+        is no longer finite. Raises BadSampleError.
         """
         start_epoch, skip = 0, 0
         if resume is not None:
@@ -58,6 +70,8 @@ class TrainingLoop:
                     self._train_step(features, targets, (epoch + done / self.num_batches) / self._settings.epochs)
                     self._position = epoch, done
                     yield epoch, done / self.num_batches
+                    if self._has_diverged:  # further steps are pointless
+                        return
                 skip = 0
 
     @property
@@ -82,26 +96,80 @@ class TrainingLoop:
         indices = _mini_batches(order, self._settings.batch_size)[skip:]
         for batch_seed, (features, targets) in enumerate(self._task.training.batches(indices, seed), start=seed):
             seed_all(batch_seed, self._device)
-            yield features.to(self._device), targets.to(self._device)
+            self._indices = indices[batch_seed - seed]
+            yield to_device(features, self._device), to_device(targets, self._device)
 
-    def _train_step(self, features: Tensor, targets: Tensor, fraction: float) -> None:
+    def _train_step(self, features: Nested, targets: Nested, fraction: float) -> None:
         task = self._task
         gradients = self._proximal.add_to(self._compute_gradients(features, targets))
         if task.largest_gradient is not None:
             gradients = _clip_grad_norm(gradients, task.largest_gradient)
         self._optimizer.step(gradients, task.schedule(self._round, fraction))
 
-    def _compute_gradients(self, features: Tensor, targets: Tensor) -> Gradients:
-        task, parameters = self._task, self._network.parameters
+    def _compute_gradients(self, features: Nested, targets: Nested) -> Gradients:
+        try:
+            gradients = self._accumulate_gradients((features, targets))
+        except OperatorError:
+            raise
+        except Exception:
+            self._diagnose((features, targets))
+            raise
+        if not abs(self.loss) < MAX_LOSS:
+            self._diagnose((features, targets))
+        return gradients
+
+    def _diagnose(self, batch: Batch) -> None:
+        """Raise BadSampleError if the batch is the reason for a failed step."""
+        if not self._has_diverged:
+            self._has_diverged = not all(is_finite(parameter.detach()) for parameter in self._network.parameters)
+        if not self._has_diverged:  # otherwise the cause is an earlier step
+            self._checker.check_batch(batch, self._indices)
+
+    def _accumulate_gradients(self, batch: Batch) -> Gradients:
+        count, parts = len(self._indices), self._task.parts
+        if parts > 1 and not is_stacked(batch, count):
+            raise OperatorError(
+                f"the task {self._task.name}: parts needs batches of tensors whose first dimension is the sample; set "
+                "parts = 1"
+            )
+        sizes = [len(part) for part in self._indices.chunk(parts)]
+        may_repeat = 1 in sizes and count > 1
+        buffers = [(buffer, buffer.clone()) for buffer in self._network.module.buffers() if may_repeat]
+        try:
+            return self._sum_micro_batches(batch, sizes)
+        except ValueError as error:
+            if _SINGLE_VALUE_ERROR not in str(error):
+                raise
+            if not may_repeat:
+                raise OperatorError(
+                    f"the task {self._task.name}: its network has BatchNorm, which can't train on a batch of one "
+                    "sample; raise training.batch_size, or use GroupNorm"
+                ) from error
+        for buffer, before in buffers:
+            buffer.copy_(before)
+        return self._sum_micro_batches(
+            batch, [len(part) for part in self._indices.tensor_split(min(parts, count // 2))]
+        )
+
+    def _sum_micro_batches(self, batch: Batch, sizes: Sequence[int]) -> Gradients:
+        task, parameters, start = self._task, self._network.parameters, 0
         accumulated: Gradients = [None] * len(parameters)
         self._losses = []
-        for micro_features, micro_targets in _micro_batches(features, targets, task.parts):
-            loss = task.loss(self._network.module(task.inputs(micro_features)), micro_targets)
-            if len(micro_targets) < len(targets):
-                loss = loss * (len(micro_targets) / len(targets))
-            self._losses.append(loss.detach())
+        for size in sizes:
+            features, targets = batch if len(sizes) == 1 else select(batch, slice(start, start + size))
+            start += size
+            outputs = run_network(task, self._network.module, features)
+            loss = compute_loss(task, outputs, targets)
+            is_ignored = bool(loss.isnan()) and ignores_all_targets(task, outputs, targets)
+            del outputs
+            if len(sizes) > 1:
+                loss = loss * (size / sum(sizes))
             # Not backward(): accumulating into ``.grad`` would cost an extra pass over memory.
-            gradients = torch.autograd.grad(loss, parameters, allow_unused=True)
+            gradients: Gradients = torch.autograd.grad(loss, parameters, allow_unused=True)
+            if is_ignored:
+                gradients = [None if gradient is None else torch.zeros_like(gradient) for gradient in gradients]
+            else:
+                self._losses.append(loss.detach())
             accumulated = [_add_optional(*pair) for pair in zip(accumulated, gradients, strict=True)]
         return [_match_layout(*pair) for pair in zip(accumulated, parameters, strict=True)]
 
@@ -112,10 +180,6 @@ def _mini_batches(indices: Tensor, size: int) -> list[Tensor]:
     if size > 1 and len(batches) > 1 and len(batches[-1]) == 1:
         batches[-2:] = [indices[-size - 1 :]]
     return batches
-
-
-def _micro_batches(features: Tensor, targets: Tensor, count: int) -> Iterable[Batch]:
-    return [(features, targets)] if count == 1 else zip(features.chunk(count), targets.chunk(count), strict=True)
 
 
 def _add_optional(left: Tensor | None, right: Tensor | None) -> Tensor | None:

@@ -1,5 +1,7 @@
 """DP-SGD (Abadi et al. 2016, "Deep Learning with Differential Privacy", Algorithm 1), with per-sample clipping."""
 
+import contextlib
+import logging
 import math
 from collections.abc import Iterator
 from typing import Any
@@ -8,8 +10,11 @@ import torch
 from torch import Tensor, nn
 
 from appliance.common.settings import Training
+from appliance.trainer.forward_pass import compute_loss, run_network
+from appliance.trainer.nested_tensors import Nested, batch_length, select, to_device
 from appliance.trainer.optimizers import Gradients
 from appliance.trainer.privacy.ledger import PrivacyAccount
+from appliance.trainer.sample_checks import SampleChecker
 from appliance.trainer.sample_datasets import Batch
 from appliance.trainer.shared_tensors import Network
 from appliance.trainer.task import Task
@@ -20,6 +25,8 @@ MAX_GRAD_NORM = 0.99
 _PROBE_SAMPLES = 4
 """The number of samples on which ghost clipping is checked against per-sample gradients."""
 
+log = logging.getLogger(__name__)
+
 
 class PerSampleClipper:
     """Clips each sample's gradient to an L2 norm of at most 1, with ghost clipping for linear layers.
@@ -28,6 +35,8 @@ class PerSampleClipper:
     parameters are in linear layers, ghost clipping computes the per-sample norms from each layer's inputs and output
     gradients (Goodfellow 2015), and a second pass sums the clipped gradients. It is used only if its norms match those
     of the general method, which they don't with dropout.
+
+    A bad sample contributes nothing. An error would tell the other sites that the sample exists and was drawn.
     """
 
     def __init__(self, task: Task, network: Network) -> None:
@@ -38,48 +47,59 @@ class PerSampleClipper:
         self._initial_buffers = [buffer.clone() for buffer in self._buffers]
         self._linear_layers = [layer for layer in network.module.modules() if isinstance(layer, nn.Linear)]
         self._use_ghost_clipping: bool | None = None
+        self._checker = SampleChecker(task, network.parameters[0].device, network.module, is_training=True)
+        self._has_warned = False
 
-    def clip_and_sum(self, features: Tensor, targets: Tensor) -> tuple[list[Tensor], Tensor]:
+    def clip_and_sum(self, features: Nested, targets: Nested) -> tuple[list[Tensor], Tensor]:
         """Return the float32 sum of clipped gradients for each parameter, and the per-sample losses."""
-        samples = [(features[index : index + 1], targets[index : index + 1]) for index in range(len(targets))]
+        samples = _split((features, targets))
         if self._use_ghost_clipping is None and samples:
             self._use_ghost_clipping = self._supports_ghost_clipping(
-                features[:_PROBE_SAMPLES], targets[:_PROBE_SAMPLES]
+                *select((features, targets), slice(_PROBE_SAMPLES))
             )
         if self._use_ghost_clipping and samples:
-            norms, losses = self._ghost_norms(features, targets)
-            if torch.isfinite(norms).all():
-                clipped = torch.autograd.grad((losses * _clip_factor(norms)).sum(), self._parameters)
-                return [gradient.float() for gradient in clipped], losses.detach()
+            with contextlib.suppress(Exception):  # the general method raises it again, unless a bad sample caused it
+                norms, losses = self._ghost_norms(features, targets)
+                if torch.isfinite(norms).all():
+                    clipped = torch.autograd.grad((losses * _clip_factor(norms)).sum(), self._parameters)
+                    return [gradient.float() for gradient in clipped], losses.detach()
         total = [torch.zeros_like(parameter, dtype=torch.float32) for parameter in self._parameters]
         losses = torch.zeros(len(samples))
         for index, sample in enumerate(samples):
             gradients, losses[index] = self._sample_gradients(*sample)
             norm = _total_norm(gradients)
+            if not self._has_warned and not torch.isfinite(norm):
+                self._has_warned = True
+                log.warning("training omits samples without a finite gradient; p2pfl-node check names bad samples")
             for accumulator, gradient in zip(total, gradients, strict=True):
                 if gradient is not None and torch.isfinite(norm):  # one sample must not make the sum non-finite
                     accumulator.add_(gradient * _clip_factor(norm))
         return total, losses
 
-    def _sample_gradients(self, features: Tensor, target: Tensor) -> tuple[tuple[Tensor | None, ...], Tensor]:
-        loss = self._task.loss(self._module(self._task.inputs(features)), target)
-        gradients = torch.autograd.grad(loss, self._parameters, allow_unused=True)
-        for buffer, initial in zip(self._buffers, self._initial_buffers, strict=True):
-            buffer.copy_(initial)  # running statistics would leak the sample
-        return gradients, loss.detach()
+    def _sample_gradients(self, features: Nested, target: Nested) -> tuple[Gradients, Tensor]:
+        try:
+            loss = compute_loss(self._task, run_network(self._task, self._module, features), target)
+            gradients: Gradients = torch.autograd.grad(loss, self._parameters, allow_unused=True)
+        except Exception:
+            if not self._checker.find_defect((features, target)):
+                raise
+            return [None] * len(self._parameters), torch.tensor(math.nan)
+        finally:
+            for buffer, initial in zip(self._buffers, self._initial_buffers, strict=True):
+                buffer.copy_(initial)  # running statistics would leak the sample
+        return [None if gradient is None else gradient.to_dense() for gradient in gradients], loss.detach()
 
-    def _supports_ghost_clipping(self, features: Tensor, targets: Tensor) -> bool:
-        reference_norms = [
-            _total_norm(self._sample_gradients(features[index : index + 1], targets[index : index + 1])[0])
-            for index in range(len(targets))
-        ]
+    def _supports_ghost_clipping(self, features: Nested, targets: Nested) -> bool:
+        reference_norms = [_total_norm(self._sample_gradients(*sample)[0]) for sample in _split((features, targets))]
+        if not all(map(torch.isfinite, reference_norms)):
+            return False
         try:
             norms, _ = self._ghost_norms(features, targets)
         except (IndexError, KeyError, RuntimeError, TypeError, ValueError):  # unsupported layer or output shapes
             return False
         return torch.allclose(torch.stack(reference_norms), norms, rtol=1e-3, atol=1e-7)
 
-    def _ghost_norms(self, features: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
+    def _ghost_norms(self, features: Nested, targets: Nested) -> tuple[Tensor, Tensor]:
         """Return the per-sample gradient norms, and the per-sample losses with their autograd graph retained."""
         activations: list[Tensor] = []
         layer_outputs: list[Tensor] = []
@@ -91,14 +111,12 @@ class PerSampleClipper:
 
         hooks = [layer.register_forward_hook(record_layer) for layer in self._linear_layers]
         try:
-            outputs = self._module(self._task.inputs(features))
+            outputs = run_network(self._task, self._module, features)
         finally:
             for hook in hooks:
                 hook.remove()
         # The task's loss is a batch mean, possibly weighted, so a batch of one gives the per-sample loss.
-        losses = torch.stack(
-            [self._task.loss(outputs[index : index + 1], targets[index : index + 1]) for index in range(len(targets))]
-        )
+        losses = torch.stack([self._task.loss(*sample) for sample in _split((outputs, targets))])
         backprops = torch.autograd.grad(losses.sum(), layer_outputs, retain_graph=True)
         squared_norms = [
             (inputs.square().sum(1) + (layer.bias is not None)) * backprop.square().sum(1)
@@ -107,8 +125,15 @@ class PerSampleClipper:
         return torch.stack(squared_norms).sum(0).sqrt(), losses
 
 
-def _total_norm(gradients: tuple[Tensor | None, ...]) -> Tensor:
+def _split(batch: Batch) -> list[Batch]:
+    return [select(batch, slice(index, index + 1)) for index in range(batch_length(batch[1]))]
+
+
+def _total_norm(gradients: Gradients) -> Tensor:
+    """Return the L2 norm; NaN if there is no gradient."""
     norms = [torch.linalg.vector_norm(gradient.float()) for gradient in gradients if gradient is not None]
+    if not norms:
+        return torch.tensor(math.nan)
     norm: Tensor = torch.linalg.vector_norm(torch.stack(norms))
     return norm
 
@@ -141,12 +166,12 @@ class DpSgdLoop(TrainingLoop):
         ]
         # ``Rows`` can't load an empty batch, so load one sample and discard it.
         nonempty = (indices if len(indices) else torch.zeros(1, dtype=torch.int64) for indices in sampled)
-        for indices, (features, targets) in zip(sampled, dataset.batches(nonempty, seed + skip), strict=True):
+        for indices, batch in zip(sampled, dataset.batches(nonempty, seed + skip), strict=True):
             seed_all(seed + skip, self._device)
             skip += 1
-            yield features[: len(indices)].to(self._device), targets[: len(indices)].to(self._device)
+            yield to_device(select(batch, slice(len(indices))), self._device)
 
-    def _compute_gradients(self, features: Tensor, targets: Tensor) -> Gradients:
+    def _compute_gradients(self, features: Nested, targets: Nested) -> Gradients:
         totals, losses = self._clipper.clip_and_sum(features, targets)
         self._losses = [losses.mean()] if len(losses) else []
         return [

@@ -9,11 +9,11 @@ from collections.abc import Callable
 import numpy as np
 import torch
 from numpy.typing import NDArray
-from torch import Tensor
 
 from appliance.aggregation.column_statistics import MIN_ROWS, ColumnSums
 from appliance.aggregation.counts import Counts
-from appliance.trainer.evaluation import Evaluator
+from appliance.trainer.evaluation import Evaluator, Scored
+from appliance.trainer.nested_tensors import Nested, select, tensors_in
 from appliance.trainer.privacy.accounting import COLUMNS_FRACTION, PrivacyPlan
 from appliance.trainer.privacy.secure_random import SecureRandom
 from appliance.trainer.task import Task
@@ -38,22 +38,30 @@ _SEARCH_BOUND = 2.0**57
 class PerSampleEvaluator(Evaluator):
     """Evaluates each sample separately, to bound its contribution. Computes no per-class statistics.
 
+    A bad sample contributes nothing, like an absent one.
+
     Attributes:
         has_accuracy: whether the task defines correct predictions.
     """
 
     def __init__(self, task: Task, device: torch.device, threads: int, batch_size: int) -> None:
-        super().__init__(task, device, threads, batch_size)
+        super().__init__(task, device, threads, batch_size, omit_bad_samples=True)
         self.empty = Counts.none(0)
         _, targets = next(iter(task.held_out.batches([torch.zeros(1, dtype=torch.int64)])))
-        self.has_accuracy = type(task).right is not Task.right or not targets.is_floating_point()
+        has_labels = task.classes > 0 or not any(tensor.is_floating_point() for tensor in tensors_in(targets))
+        self.has_accuracy = type(task).right is not Task.right or has_labels
 
-    def score_batch(self, outputs: Tensor, targets: Tensor) -> Counts:
-        samples = [(outputs[index : index + 1], targets[index : index + 1]) for index in range(len(targets))]
-        correct = sum(min(max(self._task.right(*sample), 0), 1) for sample in samples)
-        losses = np.array([self._task.loss(*sample).item() for sample in samples])
-        loss = np.nan_to_num(losses, nan=_MAX_LOSS).clip(-_MAX_LOSS, _MAX_LOSS).mean()
-        return Counts.of(len(samples), correct, float(loss))
+    def _score(self, outputs: Nested, targets: Nested, count: int) -> Scored:
+        correct, losses = 0, []
+        for index in range(count):
+            sample = select((outputs, targets), slice(index, index + 1))
+            if (loss := self._loss(*sample)) is not None:
+                correct += 0 if math.isnan(loss) else min(max(self._task.right(*sample), 0), 1)
+                losses.append(loss)
+        if not losses:
+            return Scored(self.empty)
+        mean = np.nan_to_num(losses, nan=_MAX_LOSS).clip(-_MAX_LOSS, _MAX_LOSS).mean()
+        return Scored(Counts.of(len(losses), correct, float(mean)), bool(np.isfinite(losses).all()))
 
 
 def can_report_evaluation(plan: PrivacyPlan) -> bool:

@@ -8,7 +8,7 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import DataName
 from appliance.common.study import Study, find_study_error
 from appliance.trainer.privacy.ledger import Ledger, PrivacyAccount
-from appliance.trainer.task import Task
+from appliance.trainer.task import Stored, Task
 
 
 def open_account(
@@ -41,6 +41,16 @@ def open_account(
     if task.has_own_loop:
         raise OperatorError(
             f"the task {task.name} has a custom training loop (fit), which adds no noise; remove privacy.epsilon"
+        )
+    if task.local_layers:
+        raise OperatorError(
+            f"the task {task.name} has local_layers, whose state between rounds the privacy budget does not cover; "
+            "remove local_layers or privacy.epsilon"
+        )
+    if any(isinstance(dataset, Stored) and dataset.collate_fn for dataset in (task.training, task.held_out)):
+        raise OperatorError(
+            f"the task {task.name} has a collate_fn, through which one sample can change the others of its batch; with "
+            "privacy.epsilon, give all samples one shape in the dataset"
         )
     return PrivacyAccount(Ledger(directory, data, limit), study, len(task.training), len(task.held_out))
 

@@ -257,11 +257,23 @@ def test_single_leftover_sample_does_not_form_own_batch() -> None:
     assert trained(CustomTask(with_batchnorm, rows(count=21)))
 
 
+@pytest.mark.parametrize(("count", "parts"), [(13, 2), (20, 4), (20, 10)])
+def test_batchnorm_trains_although_micro_batch_would_have_one_sample(count: int, parts: int) -> None:
+    task = CustomTask(with_batchnorm, rows(count=count), parts=parts)
+    assert equal(interrupted(task, 3), trained(task))
+
+
+def test_batchnorm_with_batch_size_one_is_rejected_with_remedy() -> None:
+    with pytest.raises(OperatorError, match=r"BatchNorm.*training\.batch_size"):
+        trained(CustomTask(with_batchnorm), Training(batch_size=1))
+
+
 def test_dry_run_also_tries_last_batch() -> None:
-    """The last batch has three samples, so its second micro-batch has one, and every round would fail in BatchNorm."""
-    task = CustomTask(with_batchnorm, rows(count=SETTINGS.batch_size + 3), parts=2)
-    trainer = Trainer(SETTINGS, task)
-    with pytest.raises(ValueError, match="value per channel"):
+    def in_pairs(features: Tensor) -> Tensor:
+        return features.view(len(features) // 2, 2, 4).flatten(0, 1)
+
+    trainer = Trainer(SETTINGS, CustomTask(with_batchnorm, rows(count=SETTINGS.batch_size + 3), inputs=in_pairs))
+    with pytest.raises(RuntimeError, match="invalid for input of size 12"):
         trainer.dry_run(trainer.initial_model())
     whole = Trainer(SETTINGS, CustomTask(with_batchnorm, rows(count=SETTINGS.batch_size + 4), parts=2))
     assert f"one batch   {SETTINGS.batch_size} rows, loss " in whole.dry_run(whole.initial_model())

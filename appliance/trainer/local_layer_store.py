@@ -1,0 +1,163 @@
+"""Durable storage of a site's local layers (``Task.local_layers``). Only the trainer writes these files.
+
+local-layers/STUDY_DIGEST/index            which layers belong to which global model
+local-layers/STUDY_DIGEST/DIGEST.layers    the layers after one round of training
+
+A global model gets the layers that this site had trained when it first received that model, and keeps them. A repeated
+round, a rollback and an export therefore use the layers that fit the model.
+"""
+
+import hashlib
+import logging
+import shutil
+from collections.abc import Collection
+from pathlib import Path
+
+import msgspec
+from msgspec import Struct
+
+from appliance.aggregation.serialization import parse_model
+from appliance.common.ids import Digest, compute_digest
+from appliance.common.model_metadata import ModelLayout
+from appliance.common.study import Study
+from appliance.storage.checksummed import Absent, read_checksummed, write_checksummed
+from appliance.storage.files import prepare_directory, quarantine, read_if_exists, remove_durably, write_atomically
+
+LOCAL_LAYERS_DIR = "local-layers"
+"""Relative to the trainer's state directory."""
+MIN_VERSIONS, MAX_VERSIONS, MAX_BYTES = 3, 1000, 2**30
+"""A study keeps the layers of its most recently used models: as many as fit in ``MAX_BYTES``, within these bounds."""
+DELETION_GRACE_S = 60.0
+"""Time for which a study must be absent from the node's list. A node that has lost its disk recovers the list in it."""
+
+_MAGIC = b"p2pfl-node local layers 1\n"
+_UNTRAINED = ""
+
+log = logging.getLogger(__name__)
+
+
+class _Index(Struct, forbid_unknown_fields=True):
+    """
+    Attributes:
+        data: the name of the dataset on which the layers were trained.
+        models: the digest of the layers by ``model_key``, most recently used last.
+        base: the key of the model that was used last.
+        latest: the layers that were trained from it, or else its own. The next new model gets them.
+    """
+
+    data: str
+    models: dict[str, str] = {}
+    base: str = ""
+    latest: str = _UNTRAINED
+
+
+def model_key(model: bytes, layout: ModelLayout) -> str:
+    """Identify a model by its weights alone: as another study's initial model, it has a different header."""
+    arrays, hasher = parse_model(model, layout), hashlib.sha256()
+    for tensor in layout:
+        hasher.update(arrays[tensor.name].reshape(-1).data)
+    return hasher.hexdigest()
+
+
+class LocalLayerStore:
+    """The local layers of one study. Methods raise StateError.
+
+    Attributes:
+        has_initial_model: whether the study starts from a given model, for which another study may have the layers.
+    """
+
+    def __init__(self, trainer_dir: Path, study: Study) -> None:
+        """Nothing is created in ``trainer_dir`` until the first write."""
+        self._directory = trainer_dir / LOCAL_LAYERS_DIR / _hex(study.digest)
+        self._data = study.task.data
+        self.has_initial_model = study.initial is not None
+
+    def get(self, model: str) -> bytes | None:
+        """Return the trained layers that belong to a model, or None."""
+        return _read_layers(self._directory, self._read_index(self._directory).models.get(model, _UNTRAINED))
+
+    def assign(self, model: str) -> bytes | None:
+        """Like ``get``, for a round's base model. A new model gets the latest layers."""
+        index = self._read_index(self._directory)
+        digest = index.models.pop(model, index.latest)
+        content = _read_layers(self._directory, digest)
+        if content is None and digest != _UNTRAINED:
+            log.warning("the local layers of this model are missing or corrupt; training them again")
+        if content is None and self.has_initial_model and (content := self._find_in_other_studies(model)):
+            digest = self._write_layers(content)
+        index.models[model] = digest = _UNTRAINED if content is None else digest
+        if index.base != model:
+            index.base, index.latest = model, digest
+        self._write_index(index, len(content or b""))
+        return content
+
+    def save(self, content: bytes) -> None:
+        """Store the layers that were trained from the model of the last call of ``assign``."""
+        index = self._read_index(self._directory)
+        index.latest = self._write_layers(content)
+        self._write_index(index, len(content))
+
+    def _find_in_other_studies(self, model: str) -> bytes | None:
+        for directory in sorted(self._directory.parent.glob("*/")):
+            index = self._read_index(directory)
+            if index.data == self._data and (content := _read_layers(directory, index.models.get(model, _UNTRAINED))):
+                return content
+        return None
+
+    def _read_index(self, directory: Path) -> _Index:
+        decode = msgspec.msgpack.Decoder(_Index).decode
+        index = read_checksummed(directory / "index", _MAGIC, decode, related=directory.glob("*.layers"))
+        if isinstance(index, Absent):
+            log.warning("%s", index.reason)
+        return index if isinstance(index, _Index) else _Index(self._data)
+
+    def _write_index(self, index: _Index, layer_bytes: int) -> None:
+        limit = min(max(MAX_BYTES // max(layer_bytes, 1), MIN_VERSIONS), MAX_VERSIONS)
+        index.models = dict([*index.models.items()][-limit:])
+        self._prepare()
+        write_checksummed(self._directory / "index", _MAGIC, msgspec.msgpack.encode(index))
+        in_use = {_hex(digest) for digest in (*index.models.values(), index.latest)}
+        for path in self._directory.glob("*.layers"):
+            if path.stem not in in_use:
+                remove_durably(path)
+
+    def _write_layers(self, content: bytes) -> Digest:
+        digest = compute_digest(content)
+        self._prepare()
+        write_atomically(self._directory / f"{_hex(digest)}.layers", content)
+        return digest
+
+    def _prepare(self) -> None:
+        prepare_directory(self._directory.parent)
+        prepare_directory(self._directory)
+
+
+def _read_layers(directory: Path, digest: str) -> bytes | None:
+    path = directory / f"{_hex(digest)}.layers"
+    content = None if digest == _UNTRAINED else read_if_exists(path)
+    if content is not None and compute_digest(content) != digest:
+        quarantine(path)
+        return None
+    return content
+
+
+def _hex(digest: str) -> str:
+    return digest.removeprefix("sha256:")
+
+
+class LocalLayerPruner:
+    """Deletes the local layers of deleted studies, after a grace period."""
+
+    def __init__(self, trainer_dir: Path) -> None:
+        self._directory = trainer_dir / LOCAL_LAYERS_DIR
+        self._missing_since: dict[Path, float] = {}
+
+    def prune(self, studies: Collection[Digest], now: float) -> None:
+        """``studies`` are the digests of all studies that the node knows; ``now`` is monotonic."""
+        known = set(map(_hex, studies))
+        deleted = [path for path in self._directory.glob("*/") if path.name not in known]
+        self._missing_since = {path: self._missing_since.get(path, now) for path in deleted}
+        for path, since in self._missing_since.items():
+            if now >= since + DELETION_GRACE_S:
+                shutil.rmtree(path, ignore_errors=True)
+                log.info("removed the local layers of a deleted study (sha256:%s)", path.name)

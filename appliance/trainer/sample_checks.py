@@ -1,0 +1,234 @@
+"""Tells bad data from a diverged model, and finds the bad sample.
+
+A sample is bad if even a newly initialized network fails on it. NaN that the network or the loss handles, such as a
+missing value in a table, is therefore valid. Rounds come here only after a failure.
+"""
+
+import functools
+from collections.abc import Callable, Hashable, Iterator
+from typing import Literal
+
+import torch
+from torch import Tensor, nn
+
+from appliance.aggregation.column_statistics import POOLED_BUFFER
+from appliance.aggregation.counts import MAX_LOSS
+from appliance.common.clock import Clock, system_clock
+from appliance.common.errors import OperatorError
+from appliance.trainer.classification import binary_labels, class_indices, main_output
+from appliance.trainer.forward_pass import ignores_all_targets, run_network
+from appliance.trainer.nested_tensors import Nested, is_stacked, map_tensors, select, tensors_in, to_device
+from appliance.trainer.sample_datasets import Batch, UnevenSamplesError, split_indices
+from appliance.trainer.shared_tensors import Network
+from appliance.trainer.task import Task
+
+SCAN_TIMEOUT_S = 30.0
+"""Limit for searching a whole dataset, which may take hours to read."""
+_EXTREME = 1e15
+"""Larger values are typically placeholders for missing ones, such as 9.97e36 in NetCDF. Their squares overflow."""
+_SCAN_VALUES = 2**20
+"""The number of values that a search loads at a time."""
+
+_Outcome = Literal["passes", "too large", "not finite", "raises"]
+_UNEXPLAINED = (
+    "{sample} has finite values, but even an untrained network gives no finite loss for it; check the sample, "
+    "and the task's inputs, network and loss"
+)
+
+
+class BadSampleError(OperatorError):
+    """A sample is unusable. The message has its set and index, but none of its values."""
+
+
+class SampleChecker:
+    """Examines the samples of a task's training set or validation set."""
+
+    def __init__(
+        self, task: Task, device: torch.device, network: nn.Module, *, is_training: bool, is_untrained: bool = False
+    ) -> None:
+        """``network`` is the one in use. Unless it ``is_untrained``, a second one is built when it is needed."""
+        self._task = task
+        self._device = device
+        self._network = network
+        self._is_training = is_training
+        self._is_untrained = is_untrained
+        self._dataset = task.training if is_training else task.held_out
+
+    @functools.cached_property
+    def _reference(self) -> nn.Module:
+        if self._is_untrained:
+            return self._network
+        reference, buffers = Network(self._task, 0, self._device).module, dict(self._network.named_buffers())
+        for name, buffer in reference.named_buffers():
+            if name.rpartition(".")[2] == POOLED_BUFFER and name in buffers and buffers[name].isfinite().all():
+                buffer.copy_(buffers[name])
+        return reference
+
+    def check_batch(self, batch: Batch, indices: Tensor) -> None:
+        """Raise BadSampleError if a batch has a bad sample."""
+        if self._run(batch) == "passes":
+            return
+        found = None
+        for index, sample in zip(indices.tolist(), self.split(batch, indices), strict=True):
+            defect = self.find_defect(sample)
+            if defect and (found is None or defect != _UNEXPLAINED):
+                found = index, defect
+                if defect != _UNEXPLAINED:  # a loss that compares samples fails on each one alone
+                    break
+        if found is not None:
+            name = "training" if self._is_training else "validation"
+            # Without the cause, whose text may quote a value.
+            raise BadSampleError(found[1].replace("{sample}", f"sample {found[0]} of the {name} set")) from None
+
+    def split(self, batch: Batch, indices: Tensor) -> Iterator[Batch]:
+        """Yield each sample of a batch as a batch of its own."""
+        if is_stacked(batch, len(indices)):
+            return (select(batch, slice(index, index + 1)) for index in range(len(indices)))
+        return (to_device(sample, self._device) for sample in self._dataset.batches(split_indices(indices, 1)))
+
+    def find_defect(self, sample: Batch) -> str:
+        """Return what is wrong with a batch of one sample, with the placeholder {sample}; empty if nothing is."""
+        features, targets = sample
+        outcome, remedy = self._run(sample), "correct or remove the sample"
+        if outcome == "passes":
+            return ""
+        clean_features, clean_targets = map_tensors(_without_gaps, sample)
+        if _has_gaps(features) and self._run((clean_features, targets)) == "passes":
+            return f"bad data: {{sample}} has {_describe_gaps(features)} in its features; {remedy}"
+        if _has_gaps(targets) and (outcome != "raises" or self._run((clean_features, clean_targets)) == "passes"):
+            return f"bad data: {{sample}} has {_describe_gaps(targets)} in its target; {remedy}"
+        if outcome == "raises":
+            return self._explain_exception(clean_features, targets, remedy)
+        if _has_gaps(features):
+            return f"bad data: {{sample}} has {_describe_gaps(features)} in its features; {remedy}"
+        return _UNEXPLAINED if outcome == "not finite" else ""
+
+    def _explain_exception(self, features: Nested, targets: Nested, remedy: str) -> str:
+        task, no_targets = self._task, map_tensors(torch.zeros_like, targets)
+        if self._run((features, no_targets)) == "passes":
+            expected = (
+                "multi_label needs labels of 0 or 1, but "
+                if task.multi_label
+                else f"the task has {task.classes} classes (from 0), but "
+                if task.classes
+                else ""
+            )
+            return f"bad data: {expected}{{sample}} has a label that is out of range; {remedy}"
+        clamped = map_tensors(lambda tensor: tensor if tensor.is_floating_point() else tensor.clamp(0, 1), features)
+        if self._run((clamped, no_targets)) == "passes":
+            return f"bad data: {{sample}} has a token or category that is out of range for the network; {remedy}"
+        return ""
+
+    def _run(self, batch: Batch) -> _Outcome:
+        task, (features, targets) = self._task, batch
+        reference = self._reference.train(mode=False)
+        # NaN may reach the gradients although the loss is finite. cuDNN has no RNN gradients in evaluation mode.
+        needs_gradients = self._is_training and _has_gaps(batch)
+        try:
+            with torch.set_grad_enabled(needs_gradients), torch.backends.cudnn.flags(enabled=False):
+                outputs = run_network(task, reference, features)
+                if task.classes and not self._is_training:
+                    logits = main_output(outputs)
+                    _ = binary_labels(targets) if task.multi_label else class_indices(logits, targets)
+                    if logits.isnan().any():
+                        return "not finite"
+                loss = task.loss(outputs, targets)
+                if not loss.isfinite():
+                    return "passes" if ignores_all_targets(task, outputs, targets) else "not finite"
+                if needs_gradients and not _has_finite_gradients(loss, reference):
+                    return "not finite"
+        except Exception:  # a plug-in may raise anything
+            return "raises"
+        return "passes" if loss.abs().item() < MAX_LOSS else "too large"
+
+    def scan(self, batch_size: int, heartbeat: Callable[[], object] | None = None, clock: Clock = system_clock) -> int:
+        """Search the dataset for a bad sample, and return the number of samples searched in ``SCAN_TIMEOUT_S``.
+
+        The network runs only on batches with a kind of value that no earlier batch had. Raises BadSampleError.
+        """
+        deadline, seen, start = clock() + SCAN_TIMEOUT_S, _ValueKinds(), 0
+        step = 1
+        while start < len(self._dataset) and clock() < deadline:
+            indices = torch.arange(start, min(start + step, len(self._dataset)))
+            try:
+                features, targets = to_device(next(iter(self._dataset.batches([indices]))), self._device)
+            except UnevenSamplesError:
+                step = batch_size = 1
+                continue
+            if seen.add(features, targets):
+                parts = split_indices(indices, batch_size)
+                for part, batch in zip(parts, self._dataset.batches(parts), strict=True):
+                    self.check_batch(to_device(batch, self._device), part)
+                    if heartbeat is not None:
+                        heartbeat()
+            if not start:
+                step = min(max(1, _SCAN_VALUES // max(1, sum(map(Tensor.numel, tensors_in(features))))), 256)
+            start += len(indices)
+            if heartbeat is not None:
+                heartbeat()
+        return start
+
+
+class _ValueKinds:
+    """Remembers the range of each tensor of the batches so far, their integer labels, and where they had gaps."""
+
+    def __init__(self) -> None:
+        self._ranges: dict[Hashable, tuple[float, float]] = {}
+        self._kinds: set[Hashable] = set()
+
+    def add(self, features: Nested, targets: Nested) -> bool:
+        """Record a batch, and return whether anything in it is new."""
+        before = len(self._kinds), dict(self._ranges)
+        for is_target, value in enumerate((features, targets)):
+            for position, tensor in enumerate(tensors_in(value)):
+                if tensor.numel() and not tensor.is_complex():
+                    self._add_tensor((is_target, position), tensor, is_target=bool(is_target))
+        return before != (len(self._kinds), self._ranges)
+
+    def _add_tensor(self, key: Hashable, tensor: Tensor, *, is_target: bool) -> None:
+        values = tensor.float()
+        is_finite = values.isfinite()
+        if not is_finite.all():
+            for kind, mask in enumerate((values.isnan(), values.isinf())):
+                columns = mask.any(0) if mask.ndim == 2 else mask.any().reshape(1)
+                self._kinds.update((key, kind, column) for column in columns.nonzero()[:, 0].tolist())
+            values = values[is_finite]
+        if values.numel():
+            low, high = (bound.item() for bound in torch.aminmax(values))
+            old_low, old_high = self._ranges.get(key, (low, high))
+            self._ranges[key] = min(low, old_low), max(high, old_high)
+        if is_target and not tensor.is_floating_point():
+            self._kinds.update((key, label) for label in values.unique().tolist())
+
+
+def _is_gap(tensor: Tensor) -> Tensor:
+    return ~((tensor.abs() if tensor.is_complex() else tensor.float().abs()) < _EXTREME)
+
+
+def _may_have_gaps(tensor: Tensor) -> bool:
+    return tensor.layout is torch.strided and (tensor.is_floating_point() or tensor.is_complex())
+
+
+def _has_gaps(value: Nested) -> bool:
+    """Return whether there is NaN, infinity or an extreme value."""
+    return any(_is_gap(tensor).any() for tensor in tensors_in(value) if _may_have_gaps(tensor))
+
+
+def _without_gaps(tensor: Tensor) -> Tensor:
+    return tensor.masked_fill(_is_gap(tensor), 0) if _may_have_gaps(tensor) else tensor
+
+
+def _describe_gaps(value: Nested) -> str:
+    tensors = tensors_in(value)
+    kinds = {
+        "NaN": any(tensor.isnan().any() for tensor in tensors),
+        "infinity": any(tensor.isinf().any() for tensor in tensors),
+        f"a value beyond {_EXTREME:g}": any((_is_gap(tensor) & tensor.isfinite()).any() for tensor in tensors),
+    }
+    return " and ".join(kind for kind, is_present in kinds.items() if is_present)
+
+
+def _has_finite_gradients(loss: Tensor, network: nn.Module) -> bool:
+    parameters = [parameter for parameter in network.parameters() if parameter.requires_grad]
+    gradients = torch.autograd.grad(loss, parameters, allow_unused=True)
+    return all(gradient.to_dense().isfinite().all() for gradient in gradients if gradient is not None)
