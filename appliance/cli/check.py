@@ -1,5 +1,6 @@
 """``p2pfl-node check``: validates the node's configuration, or dry-runs a study on this site's data."""
 
+import contextlib
 import importlib.util
 import os
 import pwd
@@ -8,16 +9,22 @@ import tomllib
 import traceback
 from collections.abc import Callable, Iterable
 from pathlib import Path
+from typing import Literal
 
 import click
+from msgspec import UNSET, UnsetType
 
+from appliance.aggregation.column_statistics import columns_to_report
 from appliance.cli.capacity_check import capacity_warnings, observed_network
-from appliance.cli.disclosure import trusted_sites_warning
+from appliance.cli.disclosure import format_warning, trusted_sites_warning
+from appliance.cli.model_options import trainer_dir
 from appliance.cli.options import config_option
-from appliance.cli.row_counts import no_metrics_warning, rounding_report
+from appliance.cli.row_counts import no_metrics_warning, rounding_report, wrap_warning
+from appliance.cli.start_check import StartCheck
 from appliance.common.errors import ApplianceError, OperatorError
-from appliance.common.study import Study
+from appliance.common.study import InitialModel, Study, find_study_error
 from appliance.config.config import Config, load
+from appliance.config.initial_schema import missing_schema_warning
 from appliance.config.study_file import load_study, load_study_with_warning, read_initial_model
 from appliance.config.toml import read_config_text
 from appliance.node.preflight import run_preflight
@@ -35,18 +42,24 @@ NODE_USER, TRAINER_USER = "p2pfl-node", "p2pfl-trainer"
 def check(file: Path, study_file: Path | None) -> None:
     """Validate the node's configuration and files without starting the node.
 
-    With a STUDY file: load this site's data as the study specifies, train on one batch, and print a report.
+    With a STUDY file: load this site's data as the study specifies, train on one batch, and print a report. It
+    fails if starting the study would.
     """
     config = load(file)
     if study_file is not None:
         study, notice = load_study_with_warning(study_file, len(config.cluster.members))
-        click.echo(_check_study(config, study_file, study))
+        start = StartCheck.observe(config)
+        click.echo(_check_study(config, study_file, study, None if start.has_started(study) else start))
         if notice:
             click.echo(notice)
         return
     _check_node(config, file)
     if config.studies.first is not None:
-        click.echo(_check_study(config, config.studies.first, load_study(config.studies.first)))
+        study = load_study(config.studies.first)
+        click.echo(_check_study(config, config.studies.first, study, None))
+        # Not an error: the node starts anyway, and a cluster that has had a study ignores this one.
+        if not config.cluster.join and (problem := find_study_error(study, len(config.cluster.members))):
+            click.echo(format_warning(f"a new cluster can't start this study: {problem}"))
 
 
 def _check_node(config: Config, file: Path) -> None:
@@ -64,17 +77,27 @@ def _check_node(config: Config, file: Path) -> None:
         click.echo("the trainer will share the node's user and network; the installed services isolate them")
 
 
-def _check_study(config: Config, study_file: Path, study: Study) -> str:
-    """Dry-run a study without leaving files behind, and return a report. Raises OperatorError."""
+def _check_study(config: Config, study_file: Path, study: Study, start: StartCheck | None) -> str:
+    """Dry-run a study without leaving files behind, and return a report. Raises OperatorError.
+
+    ``start`` is None if this site would only take part in the study.
+    """
     warning = trusted_sites_warning(study, len(config.cluster.members))
     suffix = f"\n{warning}" if warning else ""
     initial, network = read_initial_model(study, study_file.parent), observed_network(config)
+    if start is not None:
+        start.validate_study(study)
+        initial, origin = start.base_model(study, initial)
+        if warning := missing_schema_warning(study, initial, origin):
+            suffix += f"\n{format_warning(warning.removeprefix('Warning: '))}"
+        if study.initial is not None and initial is None:
+            suffix += f"\n{format_warning(f'{study.initial} was not checked, because the node is not running')}"
     if importlib.util.find_spec("torch") is None:
         suffix += "".join(f"\n{line}" for line in capacity_warnings(config, study, len(initial or b""), network))
         return f"{study_file}: skipped, because PyTorch is not installed in this Python{suffix}"
 
     def dry_run() -> str:
-        return _dry_run(config, study, initial, network)
+        return _dry_run(config, study, initial, network, start)
 
     report = _run_as_service(TRAINER_USER, config, dry_run)
     return f"{study_file}: this site can run the study {study.name}\n{report}{suffix}"
@@ -113,19 +136,26 @@ def _run_as_user(name: str, func: Callable[[], str]) -> str:
     return text
 
 
-def _dry_run(config: Config, study: Study, initial: bytes | None, network: NetworkView | None) -> str:
+def _dry_run(
+    config: Config, study: Study, initial: bytes | None, network: NetworkView | None, start: StartCheck | None
+) -> str:
     from appliance.trainer.evaluation import MIN_VALIDATION_SAMPLES  # noqa: PLC0415 - imports PyTorch (slow)
     from appliance.trainer.study_session import create_trainer  # noqa: PLC0415 - imports PyTorch (slow)
-    from appliance.trainer.tabular.schema_check import match_report  # noqa: PLC0415 - PyArrow is optional
 
     code_dir = config.studies.code
     with tempfile.TemporaryDirectory(prefix="p2pfl-node.check.") as cache:
         try:
+            _copy_privacy_ledger(config, study, Path(cache))
             trainer = create_trainer(study, config.data, config.trainer, Path(cache), code_dir)
             model = trainer.initial_model(initial)
+            if start is not None:
+                is_known = initial is not None or study.initial is None  # otherwise a new model stands in for it
+                sizes = trainer.classes, columns_to_report(model) if is_known else 0, len(model)
+                multi_label: Literal[True] | UnsetType = True if trainer.is_multi_label else UNSET
+                start.validate_model(study, InitialModel("", "", *sizes, trainer.metrics, multi_label))
             capacity = list(capacity_warnings(config, study, len(model), network))
             report = trainer.dry_run(model)
-            columns = match_report(study.task, config.data[study.task.data])
+            columns = trainer.task.notes if study.task.name == "tabular" else ()
             training, validation = len(trainer.task.training), len(trainer.task.held_out)
             rounding = rounding_report(study.privacy, training, validation)
             warning = no_metrics_warning(study.privacy, validation, MIN_VALIDATION_SAMPLES)
@@ -140,8 +170,18 @@ def _dry_run(config: Config, study: Study, initial: bytes | None, network: Netwo
             raise OperatorError(f"the task {study.task.name} fails with this site's data: {detail}") from None
 
 
+def _copy_privacy_ledger(config: Config, study: Study, directory: Path) -> None:
+    """Let a dry run see the budget that is spent, without charging the ledger."""
+    name = Path("privacy", f"{study.task.data}.json")
+    if study.privacy.epsilon is not None:
+        with contextlib.suppress(FileNotFoundError, PermissionError):
+            content = (trainer_dir(config) / name).read_bytes()
+            (directory / name).parent.mkdir()
+            (directory / name).write_bytes(content)
+
+
 def _report_rows(heading: str, lines: Iterable[str]) -> list[str]:
-    return [f"  {'' if index else heading:12}{text}" for index, text in enumerate(lines)]
+    return [f"  {'' if index else heading:12}{wrap_warning(text, ' ' * 14)}" for index, text in enumerate(lines)]
 
 
 def _error_location(error: BaseException, code_dir: Path | None) -> str:

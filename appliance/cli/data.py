@@ -9,6 +9,7 @@ from rich.text import Text
 from appliance.aggregation.column_statistics import POOLED_BUFFER
 from appliance.cli.options import config_option
 from appliance.cli.rendering import console, table
+from appliance.cli.row_counts import wrap_warning
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.config import load
@@ -42,8 +43,10 @@ def describe(file: Path, name: str | None) -> None:
     content = Table(source.path, mapping=mapping)
     headings = ("missing", "distinct", "min", "mean", "max")
     columns = table("column", *headings, right=headings)
+    days = []
     for column in content.names:
         summary, study_name = content.summary(column), mapping.study_name(column)
+        days += [column] * summary.is_days
         values = [_format_number(item) for item in (summary.minimum, summary.mean, summary.maximum) if item is not None]
         display_name = (
             escape_unprintable(column)
@@ -53,10 +56,14 @@ def describe(file: Path, name: str | None) -> None:
         columns.add_row(Text(display_name), str(summary.missing), str(summary.distinct), *values)
     click.echo(f"{source.path}: {content.num_rows} rows")
     console().print(columns)
+    if days:
+        click.echo(f"in days (dates since 1970): {escape_unprintable(', '.join(days))}")
     if content.unreadable:
         click.echo(
             f"unsupported columns (neither text nor numeric): {escape_unprintable(', '.join(content.unreadable))}"
         )
+    for warning in content.warnings:
+        click.echo(wrap_warning(warning))
 
 
 @data.command(short_help="Show column statistics pooled across all sites.")

@@ -1,5 +1,6 @@
 """``p2pfl-node model predict``: batch prediction for a table."""
 
+import math
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -7,6 +8,7 @@ import click
 
 from appliance.cli.model_options import VERSION, check_overwrite, study_option, trainer_dir
 from appliance.cli.options import config_option
+from appliance.cli.row_counts import wrap_warning
 from appliance.common.errors import OperatorError
 from appliance.common.ids import StudyName, Version
 from appliance.common.text_sanitizing import escape_unprintable
@@ -22,21 +24,42 @@ if TYPE_CHECKING:  # imports PyTorch (slow)
 @config_option
 @click.argument("version", type=VERSION)
 @click.argument("table", type=click.Path(path_type=Path))
-@click.option("--out", type=click.Path(path_type=Path), required=True, help="Output CSV file.")
+@click.option(
+    "--out", type=click.Path(path_type=Path), required=True, help="Output: .csv, .tsv, .csv.gz, .parquet or .xlsx."
+)
+@click.option(
+    "--threshold",
+    type=click.FloatRange(0, 1),
+    metavar="P",
+    help="With two classes: predict the last one if its probability is at least P.  [default: the likelier class]",
+)
 @click.option("--common", is_flag=True, help="Use the global model only, without personalization.")
 @click.option("--force", is_flag=True, help="Overwrite an existing file.")
 @study_option
 def predict(
-    file: Path, version: Version, table: Path, out: Path, study: StudyName | None, *, common: bool, force: bool
+    file: Path,
+    version: Version,
+    table: Path,
+    out: Path,
+    study: StudyName | None,
+    *,
+    threshold: float | None,
+    common: bool,
+    force: bool,
 ) -> None:
     """Write the rows of TABLE with the predictions of model VERSION.
 
-    TABLE is a CSV or Parquet file. For classification, each row gets the predicted class and the class probabilities.
-    For regression, it gets the predicted value and an 80 % prediction interval.
+    TABLE is read like a training table. For classification, each row gets the predicted class and the class
+    probabilities. For regression, it gets the predicted value and an 80 % prediction interval. If there are two
+    classes and TABLE has labels, sensitivity and specificity are printed.
     """
     from appliance.trainer.tabular.predict import predict as predict_table  # noqa: PLC0415 - imports PyTorch (slow)
+    from appliance.trainer.tabular.table_writer import check_target  # noqa: PLC0415 - needs PyArrow
 
+    if threshold is not None and math.isnan(threshold):
+        raise click.BadParameter("nan is not a probability.", param_hint="--threshold")
     check_overwrite(out, force=force)
+    check_target(table, out)
     config = load(file)
     api = NodeApi(config.state)
     entry = api.lineage_entry(version, study)
@@ -48,10 +71,22 @@ def predict(
         _load_personalized_model(config, entry) if "classes" in task.options and not common else (None, "")
     )
     content = api.model(entry)
-    rows, summary = predict_table(task.options, content, table, out, data_config, personalized=personalized)
+    lines: list[str] = []
+    rows, summary = predict_table(
+        task.options,
+        content,
+        table,
+        out,
+        data_config,
+        personalized=personalized,
+        threshold=threshold,
+        report=lines.append,
+    )
     click.echo(f"{out}: {rows} rows")
     for name, value in summary.items():
         click.echo(f"{value:8.15g} {escape_unprintable(name)}")
+    for line in lines:
+        click.echo(wrap_warning(line), err=line.startswith("WARNING"))
     if model_description:
         click.echo(f"predicted by {model_description}")
 

@@ -1,11 +1,25 @@
-"""The part of ``p2pfl-node check`` that says which of a site's rows count in a study."""
+"""Output that says which of a site's rows count in a study."""
 
+import re
+import textwrap
 from collections.abc import Iterator
 
 from appliance.aggregation.count_rounding import round_down_count
 from appliance.aggregation.counts import MAX_EVALUATED_SAMPLES
 from appliance.cli.disclosure import format_warning
 from appliance.common.settings import Privacy
+
+
+def wrap_warning(line: str, indent: str = "") -> str:
+    """Wrap a line of a table's report to the terminal if it is a warning. The result's first line is not indented."""
+    if not line.startswith("WARNING"):
+        return line
+    # A setting to be copied stays in one piece.
+    text = re.sub(r'\S+ = (\{.*?\}|".*?")', lambda setting: setting[0].replace(" ", "\0"), line)
+    parts = textwrap.wrap(
+        text, 79 - len(indent), subsequent_indent="  ", break_on_hyphens=False, break_long_words=False
+    )
+    return f"\n{indent}".join(parts).replace("\0", " ")
 
 
 def _rounds_counts(privacy: Privacy) -> bool:

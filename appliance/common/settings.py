@@ -250,8 +250,8 @@ class Data(Section, frozen=True):
     """This site's source for a named dataset.
 
     Attributes:
-        source: ``digits`` (bundled), ``mnist`` (a directory with the IDX files in ``MNIST/raw``) or ``table`` (a CSV or
-            Parquet file). A plug-in may read other formats.
+        source: ``digits`` (bundled), ``mnist`` (a directory with the IDX files in ``MNIST/raw``) or ``table`` (CSV,
+            Parquet or .xlsx). A plug-in may read other formats.
         path: the directory for ``mnist``, the file for ``table``.
         held_out: for ``table``, a separate file with the validation set. None holds out some rows of ``path``.
         shard: the zero-based index of this node's partition, out of ``shards``.
@@ -261,6 +261,8 @@ class Data(Section, frozen=True):
         epsilon: the dataset's total privacy budget across all studies; None is unlimited.
         columns: for ``table``, maps a study's column to its name in the file, or to false if the site lacks it.
         values: for ``table``, maps the file's codes in a column to the study's values.
+        decimal: for ``table``, the decimal mark in columns whose values allow either, such as 38.000.
+        date_format: for ``table``, the ``strptime`` format of dates that are ambiguous or look like numbers.
     """
 
     source: Literal["digits", "mnist", "table"] = "digits"
@@ -272,7 +274,9 @@ class Data(Section, frozen=True):
     seed: AtLeastZero = 0
     epsilon: Positive | None = None
     columns: dict[str, str | bool] | UnsetType = UNSET
-    values: dict[str, dict[str, str | int]] | UnsetType = UNSET
+    values: dict[str, dict[str, str | int | float | bool]] | UnsetType = UNSET
+    decimal: Literal[".", ","] | UnsetType = UNSET
+    date_format: str | UnsetType = UNSET
 
 
 class Envelopes(Section, frozen=True):

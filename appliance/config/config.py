@@ -1,5 +1,7 @@
 """Node configuration: an immutable, typed object loaded from ``node.toml``."""
 
+import datetime
+import re
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -137,9 +139,19 @@ def _validate_data(config: Config, reject: Callable[[str, str], None]) -> None:
             reject(f"data.{name}.path", "is missing; source mnist needs the directory that contains MNIST/raw")
         if data.source == "table" and data.path is None:
             reject(f"data.{name}.path", "is missing; source table needs the path of the file")
+        if data.date_format is not msgspec.UNSET and not _is_date_format(data.date_format):
+            reject(f"data.{name}.date_format", 'must be a strptime format with a year, such as "%d/%m/%Y"')
         for column, local_name in () if data.columns is msgspec.UNSET else data.columns.items():
             if local_name is True or local_name == "":
                 reject(f"data.{name}.columns.{column}", "must be the column's name at this site, or false if absent")
+
+
+def _is_date_format(text: str) -> bool:
+    example = datetime.datetime(2001, 2, 3, tzinfo=datetime.UTC)
+    try:
+        return "%y" in text.lower() and datetime.datetime.strptime(example.strftime(text), text).year == example.year
+    except (ValueError, re.error):
+        return False
 
 
 def _validate_ports(config: Config, reject: Callable[[str, str], None]) -> None:

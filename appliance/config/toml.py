@@ -1,5 +1,6 @@
 """Parses TOML files into typed values. Errors are one sentence that names the key and the allowed values."""
 
+import re
 import tomllib
 from pathlib import Path
 from typing import TypeVar
@@ -48,12 +49,26 @@ def _parse_toml(text: str, path: Path | str) -> dict[str, object]:
     try:
         return tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
-        raise ConfigurationError(f"{path}: is not valid TOML: {escape_unprintable(str(error))}") from None
+        raise ConfigurationError(
+            f"{path}: is not valid TOML: {escape_unprintable(str(error))}{_hint(text, error)}"
+        ) from None
     except RecursionError:
         raise ConfigurationError(f"{path}: is not valid TOML: arrays or tables are nested too deeply") from None
     except ValueError:
         # The only error that isn't a TOMLDecodeError: Python does not convert integers of more than 4,300 digits.
         raise ConfigurationError(f"{path}: is not valid TOML: a number has too many digits") from None
+
+
+def _hint(text: str, error: tomllib.TOMLDecodeError) -> str:
+    """Return the remedy if the error is at a line break or a last comma in an inline table, which TOML 1.1 allows."""
+    position = re.search(r"at line (\d+), column (\d+)", str(error))
+    if position is None:
+        return ""
+    lines, column = text.split("\n")[: int(position[1])], int(position[2]) - 1
+    before = re.sub(r"""\"(\\.|[^"\\\n])*"|'[^'\n]*'|#.*""", "", "\n".join([*lines[:-1], lines[-1][:column]]))
+    if before.count("{") > before.count("}") and lines[-1][column:].strip()[:1] in {"", "#", "}"}:
+        return "; a table in { } must be on one line, without a last comma; or give it a [section] of its own"
+    return ""
 
 
 def _decode_path(target_type: type, value: object) -> object:

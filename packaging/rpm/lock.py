@@ -21,7 +21,7 @@ ROOT = HERE.parent.parent
 PLATFORMS = [f"manylinux_2_{minor}_x86_64" for minor in (28, 27, 26, 24, 17, 12, 5)]
 PLATFORMS += [f"manylinux{old}_x86_64" for old in ("2014", "2010", "1")]
 """Platform tags compatible with RHEL 8's glibc 2.28. By default, pip would use the build host's glibc."""
-TRAINER_ONLY = {"dp-accounting", "pyarrow", "scipy", "torch"}
+TRAINER_ONLY = {"dp-accounting", "pyarrow", "python-calamine", "scipy", "torch", "xlsxwriter"}
 """Dependencies that the daemon and most commands don't need."""
 NOT_BUNDLED = {"torchvision"}
 """Not needed by the packages, and its bundled image decoders need frequent security fixes."""

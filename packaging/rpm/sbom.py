@@ -123,7 +123,7 @@ def _licences(component: Component) -> Iterator[str]:
     for licence in component.get("licenses", []):
         text = licence.get("expression") or licence["license"].get("id") or licence["license"]["name"]
         for part in re.split(r" AND (?![^(]*\))", text):
-            alternatives = sorted(part.strip("()").replace("/", " OR ").split(" OR "))
+            alternatives = sorted(each.strip() for each in part.strip("()").replace("/", " OR ").split(" OR "))
             yield f"({' OR '.join(alternatives)})" if len(alternatives) > 1 else alternatives[0]
 
 

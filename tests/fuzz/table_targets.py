@@ -7,6 +7,7 @@ from appliance.aggregation.column_statistics import ColumnSums
 from appliance.aggregation.update_validation import is_finite
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.trainer.tabular.table import Table
+from appliance.trainer.tabular.table_writer import write_table
 
 SUMMED_COLUMNS = 2
 
@@ -22,7 +23,7 @@ def sums(content: bytes) -> None:
 
 
 def table(content: bytes, scratch: Path) -> None:
-    """Fuzz a table file: CSV, Parquet, or neither."""
+    """Fuzz a table file: CSV, Parquet, compressed, or none of them."""
     path = scratch / "table"
     path.write_bytes(content)
     with contextlib.suppress(OperatorError):
@@ -31,5 +32,6 @@ def table(content: bytes, scratch: Path) -> None:
             parsed.summary(name)
             parsed.categorical_column(name)
         assert parsed.location(parsed.num_rows - 1)
+        write_table(parsed, scratch / "written.csv", {})
     with contextlib.suppress(OperatorError):
         Table(path, ["income"], ["job"])

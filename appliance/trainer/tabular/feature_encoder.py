@@ -75,15 +75,19 @@ def read_table(
     *,
     identifiers: Sequence[str] = (),
     times: Sequence[str] = (),
+    needs_label: bool = True,
 ) -> Table:
     """Read a study's feature columns and label column, and any further columns. Raises OperatorError."""
-    texts = [*options.categories, *identifiers, *times]
-    if options.classes:
-        return Table(path, options.numbers, [options.label, *texts], mapping)
+    numbers, texts = [*options.numbers], [*options.categories, *identifiers]
+    (texts if options.classes else numbers).append(options.label)
     try:
-        return Table(path, [*options.numbers, options.label], texts, mapping)
+        return Table(path, numbers, texts, mapping, times=times, optional="" if needs_label else options.label)
     except NumericColumnError as error:
         if error.name != options.label:
+            raise
+        if not needs_label:  # new rows may have any placeholder for it
+            return Table(path, options.numbers, texts, mapping, times=times, optional=options.label)
+        if not error.is_text:
             raise
         remedy = "If the labels are classes, the study must list them: classes = [...] in task.options"
         raise OperatorError(f"{error}. {remedy}") from None

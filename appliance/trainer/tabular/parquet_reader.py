@@ -1,86 +1,160 @@
-"""Reads Parquet files."""
+"""Reads Parquet files, and folders of them."""
 
-import contextlib
-from collections.abc import Collection
+import bisect
+from collections.abc import Collection, Iterator
 from itertools import accumulate
 from pathlib import Path
+from urllib.parse import unquote
 
 import pyarrow as pa
 import pyarrow.parquet
 
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.trainer.tabular.csv_reader import TextEncoding
+from appliance.trainer.tabular.column_types import is_number
+from appliance.trainer.tabular.table_file import TableFile
+
+_TABLE_FORMATS = {"_delta_log": "a Delta Lake", ".hoodie": "a Hudi", "metadata/*.metadata.json": "an Iceberg"}
+"""Their folders keep the files of deleted and replaced rows."""
+_HIVE_NULL = "__HIVE_DEFAULT_PARTITION__"
 
 
-class ParquetFile:
-    """A Parquet file, with the same interface as ``CsvFile``."""
-
-    default_decimal = ""
-    encoding = TextEncoding("utf-8", has_quotes=False)
+class ParquetFile(TableFile):
+    """A Parquet file."""
 
     def __init__(self, path: Path) -> None:
-        self._path = path
-        self._file = pyarrow.parquet.ParquetFile(path)
-        self._schema = self._file.schema_arrow
-        self.names: list[str] = self._schema.names
+        super().__init__(path)
+        with pyarrow.parquet.ParquetFile(path) as file:
+            self.schema: pa.Schema = file.schema_arrow
+            self.num_rows: int = file.metadata.num_rows
+        self.header = self.names = self.schema.names
+        self.likely_numeric = {index for index, dtype in enumerate(self.schema.types) if is_number(dtype)}
         # By index, not by name: names may be duplicated, and a.b may also be a nested field of a.
-        self._leaf_offsets = [0, *accumulate(map(_count_leaves, self._schema.types))]
+        self._leaf_offsets = [0, *accumulate(map(_count_leaves, self.schema.types))]
 
-    def read(self, numeric_columns: Collection[int], text_columns: Collection[int]) -> dict[int, pa.ChunkedArray]:
-        """See ``CsvFile.read``. Raises OperatorError if a column has an incompatible type."""
-        columns = {}
-        for index in (*numeric_columns, *text_columns):
-            dtype = self._schema.types[index]
-            is_number = index in numeric_columns and not _is_text(dtype)
-            try:
-                if pa.types.is_nested(dtype):
-                    raise pa.ArrowInvalid
-                (column,) = self._file.reader.read_all(column_indices=[self._leaf_offsets[index]]).columns
-                columns[index] = column.cast(pa.float32(), safe=False) if is_number else _as_text(column)
-            except (pa.ArrowInvalid, pa.ArrowNotImplementedError, UnicodeError):
-                name, expected = escape_unprintable(self.names[index]), "numbers" if is_number else "text"
-                raise OperatorError(f"{self._path}: {name} is {dtype}, and can't be read as {expected}") from None
-        return columns
+    def read(self, columns: Collection[int], plain_numbers: Collection[int] = ()) -> dict[int, pa.ChunkedArray]:  # noqa: ARG002
+        """See ``TableFile.read``."""
+        result = {}
+        with pyarrow.parquet.ParquetFile(self.path) as file:
+            for index in columns:
+                leaves = range(self._leaf_offsets[index], self._leaf_offsets[index + 1])
+                (result[index],) = file.reader.read_all(column_indices=[*leaves]).columns
+                result[index].validate(full=True)  # strings may be invalid UTF-8
+        return result
 
-    def read_all(self) -> dict[int, pa.ChunkedArray]:
-        """Return all columns that can be read as strings, which excludes nested types and non-UTF-8 bytes."""
-        columns = dict[int, pa.ChunkedArray]()
-        for index in range(len(self.names)):
-            with contextlib.suppress(OperatorError):
-                columns |= self.read((), (index,))
-        return columns
+    def batches(self) -> Iterator[pa.Table]:
+        """See ``TableFile.batches``."""
+        with pyarrow.parquet.ParquetFile(self.path) as file:
+            for group in range(file.num_row_groups):  # a batch of nested dictionaries can't span row groups
+                for batch in file.iter_batches(self.batch_rows, [group]):
+                    yield pa.Table.from_batches([batch]).replace_schema_metadata(self.schema.metadata)
 
-    def line_number(self, row: int) -> int:
-        """Return the one-based row number, since Parquet has no lines."""
-        return row + 1
 
-    def find_header_line(self, name: str) -> int | None:  # noqa: ARG002 - same interface as CsvFile
-        """Return None: a Parquet file can't have a misplaced header."""
-        return None
+class ParquetFolder(TableFile):
+    """The Parquet files in a folder, as Spark and Hive write them. Subfolders named ``key=value`` add columns."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__(path)
+        self._parts = [*map(ParquetFile, _find_parts(path))]
+        self._partitions = [_partition_values(part.path.relative_to(path)) for part in self._parts]
+        self._starts = [0, *accumulate(part.num_rows for part in self._parts)]
+        types = dict[str, list[pa.DataType]]()
+        for part, partition in zip(self._parts, self._partitions, strict=True):
+            if len(set(part.names)) < len(part.names):
+                raise OperatorError(f"{part.path} has two columns of the same name; rename one")
+            own = dict(zip(part.names, part.schema.types, strict=True))
+            for name, dtype in (own | {key: pa.string() for key in partition if key not in own}).items():
+                types.setdefault(name, []).append(dtype)
+        self.header = self.names = [*types]
+        self._types = [*map(_common_type, types.values())]
+        self.likely_numeric = {index for index, dtype in enumerate(self._types) if is_number(dtype)}
+        if partial := [name for name, found in types.items() if len(found) < len(self._parts)]:
+            names = escape_unprintable(", ".join(partial))[:200]
+            self.warnings.append(f"some files in the folder lack these columns, so their values are missing: {names}")
+
+    def read(self, columns: Collection[int], plain_numbers: Collection[int] = ()) -> dict[int, pa.ChunkedArray]:  # noqa: ARG002
+        """See ``TableFile.read``."""
+        chunks: dict[int, list[pa.Array]] = {index: [] for index in columns}
+        names = {self.names[index] for index in columns}
+        for part, partition in zip(self._parts, self._partitions, strict=True):
+            stored = part.read([index for index, name in enumerate(part.names) if name in names])
+            by_name = {part.names[index]: column for index, column in stored.items()}
+            for index in columns:
+                chunks[index] += self._column(index, by_name, partition, part.num_rows).chunks
+        return {index: pa.chunked_array(arrays, self._types[index]) for index, arrays in chunks.items()}
+
+    def batches(self) -> Iterator[pa.Table]:
+        """See ``TableFile.batches``."""
+        for part, partition in zip(self._parts, self._partitions, strict=True):
+            for batch in part.batches():
+                by_name = dict(zip(part.names, batch.columns, strict=True))
+                indices = range(len(self.names))
+                yield pa.table([self._column(index, by_name, partition, len(batch)) for index in indices], self.names)
+
+    def _column(
+        self, index: int, stored: dict[str, pa.ChunkedArray], partition: dict[str, str | None], rows: int
+    ) -> pa.ChunkedArray:
+        name, dtype = self.names[index], self._types[index]
+        if name not in stored and partition.get(name) is None:
+            return pa.chunked_array([pa.nulls(rows, dtype)])
+        column = stored[name] if name in stored else pa.chunked_array([pa.repeat(partition[name], rows)])
+        try:
+            return column.cast(dtype)
+        except (pa.ArrowInvalid, pa.ArrowNotImplementedError, pa.ArrowTypeError):
+            raise OperatorError(
+                f"{self.path}: the files have incompatible types for {escape_unprintable(name)}; write them again"
+            ) from None
+
+    def location(self, row: int) -> str:
+        """Return the part that holds a row, and the row's number in it."""
+        index = bisect.bisect_right(self._starts, row) - 1
+        return self._parts[index].location(row - self._starts[index])
+
+
+def _find_parts(folder: Path) -> list[Path]:
+    for pattern, name in _TABLE_FORMATS.items():
+        if any(folder.glob(pattern)):
+            raise OperatorError(f"{folder} is {name} table, which can't be read; export it as Parquet")
+    parts = sorted(_visible_files(folder))
+    for part in parts:
+        with part.open("rb") as file:
+            if file.read(4) != b"PAR1":
+                other = escape_unprintable(str(part.relative_to(folder)))
+                raise OperatorError(f"{folder} is a folder, and {other} in it is not Parquet; name one file instead")
+    if not parts:
+        raise OperatorError(f"{folder} is a folder without Parquet files")
+    return parts
+
+
+def _visible_files(folder: Path) -> Iterator[Path]:
+    """Yield the files below a folder, except markers such as _SUCCESS. An unreadable subfolder raises OSError."""
+    for path in folder.iterdir():
+        if path.name.startswith(("_", ".")) and not (path.is_dir() and "=" in path.name):
+            continue
+        if path.is_dir():
+            yield from _visible_files(path)
+        elif path.suffix == ".parquet" or path.stat().st_size:
+            yield path
+
+
+def _partition_values(relative: Path) -> dict[str, str | None]:
+    pairs = [folder.split("=", 1) for folder in relative.parent.parts if "=" in folder]
+    return {unquote(key): None if value == _HIVE_NULL else unquote(value) for key, value in pairs}
+
+
+def _common_type(types: list[pa.DataType]) -> pa.DataType:
+    """Return a type that holds the values of all these types. Text holds those that have nothing else in common."""
+    try:
+        schemas = [pa.schema([("column", dtype)]) for dtype in types]
+        return pa.unify_schemas(schemas, promote_options="permissive").types[0]
+    except (pa.ArrowInvalid, pa.ArrowTypeError, pa.ArrowNotImplementedError):
+        return pa.string()
 
 
 def _count_leaves(dtype: pa.DataType) -> int:
     """Return the number of physical (leaf) columns that store a column of this type."""
+    if isinstance(dtype, pa.BaseExtensionType):
+        return _count_leaves(dtype.storage_type)
     if not pa.types.is_nested(dtype):
         return 1
     return sum(_count_leaves(dtype.field(index).type) for index in range(dtype.num_fields))
-
-
-def _is_text(dtype: pa.DataType) -> bool:
-    if pa.types.is_dictionary(dtype):
-        return _is_text(dtype.value_type)
-    predicates = (
-        *(pa.types.is_string, pa.types.is_large_string, pa.types.is_string_view),
-        *(pa.types.is_binary, pa.types.is_large_binary, pa.types.is_binary_view),
-    )
-    return any(predicate(dtype) for predicate in predicates)
-
-
-def _as_text(column: pa.ChunkedArray) -> pa.ChunkedArray:
-    dtype = column.type
-    if pa.types.is_dictionary(dtype):
-        column = column.cast(dtype.value_type)
-    strings = column.cast(pa.string())
-    strings.validate(full=True)  # check that the bytes are valid UTF-8
-    return strings

@@ -1,7 +1,7 @@
 """Batch prediction: applies a model to a table and writes each row with its prediction."""
 
 import functools
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -12,17 +12,25 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from appliance.aggregation.serialization import parse_model, read_network_layout
+from appliance.common.errors import OperatorError
 from appliance.common.settings import Data
+from appliance.common.text_sanitizing import escape_unprintable
 from appliance.trainer.personalization import ensemble
 from appliance.trainer.personalization.ensemble import EnsembleModule, PersonalizedModel
 from appliance.trainer.tabular.column_mapping import ColumnMapping
-from appliance.trainer.tabular.feature_encoder import feature_matrix
+from appliance.trainer.tabular.feature_encoder import Encoder, feature_matrix, read_table
+from appliance.trainer.tabular.file_formats import read_errors
 from appliance.trainer.tabular.options import Options, parse_options
 from appliance.trainer.tabular.regression import to_predictions
+from appliance.trainer.tabular.schema_check import prediction_warnings
 from appliance.trainer.tabular.table import Table
+from appliance.trainer.tabular.table_writer import write_table
 from appliance.trainer.tabular.task import build_network
+from appliance.trainer.tabular.value_matching import is_missing, normalize_value
 
-_BATCH_SIZE = 10_000
+_MAX_BATCH_ROWS = 10_000
+_BATCH_VALUES = 2**22
+"""The number of values in a batch at the network's widest layer."""
 _SIGNIFICANT_DIGITS = 7
 """Significant decimal digits reported for a float32."""
 
@@ -35,6 +43,8 @@ def predict(
     data: Data | None = None,
     *,
     personalized: PersonalizedModel | None = None,
+    threshold: float | None = None,
+    report: Callable[[str], None] = lambda _: None,
 ) -> tuple[int, dict[str, float]]:
     """Write the rows of ``source`` to ``target``, with the model's predictions as additional columns.
 
@@ -44,6 +54,8 @@ def predict(
     Args:
         data: provides this site's mapping of column names and values.
         personalized: this site's local model, which is ensembled with ``model``.
+        threshold: for two classes, the probability from which the last class is predicted.
+        report: receives each warning, which begins with "WARNING", and the results on the table's own labels.
 
     Returns:
         The number of rows, and a summary: the number of rows per predicted class, or the sum and the mean of the
@@ -53,9 +65,11 @@ def predict(
         OperatorError: a feature column is missing, or a file can't be read or written.
     """
     settings = parse_options(options)
-    table = Table(
-        source, settings.numbers, mapping=ColumnMapping(data) if data is not None and data.source == "table" else None
-    )
+    if threshold is not None and len(settings.classes) != 2:
+        kind = f"has {len(settings.classes)}" if settings.classes else "is a regression"
+        raise OperatorError(f"--threshold needs a study with two classes, and this one {kind}")
+    mapping = ColumnMapping(data) if data is not None and data.source == "table" else None
+    table = read_table(source, settings, mapping, needs_label=False)
     rows = torch.from_numpy(feature_matrix(table, settings))
     network = _load_network(settings, model)
     if personalized is not None:
@@ -66,24 +80,82 @@ def predict(
             ),
             personalized.weights,
         )
-    with torch.inference_mode():
-        outputs = torch.cat([network(batch) for batch in torch.split(rows, _BATCH_SIZE)])
-    columns, summary = (_classification_columns if settings.classes else _regression_columns)(outputs, settings)
-    table.write(target, {f"{settings.label}_{name}": pa.array(column) for name, column in columns.items()})
+    outputs, lines = _forward(network, rows, settings), prediction_warnings(table, settings)
+    if settings.classes:
+        probabilities = torch.softmax(outputs, dim=1).numpy()
+        # Rounded as in the file, so that a threshold read from it selects the rows that it appears to.
+        written = probabilities.astype(np.float64).round(6)
+        predicted = probabilities.argmax(1) if threshold is None else (written[:, 1] >= threshold).astype(np.int64)
+        names, columns = ["predicted", *settings.classes], [np.array(settings.classes)[predicted], *written.T]
+        counts = np.bincount(predicted, minlength=len(settings.classes)).tolist()
+        summary = dict(zip(settings.classes, counts, strict=True))
+        lines += _binary_results(table, settings, predicted, 0.5 if threshold is None else threshold)
+    else:
+        names, (columns, summary) = ["predicted", "low", "high"], _regression_columns(outputs)
+    wanted = [f"{settings.label}_{name}" for name in names]
+    names = _unused_names(wanted, table.file.names)
+    lines += [
+        escape_unprintable(f"WARNING: the name {old} is taken, so the new column is {new}")
+        for old, new in zip(wanted, names, strict=True)
+        if old != new
+    ]
+    with read_errors(source):
+        write_table(table, target, dict(zip(names, map(pa.array, columns), strict=True)))
+    for line in lines:
+        report(line)
     return len(rows), summary
 
 
-def _classification_columns(outputs: Tensor, settings: Options) -> tuple[dict[str, NDArray[Any]], dict[str, float]]:
-    probabilities, names = torch.softmax(outputs, dim=1).numpy(), np.array(settings.classes)
-    columns = {"predicted": names[probabilities.argmax(1)]}
-    columns |= {name: probabilities[:, index].round(6) for index, name in enumerate(names)}
-    counts = np.bincount(probabilities.argmax(1), minlength=len(names)).tolist()
-    return columns, dict(zip(settings.classes, counts, strict=True))
+def _forward(network: nn.Module, rows: Tensor, settings: Options) -> Tensor:
+    """Return the network's outputs, in batches whose memory does not depend on the width of the encoded rows."""
+    size = min(_MAX_BATCH_ROWS, max(1, _BATCH_VALUES // max((Encoder(settings).width, *settings.hidden))))
+    with torch.inference_mode():
+        # Allocated at once: small results between the large activations would keep freed memory from being reused.
+        outputs = torch.empty(len(rows), network(rows[:1]).shape[1])
+        for start in range(0, len(rows), size):
+            outputs[start : start + size] = network(rows[start : start + size])
+    return outputs
 
 
-def _regression_columns(outputs: Tensor, _: Options) -> tuple[dict[str, NDArray[Any]], dict[str, float]]:
-    columns = dict(zip(("predicted", "low", "high"), to_predictions(outputs).numpy().T, strict=True))
-    total = float(columns["predicted"].sum(dtype=np.float64))
+def _unused_names(wanted: Iterable[str], existing: Iterable[str]) -> list[str]:
+    """Return the wanted names, each with a number appended if it is taken."""
+    taken, names = set(map(normalize_value, existing)), []
+    for name in wanted:
+        candidate, number = name, 1
+        while normalize_value(candidate) in taken:
+            number += 1
+            candidate = f"{name}_{number}"
+        taken.add(normalize_value(candidate))
+        names.append(candidate)
+    return names
+
+
+def _binary_results(table: Table, settings: Options, predicted: NDArray[np.int64], threshold: float) -> Iterator[str]:
+    """Yield the sensitivity and the specificity on the rows that have a label, if there are two classes."""
+    if len(settings.classes) != 2:
+        return
+    try:
+        values, indices = table.categorical_column(settings.label, settings.classes)
+    except OperatorError as error:  # prediction does not need the labels
+        yield f"WARNING: the labels are not compared with the predictions: {error}"
+        return
+    classes = {normalize_value(name): index for index, name in enumerate(settings.classes)}
+    labels = np.array([classes.get(value, -1) for value in values])[indices]
+    if unknown := np.array([value not in classes and not is_missing(value) for value in values])[indices].sum():
+        label = escape_unprintable(settings.label)
+        yield f"WARNING: {unknown} values of {label} are not classes of the study, and count as missing"
+    if (labels < 0).all():
+        return
+    yield f"at the threshold {threshold:g}:"
+    for name, index in (("sensitivity", 1), ("specificity", 0)):
+        rows, correct = (labels == index).sum(), ((labels == index) & (predicted == index)).sum()
+        value = f"{100 * correct / rows:5.1f} %" if rows else "unknown"
+        yield f"  {name} {value} ({correct} of {rows} rows with {escape_unprintable(settings.classes[index])})"
+
+
+def _regression_columns(outputs: Tensor) -> tuple[list[NDArray[Any]], dict[str, float]]:
+    columns = [*to_predictions(outputs).numpy().T]
+    total = float(columns[0].sum(dtype=np.float64))
     summary = {"predicted total": total, "predicted mean": total / len(outputs)}
     return columns, {name: float(f"{value:.{_SIGNIFICANT_DIGITS}g}") for name, value in summary.items()}
 

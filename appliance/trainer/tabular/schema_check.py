@@ -83,9 +83,8 @@ def value_mapping_hint(column: str, value: str, listed: Sequence[str]) -> str:
     return f"If this site uses different codes, map them in node.toml, under this data: {example}"
 
 
-def check_columns(table: Table, options: Options) -> Iterator[ColumnMatch]:
-    """Yield a ``ColumnMatch`` for each feature column, ignoring unlabelled rows."""
-    labelled = _labelled_mask(table, options)
+def check_columns(table: Table, options: Options, labelled: NDArray[np.bool_]) -> Iterator[ColumnMatch]:
+    """Yield a ``ColumnMatch`` for each feature column, from the rows of a mask."""
     rows = int(np.count_nonzero(labelled))
     for name in options.numbers:
         matching = int(np.count_nonzero(~np.isnan(table.numeric_column(name)[labelled])))
@@ -116,14 +115,22 @@ def _labelled_mask(table: Table, options: Options) -> NDArray[np.bool_]:
 
 
 def format_report(table: Table, options: Options) -> list[str]:
-    """Return the report's lines, worst matches first."""
-    results = [*check_columns(table, options)]
-    warnings = _class_like_target_warning(table, options)
-    warnings += [f"WARNING: {match}. {match.remedy}" for match in results if match.is_poor]
+    """Return the report's lines: the reader's warnings, then the columns of the labelled rows, worst matches first."""
+    results = [*check_columns(table, options, _labelled_mask(table, options))]
     rest = sorted((match for match in results if not match.is_poor), key=lambda match: match.matching)
-    lines = [*warnings, *map(str, rest)]
-    omitted = len(lines) - _MAX_LINES
-    return lines if omitted <= 1 else [*lines[:_MAX_LINES], f"{omitted} more columns match as well or better"]
+    lines = [*_class_like_target_warning(table, options), *_match_warnings(results), *map(str, rest)]
+    if (omitted := len(lines) - _MAX_LINES) > 1:
+        lines = [*lines[:_MAX_LINES], f"{omitted} more columns match as well or better"]
+    return [*table.warnings, *lines]
+
+
+def prediction_warnings(table: Table, options: Options) -> list[str]:
+    """Return the warnings of ``format_report`` for a table whose rows need no label."""
+    return [*table.warnings, *_match_warnings(check_columns(table, options, np.ones(table.num_rows, bool)))]
+
+
+def _match_warnings(results: Iterable[ColumnMatch]) -> list[str]:
+    return [f"WARNING: {match}. {match.remedy}" for match in results if match.is_poor]
 
 
 def _class_like_target_warning(table: Table, options: Options) -> list[str]:

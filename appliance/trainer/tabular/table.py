@@ -1,28 +1,34 @@
-"""Column access to CSV and Parquet files."""
+"""Column access to a table in any format: the one reader of ``data describe``, ``check``, training and prediction."""
 
 import difflib
+import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
+from decimal import Decimal
 from pathlib import Path
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
-import pyarrow.csv
 from numpy.typing import NDArray
 
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.trainer.tabular.column_mapping import ColumnMapping
-from appliance.trainer.tabular.csv_reader import CsvFile, encoding_error
-from appliance.trainer.tabular.number_parsing import NotANumberError, parse_numbers, strip_and_nullify
-from appliance.trainer.tabular.parquet_reader import ParquetFile
-from appliance.trainer.tabular.value_matching import is_missing, normalize_value
+from appliance.trainer.tabular.column_types import as_text, filter_rows
+from appliance.trainer.tabular.file_formats import open_table, read_errors
+from appliance.trainer.tabular.non_data_rows import find_data_rows, probe_columns
+from appliance.trainer.tabular.number_parsing import NotANumberError
+from appliance.trainer.tabular.numeric_column import NumericColumn, UnsupportedTypeError, has_large_values
+from appliance.trainer.tabular.text_encoding import encoding_error
+from appliance.trainer.tabular.value_matching import CodeList, code_value, is_missing, normalize_value
 
 _MAX_LISTED_COLUMNS = 20
 """The maximum number of columns listed in an error message."""
-_FORMULA = r"^([=@\t\r]|[+-].*[^\d\s.,()/+-])"
-"""Strings that a spreadsheet would interpret as a formula (CSV injection). Does not match -5 or +49 171."""
+_MAX_CONSULTED_COLUMNS = 32
+"""The maximum number of further columns that are read to learn a file's decimal mark."""
+_ZERO = re.compile(r"\.0+|0e-\d+")
+"""Zero as SPSS and decimal types write it, in columns whose other values normalize to 1, 2, ..."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +39,7 @@ class ColumnSummary:
         missing: the number of rows without a value.
         distinct: the number of distinct values.
         minimum, mean, maximum: set for a numeric column only.
+        is_days: whether the numbers stand for dates or durations.
     """
 
     missing: int
@@ -40,6 +47,7 @@ class ColumnSummary:
     minimum: float | None = None
     mean: float | None = None
     maximum: float | None = None
+    is_days: bool = False
 
 
 class NumericColumnError(OperatorError):
@@ -47,11 +55,13 @@ class NumericColumnError(OperatorError):
 
     Attributes:
         name: the study's name for the column.
+        is_text: whether the column holds words rather than numbers.
     """
 
-    def __init__(self, name: str, text: str) -> None:
+    def __init__(self, name: str, text: str, *, is_text: bool = False) -> None:
         super().__init__(text)
         self.name = name
+        self.is_text = is_text
 
 
 class Table:
@@ -61,7 +71,8 @@ class Table:
         names: the column names in the file.
         unreadable: the names of columns that are neither text nor numeric, such as lists; filled only if all columns
             are read.
-        num_rows: the number of rows. If all columns are read, entirely empty rows are dropped.
+        is_data: for each row of the file, whether it is a row of this table; totals are not.
+        num_rows: the number of rows.
     """
 
     def __init__(
@@ -70,107 +81,167 @@ class Table:
         numeric_columns: Collection[str] = (),
         text_columns: Collection[str] | None = None,
         mapping: ColumnMapping | None = None,
+        *,
+        times: Collection[str] = (),
+        optional: str = "",
     ) -> None:
         """
         Args:
             numeric_columns: columns that must be numeric.
-            text_columns: columns to read as strings; None reads all columns as strings, including the numeric ones.
+            text_columns: columns to read as strings; None reads all columns, and leaves out empty rows.
             mapping: this site's names for the study's columns and values; None if they are the same.
+            times: columns for ``time_column``.
+            optional: a column that counts as absent if the file lacks it, such as the label in prediction. Empty rows
+                are then left out, which training skips for their lack of a label.
         """
-        self._path = path
+        self._path, self._optional = path, optional
         self._mapping, self._has_mapping = mapping or ColumnMapping(), mapping is not None
-        self._source_rows: NDArray[np.int64] | None = None
-        try:
-            self._file = _open_file(path)
-            self._unique_names = _deduplicate_names(self._file.names)
+        self._column_warnings = dict[int, list[str]]()
+        self._scanned: dict[int, NumericColumn] | None = None
+        self._shown = set[str]()
+        with read_errors(path):
+            self.file = open_table(path)
+            self._unique_names = _deduplicate_names(self.file.names)
             self._index_by_unique_name = {name: index for index, name in enumerate(self._unique_names)}
-            self._indices_by_name = _group_indices(self._file.names)
-            self._indices_by_normalized_name = _group_indices([normalize_value(name) for name in self._file.names])
-            self._columns = self._read(numeric_columns, text_columns)
-        except OSError as error:
-            problem = error.strerror or str(error).splitlines()[0]  # a corrupt Parquet file gives several lines
-            raise OperatorError(f"{path} can't be read ({problem})") from None
-        except (pa.ArrowException, UnicodeError) as error:  # a corrupt Parquet file can raise UnicodeError
-            raise OperatorError(f"{path}: {escape_unprintable(str(error).splitlines()[0])}") from None
-        readable = self._columns if text_columns is None else range(len(self._unique_names))
-        self.names = [name for index, name in enumerate(self._unique_names) if index in readable]
-        self.unreadable = [name for index, name in enumerate(self._unique_names) if index not in readable]
-        if text_columns is None:
-            self._drop_empty_rows()
-        self.num_rows = len(next(iter(self._columns.values()), ()))
+            self._indices_by_name = _group_indices(self.file.names)
+            self._indices_by_normalized_name = _group_indices([normalize_value(name) for name in self.file.names])
+            numeric, timed, texts = map(self._indices, (numeric_columns, times, text_columns or ()))
+            self._select_rows(keep_empty=text_columns is not None and not optional)
+            everything = range(len(self.file.names)) if text_columns is None else ()
+            exact = {*texts.values(), *timed.values(), *everything}
+            self._columns = self._read({*numeric.values(), *exact}, self._plain_columns(numeric) - exact)
+            unreadable = {index for index in everything if as_text(self._columns[index]) is None}
+            self.names = [name for index, name in enumerate(self._unique_names) if index not in unreadable]
+            self.unreadable = [self._unique_names[index] for index in sorted(unreadable)]
+            if not self.names:
+                names = escape_unprintable(", ".join(self.unreadable))[:300]
+                raise OperatorError(f"{path} has only nested or binary columns ({names}); export them as plain columns")
+            for index in texts.values():
+                self._text(index)
+            self._parse_numeric(numeric, timed)
+            self._columns = {index: self._columns[index] for index in exact}
+
+    def _indices(self, names: Collection[str]) -> dict[str, int]:
+        return {name: index for name in names if (index := self._column_index(name)) is not None}
+
+    def _select_rows(self, *, keep_empty: bool) -> None:
+        probe = self.file.read(probe_columns(self.file)) if self.file.names else {}
+        if not probe or not len(probe[0]):
+            raise OperatorError(f"{self._path} has no rows")
+        self.is_data = find_data_rows(self.file, probe, keep_empty=keep_empty)
+        self.num_rows = int(self.is_data.sum())
         if not self.num_rows:
-            raise OperatorError(f"{path} has no rows")
-        self._numeric = self._parse_numeric(numeric_columns)
+            raise OperatorError(f"{self._path} has no rows")
 
-    def _read(
-        self, numeric_columns: Collection[str], text_columns: Collection[str] | None
-    ) -> dict[int, pa.ChunkedArray]:
-        unmapped, mapped = dict[int, None](), dict[int, None]()
-        for name in numeric_columns:
-            if (index := self._column_index(name)) is not None:
-                (mapped if self._mapping.value_map(name) else unmapped)[index] = None
-        if text_columns is None:
-            return self._file.read_all()
-        others = {index: None for name in text_columns if (index := self._column_index(name)) is not None}
-        return self._file.read(unmapped, mapped | others)
+    def _plain_columns(self, numeric: Mapping[str, int]) -> set[int]:
+        """Return the columns that a reader may parse itself, which is faster: no setting applies to them."""
+        if self._mapping.decimal == "," or self._mapping.date_format.replace("%", "").isalpha():
+            return set()
+        mapped = {index for name, index in numeric.items() if self._mapping.value_map(name)}
+        return set(numeric.values()) - mapped
 
-    def _drop_empty_rows(self) -> None:
-        """Drop entirely empty rows, which spreadsheets often write below a table."""
-        is_empty: pa.ChunkedArray | None = None
-        for column in self._columns.values():
-            is_blank = pc.is_null(strip_and_nullify(column))
-            is_empty = is_blank if is_empty is None else pc.and_(is_empty, is_blank)
-            if not pc.any(is_empty).as_py():
-                return
-        keep = pc.invert(is_empty)
-        self._source_rows = np.flatnonzero(keep.to_numpy())
-        self._columns = {index: column.filter(keep) for index, column in self._columns.items()}
+    def _read(self, indices: Collection[int], plain: Collection[int] = ()) -> dict[int, pa.ChunkedArray]:
+        columns = self.file.read(indices, plain) if indices else {}
+        if self.num_rows == len(self.is_data):
+            return columns
+        return {index: filter_rows(column, self.is_data) for index, column in columns.items()}
 
-    def _parse_numeric(self, names: Collection[str]) -> dict[str, NDArray[np.float32]]:
-        """Parse the numeric columns, with NaN for missing values."""
-        indices = {name: self._column_index(name) for name in names}
-        texts = {
-            index: self._mapped_column(name, index)
-            for name, index in indices.items()
-            if index is not None and self._columns[index].type == pa.string()
-        }
+    def _parse_numeric(self, numeric: Mapping[str, int], timed: Mapping[str, int]) -> None:
+        indices = {**numeric, **timed}
+        columns = {name: self._scan(name, index, self._columns[index]) for name, index in indices.items()}
+        shown = {column.decimal for column in columns.values()} - {""}
+        ambiguous = {column.ambiguous_mark for column in columns.values()} - {"", self.file.default_decimal}
+        if ambiguous and not shown and not self._mapping.decimal:
+            # Columns that the study does not use may be codes, such as 250.1, so they can only confirm a decimal mark.
+            others = self._read(sorted(self.file.likely_numeric - {*indices.values()})[:_MAX_CONSULTED_COLUMNS])
+            marks = {column.decimal for column in self._scan_all(others).values()} - {""}
+            shown = marks if marks == ambiguous else shown
+        self._numeric, self._times = dict[str, NDArray[np.float32]](), dict[str, NDArray[np.float64]]()
+        for name, column in columns.items():
+            try:
+                column.choose_decimal(shown, self.file.default_decimal)
+                if name in timed:
+                    self._times[name] = column.to_numpy(pa.float64())
+                if name in numeric:
+                    self._numeric[name] = column.to_numpy(pa.float32())
+            except NotANumberError as error:
+                raise self._number_error(name, indices[name], error) from None
+        if len(marks := {column.decimal_in_use for column in columns.values()} - {""}) == 1:
+            (self.file.decimal_mark,) = marks
+        large = {name: numeric[name] for name, values in self._numeric.items() if has_large_values(values)}
+        unrounded = self._read({index for index in large.values() if self._columns[index].type == pa.float32()})
+        for name, index in large.items():
+            if index in unrounded:
+                columns[name] = self._scan(name, index, unrounded[index])
+            columns[name].check_precision(self._numeric[name])
+        self._column_warnings = {indices[name]: column.warnings for name, column in columns.items()}
+
+    def _scan(self, name: str, index: int, column: pa.ChunkedArray) -> NumericColumn:
         try:
-            columns = self._columns | parse_numbers(texts, self._file.default_decimal)
+            return NumericColumn(name, column, self._mapping)
+        except UnsupportedTypeError:
+            raise NumericColumnError(name, self._type_message(index, "numbers")) from None
         except NotANumberError as error:
-            name = next(name for name, index in indices.items() if index == error.column)
-            raise NumericColumnError(
-                name, f"{self.location(error.row)}: {escape_unprintable(self._unique_names[error.column])} {error}"
-            ) from None
-        all_missing = np.full(self.num_rows, np.nan, np.float32)
-        return {name: all_missing if index is None else columns[index].to_numpy() for name, index in indices.items()}
+            raise self._number_error(name, index, error) from None
 
-    def _mapped_column(self, name: str, index: int) -> pa.ChunkedArray:
-        """Return a string column with this site's codes replaced by the study's values."""
-        column, value_map = self._columns[index], self._mapping.value_map(name)
-        if not value_map:
-            return column
-        encoded = pc.dictionary_encode(column.fill_null("").combine_chunks())
-        values = [value_map.get(normalize_value(value), value) for value in encoded.dictionary.to_pylist()]
-        return pa.chunked_array([pa.array(values, pa.string()).take(encoded.indices)])
+    def _scan_all(self, columns: Mapping[int, pa.ChunkedArray]) -> dict[int, NumericColumn]:
+        """Return those of the columns that are numeric."""
+        scanned = {}
+        for index, column in columns.items():
+            try:
+                name = self._mapping.study_name(self._unique_names[index])
+                scanned[index] = NumericColumn(name, column, self._mapping)
+            except UnsupportedTypeError:
+                continue
+            except NotANumberError as error:
+                if index in self._columns and (not error.is_text or index in self.file.likely_numeric):
+                    self._warn_not_numeric(index, error)
+        return scanned
+
+    def _warn_not_numeric(self, index: int, error: NotANumberError) -> None:
+        self._column_warnings[index] = [f"in {self.location(error.row).removeprefix(f'{self._path}: ')} {error}"]
+
+    def _number_error(self, name: str, index: int, error: NotANumberError) -> NumericColumnError:
+        text = f"{self.location(error.row)}: {escape_unprintable(self._unique_names[index])} {error}"
+        if not error.is_text or index not in self.file.likely_numeric:
+            return NumericColumnError(name, text, is_text=error.is_text)
+        code = escape_unprintable(str(self._columns[index][error.row]).strip()[:40])
+        example = f'values."{escape_unprintable(name)}" = {{ "{code}" = "" }}'
+        return NumericColumnError(name, f"{text}. If that is a code, map it in node.toml, under this data: {example}")
+
+    def _type_message(self, index: int, expected: str) -> str:
+        name, dtype = self._unique_names[index], self._columns[index].type
+        return escape_unprintable(f"{self._path}: {name} is {dtype}, and can't be read as {expected}")
+
+    def _text(self, index: int) -> pa.ChunkedArray:
+        text = as_text(self._columns[index])
+        if text is None:
+            raise OperatorError(self._type_message(index, "text"))
+        return text
+
+    def _find(self, site_name: str) -> list[int]:
+        return self._indices_by_name.get(site_name) or self._indices_by_normalized_name.get(
+            normalize_value(site_name), []
+        )
 
     def _column_index(self, name: str) -> int | None:
         """Return the index of a study column, ignoring case; None if node.toml declares the column absent."""
         site_name = self._mapping.site_name(name)
         if site_name is None:
             return None
-        candidates = self._indices_by_name.get(site_name) or self._indices_by_normalized_name.get(
-            normalize_value(site_name), []
-        )
+        candidates = self._find(site_name)
         if len(candidates) == 1:
             return candidates[0]
+        if name == self._optional:
+            return None
         if candidates:
             raise OperatorError(f"{self._path} has {len(candidates)} columns named {escape_unprintable(site_name)}")
         raise OperatorError(self._missing_column_message(name, site_name))
 
     def _missing_column_message(self, name: str, site_name: str) -> str:
         """Return the error message for a missing column, with a remedy."""
-        if line := self._file.find_header_line(site_name):
-            return f"{self._path}: the header is on line {line}; remove the lines above it"
+        if line := self.file.find_header_line(site_name):
+            return f"{self._path}: the header is on {self.file.unit} {line}; remove the lines above it"
         similar = difflib.get_close_matches(
             normalize_value(site_name), map(normalize_value, self._unique_names), n=3, cutoff=0.7
         )
@@ -190,10 +261,20 @@ class Table:
             "name declares the column absent"
         )
 
+    @property
+    def warnings(self) -> list[str]:
+        """What was left out, assumed or ignored in reading the file: lines that begin with "WARNING"."""
+        unused = self._mapping.unused_entries(lambda name: bool(self._find(name)), self._optional)
+        columns = [
+            f"{escape_unprintable(self._unique_names[index])} {text}"
+            for index, texts in sorted(self._column_warnings.items())
+            for text in texts
+        ]
+        return [f"WARNING: {text}" for text in (*self.file.warnings, *unused, *columns)]
+
     def location(self, row: int) -> str:
         """Return the file and line of a row, for error messages."""
-        row = row if self._source_rows is None else int(self._source_rows[row])
-        return f"{self._path}: line {self._file.line_number(row)}"
+        return self.file.location(int(np.flatnonzero(self.is_data)[row]))
 
     def has_column(self, name: str) -> bool:
         """Return whether this site has a study column."""
@@ -201,10 +282,16 @@ class Table:
 
     def numeric_column(self, name: str) -> NDArray[np.float32]:
         """Return a numeric column, with NaN for missing values."""
-        return self._numeric[name]
+        return self._numeric[name] if self.has_column(name) else np.full(self.num_rows, np.nan, np.float32)
+
+    def time_column(self, name: str) -> NDArray[np.float64]:
+        """Return a column of numbers, or of dates as days since 1970, with NaN for missing values."""
+        return self._times[name] if self.has_column(name) else np.full(self.num_rows, np.nan)
 
     def categorical_column(self, name: str, listed: Collection[str] = ()) -> tuple[list[str], NDArray[np.int64]]:
         """Return a dictionary-encoded column: its normalized values, and each row's index into them.
+
+        A value that equals one in ``listed``, as 1.50 equals 1.5, is returned in the listed spelling.
 
         Raises OperatorError if a value's encoding is ambiguous, as in a legacy Windows file, unless the value is in
         ``listed``.
@@ -212,81 +299,73 @@ class Table:
         index = self._column_index(name)
         if index is None:
             return [""], np.zeros(self.num_rows, np.int64)
-        encoded = pc.dictionary_encode(self._columns[index].fill_null("").combine_chunks())
-        value_map, raw_values = self._mapping.value_map(name), encoded.dictionary.to_pylist()
-        values = [normalize_value(value_map.get(normalize_value(value), value)) for value in raw_values]
-        indices: NDArray[np.int64] = encoded.indices.to_numpy().astype(np.int64)
-        expected = set(map(normalize_value, listed))
-        for value_index, (value, text) in enumerate(zip(values, raw_values, strict=True)):
-            if value not in expected and self._file.encoding.is_ambiguous(text):
-                raise encoding_error(self.location(int(np.argmax(indices == value_index))))
+        cells, translated, indices = self._encode(name, index)
+        expected, values = CodeList(map(normalize_value, listed)), list[str]()
+        for cell, value in zip(cells, translated, strict=True):
+            found = expected.find(value)
+            if found is None and self.file.encoding.is_ambiguous(cell):
+                raise encoding_error(self.location(int(np.argmax(indices == len(values)))))
+            values.append(found if found is not None else "0" if _ZERO.fullmatch(value) else value)
         return values, indices
 
     def identifier_column(self, name: str) -> tuple[list[str], NDArray[np.int64]]:
-        """Return a column of identifiers like ``categorical_column``, with "" for a missing one."""
-        values, indices = self.categorical_column(name)
-        distinct, inverse = np.unique(["" if is_missing(value) else value for value in values], return_inverse=True)
-        return distinct.tolist(), inverse[indices]
+        """Return a column of identifiers like ``categorical_column``, each once and with "" for a missing one."""
+        index = self._column_index(name)
+        if index is None:
+            return [""], np.zeros(self.num_rows, np.int64)
+        _, values, indices = self._encode(name, index)
+        distinct = dict[str, int]()
+        codes = [distinct.setdefault(_identifier(value), len(distinct)) for value in values]
+        return [*distinct], np.array(codes, np.int64)[indices]
 
-    def time_column(self, name: str) -> NDArray[np.float64]:
-        """Return a column of numbers, or of dates as days since 1970, with NaN for missing values."""
-        values, indices = self.identifier_column(name)
-        try:
-            times = np.array([value or "nan" for value in values], np.float64)
-        except ValueError:
-            times = (np.array([*map(str.upper, values)], "M8[us]") - np.datetime64(0, "us")) / np.timedelta64(1, "D")
-        return times[indices]
+    def _encode(self, name: str, index: int) -> tuple[list[str], list[str], NDArray[np.int64]]:
+        """Return a column's distinct cells, their mapped and normalized values, and each row's index into them."""
+        encoded = pc.dictionary_encode(self._text(index).fill_null("").combine_chunks())
+        cells = encoded.dictionary.to_pylist()
+        pairs = zip(cells, self._mapping.translate(name, cells), strict=True)
+        values = [normalize_value(cell if value is None else value) for cell, value in pairs]
+        return cells, values, encoded.indices.to_numpy().astype(np.int64)
 
     def summary(self, name: str) -> ColumnSummary:
-        """Return statistics of a column that was read as strings. ``name`` is one of ``names``."""
+        """Return statistics of one of ``names``, if all columns were read. Adds to ``warnings``."""
         index = self._index_by_unique_name[name]
-        values, counts = pc.value_counts(
-            self._mapped_column(self._mapping.study_name(name), index).fill_null("")
-        ).flatten()
-        is_present = np.array([not is_missing(normalize_value(value)) for value in values.to_pylist()])
-        missing, distinct = int(counts.to_numpy()[~is_present].sum()), int(is_present.sum())
-        try:
-            texts = pa.chunked_array([values.filter(pa.array(is_present))])
-            parsed = parse_numbers({0: texts}, self._file.default_decimal, pa.float64())[0]
-        except NotANumberError:
-            return ColumnSummary(missing, distinct)
-        if not distinct:
-            return ColumnSummary(missing, distinct)
-        numbers = parsed.to_numpy()
-        mean = float(np.average(numbers, weights=counts.to_numpy()[is_present]))
-        return ColumnSummary(missing, distinct, float(numbers.min()), mean, float(numbers.max()))
+        if self._scanned is None:
+            self._scanned = self._scan_all(self._columns)
+            self._shown = {column.decimal for column in self._scanned.values()} - {""}
+        if column := self._scanned.get(index):
+            try:
+                column.choose_decimal(self._shown, self.file.default_decimal)
+                column.check_precision(column.to_numpy(pa.float32()))
+                self._column_warnings[index] = column.warnings
+                return self._numeric_summary(index, column)
+            except NotANumberError as error:
+                self._warn_not_numeric(index, error)
+        cells, values, indices = self._encode(self._mapping.study_name(name), index)
+        if any(map(self.file.encoding.is_ambiguous, cells)):
+            self._column_warnings[index] = ["is not UTF-8; to use it in a study, save the file as CSV UTF-8"]
+        is_absent = np.array([*map(is_missing, values)])
+        return ColumnSummary(int(is_absent[indices].sum()), int((~is_absent).sum()))
 
-    def write(self, path: Path, extra_columns: Mapping[str, pa.Array]) -> None:
-        """Write the loaded columns and ``extra_columns`` as CSV, escaping anything that looks like a formula.
-
-        Raises OperatorError.
-        """
-        columns = {self._unique_names[index]: column for index, column in sorted(self._columns.items())} | dict(
-            extra_columns
-        )
-        content = pa.table(
-            [_escape_formulas(column) for column in columns.values()],
-            _escape_formulas(pa.array(list(columns))).to_pylist(),
-        )
-        try:
-            pyarrow.csv.write_csv(content, path)
-        except OSError as error:
-            raise OperatorError(f"{path} can't be written ({error.strerror or error})") from None
+    def _numeric_summary(self, index: int, column: NumericColumn) -> ColumnSummary:
+        values = column.to_numpy(pa.float64())
+        is_present = ~np.isnan(values)
+        if not len(present := values[is_present]):
+            return ColumnSummary(len(values), 0)
+        distinct = pc.count_distinct(self._text(index).filter(is_present), "all").as_py()  # long numbers stay apart
+        with np.errstate(invalid="ignore", over="ignore"):
+            statistics = float(present.min()), float(present.mean()), float(present.max())
+        return ColumnSummary(len(values) - len(present), distinct, *statistics, column.is_days)
 
 
-def _escape_formulas(column: pa.Array | pa.ChunkedArray) -> pa.Array | pa.ChunkedArray:
-    """Prefix an apostrophe to each string that a spreadsheet would interpret as a formula."""
-    return pc.replace_substring_regex(column, _FORMULA, r"'\1") if column.type == pa.string() else column
-
-
-def _open_file(path: Path) -> CsvFile | ParquetFile:
-    with path.open("rb") as file:
-        magic = file.read(4)
-    if magic == b"PAR1":
-        return ParquetFile(path)
-    if magic.startswith((b"PK", b"\x1f\x8b", b"\xd0\xcf")):
-        raise OperatorError(f"{path} is a spreadsheet or a compressed file; save it as CSV UTF-8")
-    return CsvFile(path)
+def _identifier(value: str) -> str:
+    """Return a normalized identifier in one spelling, whether the file stores it as an integer or as a float."""
+    if is_missing(value):
+        return ""
+    if "e+" in value or _ZERO.fullmatch(value):
+        number = code_value(value)
+        if isinstance(number, Decimal) and number == number.to_integral_value():
+            return str(int(number))
+    return value
 
 
 def _deduplicate_names(names: Sequence[str]) -> list[str]:

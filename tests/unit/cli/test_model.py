@@ -206,10 +206,10 @@ async def test_predict_writes_class_and_probabilities_for_each_row(
         ["2", "yes"],
         "predicted by the global model only: this site has not trained a local model".split(),  # noqa: SIM905
     ]
-    first, *rows = csv.reader(out.read_text().splitlines())
+    first, *rows = csv.reader(out.read_text().splitlines(), delimiter=";")
     assert first == ["customer", "income", "repaid_predicted", "repaid_no", "repaid_yes"]
     assert [row[:3] for row in rows] == [["007", "-1,50", "no"], ["008", "2,5", "yes"], ["009", "3", "yes"]]
-    assert all(float(no) + float(yes) == pytest.approx(1) for *_, no, yes in rows)
+    assert all(sum(float(cell.replace(",", ".")) for cell in row[3:]) == pytest.approx(1) for row in rows)
 
 
 @pytest.fixture

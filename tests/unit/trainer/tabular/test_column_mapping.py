@@ -83,7 +83,7 @@ def test_predict_applies_column_mapping(tmp_path: Path) -> None:
         table = Table(tmp_path / "predictions.csv", ["ill_yes"], [])
         predictions.append(table.numeric_column("ill_yes"))
     assert np.array_equal(predictions[0], predictions[1])
-    assert (tmp_path / "predictions.csv").read_text().splitlines()[1].startswith('"41","60,5","1","Zug","ja",')
+    assert (tmp_path / "predictions.csv").read_text().splitlines()[1].startswith('"41";"60,5";"1";"Zug";"ja";')
 
 
 # --- match report -----------------------------------------------------------------------------------------------------

@@ -17,6 +17,7 @@ import pytest
 
 from appliance.common.errors import OperatorError
 from appliance.trainer.tabular.table import ColumnSummary, Table
+from appliance.trainer.tabular.table_writer import write_table
 from appliance.trainer.tabular.value_matching import is_missing
 
 PLAIN = "income,debt,job,paid\n41.5,12.25,clerk,yes\n-38,,Müller,no\n1200.5,3.5,,yes\n"
@@ -51,6 +52,11 @@ def read_error(path: Path, *numbers: str, texts: tuple[str, ...] = ()) -> str:
         pytest.param(PLAIN, "utf-8", id="plain"),
         pytest.param(PLAIN, "utf-8-sig", id="byte order mark"),
         pytest.param(PLAIN, "utf-16", id="UTF-16"),
+        pytest.param(PLAIN, "utf-16-le", id="UTF-16 without a byte order mark"),
+        pytest.param(PLAIN, "utf-16-be", id="big-endian UTF-16 without a byte order mark"),
+        pytest.param("\ufeff" + PLAIN, "utf-16-be", id="big-endian UTF-16"),
+        pytest.param("Loans of May\n\n" + PLAIN, "utf-8", id="title"),
+        pytest.param(PLAIN.replace("1200.5", '"1,200.50"'), "utf-8", id="thousands separator"),
         pytest.param(PLAIN, "cp1252", id="Windows-1252"),
         pytest.param(PLAIN.replace("\n", "\r\n"), "utf-8", id="CRLF"),
         pytest.param(PLAIN.replace(",", ";"), "utf-8", id="semicolons"),
@@ -99,8 +105,8 @@ def test_equivalent_categorical_values_are_normalized(tmp_path: Path) -> None:
         ("income,job,income\n1,a,2\n", "has 2 columns named income"),
         ("income,job\n1,a\n\n2,b,c\n", "line 4 has 3 values, but the header has 2"),
         ('income,job\n1,"a\nb"\ntwo,b\n', "line 4: income is not a number: 'two'"),
-        ('income,job\n"1,234.50",a\n', "line 2: income is not a number: '1,234.50'"),
-        ("income;job\n1,5;a\n1.234,5;b\n", "line 3: income is not a number: '1.234,5'"),
+        ('income,job\n"1,23.50",a\n', "line 2: income is not a number: '1,23.50'"),
+        ("income;job\n1,5;a\n1,234.5;b\n", "line 3: income is not a number: '1,234.5'"),
         (
             "income;job\n1.234;a\n12.500;b\n",
             "line 2: income has 1.234: write 1234 if that is more than a thousand, else 1.2340",
@@ -117,8 +123,8 @@ def test_equivalent_categorical_values_are_normalized(tmp_path: Path) -> None:
         ("income,job\n1,Málaga\n".encode("cp850"), "line 2 is not UTF-8; save the file as CSV UTF-8"),
         ("income,job\n1,д\n".encode("cp1251"), "line 2 is not UTF-8; save the file as CSV UTF-8"),
         (
-            "income,job\n1,a\n".encode("utf-16-le"),
-            "line 1 has NUL bytes, so the file is not text; save the file as CSV UTF-8",
+            "income,job\n1,a\0\n",
+            "line 2 has NUL bytes, so the file is not text; save the file as CSV UTF-8",
         ),
         ('income\tjob\n1\t"a\n2\tb\n3\t"a\n', "line 2: the quote before 'a' is not closed"),
         ('income\tjob\tpaid\n1\t"a\tno\n2\tb"\tyes\n', "line 2: the quote before 'a\\tno' is not closed"),
@@ -126,8 +132,8 @@ def test_equivalent_categorical_values_are_normalized(tmp_path: Path) -> None:
         ("income;job\n1,5;a\n2;b;c\n", "line 3 has 3 values, but the header has 2"),
         ("income\tjob\n38,000\t1200.25\n", "line 2: income has 38,000: write 38000 if that is more than a thousand"),
         ("income;job\n12,5;a\n3.7;b\n", "line 3: income is not a number: '3.7'; the column has decimal points and"),
-        ("Loans of May\n\nincome,job\n1,a\n", "the header is on line 3"),
-        (b"PK\x03\x04rest", "is a spreadsheet"),
+        ("Loans,May\n\nincome,job\n1,a\n", "the header is on line 3"),
+        (b"PK\x03\x04rest", "is a damaged archive"),
     ],
 )
 def test_malformed_csv_error_names_problem_and_line(tmp_path: Path, content: str | bytes, message: str) -> None:
@@ -141,13 +147,14 @@ def test_windows_1252_is_accepted_only_when_unambiguous(tmp_path: Path) -> None:
     assert values == ["genève", "paris"]
     with pytest.raises(OperatorError, match=r"line 2 .*not UTF-8.*CSV UTF-8"):
         table.categorical_column("town", ["Lyon"])
-    with pytest.raises(OperatorError, match=r"line 2 .*not UTF-8.*CSV UTF-8"):
-        Table(tmp_path / "t.csv")
+    described = Table(tmp_path / "t.csv")
+    assert [described.summary(name).distinct for name in described.names] == [2, 2, 2]
+    assert [line.split()[1] for line in described.warnings if "not UTF-8" in line] == ["town", "name"]
 
 
 def test_unreadable_path_error_names_cause(tmp_path: Path) -> None:
     assert read_error(tmp_path / "no.csv") == "can't be read (No such file or directory)"
-    assert read_error(tmp_path) == "can't be read (Is a directory)"
+    assert read_error(tmp_path) == "is a folder without Parquet files"
 
 
 def test_unambiguous_point_is_read_as_decimal_point(tmp_path: Path) -> None:
@@ -185,6 +192,7 @@ def test_parquet_types_are_converted(parquet: Path) -> None:
         "price": [1.5, 2.25, np.nan],
         "new": [1, 0, np.nan],
         "typed": [1.5, 2, np.nan],
+        "day": [20484, np.nan, 20485],
     }
     table = Table(parquet, expected, ["day", "code"])
     for name, column in expected.items():
@@ -195,7 +203,7 @@ def test_parquet_types_are_converted(parquet: Path) -> None:
 
 
 def test_parquet_with_unusable_column_or_truncated_file_is_rejected(parquet: Path) -> None:
-    assert read_error(parquet, "day") == "day is date32[day], and can't be read as numbers"
+    assert read_error(parquet, "list") == "list is list<element: int64>, and can't be read as numbers"
     assert read_error(parquet, texts=("list",)) == "list is list<element: int64>, and can't be read as text"
     assert read_error(parquet, "income").startswith("has no column income; it has whole, price")
     parquet.write_bytes(parquet.read_bytes()[:-20])
@@ -213,7 +221,7 @@ def test_summary_describes_each_column(tmp_path: Path) -> None:
         ColumnSummary(1, 3, 1.5, 2.0, 2.5),
         ColumnSummary(1, 3),
         ColumnSummary(4, 0),
-        ColumnSummary(2, 1),
+        ColumnSummary(2, 1, 20484, 20484, 20484, is_days=True),
     ]
 
 
@@ -268,18 +276,29 @@ def test_unsupported_parquet_columns_are_skipped_unless_requested(tmp_path: Path
     assert np.array_equal(Table(path, ["a"], []).numeric_column("a"), np.array([np.nan, 1.5]), equal_nan=True)
     assert read_error(path, texts=("town",)) == "town is binary, and can't be read as text"
     assert read_error(path, texts=("kind",)) == "has 2 columns named kind"
-    table.write(tmp_path / "out.csv", {})
-    assert (tmp_path / "out.csv").read_text() == '"a","kind","kind 6"\n"NA","x","last"\n"1.5","y","one"\n'
+    write_table(table, tmp_path / "out.csv", {})
+    assert [*csv.reader((tmp_path / "out.csv").read_text().splitlines())] == [
+        ["list", "town", "a.b", "a", "kind", "kind"],
+        ["[1]", "a3f3649f", '{"c": 1}', "NA", "x", "last"],
+        ["[2]", "78", '{"c": 2}', "1.5", "y", "one"],
+    ]
+
+
+def test_parquet_with_only_nested_columns_names_them(tmp_path: Path) -> None:
+    pyarrow.parquet.write_table(pa.table({"visit": [{"ward": 1}]}), tmp_path / "t.parquet")
+    with pytest.raises(OperatorError, match="visit"):
+        Table(tmp_path / "t.parquet")
 
 
 def test_write_escapes_spreadsheet_formulas(tmp_path: Path) -> None:
     path = tmp_path / "t.parquet"
-    written = ["=1+1", "@SUM(A1)", "+1+cmd|' /C calc'!A0", "-2+A1", "-5", "+49 171 0", "no = yes"]
+    written = ["=1+1", "@SUM(A1)", "+1+cmd|' /C calc'!A0", "-2+A1", "-1+2", "-5", "+49 171 0", "no = yes"]
+    written += ["-1.5e-05", "-$1,200.50", "-12 %", "-", "-inf"]
     pyarrow.parquet.write_table(pa.table({"=a": written}), path)
-    Table(path).write(tmp_path / "out.csv", {"b": pa.array(written)})
+    write_table(Table(path), tmp_path / "out.csv", {"b": pa.array(written)})
     header, *rows = csv.reader((tmp_path / "out.csv").read_text().splitlines())
     assert header == ["'=a", "b"]
-    assert rows == [[f"'{text}"] * 2 for text in written[:4]] + [[text] * 2 for text in written[4:]]
+    assert rows == [[f"'{text}"] * 2 for text in written[:5]] + [[text] * 2 for text in written[5:]]
 
 
 @pytest.mark.parametrize(("end", "encoding"), [("", "utf-8"), ("  \n", "utf-8"), ("", "utf-16")])

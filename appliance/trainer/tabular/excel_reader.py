@@ -1,0 +1,92 @@
+"""Reads the first sheet of an .xlsx workbook."""
+
+import datetime
+import re
+from collections.abc import Collection, Sequence
+from pathlib import Path
+
+import pyarrow as pa
+
+from appliance.common.errors import OperatorError
+from appliance.common.text_sanitizing import escape_unprintable
+from appliance.trainer.tabular.header_detection import SAMPLE_RECORDS, find_header, numeric_positions
+from appliance.trainer.tabular.table_file import TableFile
+
+
+class ExcelFile(TableFile):
+    """The first visible sheet that is not empty. A formula has the value that the spreadsheet last stored.
+
+    Attributes:
+        rows: the cells below the header, each with its own type.
+    """
+
+    def __init__(self, path: Path) -> None:
+        super().__init__(path)
+        first_row, rows = self._load_sheet()
+        texts = [[*map(_cell_text, row)] for row in rows[:SAMPLE_RECORDS]]
+        header = find_header(texts)
+        self.set_header([*enumerate(texts, start=first_row)], header)
+        self.likely_numeric = numeric_positions(texts[header + 1 :])
+        self.rows = rows[header + 1 :]
+        self._first_row = first_row + header + 1
+
+    def _load_sheet(self) -> tuple[int, Sequence[Sequence[object]]]:
+        """Return the number of the sheet's first used row, and its cells."""
+        try:
+            import python_calamine as calamine  # noqa: PLC0415 - a trainer's own Python may lack it
+        except ImportError:
+            raise OperatorError(f"{self.path} is a workbook; install python-calamine, or save it as CSV") from None
+        try:
+            with self.path.open("rb") as file, calamine.CalamineWorkbook.from_filelike(file) as book:
+                names = [
+                    sheet.name
+                    for sheet in book.sheets_metadata
+                    if (sheet.typ, sheet.visible)
+                    == (calamine.SheetTypeEnum.WorkSheet, calamine.SheetVisibleEnum.Visible)
+                ]
+                used = (sheet for sheet in map(book.get_sheet_by_name, names) if sheet.start is not None)
+                sheet, other = next(used, None), next(used, None)
+        except calamine.CalamineError as error:
+            raise OperatorError(f"{self.path} is a damaged workbook ({escape_unprintable(str(error))})") from None
+        if sheet is None or sheet.start is None:
+            raise OperatorError(f"{self.path} is empty")
+        if other is not None:
+            self.warnings.append(
+                f"only the first sheet is read, {escape_unprintable(sheet.name)}; "
+                f"to read another, such as {escape_unprintable(other.name)}, move it to the front"
+            )
+        return sheet.start[0] + 1, sheet.to_python()
+
+    def read(self, columns: Collection[int], plain_numbers: Collection[int] = ()) -> dict[int, pa.ChunkedArray]:  # noqa: ARG002
+        """See ``TableFile.read``. A column with cells of several types is text."""
+        return {index: pa.chunked_array([_to_array([row[index] for row in self.rows])]) for index in columns}
+
+    def positions(self, rows: Sequence[int]) -> list[int]:
+        """Return the sheet's row numbers."""
+        return [self._first_row + row for row in rows]
+
+
+def _to_array(cells: Sequence[object]) -> pa.Array:
+    values = [None if cell == "" else cell for cell in cells]
+    types = set(map(type, values)) - {type(None)}
+    if types <= {int, float} and all(isinstance(value, int) or _is_whole(value) for value in filter(None, values)):
+        return pa.array([int(value) if isinstance(value, float) else value for value in values], pa.int64())
+    if len(types) == 1 or types == {int, float}:
+        return pa.array(values)
+    return pa.array([None if value is None else _unambiguous_text(value) for value in values], pa.string())
+
+
+def _is_whole(cell: object) -> bool:
+    return isinstance(cell, float) and cell.is_integer() and abs(cell) < 2**63
+
+
+def _cell_text(cell: object) -> str:
+    if isinstance(cell, datetime.timedelta):
+        return f"PT{cell.total_seconds():f}S"
+    return f"{cell:.0f}" if _is_whole(cell) else str(cell)
+
+
+def _unambiguous_text(cell: object) -> str:
+    """Return a cell as text. A number gets a fourth decimal, so that its point can't be a thousands separator."""
+    text = _cell_text(cell)
+    return f"{text}0" if isinstance(cell, float) and re.fullmatch(r"-?[1-9]\d{0,2}\.\d{3}", text) else text

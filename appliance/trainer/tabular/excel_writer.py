@@ -1,0 +1,108 @@
+"""Writes a table as an .xlsx workbook."""
+
+import datetime
+import decimal
+import math
+import re
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import chain
+from pathlib import Path
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.parquet
+
+from appliance.common.errors import OperatorError
+from appliance.trainer.tabular.column_types import is_number, readable_text
+from appliance.trainer.tabular.csv_reader import CsvFile
+from appliance.trainer.tabular.excel_reader import ExcelFile
+from appliance.trainer.tabular.table_file import TableFile
+
+_MAX_SHEET_ROWS, _MAX_SHEET_COLUMNS, _MAX_CELL_CHARS, _MAX_CELL_DIGITS = 2**20, 2**14, 2**15 - 1, 15
+_DATE_FORMATS = {
+    datetime.date: "yyyy-mm-dd",
+    datetime.datetime: "yyyy-mm-dd hh:mm:ss",
+    datetime.time: "hh:mm:ss",
+    datetime.timedelta: "[h]:mm:ss",
+}
+
+
+def write_workbook(file: TableFile, extra: pa.Table, path: Path) -> None:
+    """Write a file's columns and the extra ones to one sheet. Raises OperatorError and OSError."""
+    try:
+        import xlsxwriter  # noqa: PLC0415 - only this format needs it
+    except ImportError:
+        raise OperatorError("writing a workbook needs xlsxwriter; install it, or write .csv or .parquet") from None
+    header = [*file.header, *extra.column_names]
+    if len(extra) >= _MAX_SHEET_ROWS or len(header) > _MAX_SHEET_COLUMNS:
+        raise OperatorError(f"{file.path} has more rows or columns than a sheet holds; write .csv or .parquet")
+    with path.open("wb") as sink, tempfile.TemporaryDirectory(prefix=".", dir=path.parent) as scratch:
+        book = xlsxwriter.Workbook(sink, {"constant_memory": True, "tmpdir": scratch, "use_zip64": True})
+        sheet = book.add_worksheet()
+        formats = {kind: book.add_format({"num_format": text}) for kind, text in _DATE_FORMATS.items()}
+        try:
+            for row, cells in enumerate(chain([header], _sheet_rows(file, extra))):
+                for column, cell in enumerate(cells):
+                    _write_cell(sheet, (row, column), cell, formats)
+        finally:
+            try:
+                book.close()
+            except xlsxwriter.exceptions.FileCreateError as error:
+                raise error.args[0] from None
+
+
+def _sheet_rows(file: TableFile, extra: pa.Table) -> Iterator[Sequence[object]]:
+    if isinstance(file, ExcelFile):
+        added = zip(*extra.to_pydict().values(), strict=True) if extra.num_columns else [()] * len(file.rows)
+        yield from ([*own, *more] for own, more in zip(file.rows, added, strict=True))
+        return
+    for batch in file.batches_with(extra):
+        columns = [*map(_sheet_cells, batch.columns)]
+        if isinstance(file, CsvFile):
+            for index in file.likely_numeric:
+                columns[index] = _numbers_from_text(columns[index], file.decimal_mark)
+        yield from zip(*columns, strict=True)
+
+
+def _sheet_cells(column: pa.ChunkedArray) -> list[Any]:
+    dtype = column.type
+    if pa.types.is_floating(dtype):  # through text, so that a float32 of 0.1 does not become 0.10000000149
+        column = readable_text(column).cast(pa.float64())
+    elif pa.types.is_timestamp(dtype) and dtype.tz is None:
+        column = column.cast(pa.timestamp("us"), safe=False)
+    elif not (is_number(dtype) or pa.types.is_boolean(dtype) or pa.types.is_date(dtype)):
+        column = readable_text(column)
+    cells: list[Any] = column.to_pylist()
+    return cells
+
+
+def _numbers_from_text(cells: list[str], mark: str) -> Sequence[Any]:
+    """Return a CSV column with plain numbers as numbers, unless it has codes that would lose leading zeros."""
+    if any(re.match(r"0\d", cell) for cell in cells):
+        return cells
+    number = re.compile(rf"-?\d+([{mark}]\d+)?([eE][+-]\d{{1,2}})?", re.ASCII)
+    return [
+        (float(cell.replace(",", ".")) if mark in cell else decimal.Decimal(cell)) if number.fullmatch(cell) else cell
+        for cell in cells
+    ]
+
+
+def _write_cell(sheet: Any, position: tuple[int, int], cell: object, formats: Mapping[Any, object]) -> None:
+    """Write a cell with its type if a sheet can hold its value, otherwise as text. Text is never a formula."""
+    if cell is None or cell == "" or (isinstance(cell, float) and math.isnan(cell)):
+        return
+    if isinstance(cell, bool):
+        sheet.write_boolean(*position, cell)
+    elif (isinstance(cell, float) and math.isfinite(cell)) or (
+        isinstance(cell, int | decimal.Decimal)
+        and decimal.Decimal(f"{cell:.{_MAX_CELL_DIGITS}g}") == cell
+        and abs(cell) < 10**_MAX_CELL_DIGITS
+    ):
+        sheet.write_number(*position, float(cell))
+    elif type(cell) in formats and not (isinstance(cell, datetime.date) and cell.year <= 1900):
+        sheet.write_datetime(*position, cell, formats[type(cell)])
+    elif len(text := str(cell)) <= _MAX_CELL_CHARS:
+        sheet.write_string(*position, text)
+    else:
+        raise OperatorError(f"row {position[0] + 1} has a longer text than a cell holds; write .csv or .parquet")

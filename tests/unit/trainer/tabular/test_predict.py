@@ -1,0 +1,186 @@
+"""Prediction hands back the user's table, and reads it as training does."""
+
+import csv
+import datetime
+import gzip
+import io
+from decimal import Decimal
+from unittest import mock
+
+import pyarrow as pa
+import pyarrow.parquet
+import pytest
+import safetensors.torch
+import torch
+from python_calamine import CalamineWorkbook
+
+from appliance.common.errors import OperatorError
+from appliance.trainer.tabular import table_writer
+from appliance.trainer.tabular.feature_encoder import Encoder
+from appliance.trainer.tabular.options import parse_options
+from appliance.trainer.tabular.predict import predict
+from appliance.trainer.tabular.task import build_network
+
+OPTIONS = {"label": "y", "classes": ["no", "yes"], "numbers": ["x"], "hidden": []}
+REGRESSION = {"label": "y", "numbers": ["x"], "hidden": []}
+ADDED = ["y_predicted", "y_no", "y_yes"]
+
+
+def run(source, target, options=OPTIONS, **more):
+    """Predict with a model whose probability of the last class is sigmoid(x). Return the reported lines."""
+    state = {name: torch.zeros_like(each) for name, each in build_network(parse_options(options)).state_dict().items()}
+    if "1.weight" in state:
+        state["1.weight"][-1, 0] = 1
+    lines = []
+    predict(options, safetensors.torch.save(state), source, target, report=lines.append, **more)
+    return lines
+
+
+def run_csv(tmp_path, content, options=OPTIONS, **more):
+    (tmp_path / "in.csv").write_text(content)
+    lines = run(tmp_path / "in.csv", tmp_path / "out.csv", options, **more)
+    return [*csv.reader(io.StringIO((tmp_path / "out.csv").read_text()))], lines
+
+
+@pytest.mark.parametrize(
+    ("encoding", "start", "separator", "mark", "end"),
+    [
+        ("utf-8", "", ",", ".", "\n"),
+        ("utf-8", "\ufeff", ";", ",", "\r\n"),
+        ("utf-8", "sep=|\n", "|", ".", "\n"),
+        ("cp1252", "", ";", ",", "\r\n"),
+        ("utf-16-le", "\ufeff", "\t", ",", "\r\n"),
+        ("utf-16-be", "", ",", ",", "\n"),
+    ],
+)
+def test_csv_comes_back_in_its_dialect(tmp_path, encoding, start, separator, mark, end):
+    rows = [["id", "", " id ", "x"], ["007", 'Genève "a";\nb', " ", f"0{mark}0"]]
+    text = io.StringIO()
+    csv.writer(text, delimiter=separator, lineterminator=end).writerows(rows)
+    (tmp_path / "in.csv").write_bytes((start + text.getvalue()).encode(encoding))
+    run(tmp_path / "in.csv", tmp_path / "out.csv")
+    written = (tmp_path / "out.csv").read_bytes().decode(encoding)
+    assert written.startswith(f'{start}"id"')
+    assert written.endswith(end)
+    assert [*csv.reader(io.StringIO(written.removeprefix(start), newline=""), delimiter=separator)] == [
+        [*rows[0], *ADDED],
+        [*rows[1], "no", f"0{mark}5", f"0{mark}5"],
+    ]
+
+
+def test_totals_and_empty_rows_come_back_without_a_prediction(tmp_path):
+    rows, lines = run_csv(tmp_path, "id,x\na,1\n,\nb,2\nc,3\nd,4\ne,5\nTotal,15\n")
+    assert [row[2] for row in rows[1:]] == ["yes", "", "yes", "yes", "yes", "yes", ""]
+    assert rows[-1][:2] == ["Total", "15"]
+    assert "line 8" in lines[0]
+
+
+def test_new_columns_never_replace_others(tmp_path):
+    rows, lines = run_csv(tmp_path, "x,y_low,Y_High,y\n1,100,200,unknown\n", REGRESSION)
+    assert rows[0] == ["x", "y_low", "Y_High", "y", "y_predicted", "y_low_2", "y_high_2"]
+    assert rows[1][:4] == ["1", "100", "200", "unknown"]
+    assert len(lines) == 2
+    rows, _ = run_csv(tmp_path, "x\n0\n", OPTIONS | {"classes": ["predicted", "other"]})
+    assert rows == [["x", "y_predicted", "y_predicted_2", "y_other"], ["0", "predicted", "0.5", "0.5"]]
+
+
+TYPED = pa.table(
+    [
+        pa.array([True, False]),
+        pa.array([[1, 2], None]),
+        pa.array([{"a": "b"}, None]),
+        pa.array([Decimal("1.50"), None]),
+        pa.array([12345678901234567, 1]),
+        pa.array([datetime.date(2024, 3, 5), None]),
+        pa.array(["=1+1", "007"]).dictionary_encode(),
+        pa.array([datetime.timedelta(hours=1), None]),
+    ],
+    ["x", "list", "", "same", "same", "day", "text", "stay"],
+)
+
+
+def test_parquet_comes_back_with_its_types(tmp_path):
+    pyarrow.parquet.write_table(TYPED, tmp_path / "in.parquet", row_group_size=1)
+    run(tmp_path / "in.parquet", tmp_path / "out.parquet")
+    written = pyarrow.parquet.ParquetFile(tmp_path / "out.parquet").read()
+    assert written.schema.types[:-3] == pyarrow.parquet.read_schema(tmp_path / "in.parquet").types
+    assert written.column_names == [*TYPED.column_names, *ADDED]
+    assert [each.to_pylist() for each in written.columns[:-3]] == [each.to_pylist() for each in TYPED.columns]
+    assert written["y_yes"].to_pylist() == [0.731059, 0.5]
+
+
+def test_workbook_has_typed_cells_and_no_formulas(tmp_path):
+    pyarrow.parquet.write_table(TYPED, tmp_path / "in.parquet")
+    run(tmp_path / "in.parquet", tmp_path / "out.xlsx")
+    run(tmp_path / "out.xlsx", tmp_path / "again.xlsx")
+    own = [True, "[1, 2]", '{"a": "b"}', 1.5, "12345678901234567", datetime.date(2024, 3, 5), "=1+1", "PT3600S"]
+    for name, times in (("out.xlsx", 1), ("again.xlsx", 2)):
+        row = CalamineWorkbook.from_path(tmp_path / name).get_sheet_by_index(0).to_python()[1]
+        assert row == own + ["yes", 0.268941, 0.731059] * times
+
+
+def test_name_of_the_output_gives_its_format(tmp_path):
+    source = tmp_path / "in.csv"
+    source.write_text("id,x,account\n007,0,12345678901234567\n")
+    for name in ("out.csv.gz", "out.tsv", "out.parquet", "out.xlsx"):
+        table_writer.check_target(source, tmp_path / name)
+        run(source, tmp_path / name)
+    assert gzip.decompress((tmp_path / "out.csv.gz").read_bytes()).startswith(b'"id","x",')
+    assert (tmp_path / "out.tsv").read_text().startswith('"id"\t"x"\t')
+    assert pyarrow.parquet.read_table(tmp_path / "out.parquet")["id"].to_pylist() == ["007"]
+    row = CalamineWorkbook.from_path(tmp_path / "out.xlsx").get_sheet_by_index(0).to_python()[1]
+    assert row[:3] == ["007", 0, "12345678901234567"]
+
+
+@pytest.mark.parametrize("name", ["out.json", "out.xls", "out.parquet.gz", "out.csv.zip", "in.csv", "link.csv"])
+def test_unknown_format_and_the_input_are_no_targets(tmp_path, name):
+    (tmp_path / "in.csv").touch()
+    (tmp_path / "link.csv").symlink_to("in.csv")
+    with pytest.raises(OperatorError):
+        table_writer.check_target(tmp_path / "in.csv", tmp_path / name)
+    with pytest.raises(OperatorError):
+        table_writer.check_target(tmp_path, tmp_path / "part.parquet")
+
+
+def test_failed_write_keeps_the_previous_file(tmp_path):
+    rows, _ = run_csv(tmp_path, "x\n1\n")
+    with mock.patch("os.fsync", side_effect=OSError(28, "")), pytest.raises(OperatorError, match="No space"):
+        run_csv(tmp_path, "x\n2\n")
+    assert [*csv.reader((tmp_path / "out.csv").read_text().splitlines())] == rows
+    assert {path.name for path in tmp_path.iterdir()} == {"in.csv", "out.csv"}
+
+
+@pytest.mark.parametrize(
+    ("threshold", "predicted", "sensitivity", "specificity"),
+    [
+        (None, "no no yes yes yes", "1 of 2", "1 of 2"),
+        (0.5, "no yes yes yes yes", "2 of 2", "1 of 2"),
+        (0.731059, "no no yes yes yes", "1 of 2", "1 of 2"),
+        (0.8, "no no no yes yes", "1 of 2", "2 of 2"),
+    ],
+)
+def test_threshold_decides_the_class_and_the_reported_rates(tmp_path, threshold, predicted, sensitivity, specificity):
+    rows, lines = run_csv(tmp_path, "x,y\n-1,no\n0,yes\n1,no\n2,yes\n3,\n", threshold=threshold)
+    assert [row[2] for row in rows[1:]] == predicted.split()
+    assert sensitivity in next(line for line in lines if "sensitivity" in line)
+    assert specificity in next(line for line in lines if "specificity" in line)
+
+
+@pytest.mark.parametrize("options", [REGRESSION, OPTIONS | {"classes": ["a", "b", "c"]}])
+def test_threshold_needs_two_classes(tmp_path, options):
+    with pytest.raises(OperatorError, match="--threshold"):
+        run_csv(tmp_path, "x\n1\n", options, threshold=0.5)
+
+
+def test_batches_shrink_as_the_encoded_rows_widen(tmp_path):
+    names, sizes, forward = [f"c{index}" for index in range(10)], [], Encoder.forward
+
+    def record(self, rows):
+        sizes.append(len(rows) * self.width)
+        return forward(self, rows)
+
+    content = ",".join(["x", *names]) + "\n" + ("1" + ",a" * 10 + "\n") * 300
+    with mock.patch.object(Encoder, "forward", record):
+        rows, _ = run_csv(tmp_path, content, OPTIONS | {"categories": dict.fromkeys(names, 4000)})
+    assert len(rows) == 301
+    assert max(sizes) < 5e6
