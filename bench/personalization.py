@@ -4,18 +4,21 @@
 
 Each seed draws a new split of each site's rows. p2pfl-node gets 70 %, for the rounds of ``simulate``, for local
 training and for choosing the ensemble weight. The other 30 % are the test set. Prints JSON to stdout: the log loss of
-each seed by dataset, site and method ("alone": local-only, "together": global, "own": personalized). Prints one line
-per site to stderr: the difference from local-only training, with its standard error.
+each seed by dataset, site and method ("alone": local-only, "together": global, "own": the default prediction, which
+is the ensemble only where the site accepts it). Prints one line per site to stderr: the difference from local-only
+training, with its standard error.
 
 Datasets:
 hospitals: heart disease in patients of four hospitals (bench/hospitals/README.md).
 clinics: breast cancer in 569 biopsies (Wolberg, Mangasarian, Street 1995, from scikit-learn), split among a screening
 centre, a hospital and a small clinic.
+clinics-weighted: the same after 3 rounds instead of 15, with class weights of 1 and 5, which the log loss uses too.
 banks: synthetic payments from ``demo --story fraud``, 5,000 for each of five banks; the test sets have all fraud types.
 """
 
 import argparse
 import csv
+import itertools
 import json
 import statistics
 import sys
@@ -86,16 +89,16 @@ def banks(seed: int) -> Sites:
     sites: Sites = {}
     for bank in range(BANKS):
         train, test = (generate_payments(bank, 100 + seed, held_out=tested) for tested in (False, True))
-        sites[f"bank {bank + 1}"] = _payment_rows(train)[:_MAX_BANK_ROWS], _payment_rows(test)[:_MAX_BANK_ROWS]
+        sites[f"bank {bank + 1}"] = _payment_rows(train), _payment_rows(test)
     return sites
 
 
 def _payment_rows(generated: Any) -> Rows:
-    columns = {**{name: values.round(3) for name, values in generated.columns.items()}, **generated.texts}
-    labels = np.where(generated.noticed, "yes", "no")
+    columns = {**{name: values.round(3) for name, values in generated.columns.items()}, **generated.categorical}
+    labels = np.where(generated.label, "yes", "no")
     return [
         dict(zip([*columns, LABEL], map(str, values), strict=True))
-        for values in zip(*columns.values(), labels, strict=True)
+        for values in itertools.islice(zip(*columns.values(), labels, strict=True), _MAX_BANK_ROWS)
     ]
 
 
@@ -126,6 +129,7 @@ _HOSPITAL_COLUMNS = {
 DATASETS = {
     "hospitals": (hospitals, _HOSPITAL_COLUMNS, 15, Training(epochs=2, learning_rate=0.003)),
     "clinics": (clinics, {}, 15, Training(epochs=2, learning_rate=0.003)),
+    "clinics-weighted": (clinics, {"class_weights": [1.0, 5.0]}, 3, Training(epochs=2, learning_rate=0.003)),
     "banks": (
         banks,
         {key: TASK.options[key] for key in ("numbers", "categories")},
@@ -142,7 +146,7 @@ def measure(
     load_sites, columns, last_round, training = DATASETS[table]
     sites = load_sites(seed)
     options = {"label": LABEL, "classes": ["no", "yes"], **columns}
-    if not columns:
+    if "numbers" not in options:
         options["numbers"] = [name for name in next(iter(sites.values()))[0][0] if name != LABEL]
     task = TaskSettings("tabular", "table", options=options)
     rounds = Rounds(last=last_round, watch="loss", interval_s=0.0)
@@ -164,10 +168,10 @@ def measure(
         except OperatorError:  # this site predicts with the global model only
             personalized = None
         methods = {"together": None, "own": personalized}
-        if personalized is not None:
-            methods["alone"] = PersonalizedModel(
-                personalized.model, personalized.kind, EnsembleWeights(1.0, personalized.weights.offset)
-            )
+        store = LocalModelStore(trainer)
+        record = store.get(study.name)
+        if local_model := store.get_model(record):
+            methods["alone"] = PersonalizedModel(local_model, record.kind, EnsembleWeights(1.0, [0.0, 0.0]))
         labels = np.array([row[LABEL] == "yes" for row in sites[name][1]])
         yield name, {method: _log_loss(options, best, test_file, item, labels) for method, item in methods.items()}
 
@@ -220,7 +224,9 @@ def _is_finished(node: NodeProcess) -> bool:
 
 def _has_evaluated(trainer: Path, study: Study, model: bytes) -> bool:
     local_model = LocalModelStore(trainer).get(study.name)
-    return local_model is not None and (compute_digest(model) in local_model.parts or bool(local_model.why))
+    return local_model is not None and (
+        compute_digest(model) in {*local_model.parts, *local_model.rejected} or bool(local_model.why)
+    )
 
 
 def _log_loss(
@@ -234,7 +240,8 @@ def _log_loss(
     predict(options, model, test_file, predictions_file, personalized=personalized)
     rows = csv.DictReader(predictions_file.read_text().splitlines())
     probability = np.array([float(row[f"{LABEL}_yes"]) for row in rows]).clip(1e-6, 1 - 1e-6)
-    return float(-np.log(np.where(labels, probability, 1 - probability)).mean())
+    weights = np.array(options.get("class_weights", [1.0, 1.0]))[labels.astype(int)]
+    return float(np.average(-np.log(np.where(labels, probability, 1 - probability)), weights=weights))
 
 
 def main() -> None:

@@ -19,9 +19,9 @@ from appliance.common.study import Study
 from appliance.site.client import Site
 from appliance.site.work_orders import IdlePolicy
 from appliance.trainer.approvals import Approvals
-from appliance.trainer.personalization.federation_gain import Interrupted
 from appliance.trainer.personalization.local_model import LocalModel
 from appliance.trainer.personalization.store import LocalModelRecord, LocalModelStore
+from appliance.trainer.personalization.study_loss import Interrupted
 
 POLL_INTERVAL_S, RETRY_INTERVAL_S = 60.0, 2.0
 """Intervals between checks for pending work. The shorter one applies after a failed check, while the node does not

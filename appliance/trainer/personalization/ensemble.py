@@ -32,7 +32,7 @@ class PersonalizedModel:
 def load_personalized(directory: Path, study: StudyName, global_digest: Digest) -> PersonalizedModel:
     """Return this site's personalization of a study's global model, from the trainer's state directory.
 
-    Raises OperatorError with the reason if there is none.
+    Raises OperatorError with the reason if there is none, or if it must not be used.
     """
     store = LocalModelStore(directory)
     record = store.get(study)
@@ -40,6 +40,10 @@ def load_personalized(directory: Path, study: StudyName, global_digest: Digest) 
         raise OperatorError("this site has not trained a local model")
     if record.why:
         raise OperatorError(record.why)
+    if record.is_outdated:
+        raise OperatorError("an earlier release trained this site's local model, which has not been retrained yet")
+    if global_digest in record.rejected:
+        raise OperatorError(record.rejected[global_digest])
     weights, content = record.parts.get(global_digest), store.get_model(record)
     if weights is None and global_digest in record.waiting:
         raise OperatorError(

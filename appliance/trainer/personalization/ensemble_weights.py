@@ -1,11 +1,10 @@
 """Fits and applies the weights of the ensemble of the local and the global model."""
 
-import math
-
 import torch
 from msgspec import Struct
 from torch import Tensor
-from torch.nn import functional
+
+from appliance.trainer.personalization.study_loss import StudyLoss
 
 _GRID_SIZE = 21
 """The number of candidate weights, evenly spaced over [0, 1]."""
@@ -15,6 +14,7 @@ _PRIOR_STRENGTH = 4.0
 """Coefficient of the squared distance from the prior weight, which is added to the summed validation loss. The prior
 dominates with few samples, and the data with many."""
 _OFFSET_ITERATIONS = 50
+_MIN_OFFSET_STEP = 1e-3
 
 
 class EnsembleWeights(Struct, frozen=True, forbid_unknown_fields=True):
@@ -22,8 +22,7 @@ class EnsembleWeights(Struct, frozen=True, forbid_unknown_fields=True):
 
     Attributes:
         share: the ensemble weight of the local model's probabilities, in [0, 1].
-        offset: a per-class bias for the global model's logits, which corrects for label shift: it matches the predicted
-            class frequencies to this site's.
+        offset: a per-class bias for the global model's logits, which corrects for label shift.
     """
 
     share: float
@@ -42,40 +41,55 @@ class EnsembleWeights(Struct, frozen=True, forbid_unknown_fields=True):
         )
 
 
-def fit_weights(local_logits: Tensor, global_logits: Tensor, targets: Tensor, offset: Tensor) -> EnsembleWeights:
+def fit_weights(
+    loss: StudyLoss, local_logits: Tensor, global_logits: Tensor, targets: Tensor, offset: Tensor
+) -> EnsembleWeights:
     """Return the weights that minimize the regularized loss, given both models' logits on validation samples."""
-    candidates = torch.linspace(0, 1, _GRID_SIZE)
-    model_losses = [
-        functional.cross_entropy(outputs, targets, reduction="none")
-        for outputs in (local_logits, global_logits + offset)
-    ]
-    local_log_probs, global_log_probs = (-loss[:, None] for loss in model_losses)
-    losses = -torch.logaddexp(local_log_probs + candidates.log(), global_log_probs + (1 - candidates).log()).sum(0)
-    best = int((losses + _PRIOR_STRENGTH * (candidates - _PRIOR_WEIGHT) ** 2).argmin())
-    return EnsembleWeights(round(float(candidates[best]), 2), offset.tolist())
+
+    def objective(weights: EnsembleWeights) -> float:
+        penalty = _PRIOR_STRENGTH * loss.scale * (weights.share - _PRIOR_WEIGHT) ** 2
+        return len(targets) * loss(weights.combine(local_logits, global_logits), targets) + penalty
+
+    shares = (round(step / (_GRID_SIZE - 1), 2) for step in range(_GRID_SIZE))
+    return min((EnsembleWeights(share, offset.tolist()) for share in shares), key=objective)
 
 
-def is_worse_than_prior(outputs: Tensor, targets: Tensor) -> bool:
-    """Return whether a model's loss is significantly higher than that of always predicting the class frequencies.
+def is_worse_than_prior(loss: StudyLoss, outputs: Tensor, targets: Tensor) -> bool:
+    """Return whether a model's loss is significantly higher than that of the best constant prediction.
 
-    This detects swapped labels. ``outputs`` are the bias-corrected logits for the site's training and validation
-    samples together, because a small validation set alone would reveal the problem only late.
+    This detects swapped labels. ``outputs`` are the bias-corrected logits for the site's training samples, because a
+    small validation set would reveal the problem only late.
     """
-    frequencies = (torch.bincount(targets, minlength=outputs.shape[1]) / len(targets)).clamp(min=1e-9)
-    excess_loss = functional.cross_entropy(outputs, targets, reduction="none") + frequencies.log()[targets]
-    mean, error = float(excess_loss.mean()), float(excess_loss.std()) / math.sqrt(len(excess_loss))
+    frequencies = (torch.bincount(targets, minlength=outputs.shape[1]) * loss.class_weights).clamp(min=1e-9)
+    prior = frequencies.log().expand_as(outputs)
+    if loss(outputs, targets) <= loss(prior, targets):
+        return False
+    mean, error = loss.reduction(outputs, prior, targets)
     return mean > 2 * error
 
 
-def fit_offset(outputs: Tensor, targets: Tensor) -> Tensor:
-    """Return the per-class logit bias that matches a model's predicted class frequencies to those of the targets.
+def fit_offset(loss: StudyLoss, outputs: Tensor, targets: Tensor) -> Tensor:
+    """Return the per-class logit bias that minimizes a model's loss.
 
-    One pseudo-sample per class, with uniform logits, keeps the bias finite if a class is absent.
+    For the plain cross entropy, it matches the predicted class frequencies to those of the targets. One pseudo-sample
+    per class, with uniform logits, keeps the bias finite if a class is absent.
+
+    The method is iterative scaling with backtracking. ``torch.optim`` would cost 75 MB to import.
     """
-    num_classes = outputs.shape[1]
-    logits = torch.cat([outputs, torch.zeros(num_classes, num_classes)])
-    class_counts = torch.bincount(targets, minlength=num_classes) + 1.0
-    offset = torch.zeros(num_classes)
+    logits, labels = (torch.cat(pair) for pair in zip((outputs, targets), loss.uniform_samples, strict=True))
+    offset = torch.zeros(outputs.shape[1])
+    lowest = loss(logits, labels)
     for _ in range(_OFFSET_ITERATIONS):
-        offset += torch.log(class_counts / (logits + offset).softmax(1).sum(0).clamp(min=1e-30))
+        gradient = loss.gradient(logits + offset, labels)
+        upward, downward = (side.clamp(min=0).sum(0).clamp(min=1e-30) for side in (-gradient, gradient))
+        step = (upward.log() - downward.log()).clamp(-10, 10) / 2
+        value = loss(logits + offset + step, labels)
+        while step.abs().max() >= _MIN_OFFSET_STEP:
+            halved = loss(logits + offset + step / 2, labels)
+            if value < min(lowest, halved):
+                break
+            step, value = step / 2, halved
+        else:
+            break
+        offset, lowest = offset + step, value
     return offset - offset.mean()

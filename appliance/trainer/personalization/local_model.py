@@ -3,9 +3,10 @@
 import contextlib
 import functools
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from threading import Event
+from typing import TypeVar
 
 import torch
 from msgspec.structs import replace
@@ -13,28 +14,37 @@ from msgspec.structs import replace
 from appliance.aggregation.column_statistics import read_statistics
 from appliance.common.clock import Clock
 from appliance.common.errors import ApplianceError, StateError
-from appliance.common.ids import Digest
+from appliance.common.ids import Digest, compute_digest
 from appliance.common.model_metadata import Gain
 from appliance.common.study import Study
 from appliance.trainer.evaluation import MIN_VALIDATION_SAMPLES
+from appliance.trainer.personalization.cross_fitting import OutOfFoldLogits, sample_indices
 from appliance.trainer.personalization.ensemble import load_local_network
-from appliance.trainer.personalization.federation_gain import Interrupted, compare
+from appliance.trainer.personalization.federation_gain import NO_ENSEMBLE, compare_classifiers, compare_without_ensemble
 from appliance.trainer.personalization.local_training import LocalTraining, is_large
 from appliance.trainer.personalization.store import LocalModelRecord, LocalModelStore, ModelKind
+from appliance.trainer.personalization.study_loss import Interrupted, StudyLoss
 from appliance.trainer.sample_datasets import Samples
+from appliance.trainer.tabular.tree_model import load_trees
 from appliance.trainer.trainer import Trainer
 
-MAX_ROUNDS = 50
-"""Limits local-only training to the epochs of this many rounds, if the study has no round limit."""
 MAX_STORED_WEIGHTS = 1000
 _MAX_CRASHES = 2
+_PROBED_SAMPLES = 10_000
 TURNED_OFF = "personalization is turned off (trainer.personalization in node.toml)"
 NEEDS_IDLE_CLUSTER = "the model is large, so personalization runs only while no study is training"
+HAS_LOCAL_LAYERS = "the task's local layers already personalize the model"
+ONLY_VALIDATES = "this site only validates (rounds.validation_only)"
+DID_NOT_TRAIN = "local-only training did not improve on the untrained network"
 
+_Trained = tuple[ModelKind, bytes, bytes]
+"""A local model's kind and content, and its ``OutOfFoldLogits`` (empty if the task has no ensemble)."""
 _FetchModel = Callable[[Digest], bytes | None]
 """Returns a global model, or None if the node has deleted it. Raises Interrupted if the node is unreachable."""
 _ReportGain = Callable[[Gain], None]
 """Reports a global model's gain to this site's node only. Raises Interrupted if the node is unreachable."""
+
+_T = TypeVar("_T")
 
 log = logging.getLogger(__name__)
 
@@ -79,7 +89,7 @@ class LocalModel:
             return
         try:
             record = self._load_record()
-            if global_digest not in record.parts and global_digest not in record.waiting:
+            if global_digest not in record.global_digests:
                 self._save_record(replace(record, waiting=(*record.waiting, global_digest)[-MAX_STORED_WEIGHTS:]))
         except StateError as error:
             log.warning("study %s: can't save the local model: %s", self._study.name, error)
@@ -87,7 +97,9 @@ class LocalModel:
     @property
     def inactive_reason(self) -> str:
         """The reason why the model is not trained between rounds, or an empty string if it is."""
-        return TURNED_OFF if not self._enabled else NEEDS_IDLE_CLUSTER if self.needs_idle_cluster else ""
+        if not self._enabled:
+            return TURNED_OFF
+        return (_skip_reason(self._trainer) or NEEDS_IDLE_CLUSTER) if self.needs_idle_cluster else ""
 
     def run(self, stop: Event, fetch: _FetchModel, report: _ReportGain) -> None:
         """Train the local model and compare it with the queued global models, until done or ``stop`` is set.
@@ -113,10 +125,10 @@ class LocalModel:
     def _run_pending(self, record: LocalModelRecord, stop: Event, fetch: _FetchModel, report: _ReportGain) -> None:
         while not stop.is_set():
             try:
-                if record.waiting and (record.model or record.why):
-                    record = self._compare_next(record, fetch, stop, report)
-                elif not self._is_up_to_date(record):
+                if not self._is_up_to_date(record):
                     record = self._train(record, fetch, stop)
+                elif record.waiting:
+                    record = self._compare_next(record, fetch, stop, report)
                 else:
                     return
             except (Interrupted, StateError):
@@ -126,13 +138,18 @@ class LocalModel:
                 log.warning(
                     "study %s: local-only training failed", self._study.name, exc_info=None if is_expected else error
                 )
-                if record.why:  # even evaluating the global model fails
+                if record.why and self._is_up_to_date(record):  # even evaluating the global model fails
                     record = self._save_record(replace(record, waiting=()))
                 else:
                     record = self._disable(record, f"local-only training failed: {error or type(error).__name__}"[:500])
 
     def _is_up_to_date(self, record: LocalModelRecord) -> bool:
-        return record.rows == self._trainer.data_digest
+        return record.rows == self._data_digest and not record.is_outdated
+
+    @functools.cached_property
+    def _data_digest(self) -> Digest:
+        """A digest of the task and its data. It covers the validation set, whose logits are stored."""
+        return compute_digest(self._trainer.data_digest.encode() + self._trainer.task.held_out.digest())
 
     def _load_record(self) -> LocalModelRecord:
         """Return the stored record if it matches the study's settings exactly, otherwise an empty one."""
@@ -150,24 +167,28 @@ class LocalModel:
 
     def _disable(self, record: LocalModelRecord, reason: str) -> LocalModelRecord:
         """Fall back to the global model alone until the site's data changes."""
-        global_digests = *record.parts, *record.waiting
         return self._save_record(
-            LocalModelRecord(record.study, self._trainer.data_digest, why=reason, waiting=global_digests[-1:])
+            LocalModelRecord(record.study, self._data_digest, why=reason, waiting=record.global_digests[-1:])
         )
 
     def _train(self, record: LocalModelRecord, fetch: _FetchModel, stop: Event) -> LocalModelRecord:
-        """Train the local model. A model trained on older data stays in use until this finishes."""
-        if reason := _insufficient_data_reason(self._trainer):
+        """Train the local model. Until this finishes, versions that are already personalized keep the previous one."""
+        if reason := _skip_reason(self._trainer):
             return self._disable(record, reason)
-        global_digests = *record.parts, *record.waiting
-        kind, content = self._fit_trees(stop) or ("network", self._train_network(global_digests, fetch, stop))
-        model = self._store.put_model(self._study.name, content)
-        log.info("study %s: the local model is trained", self._study.name)
+        name, global_digests = self._study.name, record.global_digests[-MAX_STORED_WEIGHTS:]
+        trained = self._fit_trees(stop) or self._train_network(global_digests, fetch, stop)
+        if trained is None:
+            return self._disable(record, DID_NOT_TRAIN)
+        kind, content, logits = trained
+        model, logits_digest = self._store.put_model(name, content), None
+        if logits:
+            logits_digest = self._store.put_logits(name, logits)
+        log.info("study %s: the local model is trained", name)
         return self._save_record(
-            LocalModelRecord(self._study, self._trainer.data_digest, model, kind, waiting=global_digests)
+            LocalModelRecord(self._study, self._data_digest, model, kind, waiting=global_digests, logits=logits_digest)
         )
 
-    def _fit_trees(self, stop: Event) -> tuple[ModelKind, bytes] | None:
+    def _fit_trees(self, stop: Event) -> _Trained | None:
         """Fit gradient-boosted trees, which beat a network on tables; None if the task or site can't use them."""
         task = self._trainer.task
         if self._study.task.name != "tabular" or not task.classes:
@@ -177,35 +198,43 @@ class LocalModel:
 
         if not isinstance(task, TabularTask) or not boosting.is_available():
             return None
+        out_of_fold, indices = OutOfFoldLogits(StudyLoss(task)), sample_indices(task.held_out, task.classes)
         trees = boosting.fit_trees(
-            task, seed=self._study.training.seed, threads=torch.get_num_threads(), should_stop=stop.is_set
+            task,
+            seed=self._study.training.seed,
+            threads=torch.get_num_threads(),
+            should_stop=stop.is_set,
+            on_round=lambda logits: out_of_fold.add_epoch(logits[indices], task.held_out.targets[indices]),
         )
         if trees is None:
             raise Interrupted
-        return "trees", trees
+        logits = load_trees(trees)(task.training.features[:_PROBED_SAMPLES])
+        if (logits == logits[0]).all():  # too few samples for a split
+            return None
+        return "trees", trees, out_of_fold.to_bytes()
 
-    def _train_network(self, global_digests: Sequence[Digest], fetch: _FetchModel, stop: Event) -> bytes:
+    def _train_network(self, global_digests: Sequence[Digest], fetch: _FetchModel, stop: Event) -> _Trained | None:
+        """Train the study's network on this site's data alone; None if it has learned nothing."""
         if self._training is None:
             if self.needs_idle_cluster:
                 log.info("study %s: the cluster is idle; training the local model", self._study.name)
-            max_epochs = (self._study.rounds.last or MAX_ROUNDS) * self._study.training.epochs
             # Regression targets are scaled by the pooled standard deviation; losses are comparable only on that scale.
             global_model = None if self._trainer.task.classes or not global_digests else fetch(global_digests[-1])
             self._training = LocalTraining(
                 self._trainer,
                 self._study.digest,
                 self._training_dir,
-                max_epochs=max_epochs,
+                rounds=self._study.rounds.last,
                 save_interval_s=self._save_interval_s,
                 clock=self._clock,
                 columns=None if global_model is None else read_statistics(global_model),
             )
         if not self._training.run(stop):
             raise Interrupted
-        best = self._training.best_model
-        self._training.delete_files()
-        self._training = None
-        return best
+        training, self._training = self._training, None
+        best = training.best_model
+        training.delete_files()
+        return ("network", best, training.out_of_fold.to_bytes()) if training.has_learned else None
 
     def _compare_next(
         self, record: LocalModelRecord, fetch: _FetchModel, stop: Event, report: _ReportGain
@@ -218,29 +247,39 @@ class LocalModel:
         if record.why:
             report(Gain(digest, self._trainer.evaluate(global_model), why=record.why))
             return self._save_record(record)
-        content = self._store.get_model(record)
-        if content is None:  # missing or corrupt
-            return self._save_record(LocalModelRecord(record.study, waiting=(*record.parts, *others, digest)))
-        load = functools.partial(
-            load_local_network, record.kind, content, self._trainer.network.load, self._trainer.device
-        )
-        weights, gain = compare(self._trainer, global_model, load, stop)
+        trainer, content, logits = self._trainer, self._store.get_model(record), self._store.get_logits(record)
+        if content is None or (logits is None and record.logits is not None):  # missing or corrupt
+            return self._save_record(LocalModelRecord(record.study, waiting=(*record.global_digests, digest)))
+        load = functools.partial(load_local_network, record.kind, content, trainer.network.load, trainer.device)
+        if logits is None:
+            weights, gain = None, compare_without_ensemble(trainer, global_model, load, stop)
+        else:
+            out_of_fold = OutOfFoldLogits(StudyLoss(trainer.task), logits).logits
+            watched = self._study.rounds.monitored_metric
+            weights, gain = compare_classifiers(trainer, global_model, load, out_of_fold, stop, watched=watched)
         report(gain)
         if weights is None:
-            return self._save_record(record)
-        weights_by_model = {**record.parts, digest: weights}
-        return self._save_record(replace(record, parts=dict([*weights_by_model.items()][-MAX_STORED_WEIGHTS:])))
+            return self._save_record(
+                replace(record, rejected=_append(record.rejected, digest, gain.why or NO_ENSEMBLE))
+            )
+        return self._save_record(replace(record, parts=_append(record.parts, digest, weights)))
 
 
-def _insufficient_data_reason(trainer: Trainer) -> str:
-    """Return the reason why the site's data is insufficient for local-only training, or an empty string."""
+def _append(by_model: Mapping[Digest, _T], digest: Digest, value: _T) -> dict[Digest, _T]:
+    return dict([*by_model.items(), (digest, value)][-MAX_STORED_WEIGHTS:])
+
+
+def _skip_reason(trainer: Trainer) -> str:
+    """Return the reason why the task or the site's data rules out local-only training, or an empty string."""
     task = trainer.task
+    if not trainer.may_train:
+        return ONLY_VALIDATES
+    # Local-only training shares the trainer's network, so it would overwrite these layers.
+    if trainer.network.local_names:
+        return HAS_LOCAL_LAYERS
     if min(len(task.training), len(task.held_out)) < MIN_VALIDATION_SAMPLES:
         return f"it has too few samples: {len(task.training)} for training and {len(task.held_out)} for validation"
-    if (
-        task.classes
-        and isinstance(task.training, Samples)
-        and bool((task.training.targets == task.training.targets[0]).all())
-    ):
+    targets = task.training.targets if isinstance(task.training, Samples) else None
+    if task.classes and isinstance(targets, torch.Tensor) and bool((targets == targets[0]).all()):
         return "all its training samples have the same class"
     return ""

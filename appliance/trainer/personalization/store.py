@@ -1,7 +1,9 @@
 """Storage of a site's local models. Only the trainer reads and writes these files.
 
 own/STUDY.json           metadata of the local model, and the ensemble weights for each global model
+own/STUDY.checks         which of those weights were checked against the global model, and the rejected versions
 own/STUDY.safetensors    the local model
+own/STUDY.logits         its cross-fitted validation logits
 own/STUDY.trying         exists during local-only training, and counts the attempts that crashed the process
 own/learning/            the unfinished local-only training of a small model
 own/STUDY.learning/      that of a large model, which must survive the studies that interrupt it
@@ -10,10 +12,11 @@ own/STUDY.learning/      that of a large model, which must survive the studies t
 import shutil
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Literal
+from typing import Literal, TypeVar
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from appliance.common.ids import Digest, StudyName, compute_digest
 from appliance.common.study import Study
@@ -30,6 +33,7 @@ from appliance.trainer.personalization.ensemble_weights import EnsembleWeights
 LOCAL_MODELS_DIR = "own"
 """Relative to the trainer's state directory."""
 ModelKind = Literal["network", "trees"]
+_T = TypeVar("_T")
 
 
 class LocalModelRecord(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -37,12 +41,16 @@ class LocalModelRecord(Struct, frozen=True, forbid_unknown_fields=True, omit_def
 
     Attributes:
         study: the study that the model belongs to.
-        rows: the digest of the training set last used (``Trainer.data_digest``); None before the first training.
+        rows: the digest of the training and validation sets last used; None before the first training.
         model: the digest of the local model; None until the first training has finished.
         kind: whether the local model is the study's neural network or gradient-boosted trees.
         why: the reason why there is no local model, or empty.
         parts: the ensemble weights for each global model, by that model's digest.
         waiting: the digests of the global models that are queued for comparison with the local model, newest last.
+        rejected: the reason why a global model is used without the local model, by that model's digest.
+        logits: the digest of the local model's cross-fitted validation logits; None if the task has no ensemble.
+        is_outdated: whether release 0.2 or earlier wrote ``model`` and ``parts``. It ignored the study's loss and
+            schedule, so neither may be used.
     """
 
     study: Study
@@ -52,6 +60,27 @@ class LocalModelRecord(Struct, frozen=True, forbid_unknown_fields=True, omit_def
     why: str = ""
     parts: dict[Digest, EnsembleWeights] = {}
     waiting: tuple[Digest, ...] = ()
+    rejected: dict[Digest, str] = {}
+    logits: Digest | None = None
+    is_outdated: bool = False
+
+    @property
+    def global_digests(self) -> tuple[Digest, ...]:
+        """All global models that were compared or are queued, each once."""
+        return tuple(dict.fromkeys((*self.rejected, *self.parts, *self.waiting)))
+
+
+class _Checks(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """The fields of a record that release 0.2 can't read, and a copy of the weights that it has not written.
+
+    They have their own file, so that a node can be downgraded.
+    """
+
+    model: Digest | None
+    parts: dict[Digest, EnsembleWeights]
+    rejected: dict[Digest, str]
+    logits: Digest | None
+    is_outdated: bool
 
 
 class LocalModelStore:
@@ -62,29 +91,60 @@ class LocalModelStore:
         self._directory = trainer_dir / LOCAL_MODELS_DIR
 
     def get(self, study: StudyName) -> LocalModelRecord | None:
-        """Return a study's record, or None. A corrupt file is quarantined."""
-        path = self._path(study, "json")
-        content = read_if_exists(path)
-        try:
-            return None if content is None else msgspec.json.decode(content, type=LocalModelRecord)
-        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-            quarantine(path)
-            return None
+        """Return a study's record, or None. A corrupt file is quarantined.
+
+        In the record of an earlier release, all global models are queued again.
+        """
+        record = self._read(study, "json", LocalModelRecord)
+        if record is None or record.model is None:
+            return record
+        checks = self._read(study, "checks", _Checks)
+        if checks is None or checks.model != record.model:
+            return replace(record, waiting=record.global_digests, is_outdated=True)
+        return replace(record, **msgspec.structs.asdict(checks))
 
     def put(self, record: LocalModelRecord) -> None:
         """Write a record durably."""
         prepare_directory(self._directory)
-        write_atomically(self._path(record.study.name, "json"), msgspec.json.encode(record))
+        checks = _Checks(record.model, record.parts, record.rejected, record.logits, record.is_outdated)
+        path, content = self._path(record.study.name, "checks"), msgspec.json.encode(checks)
+        if record.model is not None and content != read_if_exists(path):
+            write_atomically(path, content)
+        released_fields = replace(record, rejected={}, logits=None, is_outdated=False)
+        write_atomically(self._path(record.study.name, "json"), msgspec.json.encode(released_fields))
+
+    def _read(self, study: StudyName, suffix: str, struct: type[_T]) -> _T | None:
+        path = self._path(study, suffix)
+        content = read_if_exists(path)
+        try:
+            return None if content is None else msgspec.json.decode(content, type=struct)
+        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+            quarantine(path)
+            return None
 
     def get_model(self, record: LocalModelRecord) -> bytes | None:
         """Return the local model, or None if its file is missing or corrupt."""
-        content = read_if_exists(self._path(record.study.name, "safetensors"))
-        return None if content is None or compute_digest(content) != record.model else content
+        return self._read_verified(record.study.name, "safetensors", record.model)
 
     def put_model(self, study: StudyName, content: bytes) -> Digest:
         """Durably replace a study's local model, and return its digest."""
+        return self._write(study, "safetensors", content)
+
+    def get_logits(self, record: LocalModelRecord) -> bytes | None:
+        """Return the local model's cross-fitted validation logits, or None if their file is missing or corrupt."""
+        return self._read_verified(record.study.name, "logits", record.logits)
+
+    def put_logits(self, study: StudyName, content: bytes) -> Digest:
+        """Durably replace the local model's cross-fitted validation logits, and return their digest."""
+        return self._write(study, "logits", content)
+
+    def _read_verified(self, study: StudyName, suffix: str, digest: Digest | None) -> bytes | None:
+        content = read_if_exists(self._path(study, suffix))
+        return None if content is None or compute_digest(content) != digest else content
+
+    def _write(self, study: StudyName, suffix: str, content: bytes) -> Digest:
         prepare_directory(self._directory)
-        write_atomically(self._path(study, "safetensors"), content)
+        write_atomically(self._path(study, suffix), content)
         return compute_digest(content)
 
     def records(self) -> Mapping[StudyName, LocalModelRecord]:
@@ -99,7 +159,7 @@ class LocalModelStore:
     def remove(self, study: StudyName) -> None:
         """Remove all files of a study."""
         shutil.rmtree(self.training_dir(study, is_large=True), ignore_errors=True)
-        for suffix in ("safetensors", "trying", "json"):
+        for suffix in ("safetensors", "logits", "checks", "trying", "json"):
             remove_durably(self._path(study, suffix))
 
     # --- crash detection ---------------------------------------------------------------------------------------------

@@ -7,8 +7,11 @@ from threading import Event
 from typing import Any
 
 import numpy as np
+import torch
+from torch import Tensor
 
 from appliance.common.errors import OperatorError
+from appliance.trainer.personalization.study_loss import StudyLoss
 from appliance.trainer.tabular.task import TabularTask
 from appliance.trainer.tabular.tree_model import MAX_DEPTH, serialize_trees
 
@@ -18,6 +21,7 @@ _MAX_TREES = 3000
 _PATIENCE = 10
 """Early stopping: the number of boosting rounds without improvement in validation loss."""
 _MIN_SAMPLES_LEAF = 10
+_MIN_PROBABILITY = 1e-15
 _POLL_INTERVAL_S = 0.05
 _INSTALL_HINT = "install LightGBM with: pip install 'p2pfl-node[trees]'"
 
@@ -27,16 +31,26 @@ def is_available() -> bool:
     return importlib.util.find_spec("lightgbm") is not None
 
 
-def fit_trees(task: TabularTask, *, seed: int, threads: int, should_stop: Callable[[], bool]) -> bytes | None:
+def fit_trees(
+    task: TabularTask,
+    *,
+    seed: int,
+    threads: int,
+    should_stop: Callable[[], bool],
+    on_round: Callable[[Tensor], None] = lambda _: None,
+) -> bytes | None:
     """Fit trees with early stopping on the validation set, and return them serialized for ``tree_model.load_trees``.
 
+    Training and early stopping use the study's class weights.
+
     Accepts any training set. An absent class gets a pseudo-count of 0.5. If nothing can be learned, as from ten samples
-    or a single class, the model predicts this site's class frequencies.
+    or a single class, the model predicts this site's weighted class frequencies.
 
     Args:
         threads: the number of LightGBM threads.
         should_stop: polled every 0.05 s; if it returns True, this returns None immediately. LightGBM finishes its
             current iteration in the background, which takes a few seconds for a million samples.
+        on_round: called in another thread after each boosting round, with the logits of the validation set.
 
     Raises:
         OperatorError: LightGBM is not installed, or can't be loaded.
@@ -44,7 +58,7 @@ def fit_trees(task: TabularTask, *, seed: int, threads: int, should_stop: Callab
     stop = Event()
     pool = ThreadPoolExecutor(1, "trees")
     try:
-        future = pool.submit(_fit, task, seed, threads, stop)
+        future = pool.submit(_fit, task, seed, threads, stop, on_round)
         while not wait([future], _POLL_INTERVAL_S).done:
             if should_stop():
                 return None
@@ -54,7 +68,7 @@ def fit_trees(task: TabularTask, *, seed: int, threads: int, should_stop: Callab
         pool.shutdown(wait=False)
 
 
-def _fit(task: TabularTask, seed: int, threads: int, stop: Event) -> bytes:
+def _fit(task: TabularTask, seed: int, threads: int, stop: Event, on_round: Callable[[Tensor], None]) -> bytes:
     try:
         import lightgbm  # noqa: PLC0415 - optional, and takes a second
     except ImportError:
@@ -67,13 +81,17 @@ def _fit(task: TabularTask, seed: int, threads: int, stop: Event) -> bytes:
             raise InterruptedError
 
     features, targets = task.training.features.numpy(), task.training.targets.numpy()
-    priors = (np.bincount(targets, minlength=task.classes) + 0.5) / (len(targets) + 0.5 * task.classes)
-    base_logits = np.log(priors)
+    loss = StudyLoss(task)
+    class_weights = loss.class_weights.double().numpy()
+    class_weights /= class_weights[targets].mean()  # so that the regularization keeps its strength
+    priors = class_weights * (np.bincount(targets, minlength=task.classes) + 0.5)
+    base_logits = np.log(priors / priors.sum())
     if len(targets) < 2 * _MIN_SAMPLES_LEAF:
         return serialize_trees({"tree_info": []}, base_logits, features.shape[1])
     params: dict[str, Any] = {
         "objective": "binary" if task.classes == 2 else "multiclass",
         "num_class": 1 if task.classes == 2 else task.classes,
+        "metric": "None",
         "learning_rate": 0.07,
         "num_leaves": 7 if len(targets) < 2000 else 15,
         "max_depth": MAX_DEPTH,
@@ -97,14 +115,23 @@ def _fit(task: TabularTask, seed: int, threads: int, stop: Event) -> bytes:
             features,
             targets,
             reference=reference,
+            weight=class_weights[targets],
             init_score=np.full((len(targets), *init_score.shape), init_score),
             categorical_feature=list(range(task.num_numeric, features.shape[1])),
             params=params,
         )
 
+    def validation_loss(probabilities: Any, _: object) -> tuple[str, float, bool]:
+        by_class = np.column_stack([1 - probabilities, probabilities]) if task.classes == 2 else probabilities
+        logits = torch.from_numpy(np.log(by_class.clip(_MIN_PROBABILITY))).float().contiguous()
+        on_round(logits)
+        return "loss", loss(logits, task.held_out.targets), False
+
     training = make_dataset(features, targets)
     validation = make_dataset(task.held_out.features.numpy(), task.held_out.targets.numpy(), training)
     early_stopping = lightgbm.early_stopping(_PATIENCE, verbose=False)
     rounds = min(_MAX_ROUNDS, _MAX_TREES // task.classes)
-    booster = lightgbm.train(params, training, rounds, valid_sets=[validation], callbacks=[check_stop, early_stopping])
+    booster = lightgbm.train(
+        params, training, rounds, [validation], feval=validation_loss, callbacks=[check_stop, early_stopping]
+    )
     return serialize_trees(booster.dump_model(), base_logits, features.shape[1])

@@ -1,4 +1,4 @@
-"""With personalization, none of four hospitals gets worse predictions than from local-only training."""
+"""The default predictions of four hospitals, compared with local-only training on test rows."""
 
 import statistics
 from pathlib import Path

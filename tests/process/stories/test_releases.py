@@ -6,6 +6,7 @@ There are two clusters per release: ``clean`` was shut down, and ``killed`` got 
 import csv
 import json
 import re
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -15,7 +16,12 @@ from typing import Any
 import pytest
 from cryptography import x509
 
+from appliance.common.ids import compute_digest
+from appliance.config.config import load
 from appliance.evidence import check
+from appliance.trainer.personalization.ensemble import PersonalizedModel
+from appliance.trainer.personalization.store import LocalModelStore
+from appliance.trainer.tabular.predict import predict
 from tests.ports import free_ports
 from tests.process.waiting import until
 from tests.releases.stored import PORTS, RELEASES, Cluster, unpack
@@ -29,6 +35,9 @@ def cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Cluster]
     release, name = request.param
     unpack(release, tmp_path)
     stored = Cluster(tmp_path / name)
+    shutil.copytree(
+        stored.folder / "node1/state", stored.folder / "state-before", ignore=shutil.ignore_patterns("*.sock")
+    )
     stored.move_ports(free_ports(PORTS))
     process = stored.start(tmp_path / "log")
     try:
@@ -69,7 +78,11 @@ def test_state_stored_by_release_loads_and_training_resumes(cluster: Cluster) ->
         # 0.1 had no personalized models, and so no such option.
         common = ["--common"] if is_signed and ".own" not in stored_file.suffixes else []
         table = cluster.folder / "node1/loans.csv"
-        cluster.call("model", "predict", version, table, "--study", study_name, "--out", regenerated, *common)
+        output = cluster.call("model", "predict", version, table, "--study", study_name, "--out", regenerated, *common)
+        if ".own" in stored_file.suffixes:
+            record = LocalModelStore(cluster.folder / "node1/state/trainer").get(study_name)
+            assert "global model only" in output or not record.is_outdated, "old weights must be refitted before use"
+            predict_with_stored_ensemble(cluster, study_name, version, table, regenerated)
         # The last bits of a float32 result depend on the processor.
         expected = [
             cell if isinstance(cell, str) else pytest.approx(cell, rel=1e-5, abs=1e-5) for cell in cells(stored_file)
@@ -90,6 +103,16 @@ def test_state_stored_by_release_loads_and_training_resumes(cluster: Cluster) ->
     else:
         check_unsigned_versions_are_reported(cluster, trained)
     assert not list(cluster.folder.rglob("*.unreadable*")), "all stored files must be readable"
+
+
+def predict_with_stored_ensemble(cluster: Cluster, study: str, version: str, table: Path, out: Path) -> None:
+    """Predict with the local model and the ensemble weights as the release stored them."""
+    store = LocalModelStore(cluster.folder / "state-before/trainer")
+    record, model = store.get(study), (cluster.folder / f"exported/{study}-{version}.safetensors").read_bytes()
+    assert record.is_outdated
+    ensemble = PersonalizedModel(store.get_model(record), record.kind, record.parts[compute_digest(model)])
+    data = load(cluster.folder / "node1/node.toml").data[record.study.task.data]
+    predict(record.study.task.options, model, table, out, data, personalized=ensemble)
 
 
 def check_evidence_with_both_scripts(cluster: Cluster) -> None:

@@ -14,12 +14,20 @@ from appliance.site.work_orders import WorkOrder
 from appliance.trainer.approvals import Approvals
 from appliance.trainer.personalization import background_training
 from appliance.trainer.personalization.background_training import BackgroundTrainer
+from appliance.trainer.personalization.ensemble import load_personalized
 from appliance.trainer.personalization.local_model import LocalModel
 from appliance.trainer.personalization.store import LocalModelRecord, LocalModelStore
 from appliance.trainer.trainer import Trainer
 from tests.process.waiting import until
 from tests.unit.site.server import Node
-from tests.unit.trainer.personalization.test_local_model import STUDY, Large, Sums, samples
+from tests.unit.trainer.personalization.test_local_model import (
+    OLD_WEIGHTS,
+    STUDY,
+    Large,
+    Sums,
+    samples,
+    store_as_earlier_release,
+)
 
 
 class FakeTaskProcess:
@@ -71,6 +79,14 @@ def test_unfinished_comparison_is_completed_when_cluster_is_idle(process: FakeTa
     assert record.model is not None
     assert process.node.evaluations.get(STUDY.name) is not None
     assert not process.exited.is_set()
+
+
+def test_local_model_of_earlier_release_is_retrained_when_cluster_is_idle(process: FakeTaskProcess) -> None:
+    digest = process.node.models.put(Trainer(STUDY.training, Sums(samples(120), samples(40, 1))).initial_model())
+    store_as_earlier_release(process.directory, digest)
+    process.node.set_idle_policy(studies={STUDY.name: STUDY.digest})
+    until(lambda: not (record := process.store.get(STUDY.name)).is_outdated and record.parts, "it is retrained")
+    assert load_personalized(process.directory, STUDY.name, digest).weights != OLD_WEIGHTS
 
 
 def _compared_record(process: FakeTaskProcess) -> LocalModelRecord | None:
@@ -165,5 +181,6 @@ def test_local_model_of_deleted_study_is_removed(process: FakeTaskProcess) -> No
     process.node.set_idle_policy(studies={"kept": kept.digest})
     until(lambda: process.store.get(STUDY.name) is None, "it is removed")
     assert process.store.records().keys() == {"kept"}
-    assert [path.name for path in sorted((process.directory / "own").iterdir())] == ["kept.json", "kept.safetensors"]
+    names = {path.name for path in (process.directory / "own").iterdir()}
+    assert names == {"kept.json", "kept.checks", "kept.safetensors"}
     assert compute_digest(b"weights") == process.store.records()["kept"].model

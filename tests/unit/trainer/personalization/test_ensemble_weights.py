@@ -1,11 +1,18 @@
 """The ensemble of a site's local model and the global model: mixing weight and class prior offset."""
 
+from types import SimpleNamespace
+
 import pytest
 import torch
 from torch import Tensor
 from torch.nn import functional
 
 from appliance.trainer.personalization.ensemble_weights import EnsembleWeights, fit_offset, fit_weights
+from appliance.trainer.personalization.study_loss import StudyLoss
+
+
+def _plain_loss(classes: int) -> StudyLoss:
+    return StudyLoss(SimpleNamespace(classes=classes, loss=functional.cross_entropy))
 
 
 def _logits_and_targets(count: int, seed: int, signal: float = 1.0) -> tuple[Tensor, Tensor]:
@@ -37,7 +44,7 @@ def test_inverted_global_model_barely_increases_ensemble_loss(rows: int) -> None
     costs = []
     for seed in range(20):
         local_logits, targets = _logits_and_targets(rows, seed)
-        weights = fit_weights(local_logits, -3 * local_logits, targets, torch.zeros(2))
+        weights = fit_weights(_plain_loss(2), local_logits, -3 * local_logits, targets, torch.zeros(2))
         new, truth = _logits_and_targets(5000, 100 + seed)
         costs.append(_loss(weights.combine(new, -3 * new), truth) - _loss(new, truth))
     assert sum(costs) / len(costs) < 0.02
@@ -46,16 +53,16 @@ def test_inverted_global_model_barely_increases_ensemble_loss(rows: int) -> None
 def test_ensemble_weight_stays_near_prior_with_few_samples() -> None:
     local_logits, targets = _logits_and_targets(4, 0)
     useless, many = torch.zeros(4, 2), _logits_and_targets(4000, 1)
-    assert 0.2 <= fit_weights(local_logits, useless, targets, torch.zeros(2)).share <= 0.6
-    assert fit_weights(many[0], torch.zeros(4000, 2), many[1], torch.zeros(2)).share > 0.9
-    assert fit_weights(torch.zeros(4000, 2), many[0], many[1], torch.zeros(2)).share < 0.1
+    assert 0.2 <= fit_weights(_plain_loss(2), local_logits, useless, targets, torch.zeros(2)).share <= 0.6
+    assert fit_weights(_plain_loss(2), many[0], torch.zeros(4000, 2), many[1], torch.zeros(2)).share > 0.9
+    assert fit_weights(_plain_loss(2), torch.zeros(4000, 2), many[0], many[1], torch.zeros(2)).share < 0.1
 
 
 def test_offset_matches_global_model_to_local_class_frequencies() -> None:
     outputs, targets = _logits_and_targets(3000, 2)
     is_kept = (targets == 0) | (torch.arange(3000) % 20 == 0)  # this site hardly ever sees the second class
     outputs, targets = outputs[is_kept], targets[is_kept]
-    offset = fit_offset(outputs, targets)
+    offset = fit_offset(_plain_loss(2), outputs, targets)
     predicted = (outputs + offset).softmax(1).mean(0)
     assert predicted[1] == pytest.approx(float(targets.float().mean()), abs=0.002)
     assert _loss(outputs + offset, targets) < _loss(outputs, targets) - 0.05
@@ -63,6 +70,6 @@ def test_offset_matches_global_model_to_local_class_frequencies() -> None:
 
 def test_offset_keeps_positive_probability_for_unseen_class() -> None:
     outputs = torch.randn(200, 3, generator=torch.Generator().manual_seed(0))
-    offset = fit_offset(outputs, torch.arange(200) % 2)
+    offset = fit_offset(_plain_loss(3), outputs, torch.arange(200) % 2)
     assert offset.isfinite().all()
     assert 0 < (outputs + offset).softmax(1)[:, 2].mean() < 0.02

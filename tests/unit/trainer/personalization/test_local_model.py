@@ -18,6 +18,7 @@ from appliance.common.model_metadata import Gain
 from appliance.common.settings import Rounds, Training
 from appliance.common.study import Study
 from appliance.trainer.personalization.ensemble import load_personalized
+from appliance.trainer.personalization.ensemble_weights import EnsembleWeights
 from appliance.trainer.personalization.local_model import LocalModel
 from appliance.trainer.personalization.local_training import LARGE_MODEL_BYTES, LocalTraining
 from appliance.trainer.personalization.store import LocalModelRecord, LocalModelStore
@@ -25,6 +26,7 @@ from appliance.trainer.task import Samples, Task
 from appliance.trainer.trainer import Trainer
 
 STUDY = Study("sums", rounds=Rounds(last=6), training=Training(learning_rate=0.05, epochs=2, batch_size=16))
+OLD_WEIGHTS = EnsembleWeights(0.9, [3.0, -3.0])
 
 
 class Sums(Task):
@@ -111,6 +113,15 @@ class Site:
         return self.store.get(STUDY.name)
 
 
+def store_as_earlier_release(directory: Path, global_digest: Digest) -> None:
+    """Write the files of release 0.2, with an untrained local model."""
+    trainer = Trainer(STUDY.training, Sums(samples(120), samples(40, 1)))
+    model = LocalModelStore(directory).put_model(STUDY.name, trainer.initial_model())
+    record = {"study": STUDY, "rows": trainer.data_digest, "model": model, "parts": {global_digest: OLD_WEIGHTS}}
+    (directory / "own" / "sums.json.new").write_bytes(msgspec.json.encode(record))
+    (directory / "own" / "sums.json.new").rename(directory / "own" / "sums.json")
+
+
 class SetAfterPolls(Event):
     """An event that becomes set after it has been polled the given number of times."""
 
@@ -140,7 +151,7 @@ def test_site_trains_local_model_and_compares_each_global_model(tmp_path: Path) 
     assert {*(site.run() or record).parts} == {first, second}
     assert len(site.gains) == 2
     files = [path for path in (tmp_path / "own").rglob("*") if path.is_file()]
-    assert {path.name for path in files} == {"sums.json", "sums.safetensors"}
+    assert {path.name for path in files} == {"sums.json", "sums.checks", "sums.safetensors", "sums.logits"}
     assert {path.stat().st_mode & 0o777 for path in files} == {0o600}
 
 
@@ -154,7 +165,7 @@ def test_interrupted_training_reaches_same_loss_as_uninterrupted(tmp_path: Path,
     for _ in range(200):
         record = parts.run(SetAfterPolls(9))
         parts.trainer.network.load(parts.models[digest])  # a round overwrites the shared network
-        if record is not None and record.parts:
+        if record is not None and (record.parts or record.rejected):
             break
         if save_s:
             models, parts = parts.models, Site(tmp_path / "parts", save_s=save_s)
@@ -270,7 +281,7 @@ def test_local_model_trains_with_custom_loop(tmp_path: Path) -> None:
     site.add_global_model()
     for _ in itertools.repeat(None, 100):
         record = site.run(SetAfterPolls(30))
-        if record is not None and record.parts:
+        if record is not None and (record.parts or record.rejected):
             break
     assert site.gains[0].alone is not None
     assert site.gains[0].alone.accuracy > 0.8
@@ -296,6 +307,49 @@ def test_global_model_deleted_from_node_is_skipped(tmp_path: Path) -> None:
     record = site.run()
     assert record is not None
     assert (record.waiting, {*record.parts}) == ((), {kept})
+
+
+def test_weights_of_earlier_release_are_kept_but_unused_until_refitted(tmp_path: Path) -> None:
+    other = Site(tmp_path / "other")
+    digest = other.add_global_model()
+    store_as_earlier_release(tmp_path, digest)
+    site = Site(tmp_path)
+    site.models = other.models
+    for _ in range(2):  # before and after this release has rewritten the record
+        with pytest.raises(OperatorError, match="earlier release"):
+            load_personalized(tmp_path, STUDY.name, digest)
+        assert site.store.get(STUDY.name).parts == {digest: OLD_WEIGHTS}
+        site.add_global_model(seed=2)
+    site.run()
+    other.run()
+    assert load_personalized(tmp_path, STUDY.name, digest) == load_personalized(tmp_path / "other", STUDY.name, digest)
+    assert not list(tmp_path.rglob("*.unreadable"))
+
+
+def test_record_has_only_fields_that_previous_release_reads(tmp_path: Path) -> None:
+    site = Site(tmp_path)
+    digest = site.add_global_model()
+    record = msgspec.structs.replace(site.run(), rejected={digest: "worse"}, is_outdated=True)
+    site.store.put(record)
+    assert site.store.get(STUDY.name) == record
+    fields = msgspec.json.decode((tmp_path / "own" / "sums.json").read_bytes())
+    assert fields.keys() <= {"study", "rows", "model", "kind", "why", "parts", "waiting"}
+    assert [path.name for path in (tmp_path / "own").glob("*.json")] == ["sums.json"]
+
+
+@pytest.mark.parametrize("change", ["validation set", "logits", "checks"])
+def test_local_model_is_retrained_if_its_validation_logits_are_stale(tmp_path: Path, change: str) -> None:
+    site = Site(tmp_path)
+    site.add_global_model()
+    site.run()
+    size = 50 if change == "validation set" else 40
+    if size == 40:
+        (tmp_path / "own" / f"sums.{change}").write_bytes(b"damaged")
+    later = Site(tmp_path, Sums(samples(120), samples(size, 1)))
+    later.models = site.models
+    later.add_global_model(seed=2)
+    later.run()
+    assert [gain.alone.samples for gain in later.gains] == [size, size]
 
 
 def test_unreadable_record_is_quarantined(tmp_path: Path) -> None:
