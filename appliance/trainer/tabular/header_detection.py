@@ -20,6 +20,8 @@ def find_header(records: Sequence[Sequence[str]]) -> int:
     width = widths.most_common(1)[0][0]
     if len(records[-1]) > width and widths[len(records[-1])] > 1:  # more lines of "key,value" than rows
         width = len(records[-1])
+    if width == len(records[0]) == 2 and not records[0][0].strip() and records[0][1].strip():  # pandas' unnamed index
+        return 0
     filled = [len([value for value in values if value.strip()]) for values in records]
     for index, values in enumerate(records):
         if len(values) == width and 2 * filled[index] > max(filled):

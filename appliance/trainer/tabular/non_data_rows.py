@@ -196,7 +196,7 @@ def _leave_out_totals(
 ) -> None:
     """Leave out the rows whose numbers are sums of other rows. Warn of those that only look like totals."""
     is_labelled = np.zeros(len(is_data), bool)
-    for text in texts.values():
+    for text in (text for index, text in texts.items() if not index or index not in file.likely_numeric):
         found = _matches(text, _TOTAL_LABEL) & is_data
         if found.sum() <= min(_MAX_CANDIDATES, 0.6 * is_data.sum()):
             is_labelled |= found

@@ -102,11 +102,16 @@ def is_formatted_number(text: str) -> bool:
 def scan_numbers(column: pa.ChunkedArray) -> NumberText:
     """Remove the formatting from a string column, and find its decimal mark. Raises NotANumberError."""
     digits, unit = strip_and_nullify(column), ""
-    is_formatted = not _all_match(digits, _PLAIN)
+    is_float = _is_float(digits)  # much faster than the patterns
+    is_formatted = not is_float and not _all_match(digits, _PLAIN)
     if is_formatted:
         digits, unit = _remove_formatting(digits)
     marks = [mark for mark in ".," if _contains(digits, mark)]
-    fitting = [mark for mark, pattern in _WITH_DECIMAL_MARK.items() if not marks or _all_match(digits, pattern)]
+    fitting = [
+        mark
+        for mark, pattern in _WITH_DECIMAL_MARK.items()
+        if not marks or (is_float and mark == ".") or _all_match(digits, pattern)
+    ]
     if not fitting:
         raise _inconsistent_marks_error(column, digits)
     decimal = fitting[0] if len(fitting) == 1 else ""
@@ -187,8 +192,17 @@ def _not_a_number(value: str) -> str:
     return f"is not a number: {value[:40]!r}"
 
 
+def _is_float(text: pa.ChunkedArray) -> bool:
+    try:
+        for part in (text[:100], text):  # a failing cast is slow
+            part.cast(pa.float64())
+    except pa.ArrowInvalid:
+        return False
+    return True
+
+
 def _contains(text: pa.ChunkedArray, part: str) -> bool:
-    return bool(pc.any(pc.match_substring(text, part)).as_py())
+    return any(pc.any(pc.match_substring(chunk, part)).as_py() for chunk in text.chunks)
 
 
 def _all_match(text: pa.ChunkedArray, pattern: str) -> bool:

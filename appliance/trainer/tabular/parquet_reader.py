@@ -32,7 +32,7 @@ class ParquetFile(TableFile):
         # By index, not by name: names may be duplicated, and a.b may also be a nested field of a.
         self._leaf_offsets = [0, *accumulate(map(_count_leaves, self.schema.types))]
 
-    def read(self, columns: Collection[int], plain_numbers: Collection[int] = ()) -> dict[int, pa.ChunkedArray]:  # noqa: ARG002
+    def read(self, columns: Collection[int], plain_numbers: Collection[int] = ()) -> dict[int, pa.ChunkedArray]:
         """See ``TableFile.read``."""
         result = {}
         with pyarrow.parquet.ParquetFile(self.path) as file:
@@ -40,6 +40,8 @@ class ParquetFile(TableFile):
                 leaves = range(self._leaf_offsets[index], self._leaf_offsets[index + 1])
                 (result[index],) = file.reader.read_all(column_indices=[*leaves]).columns
                 result[index].validate(full=True)  # strings may be invalid UTF-8
+                if index in plain_numbers and index in self.likely_numeric:
+                    result[index] = result[index].cast(pa.float32(), safe=False)
         return result
 
     def batches(self) -> Iterator[pa.Table]:
@@ -72,16 +74,20 @@ class ParquetFolder(TableFile):
             names = escape_unprintable(", ".join(partial))[:200]
             self.warnings.append(f"some files in the folder lack these columns, so their values are missing: {names}")
 
-    def read(self, columns: Collection[int], plain_numbers: Collection[int] = ()) -> dict[int, pa.ChunkedArray]:  # noqa: ARG002
+    def read(self, columns: Collection[int], plain_numbers: Collection[int] = ()) -> dict[int, pa.ChunkedArray]:
         """See ``TableFile.read``."""
         chunks: dict[int, list[pa.Array]] = {index: [] for index in columns}
         names = {self.names[index] for index in columns}
+        types = {index: self._types[index] for index in columns}
+        types |= dict.fromkeys(self.likely_numeric.intersection(plain_numbers), pa.float32())
         for part, partition in zip(self._parts, self._partitions, strict=True):
             stored = part.read([index for index, name in enumerate(part.names) if name in names])
             by_name = {part.names[index]: column for index, column in stored.items()}
             for index in columns:
-                chunks[index] += self._column(index, by_name, partition, part.num_rows).chunks
-        return {index: pa.chunked_array(arrays, self._types[index]) for index, arrays in chunks.items()}
+                chunks[index] += (
+                    self._column(index, by_name, partition, part.num_rows).cast(types[index], safe=False).chunks
+                )
+        return {index: pa.chunked_array(arrays, types[index]) for index, arrays in chunks.items()}
 
     def batches(self) -> Iterator[pa.Table]:
         """See ``TableFile.batches``."""

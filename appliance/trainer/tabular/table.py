@@ -335,7 +335,6 @@ class Table:
         if column := self._scanned.get(index):
             try:
                 column.choose_decimal(self._shown, self.file.default_decimal)
-                column.check_precision(column.to_numpy(pa.float32()))
                 self._column_warnings[index] = column.warnings
                 return self._numeric_summary(index, column)
             except NotANumberError as error:
@@ -348,6 +347,8 @@ class Table:
 
     def _numeric_summary(self, index: int, column: NumericColumn) -> ColumnSummary:
         values = column.to_numpy(pa.float64())
+        with np.errstate(over="ignore"):
+            column.check_precision(values.astype(np.float32))
         is_present = ~np.isnan(values)
         if not len(present := values[is_present]):
             return ColumnSummary(len(values), 0)
