@@ -77,7 +77,7 @@ def _sheet_cells(column: pa.ChunkedArray) -> list[Any]:
     return cells
 
 
-def _numbers_from_text(cells: list[str], mark: str) -> Sequence[Any]:
+def _numbers_from_text(cells: list[str], mark: str) -> list[Any]:
     """Return a CSV column with plain numbers as numbers, unless it has codes that would lose leading zeros."""
     if any(re.match(r"0\d", cell) for cell in cells):
         return cells

@@ -33,6 +33,9 @@ _MAX_SUMMED_COLUMNS = 16
 _MIN_UNLABELLED_TERMS = 5
 """A row without a label such as "Total" must be the sum of this many numbers; fewer may add up by chance."""
 _MAX_NOTES = 20
+_MAX_FINAL_TOTALS = 3
+_MIN_CONFIRMED = 0.8
+"""Unless this share of many labelled rows add up, the labels are values, and the rest add up by chance."""
 Mask = NDArray[np.bool_]
 
 
@@ -159,7 +162,12 @@ class _Column:
         step = 10.0 ** -len(np.format_float_positional(value).partition(".")[2])
         rounding = step * np.sqrt(count) if step < 1 else 0
         is_sum = abs(value - total) <= min(rounding, 1e-3 * abs(value)) + 1e-7 * abs(value)
-        is_mean = or_mean and abs(value - total / count) <= min(step / 2, 1e-2 * abs(value)) + 1e-7 * abs(value)
+        is_mean = (
+            or_mean
+            and step < 1
+            and count > 1
+            and abs(value - total / count) <= min(step / 2, 1e-2 * abs(value)) + 1e-7 * abs(value)
+        )
         return terms if is_sum or is_mean else 0
 
 
@@ -215,14 +223,30 @@ def _leave_out_totals(
     half = _MAX_SUMMED_COLUMNS // 2
     columns = file.read({*filled[:half], *filled[-half:]}) if filled else {}
     totals, doubtful = _find_totals(columns, blank, is_data, attempts[0], is_labelled)
+    if is_labelled.sum() > _MAX_FINAL_TOTALS and len(totals) < _MIN_CONFIRMED * is_labelled.sum():
+        is_final = np.zeros(len(is_data), bool)
+        for row in np.flatnonzero(is_data)[: -_MAX_FINAL_TOTALS - 1 : -1].tolist():
+            is_final[row] = is_candidate[row] and (row == last or _has_gaps(blank, is_data, row))
+        has_label = is_labelled & is_final
+        has_label[last] &= _has_gaps(blank, is_data, last)
+        # Subtotals that can't be verified are named too.
+        gaps = [mask for mask in blank.values() if not mask[is_data & ~is_candidate].any()]
+        unverified = np.flatnonzero(is_labelled & np.logical_or.reduce([is_final & False, *gaps])).tolist()
+        totals, doubtful = _find_totals(columns, blank, is_data, is_final, has_label)
+        doubtful = sorted({*doubtful, *unverified} - {*totals})
     if last not in totals and len(attempts) > 1:
         with_subtotals, _ = _find_totals(columns, blank, is_data, attempts[1], attempts[1])
-        if last in with_subtotals and len(with_subtotals) > 2:
+        if last in with_subtotals and len(with_subtotals) >= max(3, _MIN_CONFIRMED * attempts[1].sum()):
             totals, doubtful = with_subtotals, []
     _leave_out(file, "as totals of other rows", totals, cells, is_data)
     if doubtful:
         named = file.name_records(_records(file, doubtful, cells), len(doubtful))
         file.warnings.append(f"read as data, but may be totals: {named}. Remove them if they are")
+
+
+def _has_gaps(blank: Mapping[int, Mask], is_data: Mask, row: int) -> bool:
+    """Return whether a row is empty in a column that most rows fill."""
+    return any(mask[row] and 2 * mask[is_data].sum() < is_data.sum() for mask in blank.values())
 
 
 def _may_be_total(
@@ -234,7 +258,7 @@ def _may_be_total(
 ) -> bool:
     """Return whether the last row has a gap or a sum in the probed columns."""
     last = int(np.flatnonzero(is_candidate)[-1])
-    if any(mask[last] and 2 * mask[is_data].sum() < is_data.sum() for mask in blank.values()):
+    if _has_gaps(blank, is_data, last):
         return True
     columns = [_summed_column(probe[index], is_data, is_candidate) for index in probe if index in file.likely_numeric]
     return any(column and column.terms_of(last, 0, last, or_mean=False) > 2 for column in columns)
@@ -255,26 +279,28 @@ def _find_totals(
     totals, doubtful = list[int](), list[int]()
     for row, following in zip(rows, [*rows[1:], size], strict=True):
         has_gaps = any(mask[row] for mask in always_filled)
-        present = [column for column in columns if np.isfinite(column.values[row]) and column.values[row]]
         # The rows since an earlier total (subtotals may be nested), all rows, or those below a total at the top
         ranges = [*((start, row) for start in (0, *totals[-20:])), (0, size), (row, following)]
-        terms = max(
-            (
-                [count for column in present if (count := column.terms_of(row, *each, or_mean=is_labelled[row]))]
-                for each in ranges
-            ),
-            key=lambda counts: (len(counts), sum(counts)),
-        )
-        is_majority, most = 2 * len(terms) > len(present), max(terms, default=0)
+        is_majority, matching, most = max(_compare(columns, row, *each, or_mean=is_labelled[row]) for each in ranges)
+        is_long = most >= _MIN_UNLABELLED_TERMS
         if is_labelled[row]:
-            is_total = (has_gaps and (most > 1 or is_majority)) or (
-                is_majority and len(terms) > 1 and (most > 1 or bool(totals))
-            )
-            is_total = is_total or (most >= _MIN_UNLABELLED_TERMS and row == rows[-1] and not is_other[row:].any())
-            is_doubtful = has_gaps or most > 2
+            is_total = is_majority and (has_gaps or is_long or (matching > 1 and (most > 1 or bool(totals))))
+            is_total = is_total or (is_long and has_gaps)
+            is_doubtful = has_gaps or is_long
         else:
-            is_total = most >= _MIN_UNLABELLED_TERMS and is_majority and (len(terms) > 1 or has_gaps)
-            is_doubtful = most >= _MIN_UNLABELLED_TERMS or (most > 1 and has_gaps and is_majority)
+            is_total = is_long and is_majority and (matching > 1 or has_gaps)
+            is_doubtful = is_long or (most > 1 and has_gaps and is_majority)
         if is_total or is_doubtful:
             (totals if is_total else doubtful).append(row)
     return totals, doubtful
+
+
+def _compare(columns: Sequence[_Column], row: int, start: int, end: int, *, or_mean: bool) -> tuple[bool, int, int]:
+    """Return whether most of a row's numbers are sums of a range of rows, how many are, and the most terms in one."""
+    compared = [
+        column
+        for column in columns
+        if np.isfinite(value := column.values[row]) and (value or column.terms[end] > column.terms[start])
+    ]
+    terms = [count for column in compared if (count := column.terms_of(row, start, end, or_mean=or_mean))]
+    return 2 * len(terms) > len(compared), len(terms), max(terms, default=0)

@@ -1,5 +1,6 @@
 """Totals, titles and footers are left out and named. Rows of data never are."""
 
+import random
 import re
 
 import pyarrow.csv
@@ -58,6 +59,15 @@ def test_rows_that_are_not_data_are_left_out_and_named(tmp_path, content, lines)
 def test_row_that_resembles_a_total_is_data(tmp_path, row):
     assert read(tmp_path, HEADER + ROWS + row)[0] == [*COSTS, 75]
     assert read(tmp_path, HEADER + HEART + row + HIP)[0] == [*COSTS[:3], 75, *COSTS[3:]]
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_categories_that_read_like_totals_are_data(tmp_path, seed):
+    rng = random.Random(seed)
+    wards, costs = ["total hip", "average", "eye", "heart", "skin"], [rng.randrange(1, 3) for _ in range(300)]
+    rows = "".join(f"P{row},{rng.choice(wards)},{rng.randrange(2)},{cost}\n" for row, cost in enumerate(costs))
+    assert read(tmp_path, HEADER + rows) == (costs, [])
+    assert read(tmp_path, f"{HEADER}{rows}Total,,,{sum(costs)}\n") == (costs, [302])
 
 
 def test_customer_named_total_gives_no_warning(tmp_path):
