@@ -95,12 +95,8 @@ def class_indices(logits: Tensor, targets: Tensor) -> Tensor:
 
 
 def _require_one_class(targets: Tensor) -> None:
-    if bool(((targets < 0) | (targets > 1)).any()):
-        raise LabelError("a one-hot label is neither 0 nor 1")
-    if bool((targets.sum(1) != 1).any()):
-        raise OperatorError(
-            "the targets mark several classes or none for a sample; set multi_label = True and classes in the task"
-        )
+    if bool((targets < 0).any() or (targets.sum(1) != 1).any()):
+        raise LabelError("a one-hot target does not mark exactly one class")
 
 
 def binary_cross_entropy(outputs: Nested, targets: Tensor) -> Tensor:

@@ -4,6 +4,7 @@ import torch
 
 from appliance.aggregation.serialization import data_size
 from appliance.trainer.nested_tensors import tensors_in
+from appliance.trainer.sample_datasets import split_indices
 from appliance.trainer.shared_tensors import Network
 from appliance.trainer.task import Task
 
@@ -43,7 +44,7 @@ def format_report(task: Task, network: Network, fingerprint: str, searched: int,
 def _looks_multi_label(task: Task) -> bool:
     if task.classes:
         return False
-    samples = task.held_out.batches(torch.arange(min(len(task.held_out), 16)).split(1))
+    samples = task.held_out.batches(split_indices(torch.arange(min(len(task.held_out), 16)), 1))
     targets = [tensor for _, target in samples for tensor in tensors_in(target)]
     is_binary = all(each.ndim == 2 and each.shape[1] > 1 and ((each == 0) | (each == 1)).all() for each in targets)
     return is_binary and any(each.sum() > 1 for each in targets)

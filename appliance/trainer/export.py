@@ -15,7 +15,7 @@ from appliance.trainer.local_layer_state import LocalLayerState
 from appliance.trainer.local_layer_store import LocalLayerStore
 from appliance.trainer.nested_tensors import Nested, map_tensors, tensors_in
 from appliance.trainer.personalization.ensemble import EnsembleModule, PersonalizedModel, load_local_network
-from appliance.trainer.sample_datasets import UnevenSamplesError
+from appliance.trainer.sample_datasets import UnevenSamplesError, split_indices
 from appliance.trainer.shared_tensors import Network
 from appliance.trainer.task import Samples, Task
 
@@ -107,7 +107,7 @@ def _load_network(task: Task, model: bytes, seed: int, layer_store: LocalLayerSt
 
 def _dynamic_shapes(task: Task, example: Nested) -> Any:
     """Return the dynamic dimensions of each tensor of the features."""
-    singles = task.held_out.batches(torch.arange(min(len(task.held_out), _SHAPE_SAMPLES)).split(1))
+    singles = task.held_out.batches(split_indices(torch.arange(min(len(task.held_out), _SHAPE_SAMPLES)), 1))
     shapes = zip(*([tensor.shape for tensor in tensors_in(features)] for features, _ in singles), strict=True)
     batch = Dim("batch", max=_MAX_BATCH_SIZE)
 

@@ -2,7 +2,7 @@
 
 import functools
 import inspect
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import torch
@@ -33,12 +33,12 @@ def run_network(task: Task, network: nn.Module, features: Nested) -> Any:
 
 
 @functools.cache
-def _arguments(module_type: type[nn.Module]) -> list[inspect.Parameter]:
-    return list(inspect.signature(module_type.forward).parameters.values())[1:]
+def _arguments(forward: Callable[..., Any]) -> list[inspect.Parameter]:
+    return list(inspect.signature(forward).parameters.values())[1:]
 
 
 def _takes_keywords(module_type: type[nn.Module], keys: tuple[object, ...]) -> bool:
-    arguments = _arguments(module_type)
+    arguments = _arguments(module_type.forward)
     named = [each for each in arguments if each.kind not in (each.VAR_POSITIONAL, each.VAR_KEYWORD)]
     takes_any = any(each.kind is each.VAR_KEYWORD for each in arguments)
     if not named:  # a wrapper, such as peft's
@@ -49,7 +49,7 @@ def _takes_keywords(module_type: type[nn.Module], keys: tuple[object, ...]) -> b
 
 
 def _takes_several(module_type: type[nn.Module], count: int) -> bool:
-    positional = [each for each in _arguments(module_type) if each.kind is each.POSITIONAL_OR_KEYWORD]
+    positional = [each for each in _arguments(module_type.forward) if each.kind is each.POSITIONAL_OR_KEYWORD]
     return 1 < count <= len(positional) and (
         positional[1].default is inspect.Parameter.empty or module_type.__module__.startswith("torch.")
     )

@@ -6,7 +6,7 @@ missing value in a table, is therefore valid. Rounds come here only after a fail
 
 import functools
 from collections.abc import Callable, Hashable, Iterator
-from typing import Literal
+from typing import Literal, NoReturn
 
 import torch
 from torch import Tensor, nn
@@ -34,6 +34,7 @@ _UNEXPLAINED = (
     "{sample} has finite values, but even an untrained network gives no finite loss for it; check the sample, "
     "and the task's inputs, network and loss"
 )
+_OUTLIER = f"bad data: {{sample}} has a loss beyond {MAX_LOSS:g}; correct or remove the sample, or scale the targets"
 
 
 class BadSampleError(OperatorError):
@@ -66,9 +67,12 @@ class SampleChecker:
 
     def check_batch(self, batch: Batch, indices: Tensor) -> None:
         """Raise BadSampleError if a batch has a bad sample."""
-        if self._run(batch) == "passes":
+        outcome, found = self._run(batch), None
+        if outcome == "too large" and not _has_gaps(batch):
+            self._check_outliers(batch, indices)
             return
-        found = None
+        if outcome == "passes":
+            return
         for index, sample in zip(indices.tolist(), self.split(batch, indices), strict=True):
             defect = self.find_defect(sample)
             if defect and (found is None or defect != _UNEXPLAINED):
@@ -76,9 +80,19 @@ class SampleChecker:
                 if defect != _UNEXPLAINED:  # a loss that compares samples fails on each one alone
                     break
         if found is not None:
-            name = "training" if self._is_training else "validation"
-            # Without the cause, whose text may quote a value.
-            raise BadSampleError(found[1].replace("{sample}", f"sample {found[0]} of the {name} set")) from None
+            self._reject(*found)
+
+    def _check_outliers(self, batch: Batch, indices: Tensor) -> None:
+        """Reject a validation sample that alone would raise the loss to that of a diverged model."""
+        if not self._is_training:
+            outliers = indices[torch.tensor([self._run(sample) != "passes" for sample in self.split(batch, indices)])]
+            if 0 < 2 * len(outliers) < len(indices):
+                self._reject(int(outliers[0]), _OUTLIER)
+
+    def _reject(self, index: int, defect: str) -> NoReturn:
+        name = "training" if self._is_training else "validation"
+        # Without the cause, whose text may quote a value.
+        raise BadSampleError(defect.replace("{sample}", f"sample {index} of the {name} set")) from None
 
     def split(self, batch: Batch, indices: Tensor) -> Iterator[Batch]:
         """Yield each sample of a batch as a batch of its own."""
@@ -114,6 +128,11 @@ class SampleChecker:
                 else ""
             )
             return f"bad data: {expected}{{sample}} has a label that is out of range; {remedy}"
+        if self._run((features, map_tensors(_first_class, targets))) == "passes":
+            return (
+                f"bad data: the target of {{sample}} does not mark exactly one class; {remedy}, or set multi_label = "
+                "True and classes in the task"
+            )
         clamped = map_tensors(lambda tensor: tensor if tensor.is_floating_point() else tensor.clamp(0, 1), features)
         if self._run((clamped, no_targets)) == "passes":
             return f"bad data: {{sample}} has a token or category that is out of range for the network; {remedy}"
@@ -141,20 +160,35 @@ class SampleChecker:
             return "raises"
         return "passes" if loss.abs().item() < MAX_LOSS else "too large"
 
-    def scan(self, batch_size: int, heartbeat: Callable[[], object] | None = None, clock: Clock = system_clock) -> int:
+    def scan(
+        self,
+        batch_size: int,
+        heartbeat: Callable[[], object] | None = None,
+        *,
+        needs_one_shape: bool = False,
+        clock: Clock = system_clock,
+    ) -> int:
         """Search the dataset for a bad sample, and return the number of samples searched in ``SCAN_TIMEOUT_S``.
 
-        The network runs only on batches with a kind of value that no earlier batch had. Raises BadSampleError.
+        The network runs only on batches with a kind of value that no earlier batch had.
+
+        Raises BadSampleError, and UnevenSamplesError if it ``needs_one_shape``.
         """
         deadline, seen, start = clock() + SCAN_TIMEOUT_S, _ValueKinds(), 0
-        step = 1
+        step, first_shapes = 1, None
         while start < len(self._dataset) and clock() < deadline:
             indices = torch.arange(start, min(start + step, len(self._dataset)))
             try:
                 features, targets = to_device(next(iter(self._dataset.batches([indices]))), self._device)
             except UnevenSamplesError:
+                if needs_one_shape:
+                    raise
                 step = batch_size = 1
                 continue
+            shapes = [tensor.shape[1:] for tensor in tensors_in((features, targets))]
+            first_shapes = first_shapes or shapes
+            if needs_one_shape and shapes != first_shapes:
+                next(iter(self._dataset.batches([torch.tensor([0, start])])))  # raises, unless the dataset pads them
             if seen.add(features, targets):
                 parts = split_indices(indices, batch_size)
                 for part, batch in zip(parts, self._dataset.batches(parts), strict=True):
@@ -198,7 +232,16 @@ class _ValueKinds:
             old_low, old_high = self._ranges.get(key, (low, high))
             self._ranges[key] = min(low, old_low), max(high, old_high)
         if is_target and not tensor.is_floating_point():
-            self._kinds.update((key, label) for label in values.unique().tolist())
+            self._kinds.update((key, label) for label in torch.unique(values).tolist())
+
+
+def _first_class(targets: Tensor) -> Tensor:
+    one_hot = torch.zeros_like(targets)
+    return (
+        one_hot.index_fill(1, torch.zeros(1, dtype=torch.int64, device=targets.device), 1)
+        if targets.ndim > 1
+        else one_hot
+    )
 
 
 def _is_gap(tensor: Tensor) -> Tensor:

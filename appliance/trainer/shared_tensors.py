@@ -189,7 +189,7 @@ def _partition_state(module: nn.Module, local: Iterable[str]) -> tuple[dict[str,
     shared: dict[str, Tensor] = {
         name: each for name, each in module.named_parameters() if each.requires_grad and name not in skipped
     }
-    unshared = {}
+    unshared: dict[str, Tensor] = {}
     for name, buffer in module.named_buffers():
         if name in persistent and name not in skipped and buffer.layout is torch.strided:
             (shared if buffer.is_floating_point() and is_finite(buffer.float()) else unshared)[name] = buffer

@@ -1,6 +1,5 @@
 """Training and evaluation of a study's task on one site's data."""
 
-import dataclasses
 import functools
 from collections.abc import Callable
 from threading import Event
@@ -18,7 +17,7 @@ from appliance.aggregation.column_statistics import (
     with_statistics,
 )
 from appliance.aggregation.count_rounding import subset_indices
-from appliance.aggregation.counts import MAX_EVALUATED_SAMPLES, Counts
+from appliance.aggregation.counts import Counts
 from appliance.aggregation.serialization import data_size, parse_model, serialize
 from appliance.aggregation.update_validation import is_finite
 from appliance.common.errors import OperatorError, RemoteError
@@ -42,6 +41,7 @@ from appliance.trainer.privacy.noisy_statistics import (
 )
 from appliance.trainer.privacy.study_setup import reject_batch_norm
 from appliance.trainer.sample_checks import SampleChecker
+from appliance.trainer.shared_evaluation import SharedEvaluation
 from appliance.trainer.shared_tensors import Network
 from appliance.trainer.shared_tensors import is_finite as is_finite_tensor
 from appliance.trainer.task import Task, fingerprint
@@ -106,7 +106,7 @@ class Trainer:
             account: the privacy account, which is charged for everything that is shared with other sites.
             layer_store: stores the task's local layers. Without one, they only stay in the network.
         """
-        require_samples(task, may_train=may_train)
+        _require_samples(task, may_train=may_train)
         self.may_train = may_train
         torch.set_num_threads(machine.threads)
         self._settings = settings
@@ -118,23 +118,17 @@ class Trainer:
             task, self.device, machine.threads, settings.batch_size, omit_bad_samples=account is not None
         )
         self._share_subset = share_subset and account is None  # differential privacy already protects samples better
-        self._min_validation_samples = min_validation_samples
-        self._select_shared(torch.arange(min(len(task.held_out), MAX_EVALUATED_SAMPLES)))
+        self._evaluation = SharedEvaluation(
+            self.evaluator, len(task.held_out), min_validation_samples, share_subset=self._share_subset
+        )
         self.network = Network(task, settings.seed, self.device)
         self.local_layers = LocalLayerState(self.network, layer_store)
         if account is not None:
             reject_batch_norm(task, self.network.module)
             self._private_evaluator = PerSampleEvaluator(task, self.device, machine.threads, settings.batch_size)
-            self._can_share_evaluation = can_report_evaluation(account.plan)
         self.samples = len(task.training) if account is None else account.plan.rows
         self.layout = self.network.layout
         self.fingerprint = fingerprint(task, self.layout)
-
-    def _select_shared(self, indices: torch.Tensor) -> None:
-        """Choose which of these validation samples count in the statistics for other sites."""
-        shared = indices[torch.from_numpy(subset_indices(len(indices)))] if self._share_subset else indices
-        self._can_share_evaluation = len(shared) >= self._min_validation_samples
-        self._shared_indices = shared if self._can_share_evaluation else shared[:0]
 
     @property
     def settings(self) -> Training:
@@ -320,7 +314,8 @@ class Trainer:
             SampleChecker(task, self.device, module, is_training=False).scan(settings.batch_size)
         if self.may_train:
             checker = SampleChecker(task, self.device, module, is_training=True, is_untrained=is_untrained)
-            searched = checker.scan(-(-settings.batch_size // task.parts))
+            is_batched = settings.batch_size > 1 and not task.has_own_loop
+            searched = checker.scan(-(-settings.batch_size // task.parts), needs_one_shape=is_batched)
             batch_summary = "not run (custom training loop)"
         if self.may_train and not task.has_own_loop:
             module.train()
@@ -372,11 +367,7 @@ class Trainer:
 
         Empty unless shared statistics are restricted to a subset of the samples.
         """
-        if not self._share_subset or not self.local_layers.fit_model:
-            return b""
-        is_withheld = torch.ones(min(len(self.task.held_out), MAX_EVALUATED_SAMPLES), dtype=torch.bool)
-        is_withheld[self._shared_indices] = False
-        return self.evaluator.evaluate(self.network.module, stop, heartbeat, is_withheld.nonzero()[:, 0]).encode()
+        return self._evaluation.withheld(self.network.module, stop, heartbeat) if self.local_layers.fit_model else b""
 
     def evaluate(self, model: bytes, heartbeat: HeartbeatCallback | None = None) -> Metrics:
         """Return a model's exact metrics on the whole validation set. Raises the same errors as ``evaluate_shared``."""
@@ -397,23 +388,10 @@ class Trainer:
 
     def _shared_counts(self, query_key: str, stop: Event | None, heartbeat: HeartbeatCallback | None) -> Counts:
         empty, account = Counts.empty_for(self), self._account
-        if not self._can_share_evaluation or not self.local_layers.fit_model:
+        if not self.local_layers.fit_model or (account is not None and not can_report_evaluation(account.plan)):
             return empty
         if account is None:
-            counts = self.evaluator.evaluate(self.network.module, stop, heartbeat, self._shared_indices)
-            if self._share_subset and counts.cases < len(self._shared_indices) and not (stop and stop.is_set()):
-                # The number of samples must stay rounded, although some have no label.
-                self._select_shared(self.evaluator.find_labelled(self.network.module, heartbeat))
-                counts = self.evaluator.evaluate(self.network.module, stop, heartbeat, self._shared_indices)
-            if counts.cases < self._min_validation_samples:
-                return empty
-            # A custom metric may be defined for only a few samples, which its sum would then reveal.
-            suppressed = {
-                name: 0 for name, num_samples in counts.defined.items() if num_samples < self._min_validation_samples
-            }
-            return dataclasses.replace(
-                counts, own={**counts.own, **suppressed}, defined={**counts.defined, **suppressed}
-            )
+            return self._evaluation.shared(self.network.module, stop, heartbeat)
 
         def noisy_evaluation() -> bytes:
             counts = self._private_evaluator.evaluate(self.network.module, stop, heartbeat)
@@ -445,7 +423,7 @@ class Trainer:
             checker.scan(-(-self._settings.batch_size // self.task.parts), heartbeat)
 
 
-def require_samples(task: Task, *, may_train: bool) -> None:
+def _require_samples(task: Task, *, may_train: bool) -> None:
     """Raise OperatorError if a dataset that this site needs is empty."""
     if not len(task.held_out):
         raise OperatorError(f"the task {task.name}: its validation set (held_out) is empty")

@@ -20,6 +20,9 @@ from appliance.common.study import Study
 from appliance.trainer.privacy.noisy_statistics import PerSampleEvaluator
 from appliance.trainer.privacy.study_setup import open_account
 from appliance.trainer.sample_checks import BadSampleError, SampleChecker
+from appliance.trainer.sample_datasets import UnevenSamplesError
+from appliance.trainer.tabular.options import parse_options
+from appliance.trainer.tabular.task import RegressionTask, TabularTask
 from appliance.trainer.task import Samples, Stored
 from appliance.trainer.trainer import Trainer
 from tests.unit.trainer.test_any_model import SETTINGS, CustomLoop, CustomTask, rows, with_batchnorm
@@ -108,6 +111,39 @@ def with_data(make, data, **hooks):
 def test_bad_training_sample_is_found_with_other_losses_and_networks(run, task, cause):
     with pytest.raises(BadSampleError, match=f"sample {INDEX} of the training set .*{cause}"):
         run(Trainer(SETTINGS, task))
+
+
+def test_validation_outlier_is_not_mistaken_for_diverged_model():
+    task = CustomTask(LINEAR, regression(0.5), held_out=regression(1e12), classes=0, loss=nn.MSELoss())
+    with pytest.raises(BadSampleError, match=f"sample {INDEX} of the validation"):
+        train(Trainer(SETTINGS, task))
+
+
+def test_one_hot_target_with_two_classes_is_named():
+    data = Samples(rows(count=200).features, functional.one_hot(rows(count=200).targets))
+    data.targets[INDEX] = 1
+    with pytest.raises(BadSampleError, match=f"sample {INDEX} of the training set does not mark exactly one"):
+        train(Trainer(SETTINGS, CustomTask(LINEAR, data)))
+
+
+@pytest.mark.parametrize("odd", [0, INDEX])
+def test_dry_run_finds_single_training_sample_of_another_shape(odd):
+    data = Stored([(torch.ones(4 + (index == odd)), 1) for index in range(200)])
+    task = CustomTask(LINEAR, data, inputs=lambda features: features[:, :4])
+    with pytest.raises(UnevenSamplesError):
+        check(Trainer(Training(batch_size=2), task))
+
+
+@pytest.mark.parametrize("task_class", [TabularTask, RegressionTask])
+def test_missing_values_of_table_are_not_blamed_for_diverged_model(task_class):
+    data, options = damaged("features", math.nan), {"label": "y", "numbers": [*"abcd"]}
+    if task_class is TabularTask:
+        options["classes"] = [*"xyz"]
+    else:
+        data = Samples(data.features, data.targets.float())
+    trainer = Trainer(SETTINGS, task_class(parse_options(options), data, data, 0))
+    assert check(trainer)
+    assert trainer.evaluate(huge_model(trainer)).loss == MAX_LOSS
 
 
 def test_bad_sample_is_found_after_custom_loop():
