@@ -21,7 +21,7 @@ from appliance.cli.model_options import trainer_dir
 from appliance.cli.options import config_option
 from appliance.cli.row_counts import no_metrics_warning, rounding_report, wrap_warning
 from appliance.cli.start_check import StartCheck
-from appliance.common.errors import ApplianceError, OperatorError
+from appliance.common.errors import ApplianceError, OperatorError, StateError
 from appliance.common.study import InitialModel, Study, find_study_error
 from appliance.config.config import Config, load
 from appliance.config.initial_schema import missing_schema_warning
@@ -86,13 +86,14 @@ def _check_study(config: Config, study_file: Path, study: Study, start: StartChe
     suffix = f"\n{warning}" if warning else ""
     initial, network = read_initial_model(study, study_file.parent), observed_network(config)
     if start is not None:
-        start.validate_study(study)
         initial, origin = start.base_model(study, initial)
         if warning := missing_schema_warning(study, initial, origin):
             suffix += f"\n{format_warning(warning.removeprefix('Warning: '))}"
         if study.initial is not None and initial is None:
             suffix += f"\n{format_warning(f'{study.initial} was not checked, because the node is not running')}"
     if importlib.util.find_spec("torch") is None:
+        if start is not None:
+            start.validate_study(study)
         suffix += "".join(f"\n{line}" for line in capacity_warnings(config, study, len(initial or b""), network))
         return f"{study_file}: skipped, because PyTorch is not installed in this Python{suffix}"
 
@@ -100,6 +101,8 @@ def _check_study(config: Config, study_file: Path, study: Study, start: StartChe
         return _dry_run(config, study, initial, network, start)
 
     report = _run_as_service(TRAINER_USER, config, dry_run)
+    if start is not None:  # last, so that a task can be debugged on a cluster that is too small for the study
+        start.validate_study(study)
     return f"{study_file}: this site can run the study {study.name}\n{report}{suffix}"
 
 
@@ -161,6 +164,8 @@ def _dry_run(
             warning = no_metrics_warning(study.privacy, validation, MIN_VALIDATION_SAMPLES)
             lines = [report, *_report_rows("columns", columns), *_report_rows("rounding", rounding), warning, *capacity]
             return "\n".join(filter(None, lines))
+        except StateError as error:  # the operator must find the ledger, not its copy
+            raise OperatorError(str(error).replace(f"{cache}/privacy", f"{trainer_dir(config)}/privacy")) from None
         except ApplianceError:
             raise
         except ImportError as error:

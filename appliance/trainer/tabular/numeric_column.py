@@ -1,5 +1,6 @@
 """Converts a column of any type and format to numbers, with the site's mapping of codes."""
 
+import re
 from collections.abc import Set
 from decimal import Decimal
 from typing import Any
@@ -18,6 +19,7 @@ from appliance.trainer.tabular.value_matching import code_value
 
 EXACT_INTEGERS = 2**24
 """float32 holds all integers up to this one."""
+_THOUSANDS = re.compile(r"[+-]?[1-9]\d{0,2}\.\d{3}")
 _OTHER_MARK = {".": ",", ",": "."}
 _SETTING = "in node.toml, under this data"
 
@@ -59,7 +61,12 @@ class NumericColumn:
             return column
         text = _require_text(column).fill_null("")
         distinct = pc.unique(text)
-        translated = self._mapping.translate(self._name, distinct.to_pylist())
+        cells, codes = distinct.to_pylist(), self._mapping.value_map(self._name)
+        # 9.000 is the code 9 only if the point turns out to be decimal, so ``to_numpy`` maps it.
+        translated = [
+            None if value is not None and _THOUSANDS.fullmatch(cell.strip()) and cell.strip() not in codes else value
+            for cell, value in zip(cells, self._mapping.translate(self._name, cells), strict=True)
+        ]
         self._mapped = pa.chunked_array([translated], pa.string()).take(pc.index_in(text, distinct))
         return pc.if_else(pc.is_valid(self._mapped), None, column)
 

@@ -127,3 +127,12 @@ def test_date_format_without_a_year_is_refused(config):
     with config.open("a") as file:
         file.write('\n[data.other]\ndate_format = "dd/mm/yyyy"\n')
     assert "data.other.date_format" in invoke(config, "check").stderr
+
+
+def test_private_study_is_checked_against_the_sites_ledger(config):
+    ledger = config.parent / "state/trainer/privacy/table.json"
+    ledger.parent.mkdir(parents=True)
+    ledger.write_text("damaged")
+    result = check(config, replace(STUDY, privacy=Privacy(trusted_sites=True, epsilon=1.0), rounds=Rounds(last=1)))
+    assert result.exit_code == 1
+    assert f"{ledger} is damaged" in result.stderr

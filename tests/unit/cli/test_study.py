@@ -11,7 +11,7 @@ from appliance.cli.main import main
 from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest, short_digest
 from appliance.common.model_metadata import Metrics
-from appliance.common.settings import ExchangeName, Privacy, Rounds, StudiesSettings, TaskSettings
+from appliance.common.settings import Data, ExchangeName, Privacy, Rounds, StudiesSettings, TaskSettings
 from appliance.common.study import Study
 from appliance.config import template
 from appliance.config.cluster_init import ClusterPlan, create_cluster
@@ -320,11 +320,11 @@ def _check(folder: Path, study: Study) -> Result:
 
 def test_check_dry_runs_unapproved_study_and_leaves_no_files(folder: Path) -> None:
     before = {path for path in folder.rglob("*") if path.name != "tried.toml"}
-    result = _check(folder, Study("digits"))
+    result = _check(folder, Study("digits", privacy=Privacy(trusted_sites=True)))
     assert result.exit_code == 0, result.output
     first, *report = result.stdout.splitlines()
     assert first == f"{folder / 'tried.toml'}: this site can run the study digits"
-    assert [line.split()[0] for line in report] == ["task", "data", "model", "one"]
+    assert [line.split()[0] for line in report[:5]] == ["task", "data", "model", "one", "Warning:"]
     assert report[1].split(maxsplit=1)[1] == "1437 training rows, 360 validation rows"
     assert {path for path in folder.rglob("*") if path.name != "tried.toml"} == before, "it leaves nothing behind"
 
@@ -337,7 +337,9 @@ def test_check_warns_if_exchange_defaults_to_sealed(tmp_path: Path) -> None:
     assert "privacy.exchange" not in _check(folder, Study("digits", privacy=Privacy("sum"))).stdout
 
 
-def test_check_reports_rounding_and_warns_of_trusted_sites(folder: Path) -> None:
+def test_check_reports_rounding_and_warns_of_trusted_sites(tmp_path: Path) -> None:
+    whole = (Data(),) * 3
+    folder = create_cluster(tmp_path / "c", ClusterPlan(nodes=3, base_port=free_ports(30), each=whole))[0].parent
     result = _check(folder, Study("digits", privacy=Privacy("sum", trusted_sites=True)))
     assert result.exit_code == 0, result.output
     for text in ("413 of 1437", "104 of 360", "Warning: privacy.trusted_sites"):

@@ -133,10 +133,10 @@ def test_targets_with_decimal_commas_are_parsed(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("value", "message"),
     [
-        ("12 %", "line 3: cost is not a number: '12 %'. If the labels are classes"),
+        ("12 %", "line 3: cost has '12 %' and also '3'; write all values in one unit"),
         ("2024-01-31", "line 3: cost is not a number: '2024-01-31'"),
-        ("yes", "line 3: cost is not a number: 'yes'"),
-        ('"1,234.50"', "line 3: cost is not a number: '1,234.50'; remove the thousands separators"),
+        ("yes", "line 3: cost is not a number: 'yes'. If the labels are classes"),
+        ('"1,23.50"', "line 3: cost is not a number: '1,23.50'"),
         ("inf", "line 3: cost is inf, but targets are limited to 1e+15"),
         ("9e30", "line 3: cost is 9e+30, but targets are limited to 1e+15"),
     ],

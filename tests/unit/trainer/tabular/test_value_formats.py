@@ -154,6 +154,11 @@ def test_mapped_number_matches_in_any_spelling(read, cells):
     assert_numbers(read(cells, values={"x": {"-99.9": 0.125, "0.125": 7}}), [0.125, 2.5])
 
 
+def test_mapped_number_is_not_confused_with_its_thousands(read):
+    assert_numbers(read(["9.000", "9", "1,5"], values={"x": {"9": ""}}), [9000, NAN, 1.5])
+    assert_numbers(read(["9.000", "9", "1.5"], values={"x": {"9": ""}}), [NAN, NAN, 1.5])
+
+
 @pytest.mark.parametrize(
     ("cells", "listed", "expected"),
     [
