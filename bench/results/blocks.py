@@ -37,6 +37,7 @@ FAULTS = {
 JOINING = {
     "hospitals": "heart disease, four hospitals",
     "clinics": "breast cancer, three clinics",
+    "clinics-weighted": "the same, class weights 1 and 5, 3 rounds",
     "banks": "fraud, five banks",
 }
 PEERS = {
@@ -77,7 +78,7 @@ BLOCKS: Mapping[str, str] = {
 aggregation | {links[base flower-start_server round_s]:.1f} s with Flower's fastest server, without it |
 | Fraud detection by five banks, F1 | **{fraud[together].median:.3f}** | {fraud[alone].median:.3f} local-only; \
 {fraud[pooled].median:.3f} centralized |
-| Sites worse off than with local-only training | **{joining[worse own]:.0f} of {joining[sites]:.0f}** | \
+| Sites worse off on average than with local-only training | **{joining[worse own]:.0f} of {joining[sites]:.0f}** | \
 {joining[worse together]:.0f} without personalization |
 | The paper's MNIST experiment, accuracy | **{table1[aggregated].median:.2f} %** | 96.04 % in the paper |
 | Failover time after the leader is killed | **{failover[leader_s]:.2f} s** | 20 s in the paper |
@@ -90,10 +91,14 @@ aggregation | {links[base flower-start_server round_s]:.1f} s with Flower's fast
 | centralized (all payments pooled) | {fraud[pooled]:.3f} |
 """,
     "joining": _table(
-        ("Log loss (lower is better)", "Local-only", "Global model", "Personalized"),
+        ("Log loss (lower is better)", "Local-only", "Global model", "Default prediction", "Worse than global"),
         (
             *(
-                (label, *(f"{{joining[{table} {way}]:.3f}}" for way in ("alone", "together", "own")))
+                (
+                    label,
+                    *(f"{{joining[{table} {way}]:.3f}}" for way in ("alone", "together", "own")),
+                    f"{{joining[{table} losses]:.0f}} of {{joining[{table} tests]:.0f}}",
+                )
                 for table, label in JOINING.items()
             ),
             (
@@ -101,6 +106,7 @@ aggregation | {links[base flower-start_server round_s]:.1f} s with Flower's fast
                 "",
                 "{joining[worse together]:.0f} of {joining[sites]:.0f}",
                 "**{joining[worse own]:.0f} of {joining[sites]:.0f}**",
+                "",
             ),
         ),
     ),

@@ -47,7 +47,10 @@ def _failover(output: Any) -> Results:
 
 
 def _personalization(output: Any) -> Results:
-    """Extract each dataset's mean log loss, and the number of sites over one standard error worse than local-only."""
+    """Extract each dataset's mean log loss, and the number of sites over one standard error worse than local-only.
+
+    Also count the test sets, one per site and seed, on which the default prediction is worse than the global model.
+    """
     sites = [site for table in output["loss"].values() for site in table.values()]
     results: Results = {"sites": [len(sites)]}
     for method in ("alone", "together", "own"):
@@ -60,6 +63,10 @@ def _personalization(output: Any) -> Results:
         ]
         worse = [statistics.fmean(values) > statistics.stdev(values) / len(values) ** 0.5 for values in differences]
         results[f"worse {method}"] = [sum(worse)]
+    for table, values in output["loss"].items():
+        pairs = [pair for site in values.values() for pair in zip(site["own"], site["together"], strict=True)]
+        results[f"{table} tests"] = [len(pairs)]
+        results[f"{table} losses"] = [sum(own > together for own, together in pairs)]
     return results
 
 

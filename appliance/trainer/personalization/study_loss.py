@@ -45,7 +45,7 @@ class StudyLoss:
         """Return the gradient with respect to the logits; zeros if the loss has none."""
         variable = logits.clone().requires_grad_()
         try:
-            with torch.enable_grad():  # type: ignore[no-untyped-call]
+            with torch.enable_grad():
                 (gradient,) = torch.autograd.grad(self._evaluate(variable, targets), variable)
         except RuntimeError:  # a task with a custom training loop needs its loss only for evaluation
             return torch.zeros_like(logits)
