@@ -210,10 +210,10 @@ class Work:
         counts: Encodable | bytes | None = None,
         task: str = "",
         classes: int = 0,
-        multi_label: bool = False,
         metrics: Sequence[str] = (),
         epsilon: float = 0.0,
         kept: Encodable | bytes | None = None,
+        multi_label: bool = False,
     ) -> None:
         """Submit the result.
 
