@@ -23,8 +23,7 @@ def test_daemon_notifies_systemd_reloads_and_stops_on_signal(make_cluster: MakeC
     assert node.status() is not None, "READY was sent before the API was serving"
     assert systemd.received[0] == "READY=1"
     until(lambda: systemd.poll() and cluster.latest_version() >= 1, "version 1", within_s=60)  # its socket holds few
-    status = until(lambda: [line for line in systemd.poll() if line.startswith("STATUS=leader of term 1")], "STATUS")
-    assert "round " in status[-1]
+    until(lambda: any(line.startswith("STATUS=leader of term 1, round ") for line in systemd.poll()), "STATUS")
     pings = systemd.poll().count("WATCHDOG=1")
     until(lambda: systemd.poll().count("WATCHDOG=1") >= pings + 3, "three pings", within_s=3 * WATCHDOG_S)
 

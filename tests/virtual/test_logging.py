@@ -45,10 +45,10 @@ async def test_healthy_cluster_logs_one_line_per_round_and_node(tmp_path: Path) 
         third = await cluster.wait_for_leader()
     assert not _log_lines(cluster, logging.WARNING)
     own = [line.text for line in _log_lines(cluster) if line.node == second]
-    study_lines = [text for text in own if "study toy" in text]
+    study_lines = [text for text in own if "study toy" in text and not text.startswith("study toy, ")]
     own = [text for text in own if text not in study_lines]
     assert len(study_lines) == 4, "expected the study's start, two approvals and the trainer's data loading"
-    assert [text for text in own if not text.startswith("round ")] == [
+    assert [text for text in own if not text.startswith("study toy, ")] == [
         f"{first} leads term 1",
         "the cluster uses protocol 2",
         f"{second} leads term 2, after {first}",
