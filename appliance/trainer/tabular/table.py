@@ -97,8 +97,7 @@ class Table:
         self._path, self._optional = path, optional
         self._mapping, self._has_mapping = mapping or ColumnMapping(), mapping is not None
         self._column_warnings = dict[int, list[str]]()
-        self._scanned: dict[int, NumericColumn] | None = None
-        self._shown = set[str]()
+        self._shown: set[str] | None = None
         with read_errors(path):
             self.file = open_table(path)
             self._unique_names = _deduplicate_names(self.file.names)
@@ -154,7 +153,7 @@ class Table:
         if ambiguous and not shown and not self._mapping.decimal:
             # Columns that the study does not use may be codes, such as 250.1, so they can only confirm a decimal mark.
             others = self._read(sorted(self.file.likely_numeric - {*indices.values()})[:_MAX_CONSULTED_COLUMNS])
-            marks = {column.decimal for column in self._scan_all(others).values()} - {""}
+            marks = self._decimal_marks(others)
             shown = marks if marks == ambiguous else shown
         self._numeric, self._times = dict[str, NDArray[np.float32]](), dict[str, NDArray[np.float64]]()
         for name, column in columns.items():
@@ -184,19 +183,18 @@ class Table:
         except NotANumberError as error:
             raise self._number_error(name, index, error) from None
 
-    def _scan_all(self, columns: Mapping[int, pa.ChunkedArray]) -> dict[int, NumericColumn]:
-        """Return those of the columns that are numeric."""
-        scanned = {}
-        for index, column in columns.items():
-            try:
-                name = self._mapping.study_name(self._unique_names[index])
-                scanned[index] = NumericColumn(name, column, self._mapping)
-            except UnsupportedTypeError:
-                continue
-            except NotANumberError as error:
-                if index in self._columns and (not error.is_text or index in self.file.likely_numeric):
-                    self._warn_not_numeric(index, error)
-        return scanned
+    def _try_scan(self, index: int, column: pa.ChunkedArray) -> NumericColumn | NotANumberError | None:
+        """Return a column that need not be numeric, or else the reason why it is not, if it is text."""
+        try:
+            return NumericColumn(self._mapping.study_name(self._unique_names[index]), column, self._mapping)
+        except UnsupportedTypeError:
+            return None
+        except NotANumberError as error:
+            return error
+
+    def _decimal_marks(self, columns: Mapping[int, pa.ChunkedArray]) -> set[str]:
+        scanned = (self._try_scan(index, column) for index, column in columns.items())
+        return {column.decimal for column in scanned if isinstance(column, NumericColumn)} - {""}
 
     def _warn_not_numeric(self, index: int, error: NotANumberError) -> None:
         self._column_warnings[index] = [f"in {self.location(error.row).removeprefix(f'{self._path}: ')} {error}"]
@@ -329,12 +327,14 @@ class Table:
     def summary(self, name: str) -> ColumnSummary:
         """Return statistics of one of ``names``, if all columns were read. Adds to ``warnings``."""
         index = self._index_by_unique_name[name]
-        if self._scanned is None:
-            self._scanned = self._scan_all(self._columns)
-            self._shown = {column.decimal for column in self._scanned.values()} - {""}
-        if column := self._scanned.get(index):
+        column = self._try_scan(index, self._columns[index])
+        if isinstance(column, NotANumberError) and (not column.is_text or index in self.file.likely_numeric):
+            self._warn_not_numeric(index, column)
+        if isinstance(column, NumericColumn):
+            if column.ambiguous_mark and self._shown is None:
+                self._shown = self._decimal_marks(self._columns)
             try:
-                column.choose_decimal(self._shown, self.file.default_decimal)
+                column.choose_decimal(self._shown or set(), self.file.default_decimal)
                 self._column_warnings[index] = column.warnings
                 return self._numeric_summary(index, column)
             except NotANumberError as error:
