@@ -44,5 +44,5 @@ with Site() as site:
             loss.backward()
             optimizer.step()
         size = sum(tensor.numel() for tensor in adapters().values())
-        print(f"round {work.round}: loss {loss.item():.3f}; {size} parameters sent", flush=True)
+        print(f"round {work.study_round}: loss {loss.item():.3f}; {size} parameters sent", flush=True)
         work.submit(adapters(), samples=len(labels))

@@ -30,6 +30,6 @@ with Site() as site:
     for work in site.work(first=model.state_dict()):
         model.load_state_dict(work.weights)
         accuracy = (model(images).argmax(1) == labels).float().mean()
-        print(f"round {work.round}: global model accuracy on local data: {accuracy:.1%}", flush=True)
+        print(f"round {work.study_round}: global model accuracy on local data: {accuracy:.1%}", flush=True)
         train()
         work.submit(model.state_dict(), samples=len(labels))

@@ -28,7 +28,7 @@ with Site() as site:
         model.coef_ = work.weights["coef"].astype(float)
         model.intercept_ = work.weights["intercept"].astype(float)
         score = model.score(images, labels)
-        print(f"round {work.round}: global model accuracy on local data: {score:.1%}", flush=True)
+        print(f"round {work.study_round}: global model accuracy on local data: {score:.1%}", flush=True)
         for _ in range(5):
             model.partial_fit(images, labels)
         work.submit(weights(), samples=len(labels))

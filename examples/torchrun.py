@@ -50,5 +50,5 @@ for work in rounds():
     samples = torch.tensor(len(labels))
     dist.all_reduce(samples)
     if work is not None:
-        print(f"round {work.round}: {workers} workers have trained on {samples} samples", flush=True)
+        print(f"round {work.study_round}: {workers} workers have trained on {samples} samples", flush=True)
         work.submit(model.state_dict(), samples=int(samples))

@@ -9,10 +9,8 @@ import tomllib
 import traceback
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import Literal
 
 import click
-from msgspec import UNSET, UnsetType
 
 from appliance.aggregation.column_statistics import columns_to_report
 from appliance.cli.capacity_check import capacity_warnings, observed_network
@@ -88,7 +86,7 @@ def _check_study(config: Config, study_file: Path, study: Study, start: StartChe
     if start is not None:
         initial, origin = start.base_model(study, initial)
         if warning := missing_schema_warning(study, initial, origin):
-            suffix += f"\n{format_warning(warning.removeprefix('Warning: '))}"
+            suffix += f"\n{format_warning(warning)}"
         if study.initial is not None and initial is None:
             suffix += f"\n{format_warning(f'{study.initial} was not checked, because the node is not running')}"
     if importlib.util.find_spec("torch") is None:
@@ -149,13 +147,12 @@ def _dry_run(
     with tempfile.TemporaryDirectory(prefix="p2pfl-node.check.") as cache:
         try:
             _copy_privacy_ledger(config, study, Path(cache))
-            trainer = create_trainer(study, config.data, config.trainer, Path(cache), code_dir)
+            trainer = create_trainer(study, config.data, config.trainer, Path(cache), code_dir, node=config.node)
             model = trainer.initial_model(initial)
             if start is not None:
                 is_known = initial is not None or study.initial is None  # otherwise a new model stands in for it
                 sizes = trainer.classes, columns_to_report(model) if is_known else 0, len(model)
-                multi_label: Literal[True] | UnsetType = True if trainer.is_multi_label else UNSET
-                start.validate_model(study, InitialModel("", "", *sizes, trainer.metrics, multi_label))
+                start.validate_model(study, InitialModel("", "", *sizes, trainer.metrics, trainer.is_multi_label))
             capacity = list(capacity_warnings(config, study, len(model), network))
             report = trainer.dry_run(model)
             columns = trainer.task.notes if study.task.name == "tabular" else ()

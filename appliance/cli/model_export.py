@@ -5,11 +5,13 @@ from pathlib import Path
 import click
 import msgspec
 
+from appliance.aggregation.model_schema import Schema, find_schema_difference
 from appliance.cli.model_options import VERSION, check_overwrite, study_option, trainer_dir
 from appliance.cli.options import config_option
 from appliance.common.errors import OperatorError
 from appliance.common.ids import StudyName, Version
 from appliance.config.config import load
+from appliance.config.initial_schema import model_schema
 from appliance.operator.client import NodeApi
 from appliance.operator.views import LineageEntry
 from appliance.storage.files import write_atomically
@@ -47,21 +49,25 @@ def export(
     api = NodeApi(config.state)
     entry = api.lineage_entry(version, study)
     content = api.model(entry)
-    metadata = _export_metadata(entry, config.cluster.name, form)
+    study_config = api.study(entry.study).study
+    schema = model_schema(content, study_config)
+    described: dict[str, object] = {"schema": schema} if schema else {}
+    metadata = _export_metadata(entry, config.cluster.name, form, **described)
     if form == "torch":
         from appliance.trainer import task_loader  # noqa: PLC0415 - imports PyTorch
         from appliance.trainer.export import TORCH_VERSION, export_program  # noqa: PLC0415 - imports PyTorch
         from appliance.trainer.local_layer_store import LocalLayerStore  # noqa: PLC0415 - only this format needs it
         from appliance.trainer.personalization.ensemble import load_personalized  # noqa: PLC0415 - imports PyTorch
 
-        study_config = api.study(entry.study).study
         settings = study_config.task
         # Record the PyTorch version: exported programs are not guaranteed to load in another one.
         extra = {"task": settings, "torch": TORCH_VERSION, **({"warning": _LOCAL_MODEL_WARNING} if own else {})}
-        metadata = _export_metadata(entry, config.cluster.name, form, **extra)
+        metadata = _export_metadata(entry, config.cluster.name, form, **described, **extra)
         if settings.data not in config.data:
             raise OperatorError(f"this site has no dataset {settings.data}, which is needed to test the program")
         task = task_loader.load(settings, config.data[settings.data], config.state / "data", config.studies.code)
+        if difference := find_schema_difference(schema or Schema(), task.model_schema()):
+            raise OperatorError(f"this site's task no longer matches the model: {difference}")
         layers = LocalLayerStore(trainer_dir(config), study_config) if own and task.local_layers else None
         personalized = load_personalized(trainer_dir(config), entry.study, entry.digest) if own and not layers else None
         content = export_program(

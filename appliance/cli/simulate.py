@@ -116,6 +116,9 @@ def simulate(
     if gains:
         click.echo(f"\nBenefit of federation per site: {metric_name} on its own validation set")
         console().print(_gains_table(_site_names(data), gains, metric))
+        for name, (gain, _) in zip(_site_names(data), gains, strict=True):
+            if gain.why and gain.alone is not None:
+                click.echo(textwrap.fill(f"{name}: the global model predicts: {gain.why}", 80, subsequent_indent="  "))
     if plots is not None:
         _write_plots(study, sites, curves, plots, metric)
 
@@ -188,7 +191,7 @@ def _gains_table(names: Sequence[str], gains: Sequence[tuple[Gain, int]], metric
             "" if metrics is None else _format_metric(metric, metrics)
             for metrics in (gain.alone, gain.together, gain.own)
         ]
-        loss_reduction = gain.why or f"{gain.saved:+.3f} ± {gain.error:.3f}"
+        loss_reduction = gain.why if gain.alone is None else f"{gain.saved:+.3f} ± {gain.error:.3f}"
         result.add_row(Text(name), str(samples), *scores, Text(loss_reduction))
     return result
 

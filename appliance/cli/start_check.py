@@ -3,19 +3,23 @@
 from dataclasses import dataclass
 
 from appliance.common.errors import OperatorError
-from appliance.common.ids import compute_digest
+from appliance.common.ids import NodeName, compute_digest
 from appliance.common.sizes import format_size
-from appliance.common.study import InitialModel, Study, find_initial_model_error, find_study_error
+from appliance.common.study import (
+    InitialModel,
+    Study,
+    find_initial_model_error,
+    find_study_error,
+    find_unknown_site_error,
+)
 from appliance.config.config import Config
 from appliance.config.initial_schema import validate_initial_schema
+from appliance.config.start_rules import require_protocol, require_protocol_for_model, require_protocol_for_options
 from appliance.config.study_file import STUDY_REF_PREFIX
 from appliance.operator.client import NodeApi
 from appliance.operator.views import StudyDetails
 from appliance.protocol.versioning import PROTOCOL_VERSION, PULL_VERSION, required_features
 from appliance.rounds.study_state_machine import MAX_STUDIES
-from appliance.trainer.tabular.options import parse_options
-
-_FINALIZE_HINT = "upgrade all nodes, and run p2pfl-node member finalize"
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,7 +31,7 @@ class StartCheck:
     """
 
     config: Config
-    members: int
+    members: list[NodeName]
     protocol: int = PROTOCOL_VERSION
     studies: list[StudyDetails] | None = None
 
@@ -37,9 +41,9 @@ class StartCheck:
         api = NodeApi(config.state)
         try:
             status = api.status()
-            return cls(config, len(status.peers) + 1, status.protocol, api.studies())
+            return cls(config, [config.node, *status.peers], status.protocol, api.studies())
         except OperatorError:
-            return cls(config, len(config.cluster.members))
+            return cls(config, [*config.cluster.members])
 
     def has_started(self, study: Study) -> bool:
         """Return whether the cluster has this very study, so that a site only checks whether it can take part."""
@@ -53,23 +57,17 @@ class StartCheck:
             )
         if len(self.studies or ()) >= MAX_STUDIES:
             raise OperatorError(f"there are {MAX_STUDIES} studies; delete one: p2pfl-node study delete NAME")
-        if problem := find_study_error(study, self.members):
+        if problem := find_unknown_site_error(study, self.members) or find_study_error(study, len(self.members)):
             raise OperatorError(problem)
-        features = dict(required_features(study))
-        if study.task.name == "tabular":
-            features |= {f"task.options.{key}": 2 for key in parse_options(study.task.options).protocol_2_keys}
-        for feature, protocol in features.items():
-            self._require_protocol(feature, protocol)
+        for feature, needed in required_features(study).items():
+            require_protocol(feature, needed, self.protocol)
+        require_protocol_for_options(study, self.protocol)
 
     def base_model(self, study: Study, from_file: bytes | None) -> tuple[bytes | None, Study | None]:
         """Return the model that a study starts from, if it is available, and the study that produced it, if known."""
         api, model, origin = NodeApi(self.config.state), from_file, None
         if from_file is not None:
-            digest = compute_digest(from_file)
-            for details in self.studies or ():
-                if any(entry.digest == digest and entry.base for entry in api.lineage(details.study.name)):
-                    origin = details.study
-                    break
+            origin = None if self.studies is None else find_origin(api, from_file)
         elif study.initial is not None and self.studies is not None:
             name = study.initial.removeprefix(STUDY_REF_PREFIX)
             other = self._find(name)
@@ -87,14 +85,18 @@ class StartCheck:
         """Check that the initial model suits the study and the cluster's protocol."""
         if problem := find_initial_model_error(study, model):
             raise OperatorError(problem)
-        if model.is_multi_label:
-            self._require_protocol("a multi-label task", 2)
+        require_protocol_for_model(model, self.protocol)
         if model.model_bytes > self.config.max_message_bytes:
-            self._require_protocol(f"a model of {format_size(model.model_bytes)}", PULL_VERSION)
-
-    def _require_protocol(self, feature: str, protocol: int) -> None:
-        if self.protocol < protocol:
-            raise OperatorError(f"{feature} needs protocol {protocol}; {_FINALIZE_HINT}")
+            require_protocol(f"a model of {format_size(model.model_bytes)}", PULL_VERSION, self.protocol)
 
     def _find(self, name: str) -> StudyDetails | None:
         return next((details for details in self.studies or () if details.study.name == name), None)
+
+
+def find_origin(api: NodeApi, model: bytes) -> Study | None:
+    """Return the study of this cluster that produced a model, if any."""
+    digest = compute_digest(model)
+    for details in api.studies():
+        if any(entry.digest == digest and entry.base for entry in api.lineage(details.study.name)):
+            return details.study
+    return None

@@ -12,15 +12,18 @@ from rich.table import Table
 from rich.text import Text
 
 from appliance.cli import disclosure
+from appliance.cli.disclosure import format_warning
 from appliance.cli.options import config_option
 from appliance.cli.rendering import console, table
 from appliance.cli.site_results import print_site_results
+from appliance.cli.start_check import find_origin
 from appliance.common.absence_reasons import format_names
 from appliance.common.ids import short_digest
 from appliance.common.metrics import MetricSpec
 from appliance.common.settings import MIN_UPDATES, Data, TaskSettings
 from appliance.common.study import Study
 from appliance.config.config import Config, load
+from appliance.config.initial_schema import missing_schema_warning
 from appliance.config.study_file import load_study_with_warning, read_initial_model, render_study
 from appliance.operator.client import NodeApi
 from appliance.operator.formatting import format_study_metric
@@ -59,6 +62,8 @@ def start(file: Path, study_file: Path) -> None:
     suffix = "" if new_study.is_evaluation_only else " and creating the initial model"
     if notice:
         click.echo(notice, err=True)
+    if initial is not None and (warning := missing_schema_warning(new_study, initial, find_origin(api, initial))):
+        click.echo(format_warning(warning), err=True)
     click.echo(f"testing the study on this site's trainer{suffix}", err=True)
     approval.approve_and_start(file, new_study, initial)
     click.echo(f"started the study {new_study.name}; it {api.study(new_study.name).view.text}")

@@ -75,8 +75,7 @@ def _create_session(config: Config, folder: Path, study: Study) -> "Session":
     checkpoint_interval_s = config.trainer.checkpoint_s
     local_model = (
         None
-        # Local layers personalize the model already, and local-only training would overwrite them.
-        if study.is_evaluation_only or not study_trainer.may_train or study_trainer.network.local_names
+        if study.is_evaluation_only or not study_trainer.may_train
         else LocalModel(
             study_trainer,
             study,

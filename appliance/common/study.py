@@ -3,7 +3,7 @@
 import hashlib
 import math
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from typing import Annotated, Literal, TypeVar
+from typing import Annotated, TypeVar
 
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
@@ -101,7 +101,7 @@ class InitialModel(Struct, frozen=True, forbid_unknown_fields=True):
         columns: the number of columns in the statistics round (``appliance.aggregation.column_statistics``).
         model_bytes: the size of the study's serialized models.
         metrics: the names of the task's custom metrics.
-        multi_label: set if a sample may belong to any number of the classes.
+        multi_label: true, and otherwise unset, if a sample may belong to any number of the classes.
     """
 
     digest: Digest
@@ -110,7 +110,7 @@ class InitialModel(Struct, frozen=True, forbid_unknown_fields=True):
     columns: Annotated[int, Meta(ge=0, le=100_000)] = 0
     model_bytes: Annotated[int, Meta(ge=0, lt=2**50)] = 0
     metrics: MetricNames = ()
-    multi_label: Literal[True] | UnsetType = UNSET
+    multi_label: bool | UnsetType = UNSET
 
     @property
     def is_multi_label(self) -> bool:

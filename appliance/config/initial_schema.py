@@ -29,7 +29,7 @@ def model_schema(model: Buffer, origin: Study | None) -> Schema | None:
     try:
         schema = read_schema(model)
     except RemoteError as error:
-        raise OperatorError(f"initial: the model is unusable: {error.reason}") from None
+        raise OperatorError(f"the model is unusable: {error.reason}") from None
     return schema or (None if origin is None else study_schema(origin))
 
 
@@ -46,7 +46,7 @@ def missing_schema_warning(study: Study, model: bytes | None, origin: Study | No
     if model is None or study_schema(study) is None or model_schema(model, origin):
         return ""
     return (
-        f"Warning: {study.initial} has no schema, so only its shapes can be checked. If it was trained with other "
+        f"{study.initial} has no schema, so only its shapes can be checked. If it was trained with other "
         "columns, category values or classes, or in another order, its predictions are wrong. Export it again, and "
         "keep FILE.json beside it."
     )

@@ -11,6 +11,7 @@ import numpy as np
 from appliance.common.errors import ConfigurationError, OperatorError
 from appliance.common.settings import Delivery
 from appliance.common.study import Study, find_study_error, supports_secure_aggregation
+from appliance.config.initial_schema import with_exported_schema
 from appliance.config.template import render_nested_table, render_pairs, render_section
 from appliance.config.toml import convert_typed, parse_typed, read_config_text
 from appliance.trainer.tabular import options
@@ -80,7 +81,7 @@ def read_initial_model(study: Study, base_dir: Path) -> bytes | None:
         return None
     path = base_dir / study.initial
     try:
-        return path.read_bytes()
+        return with_exported_schema(path.read_bytes(), path)
     except OSError as error:
         raise ConfigurationError(f"initial: {path} can't be read ({error.strerror})") from None
 

@@ -313,7 +313,7 @@ class AggregatorJobs:
             metrics = sum(
                 (statistics for statistics in self._site_statistics if isinstance(statistics, Counts)),
                 start=self._empty_statistics,
-            ).metrics()
+            ).metrics(by_class=self._protocol >= EXACT_ROUNDS_VERSION)
             if self._kind == "judge":
                 return AggregationResult(self._base, metrics)
             model = serialize_model(strategy.result(), self._layout, self._base_metadata)

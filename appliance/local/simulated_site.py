@@ -15,6 +15,7 @@ from appliance.common.settings import Data
 from appliance.common.study import Study
 from appliance.trainer import task_loader
 from appliance.trainer.evaluation import MIN_VALIDATION_SAMPLES
+from appliance.trainer.local_layer_store import LocalLayerStore
 from appliance.trainer.personalization.local_model import LocalModel
 from appliance.trainer.privacy.study_setup import open_account
 from appliance.trainer.task import Task
@@ -96,7 +97,12 @@ def _trainer(site: SimulatedSite) -> Trainer:
     study, task = _study(site), _task(site)
     account = open_account(site.cache / "privacy", study.task.data, None, study, task)
     return Trainer(
-        study.training, task, min_validation_samples=1, share_subset=study.privacy.hides_row_counts, account=account
+        study.training,
+        task,
+        min_validation_samples=1,
+        share_subset=study.privacy.hides_row_counts,
+        account=account,
+        layer_store=LocalLayerStore(site.cache, study),
     )
 
 

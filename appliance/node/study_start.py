@@ -14,8 +14,15 @@ from appliance.common.clock import Clock
 from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest, Monotonic
 from appliance.common.sizes import format_size
-from appliance.common.study import InitialModel, Study, find_initial_model_error, find_study_error
+from appliance.common.study import (
+    InitialModel,
+    Study,
+    find_initial_model_error,
+    find_study_error,
+    find_unknown_site_error,
+)
 from appliance.config.initial_schema import validate_initial_schema
+from appliance.config.start_rules import require_protocol_for_model, require_protocol_for_options
 from appliance.config.study_file import STUDY_REF_PREFIX, load_study, read_initial_model
 from appliance.exchange.participant_jobs import ParticipantJobs
 from appliance.node.core import NodeCore
@@ -23,17 +30,14 @@ from appliance.node.dispatcher import Dispatcher
 from appliance.node.executor import Executor
 from appliance.node.service_interfaces import Mesh, Worker
 from appliance.protocol.operator_requests import StartStudy
-from appliance.protocol.versioning import PULL_VERSION, downgrade_to
+from appliance.protocol.versioning import PULL_VERSION, SCHEMA_VERSION, downgrade_to
 from appliance.rounds.timing import Backoff
 from appliance.site.work_orders import WorkOrder
 from appliance.storage.models import ModelStore
-from appliance.trainer.tabular.options import parse_options
 
 FOLLOWER_START_DELAY_S = 10.0
 """The leader starts the cluster's first study. If it has not done so after this delay, followers try."""
 BOOTSTRAP_TIMEOUT_S, BOOTSTRAP_POLL_S = 30.0, 0.05
-SCHEMA_VERSION = 2
-_FINALIZE_HINT = "upgrade all nodes, and run p2pfl-node member finalize"
 
 
 class StudyStarter:
@@ -142,18 +146,22 @@ class StudyStarter:
         """
         pins = [] if initial is None else [initial]
         try:
-            problem = self._core.studies.check_can_start(study.name) or find_study_error(
-                study, len(self._mesh.peers) + 1
+            members = [*self._mesh.peers, self._core.node]
+            problem = (
+                self._core.studies.check_can_start(study.name)
+                or find_unknown_site_error(study, members)
+                or find_study_error(study, len(members))
             )
             if problem:
                 raise OperatorError(problem)
             await self._wait_for_protocol()
             self._dispatcher.handlers.peer_versions.check(study)
-            self._check_task_options(study)
+            require_protocol_for_options(study, self._core.studies.protocol)
             base = initial or self._resolve_base_model(study)
             if base is not None:
                 await asyncio.to_thread(self._validate_schema, study, base, self._find_origin(study, base))
             initial_model = await self._create_initial_model(study, base)
+            require_protocol_for_model(initial_model, self._core.studies.protocol)
             if self._core.studies.protocol < SCHEMA_VERSION:
                 initial_model = await self._downgrade(initial_model, pins)
             if problem := find_initial_model_error(study, initial_model):
@@ -167,12 +175,6 @@ class StudyStarter:
         finally:
             self._core.unpin_models(pins)
 
-    def _check_task_options(self, study: Study) -> None:
-        if study.task.name != "tabular" or self._core.studies.protocol >= SCHEMA_VERSION:
-            return
-        if keys := parse_options(study.task.options).protocol_2_keys:
-            raise OperatorError(f"task.options.{keys[0]}: this value needs protocol 2; {_FINALIZE_HINT}")
-
     def _find_origin(self, study: Study, model: Digest) -> Study | None:
         """Return the study that produced a model, if this cluster has it."""
         by_name = self._core.studies.by_name
@@ -181,7 +183,7 @@ class StudyStarter:
         producers = (
             state.study
             for state in by_name.values()
-            if any(entry.digest == model and entry.digest != state.initial.digest for entry in state.lineage.models)
+            if any(entry.digest == model and entry.base for entry in state.lineage.models)
         )
         return next(producers, None)
 
@@ -189,9 +191,7 @@ class StudyStarter:
         validate_initial_schema(study, self._models.open_unverified(model), origin)
 
     async def _downgrade(self, initial: InitialModel, pins: list[Digest]) -> InitialModel:
-        """Return an initial model for protocol 1, which has no schema. Raises OperatorError if that is impossible."""
-        if initial.is_multi_label:
-            raise OperatorError(f"a multi-label task needs protocol 2; {_FINALIZE_HINT}")
+        """Return an initial model without its schema, which protocol 1 would not preserve."""
         pins.append(initial.digest)
         self._core.pin_model(initial.digest)
         self._dispatcher.on_model_stored(initial.digest)  # so that it is deleted once it is unpinned

@@ -208,12 +208,13 @@ def _describe_local_quality(status: Status, noise_note: str) -> str:
 
 def _describe_gain(gain: Gain, metric: MetricSpec) -> str:
     """Describe whether this site benefits from federation, if its validation set is large enough to tell."""
-    if gain.why:
+    if gain.why and gain.alone is None:
         return f"; no local model: {gain.why}"
     variants = [("local only", gain.alone), ("personalized", gain.own)]
     scores = ", ".join(f"{name} {_format_metric(metric, metrics)}" for name, metrics in variants if metrics is not None)
     conclusions = {None: "too few samples to compare", True: "federation helps", False: "local-only training is better"}
-    return f"; {scores}: {conclusions[gain.is_beneficial]}"
+    fallback = f"; the global model predicts: {gain.why}" if gain.why else ""
+    return f"; {scores}: {conclusions[gain.is_beneficial]}{fallback}"
 
 
 def select_metric(metrics: Metrics, watched: MetricSpec) -> MetricSpec:

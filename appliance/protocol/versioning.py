@@ -25,12 +25,18 @@ EXACT_ROUNDS_VERSION = 2
 PULL_VERSION = 2
 """The first protocol version in which model-sized data is pulled by its receiver, and the masked sum is sharded."""
 
+SCHEMA_VERSION = 2
+"""The first protocol version with schemas in models, multi-label tasks, and splits by group or time."""
+
 FEATURE_VERSIONS: dict[str, int] = {
     "AcceptProtocol": 2,
     "AuthorizeRollback": 2,
     "Finalize": 2,
     "Finished.report": 2,
     "GlobalModel.is_better": 2,
+    "GlobalModel.judged.by_class": 2,
+    "GlobalModel.judged.sensitivity": 2,
+    "GlobalModel.judged.specificity": 2,
     "GlobalModel.study_digest": 2,
     "GlobalModel.times": 2,
     "LockedSum.reports": 2,

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 import msgspec
+from msgspec import UNSET
 
 from appliance.common.errors import NodeGoneError, OperatorError
 from appliance.common.metrics import BUILTIN_METRICS, MetricSpec
@@ -88,6 +89,8 @@ def _metric_columns(metrics: Metrics | None) -> Row:
         for name, better in BUILTIN_METRICS.items()
     }
     custom = {} if metrics is None else {f"own.{name}": value for name, value in metrics.own.items()}
+    rates = {name: getattr(metrics, name, UNSET) for name in ("sensitivity", "specificity")}
+    built_in |= {name: None if value is UNSET else value for name, value in rates.items()}
     return {**built_in, **custom, "held_out": None if metrics is None else metrics.samples}
 
 

@@ -6,7 +6,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
-from appliance.aggregation.serialization import Array, parse_model, serialize
+from appliance.aggregation.serialization import Array, Metadata, parse_model, serialize
 from appliance.common.errors import OperatorError
 from appliance.common.model_metadata import ModelLayout, TensorLayout
 from appliance.site.float32_conversion import to_float32
@@ -73,9 +73,10 @@ class Network:
             buffer.copy_(self._initial_buffers[name])
         return self.module
 
-    def to_bytes(self) -> bytes:
+    def to_bytes(self, metadata: Metadata | None = None) -> bytes:
         """Return the model as safetensors bytes, always float32. Raises OperatorError."""
-        return serialize({name: _to_array(name, tensor) for name, tensor in self.shared_tensors().items()}, self.layout)
+        arrays = {name: _to_array(name, tensor) for name, tensor in self.shared_tensors().items()}
+        return serialize(arrays, self.layout, metadata)
 
     def shared_tensors(self) -> dict[str, Tensor]:
         """Return the module's shared tensors, detached. Raises OperatorError."""

@@ -10,6 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
+from appliance.aggregation.model_schema import Schema
 from appliance.common.model_metadata import ModelLayout
 from appliance.common.settings import Training
 from appliance.trainer import classification
@@ -43,6 +44,7 @@ class Task(ABC):
         class_names: the class names in order, which become part of the fingerprint; empty to skip this check. If sites
             number their classes independently (``ImageFolder``, label encoders), a site that lacks a class would train
             on shifted labels. With names, such a site is rejected.
+        feature_columns: the names of the input features in order. They are checked like ``class_names``.
         notes: messages about the data, shown only to this site's operator.
         shard: the index of this site's data partition. It is mixed into the random seed, so that sites with different
             indices draw different numbers.
@@ -63,6 +65,7 @@ class Task(ABC):
     parts: int = 1
     table_ends: tuple[float, float] | None = None
     class_names: Sequence[str] = ()
+    feature_columns: Sequence[str] = ()
     notes: Sequence[str] = ()
     local_layers: Sequence[type[nn.Module] | str] = ()
 
@@ -133,6 +136,10 @@ class Task(ABC):
         """
         raise NotImplementedError
 
+    def model_schema(self) -> Schema:
+        """Return the names of the inputs and outputs, which the study's models carry."""
+        return Schema(numbers=tuple(map(str, self.feature_columns)), classes=tuple(map(str, self.class_names)))
+
     @property
     def has_own_loop(self) -> bool:
         """Whether ``fit`` is overridden."""
@@ -142,11 +149,10 @@ class Task(ABC):
 def fingerprint(task: Task, layout: ModelLayout) -> str:
     """Return a task's fingerprint, such as "ann 1 (3f1c0b9a7d42)": its name, its version and a hash.
 
-    The hash covers the tensor layout, the names of the custom metrics, and the class names and ``multi_label`` if set.
-    Local layers change the layout.
+    The hash covers the tensor layout, which local layers change, and the names of the custom metrics. If they are set,
+    it also covers the class names, ``multi_label`` and the feature columns.
     """
-    names = [list(map(str, task.class_names))] if len(task.class_names) else []
-    content = msgspec.json.encode(
-        [*layout, *task.metrics, *names, *([{"multi_label": True}] if task.multi_label else [])]
-    )
+    optional = [*map(str, task.class_names)], task.multi_label and {"multi_label": True}
+    columns = [{"columns": [*map(str, task.feature_columns)]}] if len(task.feature_columns) else []
+    content = msgspec.json.encode([*layout, *task.metrics, *filter(None, optional), *columns])
     return f"{task.name} {task.version} ({hashlib.sha256(content).hexdigest()[:12]})"

@@ -18,6 +18,7 @@ from appliance.aggregation.column_statistics import (
 )
 from appliance.aggregation.count_rounding import subset_indices
 from appliance.aggregation.counts import Counts
+from appliance.aggregation.model_schema import Schema, find_schema_difference, read_schema
 from appliance.aggregation.serialization import data_size, parse_model, serialize
 from appliance.aggregation.update_validation import is_finite
 from appliance.common.errors import OperatorError, RemoteError
@@ -179,19 +180,23 @@ class Trainer:
     def initial_model(self, given: bytes | None = None) -> bytes:
         """Return a study's initial model as safetensors bytes: the given one after validation, or a new one.
 
-        A new model uses PyTorch's initialization with the study's seed.
+        A new model uses PyTorch's initialization with the study's seed. Both carry the task's schema.
 
         Raises:
             OperatorError: the given bytes are not a valid model of this network.
         """
+        schema = self.task.model_schema()
         if given is None:
             # Avoid building a second network, which may take a minute and doubles the memory use.
             network = self.network if self.network.is_fresh else Network(self.task, self._settings.seed)
-            return network.to_bytes()
+            return network.to_bytes(schema.to_metadata())
         try:
+            if difference := find_schema_difference(read_schema(given) or Schema(), schema):
+                raise OperatorError(f"initial: {difference}")
             arrays = parse_model(given, self.layout)
             if all(map(is_finite, arrays.values())):
-                return serialize({tensor.name: arrays[tensor.name] for tensor in self.layout}, self.layout)
+                weights = {tensor.name: arrays[tensor.name] for tensor in self.layout}
+                return serialize(weights, self.layout, schema.to_metadata())
             problem = "contains a value that is not finite"
         except RemoteError as error:
             problem = f"is not a model of this network: {error.reason}"

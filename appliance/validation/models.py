@@ -100,7 +100,6 @@ def validate_model(entry: GlobalModel, context: Context) -> None:
     )
     is_plausible = not entry.times or entry.times.training_s + entry.times.transfer_s <= entry.duration_s + 1e-3
     require(is_plausible, "its times of training and transfer exceed its duration")
-    expected = downgrade_to(expected, context.studies.protocol)
     if head is None:
         pass  # the initial model, which the study's signed start request names
     elif entry.rolled_back_to is not None:
@@ -117,7 +116,7 @@ def validate_model(entry: GlobalModel, context: Context) -> None:
     elif plan.known_metrics is None:
         require(not plan.uses_secagg, "no masked sum is committed for it")
         expected = _expect_sealed(entry, expected, plan, context)
-    _require_equal(entry, expected)
+    _require_equal(entry, downgrade_to(expected, context.studies.protocol))
     wait_for(entry.digest in context.local.stored, "the model is not on this node")
 
 
@@ -269,6 +268,8 @@ def _is_close(proposed: object, computed: object) -> bool:
     """Compare metrics with a tolerance, because their last digits depend on the processor."""
     if isinstance(proposed, dict) and isinstance(computed, dict):
         return proposed.keys() == computed.keys() and all(_is_close(proposed[key], computed[key]) for key in computed)
+    if isinstance(proposed, tuple) and isinstance(computed, tuple):
+        return len(proposed) == len(computed) and all(map(_is_close, proposed, computed))
     if isinstance(proposed, float) and isinstance(computed, float):
         return math.isclose(proposed, computed, abs_tol=1e-12)
     return proposed == computed

@@ -159,7 +159,7 @@ def _decode_evaluation(
         counts = empty.parsed(statistics.tobytes(), sites)
     except RemoteError:
         return reported, None, True
-    metrics = counts.metrics()
+    metrics = counts.metrics(by_class=True)
     if metrics is None:
         return reported, None, False
     return (reported, None, True) if reports and not agrees_with(metrics, reported) else (metrics, counts, False)

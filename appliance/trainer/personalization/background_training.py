@@ -19,6 +19,7 @@ from appliance.common.study import Study
 from appliance.site.client import Site
 from appliance.site.work_orders import IdlePolicy
 from appliance.trainer.approvals import Approvals
+from appliance.trainer.local_layer_store import LocalLayerPruner
 from appliance.trainer.personalization.local_model import LocalModel
 from appliance.trainer.personalization.store import LocalModelRecord, LocalModelStore
 from appliance.trainer.personalization.study_loss import Interrupted
@@ -69,6 +70,7 @@ class BackgroundTrainer:
         self._load_study = load_study
         self._socket = socket
         self._store = LocalModelStore(directory)
+        self._layer_pruner = LocalLayerPruner(directory)
         self._exit_process = exit_process
         self._executor = ThreadPoolExecutor(1, "local-model")
         self._preempted = threading.Event()
@@ -125,6 +127,7 @@ class BackgroundTrainer:
         if policy.studies is None:
             return False
         self._prune_deleted_studies(policy.studies)
+        self._layer_pruner.prune(policy.studies.values(), system_clock())
         if not self._enabled or not policy.may_train:
             return True
         if self._needs_idle_cluster and not policy.is_idle:

@@ -8,6 +8,7 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import DataName
 from appliance.common.study import Study, find_study_error
 from appliance.trainer.privacy.ledger import Ledger, PrivacyAccount
+from appliance.trainer.tabular.options import find_privacy_conflict, parse_options
 from appliance.trainer.task import Stored, Task
 
 
@@ -33,11 +34,8 @@ def open_account(
             "task.options.class_weights can't be used with privacy.epsilon, since all samples must have equal "
             "weight; remove one of the two"
         )
-    if task.name == "tabular" and not task.classes and not study.task.options.get("range"):
-        raise OperatorError(
-            "task.options.range: is missing; regression with privacy.epsilon needs bounds for the target, "
-            "such as range = [0, 100000]; choose them without looking at the data"
-        )
+    if study.task.name == "tabular" and (conflict := find_privacy_conflict(parse_options(study.task.options))):
+        raise OperatorError(conflict)
     if task.has_own_loop:
         raise OperatorError(
             f"the task {task.name} has a custom training loop (fit), which adds no noise; remove privacy.epsilon"

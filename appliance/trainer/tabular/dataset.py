@@ -43,21 +43,22 @@ class Dataset:
 def read_dataset(path: Path, options: Options, mapping: ColumnMapping) -> Dataset:
     """Read a file's rows, except those without a label, group or time. Raises OperatorError."""
     split = options.split or Split()
-    identifiers, time_columns = ([name] if name else [] for name in (split.group, split.time))
-    table = read_table(path, options, mapping, identifiers=identifiers, times=time_columns)
+    group, time = split.group or "", split.time or ""
+    table = read_table(path, options, mapping, identifiers=[group] if group else [], times=[time] if time else [])
+    labels: Labels
     labels, keep = (_class_labels if options.classes else _regression_targets)(table, options)
     if not keep.any():
         raise OperatorError(f"{path}: no row has a value of {escape_unprintable(options.label)}")
     features = feature_matrix(table, options)
-    names, groups = table.identifier_column(split.group) if split.group else ([], None)
-    times = table.time_column(split.time) if split.time else None
+    names, groups = table.identifier_column(group) if group else ([], None)
+    times = table.time_column(time) if time else None
     notes = format_report(table, options)
     for column, is_known in (
-        (split.group, None if groups is None else np.array([*map(bool, names)])[groups]),
-        (split.time, None if times is None else ~np.isnan(times)),
+        (group, None if groups is None else np.array([*map(bool, names)])[groups]),
+        (time, None if times is None else ~np.isnan(times)),
     ):
         if is_known is not None and (unknown := keep & ~is_known).any():
-            name, keep = escape_unprintable(str(column)), keep & is_known
+            name, keep = escape_unprintable(column), keep & is_known
             if not keep.any():
                 raise OperatorError(f"{path}: no row has a value of {name}, which task.options.split needs")
             notes.append(
@@ -68,8 +69,8 @@ def read_dataset(path: Path, options: Options, mapping: ColumnMapping) -> Datase
     labels = labels[rows]
     if not options.classes:
         notes += _range_notes(labels, options)
-        labels = labels if options.bounds == (None, None) else labels.clip(*options.bounds)
-    groups, times = (None if column is None else column[rows] for column in (groups, times))
+        labels = _clip(labels, options)
+    groups, times = None if groups is None else groups[rows], None if times is None else times[rows]
     return Dataset(path, features[rows], labels, notes, names, groups, times)
 
 
@@ -103,6 +104,11 @@ def overlap_warnings(training: Dataset, validation: Dataset, options: Options) -
     return [f"WARNING: {escape_unprintable(text)}, so the metrics may be too optimistic" for text in warnings]
 
 
+def _clip(targets: NDArray[np.float32], options: Options) -> NDArray[np.float32]:
+    low, high = options.bounds
+    return targets.clip(-np.inf if low is None else low, np.inf if high is None else high)
+
+
 def _range_notes(targets: NDArray[np.float32], options: Options) -> list[str]:
     (low, high), label = options.bounds, escape_unprintable(options.label)
     outside = sum(
@@ -120,7 +126,7 @@ def _range_notes(targets: NDArray[np.float32], options: Options) -> list[str]:
 def _regression_targets(table: Table, options: Options) -> tuple[NDArray[np.float32], NDArray[np.bool_]]:
     """Return the regression targets, and a mask of the rows that have one."""
     targets = table.numeric_column(options.label)
-    too_large = np.abs(targets if options.bounds == (None, None) else targets.clip(*options.bounds)) > MAX_TARGET
+    too_large = np.abs(_clip(targets, options)) > MAX_TARGET
     if too_large.any():
         row = int(np.argmax(too_large))
         raise OperatorError(

@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import re
 import secrets
 import stat
 from collections.abc import Iterator, Mapping
@@ -24,7 +25,11 @@ from appliance.trainer.tabular.table_file import TableFile
 from appliance.trainer.tabular.text_encoding import encoding_error
 
 _COMPRESSIONS = {".gz": "gzip", ".bz2": "bz2", ".zst": "zstd"}
-_TEXT_SUFFIXES = {".csv", ".tsv", ".tab", ".psv", ".txt", ".dat", ""}
+_UNWRITTEN_SUFFIXES = re.compile(
+    r"\.(xls[bm]?|ods|jsonl?|ndjson|xml|html?|feather|arrow|ipc|orc|avro|pq|parq|h5|hdf5|pkl|pickle|npy|npz|sav|dta|xpt"
+    r"|sas7bdat|rds|rda|rdata|db|sqlite3?|zip|xz|lzma|lz4|br|7z|tar|tgz|rar)"
+)
+"""Names that promise another format. Any other name, such as ``scored.new``, gets CSV."""
 _FORMULA_START = r"^[=@\t\r+-]"
 _HARMLESS = (
     r"^[+-] ?(\p{Sc}|[A-Z]{3})? ?[\d.,'’ \x{a0}\x{202f}]*([eE][+-]?\d+)? ?(\p{Sc}|%|[A-Z]{3})?\s*$"
@@ -39,7 +44,7 @@ def check_target(source: Path, target: Path) -> None:
         if source.resolve() in target.resolve().parents or target.samefile(source):
             raise OperatorError(f"{target} would change the input {source}; choose another --out")
     suffix, compression = _suffixes(target)
-    if suffix not in _TEXT_SUFFIXES and (compression or suffix not in {".parquet", ".xlsx"}):
+    if _UNWRITTEN_SUFFIXES.fullmatch(suffix) or (compression and suffix in {".parquet", ".xlsx"}):
         raise OperatorError(f"{target}: the name must end in .csv, .tsv, .csv.gz, .parquet or .xlsx")
 
 

@@ -54,9 +54,8 @@ class TabularTask(Task):
         """The numeric features and their logarithms; see ``Task.table``."""
         return Encoder(self._options).numbers(self._training.features).numpy() if self._options.numbers else None
 
-    @property
-    def schema(self) -> Schema:
-        """The study's columns, category values and classes."""
+    def model_schema(self) -> Schema:
+        """Return the study's columns, category values and classes."""
         return self._options.schema
 
     def with_all_rows_held_out(self) -> Task:

@@ -122,10 +122,11 @@ def test_workbook_has_typed_cells_and_no_formulas(tmp_path):
 def test_name_of_the_output_gives_its_format(tmp_path):
     source = tmp_path / "in.csv"
     source.write_text("id,x,account\n007,0,12345678901234567\n")
-    for name in ("out.csv.gz", "out.tsv", "out.parquet", "out.xlsx"):
+    for name in ("out.csv.gz", "out.tsv", "out.parquet", "out.xlsx", "out.csv.new"):
         table_writer.check_target(source, tmp_path / name)
         run(source, tmp_path / name)
     assert gzip.decompress((tmp_path / "out.csv.gz").read_bytes()).startswith(b'"id","x",')
+    assert (tmp_path / "out.csv.new").read_text().startswith('"id","x",')
     assert (tmp_path / "out.tsv").read_text().startswith('"id"\t"x"\t')
     assert pyarrow.parquet.read_table(tmp_path / "out.parquet")["id"].to_pylist() == ["007"]
     row = CalamineWorkbook.from_path(tmp_path / "out.xlsx").get_sheet_by_index(0).to_python()[1]
