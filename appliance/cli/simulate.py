@@ -116,9 +116,9 @@ def simulate(
     if gains:
         click.echo(f"\nBenefit of federation per site: {metric_name} on its own validation set")
         console().print(_gains_table(_site_names(data), gains, metric))
-        for name, (gain, _) in zip(_site_names(data), gains, strict=True):
+        for site, (gain, _) in zip(_site_names(data), gains, strict=True):
             if gain.why and gain.alone is not None:
-                click.echo(textwrap.fill(f"{name}: the global model predicts: {gain.why}", 80, subsequent_indent="  "))
+                click.echo(textwrap.fill(f"{site}: the global model predicts: {gain.why}", 80, subsequent_indent="  "))
     if plots is not None:
         _write_plots(study, sites, curves, plots, metric)
 

@@ -45,7 +45,6 @@ def read_dataset(path: Path, options: Options, mapping: ColumnMapping) -> Datase
     split = options.split or Split()
     group, time = split.group or "", split.time or ""
     table = read_table(path, options, mapping, identifiers=[group] if group else [], times=[time] if time else [])
-    labels: Labels
     labels, keep = (_class_labels if options.classes else _regression_targets)(table, options)
     if not keep.any():
         raise OperatorError(f"{path}: no row has a value of {escape_unprintable(options.label)}")
@@ -123,7 +122,7 @@ def _range_notes(targets: NDArray[np.float32], options: Options) -> list[str]:
     return []
 
 
-def _regression_targets(table: Table, options: Options) -> tuple[NDArray[np.float32], NDArray[np.bool_]]:
+def _regression_targets(table: Table, options: Options) -> tuple[Labels, NDArray[np.bool_]]:
     """Return the regression targets, and a mask of the rows that have one."""
     targets = table.numeric_column(options.label)
     too_large = np.abs(_clip(targets, options)) > MAX_TARGET
@@ -137,7 +136,7 @@ def _regression_targets(table: Table, options: Options) -> tuple[NDArray[np.floa
     return targets, ~np.isnan(targets)
 
 
-def _class_labels(table: Table, options: Options) -> tuple[NDArray[np.uint8], NDArray[np.bool_]]:
+def _class_labels(table: Table, options: Options) -> tuple[Labels, NDArray[np.bool_]]:
     """Return the class indices, and a mask of the rows that have a label."""
     values, indices = table.categorical_column(options.label, options.classes)
     classes = {normalize_value(name): class_index for class_index, name in enumerate(options.classes)}

@@ -8,7 +8,7 @@ import msgspec
 from msgspec.structs import replace
 
 from appliance.common.ids import compute_digest
-from appliance.common.model_metadata import GlobalModel, MaskedSum, Metrics, RoundTimes, SiteReport
+from appliance.common.model_metadata import ClassResults, GlobalModel, MaskedSum, Metrics, RoundTimes, SiteReport
 from appliance.common.settings import Privacy, Rounds
 from appliance.common.study import InitialModel, Study
 from appliance.protocol.operator_requests import (
@@ -221,6 +221,10 @@ VOTED_BACK = rollback(
 BOOTSTRAP = {"protocol": 1, "bootstrap_protocol": 2}
 
 
+def by_class(auroc):
+    return replace(GOOD, by_class=ClassResults((5, 5), (5, 5), (4, 4), (auroc, auroc)))
+
+
 def case(expected, *entries, **state):
     return expected, entries, state
 
@@ -378,6 +382,12 @@ CASES = {
     ),
     "metrics that differ in the last digit": case(
         VALID, unmasked(1, judged=replace(GOOD, loss=0.1 + 1e-15)), before=MASKED, unmasked=unmask_result(1, GOOD)
+    ),
+    "results by class that differ in the last digit": case(
+        VALID, unmasked(1, judged=by_class(0.9 + 1e-15)), before=MASKED, unmasked=unmask_result(1, by_class(0.9))
+    ),
+    "other results by class": case(
+        INVALID, unmasked(1, judged=by_class(0.8)), before=MASKED, unmasked=unmask_result(1, by_class(0.9))
     ),
     "other AUROC": case(
         INVALID, unmasked(1, judged=replace(GOOD, auroc=0.9)), before=MASKED, unmasked=unmask_result(1, GOOD)
