@@ -77,7 +77,7 @@ def validation_mask(dataset: Dataset, options: Options, seed: int) -> NDArray[np
     """Return a mask of the rows that belong to the validation set."""
     groups, times = dataset.groups, dataset.times
     if times is not None:
-        times = times if groups is None else holdout_split.first_times(times, groups)
+        times = _split_times(times, groups)
         start = (options.split or Split()).start_time
         return times >= (holdout_split.latest_start(times, options.held_out) if start is None else start)
     if groups is not None:
@@ -96,11 +96,15 @@ def overlap_warnings(training: Dataset, validation: Dataset, options: Options) -
         )
         if shared := len(ours & theirs):
             warnings.append(f"{shared} values of {split.group} also occur in the training file")
-    elif training.times is not None and validation.times is not None:
-        early = int((validation.times <= training.times.max()).sum())
-        if early:
-            warnings.append(f"{early} rows are no later in {split.time} than the training file's last row")
+    if training.times is not None and validation.times is not None:
+        last = _split_times(training.times, training.groups).max()
+        if early := int((_split_times(validation.times, validation.groups) <= last).sum()):
+            warnings.append(f"{early} rows are no later in {split.time} than the training file")
     return [f"WARNING: {escape_unprintable(text)}, so the metrics may be too optimistic" for text in warnings]
+
+
+def _split_times(times: NDArray[np.float64], groups: NDArray[np.int64] | None) -> NDArray[np.float64]:
+    return times if groups is None else holdout_split.first_times(times, groups)
 
 
 def _clip(targets: NDArray[np.float32], options: Options) -> NDArray[np.float32]:

@@ -97,6 +97,13 @@ def test_separate_validation_file_that_overlaps_is_reported(tmp_path, split):
         assert sum("WARNING: 3 " in note for note in load(training, validation, split=split).notes) == warnings
 
 
+def test_earlier_validation_file_is_reported_although_its_patients_are_new(tmp_path):
+    training = write(tmp_path / "t.csv", [(day, 100 + day) for day in range(50)])
+    validation = write(tmp_path / "v.csv", [(100 + day, day) for day in range(20)])
+    notes = load(training, validation, split={"group": "patient", "time": "admitted"}).notes
+    assert sum("WARNING: 20 rows" in note for note in notes) == 1
+
+
 def test_validation_only_site_evaluates_all_its_rows(tmp_path):
     path = write(tmp_path / "t.csv", [(day, day) for day in range(50)])
     for task in (load(path), load(path, path)):
