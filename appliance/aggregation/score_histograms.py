@@ -18,6 +18,8 @@ _TOTAL_BINS, _MIN_BINS = 5000, 200
 """
 _SCALE = 2.0
 """Sets how fast bins widen: at this distance from chance level, in log-odds, they are 2.8 times the narrowest."""
+_TOTAL_LABEL_BINS, _LABEL_CENTRE = 20_000, -4.0
+"""The same for multi-label tasks. Most labels are rare, so their bins are narrowest at a probability of 2 %."""
 _SUB_BINS = 8
 """Number of sub-bins over which the count of a bin is interpolated."""
 
@@ -25,7 +27,8 @@ _SUB_BINS = 8
 def histogram_shape(classes: int, *, multi_label: bool = False) -> tuple[int, int, int]:
     """Return (scored classes, 2, bins); axis 1 is positives and negatives. Binary tasks score only class 1."""
     scored = 1 if classes == 2 and not multi_label else classes if classes <= _MAX_CLASSES else 0
-    return scored, 2, max(_TOTAL_BINS // scored, _MIN_BINS) if scored else 0
+    total = _TOTAL_LABEL_BINS if multi_label else _TOTAL_BINS
+    return scored, 2, max(total // scored, _MIN_BINS) if scored else 0
 
 
 def log_odds(logits: NDArray[np.float64]) -> NDArray[np.float64]:
@@ -66,7 +69,7 @@ def build_label_histograms(logits: NDArray[np.float64], targets: NDArray[np.bool
     counts = np.zeros(histogram_shape(logits.shape[1], multi_label=True), np.int64)
     scored, _, bins = counts.shape
     for label in range(scored):
-        bin_indices = _bin_indices(logits[:, label], bins)
+        bin_indices = _bin_indices(logits[:, label] - _LABEL_CENTRE, bins)
         for side, selected in enumerate((targets[:, label], ~targets[:, label])):
             counts[label, side] = np.bincount(bin_indices[selected], minlength=bins)
     return counts

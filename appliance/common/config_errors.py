@@ -68,7 +68,9 @@ def format_validation_error(
 def _describe_types(match: re.Match[str]) -> str:
     """Describe a union type, such as "an integer or a quoted string". The null of an optional key is omitted."""
     names = match[1].split(" | ")
-    return " or ".join(_TYPE_NAMES.get(name, name) for name in names if name != "null" or len(names) == 1)
+    names = [name for name in names if name != "null" or len(names) == 1]
+    names = [name for name in names if name != "int" or "float" not in names]
+    return (", or " if len(names) > 2 else " or ").join(_TYPE_NAMES.get(name, name) for name in names)
 
 
 def _resolve_path(path: str, content: Mapping[str, object], root: type, hook: DecodeHook | None) -> list[str]:

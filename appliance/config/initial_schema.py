@@ -25,26 +25,31 @@ def study_schema(study: Study) -> Schema | None:
 
 
 def model_schema(model: Buffer, origin: Study | None) -> Schema | None:
-    """Return a model's schema. A model stored without one has that of ``origin``, the study that produced it."""
-    try:
-        schema = read_schema(model)
-    except RemoteError as error:
-        raise OperatorError(f"the model is unusable: {error.reason}") from None
-    return schema or (None if origin is None else study_schema(origin))
+    """Return a model's schema. A model stored without one has that of ``origin``, the study that produced it.
+
+    Raises RemoteError if the model is malformed.
+    """
+    return read_schema(model) or (None if origin is None else study_schema(origin))
 
 
 def validate_initial_schema(study: Study, model: Buffer, origin: Study | None) -> None:
     """Raise OperatorError if a model does not suit a ``tabular`` study. The trainer checks custom tasks."""
     expected = study_schema(study)
-    found = expected and model_schema(model, origin)
+    try:
+        found = expected and model_schema(model, origin)
+    except RemoteError:
+        return  # the trainer reports a malformed model
     if expected and found and (difference := find_schema_difference(found, expected)):
         raise OperatorError(f"initial: {difference}")
 
 
 def missing_schema_warning(study: Study, model: bytes | None, origin: Study | None) -> str:
     """Return a warning if nothing shows whether a model file suits a ``tabular`` study; otherwise an empty string."""
-    if model is None or study_schema(study) is None or model_schema(model, origin):
-        return ""
+    try:
+        if model is None or study_schema(study) is None or model_schema(model, origin):
+            return ""
+    except RemoteError:
+        return ""  # the trainer reports a malformed model
     return (
         f"{study.initial} has no schema, so only its shapes can be checked. If it was trained with other "
         "columns, category values or classes, or in another order, its predictions are wrong. Export it again, and "

@@ -56,6 +56,15 @@ def test_multi_label_metrics_match_scikit_learn(labels, seed):
     assert found.sensitivity is msgspec.UNSET
 
 
+@pytest.mark.parametrize(("labels", "prevalence"), [(30, 0.002), (14, 0.01), (5, 0.5)])
+def test_multi_label_auroc_resolves_narrow_scores(labels, prevalence):
+    rng = np.random.default_rng(0)
+    targets = rng.random((20_000, labels)) < prevalence
+    logits = np.log(prevalence) + 0.1 * (rng.normal(size=targets.shape) + 1.2 * targets)
+    found = Counts.of_labels(logits, targets, 0, 0.5).metrics()
+    assert found.auroc == pytest.approx(reference.roc_auc_score(targets, logits), abs=0.01)
+
+
 def test_multi_label_average_skips_a_label_without_positives():
     logits, targets = multi_label_rows(4, 0)
     targets[:, 0] = 0

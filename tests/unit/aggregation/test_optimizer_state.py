@@ -79,7 +79,7 @@ def test_parse_update_rejects_optimizer_state(model: Arrays) -> None:
 
 def test_oversized_header_is_rejected_before_parsing() -> None:
     length = int.from_bytes(FULL[:8], "little")
-    names = {f"aggregation.first/{number}": json.loads(FULL[8 : 8 + length])["scale"] for number in range(1000)}
+    names = {f"aggregation.first/{number}": json.loads(FULL[8 : 8 + length])["scale"] for number in range(4000)}
     text = json.dumps(names).encode()
     with pytest.raises(RemoteError, match="header's length is wrong"):
         parse_model(len(text).to_bytes(8, "little") + text + FULL[8 + length :], SMALL)

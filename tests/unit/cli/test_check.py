@@ -92,9 +92,9 @@ async def test_study_is_checked_against_those_of_the_running_node(config, fake, 
 
 def test_key_of_a_later_protocol_is_refused(config):
     study = replace(STUDY, task=replace(STUDY.task, options=OPTIONS | {"split": {"group": "id"}}))
-    StartCheck(load(config), 3).validate_study(study)
+    StartCheck(load(config), [*"abc"]).validate_study(study)
     with pytest.raises(OperatorError, match="member finalize"):
-        StartCheck(load(config), 3, protocol=1).validate_study(study)
+        StartCheck(load(config), [*"abc"], protocol=1).validate_study(study)
 
 
 async def test_describe_check_and_predict_print_the_same_warnings(config, fake, tmp_path):

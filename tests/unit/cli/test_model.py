@@ -64,6 +64,7 @@ def fake(weights: list[bytes]) -> FakeNode:
         )
     )
     node.bytes = dict(zip(digests[1:], weights, strict=True))
+    node.details = [details(Study("digits"))]
     return node
 
 

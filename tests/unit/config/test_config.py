@@ -195,7 +195,7 @@ def test_missing_or_invalid_required_key_is_reported(tmp_path: Path, old: str, n
         ("[data.a.values]\nb = 'c'\n", "data.a.values.b: must be a table, but is a quoted string"),
         (
             "[data.a.values.b]\n1 = [2]\n",
-            "data.a.values.b.1: must be an integer or a quoted string, but is a list",
+            "data.a.values.b.1: must be true or false, or a number, or a quoted string, but is a list",
         ),
         ('[trainer]\nhours = ["22-6"]\n', 'trainer.hours: "22-6" must look like "22:00-06:00" (each day)'),
         ('[trainer]\nhours = ["06:00-06:00"]\n', 'trainer.hours: "06:00-06:00" has the same start and end'),

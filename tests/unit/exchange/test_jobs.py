@@ -340,7 +340,7 @@ def test_base_model_metrics_come_from_accepted_updates_only(tmp_path: Path, keys
     pair.counts = local_counts.encode()
     pair.start_round()
     add_updates(pair, modified_base(pair, lambda array: -array))
-    assert pair.leader.aggregate().metrics == local_counts.metrics()
+    assert pair.leader.aggregate().metrics == local_counts.metrics(by_class=True)
     # Rejected updates are not included, and each round starts with empty statistics.
     pair.start_round()
     pair.counts = b"no counts"
@@ -429,7 +429,7 @@ def test_evaluation_round_evaluates_base_and_creates_no_model(pair: Pair) -> Non
     result = pair.leader.aggregate()
     base = pair.models.get(pair.base)
     assert isinstance(base, bytes)
-    assert (result.digest, result.metrics) == (pair.base, pair.trainer.evaluate_shared(base).metrics())
+    assert (result.digest, result.metrics) == (pair.base, pair.trainer.evaluate_shared(base).metrics(by_class=True))
     assert pair.leader_models.digests() == before
 
 

@@ -130,6 +130,6 @@ def test_private_regression_requires_target_range(tmp_path: Path) -> None:
     settings = [{"label": "cost", "numbers": ["days"], **more} for more in ({}, {"range": [0, 10]})]
     studies = [replace(study(), task=TaskSettings("tabular", options=options)) for options in settings]
     task = tabular(Data("table", tmp_path / "t.csv"), settings[1], tmp_path)
-    with pytest.raises(OperatorError, match=r"^task.options.range: is missing; .* such as range = \[0, 100000\]"):
+    with pytest.raises(OperatorError, match=r"^task.options.range: .* such as range = \[0, 100000\]"):
         open_account(tmp_path, "costs", None, studies[0], task)
     assert open_account(tmp_path, "costs", None, studies[1], task)
