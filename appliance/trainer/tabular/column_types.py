@@ -49,6 +49,12 @@ def is_blank(column: pa.ChunkedArray) -> pa.ChunkedArray:
     return pc.equal(pc.utf8_trim_whitespace(text), "").fill_null(True)
 
 
+def matches(text: pa.ChunkedArray, pattern: str) -> NDArray[np.bool_]:
+    """Return a mask of the cells that contain a regular expression."""
+    mask: NDArray[np.bool_] = pc.match_substring_regex(text, pattern).fill_null(False).to_numpy()
+    return mask
+
+
 def as_days(column: pa.ChunkedArray) -> pa.ChunkedArray:
     """Return dates and timestamps as days since 1970 (UTC), and durations and times of day as days."""
     if pa.types.is_date(column.type):

@@ -15,7 +15,7 @@ from appliance.common.text_sanitizing import escape_unprintable
 from appliance.trainer.tabular.byte_stream import ByteStream
 from appliance.trainer.tabular.csv_quoting import MAX_FIELD_CHARS, validate_quotes
 from appliance.trainer.tabular.header_detection import SAMPLE_RECORDS, find_header, is_note, numeric_positions
-from appliance.trainer.tabular.table_file import TableFile, quote_cells
+from appliance.trainer.tabular.table_file import Record, TableFile, quote_cells
 from appliance.trainer.tabular.text_encoding import detect_encoding, open_text
 from appliance.trainer.tabular.value_matching import MISSING_MARKERS
 
@@ -24,6 +24,7 @@ _SEPARATORS = "\t|;,"
 _SEPARATOR_DIRECTIVE = re.compile(r"sep=([,;\t|])\s*", re.IGNORECASE)
 """Excel's optional first line, which declares the separator."""
 _DECIMAL_MARK = re.compile(r"\d([.,])(\d\d?|\d{4,})[^\d.,]*$")
+_PSQL_RULE = re.compile(r"-{2,}[-+]*\s*")
 _SAMPLE_CHARS = 64 * 1024
 _BLOCK_BYTES = 2**20
 
@@ -57,7 +58,7 @@ class CsvFile(TableFile):
         header = find_header([values for _, values in leading])
         self.set_header(leading, header)
         self._header_line = leading[header][0]
-        self.likely_numeric = numeric_positions([values for _, values in leading[header + 1 :]])
+        self.likely_numeric = numeric_positions([values[: len(self.names)] for _, values in leading[header + 1 :]])
         self.default_decimal = "." if self.separator == "," else ""
         self.decimal_mark = self._guess_decimal_mark([values for _, values in leading[header + 1 :]])
         self._block_bytes, self._skips_lines = _BLOCK_BYTES, False
@@ -82,11 +83,17 @@ class CsvFile(TableFile):
         """See ``TableFile.batches``."""
         types = dict.fromkeys(range(len(self.names)), pa.string())
         if self._calls_python:  # the streaming reader always uses a thread
-            yield from super().batches()
+            rows = (values for _, values in self._rows() if len(values) == len(self.names))
+            while part := [*islice(rows, max(1, self.batch_rows // 8))]:  # Python's strings are large
+                yield pa.table([pa.array(cells, pa.string()) for cells in zip(*part, strict=True)], self.header)
             return
         with pyarrow.csv.open_csv(self._stream.open_native(), *self._options(types)) as reader:
             for batch in reader:
                 yield pa.table(batch.columns, self.header)
+
+    def cells(self, rows: Collection[int]) -> dict[int, list[str]]:
+        """See ``TableFile.cells``. PyArrow's streaming reader would read ahead, which takes much more memory."""
+        return {row: [value.strip() for value in values] for row, (_, values) in self._find_rows(rows).items()}
 
     @property
     def _calls_python(self) -> bool:
@@ -140,6 +147,8 @@ class CsvFile(TableFile):
             if len(values) == len(self.names):
                 if footer and "".join(values).strip():
                     raise self._ragged_row_error(*footer[0])
+            elif line == self._header_line + 1 and len(values) == 1 and _PSQL_RULE.fullmatch(values[0]):
+                self.warn_left_out("as part of a header", [(line, values)])
             elif is_note(values[0]) and (len(values) == 1 or _is_prose(values)):
                 footer.append((line, values))
             else:
@@ -154,10 +163,12 @@ class CsvFile(TableFile):
 
     def positions(self, rows: Sequence[int]) -> list[int]:
         """See ``TableFile.positions``."""
-        lines = (line for line, values in self._rows() if len(values) == len(self.names))
-        wanted = set(rows)
-        found = {row: line for row, line in enumerate(islice(lines, max(rows) + 1)) if row in wanted}
-        return [found[row] for row in rows]
+        found = self._find_rows(rows)
+        return [found[row][0] for row in rows]
+
+    def _find_rows(self, rows: Collection[int]) -> dict[int, Record]:
+        records, wanted = (each for each in self._rows() if len(each[1]) == len(self.names)), set(rows)
+        return {row: each for row, each in enumerate(islice(records, max(wanted, default=-1) + 1)) if row in wanted}
 
     def _rows(self) -> Iterator[tuple[int, list[str]]]:
         for line, values in self._records():

@@ -9,7 +9,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from appliance.trainer.tabular.column_types import as_days
-from appliance.trainer.tabular.number_parsing import NotANumberError
+from appliance.trainer.tabular.number_parsing import NotANumberError, strip_and_nullify
 
 _EPOCH = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 _DAY = datetime.timedelta(days=1)
@@ -40,6 +40,7 @@ _DURATIONS = [
     )
 ]
 _LIKE_A_DATE = re.compile(r"\d{1,4}([-/.])\w{1,9}\1\d{2,4}([ T].*)?|\d\d?[A-Za-z]{3}\d\d|\d\d?:\d\d( ?[APap][Mm])?")
+_SAMPLE_VALUES = 100
 _SETTING = "in node.toml, under this data"
 
 
@@ -53,11 +54,27 @@ def has_format(text: str, date_format: str) -> bool:
     return _try(lambda value: _parse_with_format(value, date_format), text) is not None
 
 
+def column_has_format(text: pa.ChunkedArray, date_format: str) -> bool:
+    """Return whether at least half of a column's first values are dates in the site's format, which may be empty."""
+    for chunk in text.chunks if date_format else ():
+        values = pc.unique(_without_zeros(strip_and_nullify(chunk)).drop_null()[:_SAMPLE_VALUES]).to_pylist()
+        if values:
+            return 2 * sum(has_format(value, date_format) for value in values) >= len(values)
+    return False
+
+
+def _without_zeros(text: pa.ChunkedArray) -> pa.ChunkedArray:
+    """Replace 0 and 0000-00-00, which databases write for a missing date, with null."""
+    return pc.if_else(pc.match_substring_regex(text, r"^0[0./-]*( 00:00:00)?$"), None, text)
+
+
 def parse_days(text: pa.ChunkedArray, date_format: str) -> pa.ChunkedArray:
     """Return a stripped string column as float64 days. ``date_format`` may be empty. Raises NotANumberError."""
+    first = pc.first(text).as_py()
+    is_formatted = column_has_format(text, date_format) or (bool(date_format) and has_format(first, date_format))
+    text = _without_zeros(text) if is_formatted else text
     distinct = pc.unique(text).drop_null()
-    first = distinct[0].as_py()
-    if date_format and has_format(first, date_format):
+    if is_formatted:
         parsers = [lambda value: _parse_with_format(value, date_format)]
     elif any(pattern.fullmatch(first) for pattern in _DURATIONS):
         parsers = [_parse_duration]
@@ -74,6 +91,11 @@ def parse_days(text: pa.ChunkedArray, date_format: str) -> pa.ChunkedArray:
             f"is not a date in a known format: {value[:40]!r}; correct it, or set the format {_SETTING}, such as "
             'date_format = "%d/%m/%y"'
         )
+        if is_formatted:
+            reason = (
+                f'does not match date_format: {value[:40]!r}; correct it, or if it is a placeholder, map it to "" in '
+                f"values {_SETTING}"
+            )
         raise NotANumberError(pc.index(text, value).as_py(), reason)
     for value, one, other in zip(values, complete[0], complete[-1], strict=True):
         if one != other:
@@ -93,6 +115,8 @@ def _try(parser: Callable[[str], float], text: str) -> float | None:
 
 def _parse_with_format(text: str, date_format: str) -> float:
     """Parse a date in the site's format, which may be followed by a time of day."""
+    if text.isdigit() and date_format.startswith(("%d", "%m")):  # as a number, 05032024 loses its first digit
+        text = text.zfill(len(text) + len(text) % 2)
     try:
         moment = datetime.datetime.strptime(text, date_format)
     except ValueError:
@@ -101,7 +125,8 @@ def _parse_with_format(text: str, date_format: str) -> float:
             raise
         return _parse_date(f"{datetime.datetime.strptime(day, date_format).date()} {time}", day_first=True)
     # strptime accepts 202411 as %Y%m%d, and would turn amounts into dates.
-    if text.isdigit() and (moment.strftime(date_format) != text or not 1800 <= moment.year <= 2200):
+    is_number = text.replace(".", "", 1).isdigit()
+    if (text.isdigit() and moment.strftime(date_format) != text) or (is_number and not 1800 <= moment.year <= 2200):
         raise ValueError(text)
     return (moment.replace(tzinfo=moment.tzinfo or datetime.UTC) - _EPOCH) / _DAY
 

@@ -2,7 +2,7 @@
 
 import datetime
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from pathlib import Path
 
 import pyarrow as pa
@@ -59,21 +59,33 @@ class ExcelFile(TableFile):
 
     def read(self, columns: Collection[int], plain_numbers: Collection[int] = ()) -> dict[int, pa.ChunkedArray]:  # noqa: ARG002
         """See ``TableFile.read``. A column with cells of several types is text."""
-        return {index: pa.chunked_array([_to_array([row[index] for row in self.rows])]) for index in columns}
+        return {index: self._column(index, _unambiguous_text) for index in columns}
+
+    def batches(self) -> Iterator[pa.Table]:
+        """See ``TableFile.batches``."""
+        yield pa.table([self._column(index, _cell_text) for index in range(len(self.names))], self.header)
+
+    def _column(self, index: int, to_text: Callable[[object], str]) -> pa.ChunkedArray:
+        return pa.chunked_array([_to_array([row[index] for row in self.rows], to_text)])
 
     def positions(self, rows: Sequence[int]) -> list[int]:
         """Return the sheet's row numbers."""
         return [self._first_row + row for row in rows]
 
 
-def _to_array(cells: Sequence[object]) -> pa.Array:
+def _to_array(cells: Sequence[object], to_text: Callable[[object], str]) -> pa.Array:
     values = [None if cell == "" else cell for cell in cells]
     types = set(map(type, values)) - {type(None)}
     if types <= {int, float} and all(isinstance(value, int) or _is_whole(value) for value in filter(None, values)):
         return pa.array([int(value) if isinstance(value, float) else value for value in values], pa.int64())
+    if types == {datetime.date, datetime.datetime}:  # the reader gives a date for midnight
+        midnight = datetime.time()
+        return pa.array(
+            [datetime.datetime.combine(value, midnight) if type(value) is datetime.date else value for value in values]
+        )
     if len(types) == 1 or types == {int, float}:
         return pa.array(values)
-    return pa.array([None if value is None else _unambiguous_text(value) for value in values], pa.string())
+    return pa.array([None if value is None else to_text(value) for value in values], pa.string())
 
 
 def _is_whole(cell: object) -> bool:

@@ -38,7 +38,12 @@ def _is_header(records: Sequence[Sequence[str]], index: int) -> bool:
     follows_gap = len(records[index - 1]) != len(records[index]) or not "".join(records[index - 1]).strip()
     if follows_gap:
         return 2 * len(values) < len(names)
-    return not values and any(records[index][each].strip() for each in _numeric_below(records, index))
+    numeric, above = _numeric_below(records, index), [value.strip() for value in records[index - 1]]
+    # A first line that names every numeric column is a header with unnamed columns, and this record has codes there.
+    words = [name for name in above if name and not (_NUMERIC.fullmatch(name) or _DATE.match(name) or name[-1] == ":")]
+    if index == 1 and len(words) > 1 and all(above[each] in words for each in numeric):
+        return False
+    return not values and any(records[index][each].strip() for each in numeric)
 
 
 def _numeric_below(records: Sequence[Sequence[str]], index: int) -> set[int]:

@@ -13,13 +13,24 @@ from numpy.typing import NDArray
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.trainer.tabular.column_mapping import ColumnMapping
 from appliance.trainer.tabular.column_types import as_days, as_text, decoded, is_number, is_text
-from appliance.trainer.tabular.date_parsing import has_format, looks_like_date, parse_days
+from appliance.trainer.tabular.date_parsing import column_has_format, has_format, looks_like_date, parse_days
 from appliance.trainer.tabular.number_parsing import NotANumberError, NumberText, scan_numbers, strip_and_nullify
 from appliance.trainer.tabular.value_matching import code_value
 
 EXACT_INTEGERS = 2**24
 """float32 holds all integers up to this one."""
 _THOUSANDS = re.compile(r"[+-]?[1-9]\d{0,2}\.\d{3}")
+_SORTED_FORMATS = ("%Y", "%Y%m", "%Y%m%d", "%Y%m%d%H%M", "%Y%m%d%H%M%S")
+_DIGIT_FORMATS: tuple[str, ...] = (
+    *_SORTED_FORMATS,
+    "%d%m%Y",
+    "%m%d%Y",
+    "%m%Y",
+    "%d%m%y",
+    "%m%d%y",
+    "%d%m%Y%H%M",
+    "%m%d%Y%H%M",
+)
 _OTHER_MARK = {".": ",", ",": "."}
 _SETTING = "in node.toml, under this data"
 
@@ -72,25 +83,28 @@ class NumericColumn:
 
     def _read_typed_numbers(self, column: pa.ChunkedArray) -> None:
         self._values = column
-        if self._has_date_format(_require_text(column.drop_null()[:1])):
+        date_format = self._mapping.date_format if is_number(column.type) else ""
+        if date_format and column_has_format(_first_nonzero(column), date_format):
             self._read_text(_require_text(column))
         elif self._mapped is not None and is_number(column.type):
             # Through text, which rounds to float32 differently in rare cases: validation splits depend on the bits.
             self._text = NumberText(strip_and_nullify(_require_text(column)))
 
-    def _has_date_format(self, text: pa.ChunkedArray) -> bool:
-        first = _first_value(text) if self._mapping.date_format else ""
-        return bool(first) and has_format(first, self._mapping.date_format)
-
     def _read_text(self, text: pa.ChunkedArray) -> None:
-        if not self._has_date_format(text):
+        date_format = self._mapping.date_format
+        if not (has_dates := column_has_format(text, date_format)):
             try:
                 self._text = scan_numbers(text)
             except NotANumberError:
                 if not looks_like_date(_first_value(text)):
                     raise
         if self._text is None:
-            self._values, self.is_days = parse_days(strip_and_nullify(text), self._mapping.date_format), True
+            self._values, self.is_days = parse_days(strip_and_nullify(text), date_format), True
+            if has_dates and "%y" in date_format:
+                self.warnings.append(
+                    "has two-digit years: 69 to 99 are read as 1969 to 1999, and 00 to 68 as 2000 to 2068. If it has "
+                    "earlier dates, such as dates of birth, export it with four-digit years"
+                )
         elif self._text.unclear_dash is not None:
             self.warnings.append(
                 f"has dashes, which are read as missing. To say what they mean, {_SETTING}, set "
@@ -168,6 +182,27 @@ class NumericColumn:
     def _convert(self, dtype: pa.DataType) -> pa.ChunkedArray:
         return self._text.to_numbers(self._decimal, dtype) if self._text else self._values.cast(dtype, safe=False)
 
+    def check_order(self, values: NDArray[np.float64]) -> None:
+        """Warn if the column's numbers seem to be dates, which they would not sort in the order of time."""
+        distinct = np.unique(values[np.isfinite(values) & (values != 0)])
+        if self.is_days or not len(distinct):
+            return
+        sample = distinct[:: len(distinct) // 100 + 1]
+        if not (sample % 1).any():
+            texts, formats = [f"{value:.0f}" for value in sample], _DIGIT_FORMATS
+        elif sample.max() < 13:
+            texts, formats = [f"{value:.4f}" for value in sample], ("%m.%Y",)
+        else:  # 2023.10 is less than 2023.9
+            texts, formats = [f"{value:.2f}".removesuffix("0") for value in sample], ("%Y.%m",)
+        fitting = [each for each in formats if sum(has_format(text, each) for text in texts) >= 0.9 * len(texts)]
+        is_padded = formats == ("%Y.%m",) and any(text[-2] == "0" for text in texts)
+        if fitting and fitting[0] not in _SORTED_FORMATS and not is_padded:
+            settings = " or ".join(f'"{each}"' for each in fitting)
+            self.warnings.append(
+                f"is sorted as numbers, but seems to hold dates such as {texts[-1]}. To sort them by time, {_SETTING}, "
+                f"set date_format = {settings}"
+            )
+
     def check_precision(self, rounded: NDArray[np.float32]) -> None:
         """Warn if the column holds integers that lose digits as ``rounded``."""
         if self.is_days or not has_large_values(rounded):
@@ -177,11 +212,12 @@ class NumericColumn:
         if not len(exact) or (exact % 1).any():
             return
         changed = np.flatnonzero(exact != rounded)
-        sample = [f"{value:.0f}" for value in exact[:100]]
+        sample = [f"{value:.0f}" for value in exact[exact != 0][:100]]
         for date_format in ("%Y%m%d", "%Y%m%d%H%M%S"):
-            if all(has_format(value, date_format) for value in sample):
+            dates = [value for value in sample if has_format(value, date_format)]
+            if 2 * len(dates) > len(sample):
                 self.warnings.append(
-                    f"seems to hold dates such as {sample[0]}, which lose digits as numbers. To read them as days, "
+                    f"seems to hold dates such as {dates[0]}, which lose digits as numbers. To read them as days, "
                     f'{_SETTING}, set date_format = "{date_format}"'
                 )
                 return
@@ -202,6 +238,11 @@ def _require_text(column: pa.ChunkedArray) -> pa.ChunkedArray:
     if text is None:
         raise UnsupportedTypeError
     return text
+
+
+def _first_nonzero(column: pa.ChunkedArray) -> pa.ChunkedArray:
+    """Return the first numbers of a column other than zero, as text."""
+    return _require_text(column.filter(pc.not_equal(column.cast(pa.float64(), safe=False), 0))[:100])
 
 
 def _first_value(text: pa.ChunkedArray) -> str:

@@ -20,11 +20,16 @@ _HIVE_NULL = "__HIVE_DEFAULT_PARTITION__"
 
 
 class ParquetFile(TableFile):
-    """A Parquet file."""
+    """A Parquet file.
 
-    def __init__(self, path: Path) -> None:
+    Attributes:
+        int96_unit: the unit in which Spark's INT96 timestamps are read.
+    """
+
+    def __init__(self, path: Path, int96_unit: str = "") -> None:
         super().__init__(path)
-        with pyarrow.parquet.ParquetFile(path) as file:
+        self.int96_unit = int96_unit or _int96_unit(path)
+        with self._open() as file:
             self.schema: pa.Schema = file.schema_arrow
             self.num_rows: int = file.metadata.num_rows
         self.header = self.names = self.schema.names
@@ -32,10 +37,13 @@ class ParquetFile(TableFile):
         # By index, not by name: names may be duplicated, and a.b may also be a nested field of a.
         self._leaf_offsets = [0, *accumulate(map(_count_leaves, self.schema.types))]
 
+    def _open(self) -> pyarrow.parquet.ParquetFile:
+        return pyarrow.parquet.ParquetFile(self.path, coerce_int96_timestamp_unit=self.int96_unit)
+
     def read(self, columns: Collection[int], plain_numbers: Collection[int] = ()) -> dict[int, pa.ChunkedArray]:
         """See ``TableFile.read``."""
         result = {}
-        with pyarrow.parquet.ParquetFile(self.path) as file:
+        with self._open() as file:
             for index in columns:
                 leaves = range(self._leaf_offsets[index], self._leaf_offsets[index + 1])
                 (result[index],) = file.reader.read_all(column_indices=[*leaves]).columns
@@ -46,7 +54,7 @@ class ParquetFile(TableFile):
 
     def batches(self) -> Iterator[pa.Table]:
         """See ``TableFile.batches``."""
-        with pyarrow.parquet.ParquetFile(self.path) as file:
+        with self._open() as file:
             for group in range(file.num_row_groups):  # a batch of nested dictionaries can't span row groups
                 for batch in file.iter_batches(self.batch_rows, [group]):
                     yield pa.Table.from_batches([batch]).replace_schema_metadata(self.schema.metadata)
@@ -58,6 +66,8 @@ class ParquetFolder(TableFile):
     def __init__(self, path: Path) -> None:
         super().__init__(path)
         self._parts = [*map(ParquetFile, _find_parts(path))]
+        if any(part.int96_unit == "us" for part in self._parts):
+            self._parts = [ParquetFile(part.path, "us") for part in self._parts]
         self._partitions = [_partition_values(part.path.relative_to(path)) for part in self._parts]
         self._starts = [0, *accumulate(part.num_rows for part in self._parts)]
         types = dict[str, list[pa.DataType]]()
@@ -91,11 +101,17 @@ class ParquetFolder(TableFile):
 
     def batches(self) -> Iterator[pa.Table]:
         """See ``TableFile.batches``."""
+        metadata = {field.name: field.metadata for part in self._parts for field in part.schema}
+        schema = pa.schema(
+            pa.field(name, dtype, metadata=metadata.get(name))
+            for name, dtype in zip(self.names, self._types, strict=True)
+        )
         for part, partition in zip(self._parts, self._partitions, strict=True):
             for batch in part.batches():
                 by_name = dict(zip(part.names, batch.columns, strict=True))
                 indices = range(len(self.names))
-                yield pa.table([self._column(index, by_name, partition, len(batch)) for index in indices], self.names)
+                columns = [self._column(index, by_name, partition, len(batch)) for index in indices]
+                yield pa.Table.from_arrays(columns, schema=schema)
 
     def _column(
         self, index: int, stored: dict[str, pa.ChunkedArray], partition: dict[str, str | None], rows: int
@@ -115,6 +131,21 @@ class ParquetFolder(TableFile):
         """Return the part that holds a row, and the row's number in it."""
         index = bisect.bisect_right(self._starts, row) - 1
         return self._parts[index].location(row - self._starts[index])
+
+
+def _int96_unit(path: Path) -> str:
+    """Return "ns", or "us" if a timestamp such as 9999-12-31 would overflow in nanoseconds."""
+    with pyarrow.parquet.ParquetFile(path, coerce_int96_timestamp_unit="us") as file:
+        for leaf in range(file.metadata.num_columns):
+            if file.schema.column(leaf).physical_type == "INT96":
+                (column,) = file.reader.read_all(column_indices=[leaf]).columns
+                if not pa.types.is_timestamp(column.type):  # nested
+                    return "us"
+                try:
+                    column.cast(pa.timestamp("ns", column.type.tz))
+                except pa.ArrowInvalid:
+                    return "us"
+    return "ns"
 
 
 def _find_parts(folder: Path) -> list[Path]:

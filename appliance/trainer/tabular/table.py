@@ -25,8 +25,8 @@ from appliance.trainer.tabular.value_matching import CodeList, code_value, is_mi
 
 _MAX_LISTED_COLUMNS = 20
 """The maximum number of columns listed in an error message."""
-_MAX_CONSULTED_COLUMNS = 32
-"""The maximum number of further columns that are read to learn a file's decimal mark."""
+_LIKE_A_NUMBER = re.compile(r"(%\w)+(\.(%\w)+)?")
+"""Date formats whose dates are valid numbers."""
 _ZERO = re.compile(r"\.0+|0e-\d+")
 """Zero as SPSS and decimal types write it, in columns whose other values normalize to 1, 2, ..."""
 
@@ -127,14 +127,14 @@ class Table:
         probe = self.file.read(probe_columns(self.file)) if self.file.names else {}
         if not probe or not len(probe[0]):
             raise OperatorError(f"{self._path} has no rows")
-        self.is_data = find_data_rows(self.file, probe, keep_empty=keep_empty)
+        self.is_data = find_data_rows(self.file, probe, self._mapping, keep_empty=keep_empty)
         self.num_rows = int(self.is_data.sum())
         if not self.num_rows:
             raise OperatorError(f"{self._path} has no rows")
 
     def _plain_columns(self, numeric: Mapping[str, int]) -> set[int]:
         """Return the columns that a reader may parse itself, which is faster: no setting applies to them."""
-        if self._mapping.decimal == "," or self._mapping.date_format.replace("%", "").isalpha():
+        if self._mapping.decimal == "," or _LIKE_A_NUMBER.fullmatch(self._mapping.date_format):
             return set()
         mapped = {index for name, index in numeric.items() if self._mapping.value_map(name)}
         return set(numeric.values()) - mapped
@@ -148,24 +148,21 @@ class Table:
     def _parse_numeric(self, numeric: Mapping[str, int], timed: Mapping[str, int]) -> None:
         indices = {**numeric, **timed}
         columns = {name: self._scan(name, index, self._columns[index]) for name, index in indices.items()}
+        # Only these columns show the decimal mark: the others may hold codes, such as 250.1.
         shown = {column.decimal for column in columns.values()} - {""}
-        ambiguous = {column.ambiguous_mark for column in columns.values()} - {"", self.file.default_decimal}
-        if ambiguous and not shown and not self._mapping.decimal:
-            # Columns that the study does not use may be codes, such as 250.1, so they can only confirm a decimal mark.
-            others = self._read(sorted(self.file.likely_numeric - {*indices.values()})[:_MAX_CONSULTED_COLUMNS])
-            marks = self._decimal_marks(others)
-            shown = marks if marks == ambiguous else shown
         self._numeric, self._times = dict[str, NDArray[np.float32]](), dict[str, NDArray[np.float64]]()
         for name, column in columns.items():
             try:
                 column.choose_decimal(shown, self.file.default_decimal)
                 if name in timed:
                     self._times[name] = column.to_numpy(pa.float64())
+                    column.check_order(self._times[name])
                 if name in numeric:
                     self._numeric[name] = column.to_numpy(pa.float32())
             except NotANumberError as error:
                 raise self._number_error(name, indices[name], error) from None
-        if len(marks := {column.decimal_in_use for column in columns.values()} - {""}) == 1:
+        marks = {column.decimal_in_use for column in columns.values()} - {""} or {self._mapping.decimal} - {""}
+        if len(marks) == 1:
             (self.file.decimal_mark,) = marks
         large = {name: numeric[name] for name, values in self._numeric.items() if has_large_values(values)}
         unrounded = self._read({index for index in large.values() if self._columns[index].type == pa.float32()})
@@ -335,6 +332,12 @@ class Table:
                 self._shown = self._decimal_marks(self._columns)
             try:
                 column.choose_decimal(self._shown or set(), self.file.default_decimal)
+                is_inferred = column.ambiguous_mark not in {"", self.file.default_decimal} and not self._mapping.decimal
+                if is_inferred and not column.warnings:
+                    column.warnings.append(
+                        "is read with the decimal mark of other columns. To confirm it, in node.toml, under this "
+                        f'data, set decimal = "{column.decimal_in_use}"'
+                    )
                 self._column_warnings[index] = column.warnings
                 return self._numeric_summary(index, column)
             except NotANumberError as error:

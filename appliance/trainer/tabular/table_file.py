@@ -8,6 +8,7 @@ import pyarrow as pa
 
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
+from appliance.trainer.tabular.column_types import as_text
 from appliance.trainer.tabular.text_encoding import TextEncoding
 from appliance.trainer.tabular.value_matching import normalize_value
 
@@ -50,11 +51,9 @@ class TableFile(ABC):
     def read(self, columns: Collection[int], plain_numbers: Collection[int] = ()) -> dict[int, pa.ChunkedArray]:
         """Return columns by index, with the file's types. Those also in ``plain_numbers`` may be parsed as float32."""
 
+    @abstractmethod
     def batches(self) -> Iterator[pa.Table]:
         """Yield all columns, some rows at a time. Call ``read`` first, which validates the file."""
-        table = pa.table([*self.read(range(len(self.names))).values()], self.header)
-        for start in range(0, table.num_rows, self.batch_rows):
-            yield table.slice(start, self.batch_rows)
 
     def batches_with(self, extra: pa.Table) -> Iterator[pa.Table]:
         """Yield ``batches`` with further columns, which have a value for each row."""
@@ -65,6 +64,20 @@ class TableFile(ABC):
             yield pa.Table.from_arrays([*batch.columns, *part.columns], schema=schema)
         if start < len(extra):
             raise OperatorError(f"{self.path} changed while it was read; try again")
+
+    def cells(self, rows: Collection[int]) -> dict[int, list[str]]:
+        """Return all cells of some zero-based rows as stripped text."""
+        result, start, wanted = dict[int, list[str]](), 0, sorted(set(rows))
+        for batch in self.batches() if wanted else ():
+            if inside := [row - start for row in wanted if start <= row < start + len(batch)]:
+                texts = map(as_text, batch.columns)
+                columns = [[None] * len(inside) if text is None else text.take(inside).to_pylist() for text in texts]
+                for row, values in zip(inside, zip(*columns, strict=True), strict=True):
+                    result[start + row] = [(value or "").strip() for value in values]
+            start += len(batch)
+            if len(result) == len(wanted):
+                break
+        return result
 
     @property
     def batch_rows(self) -> int:

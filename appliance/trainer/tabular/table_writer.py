@@ -20,6 +20,7 @@ from appliance.storage.files import replace_durably
 from appliance.trainer.tabular.column_types import is_number, is_text, readable_text
 from appliance.trainer.tabular.csv_reader import CsvFile
 from appliance.trainer.tabular.excel_writer import write_workbook
+from appliance.trainer.tabular.parquet_reader import ParquetFile, ParquetFolder
 from appliance.trainer.tabular.table import Table
 from appliance.trainer.tabular.table_file import TableFile
 from appliance.trainer.tabular.text_encoding import encoding_error
@@ -58,6 +59,8 @@ def write_table(table: Table, target: Path, extra_columns: Mapping[str, pa.Array
     file, suffix = table.file, _suffixes(target)[0]
     if suffix in {".parquet", ".xlsx"} and file.encoding.ambiguous_line is not None:
         raise encoding_error(f"{file.path}: line {file.encoding.ambiguous_line}")
+    if suffix != ".parquet" and isinstance(file, ParquetFile | ParquetFolder):
+        _refuse_periods(file)
     try:
         with _replacing(target) as path:
             if suffix == ".parquet":
@@ -75,6 +78,17 @@ def write_table(table: Table, target: Path, extra_columns: Mapping[str, pa.Array
         raise OperatorError(f"{file.path} has an encoding without {character}; save it as CSV UTF-8") from None
     except (pa.ArrowException, StateError, ValueError, OverflowError) as error:
         raise OperatorError(f"{target} can't be written ({escape_unprintable(str(error))[:200]})") from None
+
+
+def _refuse_periods(file: TableFile) -> None:
+    """Raise OperatorError for a pandas period, whose stored number only pandas can turn into a date."""
+    for field in next(file.batches()).schema:
+        extension = (field.metadata or {}).get(b"ARROW:extension:name", b"").decode(errors="replace")
+        if getattr(field.type, "extension_name", extension) == "pandas.period":
+            raise OperatorError(
+                f"{file.path}: {escape_unprintable(field.name)} holds pandas periods, which only Parquet keeps; "
+                "write .parquet, or convert the column to dates or text"
+            )
 
 
 def _suffixes(path: Path) -> tuple[str, str | None]:

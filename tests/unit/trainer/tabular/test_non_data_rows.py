@@ -8,6 +8,9 @@ import pyarrow.parquet
 import pytest
 
 from appliance.common.errors import OperatorError
+from appliance.common.settings import Data
+from appliance.trainer.tabular import table_file
+from appliance.trainer.tabular.column_mapping import ColumnMapping
 from appliance.trainer.tabular.table import Table
 
 HEADER = "patient,ward,age,cost\n"
@@ -39,6 +42,14 @@ def read(tmp_path, content):
         (HEADER + ROWS + TOTAL + "Average,,57.2,266.79\n", [8, 9]),
         (HEADER + HEART + ",heart Total,185,630.75\n" + HIP + ",hip Total,158,970\n" + TOTAL, [5, 9, 10]),
         (HEADER + HEART + ",heart,185,630.75\n" + HIP + ",hip,158,970\n,,343,1600.75\n", [5, 9, 10]),
+        (HEADER + HEART + "NULL,heart,NULL,630.75\n" + HIP + "NULL,hip,NULL,970\nNULL,NULL,NULL,1600.75\n", [5, 9, 10]),
+        (HEADER + HEART + "Subtotal,heart,185,630.75\n" + HIP + "Subtotal,hip,158,970\n" + TOTAL, [5, 9, 10]),
+        (HEADER + "NULL,NULL,NULL,1600.75\n" + ROWS, [2]),
+        (HEADER + ROWS + TOTAL + "Min,,33,60\nMax,all,80,510\nMedian,,57,265.25\n", [8, 9, 10, 11]),
+        (HEADER + ROWS + "Mean,,57.2,266.79\nSD,,17.4,174.1\nN,,6,6\n", [8, 9, 10]),
+        (HEADER + ROWS + ",,,1600.75\n,,,266.79\n", [8, 9]),
+        (HEADER + ROWS + ",,,1601\n", [8]),
+        ((HEADER + "------+----+---+----\n" + ROWS + "(6 rows)\n").replace(",", " | "), [2, 9]),
         ("Costs 2024,,,\n,,,\n" + HEADER + ROWS, [1]),
         ("Costs 2024,,,\n" + HEADER + ROWS, [1]),
         ("Costs, by ward\nExported:,2024-03-05\n\n" + HEADER + ROWS, [1, 2]),
@@ -74,8 +85,58 @@ def test_customer_named_total_gives_no_warning(tmp_path):
     assert read(tmp_path, HEADER + ROWS + "Total,hip,52,75\n")[1] == []
 
 
-def test_total_that_does_not_add_up_is_kept_and_named(tmp_path):
-    assert read(tmp_path, HEADER + ROWS + "Total,,,9999\n") == ([*COSTS, 9999], [8])
+@pytest.mark.parametrize("cells", [",", "-,-", "NA,NA", "East,55"])
+def test_total_that_does_not_add_up_is_kept_and_named(tmp_path, cells):
+    assert read(tmp_path, f"{HEADER}{ROWS}Total,{cells},9999\n") == ([*COSTS, 9999], [8])
+
+
+def test_row_below_a_final_total_is_kept_and_named(tmp_path):
+    assert read(tmp_path, HEADER + ROWS + ",,,1600.75\n,,,\nPrinted by,jsmith,,1\n") == ([*COSTS, 1], [8, 10])
+    assert read(tmp_path, HEADER + ROWS + TOTAL + "P7,hip,52,75\n") == ([*COSTS, 75], [8, 9])
+
+
+def test_total_is_compared_with_the_decimal_setting(tmp_path):
+    (tmp_path / "t.csv").write_text("p,cost\na,592\nb,1.075\nc,233\nd,987\ne,1.359\nSumme,4.246\n")
+    table = Table(tmp_path / "t.csv", ["cost"], [], ColumnMapping(Data("table", decimal=",")))
+    assert table.numeric_column("cost").tolist() == [592, 1075, 233, 987, 1359]
+
+
+@pytest.mark.parametrize("label", ["Average", "ALL"])
+def test_category_whose_row_equals_the_mean_is_data(tmp_path, label):
+    for position in range(0, 13, 3):
+        rows = [f"Good,{(36.9, 37.1, 37.3)[row % 3]},{(0.5, 0.7, 0.9)[row % 3]}\n" for row in range(12)]
+        rows.insert(position, f"{label},37.1,0.7\n")
+        assert len(read(tmp_path, "rating,cost,ph\n" + "".join(rows))[0]) == 13
+
+
+def test_row_that_the_total_counts_is_no_subtotal(tmp_path):
+    rows = "P1,hip,1,10,5\nP2,hip,2,20,6\nP3,ALL,3,NA,NA\n" + "".join(f"P{i},hip,{i},{i}0,{i}\n" for i in range(4, 9))
+    content = f"id,ward,days,cost,visits\n{rows}Total,,36,330,41\n"
+    assert len(read(tmp_path, content)[0]) == 8
+
+
+def test_multiple_of_a_fixed_price_is_data(tmp_path):
+    rows = ("Scope,L,100\n" * 12 + "Total knee,L,1200\n") * 3
+    assert read(tmp_path, "procedure,side,cost\n" + rows) == (([100] * 12 + [1200]) * 3, [])
+
+
+def test_header_with_unnamed_columns_is_no_title(tmp_path):
+    (tmp_path / "t.csv").write_text("id,cost,,\nA,unknown,c,d\nB,1.5,c,d\nC,2.5,c,d\n")
+    table = Table(tmp_path / "t.csv", ["cost"], [], ColumnMapping(Data("table", values={"cost": {"unknown": 0}})))
+    assert table.numeric_column("cost").tolist() == [0, 1.5, 2.5]
+
+
+def test_row_names_without_a_header_are_an_error_with_the_line(tmp_path):
+    with pytest.raises(OperatorError, match="line 2 has 3 values"):
+        read(tmp_path, '"a","cost"\n"1","b",5\n"2","b",6\n')
+
+
+def test_file_with_a_footer_is_copied_in_batches(tmp_path, monkeypatch):
+    monkeypatch.setattr(table_file, "BATCH_CELLS", 256)
+    (tmp_path / "t.csv").write_text(HEADER + ROWS + "(6 rows)\n")
+    file = Table(tmp_path / "t.csv", ["cost"], []).file
+    monkeypatch.delattr(type(file), "_read")
+    assert [batch["patient"].to_pylist() for batch in file.batches()] == [["P1", "P2"], ["P3", "P4"], ["P5", "P6"]]
 
 
 def test_few_rows_that_add_up_by_chance_are_data(tmp_path):

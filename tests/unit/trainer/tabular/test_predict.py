@@ -4,17 +4,21 @@ import csv
 import datetime
 import gzip
 import io
+import zipfile
 from decimal import Decimal
 from unittest import mock
 
+import pandas as pd
 import pyarrow as pa
 import pyarrow.parquet
 import pytest
 import safetensors.torch
 import torch
+import xlsxwriter
 from python_calamine import CalamineWorkbook
 
 from appliance.common.errors import OperatorError
+from appliance.common.settings import Data
 from appliance.trainer.tabular import table_writer
 from appliance.trainer.tabular.feature_encoder import Encoder
 from appliance.trainer.tabular.options import parse_options
@@ -185,3 +189,50 @@ def test_batches_shrink_as_the_encoded_rows_widen(tmp_path):
         rows, _ = run_csv(tmp_path, content, OPTIONS | {"categories": dict.fromkeys(names, 4000)})
     assert len(rows) == 301
     assert max(sizes) < 5e6
+
+
+@pytest.mark.parametrize(
+    ("separator", "settings", "cells", "expected"),
+    [
+        ("\t", {"decimal": ","}, ["38.000", "950"], None),
+        (",", {"decimal": ","}, ["38.000", "12.500"], None),
+        (";", {}, ["38,000", "12,500"], None),
+        (",", {}, ["250.10", "250.1", "250.00"], None),
+        (",", {}, ["250", "250.0"], None),
+        (",", {}, ["12E+03", "5"], None),
+        (",", {}, ["123456789012345.678", "5"], None),
+        (",", {}, ["3.0", "2.125", "1e-05", "NA"], [3, 2.125, 1e-5, "NA"]),
+        (";", {}, ["1,125", "-2,5", "3"], [1.125, -2.5, 3]),
+        (",", {}, ["100.50", "3.25"], [100.5, 3.25]),
+    ],
+)
+def test_csv_column_becomes_numbers_in_a_workbook_only_without_loss(tmp_path, separator, settings, cells, expected):
+    (tmp_path / "in.csv").write_text(f"a{separator}x\n" + "".join(f"{cell}{separator}0\n" for cell in cells))
+    run(tmp_path / "in.csv", tmp_path / "out.xlsx", data=Data("table", **settings))
+    rows = CalamineWorkbook.from_path(tmp_path / "out.xlsx").get_sheet_by_index(0).to_python()
+    assert [row[0] for row in rows[1:]] == (expected or cells)
+    with zipfile.ZipFile(tmp_path / "out.xlsx") as book:
+        assert (b'<c r="A2" s=' in book.read("xl/worksheets/sheet1.xml")) == (cells[0] == "100.50")
+
+
+def test_workbook_cells_come_back_unchanged_in_other_formats(tmp_path):
+    moments = [datetime.datetime(2024, 1, 1), datetime.datetime(2024, 1, 2, 5)]
+    with xlsxwriter.Workbook(tmp_path / "in.xlsx", {"default_date_format": "yyyy-mm-dd hh:mm"}) as book:
+        sheet = book.add_worksheet()
+        for row, cells in enumerate([("lab", "at", "x"), (1.234, moments[0], 0), ("<0.5", moments[1], 0)]):
+            sheet.write_row(row, 0, cells)
+    run(tmp_path / "in.xlsx", tmp_path / "out.parquet")
+    written = pyarrow.parquet.read_table(tmp_path / "out.parquet").to_pydict()
+    assert (written["lab"], written["at"]) == (["1.234", "<0.5"], moments)
+
+
+@pytest.mark.parametrize("source", ["in", "in/part.parquet"])
+def test_pandas_period_comes_back_in_parquet_and_is_refused_elsewhere(tmp_path, source):
+    (tmp_path / "in").mkdir()
+    frame = pd.DataFrame({"x": [0, 1], "month": pd.period_range("2024-01", periods=2, freq="M")})
+    frame.to_parquet(tmp_path / "in/part.parquet")
+    run(tmp_path / source, tmp_path / "out.parquet")
+    assert pd.read_parquet(tmp_path / "out.parquet")["month"].equals(frame["month"])
+    for name in ("out.csv", "out.xlsx"):
+        with pytest.raises(OperatorError, match="month"):
+            run(tmp_path / source, tmp_path / name)

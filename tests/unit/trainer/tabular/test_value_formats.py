@@ -194,3 +194,62 @@ def test_identifiers_are_exact(read):
 def test_mapping_without_a_column_warns(read, settings, key):
     (warning,) = read(["1"], **settings).warnings
     assert key in warning
+
+
+def test_unused_column_does_not_settle_the_decimal_mark(tmp_path):
+    (tmp_path / "t.csv").write_text("x;icd\n1.500;250.1\n2.500;250.1\n")
+    with pytest.raises(OperatorError, match="decimal = "):
+        Table(tmp_path / "t.csv", ["x"], [])
+    described = Table(tmp_path / "t.csv")
+    described.summary("x")
+    assert "decimal = " in described.warnings[0]
+
+
+def test_two_digit_years_warn_of_their_century(read):
+    assert "2068" in read(["01/02/55", "13/02/70"], date_format="%d/%m/%y").warnings[0]
+
+
+@pytest.mark.parametrize("cells", [["0", "20240305", "20240306"], pa.array([0, 20240305, 20240306])])
+def test_zero_among_dates_is_missing(read, cells):
+    assert 'date_format = "%Y%m%d"' in read(cells).warnings[0]
+    assert_numbers(read(cells, date_format="%Y%m%d"), [NAN, MARCH_5, MARCH_5 + 1])
+
+
+def test_date_format_applies_by_most_values_not_by_the_first(read):
+    with pytest.raises(OperatorError, match=r"line 2: x .*99991231"):
+        read(["99991231", "20240305", "20240306"], date_format="%Y%m%d")
+    assert_numbers(read(["20000102", "15000000", "300"], date_format="%Y%m%d"), [20000102, 15000000, 300])
+
+
+@pytest.mark.parametrize(
+    ("cells", "date_format", "days"),
+    [
+        (["29022024", "05032024"], "%d%m%Y", [-5, 0]),
+        (["29022024", "5032024"], "%d%m%Y", [-5, 0]),
+        (["12312023", "03052024"], "%m%d%Y", [-65, 0]),
+        (["12.2023", "3.2024", "1.2020"], "%m.%Y", [-95, -4, -1525]),
+        (["122023", "032024"], "%m%Y", [-95, -4]),
+        (["2023.9", "2023.10", "2023.12"], "%Y.%m", [-186, -156, -95]),
+    ],
+)
+def test_times_that_sort_wrongly_as_numbers_warn_until_their_format_is_set(tmp_path, cells, date_format, days):
+    path = tmp_path / "t.csv"
+    path.write_text("\n".join(["x", *cells]))
+    assert f'"{date_format}"' in Table(path, [], [], times=["x"]).warnings[0]
+    table = Table(path, [], [], ColumnMapping(Data("table", date_format=date_format)), times=["x"])
+    assert ((table.time_column("x") - MARCH_5).tolist(), table.warnings) == (days, [])
+
+
+@pytest.mark.parametrize(
+    "cells", ["2019 2020", "202312 202401", "20121212 20240101", "45356 45400", "1 2 3", "0.5 1.25", "2023.09 2023.10"]
+)
+def test_times_that_sort_as_numbers_do_not_warn(tmp_path, cells):
+    (tmp_path / "t.csv").write_text("\n".join(["x", *cells.split()]))
+    assert Table(tmp_path / "t.csv", [], [], times=["x"]).warnings == []
+
+
+def test_spark_timestamps_do_not_overflow(tmp_path):
+    for name, day in (("a", datetime.datetime(2024, 3, 5)), ("b", datetime.datetime(9999, 12, 31))):
+        pyarrow.parquet.write_table(pa.table({"x": [day]}), tmp_path / name, use_deprecated_int96_timestamps=True)
+    assert_numbers(Table(tmp_path / "b", ["x"], []), [2932896])
+    assert_numbers(Table(tmp_path, ["x"], []), [MARCH_5, 2932896])
