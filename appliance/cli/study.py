@@ -62,7 +62,9 @@ def start(file: Path, study_file: Path) -> None:
     suffix = "" if new_study.is_evaluation_only else " and creating the initial model"
     if notice:
         click.echo(notice, err=True)
-    if initial is not None and (warning := missing_schema_warning(new_study, initial, find_origin(api, initial))):
+    # Searching all lineages is needed only for a file that has no schema itself.
+    origin = find_origin(api, initial) if initial and missing_schema_warning(new_study, initial, None) else None
+    if warning := missing_schema_warning(new_study, initial, origin):
         click.echo(format_warning(warning), err=True)
     click.echo(f"testing the study on this site's trainer{suffix}", err=True)
     approval.approve_and_start(file, new_study, initial)
