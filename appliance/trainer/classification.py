@@ -1,6 +1,6 @@
 """The default loss and accuracy, for the forms of outputs and targets that model zoos and datasets use."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 import torch
 from torch import Tensor
@@ -12,6 +12,8 @@ from appliance.trainer.nested_tensors import Nested
 IGNORE_INDEX = -100
 """PyTorch's label for a sample, pixel or token that has none."""
 _MAX_PROBABILITY = 1.001
+_SUM_TOLERANCE = 0.02
+"""Class probabilities may have been rounded, as in 0.33, 0.33, 0.33."""
 
 
 class LabelError(ValueError):
@@ -45,14 +47,19 @@ def require_logits(outputs: Nested) -> Tensor:
     return logits
 
 
-def cross_entropy(outputs: Nested, targets: Nested) -> Tensor:
-    """Return the mean cross-entropy for class indices of any dtype, or for class probabilities."""
+def cross_entropy(outputs: Nested, targets: Nested, *, has_classes: bool, is_class_last: Callable[[], bool]) -> Tensor:
+    """Return the mean cross-entropy for class indices of any dtype, or for class probabilities.
+
+    Args:
+        has_classes: whether float targets must sum to 1. Otherwise they may be any weights that are not negative.
+        is_class_last: called if the shape of a sequence's logits doesn't show their class axis.
+    """
     logits = require_logits(outputs)
     if not isinstance(targets, Tensor):
         raise OperatorError(f"the targets are a {type(targets).__name__}, not a tensor; override Task.loss")
     if logits.ndim == 3 and targets.shape == logits.shape[:2]:
         # Language models put the class last, and PyTorch second. A sequence as long as the classes fits both.
-        is_last = logits.shape[1] != logits.shape[2] or hasattr(outputs, "logits")
+        is_last = logits.shape[1] != logits.shape[2] or hasattr(outputs, "logits") or is_class_last()
         logits = logits.transpose(1, 2) if is_last else logits
     if logits.ndim < 2 or logits.shape[1] < 2:
         raise OperatorError(
@@ -60,10 +67,16 @@ def cross_entropy(outputs: Nested, targets: Nested) -> Tensor:
             "at least two classes; for regression or a single logit, override Task.loss"
         )
     if targets.shape == logits.shape:
-        if not targets.is_floating_point():
+        if targets.ndim > 2 and _sums_to_one(targets, -1) and not _sums_to_one(targets, 1):
+            raise OperatorError(
+                f"the targets of shape {tuple(targets.shape)} have the classes last, but the default loss needs class "
+                "probabilities in dimension 1; use class indices, or override Task.loss"
+            )
+        if has_classes or not targets.is_floating_point():
             _require_one_class(targets)
-            targets = targets.to(logits.dtype)
-        return functional.cross_entropy(logits, targets)
+        elif bool((targets < 0).any()):
+            raise LabelError("a class probability is negative")
+        return functional.cross_entropy(logits, targets if targets.is_floating_point() else targets.to(logits.dtype))
     return functional.cross_entropy(logits, class_indices(logits, targets))
 
 
@@ -73,10 +86,7 @@ def class_indices(logits: Tensor, targets: Tensor) -> Tensor:
     Raises LabelError if one is out of range, and OperatorError if the shapes don't match.
     """
     if targets.shape == logits.shape:
-        if not bool(((targets >= 0) & (targets <= _MAX_PROBABILITY)).all()):
-            raise LabelError("a class probability is not between 0 and 1")
-        if not targets.is_floating_point():
-            _require_one_class(targets)
+        _require_one_class(targets)
         return targets.float().argmax(1)
     shape = (*logits.shape[:1], *logits.shape[2:])
     if targets.shape not in (shape, (shape[0], 1, *shape[1:])):
@@ -95,8 +105,12 @@ def class_indices(logits: Tensor, targets: Tensor) -> Tensor:
 
 
 def _require_one_class(targets: Tensor) -> None:
-    if bool((targets < 0).any() or (targets.sum(1) != 1).any()):
-        raise LabelError("a one-hot target does not mark exactly one class")
+    if bool((targets < 0).any()) or not _sums_to_one(targets, 1):
+        raise LabelError("a target is neither one-hot nor class probabilities that sum to 1")
+
+
+def _sums_to_one(targets: Tensor, axis: int) -> bool:
+    return bool(((targets.float().sum(axis) - 1).abs() <= _SUM_TOLERANCE).all())
 
 
 def binary_cross_entropy(outputs: Nested, targets: Tensor) -> Tensor:

@@ -1,5 +1,6 @@
 """Evaluation of a network on this site's validation set."""
 
+import dataclasses
 import functools
 import itertools
 import logging
@@ -9,9 +10,10 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from threading import Event
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
+import numpy as np
 import torch
 from torch import Tensor, nn
 
@@ -20,9 +22,10 @@ from appliance.common.errors import OperatorError
 from appliance.common.model_metadata import MAX_CLASSES, MAX_METRICS, MetricNames
 from appliance.trainer.classification import IGNORE_INDEX, binary_labels, class_indices, main_output, require_logits
 from appliance.trainer.forward_pass import compute_loss, ignores_all_targets, run_network
-from appliance.trainer.nested_tensors import Nested, batch_length, select, to_device
+from appliance.trainer.nested_tensors import Nested, batch_length, map_tensors, tensors_in, to_device
 from appliance.trainer.sample_checks import SampleChecker
 from appliance.trainer.sample_datasets import Batch, UnevenSamplesError, split_indices
+from appliance.trainer.seeding import secret_seed, seed_each
 from appliance.trainer.task import Task
 
 MIN_VALIDATION_SAMPLES = 10
@@ -44,10 +47,14 @@ log = logging.getLogger(__name__)
 
 
 class Scored(NamedTuple):
-    """A batch's statistics, and whether its outputs and loss are numbers that the statistics can represent."""
+    """A batch's statistics, and whether its outputs and loss are numbers that the statistics can represent.
+
+    ``has_loss`` is false if the loss is undefined although the samples have labels, like a ranking loss for one class.
+    """
 
     counts: Counts
     is_finite: bool = True
+    has_loss: bool = True
 
 
 class _Failure(NamedTuple):
@@ -59,10 +66,10 @@ class _Failure(NamedTuple):
 
 
 class Evaluator:
-    """Computes evaluation statistics (``Counts``) on a task's validation set. Thread-safe.
+    """Computes evaluation statistics (``Counts``) on a task's validation set.
 
     Bad data never enters the statistics. A model that fails on valid data has diverged, and gets ``MAX_LOSS`` and no
-    correct predictions, so that it is rolled back. Samples whose targets the loss ignores are not counted.
+    correct predictions, so that it is rolled back. Unlabelled samples are not counted.
 
     Attributes:
         empty: all-zero statistics with the task's classes and metrics, the starting value for summing batches.
@@ -100,8 +107,9 @@ class Evaluator:
         self._task = task
         self._device = device
         self.batch_size = min(_BATCH_SIZE_FACTOR * batch_size, _MAX_BATCH_SIZE)
-        # Evaluate serially if PyTorch is already multithreaded or runs on a GPU.
-        is_serial = threads > 1 or device.type != "cpu"
+        # Evaluate serially if PyTorch is already multithreaded or runs on a GPU. Threads share the network, and only
+        # the built-in ones are known to keep no state between calls.
+        is_serial = threads > 1 or device.type != "cpu" or not type(task).__module__.startswith("appliance.trainer.")
         self._threads = 1 if is_serial else min(len(os.sched_getaffinity(0)), _MAX_THREADS)
 
     def evaluate(
@@ -125,44 +133,63 @@ class Evaluator:
         if indices is None:
             indices = torch.arange(min(len(self._task.held_out), MAX_EVALUATED_SAMPLES))
         try:
-            return sum(self._evaluate_batches(network, stop, heartbeat, indices, self.batch_size), self.empty)
+            return self._total(self._evaluate_batches(network, stop, heartbeat, indices, self.batch_size))
         except UnevenSamplesError:
             self.batch_size = 1
-            return sum(self._evaluate_batches(network, stop, heartbeat, indices, 1), self.empty)
+            return self._total(self._evaluate_batches(network, stop, heartbeat, indices, 1))
+
+    def _total(self, batches: Iterable[Scored]) -> Counts:
+        """Add up batches. Those without a loss get the mean loss of the others; if none has one, none counts."""
+        total, with_loss = self.empty, 0
+        for batch in batches:
+            total += batch.counts
+            with_loss += batch.counts.cases if batch.has_loss else 0
+        if with_loss == total.cases:
+            return total
+        return dataclasses.replace(total, loss=total.loss * total.cases // with_loss) if with_loss else self.empty
 
     def find_labelled(self, network: nn.Module, heartbeat: HeartbeatCallback | None = None) -> Tensor:
         """Return the indices of the samples that ``evaluate`` counts. Slow, because it evaluates each alone."""
         indices = torch.arange(min(len(self._task.held_out), MAX_EVALUATED_SAMPLES))
         results = self._evaluate_batches(network.train(mode=False), None, heartbeat, indices, 1)
-        return indices[torch.tensor([counts.cases > 0 for counts in results])]
+        return indices[torch.tensor([result.counts.cases > 0 for result in results])]
 
     def _evaluate_batches(
         self, network: nn.Module, stop: Event | None, heartbeat: HeartbeatCallback | None, indices: Tensor, size: int
-    ) -> Iterator[Counts]:
+    ) -> Iterator[Scored]:
         checker = SampleChecker(self._task, self._device, network, is_training=False)
-        places = split_indices(indices, size)
-        batches = zip(self._task.held_out.batches(places), places, strict=True)
+        places = _mixed_batches(indices, size)
+        seed = secret_seed() if self._omit_bad_samples else 0
+        batches = zip(seed_each(self._task.held_out.batches(places, seed), seed, self._device), places, strict=True)
         evaluate_batch = functools.partial(self._evaluate_batch, network, stop)
         for index, result in enumerate(_map_batches(evaluate_batch, batches, self._threads)):
             if index and heartbeat is not None:
                 heartbeat()
-            yield self._resolve(result, network, checker) if isinstance(result, _Failure) else result
+            yield Scored(self._resolve(result, network, checker)) if isinstance(result, _Failure) else result
 
     def _evaluate_batch(
         self, network: nn.Module, stop: Event | None, batch: Batch, indices: Tensor
-    ) -> Counts | _Failure:
+    ) -> Scored | _Failure:
         if stop is not None and stop.is_set():
-            return self.empty
+            return Scored(self.empty)
         features, targets = (to_device(part, self._device) for part in batch)
         try:
             # Not inference_mode: a network may cache a tensor from this pass and use it in training later.
             with torch.no_grad():  # thread-local
-                counts, is_finite = self._score(run_network(self._task, network, features), targets, len(indices))
+                scored = self._score_outputs(run_network(self._task, network, features), targets, len(indices))
         except OperatorError:
             raise
         except Exception as error:  # a plug-in may raise anything
             return _Failure((features, targets), indices, error)
-        return counts if is_finite else _Failure((features, targets), indices, counts)
+        return scored if scored.is_finite else _Failure((features, targets), indices, scored.counts)
+
+    def _score_outputs(self, outputs: Nested, targets: Nested, count: int) -> Scored:
+        try:
+            return self._score(outputs, targets, count)
+        except (OperatorError, IndexError, RuntimeError, ValueError):
+            if count > 1 or not isinstance(outputs, Tensor) or outputs.shape[:1] == (1,):
+                raise
+        return self._score(outputs[None], targets, count)  # ``squeeze()`` has removed the batch dimension
 
     def _resolve(self, failure: _Failure, network: nn.Module, checker: SampleChecker) -> Counts:
         """Return the statistics of a failed batch if the model is the cause, and raise an error otherwise."""
@@ -172,9 +199,9 @@ class Evaluator:
         elif len(indices) > 1:
             samples = zip(checker.split(batch, indices), split_indices(indices, 1), strict=True)
             results = (self._evaluate_batch(network, None, *sample) for sample in samples)
-            return sum(
-                (self._resolve(each, network, checker) if isinstance(each, _Failure) else each for each in results),
-                self.empty,
+            return self._total(
+                Scored(self._resolve(each, network, checker)) if isinstance(each, _Failure) else each
+                for each in results
             )
         elif checker.find_defect(batch):
             self._warn_once("the evaluation omits bad samples of the validation set; p2pfl-node check names them")
@@ -185,18 +212,24 @@ class Evaluator:
 
     def score_batch(self, outputs: Nested, targets: Nested) -> Counts:
         """Return the statistics of one batch of outputs, without looking for bad samples. Raises OperatorError."""
-        return self._score(outputs, targets, batch_length(targets)).counts
+        return self._total([self._score(outputs, targets, batch_length(targets))])
 
     def _score(self, outputs: Nested, targets: Nested, count: int) -> Scored:
         task, labels = self._task, None
         if task.classes:
             labels = self._labels(require_logits(outputs), targets, count)
             if not task.multi_label and not (is_labelled := labels != IGNORE_INDEX).all():
-                outputs, targets, labels = select((outputs, targets, labels), is_labelled)
+                outputs, targets, labels = _select_samples((outputs, targets, labels), is_labelled)
                 count = len(labels)
+        elif isinstance(targets, Tensor) and targets.shape[:1] == (count,):
+            is_missing = _is_missing(targets).reshape(count, -1).all(1)
+            if is_missing.any() and ignores_all_targets(task, *_select_samples((outputs, targets), is_missing)):
+                outputs, targets = _select_samples((outputs, targets), ~is_missing)
+                count = len(targets)
         loss = self._loss(outputs, targets) if count else None
-        if loss is None:
+        if loss is None and (labels is None or not count):
             return Scored(self.empty)
+        has_loss, loss = loss is not None, loss or 0.0
         if labels is not None and main_output(outputs).isnan().any():
             loss = math.nan
         is_finite = abs(loss) < MAX_LOSS
@@ -214,12 +247,19 @@ class Evaluator:
         else:
             build = Counts.of_labels if task.multi_label else Counts.of_classes
             counts = build(main_output(outputs).float().cpu().numpy(), labels.cpu().numpy(), correct, loss)
-        return Scored(counts.with_own(means, defined), is_finite)
+        return Scored(counts.with_own(means, defined), is_finite, has_loss)
 
     def _loss(self, outputs: Nested, targets: Nested) -> float | None:
         """Return a batch's loss, or None if it ignores all targets."""
         loss = compute_loss(self._task, outputs, targets).item()
-        return None if math.isnan(loss) and ignores_all_targets(self._task, outputs, targets) else loss
+        if not math.isnan(loss) or not ignores_all_targets(self._task, outputs, targets):
+            return loss
+        if not all(_is_missing(each).all() for each in tensors_in(targets)):
+            self._warn_once(
+                "the task's loss is undefined (NaN) for the targets of some validation batches; their samples count "
+                "in the other metrics only if the task sets classes and another batch has a loss"
+            )
+        return None
 
     def _labels(self, logits: Tensor, targets: Nested, count: int) -> Tensor:
         task, shape = self._task, tuple(getattr(targets, "shape", ()))
@@ -254,14 +294,34 @@ class Evaluator:
             log.warning("%s", message)
 
 
+def _is_missing(targets: Tensor) -> Tensor:
+    return targets.isnan() | (targets.float() == IGNORE_INDEX)
+
+
+def _select_samples(value: Nested, mask: Tensor) -> Any:
+    """Index the tensors whose first dimension is the sample, unlike that of an RNN's hidden state."""
+    return map_tensors(lambda tensor: tensor[mask] if tensor.shape[:1] == mask.shape else tensor, value)
+
+
+def _mixed_batches(indices: Tensor, size: int) -> list[Tensor]:
+    """Split indices into pseudo-random batches of nearly equal size, which are the same each time.
+
+    In a file that is sorted by class, consecutive rows would bias a loss with class weights.
+    """
+    if size == 1 or len(indices) <= size:
+        return split_indices(indices, size)
+    shuffled = indices[torch.from_numpy(np.random.default_rng(0).permutation(len(indices)))]
+    return [batch.sort().values for batch in shuffled.tensor_split(-(-len(indices) // size))]
+
+
 def _map_batches(
-    evaluate_batch: Callable[[Batch, Tensor], Counts | _Failure], batches: Iterable[tuple[Batch, Tensor]], threads: int
-) -> Iterator[Counts | _Failure]:
+    evaluate_batch: Callable[[Batch, Tensor], Scored | _Failure], batches: Iterable[tuple[Batch, Tensor]], threads: int
+) -> Iterator[Scored | _Failure]:
     """Yield the result of each batch in order, prefetching about one batch per thread."""
     if threads == 1:  # inline: PyTorch starts a new thread pool for every calling thread
         yield from itertools.starmap(evaluate_batch, batches)
         return
-    pending = deque[Future[Counts | _Failure]]()
+    pending = deque[Future[Scored | _Failure]]()
     with ThreadPoolExecutor(threads, "evaluate") as pool:
         for batch in batches:
             pending.append(pool.submit(evaluate_batch, *batch))

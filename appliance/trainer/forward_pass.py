@@ -3,18 +3,20 @@
 import functools
 import inspect
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn
 
 from appliance.common.errors import OperatorError
 from appliance.trainer.classification import main_output
-from appliance.trainer.nested_tensors import Nested, map_tensors, tensors_in
-from appliance.trainer.task import Task
+from appliance.trainer.nested_tensors import Nested, map_tensors, repeat_twice, tensors_in
+
+if TYPE_CHECKING:
+    from appliance.trainer.task import Task
 
 
-def run_network(task: Task, network: nn.Module, features: Nested) -> Any:
+def run_network(task: "Task", network: nn.Module, features: Nested) -> Any:
     """Return the network's outputs for a batch of features.
 
     A mapping is passed as keyword arguments, and a tuple as several arguments, if ``forward`` is declared that way.
@@ -65,7 +67,7 @@ def _find_dtype_mismatch(network: nn.Module, inputs: Nested, error: Exception) -
     return f"its inputs are {given.pop()}, but its weights are {weights.pop()}; convert the inputs in Task.inputs"
 
 
-def compute_loss(task: Task, outputs: Nested, targets: Nested) -> Tensor:
+def compute_loss(task: "Task", outputs: Nested, targets: Nested) -> Tensor:
     """Return a batch's loss. Raises OperatorError unless it is one number."""
     try:
         loss: object = task.loss(outputs, targets)
@@ -82,16 +84,15 @@ def compute_loss(task: Task, outputs: Nested, targets: Nested) -> Tensor:
     return loss
 
 
-def ignores_all_targets(task: Task, outputs: Nested, targets: Nested) -> bool:
+def ignores_all_targets(task: "Task", outputs: Nested, targets: Nested) -> bool:
     """Return whether the loss is NaN only because it is a mean over nothing, as with ``ignore_index``.
 
     In that case it is finite for a batch that has the same samples and further ones with ordinary targets.
     """
 
     def is_finite_with(label: int) -> bool:
-        doubled = map_tensors(lambda tensor: torch.cat([tensor, tensor]) if tensor.ndim else tensor, outputs)
         extended = map_tensors(lambda tensor: torch.cat([tensor, torch.full_like(tensor, label)]), targets)
-        return bool(task.loss(doubled, extended).isfinite())
+        return bool(task.loss(repeat_twice(outputs), extended).isfinite())
 
     try:
         with torch.no_grad():

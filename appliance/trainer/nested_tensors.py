@@ -52,6 +52,11 @@ def select(value: Nested, samples: slice | Tensor) -> Any:
     return map_tensors(lambda tensor: tensor[samples] if tensor.ndim else tensor, value)
 
 
+def repeat_twice(value: Nested) -> Any:
+    """Return a batch followed by a copy of itself."""
+    return map_tensors(lambda tensor: torch.cat([tensor, tensor]) if tensor.ndim else tensor, value)
+
+
 def is_stacked(value: Nested, count: int) -> bool:
     """Return whether a batch consists of tensors whose first dimension is the sample, so that ``select`` applies."""
     return all(isinstance(leaf, Tensor) and leaf.shape[:1] == (count,) for leaf in leaves(value))

@@ -4,6 +4,7 @@ A sample is bad if even a newly initialized network fails on it. NaN that the ne
 missing value in a table, is therefore valid. Rounds come here only after a failure.
 """
 
+import contextlib
 import functools
 from collections.abc import Callable, Hashable, Iterator
 from typing import Literal, NoReturn
@@ -15,9 +16,17 @@ from appliance.aggregation.column_statistics import POOLED_BUFFER
 from appliance.aggregation.counts import MAX_LOSS
 from appliance.common.clock import Clock, system_clock
 from appliance.common.errors import OperatorError
-from appliance.trainer.classification import binary_labels, class_indices, main_output
+from appliance.trainer.classification import IGNORE_INDEX, binary_labels, class_indices, main_output, require_logits
 from appliance.trainer.forward_pass import ignores_all_targets, run_network
-from appliance.trainer.nested_tensors import Nested, is_stacked, map_tensors, select, tensors_in, to_device
+from appliance.trainer.nested_tensors import (
+    Nested,
+    is_stacked,
+    map_tensors,
+    repeat_twice,
+    select,
+    tensors_in,
+    to_device,
+)
 from appliance.trainer.sample_datasets import Batch, UnevenSamplesError, split_indices
 from appliance.trainer.shared_tensors import Network
 from appliance.trainer.task import Task
@@ -34,6 +43,7 @@ _UNEXPLAINED = (
     "{sample} has finite values, but even an untrained network gives no finite loss for it; check the sample, "
     "and the task's inputs, network and loss"
 )
+_REMEDY = "correct or remove the sample"
 _OUTLIER = f"bad data: {{sample}} has a loss beyond {MAX_LOSS:g}; correct or remove the sample, or scale the targets"
 
 
@@ -73,6 +83,7 @@ class SampleChecker:
             return
         if outcome == "passes":
             return
+        self._check_head(batch[0])
         for index, sample in zip(indices.tolist(), self.split(batch, indices), strict=True):
             defect = self.find_defect(sample)
             if defect and (found is None or defect != _UNEXPLAINED):
@@ -81,11 +92,36 @@ class SampleChecker:
                     break
         if found is not None:
             self._reject(*found)
+        if _has_gaps(batch) and self._run(map_tensors(_without_gaps, batch)) == "passes":
+            # The network or the loss fails on any single sample.
+            for index, sample in zip(indices.tolist(), self.split(batch, indices), strict=True):
+                if _has_gaps(sample):
+                    self._reject(index, f"bad data: {{sample}} has {_describe_gaps(sample)}; {_REMEDY}")
+
+    def _check_head(self, features: Nested) -> None:
+        """Raise OperatorError if the network has the wrong number of logits, so that no label is blamed for it."""
+        task, shape = self._task, torch.Size()
+        with contextlib.suppress(Exception), torch.no_grad():
+            shape = require_logits(run_network(task, self._reference, features)).shape
+        if task.classes and len(shape) == 2 and shape[1] != task.classes:
+            raise OperatorError(
+                f"the task {task.name} has {task.classes} classes, but its outputs have shape {tuple(shape)}; it must "
+                "return one logit per class"
+            )
+
+    def _as_batch(self, sample: Batch) -> tuple[Batch, _Outcome]:
+        """Run a sample, twice in one batch if it fails alone: ``squeeze()`` removes a batch dimension of 1."""
+        outcome = self._run(sample)
+        if outcome == "raises" and is_stacked(sample, 1):
+            sample = repeat_twice(sample)
+            outcome = self._run(sample)
+        return sample, outcome
 
     def _check_outliers(self, batch: Batch, indices: Tensor) -> None:
         """Reject a validation sample that alone would raise the loss to that of a diverged model."""
         if not self._is_training:
-            outliers = indices[torch.tensor([self._run(sample) != "passes" for sample in self.split(batch, indices)])]
+            outcomes = [self._as_batch(sample)[1] for sample in self.split(batch, indices)]
+            outliers = indices[torch.tensor([outcome != "passes" for outcome in outcomes])]
             if 0 < 2 * len(outliers) < len(indices):
                 self._reject(int(outliers[0]), _OUTLIER)
 
@@ -102,22 +138,28 @@ class SampleChecker:
 
     def find_defect(self, sample: Batch) -> str:
         """Return what is wrong with a batch of one sample, with the placeholder {sample}; empty if nothing is."""
+        sample, outcome = self._as_batch(sample)
         features, targets = sample
-        outcome, remedy = self._run(sample), "correct or remove the sample"
         if outcome == "passes":
             return ""
         clean_features, clean_targets = map_tensors(_without_gaps, sample)
         if _has_gaps(features) and self._run((clean_features, targets)) == "passes":
-            return f"bad data: {{sample}} has {_describe_gaps(features)} in its features; {remedy}"
+            return f"bad data: {{sample}} has {_describe_gaps(features)} in its features; {_REMEDY}"
         if _has_gaps(targets) and (outcome != "raises" or self._run((clean_features, clean_targets)) == "passes"):
-            return f"bad data: {{sample}} has {_describe_gaps(targets)} in its target; {remedy}"
+            return f"bad data: {{sample}} has {_describe_gaps(targets)} in its target; {_REMEDY}{self._unlabelled_hint}"
         if outcome == "raises":
-            return self._explain_exception(clean_features, targets, remedy)
+            return self._explain_exception(clean_features, targets)
         if _has_gaps(features):
-            return f"bad data: {{sample}} has {_describe_gaps(features)} in its features; {remedy}"
+            return f"bad data: {{sample}} has {_describe_gaps(features)} in its features; {_REMEDY}"
         return _UNEXPLAINED if outcome == "not finite" else ""
 
-    def _explain_exception(self, features: Nested, targets: Nested, remedy: str) -> str:
+    @property
+    def _unlabelled_hint(self) -> str:
+        if self._task.multi_label:
+            return "; a loss that masks missing labels needs classes = 0, without multi_label"
+        return f"; mark an unlabelled sample with {IGNORE_INDEX}, or set classes = 0" if self._task.classes else ""
+
+    def _explain_exception(self, features: Nested, targets: Nested) -> str:
         task, no_targets = self._task, map_tensors(torch.zeros_like, targets)
         if self._run((features, no_targets)) == "passes":
             expected = (
@@ -127,15 +169,15 @@ class SampleChecker:
                 if task.classes
                 else ""
             )
-            return f"bad data: {expected}{{sample}} has a label that is out of range; {remedy}"
+            return f"bad data: {expected}{{sample}} has a label that is out of range; {_REMEDY}{self._unlabelled_hint}"
         if self._run((features, map_tensors(_first_class, targets))) == "passes":
             return (
-                f"bad data: the target of {{sample}} does not mark exactly one class; {remedy}, or set multi_label = "
-                "True and classes in the task"
+                f"bad data: the target of {{sample}} does not mark exactly one class (its values must sum to 1); "
+                f"{_REMEDY}, or set multi_label = True and classes in the task"
             )
         clamped = map_tensors(lambda tensor: tensor if tensor.is_floating_point() else tensor.clamp(0, 1), features)
         if self._run((clamped, no_targets)) == "passes":
-            return f"bad data: {{sample}} has a token or category that is out of range for the network; {remedy}"
+            return f"bad data: {{sample}} has a token or category that is out of range for the network; {_REMEDY}"
         return ""
 
     def _run(self, batch: Batch) -> _Outcome:
@@ -145,7 +187,10 @@ class SampleChecker:
         needs_gradients = self._is_training and _has_gaps(batch)
         try:
             with torch.set_grad_enabled(needs_gradients), torch.backends.cudnn.flags(enabled=False):
-                outputs = run_network(task, reference, features)
+                with _watch_running_statistics(reference if needs_gradients else nn.Identity()) as overflows:
+                    outputs = run_network(task, reference, features)
+                if any(overflows):
+                    return "not finite"
                 if task.classes and not self._is_training:
                     logits = main_output(outputs)
                     _ = binary_labels(targets) if task.multi_label else class_indices(logits, targets)
@@ -233,6 +278,21 @@ class _ValueKinds:
             self._ranges[key] = min(low, old_low), max(high, old_high)
         if is_target and not tensor.is_floating_point():
             self._kinds.update((key, label) for label in torch.unique(values).tolist())
+
+
+@contextlib.contextmanager
+def _watch_running_statistics(network: nn.Module) -> Iterator[list[bool]]:
+    """Record for each call of a layer such as BatchNorm whether training on its input would overflow its variance."""
+    overflows: list[bool] = []
+
+    def record(_: nn.Module, inputs: Nested) -> None:
+        overflows.extend(not each.detach().float().square().isfinite().all() for each in tensors_in(inputs))
+
+    with contextlib.ExitStack() as hooks:
+        for layer in network.modules():
+            if getattr(layer, "running_var", None) is not None and not isinstance(layer, torch.jit.ScriptModule):
+                hooks.enter_context(layer.register_forward_pre_hook(record))
+        yield overflows
 
 
 def _first_class(targets: Tensor) -> Tensor:

@@ -2,7 +2,7 @@
 
 import functools
 import hashlib
-import random
+import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, Protocol
@@ -13,6 +13,9 @@ from torch import Tensor
 
 from appliance.common.errors import OperatorError
 from appliance.trainer.nested_tensors import Nested, batch_length, leaves, map_tensors, tensors_in
+from appliance.trainer.seeding import seed_all
+
+log = logging.getLogger(__name__)
 
 Batch = tuple[Nested, Nested]
 """Features for ``Task.inputs`` and targets for ``Task.loss``."""
@@ -134,10 +137,20 @@ class _SeededBatches:
         from torch.utils.data import default_collate  # noqa: PLC0415 - few tasks need it
 
         seed, indices = key
-        torch.default_generator.manual_seed(seed)
-        np.random.seed(seed % 2**32)
-        random.seed(seed)
-        samples = [self._dataset[index] for index in indices]
+        seed_all(seed)
+        samples = []
+        for index in indices:
+            try:
+                samples.append(self._dataset[index])
+            except OperatorError as error:
+                return error
+            except Exception as error:  # a plug-in may raise anything
+                # Only in this site's log, because the exception's text may quote a value.
+                log.warning("sample %d can't be read", index, exc_info=error)
+                return OperatorError(
+                    f"bad data: sample {index} of the dataset {type(self._dataset).__name__} can't be read "
+                    f"({type(error).__name__}; this site's log has the details); correct or remove the sample"
+                )
         try:
             batch = (self._collate_fn or default_collate)(samples)
         except RuntimeError:

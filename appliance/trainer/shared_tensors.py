@@ -13,6 +13,7 @@ from appliance.site.float32_conversion import to_float32
 from appliance.trainer.forward_pass import run_network
 from appliance.trainer.local_layers import find_local_tensors
 from appliance.trainer.nested_tensors import to_device
+from appliance.trainer.seeding import seed_all, seeded
 from appliance.trainer.task import Task
 
 _VARIANCE_SUFFIX = "running_var"
@@ -37,8 +38,7 @@ class Network:
 
         Raises OperatorError if no parameter is trainable, or a tensor can't be shared.
         """
-        with torch.random.fork_rng(devices=[]):
-            torch.default_generator.manual_seed(seed)
+        with seeded(seed):
             self.module = task.network().to(device)
             _initialize_lazy_modules(task, self.module, seed, device)
         self.parameters = [parameter for parameter in self.module.parameters() if parameter.requires_grad]
@@ -169,7 +169,7 @@ def _initialize_lazy_modules(task: Task, module: nn.Module, seed: int, device: t
         return
     dataset = task.training if len(task.training) else task.held_out
     features, _ = next(iter(dataset.batches([torch.zeros(1, dtype=torch.int64)])))
-    torch.default_generator.manual_seed(seed + 1)  # loading may have drawn numbers, depending on the site's data
+    seed_all(seed + 1)  # loading may have drawn numbers, depending on the site's data
     with torch.no_grad():
         run_network(task, module.train(mode=False), to_device(features, device or torch.device("cpu")))
     module.train()

@@ -70,11 +70,11 @@ def create_trainer(
     may_train = node not in study.validation_sites
     if not may_train:
         task = task.with_all_rows_held_out()
-        if task.local_layers:
-            raise OperatorError(
-                f"the task {task.name} has local_layers, which a site in rounds.validation_only never trains; remove "
-                "one of the two"
-            )
+    if task.local_layers and study.validation_sites:
+        raise OperatorError(
+            f"the task {task.name} has local_layers, which a site in rounds.validation_only never trains; remove one "
+            "of the two"
+        )
     account = open_account(directory / "privacy", name, limit, study, task)
     return Trainer(
         study.training,

@@ -1,5 +1,6 @@
 """The ``Task`` base class for plug-ins, which defines a study's network, data, loss and metrics."""
 
+import functools
 import hashlib
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
@@ -13,7 +14,7 @@ from torch import Tensor, nn
 from appliance.aggregation.model_schema import Schema
 from appliance.common.model_metadata import ModelLayout
 from appliance.common.settings import Training
-from appliance.trainer import classification
+from appliance.trainer import class_axis, classification
 from appliance.trainer.nested_tensors import Nested
 from appliance.trainer.sample_datasets import Rows, Samples, Stored
 
@@ -76,7 +77,7 @@ class Task(ABC):
 
     @abstractmethod
     def network(self) -> nn.Module:
-        """Return a new network, initialized from PyTorch's default generator.
+        """Return a new network, initialized from the global generators of PyTorch, NumPy or Python.
 
         Sites exchange the parameters with ``requires_grad`` and BatchNorm's running statistics. Everything else, such
         as frozen pretrained weights, must be identical at every site.
@@ -94,7 +95,13 @@ class Task(ABC):
         """Return the mean loss of a batch, a scalar. Class weights belong here."""
         if self.multi_label:
             return classification.binary_cross_entropy(outputs, targets)
-        return classification.cross_entropy(outputs, targets)
+        return classification.cross_entropy(
+            outputs, targets, has_classes=self.classes > 0, is_class_last=lambda: self._is_class_last
+        )
+
+    @functools.cached_property
+    def _is_class_last(self) -> bool:
+        return class_axis.is_class_last(self)
 
     def right(self, outputs: Nested, targets: Nested) -> int:
         """Return the number of correct predictions in a batch, for the accuracy.

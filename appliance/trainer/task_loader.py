@@ -9,6 +9,7 @@ from appliance.common.settings import Data, TaskSettings
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.trainer import task_code
 from appliance.trainer.import_errors import describe_import_error
+from appliance.trainer.seeding import seeded
 from appliance.trainer.task import Task
 from appliance.trainer.vision import declare_operators
 
@@ -32,7 +33,8 @@ def load(settings: TaskSettings, data: Data, cache: Path, code_dir: Path | None 
         declare_operators()
     module, _, factory = task_code.resolve_factory(settings.name).partition(":")
     try:
-        task = getattr(importlib.import_module(module), factory)(data, settings.options, cache)
+        with seeded(data.seed):  # a random split must stay the same after a restart
+            task = getattr(importlib.import_module(module), factory)(data, settings.options, cache)
     except OperatorError:
         raise
     except Exception as error:

@@ -42,11 +42,12 @@ from appliance.trainer.privacy.noisy_statistics import (
 )
 from appliance.trainer.privacy.study_setup import reject_batch_norm
 from appliance.trainer.sample_checks import SampleChecker
+from appliance.trainer.seeding import derive_seed, seed_all
 from appliance.trainer.shared_evaluation import SharedEvaluation
 from appliance.trainer.shared_tensors import Network
 from appliance.trainer.shared_tensors import is_finite as is_finite_tensor
 from appliance.trainer.task import Task, fingerprint
-from appliance.trainer.training_loop import TrainingLoop, derive_seed, flush_denormals, seed_all
+from appliance.trainer.training_loop import TrainingLoop, flush_denormals
 
 ProgressCallback = Callable[[int, float], None]
 """Called on the training thread after each mini-batch, with the zero-based epoch and its completed fraction."""

@@ -16,6 +16,7 @@ from appliance.trainer.nested_tensors import Nested, is_stacked, select, to_devi
 from appliance.trainer.optimizers import Adam, Gradients, LocalOptimizer, ProximalTerm, TorchOptimizer
 from appliance.trainer.sample_checks import SampleChecker
 from appliance.trainer.sample_datasets import Batch, split_indices
+from appliance.trainer.seeding import derive_seed, seed_each
 from appliance.trainer.shared_tensors import Network, is_finite
 from appliance.trainer.task import Task
 
@@ -91,12 +92,12 @@ class TrainingLoop:
         """Yield an epoch's shuffled mini-batches, omitting the first ``skip``."""
         seeds = self._settings.seed, self._round, epoch, self._task.shard
         order = torch.from_numpy(np.random.default_rng(seeds).permutation(len(self._task.training)))
-        # Seeding per batch makes the network's randomness, such as dropout, reproducible even after resuming.
         seed = derive_seed(*seeds) + skip
         indices = _mini_batches(order, self._settings.batch_size)[skip:]
-        for batch_seed, (features, targets) in enumerate(self._task.training.batches(indices, seed), start=seed):
-            seed_all(batch_seed, self._device)
-            self._indices = indices[batch_seed - seed]
+        for index, (features, targets) in enumerate(
+            seed_each(self._task.training.batches(indices, seed), seed, self._device)
+        ):
+            self._indices = indices[index]
             yield to_device(features, self._device), to_device(targets, self._device)
 
     def _train_step(self, features: Nested, targets: Nested, fraction: float) -> None:
@@ -203,18 +204,6 @@ def _clip_grad_norm(gradients: Gradients, max_norm: float) -> Gradients:
     if norm <= max_norm:
         return gradients
     return [None if gradient is None else gradient * (max_norm / norm) for gradient in gradients]
-
-
-def derive_seed(*entropy: int) -> int:
-    """Derive one seed from several integers."""
-    return int(np.random.SeedSequence(entropy).generate_state(1)[0])
-
-
-def seed_all(seed: int, device: torch.device) -> None:
-    """Seed PyTorch's random generators in this process."""
-    torch.default_generator.manual_seed(seed)
-    if device.type == "cuda":
-        torch.cuda.manual_seed(seed)
 
 
 @contextmanager

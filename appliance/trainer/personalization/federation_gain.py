@@ -11,7 +11,7 @@ from appliance.common.ids import compute_digest
 from appliance.common.metrics import MetricSpec
 from appliance.common.model_metadata import Gain, Metrics
 from appliance.trainer.forward_pass import run_network
-from appliance.trainer.nested_tensors import to_device
+from appliance.trainer.nested_tensors import is_stacked, repeat_twice, to_device
 from appliance.trainer.personalization.acceptance import compute_metrics, rejection_reason
 from appliance.trainer.personalization.cross_fitting import fold_masks, predict_logits
 from appliance.trainer.personalization.ensemble_weights import (
@@ -21,7 +21,9 @@ from appliance.trainer.personalization.ensemble_weights import (
     is_worse_than_prior,
 )
 from appliance.trainer.personalization.study_loss import Interrupted, StudyLoss
-from appliance.trainer.sample_datasets import split_indices
+from appliance.trainer.sample_datasets import Batch, split_indices
+from appliance.trainer.seeding import seed_each
+from appliance.trainer.task import Task
 from appliance.trainer.trainer import Trainer
 from appliance.trainer.training_loop import flush_denormals
 
@@ -106,11 +108,20 @@ def _evaluate(trainer: Trainer, network: nn.Module, stop: Event) -> tuple[Metric
     metrics = trainer.evaluator.evaluate(network, stop).metrics()
     indices = split_indices(torch.arange(min(len(task.held_out), _MAX_PER_SAMPLE_LOSSES)), 1)
     with torch.no_grad(), flush_denormals():
-        for features, targets in task.held_out.batches(indices):
+        for sample in seed_each(task.held_out.batches(indices), 0, trainer.device):
             if stop.is_set():
                 raise Interrupted
-            outputs = run_network(task, network, to_device(features, trainer.device))
-            losses.append(task.loss(outputs, to_device(targets, trainer.device)).item())
+            losses.append(_sample_loss(task, network, to_device(sample, trainer.device)))
     if metrics is None or stop.is_set():
         raise Interrupted
     return metrics, torch.tensor(losses, dtype=torch.float64)
+
+
+def _sample_loss(task: Task, network: nn.Module, sample: Batch) -> float:
+    try:
+        return task.loss(run_network(task, network, sample[0]), sample[1]).item()
+    except Exception:  # a network that ends in ``squeeze()`` needs two samples
+        if not is_stacked(sample, 1):
+            raise
+    features, targets = repeat_twice(sample)
+    return task.loss(run_network(task, network, features), targets).item()

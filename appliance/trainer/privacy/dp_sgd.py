@@ -16,9 +16,10 @@ from appliance.trainer.optimizers import Gradients
 from appliance.trainer.privacy.ledger import PrivacyAccount
 from appliance.trainer.sample_checks import SampleChecker
 from appliance.trainer.sample_datasets import Batch
+from appliance.trainer.seeding import secret_seed, seed_each
 from appliance.trainer.shared_tensors import Network
 from appliance.trainer.task import Task
-from appliance.trainer.training_loop import TrainingLoop, derive_seed, seed_all
+from appliance.trainer.training_loop import TrainingLoop
 
 MAX_GRAD_NORM = 0.99
 """The clipping bound for per-sample gradients. The margin up to 1 absorbs rounding errors."""
@@ -157,18 +158,17 @@ class DpSgdLoop(TrainingLoop):
         self._clipper = PerSampleClipper(task, network)
         self._grid_step = _MAX_ROUNDING_ERROR / math.sqrt(sum(parameter.numel() for parameter in network.parameters))
 
-    def _batches(self, epoch: int, skip: int) -> Iterator[Batch]:
+    def _batches(self, epoch: int, skip: int) -> Iterator[Batch]:  # noqa: ARG002 - all epochs are alike
         """Yield Poisson-sampled batches, which may be empty."""
-        dataset, seed = self._task.training, derive_seed(self._settings.seed, self._round, epoch, self._task.shard)
+        dataset, seed = self._task.training, secret_seed()
         sampled = [
             torch.from_numpy(self._rng.poisson_sample(len(dataset), self._plan.rate))
             for _ in range(skip, self.num_batches)
         ]
         # ``Rows`` can't load an empty batch, so load one sample and discard it.
         nonempty = (indices if len(indices) else torch.zeros(1, dtype=torch.int64) for indices in sampled)
-        for indices, batch in zip(sampled, dataset.batches(nonempty, seed + skip), strict=True):
-            seed_all(seed + skip, self._device)
-            skip += 1
+        batches = seed_each(dataset.batches(nonempty, seed), seed, self._device)
+        for indices, batch in zip(sampled, batches, strict=True):
             yield to_device(select(batch, slice(len(indices))), self._device)
 
     def _compute_gradients(self, features: Nested, targets: Nested) -> Gradients:

@@ -194,15 +194,16 @@ def test_parallel_evaluation_is_bit_identical_to_serial(monkeypatch: pytest.Monk
     many = Shard(0, shard.training, shard.held_out.take(np.tile(np.arange(72), 60)))  # nine chunks
     thread_names = set[str]()
 
-    class Watched(AnnTask):
-        def inputs(self, features: torch.Tensor) -> torch.Tensor:
-            thread_names.add(threading.current_thread().name)
-            return super().inputs(features)
+    def inputs(_: AnnTask, features: torch.Tensor) -> torch.Tensor:
+        thread_names.add(threading.current_thread().name)
+        return features / 255
+
+    monkeypatch.setattr(AnnTask, "inputs", inputs)
 
     def evaluate(cores: int, threads: int = 1) -> tuple[Metrics, int]:
         monkeypatch.setattr("os.sched_getaffinity", lambda _: set(range(cores)))
         thread_names.clear()
-        trainer = Trainer(Training(), Watched(many), Machine(threads=threads))
+        trainer = Trainer(Training(), AnnTask(many), Machine(threads=threads))
         return trainer.evaluate(trainer.initial_model()), len(thread_names)
 
     serial, serial_threads = evaluate(cores=1)

@@ -61,3 +61,9 @@ def test_result_and_schedule_do_not_depend_on_cluster_round(open_session):
     first, later = (execute(session, "train", round_, study_round=1, schedule_round=1) for round_ in (1, 39))
     assert first == later
     assert seen == {1}
+
+
+@pytest.mark.parametrize("node", ["clinic", "bank"])
+def test_every_site_rejects_local_layers(open_session, node):
+    with pytest.raises(OperatorError, match=r"local_layers.*rounds\.validation_only"):
+        open_session(CustomTask(LINEAR, local_layers=("bias",)), node)
