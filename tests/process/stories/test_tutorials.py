@@ -76,7 +76,7 @@ def test_tabular_tutorial_runs_as_written(tmp_path: Path) -> None:
         assert line in printed, printed
     accuracy = re.findall(r"loans +6 +Accuracy: (\S+) % +finished: it has trained 5 rounds", "\n".join(printed))
     assert float(accuracy[-1]) > 85, printed
-    assert documented[2][3] in printed
+    assert documented[2][-3] in printed  # the header of the prediction file
 
 
 def test_custom_task_tutorial_runs_as_written(tmp_path: Path) -> None:
