@@ -52,8 +52,8 @@ SECAGG = (
     Mutation(
         "model of a sum not verified",
         "appliance/validation/models.py",
-        "    _require_equal(entry, downgrade_to(expected, context.studies.protocol))\n    wait_for(entry.digest in context",
-        "    wait_for(entry.digest in context",
+        "    _require_equal(entry, downgrade_to(expected, context.studies.protocol))\n    wait_for(",
+        "    wait_for(",
         "a leader makes all sites train on a model of its choice",
     ),
     Mutation(
