@@ -1,6 +1,7 @@
 """``consensus.engine = "raftos"``: upstream raftos 0.2.6, unchanged, in node processes."""
 
 import contextlib
+import functools
 import socket
 from pathlib import Path
 
@@ -11,6 +12,7 @@ from appliance.common.settings import Consensus
 from appliance.config.cluster_init import ClusterPlan
 from tests.process.cluster import Cluster, plan
 from tests.process.conftest import MakeCluster
+from tests.process.waiting import until
 
 UPSTREAM = Path(__file__).parents[2] / ".venv" / "upstream"
 """Where ``make test`` installs raftos, separately because it is not a dependency."""
@@ -19,11 +21,18 @@ LONG_TIMEOUTS = Consensus(engine="raftos", heartbeat_interval_s=0.2, election_ti
 """A second election before the first commit would leave upstream stuck for good (docs/internals/consensus.md)."""
 
 
+def _has_model_or_second_term(cluster: Cluster) -> bool:
+    return any(node.lineage() or ((status := node.status()) and status.term > 1) for node in cluster.nodes.values())
+
+
 def _start_uncontested(make_cluster: MakeCluster, plan: ClusterPlan) -> Cluster:
     """Start clusters until one commits its first model: a contested first election leaves upstream stuck for good."""
     for _ in range(4):
         cluster = make_cluster(plan)
         cluster.start()
+        with contextlib.suppress(AssertionError):
+            # On a busy machine, the trainer may need longer to load than the wait for the model.
+            until(functools.partial(_has_model_or_second_term, cluster), "the first election's result", within_s=60)
         with contextlib.suppress(AssertionError):
             cluster.wait_initial_model(20.0)
             return cluster
@@ -31,6 +40,7 @@ def _start_uncontested(make_cluster: MakeCluster, plan: ClusterPlan) -> Cluster:
     raise AssertionError("none of four clusters committed a model")
 
 
+@pytest.mark.timeout(500)
 @pytest.mark.skipif(
     not (UPSTREAM / "raftos").is_dir(), reason=f"raftos is not installed in {UPSTREAM}; make test does it"
 )
