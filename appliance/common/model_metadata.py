@@ -70,6 +70,13 @@ class ClassResults(Struct, frozen=True, forbid_unknown_fields=True):
             raise ValueError("a class has more true positives than samples or predictions")
 
 
+ROC_STEPS, ROC_SCALE = 32, 1000
+RocCurve = Annotated[
+    tuple[Annotated[int, Meta(ge=0, le=ROC_SCALE)], ...], Meta(min_length=ROC_STEPS + 1, max_length=ROC_STEPS + 1)
+]
+"""Item i is the true positive rate, in thousandths, at the false positive rate (i / 32)². Low rates matter most."""
+
+
 class Metrics(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """A model's evaluation results on validation data.
 
@@ -83,7 +90,8 @@ class Metrics(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tru
         own: the task's custom metrics by name, each averaged over the samples for which it is defined.
         usual: the majority-class baseline: the accuracy of always predicting the most frequent class.
         sensitivity, specificity: in binary classification, the recall of the second and of the first class.
-        by_class: the results for each class. These three are set from protocol 2, for pooled metrics.
+        by_class: the results for each class.
+        roc: the curve whose area is ``auroc``. These four are set from protocol 2, for pooled metrics.
     """
 
     accuracy: Accuracy
@@ -98,6 +106,7 @@ class Metrics(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tru
     sensitivity: Accuracy | UnsetType = UNSET
     specificity: Accuracy | UnsetType = UNSET
     by_class: ClassResults | UnsetType = UNSET
+    roc: RocCurve | UnsetType = UNSET
 
     @property
     def has_accuracy(self) -> bool:
@@ -277,6 +286,30 @@ class TensorLayout(Struct, frozen=True, forbid_unknown_fields=True):
 
 ModelLayout = tuple[TensorLayout, ...]
 """All tensors of a model, sorted by name. An update must match it exactly."""
+
+
+MAX_RESIDUAL_BINS = 20
+
+
+class ResidualBin(Struct, frozen=True, forbid_unknown_fields=True):
+    """The residuals (target minus prediction) of validation rows with similar predictions, in the target's unit.
+
+    Attributes:
+        predicted: the mean prediction.
+        mean, std: the mean and the standard deviation of the residuals.
+    """
+
+    rows: SampleCount
+    predicted: Loss
+    mean: Loss
+    std: Loss
+
+
+class Residuals(Struct, frozen=True, forbid_unknown_fields=True):
+    """A regression model's residuals on this site's validation set, by ascending prediction. They stay at the site."""
+
+    model: Digest
+    bins: Annotated[tuple[ResidualBin, ...], Meta(max_length=MAX_RESIDUAL_BINS)]
 
 
 class Gain(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):

@@ -43,6 +43,7 @@ class Study(Section, frozen=True):
     Attributes:
         initial: the initial model: a safetensors file, or ``study:NAME`` for the best model of another study. None
             starts from a newly initialized network.
+        trial: whether the study only tests a new cluster, and is paused when another study begins to train.
     """
 
     name: StudyName
@@ -54,6 +55,7 @@ class Study(Section, frozen=True):
     aggregation: Aggregation = Aggregation()
     delivery: Delivery = Delivery()
     privacy: Privacy = Privacy()
+    trial: bool | UnsetType = UNSET
 
     @property
     def digest(self) -> Digest:

@@ -100,6 +100,7 @@ def _validate_study(study: Study, path: Path | str) -> Study:
 def render_study(study: Study) -> str:
     """Render a study as TOML that parses to the same study. Most default values are omitted."""
     top_level = {key: value for key in ("name", "description", "initial") if (value := getattr(study, key))}
+    top_level |= {} if study.trial is msgspec.UNSET else {"trial": study.trial}
     task, task_options = msgspec.structs.replace(study.task, options={}), study.task.options
     parts = [render_pairs(top_level), render_section("task", task, always_show=("name", "data"))]
     parts += [render_nested_table("task.options", task_options)] if task_options else []

@@ -41,6 +41,7 @@ from appliance.node.monitoring.status import (
     summary,
     usual_waits_s,
 )
+from appliance.node.monitoring.study_details import study_details
 from appliance.node.monitoring.study_stalls import StudyStallDetector
 from appliance.node.services import Services
 from appliance.node.study_start import StudyStarter
@@ -205,12 +206,7 @@ class RunningNode:
         """Return the details of all studies, in scheduling order."""
         node_views, wall_now, stalls = self._node_views(None), self._services.wall_clock(), self._study_stalls.stalls
         views = {view.name: view for view in study_views(self._core, self._peers, wall_now, node_views, stalls)}
-        return [
-            StudyDetails(
-                views[name], state.study, state.digest, state.started_by, state.started_at, state.initial.columns
-            )
-            for name, state in self._core.studies.by_name.items()
-        ]
+        return [study_details(views[name], state) for name, state in self._core.studies.by_name.items()]
 
     async def store_initial_model(self, chunks: AsyncIterable[bytes], size: int) -> Digest:
         """Store and pin the initial model of a study that is about to start."""

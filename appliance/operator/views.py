@@ -8,7 +8,7 @@ from msgspec import Struct
 
 from appliance.common.ids import Digest, NodeName, Round, StudyName, Term, Version
 from appliance.common.metrics import MetricDirection
-from appliance.common.model_metadata import Gain, MetricName, Metrics, WallTime
+from appliance.common.model_metadata import Gain, MetricName, Metrics, ResidualBin, WallTime
 from appliance.common.settings import Member
 from appliance.common.study import Study
 from appliance.protocol.versioning import PROTOCOL_VERSION
@@ -285,6 +285,10 @@ class StudyView(Struct, frozen=True):
         slow_round: set if its rounds do not fit into their deadline.
         study_round: its open or next training round, from 1; None before the first is due, and after the last.
         validation_only: the sites that only evaluate its models. They count towards neither ``needs`` nor ``lacks``.
+        trained_rounds, max_rounds: its completed training rounds, and ``rounds.last``.
+        left_s: the estimated seconds until it has trained ``max_rounds``; None without a basis for an estimate.
+        behind: the studies that train before it, if it is queued.
+        command: the command that ends its wait, if it is queued, paused or lacks approvals; otherwise empty.
     """
 
     name: StudyName
@@ -315,10 +319,22 @@ class StudyView(Struct, frozen=True):
     slow_round: SlowRoundView | None = None
     study_round: int | None = None
     validation_only: list[NodeName] = []
+    trained_rounds: int = 0
+    max_rounds: int | None = None
+    left_s: float | None = None
+    behind: list[StudyName] = []
+    command: str = ""
 
     def training_sites(self, sites: Iterable[NodeName]) -> set[NodeName]:
         """Return ``sites`` without the validation-only ones."""
         return set(sites).difference(self.validation_only)
+
+
+class ResidualsView(Struct, frozen=True):
+    """A regression model's residuals on this site's validation set."""
+
+    version: Version
+    bins: list[ResidualBin]
 
 
 class StudyDetails(Struct, frozen=True):
@@ -328,6 +344,10 @@ class StudyDetails(Struct, frozen=True):
         by, at: the site whose operator started it, and when.
         digest: the study digest, to which approvals are bound.
         columns: the number of data columns for which each site reports sums before training, in the statistics round.
+        file: its settings as a study file.
+        classes: the names of its classes; empty if the study does not name them.
+        residuals: those of its best model, or else of the latest that this site has evaluated; None unless the task is
+            tabular regression.
     """
 
     view: StudyView
@@ -336,6 +356,9 @@ class StudyDetails(Struct, frozen=True):
     by: NodeName
     at: WallTime
     columns: int = 0
+    file: str = ""
+    classes: list[str] = []
+    residuals: ResidualsView | None = None
 
 
 class WaitingView(Struct, frozen=True):

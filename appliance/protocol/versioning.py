@@ -35,6 +35,7 @@ FEATURE_VERSIONS: dict[str, int] = {
     "Finished.report": 2,
     "GlobalModel.is_better": 2,
     "GlobalModel.judged.by_class": 2,
+    "GlobalModel.judged.roc": 2,
     "GlobalModel.judged.sensitivity": 2,
     "GlobalModel.judged.specificity": 2,
     "GlobalModel.study_digest": 2,
@@ -58,6 +59,7 @@ FEATURE_VERSIONS: dict[str, int] = {
     "UpgradeWanted": 2,
     "privacy.site_metrics": 2,
     "rounds.validation_only": 2,
+    "trial": 2,
 }
 """The features added after protocol 1, each with the version that introduced it. Older nodes can't decode them.
 
