@@ -4,7 +4,7 @@ import numpy as np
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
-from appliance.aggregation.score_histograms import curve_areas
+from appliance.aggregation.score_histograms import curve_areas, roc_curve
 from appliance.common.model_metadata import MAX_REPORTED_CLASSES, ClassResults, Metrics
 
 
@@ -32,6 +32,8 @@ def with_class_metrics(
     aurocs = [None if pair is None else pair[0] for pair in areas] * (2 if is_binary else 1)
     results = ClassResults(tuple(actual.tolist()), tuple(predicted.tolist()), tuple(correct.tolist()), tuple(aurocs))
     metrics = replace(metrics, by_class=results)
+    if metrics.auroc is not None:
+        metrics = replace(metrics, roc=roc_curve(histograms[[pair is not None for pair in areas]]))
     if is_binary and is_defined.all():
         specificity, sensitivity = (correct / actual).tolist()
         metrics = replace(metrics, sensitivity=sensitivity, specificity=specificity)

@@ -10,6 +10,8 @@ Bins are narrowest at chance level and widen on both sides. They cover the whole
 import numpy as np
 from numpy.typing import NDArray
 
+from appliance.common.model_metadata import ROC_SCALE, ROC_STEPS
+
 _MAX_CLASSES = 100
 """Tasks with more classes get no histograms, which would be larger than many models."""
 _TOTAL_BINS, _MIN_BINS = 5000, 200
@@ -92,6 +94,28 @@ def curve_areas(positives: NDArray[np.int64], negatives: NDArray[np.int64]) -> t
     return _clamp_to_unit((positive * negatives_below).sum() / total / negative.sum()), _clamp_to_unit(
         (positive * precision).sum() / total
     )
+
+
+def roc_curve(histograms: NDArray[np.int64]) -> tuple[int, ...]:
+    """Return the ROC curve (``RocCurve``), averaged over the classes. Every histogram must be non-empty.
+
+    It uses only integers, so that every node computes the same curve.
+    """
+    curves = [_true_positive_rates(*pair) for pair in histograms]
+    return tuple(sum(rates) // len(curves) for rates in zip(*curves, strict=True))
+
+
+def _true_positive_rates(positives: NDArray[np.int64], negatives: NDArray[np.int64]) -> list[int]:
+    true_positives, false_positives = (np.pad(counts[::-1].cumsum(), (1, 0)) for counts in (positives, negatives))
+    false_positives *= ROC_STEPS**2
+    targets = np.arange(ROC_STEPS) ** 2 * negatives.sum()
+    rates = []
+    for target, end in zip(targets.tolist(), np.searchsorted(false_positives, targets, side="right"), strict=True):
+        (left, right), (low, high) = (each[end - 1 : end + 1].tolist() for each in (false_positives, true_positives))
+        # Scores within one bin are tied, so the curve is straight between its points.
+        interpolated = low * (right - left) + (high - low) * (target - left)
+        rates.append(ROC_SCALE * interpolated // ((right - left) * int(true_positives[-1])))
+    return [*rates, ROC_SCALE]
 
 
 def _bin_indices(values: NDArray[np.float64], bins: int) -> NDArray[np.int64]:

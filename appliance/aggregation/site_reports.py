@@ -24,7 +24,7 @@ def _shareable_metrics(counts: Counts) -> Metrics | None:
     metrics = counts.metrics(by_class=True)
     if metrics is None or not counts.classes:
         return metrics
-    metrics, class_sizes = replace(metrics, by_class=UNSET), counts.answers[2]
+    metrics, class_sizes = replace(metrics, by_class=UNSET, roc=UNSET), counts.answers[2]
     if min(class_sizes.min(), counts.cases - class_sizes.max()) < MIN_SHARED_SAMPLES:
         metrics = replace(metrics, f1=None, auroc=None, average_precision=None, sensitivity=UNSET, specificity=UNSET)
     if min(class_sizes.max(), counts.cases - class_sizes.max()) < MIN_SHARED_SAMPLES:

@@ -206,7 +206,8 @@ class RunningNode:
         """Return the details of all studies, in scheduling order."""
         node_views, wall_now, stalls = self._node_views(None), self._services.wall_clock(), self._study_stalls.stalls
         views = {view.name: view for view in study_views(self._core, self._peers, wall_now, node_views, stalls)}
-        return [study_details(views[name], state) for name, state in self._core.studies.by_name.items()]
+        residuals, states = self._services.participant_jobs.evaluations.residuals, self._core.studies.by_name
+        return [study_details(views[name], state, residuals.get(name)) for name, state in states.items()]
 
     async def store_initial_model(self, chunks: AsyncIterable[bytes], size: int) -> Digest:
         """Store and pin the initial model of a study that is about to start."""

@@ -18,7 +18,7 @@ from appliance.aggregation.update_validation import validate_update
 from appliance.common.clock import Clock
 from appliance.common.errors import ApplianceError, RemoteError, StateError
 from appliance.common.ids import Digest, StudyName
-from appliance.common.model_metadata import ClassCount, Gain, MetricNames, ModelLayout, SampleCount
+from appliance.common.model_metadata import ClassCount, Gain, MetricNames, ModelLayout, Residuals, SampleCount
 from appliance.common.settings import NonNegative
 from appliance.common.zero_copy import Buffer
 from appliance.http.server import serve_routes, unix_listener
@@ -117,6 +117,7 @@ class _Handlers:
             web.post("/v1/failure", self._post_failure),
             web.get("/v1/spare-time", self._get_idle_policy),
             web.put("/v1/studies/{study}/gain", self._put_gain),
+            web.put("/v1/studies/{study}/residuals", self._put_residuals),
         ]
 
     async def _get_work(self, request: web.Request) -> web.Response:
@@ -212,6 +213,12 @@ class _Handlers:
         study, gain = _convert(request.match_info["study"], StudyName), _decode_json(await request.read(), Gain)
         self._queue.evaluations.add_gain(study, gain)
         await asyncio.to_thread(self._queue.evaluations.save)
+        return web.Response(status=204)
+
+    async def _put_residuals(self, request: web.Request) -> web.Response:
+        study = _convert(request.match_info["study"], StudyName)
+        residuals = _decode_json(await request.read(), Residuals)
+        await asyncio.to_thread(self._queue.evaluations.residuals.add, study, residuals)
         return web.Response(status=204)
 
     async def _post_failure(self, request: web.Request) -> web.Response:

@@ -9,6 +9,7 @@ from msgspec import Struct
 from appliance.common.ids import Digest, StudyName
 from appliance.common.model_metadata import Gain, Metrics
 from appliance.storage.checksummed import read_or_default, write_checksummed
+from appliance.storage.residuals import ResidualStore
 
 MAX_STUDIES = 100
 MAX_MODELS_PER_STUDY = 100
@@ -37,6 +38,9 @@ class EvaluationStore:
 
     Each training round replaces a study's evaluation in memory. The final one must be written with ``save``, because
     the final model is not evaluated again.
+
+    Attributes:
+        residuals: those of regression models. They have their own file, which release 0.2 ignores.
     """
 
     _MAGIC = b"p2pfl-node judgements 1\n"
@@ -46,6 +50,7 @@ class EvaluationStore:
         self._path = path
         self._lock = threading.Lock()
         self._latest: dict[StudyName, LocalEvaluation] = read_or_default({}, path, self._MAGIC, _decoder.decode)
+        self.residuals = ResidualStore(path.with_name("residuals"))
 
     def get(self, study: StudyName) -> LocalEvaluation | None:
         """Return a study's evaluation, or None if it has none or was evicted by more recent studies."""

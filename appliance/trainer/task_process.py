@@ -16,7 +16,7 @@ import msgspec
 from appliance.aggregation.counts import Counts
 from appliance.common.errors import ApplianceError, NodeGoneError, OperatorError, PrivacyError, RemoteError
 from appliance.common.ids import Digest, compute_digest
-from appliance.common.model_metadata import Gain
+from appliance.common.model_metadata import Gain, Residuals
 from appliance.common.study import Study
 from appliance.site.client import Ending, RoundOverError, Site, Work
 from appliance.site.work_orders import WorkOrder
@@ -24,6 +24,7 @@ from appliance.trainer.approvals import Approvals
 from appliance.trainer.cpu_priority import set_background_priority
 from appliance.trainer.import_errors import describe_import_error
 from appliance.trainer.personalization.background_training import BackgroundTrainer
+from appliance.trainer.residuals import residual_bins
 from appliance.trainer.study_session import Session
 from appliance.trainer.trainer import Trainer, TrainingResult
 
@@ -235,6 +236,16 @@ class _Worker:
             # After submitting, so that the round is not delayed: this evaluation is only for the site's status.
             metrics = trainer.evaluate_loaded(self._status.heartbeat)
             work.judged(metrics.accuracy, metrics.loss)
+        is_regression = order.study.task.name == "tabular" and not trainer.classes
+        if is_regression and order.kind in ("train", "judge") and order.base is not None:
+            self._report_residuals(order.study, order.base, trainer)
+
+    def _report_residuals(self, study: Study, base: Digest, trainer: Trainer) -> None:
+        try:
+            if bins := residual_bins(trainer, self._site.model(base), self._status.heartbeat):
+                self._site.ask("PUT", f"/v1/studies/{study.name}/residuals", msgspec.json.encode(Residuals(base, bins)))
+        except OperatorError as error:  # the update is submitted, so this must not fail the work
+            log.info("study %s: the console will lack this model's residuals: %s", study.name, error)
 
     def _report_no_local_model(
         self, study: Study, base: Digest, trainer: Trainer, result: TrainingResult, reason: str

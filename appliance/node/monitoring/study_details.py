@@ -1,14 +1,18 @@
 """Builds the response of ``GET /v1/studies``."""
 
+from itertools import chain
+
 from appliance.common.errors import OperatorError
 from appliance.common.study import Study
 from appliance.config.initial_schema import study_schema
 from appliance.config.study_file import render_study
-from appliance.operator.views import StudyDetails, StudyView
+from appliance.operator.views import ResidualsView, StudyDetails, StudyView
+from appliance.rounds.lineage import Lineage
 from appliance.rounds.study_state import StudyState
+from appliance.storage.residuals import BinsByModel
 
 
-def study_details(view: StudyView, state: StudyState) -> StudyDetails:
+def study_details(view: StudyView, state: StudyState, residuals: BinsByModel) -> StudyDetails:
     """Return a study's state and settings."""
     return StudyDetails(
         view,
@@ -19,7 +23,14 @@ def study_details(view: StudyView, state: StudyState) -> StudyDetails:
         state.initial.columns,
         file=render_study(state.study),
         classes=_class_names(state.study),
+        residuals=_residuals_view(state.lineage, residuals) if residuals else None,
     )
+
+
+def _residuals_view(lineage: Lineage, residuals: BinsByModel) -> ResidualsView | None:
+    best = () if lineage.best is None else (lineage.best[0],)
+    model = next((each for each in chain(best, reversed(lineage.models)) if each.digest in residuals), None)
+    return None if model is None else ResidualsView(model.version, list(residuals[model.digest]))
 
 
 def _class_names(study: Study) -> list[str]:
