@@ -104,6 +104,12 @@ def _check_study(config: Config, study_file: Path, study: Study, start: StartChe
     return f"{study_file}: this site can run the study {study.name}\n{report}{suffix}"
 
 
+def dry_run_study(config: Config, study: Study) -> None:
+    """Raise OperatorError if this site's data or code can't run a new study. Does nothing without PyTorch."""
+    if importlib.util.find_spec("torch") is not None:
+        _dry_run(config, study, None, None, None)
+
+
 def _run_as_service(user: str, config: Config, func: Callable[[], str]) -> str:
     """Run ``func`` as the service's user if called as root on an installed node: root could read more files."""
     return _run_as_user(user, func) if config.state == INSTALLED and os.geteuid() == 0 else func()

@@ -1,15 +1,25 @@
 """``p2pfl-node init``: generates a ready-to-run cluster in a directory."""
 
+import importlib.util
+import os
 import shlex
+import sys
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Literal, cast
 
 import click
+from click.core import ParameterSource
 
+from appliance.cli.check import dry_run_study
+from appliance.cli.disclosure import format_warning
 from appliance.cli.options import program_command
+from appliance.common.errors import OperatorError
 from appliance.common.settings import Data, TaskSettings
-from appliance.config.cluster_init import ClusterPlan, create_cluster, default_privacy
-from appliance.trainer.task_code import code_digest
+from appliance.common.text_sanitizing import escape_unprintable
+from appliance.config.cluster_init import ClusterPlan, create_cluster, default_privacy, is_loopback
+from appliance.config.config import Config
+from appliance.trainer.task_code import BUILT_IN, code_digest, resolve_factory
 
 DEFAULT_NODES = 5
 
@@ -26,7 +36,7 @@ class DataSource(click.ParamType[tuple[str, Path | None]]):
         if (source, path) == ("digits", ""):
             return "digits", None
         if source in {"mnist", "table"} and path:
-            return source, Path(path)
+            return source, Path(os.path.expanduser(path))  # the shell leaves a ~ after the colon
         return self.fail(f"{value!r} is not one of digits, mnist:PATH (with MNIST/raw in it), table:FILE", param, ctx)
 
 
@@ -47,7 +57,9 @@ class ImageSource(DataSource):
 @click.command(short_help="Generate a cluster: keys, configuration and data.")
 @click.argument("folder", metavar="DIR", type=click.Path(path_type=Path))
 @click.option(
-    "--nodes", type=click.IntRange(min=1), help=f"Number of nodes.  [default: one per --host, or {DEFAULT_NODES}]"
+    "--nodes",
+    type=click.IntRange(min=1),
+    help=f"Number of nodes.  [default: one per --host or table, or {DEFAULT_NODES}]",
 )
 @click.option(
     "--host",
@@ -64,53 +76,153 @@ class ImageSource(DataSource):
     show_default=True,
     help="Ports: mesh P, consensus P+1, operator P+2. Add 10 for each further node on the same host.",
 )
-@click.option("--data", type=DataSource(), default="digits", show_default=True, help="Data source.")
+@click.option(
+    "--data",
+    type=DataSource(),
+    multiple=True,
+    default=["digits"],
+    show_default=True,
+    help="Data of all nodes, or repeat table:FILE once per node.",
+)
 @click.option(
     "--alpha",
     type=click.FloatRange(min=0, min_open=True),
     help="Split the data non-IID, with Dirichlet(alpha) label skew.  [default: IID]",
 )
 @click.option("--seed", type=click.IntRange(min=0), default=0, show_default=True, help="Seed for the data split.")
-@click.option("--task", default="ann", show_default=True, help="Task: ann, cnn, tabular, or MODULE:FACTORY.")
+@click.option(
+    "--task", default="ann", help="Task: ann, cnn, tabular, or MODULE:FACTORY.  [default: ann; tabular for tables]"
+)
 @click.option("--task-folder", type=click.Path(path_type=Path), help="Directory that contains the task's module.")
 @click.option("--cluster", "name", default="p2pfl", show_default=True, help="Cluster name.")
+@click.option(
+    "--accept",
+    type=click.Choice(["all", "ask"]),
+    default="all",
+    show_default=True,
+    help="Studies that may use a site's data: all, or those that its operator approves.",
+)
 def init(
     *,
     folder: Path,
     nodes: int | None,
     hosts: tuple[str, ...],
     base_port: int,
-    data: tuple[str, Path | None],
+    data: tuple[tuple[str, Path | None], ...],
     alpha: float | None,
     seed: int,
     task: str,
     task_folder: Path | None,
     name: str,
+    accept: Literal["all", "ask"],
 ) -> None:
-    """Generate a cluster in DIR: a CA, and each node's configuration, keys and data shard.
+    """Generate a cluster in DIR: a CA, and each node's configuration and keys.
 
-    The first study (study.toml in each node's directory) starts automatically.
+    With one --data, each node gets a shard of it. With one table for each node, each gets its own.
+
+    A trial study (study.toml in each node's directory) starts automatically, except with --accept ask or the task
+    tabular. Write your own study with p2pfl-node study new.
     """
-    nodes = nodes or (len(hosts) if len(hosts) > 1 else DEFAULT_NODES)
+    sources = [
+        Data(cast(Literal["digits", "mnist", "table"], source), path and path.absolute(), alpha=alpha, seed=seed)
+        for source, path in data
+    ]
+    nodes = nodes or next((len(each) for each in (hosts, sources) if len(each) > 1), DEFAULT_NODES)
+    if sources[0].source == "table" and not _is_given("task"):
+        task = "tabular"
+    _validate_sources(sources, nodes, task)
     code_dir = task_folder.absolute() if task_folder else None
     plan = ClusterPlan(
         nodes=nodes,
         hosts=hosts,
         base_port=base_port,
         name=name,
-        data=Data(source=cast(Literal["digits", "mnist", "table"], data[0]), path=data[1], alpha=alpha, seed=seed),
+        data=sources[0],
+        each=tuple(sources) if len(sources) > 1 else (),
         task=TaskSettings(name=task, code=code_digest(task, code_dir)),
         code=code_dir,
         privacy=default_privacy(nodes),
+        accept=accept,
+        trial=True,
     )
-    files = create_cluster(folder, plan)
+    files = create_cluster(folder, plan, lambda configs: _verify(plan, configs, has_data_option=_is_given("data")))
+    _print_next_steps(folder, plan, files[0])
+
+
+def _is_given(option: str) -> bool:
+    return click.get_current_context().get_parameter_source(option) is not ParameterSource.DEFAULT
+
+
+def _validate_sources(sources: Sequence[Data], nodes: int, task: str) -> None:
+    is_table = [data.source == "table" for data in sources]
+    if len(sources) > 1:
+        if not all(is_table):
+            raise OperatorError("--data can be repeated only for tables: give one source, or table:FILE for each node")
+        if len(sources) != nodes:
+            raise OperatorError(f"{len(sources)} tables given for {nodes} nodes; give one for all, or one per node")
+        if sources[0].alpha is not None:
+            raise OperatorError("--alpha splits one dataset, but each node has its own table; remove --alpha")
+    if task == "tabular" and not is_table[0]:
+        raise OperatorError("the task tabular needs a table; add --data table:FILE, once for each node")
+    if task != "tabular" and task in BUILT_IN and is_table[0]:
+        raise OperatorError(f"the task {task} needs images, not a table; remove --task")
+
+
+def _verify(plan: ClusterPlan, configs: Sequence[Config], *, has_data_option: bool) -> None:
+    """Raise OperatorError if a node can't read its data, or can't run the first study."""
+    seen = set[Path | None]()
+    for config in configs:
+        [data] = config.data.values()
+        path, is_local = data.path, is_loopback(config.me.host)
+        if path is not None and not is_local and not os.path.lexists(path):
+            _warn(f"{path} is not on this machine; {config.node} needs it on {config.me.host}")
+        elif path not in seen:
+            seen.add(path)
+            _verify_site(plan, config, data, has_data_option=has_data_option)
+        elif plan.each and is_local:
+            raise OperatorError(f"{path} is given twice; give each node its own table, or one table for all")
+
+
+def _verify_site(plan: ClusterPlan, config: Config, data: Data, *, has_data_option: bool) -> None:
+    if data.path is not None and not os.access(data.path, os.R_OK):
+        raise OperatorError(f"{data.path}: {'permission denied' if os.path.exists(data.path) else 'does not exist'}")
+    if data.path is not None and plan.task.name == "tabular" and importlib.util.find_spec("pyarrow"):
+        from appliance.trainer.tabular.table import Table  # noqa: PLC0415 - needs PyArrow
+
+        Table(data.path, text_columns=())
+    if not plan.has_first_study or (plan.task.name in BUILT_IN and data.source == "digits"):
+        return
+    try:
+        dry_run_study(config, plan.study)
+    except OperatorError as error:
+        if has_data_option or not _has_factory(plan.task.name):
+            raise OperatorError(f"the first study would fail: {error}") from None
+        # --data can't describe every dataset, so scripts for release 0.2 complete node.toml afterwards.
+        _warn(f"the task fails with the default data; set its data in each node.toml before the start: {error}")
+
+
+def _has_factory(task: str) -> bool:
+    """Return whether the dry run could import the task's module, and it defines the factory."""
+    module, _, factory = resolve_factory(task).partition(":")
+    return callable(getattr(sys.modules.get(module), factory, None))
+
+
+def _warn(text: str) -> None:
+    click.echo(format_warning(escape_unprintable(text)), err=True)
+
+
+def _print_next_steps(folder: Path, plan: ClusterPlan, file: Path) -> None:
+    program, config = program_command(), f"--config {shlex.quote(str(file))}"
+    click.echo(f"{folder}: created the cluster {plan.name} with {plan.nodes} node{'s' if plan.nodes > 1 else ''}")
+    if not plan.has_first_study:
+        kind = "--label COLUMN" if plan.task.name == "tabular" else f"--task {shlex.quote(plan.task.name)}"
+        click.echo(f"Write a study:\n  {program} study new NAME {kind} {config}")
     click.echo(
-        f"{folder}: created the cluster {name} with {nodes} node{'s' if nodes > 1 else ''}\n"
         f"Run all nodes in this terminal, until Ctrl-C:\n"
-        f"  {program_command()} run --all {shlex.quote(str(folder))}\n"
+        f"  {program} run --all {shlex.quote(str(folder))}\n"
         f"Or start each node separately, here or on a machine with its directory:\n"
-        f"  {program_command()} run --config {shlex.quote(str(files[0]))}\n"
+        f"  {program} run {config}\n"
         f"Watch the status:\n"
-        f"  {program_command()} status --config {shlex.quote(str(files[0]))} --watch\n"
+        f"  {program} status {config} --watch\n"
         f"Keep {folder / 'ca' / 'ca.key'} off the nodes' machines: it issues member certificates."
     )

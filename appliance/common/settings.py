@@ -382,11 +382,13 @@ class StudiesSettings(Section, frozen=True):
         accept: ``ask``: only studies that the operator approves. ``all``: every study that a member starts.
         code: the directory with the modules of tasks that are not installed as packages.
         first: a study file, which is started automatically if the cluster has never had a study.
+        first_optional: whether ``first`` may be missing when the node starts. No study then starts automatically.
     """
 
     accept: Literal["ask", "all"] = "ask"
     code: Path | None = None
     first: Path | None = None
+    first_optional: bool = False
 
 
 class Operator(Section, frozen=True):

@@ -12,11 +12,12 @@ import re
 import shutil
 import tempfile
 from collections import Counter
+from collections.abc import Callable
 from pathlib import Path
 from typing import Literal
 
 import msgspec
-from msgspec import Struct
+from msgspec import UNSET, Struct
 
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
@@ -41,7 +42,7 @@ from appliance.common.settings import (
 from appliance.common.study import Study, find_study_error
 from appliance.config import config, template
 from appliance.config.config import Config
-from appliance.config.study_file import parse_study, render_study
+from appliance.config.study_file import load_study, render_study
 from appliance.pki.authority import Authority, certificate_pem, generate_key, key_pem
 from appliance.pki.ca_store import CaStore
 from appliance.pki.trust_store import TrustStore
@@ -53,7 +54,8 @@ _MAX_PORT = 65535
 STUDY_FILE = "study.toml"
 _PUBLIC_MODE, _PRIVATE_MODE = 0o644, 0o600
 _CLUSTER_NAME = re.compile(r"[A-Za-z0-9._-]{1,64}")
-_PRIVACY_COMMENTS = {
+_STUDY_COMMENTS = {
+    "trial = true": "# This study only tests the cluster. It is paused when another one begins to train.\n",
     "trusted_sites = true": (
         "# A round may close with fewer than three sites, so that a small cluster keeps\n"
         "# training. A site can then compute another's update. Remove this key unless\n"
@@ -92,6 +94,8 @@ class ClusterPlan(Struct, frozen=True, kw_only=True):
         task, training, rounds, aggregation, delivery, privacy, initial: settings of the first study, which starts
             automatically. ``initial`` is the file of its initial model. ``privacy`` defaults to the scheme of Behera et
             al., in which the aggregator decrypts each update (``sealed``); new clusters use ``default_privacy``.
+        accept: every node's ``studies.accept``.
+        trial: whether the first study gives way to the next one.
     """
 
     nodes: int = 5
@@ -112,6 +116,13 @@ class ClusterPlan(Struct, frozen=True, kw_only=True):
     initial: Path | None = None
     machine: Machine = Machine()
     code: Path | None = None
+    accept: Literal["ask", "all"] = "all"
+    trial: bool = False
+
+    @property
+    def has_first_study(self) -> bool:
+        """False if studies need approval, or if the task is tabular and nobody has named its columns."""
+        return self.accept == "all" and (self.task.name != "tabular" or bool(self.task.options))
 
     @property
     def study(self) -> Study:
@@ -125,11 +136,15 @@ class ClusterPlan(Struct, frozen=True, kw_only=True):
             aggregation=self.aggregation,
             delivery=self.delivery,
             privacy=self.privacy,
+            trial=self.trial or UNSET,
         )
 
 
-def create_cluster(folder: Path, plan: ClusterPlan) -> list[Path]:
+def create_cluster(folder: Path, plan: ClusterPlan, verify: Callable[[list[Config]], None] | None = None) -> list[Path]:
     """Create a cluster and return the path of each node's configuration file.
+
+    Args:
+        verify: gets the nodes' configurations before the directory appears, and may raise OperatorError.
 
     Raises:
         OperatorError: the plan is invalid, or the directory is not empty. Nothing is written in that case.
@@ -145,7 +160,9 @@ def create_cluster(folder: Path, plan: ClusterPlan) -> list[Path]:
     except OSError as error:
         raise OperatorError(f"{folder.parent}: can't be written ({error.strerror}); choose another directory") from None
     try:
-        _write_cluster(staging_dir, plan)
+        configs = _write_cluster(staging_dir, plan)
+        if verify is not None:
+            verify(configs)
         # rename() only replaces an empty directory, so concurrent commands can't mix their files.
         os.rename(staging_dir, folder)
         fsync_directory(folder.parent)
@@ -169,10 +186,12 @@ def _validate_plan(plan: ClusterPlan) -> None:
         raise OperatorError(
             f"base port {plan.base_port} would need ports up to {highest_port}; they must be 1 to {_MAX_PORT}"
         )
-    if problem := find_study_error(plan.study, plan.nodes):
+    if plan.has_first_study and (problem := find_study_error(plan.study, plan.nodes)):
         raise OperatorError(problem)
     if plan.protocol == 1 and plan.privacy.shares_site_metrics:
         raise OperatorError("privacy.site_metrics needs protocol 2")
+    if plan.protocol == 1 and plan.trial:
+        raise OperatorError("trial needs protocol 2")
     if not _CLUSTER_NAME.fullmatch(plan.name):
         raise OperatorError(
             f"the cluster name {plan.name!r} must be 1 to 64 letters, digits, dots, hyphens or underscores"
@@ -191,23 +210,26 @@ def _assign_addresses(plan: ClusterPlan) -> dict[NodeName, Member]:
     return members
 
 
-def _normalize_host(host: str) -> str:
-    """Normalize a host name, mapping every loopback address to "localhost". Does not query DNS."""
+def is_loopback(host: str) -> bool:
+    """Return whether a host is "localhost" or a loopback address. Does not query DNS."""
     try:
-        is_loopback = ipaddress.ip_address(host).is_loopback
+        return ipaddress.ip_address(host).is_loopback
     except ValueError:
-        is_loopback = host.lower() == "localhost"
-    return "localhost" if is_loopback else host.lower()
+        return host.lower() == "localhost"
 
 
-def _write_cluster(staging_dir: Path, plan: ClusterPlan) -> None:
+def _normalize_host(host: str) -> str:
+    return "localhost" if is_loopback(host) else host.lower()
+
+
+def _write_cluster(staging_dir: Path, plan: ClusterPlan) -> list[Config]:
     authority = Authority.create(plan.name)
     ca = TrustStore.from_authority(authority).pem
     directory = _make_private_dir(staging_dir / "ca")
     write_atomically(directory / "ca.key", key_pem(authority.key), _PRIVATE_MODE)
     write_atomically(directory / "ca.pem", ca, _PUBLIC_MODE)
     ca_store = CaStore(directory, authority)
-    members = _assign_addresses(plan)
+    members, configs = _assign_addresses(plan), []
     for index, (node, member) in enumerate(members.items()):
         directory = _make_private_dir(staging_dir / node)
         _make_private_dir(directory / "state")
@@ -220,18 +242,18 @@ def _write_cluster(staging_dir: Path, plan: ClusterPlan) -> None:
         write_atomically(tls / "node.pem", certificate_pem(certificate), _PUBLIC_MODE)
         file = directory / "node.toml"
         write_atomically(file, template.render(_node_config(plan, members, node, index)).encode(), _PUBLIC_MODE)
-        write_atomically(directory / STUDY_FILE, _render_first_study(plan.study).encode(), _PUBLIC_MODE)
-        config.load(file)
-        parse_study(
-            (directory / STUDY_FILE).read_text(encoding="utf-8"), directory / STUDY_FILE
-        )  # not load_study, which would require the tabular task's options; they are added later
+        if plan.has_first_study:
+            write_atomically(directory / STUDY_FILE, _render_first_study(plan.study).encode(), _PUBLIC_MODE)
+            load_study(directory / STUDY_FILE)
+        configs.append(config.load(file))
         fsync_directory(directory)
     fsync_directory(staging_dir)
+    return configs
 
 
 def _render_first_study(study: Study) -> str:
     lines = render_study(study).splitlines(keepends=True)
-    return "".join(_PRIVACY_COMMENTS.get(line.strip(), "") + line for line in lines)
+    return "".join(_STUDY_COMMENTS.get(line.strip(), "") + line for line in lines)
 
 
 def _make_private_dir(path: Path) -> Path:
@@ -250,12 +272,19 @@ def _node_config(plan: ClusterPlan, members: dict[NodeName, Member], node: NodeN
         ),
         state=Path("state"),
         consensus=plan.consensus,
-        studies=StudiesSettings(accept="all", code=plan.code, first=Path(STUDY_FILE)),
+        studies=_studies_settings(plan),
         data={plan.data.source: _node_data(plan, index)},
         trainer=plan.machine,
         envelopes=plan.envelopes,
         operator=Operator(port=members[node].mesh_port + _OPERATOR_PORT_OFFSET),
     )
+
+
+def _studies_settings(plan: ClusterPlan) -> StudiesSettings:
+    if plan.accept == "ask":
+        return StudiesSettings("ask", plan.code)
+    # Scripts for release 0.2 copy their first study to this file after ``init``.
+    return StudiesSettings("all", plan.code, Path(STUDY_FILE), first_optional=not plan.has_first_study)
 
 
 def _node_data(plan: ClusterPlan, index: int) -> Data:

@@ -1,6 +1,7 @@
 """Node configuration: an immutable, typed object loaded from ``node.toml``."""
 
 import datetime
+import os
 import re
 from collections.abc import Callable
 from pathlib import Path
@@ -80,6 +81,9 @@ def load(path: Path) -> Config:
     """
     text = read_config_text(path, "; specify the file with --config or P2PFL_CONFIG")
     config: Config = _resolve_paths(parse_typed(text, Config, path), path.parent.resolve())
+    studies = config.studies
+    if studies.first_optional and studies.first is not None and not os.path.lexists(studies.first):
+        config = msgspec.structs.replace(config, studies=msgspec.structs.replace(studies, first=None))
     _validate(config, path)
     return config
 

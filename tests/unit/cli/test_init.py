@@ -260,10 +260,3 @@ def test_pki_renew_replaces_old_csr_but_not_pending_renewal(tmp_path: Path) -> N
     assert again.exit_code == 1
     assert "node.key.new: already exists" in again.stderr
     assert (tls / "node.csr").read_bytes() == fresh
-
-
-def test_init_with_tabular_task_writes_study_template(tmp_path: Path) -> None:
-    """Only the user knows the table's columns."""
-    result = CliRunner().invoke(main, ["init", str(tmp_path / "c"), "--task", "tabular", "--data", "table:loans.csv"])
-    assert result.exit_code == 0, result.output
-    assert 'name = "tabular"' in (tmp_path / "c/node0/study.toml").read_text()
