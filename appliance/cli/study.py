@@ -17,6 +17,7 @@ from appliance.cli.options import config_option
 from appliance.cli.rendering import console, table
 from appliance.cli.site_results import print_site_results
 from appliance.cli.start_check import find_origin
+from appliance.cli.study_metrics import metrics
 from appliance.common.absence_reasons import format_names
 from appliance.common.ids import short_digest
 from appliance.common.metrics import MetricSpec
@@ -49,6 +50,9 @@ _EVALUATION_STATE_TEXTS = {**_TRAINING_STATE_TEXTS, "training": "evaluating", "f
 @click.group(short_help="Start, approve, inspect and control studies.")
 def study() -> None:
     """Start, approve, inspect and control studies (federated training jobs). Every command works on any node."""
+
+
+study.add_command(metrics)
 
 
 @study.command()

@@ -21,7 +21,7 @@ async def test_results_by_class_are_committed_from_protocol_2(tmp_path, exchange
         await wait_until_finished(cluster, "s")
         metrics = lineage(cluster, "s")[-1].judged
         assert not cluster.faults()
-    assert bool(metrics.by_class) == (protocol == 2)
+    assert bool(metrics.by_class) == bool(metrics.roc) == (protocol == 2)
     if protocol == 2:
         assert sum(metrics.by_class.samples) == metrics.samples
         assert sum(metrics.by_class.correct) == pytest.approx(metrics.accuracy * metrics.samples)

@@ -65,6 +65,35 @@ def test_multi_label_auroc_resolves_narrow_scores(labels, prevalence):
     assert found.auroc == pytest.approx(reference.roc_auc_score(targets, logits), abs=0.01)
 
 
+def reference_roc(is_positive, scores):
+    false_positive_rates, true_positive_rates, _ = reference.roc_curve(is_positive, scores)
+    return np.interp(np.linspace(0, 1, 33) ** 2, false_positive_rates, true_positive_rates)
+
+
+@pytest.mark.parametrize("classes", [2, 5])
+@pytest.mark.parametrize("decimals", [0, 6])  # 0: many ties
+def test_roc_curve_matches_scikit_learn(classes, decimals):
+    rng = np.random.default_rng(classes)
+    targets = rng.choice(classes, 6000, p=rng.dirichlet([3] * classes))
+    logits = (rng.normal(size=(6000, classes)) + 1.5 * np.eye(classes)[targets]).round(decimals)
+    found = pooled(Counts.of_classes, Counts.none(classes), logits, targets).metrics(by_class=True)
+
+    scores = softmax(logits, 1).round(9)
+    curves = [reference_roc(targets == label, scores[:, label]) for label in ([1] if classes == 2 else range(classes))]
+    assert np.array(found.roc) / 1000 == pytest.approx(np.mean(curves, axis=0), abs=0.01)
+
+
+def test_roc_curve_of_a_perfect_a_constant_and_an_inverted_classifier():
+    targets = np.arange(40) % 2
+    perfect, constant, inverted = (
+        Counts.of_classes(scale * np.eye(2)[targets], targets, 0, 0.5).metrics(by_class=True).roc
+        for scale in (5, 0, -5)
+    )
+    assert perfect == (1000,) * 33
+    assert constant == tuple(1000 * step**2 // 1024 for step in range(33))
+    assert inverted == (*[0] * 32, 1000)
+
+
 def test_multi_label_average_skips_a_label_without_positives():
     logits, targets = multi_label_rows(4, 0)
     targets[:, 0] = 0
@@ -84,7 +113,7 @@ def test_inconsistent_multi_label_statistics_are_rejected(row, value):
 def test_metrics_have_no_new_fields_by_default_or_with_too_many_classes():
     for classes, by_class in ((2, False), (MAX_REPORTED_CLASSES + 1, True)):
         counts = Counts.of_classes(np.eye(classes), np.arange(classes), classes, 0.5)
-        assert not msgspec.to_builtins(counts.metrics(by_class=by_class)).keys() & {"by_class", "sensitivity"}
+        assert not msgspec.to_builtins(counts.metrics(by_class=by_class)).keys() & {"by_class", "sensitivity", "roc"}
 
 
 @pytest.mark.parametrize("change", [{"correct": [6, 0]}, {"predicted": [5]}, {"auroc": [2.0, None]}])

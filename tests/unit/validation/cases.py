@@ -389,6 +389,12 @@ CASES = {
     "other results by class": case(
         INVALID, unmasked(1, judged=by_class(0.8)), before=MASKED, unmasked=unmask_result(1, by_class(0.9))
     ),
+    "another ROC curve": case(
+        INVALID,
+        unmasked(1, judged=replace(GOOD, roc=(1000,) * 33)),
+        before=MASKED,
+        unmasked=unmask_result(1, replace(GOOD, roc=(999, *[1000] * 32))),
+    ),
     "other AUROC": case(
         INVALID, unmasked(1, judged=replace(GOOD, auroc=0.9)), before=MASKED, unmasked=unmask_result(1, GOOD)
     ),

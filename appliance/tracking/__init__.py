@@ -1,0 +1,1 @@
+"""Exports of a study's metrics to experiment tracking tools."""
