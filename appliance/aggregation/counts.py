@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from appliance.aggregation import class_metrics, score_histograms, wide_integers
 from appliance.aggregation.wide_integers import Digits
 from appliance.common.errors import RemoteError
-from appliance.common.metrics import derive_display_metrics
+from appliance.common.metrics import derive_display_metrics, with_reported_builtins
 from appliance.common.model_metadata import Metrics
 
 MAX_EVALUATED_SAMPLES = 10_000_000
@@ -247,7 +247,8 @@ class Counts:
     def metrics(self, *, by_class: bool = False) -> Metrics | None:
         """Compute the metrics over all samples, or return None if there are no samples.
 
-        ``by_class`` adds the results for each class, which protocol 1 can't carry.
+        ``by_class`` adds what protocol 1 lacks: the results for each class, or without classes, the built-in metrics
+        that sites report as custom ones.
         """
         if not self.cases:
             return None
@@ -255,7 +256,7 @@ class Counts:
         means = {name: total / _MILLION / rows for name, total in self.own.items() if (rows := self.defined[name])}
         metrics = Metrics(accuracy, loss, self.cases, own=derive_display_metrics(means))
         if not self.classes:
-            return metrics
+            return with_reported_builtins(metrics) if by_class else metrics
         metrics = class_metrics.with_class_metrics(
             metrics, self.answers, self.histograms, multi_label=self.is_multi_label, by_class=by_class
         )

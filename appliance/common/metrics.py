@@ -6,10 +6,10 @@ R2, MAE and RMSE are derived from the aggregate.
 """
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Literal
 
-from msgspec import Struct
+from msgspec import Struct, structs
 
 from appliance.common.model_metadata import MetricName, Metrics
 
@@ -58,6 +58,30 @@ ACCURACY = MetricSpec("accuracy", "higher")
 LOSS = MetricSpec("loss", "lower")
 
 
+EXACT_ACCURACY, NO_ACCURACY = "accuracy (exact)", "accuracy (none)"
+"""The internal metrics of a study whose sites report metrics by name; it has one of the two, from protocol 2.
+
+The first carries the accuracy, which an integer count would round. The second states that the study has no accuracy.
+"""
+REPORTED_PROPORTIONS = {"f1": "f1", "auroc": "auroc", "average precision": "average_precision"}
+"""The custom metrics that stand for a built-in one in a task without classes, and their fields in ``Metrics``."""
+_ZERO_ACCURACY = 1e-15
+"""Replaces a reported accuracy of 0, which would mean that the task has none (``Metrics.has_accuracy``)."""
+
+
+def without_internal_metrics(metrics: Iterable[MetricName]) -> tuple[MetricName, ...]:
+    return tuple(name for name in metrics if name not in (EXACT_ACCURACY, NO_ACCURACY))
+
+
+def with_reported_builtins(metrics: Metrics) -> Metrics:
+    """Fill in the built-in metrics of a task without classes from its custom metrics of the same names."""
+    own = metrics.own
+    proportions = {key: own[name] for name, key in REPORTED_PROPORTIONS.items() if 0 <= own.get(name, -1) <= 1}
+    if EXACT_ACCURACY in own:
+        proportions["accuracy"] = min(max(own[EXACT_ACCURACY], _ZERO_ACCURACY), 1.0)
+    return structs.replace(metrics, own={name: own[name] for name in without_internal_metrics(own)}, **proportions)
+
+
 def margin_of_error(proportion: float, samples: float) -> float:
     """Return the margin of error of a proportion measured on ``samples`` samples: twice its standard error."""
     return 2 * math.sqrt(max(0.0, proportion * (1 - proportion)) / max(1.0, samples))
@@ -95,9 +119,10 @@ _MIN_VARIANCE = 1e-6
 """The smallest target variance for which R2 is computed, relative to the mean square. Below it, rounding dominates."""
 
 
-def display_metric_names(metrics: Iterable[MetricName]) -> tuple[MetricName, ...]:
+def display_metric_names(metrics: Collection[MetricName]) -> tuple[MetricName, ...]:
     """Return the display names of a task's custom metrics."""
-    names = tuple(metrics)
+    names = tuple(REPORTED_PROPORTIONS.get(name, name) for name in without_internal_metrics(metrics))
+    names += tuple(name for name in metrics if name in REPORTED_PROPORTIONS)
     return tuple(REGRESSION_METRICS) if set(names) == set(REGRESSION_MEANS) else names
 
 

@@ -243,7 +243,7 @@ class ParticipantJobs:
         if order.base is None or order.kind == "describe":
             return
         empty = Counts.empty_for(order)
-        metrics = sum(map(empty.parsed, counts), start=empty).metrics()
+        metrics = sum(map(empty.parsed, counts), start=empty).metrics(by_class=not order.classes)
         if metrics is not None:
             self.evaluations.add(order.study.name, order.base, metrics)
         if order.kind == "judge":

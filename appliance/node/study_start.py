@@ -13,6 +13,7 @@ from appliance.common.capacity import round_disk_bytes
 from appliance.common.clock import Clock
 from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest, Monotonic
+from appliance.common.metrics import without_internal_metrics
 from appliance.common.sizes import format_size
 from appliance.common.study import (
     InitialModel,
@@ -30,7 +31,7 @@ from appliance.node.dispatcher import Dispatcher
 from appliance.node.executor import Executor
 from appliance.node.service_interfaces import Mesh, Worker
 from appliance.protocol.operator_requests import StartStudy
-from appliance.protocol.versioning import PULL_VERSION, SCHEMA_VERSION, downgrade_to
+from appliance.protocol.versioning import EXACT_ROUNDS_VERSION, PULL_VERSION, SCHEMA_VERSION, downgrade_to
 from appliance.rounds.timing import Backoff
 from appliance.site.work_orders import WorkOrder
 from appliance.storage.models import ModelStore
@@ -164,6 +165,8 @@ class StudyStarter:
             require_protocol_for_model(initial_model, self._core.studies.protocol)
             if self._core.studies.protocol < SCHEMA_VERSION:
                 initial_model = await self._downgrade(initial_model, pins)
+            if self._core.studies.protocol < EXACT_ROUNDS_VERSION:
+                initial_model = replace(initial_model, metrics=without_internal_metrics(initial_model.metrics))
             if problem := find_initial_model_error(study, initial_model):
                 raise OperatorError(problem)
             pins.append(initial_model.digest)

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated, TypeVar
 
@@ -18,11 +19,13 @@ from appliance.aggregation.update_validation import validate_update
 from appliance.common.clock import Clock
 from appliance.common.errors import ApplianceError, RemoteError, StateError
 from appliance.common.ids import Digest, StudyName
+from appliance.common.metrics import without_internal_metrics
 from appliance.common.model_metadata import ClassCount, Gain, MetricNames, ModelLayout, Residuals, SampleCount
 from appliance.common.settings import NonNegative
 from appliance.common.zero_copy import Buffer
 from appliance.http.server import serve_routes, unix_listener
 from appliance.site.client import SOCKET, Ending, FailureKind
+from appliance.site.reported_metrics import MetricsReport, complete_counts, convert_report, declared_metrics
 from appliance.site.work_orders import Assignment, ValidationMetrics, WorkOrder, WorkResult
 from appliance.site.work_queue import WorkQueue
 from appliance.storage.evaluations import EvaluationStore
@@ -53,6 +56,26 @@ class ProgressResponse(Struct, frozen=True):
     """Response to a trainer's progress report."""
 
     ending: Ending
+
+
+class MetricsResponse(Struct, frozen=True):
+    """Response to a trainer's metrics. The warnings say which of them were left out, and why."""
+
+    warnings: tuple[str, ...] = ()
+
+
+@dataclass(slots=True)
+class _Uploads:
+    """What a trainer has uploaded ahead of its update.
+
+    Attributes:
+        statistics: by route, ``counts`` (shared) and ``kept`` (site-only).
+        metric_names: the study's metrics, if the work is its initial model.
+    """
+
+    assignment: Assignment
+    statistics: dict[str, bytes] = field(default_factory=dict)
+    metric_names: MetricNames = ()
 
 
 class _UpdateQuery(Struct, frozen=True, forbid_unknown_fields=True):
@@ -104,11 +127,12 @@ class _Handlers:
         self._models = models
         self._updates = updates
         self._max_bytes = max_bytes
-        self._counts: tuple[Assignment, dict[str, bytes]] | None = None
+        self._uploads: _Uploads | None = None
         self.routes = [
             web.get("/v1/work", self._get_work),
             web.get("/v1/models/{digest}", self._get_model),
             web.post("/v1/work/{number}/progress", self._post_progress),
+            web.put("/v1/work/{number}/metrics", self._put_metrics),
             web.put("/v1/work/{number}/counts", self._put_counts),
             web.put("/v1/work/{number}/kept", self._put_counts),
             web.put("/v1/work/{number}/update", self._put_update),
@@ -124,6 +148,7 @@ class _Handlers:
         order = await self._queue.next_order(_parse_query(request, _WorkQuery).study, LONG_POLL_TIMEOUT_S)
         if order is None:
             return web.Response(status=204)
+        order = msgspec.structs.replace(order, metrics=without_internal_metrics(order.metrics))
         return web.json_response(body=msgspec.json.encode(order))
 
     async def _get_model(self, request: web.Request) -> web.StreamResponse:
@@ -140,13 +165,28 @@ class _Handlers:
     async def _put_counts(self, request: web.Request) -> web.Response:
         assignment = self._require_assignment(request)
         content = await request.read()
-        _empty_statistics(assignment.order).parsed(content)
-        self._counts = assignment, {**self._received_counts(assignment), request.path.rpartition("/")[2]: content}
+        if assignment.order.kind == "describe":
+            _empty_statistics(assignment.order).parsed(content)
+        else:
+            content = complete_counts(content, assignment.order)
+        self._uploads_for(assignment).statistics[request.path.rpartition("/")[2]] = content
         return web.Response(status=204)
 
-    def _received_counts(self, assignment: Assignment) -> dict[str, bytes]:
-        """Return the statistics uploaded for this work, by route: ``counts`` (shared) and ``kept`` (site-only)."""
-        return self._counts[1] if self._counts and self._counts[0] is assignment else {}
+    async def _put_metrics(self, request: web.Request) -> web.Response:
+        report = _decode_json(await request.read(), MetricsReport)
+        assignment, response = self._require_assignment(request), MetricsResponse()
+        if assignment.order.kind == "first":
+            self._uploads_for(assignment).metric_names = declared_metrics(report)
+        elif assignment.order.kind != "describe":
+            converted = convert_report(report, assignment.order)
+            self._uploads_for(assignment).statistics = {"counts": converted.counts, "kept": converted.kept}
+            response = MetricsResponse(converted.warnings)
+        return web.json_response(body=msgspec.json.encode(response))
+
+    def _uploads_for(self, assignment: Assignment) -> _Uploads:
+        if self._uploads is None or self._uploads.assignment is not assignment:
+            self._uploads = _Uploads(assignment)
+        return self._uploads
 
     async def _put_update(self, request: web.Request) -> web.Response:
         query = {**request.query, "metrics": request.query.getall("metrics", [])}
@@ -158,9 +198,10 @@ class _Handlers:
         digest = await asyncio.to_thread(self._store_weights, cleanup, incoming, assignment.order, result)
         if assignment.is_done:
             raise _work_ended_error()
-        received = self._received_counts(assignment)
+        uploads = self._uploads_for(assignment)
+        received = uploads.statistics
         counts, kept = received.get("counts") or _empty_statistics(assignment.order).encode(), received.get("kept", b"")
-        task_info = result.task, result.classes, result.metrics
+        task_info = result.task, result.classes, uploads.metric_names or result.metrics
         done = WorkResult(digest, result.samples, counts, *task_info, result.epsilon, kept, result.multi_label)
         self._queue.complete(assignment, done)
         return web.Response(status=204)

@@ -15,8 +15,8 @@ from appliance.storage.evaluations import EvaluationStore
 IDLE_TRAINER_TIMEOUT_S = 20.0
 """Time without contact after which an idle trainer is reported as missing. A restart takes less."""
 BUSY_TRAINER_TIMEOUT_S = 300.0
-"""Time without contact after which a busy trainer is reported as missing. It reports progress between mini-batches, and
-no mini-batch takes this long."""
+"""Time without contact after which a busy trainer is reported as missing. The Python client reports every few seconds,
+and other trainers between mini-batches."""
 
 _NO_TRAINER_MESSAGE = (
     "no trainer is connected: see systemctl status p2pfl-trainer, or start one with p2pfl-node trainer"
@@ -40,7 +40,7 @@ class WorkQueue:
         self._last_number = 0
         self._current: Assignment | None = None
         self._previous: Assignment | None = None
-        self._is_dispatched = False
+        self._dispatched: Assignment | None = None
         self._last_completed: Assignment | None = None
         self._work_available = asyncio.Event()
         self._is_closed = False
@@ -63,17 +63,24 @@ class WorkQueue:
         """Return whether the trainer is healthy, or its fault."""
         if self._problem:
             return TrainerStatus("task", self._problem)
-        is_busy = self._is_dispatched and self.current is not None
         silent_s = self._clock() - self._last_contact_at
-        if self._pending_polls or silent_s < (BUSY_TRAINER_TIMEOUT_S if is_busy else IDLE_TRAINER_TIMEOUT_S):
+        if self._pending_polls or silent_s < (BUSY_TRAINER_TIMEOUT_S if self._is_busy else IDLE_TRAINER_TIMEOUT_S):
             return TrainerStatus()
         return TrainerStatus("trainer", _NO_TRAINER_MESSAGE)
+
+    @property
+    def _is_busy(self) -> bool:
+        """Whether the trainer is at the current work, or at training that was interrupted to start a study."""
+        current, dispatched = self.current, self._dispatched
+        if current is None or dispatched is None:
+            return False
+        return dispatched is current or (current.order.kind == "first" and bool(dispatched.ending))
 
     def _enqueue(self, assignment: Assignment) -> None:
         # Derived from the clock to stay unique across restarts: the trainer may still be running earlier work.
         self._last_number = max(self._last_number + 1, int(self._clock() * 1e6))
         assignment.order = msgspec.structs.replace(assignment.order, number=self._last_number)
-        self._previous, self._current, self._is_dispatched = self._current, assignment, False
+        self._previous, self._current = self._current, assignment
         self._work_available.set()
 
     # --- called for the trainer --------------------------------------------------------------------------------------
@@ -105,7 +112,7 @@ class WorkQueue:
 
         A trainer that polls again during an assignment has restarted, so it gets the same order again.
         """
-        self._problem = ""
+        self._problem, self._dispatched = "", None
         self._pending_polls += 1
         try:
             with contextlib.suppress(TimeoutError):
@@ -117,7 +124,8 @@ class WorkQueue:
             self._pending_polls -= 1
             self._record_contact()
         order = self._matching_order(study)
-        self._is_dispatched = self._is_dispatched or order is not None
+        if order is not None:
+            self._dispatched = self.current
         return order
 
     def _matching_order(self, study: StudyName | None) -> WorkOrder | None:

@@ -12,13 +12,13 @@ from hypothesis.extra import numpy as hnp
 from numpy.typing import NDArray
 
 from appliance.common.errors import OperatorError
-from appliance.site.client import _encode_weights
 from appliance.site.float32_conversion import to_float32
+from appliance.site.payloads import encode_weights
 
 
 def round_trip(value: Any) -> NDArray[np.float32]:
     """Return a tensor as the node decodes it."""
-    decoded: NDArray[np.float32] = safetensors.numpy.load(_encode_weights({"w": value}))["w"]
+    decoded: NDArray[np.float32] = safetensors.numpy.load(encode_weights({"w": value}))["w"]
     assert decoded.dtype == np.float32
     return decoded
 
@@ -108,5 +108,5 @@ def test_torch_tensor_round_trips(value: torch.Tensor) -> None:
 
 def test_tied_weights_are_encoded_under_both_names() -> None:
     tied = torch.nn.Parameter(torch.arange(4.0))
-    decoded = safetensors.numpy.load(_encode_weights({"first": tied, "second": tied}))
+    decoded = safetensors.numpy.load(encode_weights({"first": tied, "second": tied}))
     np.testing.assert_array_equal(decoded["first"], decoded["second"])

@@ -18,7 +18,7 @@ from appliance.aggregation.serialization import STATE_PREFIX
 from appliance.common.errors import NodeGoneError, OperatorError, PrivacyError
 from appliance.common.ids import Digest, Monotonic, Round
 from appliance.common.study import Study
-from appliance.site import Site, client
+from appliance.site import Site, connection, payloads
 from appliance.site.client import RoundOverError, Work
 from appliance.site.work_orders import ValidationMetrics, WorkKind, WorkOrder
 from appliance.storage.models import PendingUpdate
@@ -279,7 +279,7 @@ def test_silent_trainer_is_reported_absent_after_timeout(tmp_path: Path) -> None
 
 
 def test_client_waits_for_node_to_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(client, "RETRY_S", 0.01)
+    monkeypatch.setattr(connection, "RETRY_S", 0.01)
     socket, received = tmp_path / "site" / "site.sock", threading.Event()
     with Site(socket) as site:
         with pytest.raises(NodeGoneError, match="does not respond"):
@@ -296,7 +296,7 @@ def test_client_waits_for_node_to_start(tmp_path: Path, monkeypatch: pytest.Monk
 
 
 def test_polling_client_reconnects_after_node_restart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(client, "RETRY_S", 0.01)
+    monkeypatch.setattr(connection, "RETRY_S", 0.01)
     with Site(tmp_path / "site" / "site.sock") as site, ThreadPoolExecutor(1) as thread:
         with Node(tmp_path) as node:
             work = thread.submit(next_work, site)
@@ -323,4 +323,4 @@ def test_client_imports_neither_torch_nor_daemon_dependencies() -> None:
 
 
 def test_client_uses_same_strategy_prefix_as_server() -> None:
-    assert client.STRATEGY_PREFIX == STATE_PREFIX
+    assert payloads.STRATEGY_PREFIX == STATE_PREFIX

@@ -1,0 +1,102 @@
+"""The client's HTTP connection to the site API."""
+
+import http.client
+import json
+import logging
+import time
+import urllib.parse
+from pathlib import Path
+from typing import Any, Literal, Protocol
+
+from appliance.common.errors import NodeGoneError, OperatorError
+from appliance.http.unix_sockets import UnixConnection
+
+RETRY_S = 0.5
+WARNING_DELAY_S = 10.0
+"""Delay before an unreachable node is logged. A restarting node is back sooner."""
+_CHUNK_BYTES = 2**20
+
+log = logging.getLogger(__name__)
+
+Ending = Literal["", "pause", "stop"]
+"""The node's reply to a progress report: ``pause`` (stop for now; training will resume), ``stop`` (the result is no
+longer needed), or empty (keep going)."""
+FailureKind = Literal["task", "privacy"]
+"""Failure category that other sites see: ``task`` (the task failed) or ``privacy`` (the privacy budget is spent)."""
+
+
+class RoundOverError(OperatorError):
+    """The work is no longer needed: the cluster has moved on, or another trainer finished it first."""
+
+
+class Requester(Protocol):
+    def ask(self, method: str, path: str, body: bytes | memoryview | None = None) -> bytes: ...
+
+
+class Connection:
+    """A connection that reopens when necessary. It is not thread-safe.
+
+    Attributes:
+        local_models: models that the node does not have yet, by digest.
+    """
+
+    def __init__(self, socket: Path, timeout_s: float) -> None:
+        self._socket = socket
+        self._timeout_s = timeout_s
+        self._http = UnixConnection(socket, timeout_s)
+        self.local_models: dict[str, bytes] = {}
+
+    def copy(self) -> "Connection":
+        """Return another connection to the same node."""
+        return Connection(self._socket, self._timeout_s)
+
+    def close(self) -> None:
+        self._http.close()
+
+    def model(self, digest: str) -> bytes:
+        return self.local_models.get(digest) or self.ask("GET", f"/v1/models/{digest}")
+
+    def poll(self, study: str | None) -> dict[str, Any] | None:
+        """Return a work order, or None if the long poll ends without one."""
+        query = urllib.parse.urlencode({} if study is None else {"study": study})
+        content = self.ask("GET", f"/v1/work?{query}")
+        return json.loads(content) if content else None
+
+    def wait_for_order(self, study: str | None) -> dict[str, Any]:
+        """Block until there is a work order, also while the node is not running."""
+        down_since: float | None = None
+        while True:
+            try:
+                if order := self.poll(study):
+                    return order
+                down_since = None
+            except NodeGoneError as error:
+                down_since = down_since or time.monotonic()
+                if time.monotonic() > down_since + WARNING_DELAY_S:
+                    log.warning("%s; retrying", error)
+                    down_since = float("inf")
+                time.sleep(RETRY_S)
+
+    def ask(self, method: str, path: str, body: bytes | memoryview | None = None) -> bytes:
+        """Send a request and return the response body. Raises NodeGoneError if the node does not respond."""
+        # The node closes idle connections, so only a failure on a new connection means that it is down.
+        was_open = self._http.sock is not None
+        try:
+            # In chunks, because the timeout applies to each as a whole.
+            view = memoryview(body or b"").cast("B")
+            chunks = (view[start : start + _CHUNK_BYTES] for start in range(0, len(view), _CHUNK_BYTES))
+            self._http.request(method, path, chunks, {"Content-Length": str(len(view))})
+            response = self._http.getresponse()
+            content = response.read()
+        except (OSError, http.client.HTTPException) as error:
+            self._http.close()  # the next request reconnects
+            if was_open:
+                return self.ask(method, path, body)
+            raise NodeGoneError(f"the node at {self._socket} does not respond ({error})") from None
+        if response.status == http.client.CONFLICT:
+            raise RoundOverError(content.decode(errors="replace").strip())
+        if response.status == http.client.NOT_FOUND and path.endswith("/metrics"):
+            raise OperatorError("this node is too old for metrics={...}: upgrade it, or submit counts=")
+        if response.status >= http.client.BAD_REQUEST:
+            raise OperatorError(content.decode(errors="replace").strip() or f"the node returned HTTP {response.status}")
+        return content

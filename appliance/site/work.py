@@ -1,0 +1,167 @@
+"""One unit of work, as a training program sees it."""
+
+import json
+import logging
+import urllib.parse
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Protocol
+
+from appliance.common.errors import OperatorError
+from appliance.site.connection import Ending, FailureKind, Requester
+from appliance.site.payloads import encode_metrics, encode_weights, network_in, to_count
+
+log = logging.getLogger(__name__)
+
+
+class Encodable(Protocol):
+    """Evaluation statistics (``appliance.aggregation.counts``), or any object that can encode them as bytes."""
+
+    def encode(self) -> bytes: ...
+
+
+@dataclass(frozen=True, slots=True)
+class Result:
+    """The encoded result of a work.
+
+    Attributes:
+        query: the parameters of the update.
+        statistics: evaluation statistics by route.
+    """
+
+    weights: bytes
+    query: Mapping[str, Any] = field(default_factory=dict)
+    statistics: Mapping[str, bytes] = field(default_factory=dict)
+    metrics: bytes = b""
+
+
+def send_result(node: Requester, number: int, result: Result) -> list[str]:
+    """Upload a result, and return the node's warnings about its metrics."""
+    path, warnings = f"/v1/work/{number}", []
+    if result.metrics:
+        warnings = json.loads(node.ask("PUT", f"{path}/metrics", result.metrics))["warnings"]
+    for route, content in result.statistics.items():
+        node.ask("PUT", f"{path}/{route}", content)
+    node.ask("PUT", f"{path}/update?{urllib.parse.urlencode(result.query, doseq=True)}", result.weights)
+    return warnings
+
+
+class Work:
+    """One unit of work requested by the node.
+
+    Attributes:
+        kind: the type of work. Training anyway for ``judge`` and ``describe`` is harmless.
+
+            - ``first``: submit the study's untrained initial model.
+            - ``train``: train from the base model.
+            - ``judge``: evaluate the base model, and submit only its metrics.
+            - ``describe``: a statistics round; submit only the number of samples.
+        number: an ID that is unique on this node.
+        round: the round that the work belongs to, counted across all studies. For an initial model, the next round.
+        study_round: the number of the study's training round, from 1; 0 outside the training rounds. Use it for
+            learning rate schedules and random seeds.
+        epochs: the study's ``training.epochs`` for ``train``, and otherwise 0.
+        base: the digest of the base model, which is the global model to start from; None if there is no model yet.
+        study: the contents of the study file. ``study["training"]`` has the hyperparameters.
+        task: the fingerprint of the study's task: its name, version and a hash of its tensor layout.
+        classes: the number of classes, or 0 if the task is not classification.
+        metrics: the names of the task's custom metrics, which ``counts`` must include.
+    """
+
+    def __init__(self, site: Requester, order: Mapping[str, Any]) -> None:
+        """``order`` is the work order as decoded from the node's JSON."""
+        self._site = site
+        self.order = order
+        self.kind: str = order["kind"]
+        self.number: int = order["number"]
+        self.round: int = order["round"]
+        self.study_round: int = order.get("study_round", self.round)  # a node of release 0.2 sends none
+        self.base: str | None = order["base"]
+        self.study: dict[str, Any] = order["study"]
+        self.epochs: int = self.study["training"]["epochs"] if self.kind == "train" else 0
+        self.task: str = order["task"]
+        self.classes: int = order["classes"]
+        self.metrics: list[str] = order["metrics"]
+
+    @property
+    def weights(self) -> dict[str, Any]:
+        """The base model's tensors by name: PyTorch tensors if torch is imported, else NumPy arrays."""
+        if self.base is None:
+            raise OperatorError("a new study has no model yet: pass the untrained weights as site.work(first=...)")
+        return network_in(self._site.ask("GET", f"/v1/models/{self.base}"))
+
+    def progress(self, share: float, problem: str = "") -> Ending:
+        """Report the fraction done, 0 to 1. Return whether training must pause or stop.
+
+        ``problem`` is a warning for this node's operator that does not stop training.
+        """
+        body = json.dumps({"share": float(share), "problem": problem}).encode()
+        ending: Ending = json.loads(self._post("progress", body))["ending"]
+        return ending
+
+    def submit(
+        self,
+        weights: Mapping[str, Any] | bytes,
+        *,
+        samples: int = 0,
+        counts: Encodable | bytes | None = None,
+        task: str = "",
+        classes: int = 0,
+        metrics: Mapping[str, Any] | Sequence[str] = (),
+        epsilon: float = 0.0,
+        kept: Encodable | bytes | None = None,
+        multi_label: bool = False,
+        validation_samples: int | None = None,
+    ) -> bool:
+        """Submit the result, and return whether the node took it.
+
+        Args:
+            weights: a state dict of PyTorch tensors or NumPy arrays, or safetensors bytes.
+            samples: the number of training samples.
+            counts: evaluation statistics of the base model on this site's validation set.
+            task, classes: only for an initial model: the task's fingerprint and its number of classes.
+            metrics: the metrics of the base model, **evaluated before training**, by name. They must include ``loss``.
+                For an initial model, this may instead be the names of the custom metrics that ``counts`` will have.
+            validation_samples: the number of samples that ``metrics`` were computed on. Defaults to ``samples``.
+            multi_label: only for an initial model: whether a sample may belong to any number of the classes.
+            epsilon: the privacy budget that the study has spent so far, if you train with differential privacy.
+            kept: evaluation statistics of the base model on further held-out samples. They are used for this site's
+                status and never leave the site.
+        """
+        samples, report = to_count("samples", samples), b""
+        if isinstance(metrics, Mapping):
+            if metrics and (counts is not None or classes):
+                raise OperatorError("metrics={...} replaces counts= and classes=: submit only one of them")
+            evaluated = samples if validation_samples is None else to_count("validation_samples", validation_samples)
+            report, metrics = encode_metrics(metrics, evaluated) if metrics else b"", ()
+        if self.kind == "describe" and not self.order["columns"]:
+            weights, counts, kept = {}, None, None  # only the sample count is needed
+        elif self.kind == "judge":
+            weights = {}  # only the statistics are needed
+        statistics = {
+            route: value if isinstance(value, bytes) else value.encode()
+            for route, value in (("counts", counts), ("kept", kept))
+            if value is not None
+        }
+        task_info = {"task": task, "classes": classes, "metrics": metrics} | ({"multi_label": 1} if multi_label else {})
+        query = {"samples": samples, "epsilon": epsilon, **task_info}
+        return self._send(Result(encode_weights(weights), query, statistics, report))
+
+    def judged(self, accuracy: float, loss: float) -> None:
+        """Report the validation metrics of the submitted weights, for this site's own status."""
+        self._post("judged", json.dumps({"accuracy": float(accuracy), "loss": float(loss)}).encode())
+
+    def fail(self, reason: str, why: FailureKind = "task") -> None:
+        """Report a one-line failure reason to this node's operator. The node requests the work again later."""
+        self._post(f"failure?why={why}", reason.encode())
+
+    def _send(self, result: Result) -> bool:
+        for warning in send_result(self._site, self.number, result):
+            self._warn(warning)
+        return True
+
+    def _post(self, route: str, body: bytes) -> bytes:
+        return self._site.ask("POST", f"/v1/work/{self.number}/{route}", body)
+
+    def _warn(self, text: str) -> None:
+        log.warning("study %s: %s", self.study["name"], text)

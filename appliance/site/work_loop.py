@@ -1,0 +1,250 @@
+"""The loop ``for work in site.work()``, which outlasts pauses, missed deadlines, other studies and node restarts."""
+
+import contextlib
+import hashlib
+import json
+import logging
+import threading
+import time
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from appliance.common.errors import NodeGoneError, OperatorError
+from appliance.site.connection import RETRY_S, Connection, Ending, RoundOverError
+from appliance.site.payloads import encode_weights, find_layout_difference, network_in
+from appliance.site.work import Result, Work, send_result
+
+HEARTBEAT_S = 5.0
+"""The interval at which the node hears from a program that is busy."""
+INITIAL_EVALUATION_TIMEOUT_S = 240.0
+"""How long a new study waits for the names of its metrics. ``study start`` itself waits for ten minutes."""
+
+_INTERRUPTIONS = (NodeGoneError, RoundOverError)
+_SCHEDULING_FIELDS = ("number", "round")
+
+log = logging.getLogger(__name__)
+
+
+class WorkIterator:
+    """The result of ``Site.work``. ``for`` runs a ``WorkLoop``; ``next`` returns a work that raises every error."""
+
+    def __init__(self, node: Connection, study: str | None, first: Mapping[str, Any] | None) -> None:
+        self._node = node
+        self._study = study
+        # A copy: a state dict shares memory with the model, and a later study must not start from trained weights.
+        self._first = None if first is None else encode_weights(first)
+
+    def __iter__(self) -> Iterator[Work]:
+        return WorkLoop(self._node, self._study, self._first).run()
+
+    def __next__(self) -> Work:
+        while True:
+            work = Work(self._node, self._node.wait_for_order(self._study))
+            if work.kind != "first" or self._first is None:
+                return work
+            work.submit(work.weights if work.base else self._first)
+
+
+class WorkLoop:
+    """Yields the node's work, and handles its interruptions.
+
+    Attributes:
+        unsent: a finished result that the node did not take, with its work order.
+        latest_metrics: the encoded metrics of the latest result; empty if it had none, and None before the first.
+    """
+
+    def __init__(self, node: Connection, study: str | None, first: bytes | None) -> None:
+        self.node = node
+        self.is_running = True
+        self.unsent: tuple[Mapping[str, Any], Result] | None = None
+        self.latest_metrics: bytes | None = None
+        self._study = study
+        self._first = first
+        self._warnings: set[str] = set()
+
+    def run(self) -> Iterator[Work]:
+        try:
+            while True:
+                try:
+                    work = self._prepare(self.node.wait_for_order(self._study))
+                except _INTERRUPTIONS:
+                    time.sleep(RETRY_S)
+                    continue
+                if isinstance(work, _InitialEvaluation):
+                    yield from self._evaluate_initial_model(work)
+                elif work is not None:
+                    with self._heartbeats(work):
+                        yield work
+        finally:
+            self.is_running = False
+
+    def warn_once(self, study: str, text: str) -> None:
+        if (message := f"study {study}: {text}") not in self._warnings:
+            self._warnings.add(message)
+            log.warning("%s", message)
+
+    def _prepare(self, order: dict[str, Any]) -> "_LoopWork | None":
+        """Return the work for the program, with its base model downloaded; None if the order is already handled."""
+        if self._resubmit(order):
+            return None
+        base = self._fetch_base(self.node, order)
+        if base is None:
+            return None
+        if order["kind"] == "first" and self._first is not None:
+            return _InitialEvaluation(self, order, self._initial_model(base))
+        return _LoopWork(self, order, base)
+
+    def _resubmit(self, order: Mapping[str, Any]) -> bool:
+        """Submit the unsent result if the node requests the same work again. Return whether it did."""
+        if self.unsent is None or order["kind"] == "first":
+            return False
+        earlier, result = self.unsent
+        is_same = all(order[key] == earlier.get(key) for key in order if key not in _SCHEDULING_FIELDS)
+        if is_same:
+            send_result(self.node, order["number"], result)
+            log.info("%s: submitted the result that was kept", _describe(order))
+        self.unsent = None
+        return is_same
+
+    def _fetch_base(self, node: Connection, order: Mapping[str, Any]) -> bytes | None:
+        """Return the base model, which is empty if there is none. Fail the work and return None if it is unusable."""
+        if order["base"] is None:
+            return b""
+        try:
+            base = node.model(order["base"])
+        except NodeGoneError:
+            raise
+        except OperatorError as error:  # its study was just deleted
+            problem = f"the base model is unavailable: {error}"
+        else:
+            if self._first is None or not (difference := find_layout_difference(self._first, base)):
+                return base
+            problem = f"this program trains another model: {difference}; run the study's own program at this site"
+        self.warn_once(order["study"]["name"], f"skipping its work: {problem}")
+        Work(node, order).fail(problem)
+        return None
+
+    def _initial_model(self, base: bytes) -> bytes:
+        """Return the model that the study's ``initial`` names, or else this program's."""
+        return encode_weights(network_in(base)) if base else self._first or b""
+
+    def _evaluate_initial_model(self, work: "_InitialEvaluation") -> Iterator[Work]:
+        self.node.local_models = {work.base or "": work.initial}
+        try:
+            with self._heartbeats(work):
+                yield work
+        except GeneratorExit:
+            work.fail("the training program ended while it evaluated the initial model; see its output")
+            raise
+        finally:
+            self.node.local_models = {}
+        if not work.is_submitted:
+            with contextlib.suppress(*_INTERRUPTIONS):
+                send_result(self.node, work.number, Result(work.initial))
+
+    @contextlib.contextmanager
+    def _heartbeats(self, work: "_LoopWork") -> Iterator[None]:
+        done = threading.Event()
+        threading.Thread(target=self._send_heartbeats, args=(work, done), name="p2pfl-heartbeat", daemon=True).start()
+        try:
+            yield
+        finally:
+            done.set()
+
+    def _send_heartbeats(self, work: "_LoopWork", done: threading.Event) -> None:
+        """Tell the node that the program is alive, and provide the initial models that it is too busy for."""
+        deadline = time.monotonic() + INITIAL_EVALUATION_TIMEOUT_S
+        with contextlib.closing(self.node.copy()) as node:
+            while not done.wait(HEARTBEAT_S):
+                with contextlib.suppress(OperatorError):  # the program's own next request meets the same error
+                    has_ended = Work(node, work.order).progress(*work.latest_progress)
+                    is_overdue = time.monotonic() > deadline
+                    if self._first is None or not (is_overdue or (has_ended and self.latest_metrics is not None)):
+                        continue
+                    order = node.poll(self._study)
+                    if order and order["kind"] == "first" and not done.is_set():
+                        self._submit_initial_model(node, order)
+
+    def _submit_initial_model(self, node: Connection, order: Mapping[str, Any]) -> None:
+        base = self._fetch_base(node, order)
+        if base is None:
+            return
+        send_result(node, order["number"], Result(self._initial_model(base), metrics=self.latest_metrics or b""))
+        if self.latest_metrics is None:
+            self.warn_once(order["study"]["name"], "it has no custom metrics: this program was too busy to name them")
+
+
+class _LoopWork(Work):
+    """Work whose interruptions the loop handles. Once the loop has ended, they are raised."""
+
+    def __init__(self, loop: WorkLoop, order: Mapping[str, Any], base: bytes) -> None:
+        super().__init__(loop.node, order)
+        self._loop = loop
+        self._base = base
+        self._was_told_to_end = False
+        self.latest_progress = 0.0, ""
+
+    @property
+    def weights(self) -> dict[str, Any]:
+        return network_in(self._base) if self._base else super().weights
+
+    def progress(self, share: float, problem: str = "") -> Ending:
+        ending = super().progress(share, problem)
+        self.latest_progress = float(share), problem
+        self._was_told_to_end = self._was_told_to_end or bool(ending)
+        return ending
+
+    def _post(self, route: str, body: bytes) -> bytes:
+        try:
+            return super()._post(route, body)
+        except NodeGoneError:
+            if not self._loop.is_running:
+                raise
+            return json.dumps({"ending": ""}).encode()
+
+    def _send(self, result: Result) -> bool:
+        self._loop.latest_metrics = result.metrics
+        try:
+            return super()._send(result)
+        except _INTERRUPTIONS as error:
+            if not self._loop.is_running:
+                raise
+            cause = "the node does not respond" if isinstance(error, NodeGoneError) else "the work has ended"
+            # A program that was told to end may have submitted half-trained weights.
+            if self._was_told_to_end or self.kind == "first":
+                log.warning("%s: %s, so the result is dropped", _describe(self.order), cause)
+            else:
+                self._loop.unsent = self.order, result
+                text = "%s: %s, so the result is dropped, unless the node requests the same work again"
+                log.warning(text, _describe(self.order), cause)
+            return False
+
+    def _warn(self, text: str) -> None:
+        self._loop.warn_once(self.study["name"], text)
+
+
+class _InitialEvaluation(_LoopWork):
+    """Presents a study's initial model as evaluation work. The metrics that the program submits become the study's."""
+
+    def __init__(self, loop: WorkLoop, order: Mapping[str, Any], initial: bytes) -> None:
+        digest = f"sha256:{hashlib.sha256(initial).hexdigest()}"
+        super().__init__(loop, {**order, "kind": "judge", "base": digest}, initial)
+        self.initial = initial
+        self.is_submitted = False
+
+    def _send(self, result: Result) -> bool:
+        try:
+            send_result(self._site, self.number, Result(self.initial, metrics=result.metrics))
+        except _INTERRUPTIONS as error:
+            log.warning("study %s: the node did not take the initial model: %s", self.study["name"], error)
+            return False
+        except OperatorError as error:
+            self.fail(str(error))  # ``study start`` prints it
+            raise
+        self._loop.latest_metrics, self.is_submitted = result.metrics, True
+        return True
+
+
+def _describe(order: Mapping[str, Any]) -> str:
+    round_ = order.get("study_round")
+    return f"study {order['study']['name']}" + (f", round {round_}" if round_ else "")
