@@ -6,6 +6,7 @@ from pathlib import Path
 import click
 
 from appliance.cli.options import config_option
+from appliance.cli.progress import show_progress
 from appliance.common.errors import OperatorError
 from appliance.common.ids import StudyName
 from appliance.config.config import load
@@ -52,13 +53,16 @@ def evidence(
     if path.exists() and not force:
         raise OperatorError(f"{path} already exists; use --force to overwrite it")
     config = load(file)
-    write_atomically(path, NodeApi(config.state).evidence(study), 0o644, overwrite=force)
+    with show_progress("collecting the signed entries"):
+        write_atomically(path, NodeApi(config.state).evidence(study), 0o644, overwrite=force)
     options = [f"--founders={value}" for value in founders] + [f"--revoked={value}" for value in revoked]
     options += ["--allow-majority"] * allow_majority
     command = shlex.join(["python", check.__file__, str(path), str(config.identity.ca), *options])
     click.echo(f"{path} can be verified offline: {command}")
     try:
-        for line in check.check(path, config.identity.ca, [], root=root):
-            click.echo(line)
+        with show_progress("verifying the signatures"):
+            lines = check.check(path, config.identity.ca, [], root=root)
     except check.VerificationError as error:
         raise OperatorError(f"{path} failed verification: {error}") from None
+    for line in lines:
+        click.echo(line)

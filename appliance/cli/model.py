@@ -2,7 +2,6 @@
 
 import time
 from collections.abc import Mapping
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -14,12 +13,13 @@ from numpy.typing import NDArray
 from appliance.aggregation.model_diff import Distance, compare_models
 from appliance.aggregation.serialization import STATE_PREFIX
 from appliance.cli.class_results import print_class_results
+from appliance.cli.lineage_table import BEST_MARK, format_lineage
 from appliance.cli.model_export import export
-from appliance.cli.model_options import VERSION, study_option
+from appliance.cli.model_options import parse_version, study_option
 from appliance.cli.model_predict import predict
 from appliance.cli.options import config_option
+from appliance.cli.progress import show_progress
 from appliance.cli.site_results import print_site_results
-from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
 from appliance.common.ids import StudyName, Version
 from appliance.common.metrics import ACCURACY, MetricSpec
@@ -28,6 +28,8 @@ from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.config import load
 from appliance.config.initial_schema import model_schema, study_schema
 from appliance.operator.client import NodeApi
+from appliance.operator.formatting import describe_command, metric_label
+from appliance.operator.model_versions import describe_version
 from appliance.operator.views import LineageEntry
 from appliance.protocol.operator_requests import RollBack
 
@@ -37,7 +39,10 @@ POLL_INTERVAL_S = 0.2
 
 @click.group(short_help="List, export, apply, compare and roll back models.")
 def model() -> None:
-    """List, export, apply, compare and roll back committed global models."""
+    """List, export, apply, compare and roll back committed global models.
+
+    A VERSION is a number from model list, or best, or latest.
+    """
 
 
 @model.command(name="list")
@@ -49,8 +54,9 @@ def model() -> None:
 def list_(file: Path, study: StudyName | None, *, as_json: bool, by_site: bool, by_class: bool) -> None:
     """List a study's model versions with their metrics, oldest first.
 
-    "round" is the training round that produced the version. "local" is the watched metric of this site's predictions on
-    its own validation set. "sites" counts the updates. "disk" shows whether the model file is stored on this node.
+    "round" is the training round that produced the version. The first metric is the watched one, and * marks its best
+    value. "local" is that metric for this site's predictions on its own validation set. "sites" counts the updates.
+    "disk" shows whether the model file is stored on this node.
     """
     api = NodeApi(load(file).state)
     if as_json:
@@ -61,20 +67,21 @@ def list_(file: Path, study: StudyName | None, *, as_json: bool, by_site: bool, 
         return
     view = next((details.view for details in api.studies() if details.study.name == lineage[-1].study), None)
     metric = ACCURACY if view is None else MetricSpec(view.watch, view.better)
+    best = None if view is None or view.best is None else view.best.version
     if by_class:
-        _print_classes(api, lineage, None if view is None or view.best is None else view.best.version)
+        _print_classes(api, lineage, best)
         if not by_site:
             return
     if not by_site:
-        click.echo("version round  accuracy    loss   local  sites  time (UTC)        digest    disk")
-        for entry in lineage:
-            click.echo(_format_entry(entry, metric))
+        click.echo("\n".join(format_lineage(lineage, metric, best)))
     elif results := {entry.version: entry.sites for entry in lineage if entry.sites}:
         print_site_results(results, metric)
     else:
         click.echo('No site has shared results. That needs privacy.site_metrics = "shared".')
-    if view is not None and view.best is not None:
-        click.echo(f"Version {view.best.version} is the best by {metric.name.replace('_', ' ')}.")
+    if best is not None:
+        mark = "" if by_site else f"{BEST_MARK} "
+        summary = f"{mark}Version {best} is the best by {metric_label(metric.name)}, in the study {lineage[-1].study}."
+        click.echo(escape_unprintable(summary))
 
 
 def _print_classes(api: NodeApi, lineage: list[LineageEntry], best: Version | None) -> None:
@@ -95,56 +102,29 @@ def _print_classes(api: NodeApi, lineage: list[LineageEntry], best: Version | No
     print_class_results(entry.metrics.by_class, entry.metrics.samples, schema.classes if schema else ())
 
 
-def _format_entry(entry: LineageEntry, metric: MetricSpec) -> str:
-    timestamp = datetime.fromtimestamp(entry.committed_at, UTC).strftime("%Y-%m-%d %H:%M")
-    note = (
-        ""
-        if entry.rolled_back_to is None
-        else f"\n         rolled back to version {entry.rolled_back_to}: {escape_unprintable(entry.because)}"
-    )
-    global_metrics = f"{'-':>8}  {'-':>6}"
-    if entry.metrics is not None:
-        accuracy = f"{entry.metrics.accuracy:.4f}" if entry.metrics.has_accuracy else "-"
-        global_metrics = f"{accuracy:>8}  {entry.metrics.loss:6.4f}"
-        extra = {metric.name: metric.get_value(entry.metrics)} if metric.name not in ("accuracy", "loss") else {}
-        values = (extra | entry.metrics.own).items()
-        extra_text = ", ".join(f"{name.replace('_', ' ')} {value:g}" for name, value in values if value is not None)
-        note = (extra_text and f"\n         {extra_text}") + note
-    if limited := [site for site, result in entry.sites.items() if result.limited]:
-        note += f"\n         limited in the round from this version: {escape_unprintable(format_names(limited))}"
-    value = None if entry.answer is None else metric.get_value(entry.answer)
-    local_metric = "-" if value is None else f"{value:.4f}"
-    return (
-        f"{entry.version:7} {entry.study_round or '-':>5}  {global_metrics}  {local_metric:>6}  "
-        f"{entry.updates:2}/{entry.members:<2}  "
-        f"{timestamp}  {entry.digest.removeprefix('sha256:')[:8]}  {'yes' if entry.here else '-':4}{note}"
-    )
-
-
 model.add_command(export)
 model.add_command(predict)
 
 
 @model.command(short_help="Compare two model versions.")
 @config_option
-@click.argument("first", metavar="A", type=VERSION)
-@click.argument("second", metavar="B", type=VERSION)
+@click.argument("first", metavar="A", type=parse_version)
+@click.argument("second", metavar="B", type=parse_version)
 @study_option
-def diff(file: Path, first: Version, second: Version, study: StudyName | None) -> None:
-    """Compare model versions A and B: the distance per tensor, and the metrics of both."""
+def diff(file: Path, first: Version | str, second: Version | str, study: StudyName | None) -> None:
+    """Compare model versions A and B (numbers, best or latest): the distance per tensor, and the metrics of both."""
     api = NodeApi(load(file).state)
-    entries = [api.lineage_entry(version, study) for version in (first, second)]
-    result = compare_models(*(_network_tensors(api.model(entry)) for entry in entries))
+    entries = [api.lineage_entry(first, study)]
+    entries.append(api.lineage_entry(second, entries[0].study))  # another study may have become the default
+    with show_progress("comparing the models"):
+        result = compare_models(*(_network_tensors(api.model(entry)) for entry in entries))
     width = max(len(name) for name in (*result.tensors, "all"))
     click.echo(f"{'tensor':{width}}  {'L2 of B - A':>12}  {'relative':>9}  {'max abs':>9}")
     for name, distance in {**result.tensors, "all": result.overall}.items():
         click.echo(f"{name:{width}}  {_format_distance(distance)}")
     click.echo(f"cosine similarity of A and B: {result.cosine:.6f}")
-    for entry in entries:
-        if entry.metrics is None:
-            click.echo(f"version {entry.version}: not evaluated yet")
-        else:
-            click.echo(f"version {entry.version}: {entry.metrics}")
+    for requested, entry in zip((first, second), entries, strict=True):
+        click.echo(f"{describe_version(requested, entry)}: {entry.metrics or 'not evaluated yet'}")
 
 
 def _network_tensors(content: bytes) -> Mapping[str, NDArray[Any]]:
@@ -159,19 +139,35 @@ def _format_distance(distance: Distance) -> str:
 
 @model.command(short_help="Roll the active study back to a model version.")
 @config_option
-@click.argument("version", type=VERSION)
-def rollback(file: Path, version: Version) -> None:
-    """Roll the active study back to model VERSION, and wait until the rollback is committed."""
+@click.argument("requested", metavar="VERSION", type=parse_version)
+@click.option("--study", help="Roll back only if this is the active study.")
+def rollback(file: Path, requested: Version | str, study: StudyName | None) -> None:
+    """Roll the active study back to model VERSION (a number, or best), and wait until the rollback is committed."""
     api = NodeApi(load(file).state)
-    latest = max((entry.version for entry in api.lineage()), default=-1)
-    api.submit_request(RollBack(version))
-    click.echo(f"rollback requested; waiting for a quorum to store version {version}")
+    lineage = api.lineage()
+    active, latest = (lineage[-1].study, lineage[-1].version) if lineage else (None, -1)
+    if study not in (None, active):
+        view = api.study(study or "").view
+        remedy = f"; {describe_command(view)}" if view.command else ""
+        raise OperatorError(f"only the study that is training can be rolled back, and {study} {view.text}{remedy}")
+    version, description = requested, f"version {requested}"
+    if isinstance(version, str):
+        target = api.lineage_entry(version, active)
+        version, description = target.version, describe_version(requested, target)
+    with show_progress(f"rolling back to {description}") as progress:
+        api.submit_request(RollBack(version))
+        progress.update(f"waiting for a quorum to store version {version}")
+        copy = _wait_for_rollback(api, active, version, latest)
+    click.echo(f"version {copy} is a copy of {description}; the next round starts from it")
+
+
+def _wait_for_rollback(api: NodeApi, study: StudyName | None, version: Version, latest: Version) -> Version:
+    """Return the first version after ``latest`` that restores ``version``."""
     deadline = time.monotonic() + COMMIT_TIMEOUT_S
     while time.monotonic() < deadline:
-        for entry in api.lineage():
+        for entry in api.lineage(study):
             if entry.version > latest and entry.rolled_back_to == version:
-                click.echo(f"version {entry.version} is a copy of version {version}; the next round starts from it")
-                return
+                return entry.version
         time.sleep(POLL_INTERVAL_S)
     raise OperatorError(
         f"the rollback to version {version} was not committed: no quorum stores the model, or the leader changed; "

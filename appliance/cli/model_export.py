@@ -6,13 +6,16 @@ import click
 import msgspec
 
 from appliance.aggregation.model_schema import Schema, find_schema_difference
-from appliance.cli.model_options import VERSION, check_overwrite, study_option, trainer_dir
+from appliance.cli.model_options import check_overwrite, parse_version, study_option, trainer_dir
 from appliance.cli.options import config_option
+from appliance.cli.progress import show_progress
 from appliance.common.errors import OperatorError
 from appliance.common.ids import StudyName, Version
-from appliance.config.config import load
+from appliance.common.study import Study
+from appliance.config.config import Config, load
 from appliance.config.initial_schema import model_schema
 from appliance.operator.client import NodeApi
+from appliance.operator.model_versions import describe_version
 from appliance.operator.views import LineageEntry
 from appliance.storage.files import write_atomically
 
@@ -25,7 +28,7 @@ _LOCAL_MODEL_WARNING = (
 
 @click.command(short_help="Export a model version to a file.")
 @config_option
-@click.argument("version", type=VERSION)
+@click.argument("version", type=parse_version)
 @click.option("--out", type=click.Path(path_type=Path), required=True, help="Output file; metadata goes to FILE.json.")
 @click.option(
     "--format",
@@ -39,17 +42,35 @@ _LOCAL_MODEL_WARNING = (
 @click.option("--force", is_flag=True, help="Overwrite existing files.")
 @study_option
 def export(
-    file: Path, version: Version, out: Path, form: str, study: StudyName | None, *, own: bool, force: bool
+    file: Path, version: Version | str, out: Path, form: str, study: StudyName | None, *, own: bool, force: bool
 ) -> None:
-    """Export model VERSION to a file, verified against its digest, with its lineage entry as metadata."""
+    """Export model VERSION (a number, best or latest) to a file, with its lineage entry as metadata.
+
+    The model is verified against its digest.
+    """
     if own and form != "torch":
         raise OperatorError("--own combines the global model and this site's part into one program: add --format torch")
     config, metadata_file = load(file), out.with_name(out.name + ".json")
     check_overwrite(out, metadata_file, force=force)
     api = NodeApi(config.state)
     entry = api.lineage_entry(version, study)
-    content = api.model(entry)
-    study_config = api.study(entry.study).study
+    description = describe_version(version, entry)
+    with show_progress(f"reading {description}") as progress:
+        content = api.model(entry)
+        progress.update(f"converting {description}", 1, 3)
+        content, metadata = _convert(config, api.study(entry.study).study, entry, content, form, own=own)
+        progress.update(f"writing {out.name}", 2, 3)
+        for path, written in ((out, content), (metadata_file, metadata + b"\n")):
+            write_atomically(path, written, 0o644, overwrite=force)
+            if path.read_bytes() != written:
+                raise OperatorError(f"{path} differs from what was written to it; check the disk")
+    click.echo(f"{out}: {description}, {form}, {len(content)} bytes; {metadata_file}: metadata")
+
+
+def _convert(
+    config: Config, study_config: Study, entry: LineageEntry, content: bytes, form: str, *, own: bool
+) -> tuple[bytes, bytes]:
+    """Return a model in the export format, and its metadata."""
     schema = model_schema(content, study_config)
     described: dict[str, object] = {"schema": schema} if schema else {}
     metadata = _export_metadata(entry, config.cluster.name, form, **described)
@@ -78,11 +99,7 @@ def export(
             personalized,
             layer_store=layers,
         )
-    for path, written in ((out, content), (metadata_file, metadata + b"\n")):
-        write_atomically(path, written, 0o644, overwrite=force)
-        if path.read_bytes() != written:
-            raise OperatorError(f"{path} differs from what was written to it; check the disk")
-    click.echo(f"{out}: version {version}, {form}, {len(content)} bytes; {metadata_file}: metadata")
+    return content, metadata
 
 
 def _export_metadata(entry: LineageEntry, cluster: str, file_format: str, **extra: object) -> bytes:

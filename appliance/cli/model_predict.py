@@ -6,14 +6,16 @@ from typing import TYPE_CHECKING
 
 import click
 
-from appliance.cli.model_options import VERSION, check_overwrite, study_option, trainer_dir
+from appliance.cli.model_options import check_overwrite, parse_version, study_option, trainer_dir
 from appliance.cli.options import config_option
+from appliance.cli.progress import show_progress
 from appliance.cli.row_counts import wrap_warning
 from appliance.common.errors import OperatorError
 from appliance.common.ids import StudyName, Version
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.config import Config, load
 from appliance.operator.client import NodeApi
+from appliance.operator.model_versions import describe_version
 from appliance.operator.views import LineageEntry
 
 if TYPE_CHECKING:  # imports PyTorch (slow)
@@ -22,7 +24,7 @@ if TYPE_CHECKING:  # imports PyTorch (slow)
 
 @click.command()
 @config_option
-@click.argument("version", type=VERSION)
+@click.argument("version", type=parse_version)
 @click.argument("table", type=click.Path(path_type=Path))
 @click.option(
     "--out", type=click.Path(path_type=Path), required=True, help="Output: .csv, .tsv, .csv.gz, .parquet or .xlsx."
@@ -38,7 +40,7 @@ if TYPE_CHECKING:  # imports PyTorch (slow)
 @study_option
 def predict(
     file: Path,
-    version: Version,
+    version: Version | str,
     table: Path,
     out: Path,
     study: StudyName | None,
@@ -47,42 +49,44 @@ def predict(
     common: bool,
     force: bool,
 ) -> None:
-    """Write the rows of TABLE with the predictions of model VERSION.
+    """Write the rows of TABLE with the predictions of model VERSION (a number, best or latest).
 
     TABLE is read like a training table. For classification, each row gets the predicted class and the class
     probabilities. For regression, it gets the predicted value and an 80 % prediction interval. If there are two
     classes and TABLE has labels, sensitivity and specificity are printed.
     """
-    from appliance.trainer.tabular.predict import predict as predict_table  # noqa: PLC0415 - imports PyTorch (slow)
-    from appliance.trainer.tabular.table_writer import check_target  # noqa: PLC0415 - needs PyArrow
-
     if threshold is not None and math.isnan(threshold):
         raise click.BadParameter("nan is not a probability.", param_hint="--threshold")
     check_overwrite(out, force=force)
-    check_target(table, out)
-    config = load(file)
-    api = NodeApi(config.state)
-    entry = api.lineage_entry(version, study)
-    task = api.study(entry.study).study.task
-    if task.name != "tabular":
-        raise OperatorError(f"the study {entry.study} does not use tabular data; export its model instead")
-    data_config = config.data.get(task.data)
-    personalized, model_description = (
-        _load_personalized_model(config, entry) if "classes" in task.options and not common else (None, "")
-    )
-    content = api.model(entry)
     lines: list[str] = []
-    rows, summary = predict_table(
-        task.options,
-        content,
-        table,
-        out,
-        data_config,
-        personalized=personalized,
-        threshold=threshold,
-        report=lines.append,
-    )
-    click.echo(f"{out}: {rows} rows")
+    with show_progress("loading PyTorch") as progress:
+        from appliance.trainer.tabular.predict import predict as predict_table  # noqa: PLC0415 - imports PyTorch (slow)
+        from appliance.trainer.tabular.table_writer import check_target  # noqa: PLC0415 - needs PyArrow
+
+        check_target(table, out)
+        config = load(file)
+        api = NodeApi(config.state)
+        entry = api.lineage_entry(version, study)
+        progress.update(f"reading {describe_version(version, entry)}", 1, 3)
+        task = api.study(entry.study).study.task
+        if task.name != "tabular":
+            raise OperatorError(f"the study {entry.study} does not use tabular data; export its model instead")
+        personalized, model_description = (
+            _load_personalized_model(config, entry) if "classes" in task.options and not common else (None, "")
+        )
+        content = api.model(entry)
+        progress.update(f"predicting the rows of {table.name}", 2, 3)
+        rows, summary = predict_table(
+            task.options,
+            content,
+            table,
+            out,
+            config.data.get(task.data),
+            personalized=personalized,
+            threshold=threshold,
+            report=lines.append,
+        )
+    click.echo(f"{out}: {rows} rows{f', by {describe_version(version, entry)}' if isinstance(version, str) else ''}")
     for name, value in summary.items():
         click.echo(f"{value:8.15g} {escape_unprintable(name)}")
     for line in lines:

@@ -8,7 +8,7 @@ from appliance.cli.rendering import console, table
 from appliance.common.ids import NodeName, Version
 from appliance.common.metrics import ACCURACY, LOSS, MetricSpec
 from appliance.common.model_metadata import Metrics
-from appliance.operator.formatting import format_metric_value, format_percent, metric_display_name
+from appliance.operator.formatting import format_metric_value, format_percent, metric_label
 from appliance.operator.views import SiteResultView
 
 _LIMITED_NOTE = "* limited: the site's update exceeded the norm limit, and was scaled down"
@@ -22,7 +22,7 @@ def print_site_results(results: Mapping[Version, Mapping[NodeName, SiteResultVie
         metric for metric in (watched, ACCURACY) if any(metric.get_value(each) is not None for each in reported)
     )
     metrics = [*[metric for metric in available if metric.name != LOSS.name][:1], LOSS]
-    names = [name if name.isupper() else name.lower() for name in (metric_display_name(each.name) for each in metrics)]
+    names = [metric_label(metric.name) for metric in metrics]
     numbers = ("rows", "share", *names, "val. rows", "norm")
     listing = table("version", "site", *numbers, right=("version", *numbers))
     for version, site, result in sites:

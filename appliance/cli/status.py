@@ -19,7 +19,13 @@ from appliance.cli.rendering import console, stdout_is_tty, table
 from appliance.common.errors import OperatorError
 from appliance.config.config import load
 from appliance.operator.client import NodeApi
-from appliance.operator.formatting import format_duration, format_study_metric
+from appliance.operator.formatting import (
+    describe_command,
+    describe_study,
+    format_duration,
+    format_study_metric,
+    format_time_left,
+)
 from appliance.operator.views import Status, StudyView
 
 REFRESH_INTERVAL_S = 1.0
@@ -130,17 +136,23 @@ def _render_studies(state: Status) -> Iterator[RenderableType]:
         *finished[: -MAX_FINISHED_STUDIES - 1 : -1],
     ]:
         grid.add_row(
-            Text(study.name), Text("; ".join(filter(None, (study.text, study.approvals, _format_result(study)))))
+            Text(study.name),
+            Text("; ".join(filter(None, (describe_study(study), study.approvals, _format_result(study))))),
         )
     yield grid
+    explained = {problem.study for problem in state.problems if problem.command}
+    for study in state.studies:
+        if study.command and not study.is_preempted and study.name not in explained:
+            yield Text(describe_command(study))
     if len(finished) > MAX_FINISHED_STUDIES:
         yield Text(f"{len(finished) - MAX_FINISHED_STUDIES} more finished: p2pfl-node study list", style="dim")
     yield ""
 
 
 def _format_result(study: StudyView) -> str:
-    version = "" if study.model is None else f"version {study.model.version}"
-    return ", ".join(filter(None, (version, format_study_metric(study))))
+    if study.best is not None:
+        return f"best version {study.best.version}, {format_study_metric(study)}"
+    return "" if study.model is None else f"version {study.model.version}"
 
 
 def _format_study_counts(studies: list[StudyView]) -> str:
@@ -166,7 +178,10 @@ def _render_details(state: Status, *, brief: bool) -> Table:
         if state.quality.here:
             grid.add_row("", state.quality.here.partition(";")[0] if brief else state.quality.here)
     grid.add_row("trend", Text(state.trend))
-    grid.add_row("activity", Text(state.underway))
+    time_left = "".join(
+        f" {format_time_left(study).capitalize()}." for study in state.studies if study.left_s is not None
+    )
+    grid.add_row("activity", Text(state.underway + time_left))
     for wait in () if brief else state.waiting:
         remaining = "" if wait.until_s is None else f", {format_duration(wait.until_s)} left"
         grid.add_row(

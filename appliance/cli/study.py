@@ -1,5 +1,6 @@
 """``p2pfl-node study``: starts, approves, inspects and controls studies."""
 
+import functools
 import importlib
 import textwrap
 from collections.abc import Iterator
@@ -14,10 +15,12 @@ from rich.text import Text
 from appliance.cli import disclosure
 from appliance.cli.disclosure import format_warning
 from appliance.cli.options import config_option
+from appliance.cli.progress import show_progress
 from appliance.cli.rendering import console, table
 from appliance.cli.site_results import print_site_results
 from appliance.cli.start_check import find_origin
 from appliance.cli.study_metrics import metrics
+from appliance.cli.study_wait import explain_interrupt, follow_study, start_when_ready, wait
 from appliance.common.absence_reasons import format_names
 from appliance.common.ids import short_digest
 from appliance.common.metrics import MetricSpec
@@ -27,8 +30,8 @@ from appliance.config.config import Config, load
 from appliance.config.initial_schema import missing_schema_warning
 from appliance.config.study_file import load_study_with_warning, read_initial_model, render_study
 from appliance.operator.client import NodeApi
-from appliance.operator.formatting import format_study_metric
-from appliance.operator.views import StudyDetails
+from appliance.operator.formatting import describe_command, describe_study, format_study_metric, pause_command
+from appliance.operator.views import StudyDetails, StudyView
 from appliance.protocol.operator_requests import SetStudyState
 from appliance.sdk import approval
 from appliance.trainer.task_code import find_mismatches
@@ -58,28 +61,64 @@ study.add_command(metrics)
 @study.command()
 @config_option
 @click.argument("study_file", metavar="FILE", type=click.Path(path_type=Path))
-def start(file: Path, study_file: Path) -> None:
+@click.option(
+    "--wait",
+    "follows",
+    is_flag=True,
+    help="Wait for a node that is starting, then follow the study as study wait does.",
+)
+def start(file: Path, study_file: Path, *, follows: bool) -> None:
     """Start the study in FILE on the cluster. This approves it for this site; the other sites decide for themselves."""
     config = load(file)
     api, (new_study, notice) = NodeApi(config.state), load_study_with_warning(study_file, len(config.cluster.members))
     initial = read_initial_model(new_study, study_file.parent)
-    suffix = "" if new_study.is_evaluation_only else " and creating the initial model"
+    name = new_study.name
     if notice:
         click.echo(notice, err=True)
+    submit = functools.partial(_submit_study, file, api, new_study, initial)
+    with explain_interrupt(f"interrupted; to see whether {name} was started: p2pfl-node study list"):
+        if follows:
+            start_when_ready(api, new_study, submit)
+        else:
+            submit()
+    if follows:
+        click.echo(f"started the study {name}")
+        follow_study(api, name)
+        return
+    view = api.study(name).view
+    click.echo(f"started the study {name}; it {view.text}")
+    for line in _describe_wait(view):
+        click.echo(line)
+
+
+study.add_command(wait)
+
+
+def _describe_wait(view: StudyView) -> Iterator[str]:
+    """Yield the command that ends a study's wait, and the queue that follows its approval."""
+    if view.command:
+        yield describe_command(view)
+    if view.lacks and view.behind:
+        yield f"once approved, it is queued behind {format_names(view.behind)}"
+        yield f"to train {view.name} first: {pause_command(view.behind)}"
+
+
+def _submit_study(file: Path, api: NodeApi, new_study: Study, initial: bytes | None) -> None:
     # Searching all lineages is needed only for a file that has no schema itself.
     origin = find_origin(api, initial) if initial and missing_schema_warning(new_study, initial, None) else None
     if warning := missing_schema_warning(new_study, initial, origin):
         click.echo(format_warning(warning), err=True)
+    suffix = "" if new_study.is_evaluation_only else " and creating the initial model"
     click.echo(f"testing the study on this site's trainer{suffix}", err=True)
-    approval.approve_and_start(file, new_study, initial)
-    click.echo(f"started the study {new_study.name}; it {api.study(new_study.name).view.text}")
+    with show_progress("waiting for the trainer"):
+        approval.approve_and_start(file, new_study, initial)
 
 
 @study.command(name="list")
 @config_option
 @click.option("--json", "as_json", is_flag=True, help="Print the JSON of /v1/studies.")
 def list_(file: Path, *, as_json: bool) -> None:
-    """List all studies and their states."""
+    """List all studies, each with its best model and its state."""
     api = NodeApi(load(file).state)
     if as_json:
         click.echo(api.get("/v1/studies"))
@@ -88,14 +127,17 @@ def list_(file: Path, *, as_json: bool) -> None:
     if not studies:
         click.echo("no studies yet; start one with p2pfl-node study start FILE")
         return
-    listing = table("study", "version", "metric", "state", right=("version",))
-    for details in studies:
-        view = details.view
-        version = "" if view.model is None else str(view.model.version)
-        listing.add_row(
-            view.name, version, format_study_metric(view), Text("; ".join(filter(None, (view.text, view.approvals))))
-        )
+    listing = table("study", "best", "metric", "state", right=("best",))
+    for view in (details.view for details in studies):
+        best = "-" if view.best is None else str(view.best.version)
+        state = "; ".join(filter(None, (describe_study(view), view.approvals)))
+        listing.add_row(view.name, best, Text(format_study_metric(view)), Text(state))
     console().print(listing)
+    # Outside the table, whose cells wrap, so that the commands can be copied.
+    if commands := [
+        describe_command(each.view) for each in studies if each.view.command and not each.view.is_preempted
+    ]:
+        click.echo("\n".join(["", *commands]))
 
 
 @study.command(short_help="Show a study's settings and requirements.")
@@ -112,8 +154,11 @@ def show(file: Path, name: str) -> None:
     for heading, text in _review_rows(details, config, [each.study for each in api.studies()]):
         grid.add_row(heading, Text(text))
     # Use ``Text`` so that strings from a peer are not interpreted as markup.
-    console().print(Text(f"{name} {details.view.text}"), "", grid, "", sep="\n")
     view = details.view
+    console().print(Text(f"{name} {describe_study(view)}"))
+    for line in _describe_wait(view):
+        click.echo(line)
+    console().print("", grid, "", sep="\n")
     if view.site_results and view.site_results_version is not None:
         print_site_results({view.site_results_version: view.site_results}, MetricSpec(view.watch, view.better))
         click.echo()
@@ -122,12 +167,20 @@ def show(file: Path, name: str) -> None:
     click.echo(f"An approval applies to exactly these settings:\n\n{textwrap.indent(text, '  ')}", nl=False)
 
 
-def _review_rows(details: StudyDetails, config: Config, studies: list[Study]) -> Iterator[tuple[str, str]]:
-    """Yield (heading, text) rows with everything an operator should know before approving a study."""
-    task, rounds = details.study.task, details.study.rounds
+def _summary_rows(details: StudyDetails) -> Iterator[tuple[str, str]]:
     if details.study.description:
         yield "description", details.study.description
     yield "started", f"by {details.by}, {datetime.fromtimestamp(details.at, UTC):%Y-%m-%d %H:%M} UTC"
+    if details.study.is_trial:
+        yield "trial", "it is paused as soon as another study can train, until it is resumed"
+    if (best := details.view.best) is not None:
+        yield "best model", f"version {best.version}, {format_study_metric(details.view)}"
+
+
+def _review_rows(details: StudyDetails, config: Config, studies: list[Study]) -> Iterator[tuple[str, str]]:
+    """Yield (heading, text) rows with everything an operator should know before approving a study."""
+    task, rounds = details.study.task, details.study.rounds
+    yield from _summary_rows(details)
     data_config = config.data.get(task.data)
     yield (
         "data",

@@ -68,6 +68,15 @@ class Study(Section, frozen=True):
         return self.rounds.last == 0
 
     @property
+    def is_trial(self) -> bool:
+        return self.trial is True
+
+    @property
+    def is_endless(self) -> bool:
+        """Whether the study trains until an operator stops it."""
+        return self.rounds.last is None and self.rounds.patience is None
+
+    @property
     def validation_sites(self) -> tuple[NodeName, ...]:
         """The sites that evaluate each model, but never train."""
         return self.rounds.validation_only or ()

@@ -8,7 +8,7 @@ import msgspec
 from appliance import __version__
 from appliance.common.absence_reasons import Absence, format_names
 from appliance.common.errors import OperatorError, RemoteError, StateError
-from appliance.common.ids import Digest, Monotonic, NodeName, RequestId, Round, Term, Version
+from appliance.common.ids import Digest, Monotonic, NodeName, RequestId, Round, StudyName, Term, Version
 from appliance.common.model_metadata import GlobalModel, MaskedSum, SiteReport
 from appliance.common.settings import Consensus, Models
 from appliance.common.study import Study
@@ -470,10 +470,18 @@ class NodeCore:
         if not self.is_leading or self._resigning:
             raise OperatorError("a leadership transfer is in progress; retry in a few seconds")
         if self.aggregator.plan is None or self.aggregator.plan.study.name != head.study:
-            raise OperatorError(f"study {head.study} is not training; see p2pfl-node study list")
+            raise OperatorError(self._explain_not_training(head.study))
         if self.aggregator.rollback is not None:
             raise OperatorError(f"a rollback to version {self.aggregator.rollback.model.version} is in progress")
         return target
+
+    def _explain_not_training(self, name: StudyName) -> str:
+        remedies = {
+            "paused": f"it is paused. Resume it, then roll back: p2pfl-node study resume {name}",
+            "finished": "it is finished. Export the version, and start a new study with that file as initial",
+            "open": "see p2pfl-node study list",
+        }
+        return f"study {name} is not training; {remedies[self.studies.by_name[name].state]}"
 
     def resign(self, now: Monotonic) -> list[Action]:
         """Transfer leadership at the next safe point: on leader rotation, on request, or when the node is stopping."""

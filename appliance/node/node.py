@@ -262,7 +262,10 @@ class RunningNode:
         digest = which if model is None else model.digest
         content = await asyncio.to_thread(self._services.models.open, digest)
         if isinstance(content, Absent):
-            raise OperatorError(f"model {which} is not stored on this node; see p2pfl-node model list")
+            raise OperatorError(
+                f"model {which} is not stored on this node; use another node, or a version that is on disk here: "
+                f"p2pfl-node model list --study {lineage.models[-1].study}"
+            )
         return digest, content
 
     async def evidence(self, study: StudyName) -> bytes:

@@ -4,17 +4,18 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import AsyncIterator
-from typing import Any, assert_never
+from typing import Any, Literal, assert_never
 
 import msgspec
 from aiohttp import web
 
 from appliance.common.errors import OperatorError
-from appliance.common.ids import Digest
+from appliance.common.ids import Digest, StudyName, Version
 from appliance.common.study import Study
 from appliance.common.zero_copy import CHUNK_BYTES, Buffer, read_chunks
 from appliance.operator.auth import peer_user
-from appliance.operator.node_interface import BackendSlot
+from appliance.operator.model_versions import VERSION_ALIASES, VersionAlias, default_study, resolve_alias
+from appliance.operator.node_interface import BackendSlot, NodeBackend
 from appliance.operator.read_routes import json_response
 from appliance.protocol.operator_requests import (
     AddMember,
@@ -49,12 +50,16 @@ def admin_routes(backend: BackendSlot) -> list[web.RouteDef]:
         return await _model_response(request, *latest)
 
     async def get_model(request: web.Request) -> web.Response:
+        which, study, headers = request.match_info["which"], request.query.get("study"), {}
         try:
-            return await _model_response(
-                request, *await backend.node.find_model(request.match_info["which"], request.query.get("study"))
-            )
+            if which in VERSION_ALIASES:
+                study, version = _resolve_alias(backend.node, which, study)
+                which, headers = str(version), {"Content-Location": f"/v1/models/{version}?study={study}"}
+            response = await _model_response(request, *await backend.node.find_model(which, study))
         except OperatorError as error:
             return web.Response(status=404, text=f"{error}\n")
+        response.headers.update(headers)
+        return response
 
     async def evidence(request: web.Request) -> web.Response:
         study = request.query.get("study", "")
@@ -74,7 +79,7 @@ def admin_routes(backend: BackendSlot) -> list[web.RouteDef]:
         return web.Response(status=204)
 
     async def submit_request(request: web.Request) -> web.Response:
-        operator_request: Request = _parse_body(await request.read(), Request, "a request")
+        operator_request = _parse_request(await request.read(), backend.node)
         async with _audited(request, describe_request(operator_request)):
             await backend.node.submit_request(operator_request)
         return web.Response(status=204)
@@ -107,6 +112,30 @@ def admin_routes(backend: BackendSlot) -> list[web.RouteDef]:
         web.post("/v1/reload", reload),
         web.post("/v1/revocations", revoke),
     ]
+
+
+class _RollBackToAlias(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    type: Literal["RollBack"]
+    version: VersionAlias
+
+
+def _parse_request(content: bytes, node: NodeBackend) -> Request:
+    """Parse an operator's request. Members exchange only version numbers, so ``best`` and ``latest`` are resolved."""
+    try:
+        alias = msgspec.json.decode(content, type=_RollBackToAlias).version
+    except (msgspec.MsgspecError, UnicodeDecodeError):
+        request: Request = _parse_body(content, Request, "a request")
+        return request
+    try:
+        return RollBack(_resolve_alias(node, alias, None)[1])
+    except OperatorError as error:
+        raise web.HTTPConflict(text=f"{error}\n") from None
+
+
+def _resolve_alias(node: NodeBackend, alias: str, study: StudyName | None) -> tuple[StudyName, Version]:
+    lineage = node.lineage(1, study)  # rejects an unknown study
+    name = default_study(lineage) if study is None else study
+    return name, resolve_alias(alias, next(details.view for details in node.studies() if details.study.name == name))
 
 
 async def _model_response(request: web.Request, digest: Digest, content: Buffer) -> web.Response:

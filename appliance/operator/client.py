@@ -12,6 +12,7 @@ from appliance.common.ids import StudyName, Version, compute_digest
 from appliance.common.study import Study
 from appliance.http.unix_sockets import UnixConnection
 from appliance.operator.auth import SOCKET_NAME, permission_hint
+from appliance.operator.model_versions import default_study, resolve_alias
 from appliance.operator.views import LineageEntry, MembersView, ReloadedView, Status, StudyDetails
 from appliance.protocol.operator_requests import Request
 
@@ -82,8 +83,11 @@ class NodeApi:
                 return details
         raise OperatorError(f"there is no study {name}; see p2pfl-node study list")
 
-    def lineage_entry(self, version: Version, study: StudyName | None = None) -> LineageEntry:
-        """Return a version's lineage entry. Raises OperatorError if the study has no such version."""
+    def lineage_entry(self, version: Version | str, study: StudyName | None = None) -> LineageEntry:
+        """Return the lineage entry of a version, ``best`` or ``latest``. Raises OperatorError if there is none."""
+        if isinstance(version, str):
+            study = default_study(self.lineage()) if study is None else study
+            version = resolve_alias(version, self.study(study).view)
         for entry in self.lineage(study):
             if entry.version == version:
                 return entry

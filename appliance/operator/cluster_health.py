@@ -138,8 +138,20 @@ def summarize_health(status: Status, problems: Sequence[ProblemView]) -> str:
         return _describe_missing(status, missing)
     if problems:
         return "1 problem needs attention." if len(problems) == 1 else f"{len(problems)} problems need attention."
-    idle_texts = explain_idle(status)
-    return "Cluster is healthy." if idle_texts is None else idle_texts[0]
+    if idle_texts := explain_idle(status):
+        return idle_texts[0]
+    return "All nodes are up." if _has_warnings(status) else "Cluster is healthy."
+
+
+def _has_warnings(status: Status) -> bool:
+    """Return whether the status shows a risk or a finding that is not one of its problems."""
+    shown = [study for study in status.studies if study.state != "finished" or study.name == status.study]
+    return (
+        bool(status.faults)
+        or status.protocol < PROTOCOL_VERSION
+        or count_quorum(status).spare < 1
+        or any(study.notes or any(result.limited for result in study.site_results.values()) for study in shown)
+    )
 
 
 def _describe_missing(status: Status, missing: Sequence[NodeName]) -> str:

@@ -1,6 +1,6 @@
 """Human-readable text for durations, study and round progress, and model metrics."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from appliance.common.absence_reasons import (
     ABSENCE_TEXTS,
@@ -9,12 +9,14 @@ from appliance.common.absence_reasons import (
     format_names,
     format_training_progress,
 )
+from appliance.common.ids import StudyName
 from appliance.common.metrics import ACCURACY, LOSS, MetricSpec, margin_of_error
 from appliance.common.model_metadata import Gain, MetricName, Metrics
 from appliance.common.sizes import format_rate, format_size
 from appliance.operator.views import ProblemView, QualityView, Status, StudyView, TransferView
 
 SECONDS_PER_DAY, SECONDS_PER_HOUR, SECONDS_PER_MINUTE = 86_400, 3600, 60
+MAX_NAMED_STUDIES = 3
 
 
 def format_duration(seconds: float) -> str:
@@ -27,6 +29,36 @@ def format_duration(seconds: float) -> str:
     if total_s >= 2 * SECONDS_PER_DAY:
         return f"{total_s // SECONDS_PER_DAY} days"
     return f"{total_s // SECONDS_PER_HOUR} h {total_s % SECONDS_PER_HOUR // SECONDS_PER_MINUTE} min"
+
+
+def format_time_left(study: StudyView) -> str:
+    """Format a study's estimated time, e.g. "about 12 min left", or "at most 12 min left" with early stopping."""
+    if study.left_s is None:
+        return ""
+    return f"{'at most' if study.patience else 'about'} {format_duration(max(1.0, study.left_s))} left"
+
+
+def describe_study(study: StudyView) -> str:
+    """Describe a study's state with its time left, e.g. "is training: round 7 of 30, about 12 min left"."""
+    state, separator, privacy = study.text.partition(";")
+    return ", ".join(filter(None, (state, format_time_left(study)))) + separator + privacy
+
+
+def describe_command(study: StudyView) -> str:
+    """Return the command that ends a study's wait, with its purpose; "" if it does not wait."""
+    if not study.command:
+        return ""
+    if study.state == "paused":
+        return f"to resume {study.name}: {study.command}"
+    if not study.lacks:
+        return f"to train {study.name} now: {study.command}"
+    is_approval = study.command.startswith("p2pfl-node study approve ")
+    return f"{'at each site that agrees' if is_approval else 'too few sites can approve it'}: {study.command}"
+
+
+def pause_command(names: Sequence[StudyName]) -> str:
+    """Return the shell command that pauses the first few of these studies."""
+    return " && ".join(f"p2pfl-node study pause {name}" for name in names[:MAX_NAMED_STUDIES])
 
 
 def describe_transfer(transfer: TransferView) -> str:
@@ -69,7 +101,10 @@ def explain_idle(status: Status) -> tuple[str, str] | None:
     Being idle is not a problem: an operator has stopped the training, or has not started a study yet.
     """
     queue = _queued_studies(status)
-    paused = [study.name for study in status.studies if study.state == "paused"]
+    is_any_real = any(not study.is_preempted for study in status.studies)
+    paused = [
+        study.name for study in status.studies if study.state == "paused" and not (study.is_preempted and is_any_real)
+    ]
     if queue and all(study.lacks for study in queue):
         waiting_text = f"{format_names([study.name for study in queue])} {'is' if len(queue) == 1 else 'are'} waiting"
         too_few_sites = all(study.needs > len(study.training_sites(status.voters)) for study in queue)
@@ -135,11 +170,12 @@ def _describe_round(status: Status, study: StudyView) -> str:
         return "The sites are evaluating the final model." if expected else "The final evaluation is next."
     if study.study_round is None:
         return "The sites are computing statistics of their data." if expected else "The statistics round is next."
+    name = f"Round {study.study_round}{f' of {study.max_rounds}' if study.max_rounds else ''}"
     if not expected:
-        return f"Round {study.study_round} is next."
+        return f"{name} is next."
     if len(training) == expected > 1 and not study.validation_only:
-        return f"Round {study.study_round}: all {expected} sites are training."
-    return f"Round {study.study_round}: {format_training_progress(expected, training)}."
+        return f"{name}: all {expected} sites are training."
+    return f"{name}: {format_training_progress(expected, training)}."
 
 
 def describe_trend(status: Status) -> str:
@@ -229,6 +265,12 @@ def metric_display_name(metric: MetricName) -> str:
     return _METRIC_NAMES.get(metric, metric)
 
 
+def metric_label(metric: MetricName) -> str:
+    """Return a metric's name as it is written inside a sentence or a table heading, e.g. "accuracy" or "AUROC"."""
+    name = metric_display_name(metric)
+    return name.lower() if metric in _METRIC_NAMES and not name.isupper() else name
+
+
 def format_metric_value(metric: MetricSpec, value: float) -> str:
     """Format a metric value, e.g. "95.9 %" for a ratio or "0.3104" for a loss."""
     if metric.is_proportion:
@@ -237,11 +279,11 @@ def format_metric_value(metric: MetricSpec, value: float) -> str:
 
 
 def format_study_metric(study: StudyView) -> str:
-    """Format a study's model selection metric for its last evaluated model, e.g. "AUROC: 95.9 %"; "" if it has none."""
-    if study.metrics is None:
+    """Format the monitored metric of a study's best model, e.g. "AUROC: 95.9 %"; "" if it has no best model."""
+    if study.best is None:
         return ""
-    metric = select_metric(study.metrics, MetricSpec(study.watch, study.better))
-    return f"{metric_display_name(metric.name)}: {_format_metric(metric, study.metrics)}"
+    metric = select_metric(study.best.metrics, MetricSpec(study.watch, study.better))
+    return f"{metric_display_name(metric.name)}: {_format_metric(metric, study.best.metrics)}"
 
 
 def _format_metric(metric: MetricSpec, metrics: Metrics) -> str:

@@ -6,8 +6,9 @@ from msgspec.structs import replace
 
 from appliance.common.absence_reasons import STUDY_REFUSED_TEXT, format_names
 from appliance.common.capacity import suggested_deadline_s
+from appliance.common.ids import StudyName
 from appliance.operator.cluster_health import missing_cohort_members
-from appliance.operator.formatting import as_sentence, explain_idle, format_duration
+from appliance.operator.formatting import as_sentence, explain_idle, format_duration, pause_command
 from appliance.operator.remedies import STATUS_COMMAND
 from appliance.operator.views import ProblemView, SlowRoundView, StallView, Status, StudyView
 from appliance.protocol.versioning import EXACT_ROUNDS_VERSION
@@ -27,8 +28,27 @@ def study_problems(status: Status) -> Iterator[ProblemView]:
             if problem is not None:
                 is_active = study.state == "training" or all(each.state != "training" for each in status.studies)
                 yield replace(problem, study=study.name, stops=is_active)
+            elif endless := _endless_studies_ahead(status, study):
+                yield _queue_problem(study, endless)
         for problem in study.problems:
             yield replace(problem, stops=problem.kind == "study-paused" and explain_idle(status) is not None)
+
+
+def _endless_studies_ahead(status: Status, study: StudyView) -> list[StudyName]:
+    ahead = set(study.behind)
+    return [other.name for other in status.studies if other.name in ahead and other.is_endless]
+
+
+def _queue_problem(study: StudyView, endless: list[StudyName]) -> ProblemView:
+    ends, them = ("ends", "it") if len(endless) == 1 else ("end", "them")
+    return ProblemView(
+        "queue-blocked",
+        f"The study {study.name} is queued behind {format_names(endless)}, which never {ends}.",
+        f"One study trains at a time, and one without rounds.last trains until it is stopped. Pause or stop {them}.",
+        pause_command(endless),
+        study=study.name,
+        on="any node",
+    )
 
 
 def _deadline_problem(study: StudyView, times: SlowRoundView) -> ProblemView:

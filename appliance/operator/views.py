@@ -287,8 +287,10 @@ class StudyView(Struct, frozen=True):
         validation_only: the sites that only evaluate its models. They count towards neither ``needs`` nor ``lacks``.
         trained_rounds, max_rounds: its completed training rounds, and ``rounds.last``.
         left_s: the estimated seconds until it has trained ``max_rounds``; None without a basis for an estimate.
-        behind: the studies that train before it, if it is queued.
+        behind: the studies that train before it, if it is queued or lacks approvals.
         command: the command that ends its wait, if it is queued, paused or lacks approvals; otherwise empty.
+        patience: ``rounds.patience``. If it is set, the study may end before ``max_rounds`` and ``left_s``.
+        is_preempted: whether it is a trial study that was paused because another study trained.
     """
 
     name: StudyName
@@ -324,6 +326,13 @@ class StudyView(Struct, frozen=True):
     left_s: float | None = None
     behind: list[StudyName] = []
     command: str = ""
+    patience: int | None = None
+    is_preempted: bool = False
+
+    @property
+    def is_endless(self) -> bool:
+        """Whether it trains until an operator stops it."""
+        return self.max_rounds is None and self.patience is None
 
     def training_sites(self, sites: Iterable[NodeName]) -> set[NodeName]:
         """Return ``sites`` without the validation-only ones."""

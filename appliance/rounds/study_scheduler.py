@@ -54,12 +54,13 @@ class StudyScheduler:
         """Return the plan for the first study in the queue that enough sites have approved.
 
         ``current`` is the leader's current plan. Its study keeps priority until it is deferred, and also if all
-        studies are deferred.
+        studies are deferred. A trial study comes after all others, even in the middle of its round.
         """
 
-        def rank(state: StudyState) -> tuple[bool, bool]:
+        def rank(state: StudyState) -> tuple[bool, bool, bool]:
             name = state.study.name
-            return self._deferred_until.get(name, now) > now, current is None or current.study.name != name
+            is_deferred = self._deferred_until.get(name, now) > now
+            return is_deferred, state.study.is_trial, current is None or current.study.name != name
 
         # No other sum can be committed until a committed one has ended its round, even if its study was paused.
         masked = studies.masked_sum

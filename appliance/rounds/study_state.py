@@ -24,6 +24,8 @@ State = Literal["open", "paused", "finished"]
 PAUSED_AFTER_FAILURES = (
     f"{MAX_FAILED_ROUNDS} rounds failed without a better model, because of invalid sums or automatic rollbacks"
 )
+PAUSED_FOR_STUDY = "this trial gave way to the study "
+"""The start of the ``state_reason`` of a preempted trial study. The other study's name follows."""
 
 
 class Progress(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -35,12 +37,14 @@ class Progress(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tr
         failures: the number of invalid sums and automatic rollbacks since the best model.
         sites: the sites' reports, if the study shares site metrics.
         predates_upgrade: whether the study committed a model under protocol 1.
+        is_resumed: whether an operator resumed this trial study, and it has not committed a model since.
     """
 
     untrained: int = 0
     failures: int = 0
     sites: SiteHistory = SiteHistory()
     predates_upgrade: bool = False
+    is_resumed: bool = False
 
 
 @dataclass(slots=True)
@@ -78,6 +82,19 @@ class StudyState:
     def approvers(self, members: Collection[NodeName]) -> frozenset[NodeName]:
         """Return the members that have approved the study."""
         return frozenset(member for member in members if self.approvals.get(member))
+
+    @property
+    def is_preempted(self) -> bool:
+        """Whether this trial study was paused because another study trained."""
+        return self.state == "paused" and self.state_reason.startswith(PAUSED_FOR_STUDY)
+
+    def preempt(self, other: Study) -> None:
+        """Pause this study if it is a trial and ``other``, which has committed a model, is not.
+
+        A trial that an operator has resumed stays in the queue until it has had its turn.
+        """
+        if self.study.is_trial and not other.is_trial and self.state == "open" and not self.progress.is_resumed:
+            self.state, self.state_reason = "paused", PAUSED_FOR_STUDY + other.name
 
     @property
     def has_statistics_round(self) -> bool:

@@ -318,7 +318,8 @@ class Studies:
         if study.state in ("finished", state):
             return f"the study {name} is {study.state} already"
         study.state, study.state_reason = state, verb and f"an operator at {by} {verb} it"
-        study.progress = msgspec.structs.replace(study.progress, failures=0)
+        is_resumed = study.study.is_trial and state == "open"
+        study.progress = msgspec.structs.replace(study.progress, failures=0, is_resumed=is_resumed)
         return ""
 
     def apply_masked_sum(self, masked_sum: MaskedSum) -> bool:
@@ -367,6 +368,8 @@ class Studies:
             state.record_progress(model, plan, previous_best)
             stop_reason += "" if model.updates or model.judged else _NOT_EVALUATED
         self.latest, self.next_round, self.masked_sum = model.study, model.round + 1, None
+        for other in self.by_name.values():
+            other.preempt(state.study)
         if model.request is not None:
             self._record_result(model.request, "")
             self.authorized.on_rollback(model.request)

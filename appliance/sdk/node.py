@@ -18,12 +18,13 @@ from typing import Any, Literal
 import msgspec
 from msgspec import UNSET
 
-from appliance.common.errors import NodeGoneError, OperatorError
+from appliance.common.errors import NodeGoneError
 from appliance.common.metrics import BUILTIN_METRICS, MetricSpec
 from appliance.common.model_metadata import Metrics
 from appliance.config.config import DEFAULT_PATH, load
 from appliance.config.study_file import load_study, read_initial_model, study_from_mapping
 from appliance.operator.client import NodeApi
+from appliance.operator.model_versions import VersionAlias, describe_version
 from appliance.operator.views import LineageEntry, StudyDetails, StudyView
 from appliance.protocol.operator_requests import SetStudyState
 from appliance.sdk import approval
@@ -79,6 +80,11 @@ def study_row(found: StudyDetails) -> Row:
         "started_by": found.by,
         "started_at": datetime.fromtimestamp(found.at, UTC),
         "digest": found.study.digest,
+        "trained_rounds": view.trained_rounds,
+        "max_rounds": view.max_rounds,
+        "left_s": view.left_s,
+        "behind": ", ".join(view.behind),
+        "command": view.command,
     }
 
 
@@ -112,17 +118,18 @@ class Node:
         self._api = NodeApi(load(self._file).state)
 
     def studies(self) -> list[Row]:
-        """Return one row per study, with its state and the metrics of its best model."""
+        """Return one row per study, with its state, its progress and the metrics of its best model."""
         return [study_row(details) for details in self._api.studies()]
 
     def models(self, study: str) -> list[Row]:
         """Return one row per model version of a study, oldest first."""
         return [model_row(entry) for entry in self._api.lineage(study)]
 
-    def site_results(self, study: str, version: int | None = None) -> list[Row]:
+    def site_results(self, study: str, version: int | VersionAlias | None = None) -> list[Row]:
         """Return one row per site and model version, if the study sets ``privacy.site_metrics = "shared"``.
 
-        The cluster retains these results for the best model and for recent ones. ``version`` selects one of them.
+        The cluster retains these results for the best model and for recent ones. ``version`` selects one of them:
+        a number, ``"best"`` or ``"latest"``.
         """
         entries = self._api.lineage(study) if version is None else [self._api.lineage_entry(version, study)]
         return [row for entry in entries for row in site_rows(entry)]
@@ -191,7 +198,7 @@ class Node:
                 return
             wait_reason = view.text if view.state != "training" or view.lacks else ""
             if wait_reason not in ("", last_reason):
-                log.warning("%s %s", study, wait_reason)
+                log.warning("%s %s%s", study, wait_reason, view.command and f"; to end the wait: {view.command}")
             last_reason = wait_reason
 
     def _poll(self, study: str) -> Iterator[tuple[StudyView, list[LineageEntry]]]:
@@ -211,15 +218,14 @@ class Node:
                 yield snapshot
             time.sleep(LOOK_S)
 
-    def weights(self, study: str, version: int | None = None) -> dict[str, Any]:
+    def weights(self, study: str, version: int | VersionAlias | None = None) -> dict[str, Any]:
         """Return a model's tensors by name: PyTorch tensors if torch is imported, otherwise NumPy arrays.
 
-        ``version`` defaults to the best evaluated model, or to the latest model if none has been evaluated.
+        ``version`` is a number, ``"best"`` or ``"latest"``. It defaults to the best evaluated model, or to the latest
+        model if none has been evaluated. The version number is logged at level INFO.
         """
         if version is None:
-            view = self._api.study(study).view
-            chosen = view.best or view.model
-            if chosen is None:
-                raise OperatorError(f"the study {study} has no model yet: it {view.text}")
-            version = chosen.version
-        return network_in(self._api.model(self._api.lineage_entry(version, study)))
+            version = "latest" if self._api.study(study).view.best is None else "best"
+        entry = self._api.lineage_entry(version, study)
+        log.info("loading %s", describe_version(version, entry))
+        return network_in(self._api.model(entry))

@@ -1,7 +1,7 @@
 """Builds the status views for operators. Every wait is shown with its reason, its start and any deadline."""
 
 import math
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime
 from itertools import islice
 from types import MappingProxyType
@@ -16,6 +16,13 @@ from appliance.common.model_metadata import GlobalModel, Metrics
 from appliance.node.core import NodeCore
 from appliance.node.monitoring.site_results import site_results, site_results_version
 from appliance.node.monitoring.study_findings import study_findings
+from appliance.node.monitoring.study_progress import (
+    describe_queue,
+    estimate_left_s,
+    studies_ahead,
+    training_order,
+    wait_command,
+)
 from appliance.operator.cluster_health import QuorumCount
 from appliance.operator.diagnostics import diagnose
 from appliance.operator.formatting import SECONDS_PER_DAY
@@ -237,6 +244,8 @@ def study_views(
 ) -> list[StudyView]:
     """Return a view of each study, in the order in which they were started."""
     current, sites = _current_state(core), _site_views(core, peers, nodes)
+    runnable = [each for each in core.studies.by_name.values() if each.state == "open"]
+    order = training_order([each for each in runnable if not core.missing_approvals(each)], current)
     return [
         _study_view(
             core,
@@ -244,6 +253,7 @@ def study_views(
             sites if study_state is current else None,
             peers,
             wall_now,
+            ahead=studies_ahead(study_state, order) if study_state.state == "open" else [],
             stall=stalls.get(name),
             slow_round=slow_rounds.get(name),
         )
@@ -258,6 +268,7 @@ def _study_view(
     peers: PeerLiveness,
     wall_now: datetime,
     *,
+    ahead: Sequence[StudyState],
     stall: StallView | None,
     slow_round: SlowRoundView | None,
 ) -> StudyView:
@@ -265,7 +276,7 @@ def _study_view(
     members = sorted((core.node, *peers.states()))
     lineage, needed, voters = study_state.lineage, core.required_sites(study_state), core.aggregator.membership.members
     missing_approvals = core.missing_approvals(study_state) if study_state.state == "open" else 0
-    is_training = round_sites is not None and study_state.state == "open" and not missing_approvals
+    is_training = round_sites is not None and study_state.state == "open" and not missing_approvals and not ahead
     sites = {**dict.fromkeys(members, SiteView("waiting")), **(round_sites or {} if is_training else {})}
     sites |= {
         name: SiteView("missing", STUDY_REFUSED_TEXT) for name in members if study_state.approvals.get(name) is False
@@ -274,7 +285,7 @@ def _study_view(
         name: SiteView("missing", ABSENCE_TEXTS["approval"]) for name in members if name not in study_state.approvals
     }
     state: StudyPhase = "waiting"
-    text = "is queued"
+    text = describe_queue(ahead)
     if study_state.state != "open":
         state, text = study_state.state, f"{study_state.state}: {display_text(study_state.state_reason)}"
         text += _NO_METRICS_TEXT if _ended_without_metrics(study_state) else ""
@@ -291,6 +302,7 @@ def _study_view(
         text += f"; privacy: epsilon {math.ceil(100 * epsilon) / 100:g} of {budget:g}"
     problems, notes = study_findings(study_state, len(voters))
     results_version = site_results_version(study_state)
+    is_advancing = state == "training" and stall is None and core.leader is not None
     return StudyView(
         name=study_state.study.name,
         state=state,
@@ -320,6 +332,13 @@ def _study_view(
         slow_round=slow_round,
         study_round=study_state.study_round,
         validation_only=sorted(study_state.study.validation_sites),
+        trained_rounds=study_state.trained_rounds,
+        max_rounds=study_state.study.rounds.last,
+        left_s=estimate_left_s(study_state, wall_now.timestamp()) if is_advancing else None,
+        behind=[other.study.name for other in ahead],
+        command=wait_command(study_state, ahead, voters, missing_approvals),
+        patience=study_state.study.rounds.patience,
+        is_preempted=study_state.is_preempted,
     )
 
 
@@ -335,7 +354,8 @@ def _describe_training(state: StudyState) -> str:
         return "is evaluating its model"
     if state.stop_reason:
         return "is finishing: the sites evaluate the final model"
-    return f"is training: {format_round(state.next_round_kind, state.trained_rounds)}"
+    kind, last = state.next_round_kind, state.study.rounds.last
+    return f"is training: {format_round(kind, state.trained_rounds)}{f' of {last}' if kind == 'train' and last else ''}"
 
 
 def _required_cohort(core: NodeCore, study_state: StudyState) -> list[NodeName] | None:

@@ -191,7 +191,7 @@ def test_study_views_show_state_and_description() -> None:
     )
     states = {study.name: (study.state, study.text) for study in _status(core, _liveness("node1", "node2")).studies}
     assert states == {
-        "digits": ("waiting", "is queued"),
+        "digits": ("waiting", "is next"),
         "asked": ("waiting", "is waiting for approvals: it has 1 of 2"),
         "paused": ("paused", "paused: an operator at node1 paused it"),
     }
@@ -200,7 +200,7 @@ def test_study_views_show_state_and_description() -> None:
         core.on_entries_committed([commit(entry)], START)
         texts.append(_status(core, _liveness("node1", "node2")).studies[0].text)
     assert texts == [
-        "is training: round 1",
+        "is training: round 1 of 1",
         "is finishing: the sites evaluate the final model",
         "finished: it has trained one round; the sites had too few validation rows to evaluate its model, or "
         "reported no metrics",
@@ -218,7 +218,7 @@ def test_study_view_reports_spent_privacy_budget() -> None:
     core = new_core(study=replace(STUDY, rounds=Rounds(last=9), privacy=privacy))
     core.on_entries_committed([commit(model(0)), commit(model(1, epsilon=2.2941))], START)
     [study] = _status(core, _liveness("node1", "node2")).studies
-    assert (study.text, study.epsilon) == ("is training: round 2; privacy: epsilon 2.3 of 8", 2.2941)
+    assert (study.text, study.epsilon) == ("is training: round 2 of 9; privacy: epsilon 2.3 of 8", 2.2941)
     assert [entry.epsilon for entry in lineage_view(core.lineage, (), 0)] == [None, 2.2941]
 
 

@@ -1,0 +1,60 @@
+"""Progress of long commands, on standard error: a bar on a terminal, and otherwise occasional lines."""
+
+import contextlib
+import sys
+import time
+from collections.abc import Iterator
+
+import click
+from rich.console import Console
+from rich.progress import BarColumn, Progress, TaskID, TextColumn, TimeElapsedColumn
+from rich.table import Column
+
+from appliance.common.text_sanitizing import escape_unprintable
+
+LINE_INTERVAL_S = 10.0
+"""The minimum time between two progress lines if standard error is not a terminal."""
+_BAR_WIDTH = 20
+
+
+class ProgressReporter:
+    """Shows the progress of one command. Create it with ``show_progress``."""
+
+    def __init__(self, bar: Progress | None, text: str) -> None:
+        self._bar = bar
+        self._task: TaskID | None = None if bar is None else bar.add_task(escape_unprintable(text), total=None)
+        self._printed_text, self._printed_at = text, time.monotonic()
+
+    def update(self, text: str, done: float = 0, total: float | None = None) -> None:
+        """Set the text and the bar. Without ``total`` it only shows activity; with nothing done, no line is printed."""
+        text, now = escape_unprintable(text), time.monotonic()
+        if self._bar is not None and self._task is not None:
+            task = self._bar.tasks[0]
+            task.total, task.finished_time = total, None  # ``Progress.update`` can reset neither
+            self._bar.update(self._task, description=text, completed=done)
+        elif done and text != self._printed_text and now >= self._printed_at + LINE_INTERVAL_S:
+            self._printed_text, self._printed_at = text, now
+            click.echo(text, err=True)
+
+    def log(self, line: str) -> None:
+        """Print a line that stays, above the bar."""
+        line = escape_unprintable(line)
+        if self._bar is None:
+            click.echo(line, err=True)
+        else:
+            self._bar.console.print(line, markup=False, emoji=False, soft_wrap=True)
+
+
+@contextlib.contextmanager
+def show_progress(text: str) -> Iterator[ProgressReporter]:
+    """Show a progress bar until the context ends, and then erase it. Print the command's results after that."""
+    console = Console(stderr=True, highlight=False)
+    if not sys.stderr.isatty() or not console.is_interactive:
+        yield ProgressReporter(None, text)
+        return
+    description = TextColumn("{task.description}", markup=False, table_column=Column(no_wrap=True, ratio=1))
+    columns = BarColumn(_BAR_WIDTH), TimeElapsedColumn(), description
+    with Progress(
+        *columns, console=console, transient=True, expand=True, redirect_stdout=False, refresh_per_second=4
+    ) as bar:
+        yield ProgressReporter(bar, text)
