@@ -20,6 +20,7 @@ from appliance.cli.options import config_option
 from appliance.cli.row_counts import no_metrics_warning, rounding_report, wrap_warning
 from appliance.cli.start_check import StartCheck
 from appliance.common.errors import ApplianceError, OperatorError, StateError
+from appliance.common.settings import SCRIPT_TASK
 from appliance.common.study import InitialModel, Study, find_study_error
 from appliance.config.config import Config, load
 from appliance.config.initial_schema import missing_schema_warning
@@ -27,6 +28,7 @@ from appliance.config.study_file import load_study, load_study_with_warning, rea
 from appliance.config.toml import read_config_text
 from appliance.node.preflight import run_preflight
 from appliance.operator.views import NetworkView
+from appliance.scaffold.from_code import script_digest
 from appliance.site.client import INSTALLED
 from appliance.trainer.import_errors import describe_import_error
 
@@ -89,19 +91,37 @@ def _check_study(config: Config, study_file: Path, study: Study, start: StartChe
             suffix += f"\n{format_warning(warning)}"
         if study.initial is not None and initial is None:
             suffix += f"\n{format_warning(f'{study.initial} was not checked, because the node is not running')}"
-    if importlib.util.find_spec("torch") is None:
+    is_script = study.task.name == SCRIPT_TASK
+    if is_script or importlib.util.find_spec("torch") is None:
         if start is not None:
             start.validate_study(study)
         suffix += "".join(f"\n{line}" for line in capacity_warnings(config, study, len(initial or b""), network))
+        if is_script:
+            _check_script_pin(study, study_file)
+            return f"{study_file}: the settings are valid; its training script was not run{suffix}"
         return f"{study_file}: skipped, because PyTorch is not installed in this Python{suffix}"
 
     def dry_run() -> str:
         return _dry_run(config, study, initial, network, start)
 
-    report = _run_as_service(TRAINER_USER, config, dry_run)
+    try:
+        report = _run_as_service(TRAINER_USER, config, dry_run)
+    except OperatorError as error:
+        if start is None or not str(error).startswith("task.code"):
+            raise
+        raise OperatorError(f"{error}; {_repin_hint(study, study_file)}") from None
     if start is not None:  # last, so that a task can be debugged on a cluster that is too small for the study
         start.validate_study(study)
     return f"{study_file}: this site can run the study {study.name}\n{report}{suffix}"
+
+
+def _check_script_pin(study: Study, study_file: Path) -> None:
+    if study.task.code and "script" in study.task.options and script_digest(study.task, study_file) != study.task.code:
+        raise OperatorError(f"task.code: the script has changed; {_repin_hint(study, study_file)}")
+
+
+def _repin_hint(study: Study, study_file: Path) -> str:
+    return f"if the change is yours, pin it: p2pfl-node study new {study.name} --from {study_file}"
 
 
 def dry_run_study(config: Config, study: Study) -> None:

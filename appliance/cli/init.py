@@ -6,7 +6,7 @@ import shlex
 import sys
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Literal, cast
+from typing import Any, Literal, cast
 
 import click
 from click.core import ParameterSource
@@ -22,6 +22,14 @@ from appliance.config.config import Config
 from appliance.trainer.task_code import BUILT_IN, code_digest, resolve_factory
 
 DEFAULT_NODES = 5
+
+
+class RepeatableOption(click.Option):
+    """A repeatable option whose default is declared as a single value."""
+
+    def get_default(self, ctx: click.Context, call: bool = True) -> Any:
+        """Return the default wrapped in a list."""
+        return [super().get_default(ctx, call)]
 
 
 class DataSource(click.ParamType[tuple[str, Path | None]]):
@@ -80,7 +88,8 @@ class ImageSource(DataSource):
     "--data",
     type=DataSource(),
     multiple=True,
-    default=["digits"],
+    cls=RepeatableOption,
+    default="digits",
     show_default=True,
     help="Data of all nodes, or repeat table:FILE once per node.",
 )

@@ -5,7 +5,7 @@ import tempfile
 import textwrap
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Literal, cast, get_args
+from typing import Literal, cast, get_args
 
 import click
 import msgspec
@@ -14,7 +14,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from rich.table import Table
 from rich.text import Text
 
-from appliance.cli.init import DataSource
+from appliance.cli.init import DataSource, RepeatableOption
 from appliance.cli.rendering import console, table
 from appliance.common.errors import OperatorError
 from appliance.common.metrics import MetricSpec
@@ -33,20 +33,12 @@ _Curve = dict[int, Metrics]
 """The metrics of the model after each training round; at 0, those of the initial model."""
 
 
-class _RepeatableOption(click.Option):
-    """A repeatable option whose default is declared as a single value."""
-
-    def get_default(self, ctx: click.Context, call: bool = True) -> Any:
-        """Return the default wrapped in a list."""
-        return [super().get_default(ctx, call)]
-
-
 @click.command(short_help="Simulate a study with many sites on this machine.")
 @click.argument("study_file", metavar="STUDY", type=click.Path(path_type=Path))
 @click.option("--sites", type=click.IntRange(min=1), default=10, show_default=True, help="Number of sites.")
 @click.option(
     "--data",
-    cls=_RepeatableOption,
+    cls=RepeatableOption,
     type=DataSource(),
     default="digits",
     show_default=True,

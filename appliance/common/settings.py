@@ -224,6 +224,10 @@ class Machine(Section, frozen=True):
     personalization: bool = True
 
 
+SCRIPT_TASK = "script"
+"""The task name of a study that each site trains with its own program, through the site API."""
+
+
 class TaskSettings(Section, frozen=True):
     """The learning task of a study.
 

@@ -25,7 +25,12 @@ _SEALED_BY_DEFAULT = "privacy.exchange is not set and defaults to sealed: the ag
 
 def load_study(path: Path) -> Study:
     """Read a study file. Raises ConfigurationError with the file, the key and the allowed values."""
-    return _validate_task_options(parse_study(read_config_text(path), path), path)
+    return parse_valid_study(read_config_text(path), path)
+
+
+def parse_valid_study(text: str, path: Path) -> Study:
+    """Like ``parse_study``, but also validate the task's options."""
+    return _validate_task_options(parse_study(text, path), path)
 
 
 def load_study_with_warning(path: Path, member_count: int) -> tuple[Study, str]:
@@ -35,7 +40,7 @@ def load_study_with_warning(path: Path, member_count: int) -> tuple[Study, str]:
     this many members.
     """
     text = read_config_text(path)  # read only once: it may be a pipe
-    study = _validate_task_options(parse_study(text, path), path)
+    study = parse_valid_study(text, path)
     if "exchange" in tomllib.loads(text).get("privacy", {}) or not supports_secure_aggregation(study, member_count):
         return study, ""
     delivery_hint = "" if study.delivery == Delivery() else ", and remove the [delivery] section"

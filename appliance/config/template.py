@@ -37,13 +37,13 @@ def render(config: Config) -> str:
         render_pairs({"node": config.node, "state": config.state}),
         _render_table("cluster", {"name": config.cluster.name, **_cluster_options(config)}),
         "".join(
-            f"\n[cluster.members.{_format_key(name)}]\n{render_pairs(_member_fields(member))}"
+            f"\n[cluster.members.{format_key(name)}]\n{render_pairs(_member_fields(member))}"
             for name, member in members.items()
         ),
         _render_table("identity", _fields(config.identity)),
         render_section("studies", config.studies, always_show=("accept",)),
         "".join(
-            f"\n{_DATA_COMMENT}[data.{_format_key(name)}]\n{render_pairs(_fields(data))}"
+            f"\n{_DATA_COMMENT}[data.{format_key(name)}]\n{render_pairs(_fields(data))}"
             for name, data in config.data.items()
         ),
         render_section("trainer", config.trainer),
@@ -90,7 +90,7 @@ def _fields(section: Struct) -> dict[str, Value]:
 
 def render_pairs(fields: Mapping[str, Value]) -> str:
     """Render ``key = value`` lines."""
-    return "".join(f"{_format_key(key)} = {_format_value(value)}\n" for key, value in fields.items())
+    return "".join(f"{format_key(key)} = {format_value(value)}\n" for key, value in fields.items())
 
 
 def render_nested_table(header: str, content: Mapping[str, Any]) -> str:
@@ -102,23 +102,24 @@ def render_nested_table(header: str, content: Mapping[str, Any]) -> str:
     }
     inline = {key: value for key, value in content.items() if key not in subtables}
     return f"\n[{header}]\n{render_pairs(inline)}" + "".join(
-        render_nested_table(f"{header}.{_format_key(key)}", subtables[key]) for key in subtables
+        render_nested_table(f"{header}.{format_key(key)}", subtables[key]) for key in subtables
     )
 
 
-def _format_key(name: str) -> str:
+def format_key(name: str) -> str:
     """Quote a key unless it is a valid bare key. An unquoted dot, for example, would denote a subtable."""
-    return name if re.fullmatch(r"[A-Za-z0-9_-]+", name) else _format_value(name)
+    return name if re.fullmatch(r"[A-Za-z0-9_-]+", name) else format_value(name)
 
 
-def _format_value(value: Value) -> str:
+def format_value(value: Value) -> str:
+    """Render a value on one line."""
     if isinstance(value, str | Path):
         escaped = "".join(
             char if char.isprintable() and char not in '"\\' else f"\\U{ord(char):08x}" for char in str(value)
         )
         return f'"{escaped}"'
     if isinstance(value, tuple | list):
-        return f"[{', '.join(map(_format_value, value))}]"
+        return f"[{', '.join(map(format_value, value))}]"
     if isinstance(value, dict):
-        return f"{{{', '.join(f'{_format_key(key)} = {_format_value(item)}' for key, item in value.items())}}}"
+        return f"{{{', '.join(f'{format_key(key)} = {format_value(item)}' for key, item in value.items())}}}"
     return str(value).lower() if isinstance(value, bool) else repr(value)

@@ -61,6 +61,7 @@ LAYER = {
     "node": NODE,
     "node.core": NODE,
     "sdk": NODE,
+    "scaffold": NODE,
     "tracking": NODE,
     "local": LOCAL,
     "cli": CLI,

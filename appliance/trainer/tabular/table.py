@@ -2,8 +2,9 @@
 
 import difflib
 import re
+from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from decimal import Decimal
 from pathlib import Path
 
@@ -40,6 +41,7 @@ class ColumnSummary:
         distinct: the number of distinct values.
         minimum, mean, maximum: set for a numeric column only.
         is_days: whether the numbers stand for dates or durations.
+        values: the numbers that are not missing, in the order of the rows.
     """
 
     missing: int
@@ -48,6 +50,7 @@ class ColumnSummary:
     mean: float | None = None
     maximum: float | None = None
     is_days: bool = False
+    values: NDArray[np.float64] = field(default_factory=lambda: np.empty(0), compare=False, repr=False)
 
 
 class NumericColumnError(OperatorError):
@@ -348,6 +351,45 @@ class Table:
         is_absent = np.array([*map(is_missing, values)])
         return ColumnSummary(int(is_absent[indices].sum()), int((~is_absent).sum()))
 
+    @property
+    def mapping(self) -> ColumnMapping:
+        """This site's names for the study's columns and values."""
+        return self._mapping
+
+    def file_name(self, name: str) -> str:
+        """Return the one of ``names`` that holds a study column. Raises OperatorError."""
+        index = self._column_index(name)
+        if index is None:
+            raise OperatorError(f"node.toml declares the column {escape_unprintable(name)} absent")
+        self._text(index)
+        return self._unique_names[index]
+
+    def is_unique_name(self, name: str) -> bool:
+        """Return whether a study can refer to one of ``names``: its header is neither empty nor repeated."""
+        header = normalize_value(self.file.names[self._index_by_unique_name[name]])
+        site_name = self._mapping.site_name(self._mapping.study_name(name)) or ""
+        return (
+            bool(header) and len(self._indices_by_normalized_name[header]) == 1 and normalize_value(site_name) == header
+        )
+
+    def has_warning(self, name: str) -> bool:
+        """Return whether ``summary`` warned of one of ``names``."""
+        return bool(self._column_warnings.get(self._index_by_unique_name[name]))
+
+    def has_ambiguous_encoding(self, name: str) -> bool:
+        """Return whether the text in one of ``names`` depends on an encoding that the file does not state."""
+        cells = pc.unique(self._text(self._index_by_unique_name[name]).drop_null()).to_pylist()
+        return any(map(self.file.encoding.is_ambiguous, cells))
+
+    def cell_counts(self, name: str) -> Counter[str]:
+        """Count the cells of one of ``names``, mapped and stripped but not normalized."""
+        study_name, counts = self._mapping.study_name(name), Counter[str]()
+        cells, _, indices = self._encode(study_name, self._index_by_unique_name[name])
+        mapped = self._mapping.translate(study_name, cells)
+        for cell, value, count in zip(cells, mapped, np.bincount(indices).tolist(), strict=True):
+            counts[(cell if value is None else value).strip()] += count
+        return counts
+
     def _numeric_summary(self, index: int, column: NumericColumn) -> ColumnSummary:
         values = column.to_numpy(pa.float64())
         with np.errstate(over="ignore"):
@@ -358,7 +400,7 @@ class Table:
         distinct = pc.count_distinct(self._text(index).filter(is_present), "all").as_py()  # long numbers stay apart
         with np.errstate(invalid="ignore", over="ignore"):
             statistics = float(present.min()), float(present.mean()), float(present.max())
-        return ColumnSummary(len(values) - len(present), distinct, *statistics, column.is_days)
+        return ColumnSummary(len(values) - len(present), distinct, *statistics, column.is_days, present)
 
 
 def _identifier(value: str) -> str:

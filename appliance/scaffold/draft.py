@@ -1,0 +1,21 @@
+"""A generated study that has not been written yet."""
+
+from dataclasses import dataclass, field
+from pathlib import Path
+
+
+@dataclass(frozen=True, slots=True)
+class Draft:
+    """A study file's text, and what its author should know.
+
+    Attributes:
+        report: what was inferred, as headings with their texts.
+        copied: the values from this site's table that the file contains, by column.
+        code: the source files to write with it.
+    """
+
+    text: str
+    report: list[tuple[str, str]]
+    warnings: list[str] = field(default_factory=list)
+    copied: dict[str, list[str]] = field(default_factory=dict)
+    code: dict[Path, str] = field(default_factory=dict)
