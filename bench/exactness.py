@@ -70,7 +70,7 @@ class ImageCase:
 
 
 class ExampleCase:
-    """A program of ``examples/`` as each site's trainer. The examples report no metrics, so subclasses compute them."""
+    """A program of ``examples/`` as each site's trainer. Subclasses score its models on their own rows."""
 
     plan, source = PLAN, ""
 
@@ -103,7 +103,7 @@ class ExampleCase:
 
 
 class ScikitLearnCase(ExampleCase):
-    source = (EXAMPLES / "scikit_learn.py").read_text()
+    source = (EXAMPLES / "scikit_learn.py").read_text().replace("[:-100]", "")  # train on all rows
 
     def _run_site(self, node: NodeProcess, shard: int) -> None:
         del sys.modules["torch"]  # so that the site API returns NumPy arrays

@@ -27,6 +27,8 @@ model = get_peft_model(
 rng = torch.Generator().manual_seed(shard)
 texts = torch.randint(97, 123, (300, 12), generator=rng)
 labels = (texts == ord("a")).any(1).long()  # does the word have an "a"?
+validation_texts = torch.randint(97, 123, (100, 12), generator=rng)
+validation_labels = (validation_texts == ord("a")).any(1).long()
 
 
 def adapters() -> dict[str, torch.Tensor]:
@@ -34,15 +36,27 @@ def adapters() -> dict[str, torch.Tensor]:
     return {name: tensor.detach().clone() for name, tensor in get_peft_model_state_dict(model).items()}
 
 
+@torch.no_grad()
+def evaluate() -> dict[str, torch.Tensor]:
+    output = model.eval()(input_ids=validation_texts, labels=validation_labels)
+    return {"loss": output.loss, "accuracy": (output.logits.argmax(1) == validation_labels).float().mean()}
+
+
+def train(epochs: int) -> None:
+    model.train()
+    optimizer = torch.optim.AdamW((param for param in model.parameters() if param.requires_grad), lr=5e-3)
+    for _ in range(epochs):
+        for batch in torch.randperm(len(labels)).split(30):
+            optimizer.zero_grad()
+            model(input_ids=texts[batch], labels=labels[batch]).loss.backward()
+            optimizer.step()
+
+
 with Site() as site:
     for work in site.work(first=adapters()):
         set_peft_model_state_dict(model, work.weights)
-        optimizer = torch.optim.AdamW((param for param in model.parameters() if param.requires_grad), lr=5e-3)
-        for batch in torch.randperm(len(labels)).split(30):
-            optimizer.zero_grad()
-            loss = model(input_ids=texts[batch], labels=labels[batch]).loss
-            loss.backward()
-            optimizer.step()
+        metrics = evaluate()  # of the global model, so before training
+        train(work.epochs)
         size = sum(tensor.numel() for tensor in adapters().values())
-        print(f"round {work.study_round}: loss {loss.item():.3f}; {size} parameters sent", flush=True)
-        work.submit(adapters(), samples=len(labels))
+        print(f"round {work.study_round}: loss {metrics['loss']:.3f}; {size} parameters sent", flush=True)
+        work.submit(adapters(), samples=len(labels), metrics=metrics, validation_samples=len(validation_labels))

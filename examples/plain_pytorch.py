@@ -8,18 +8,30 @@ from torch import nn
 
 from p2pfl_node import Site
 
+VALIDATION_ROWS = 100
+
 shard, shards = map(int, sys.argv[1:])
 images, labels = (torch.tensor(values)[shard::shards] for values in load_digits(return_X_y=True))
 images = images.float() / 16
+images, validation_images = images[:-VALIDATION_ROWS], images[-VALIDATION_ROWS:]
+labels, validation_labels = labels[:-VALIDATION_ROWS], labels[-VALIDATION_ROWS:]
 
 torch.manual_seed(0)
 model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
 
 
-def train() -> None:
-    """Run an ordinary training loop on this site's data."""
-    optimizer = torch.optim.Adam(model.parameters(), lr=1e-3)
-    for _ in range(10):
+@torch.no_grad()
+def evaluate() -> dict[str, torch.Tensor]:
+    logits = model(validation_images)
+    return {
+        "loss": nn.functional.cross_entropy(logits, validation_labels),
+        "accuracy": (logits.argmax(1) == validation_labels).float().mean(),
+    }
+
+
+def train(epochs: int) -> None:
+    optimizer = torch.optim.Adam(model.parameters(), lr=1e-2)
+    for _ in range(epochs):
         for batch in torch.randperm(len(labels)).split(32):
             optimizer.zero_grad()
             nn.functional.cross_entropy(model(images[batch]), labels[batch]).backward()
@@ -29,7 +41,7 @@ def train() -> None:
 with Site() as site:
     for work in site.work(first=model.state_dict()):
         model.load_state_dict(work.weights)
-        accuracy = (model(images).argmax(1) == labels).float().mean()
-        print(f"round {work.study_round}: global model accuracy on local data: {accuracy:.1%}", flush=True)
-        train()
-        work.submit(model.state_dict(), samples=len(labels))
+        metrics = evaluate()  # of the global model, so before training
+        print(f"round {work.study_round}: global model accuracy on local data: {metrics['accuracy']:.1%}", flush=True)
+        train(work.epochs)
+        work.submit(model.state_dict(), samples=len(labels), metrics=metrics, validation_samples=VALIDATION_ROWS)

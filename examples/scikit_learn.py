@@ -5,12 +5,15 @@ import sys
 import numpy as np
 from sklearn.datasets import load_digits
 from sklearn.linear_model import SGDClassifier
+from sklearn.metrics import f1_score, log_loss
 
 from p2pfl_node import Site
 
 shard, shards = map(int, sys.argv[1:])
 images, labels = (values[shard::shards] for values in load_digits(return_X_y=True))
 images = images / 16
+validation_images, validation_labels = images[-100:], labels[-100:]
+images, labels = images[:-100], labels[:-100]
 
 # The default schedule starts with steps so large that a change in the last digit of a weight changes the result.
 model = SGDClassifier(loss="log_loss", alpha=1e-4, learning_rate="constant", eta0=0.1, random_state=shard)
@@ -23,12 +26,21 @@ def weights() -> dict[str, np.ndarray]:
     return {"coef": model.coef_.astype(np.float32), "intercept": model.intercept_.astype(np.float32)}
 
 
+def evaluate() -> dict[str, float]:
+    predictions = model.predict(validation_images)
+    return {
+        "loss": log_loss(validation_labels, model.predict_proba(validation_images), labels=np.arange(10)),
+        "accuracy": np.mean(predictions == validation_labels),
+        "f1": f1_score(validation_labels, predictions, average="macro"),
+    }
+
+
 with Site() as site:
     for work in site.work(first=weights()):
         model.coef_ = work.weights["coef"].astype(float)
         model.intercept_ = work.weights["intercept"].astype(float)
-        score = model.score(images, labels)
-        print(f"round {work.study_round}: global model accuracy on local data: {score:.1%}", flush=True)
-        for _ in range(5):
+        metrics = evaluate()  # of the global model, so before training
+        print(f"round {work.study_round}: global model accuracy on local data: {metrics['accuracy']:.1%}", flush=True)
+        for _ in range(5 * work.epochs):
             model.partial_fit(images, labels)
-        work.submit(weights(), samples=len(labels))
+        work.submit(weights(), samples=len(labels), metrics=metrics, validation_samples=len(validation_labels))

@@ -4,7 +4,7 @@ Rank 0 talks to the node. All workers train together, as in any DistributedDataP
 """
 
 import sys
-from collections.abc import Iterator
+from datetime import timedelta
 
 import torch
 import torch.distributed as dist
@@ -12,43 +12,57 @@ from sklearn.datasets import load_digits
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from p2pfl_node import Site, Work
+from p2pfl_node import Site
+
+VALIDATION_ROWS, BATCH_SIZE = 100, 32
 
 shard, shards = map(int, sys.argv[1:])
 dist.init_process_group("gloo")
 rank, workers = dist.get_rank(), dist.get_world_size()
-images, labels = (torch.tensor(values)[shard::shards][rank::workers] for values in load_digits(return_X_y=True))
+# The next round may be days away, but a collective times out after 30 minutes by default.
+control = dist.new_group(backend="gloo", timeout=timedelta(days=365))
+images, labels = (torch.tensor(values)[shard::shards] for values in load_digits(return_X_y=True))
 images = images.float() / 16
+validation_images, validation_labels = images[-VALIDATION_ROWS:], labels[-VALIDATION_ROWS:]
+samples = len(labels) - VALIDATION_ROWS
+images, labels = images[:samples][rank::workers], labels[:samples][rank::workers]
 
 torch.manual_seed(0)
 model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
 ddp_model = DistributedDataParallel(model)
 
 
-def rounds() -> Iterator[Work | None]:
-    """Yield each round's work on rank 0 and None on the other ranks, synchronized by a barrier."""
-    if rank:
-        while True:
-            dist.barrier()
-            yield None
-    with Site() as site:
-        for work in site.work(first=model.state_dict()):
-            model.load_state_dict(work.weights)
-            dist.barrier()
-            yield work
+@torch.no_grad()
+def evaluate() -> dict[str, torch.Tensor]:
+    logits = model(validation_images)
+    return {
+        "loss": nn.functional.cross_entropy(logits, validation_labels),
+        "accuracy": (logits.argmax(1) == validation_labels).float().mean(),
+    }
 
 
-for work in rounds():
+def train(epochs: int = 0) -> None:
+    """Train on all ranks, with rank 0's weights and number of epochs."""
+    shared_epochs = torch.tensor(epochs)
+    dist.broadcast(shared_epochs, src=0, group=control)
     for tensor in model.state_dict().values():
         dist.broadcast(tensor, src=0)
-    optimizer = torch.optim.Adam(ddp_model.parameters(), lr=1e-3)
-    for _ in range(10):
-        for batch in torch.randperm(len(labels) // 32 * 32).view(-1, 32):
+    optimizer = torch.optim.Adam(ddp_model.parameters(), lr=1e-2)
+    steps = samples // workers // BATCH_SIZE  # the same on every rank, because each step is a collective
+    for _ in range(shared_epochs):
+        for batch in torch.randperm(len(labels)).split(BATCH_SIZE)[:steps]:
             optimizer.zero_grad()
             nn.functional.cross_entropy(ddp_model(images[batch]), labels[batch]).backward()
             optimizer.step()
-    samples = torch.tensor(len(labels))
-    dist.all_reduce(samples)
-    if work is not None:
+
+
+while rank:
+    train()
+
+with Site() as site:
+    for work in site.work(first=model.state_dict()):
+        model.load_state_dict(work.weights)
+        metrics = evaluate()  # of the global model, so before training
+        train(work.epochs)
         print(f"round {work.study_round}: {workers} workers have trained on {samples} samples", flush=True)
-        work.submit(model.state_dict(), samples=int(samples))
+        work.submit(model.state_dict(), samples=samples, metrics=metrics, validation_samples=VALIDATION_ROWS)

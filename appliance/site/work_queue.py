@@ -17,6 +17,9 @@ IDLE_TRAINER_TIMEOUT_S = 20.0
 BUSY_TRAINER_TIMEOUT_S = 300.0
 """Time without contact after which a busy trainer is reported as missing. The Python client reports every few seconds,
 and other trainers between mini-batches."""
+OTHER_STUDY_TIMEOUT_S, OTHER_WORK_TIMEOUT_S = 60.0, 540.0
+"""How long an initial model waits for a trainer that polls for another study only, or that is busy with other work.
+No training runs meanwhile, and ``study start`` waits for ten minutes."""
 
 _NO_TRAINER_MESSAGE = (
     "no trainer is connected: see systemctl status p2pfl-trainer, or start one with p2pfl-node trainer"
@@ -38,6 +41,7 @@ class WorkQueue:
         self._last_contact_at = clock()
         self._pending_polls = 0
         self._last_number = 0
+        self._unclaimed_since: float | None = None
         self._current: Assignment | None = None
         self._previous: Assignment | None = None
         self._dispatched: Assignment | None = None
@@ -80,7 +84,7 @@ class WorkQueue:
         # Derived from the clock to stay unique across restarts: the trainer may still be running earlier work.
         self._last_number = max(self._last_number + 1, int(self._clock() * 1e6))
         assignment.order = msgspec.structs.replace(assignment.order, number=self._last_number)
-        self._previous, self._current = self._current, assignment
+        self._previous, self._current, self._unclaimed_since = self._current, assignment, self._clock()
         self._work_available.set()
 
     # --- called for the trainer --------------------------------------------------------------------------------------
@@ -102,6 +106,9 @@ class WorkQueue:
         if assignment is not None:
             assignment.fraction_done, assignment.problem = fraction_done, problem
             return ""
+        self._fail_unclaimed_initial_model(
+            OTHER_WORK_TIMEOUT_S, "is still busy with earlier work: try again later, or start the study at another site"
+        )
         for recent in (self._current, self._previous):
             if recent is not None and recent.order.number == number:
                 return recent.ending or "stop"
@@ -125,8 +132,17 @@ class WorkQueue:
             self._record_contact()
         order = self._matching_order(study)
         if order is not None:
-            self._dispatched = self.current
+            self._dispatched, self._unclaimed_since = self.current, None
+        else:
+            self._fail_unclaimed_initial_model(
+                OTHER_STUDY_TIMEOUT_S, f"works only for the study {study}: run the new study's program too"
+            )
         return order
+
+    def _fail_unclaimed_initial_model(self, timeout_s: float, reason: str) -> None:
+        current, since = self.current, self._unclaimed_since
+        if current and current.order.kind == "first" and since is not None and self._clock() > since + timeout_s:
+            current.fail(f"this site's training program {reason}")
 
     def _matching_order(self, study: StudyName | None) -> WorkOrder | None:
         order = None if self.current is None else self.current.order

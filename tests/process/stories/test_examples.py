@@ -84,6 +84,7 @@ def test_example_trainer_participates_in_study(tmp_path: Path, name: str, privac
         lineage = nodes[0].lineage()
     assert all(model.updates >= 2 for model in lineage[1:])
     assert len({model.digest for model in lineage}) == len(lineage)
+    assert lineage[2].metrics.has_accuracy
 
 
 @pytest.mark.nightly
@@ -101,7 +102,7 @@ def test_torchrun_example_trains_with_two_workers(tmp_path: Path) -> None:
             )
         finally:
             print(trainer_output(tmp_path))
-    assert "2 workers have trained on 599 samples" in trainer_output(tmp_path)
+    assert "2 workers have trained on 499 samples" in trainer_output(tmp_path)
 
 
 def test_sealed_example_study_finishes(make_cluster: MakeCluster) -> None:

@@ -30,7 +30,7 @@ from p2pfl_node import Site
 shapes = {"0.weight": (64, 64), "0.bias": (64,), "2.weight": (10, 64), "2.bias": (10,)}
 first = {name: np.random.default_rng(0).normal(0, 0.1, shape) for name, shape in shapes.items()}
 for work in Site().work(first=first):
-    work.submit({name: 0.9 * tensor for name, tensor in work.weights.items()}, samples=599)
+    work.submit({name: 0.9 * tensor for name, tensor in work.weights.items()}, samples=499)
 """
 """Another site of the same size, whose update is known."""
 
@@ -74,7 +74,7 @@ def torchrun_agents(folder: Path, socket: Path) -> Iterator[list[subprocess.Pope
 
 
 def train_in_one_process(base: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
-    images, labels = (torch.tensor(values)[::SITES] for values in load_digits(return_X_y=True))
+    images, labels = (torch.tensor(values)[::SITES][:-100] for values in load_digits(return_X_y=True))
     model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
     model.load_state_dict(base)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
@@ -111,5 +111,6 @@ def test_fsdp_on_two_hosts_equals_training_in_one_process(tmp_path: Path) -> Non
         trained = train_in_one_process(base)
         expected = {name: (trained[name] + 2 * 0.9 * base[name]) / SITES for name in base}
         torch.testing.assert_close(committed, expected, rtol=0, atol=1e-6)
+    assert lineage[-1].metrics.loss > 0
     for rank in (0, 1):
         assert f"rank {rank} holds 2405 of 4810 parameters" in trainer_output(tmp_path)

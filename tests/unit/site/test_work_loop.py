@@ -1,0 +1,214 @@
+"""The loop ``for work in site.work()``, against the node's side of the site API."""
+
+import contextlib
+from concurrent.futures import ThreadPoolExecutor
+
+import numpy as np
+import pytest
+import safetensors.numpy
+from msgspec.structs import replace
+
+from appliance.common.errors import OperatorError
+from appliance.common.metrics import without_internal_metrics
+from appliance.common.study import Study
+from appliance.site import Site, connection, server, work_loop, work_queue
+from appliance.site.client import RoundOverError
+from appliance.site.work_orders import WorkOrder
+from tests.process.waiting import until
+from tests.unit.site.server import Node
+
+METRICS = {"loss": 1.0, "dice": 0.5}
+
+
+class Clock:
+    now = 100.0
+
+    def __call__(self):
+        return self.now
+
+
+@pytest.fixture(autouse=True)
+def short_waits(monkeypatch):
+    monkeypatch.setattr(connection, "RETRY_S", 0.01)
+    monkeypatch.setattr(work_loop, "HEARTBEAT_S", 0.01)
+    monkeypatch.setattr(server, "LONG_POLL_TIMEOUT_S", 0.05)
+
+
+@pytest.fixture
+def clock():
+    return Clock()
+
+
+@pytest.fixture
+def node(tmp_path, clock):
+    with Node(tmp_path, clock) as node:
+        yield node
+
+
+@pytest.fixture
+def site(node):
+    with Site(node.socket) as site:
+        yield site
+
+
+@pytest.fixture
+def loop(site):
+    with contextlib.closing(iter(site.work(first=weights(0)))) as loop:
+        yield loop
+
+
+def weights(value, size=2):
+    return {"w": np.full(size, value, np.float32)}
+
+
+def order(node, kind="train", base=None, study="s"):
+    base = base or (None if kind == "first" else weights(1))
+    return WorkOrder(kind, 1, base and node.models.put(safetensors.numpy.save(base)), Study(study))
+
+
+def submitted(node, assignment):
+    result = node.wait_for_result(assignment, 10)
+    return safetensors.numpy.load(node.updates.weights.require(result.digest, "the update"))["w"].tolist()
+
+
+def cancel(node, assignment):
+    node.cancel(assignment, "pause")
+    assert node.wait_for_result(assignment) is None
+
+
+def test_initial_model_is_evaluated_and_submitted_untrained(node, site):
+    live = weights(0)
+    loop = iter(site.work(first=live))
+    live["w"] += 5
+    assignment = node.assign(order(node, "first"))
+    work = next(loop)
+    assert (work.kind, work.epochs, work.weights["w"].tolist()) == ("judge", 0, [0, 0])
+    assert safetensors.numpy.load(site.model(work.base))["w"].tolist() == [0, 0]
+    assert work.submit(live, samples=10, metrics=METRICS)
+    assert submitted(node, assignment) == [0, 0]
+    assert without_internal_metrics(assignment.wait().metrics) == ("dice",)
+
+
+def test_study_with_an_initial_model_starts_from_it(node, loop):
+    assignment = node.assign(order(node, "first", weights(7)))
+    next(loop).submit(weights(9), samples=10)
+    assert submitted(node, assignment) == [7, 7]
+
+
+def test_initial_model_is_submitted_if_the_program_skips_it(node, loop):
+    assignment = node.assign(order(node, "first"))
+    next(loop)
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(next, loop)
+        assert submitted(node, assignment) == [0, 0]
+        node.assign(order(node))
+
+
+def test_initial_model_is_submitted_if_its_evaluation_takes_too_long(node, loop, monkeypatch):
+    monkeypatch.setattr(work_loop, "INITIAL_EVALUATION_TIMEOUT_S", 0.1)
+    assignment = node.assign(order(node, "first"))
+    work = next(loop)
+    assert submitted(node, assignment) == [0, 0]
+    assert not work.submit(weights(9), samples=10)
+
+
+def test_invalid_metrics_fail_the_start_of_a_study(node, loop):
+    assignment = node.assign(order(node, "first"))
+    with pytest.raises(OperatorError, match="accuracy is 85"):
+        next(loop).submit({}, samples=10, metrics={"loss": 1, "accuracy": 85})
+    with pytest.raises(OperatorError, match="accuracy is 85"):
+        node.wait_for_result(assignment)
+
+
+def test_program_that_crashes_fails_the_start_of_a_study(node, site):
+    assignment = node.assign(order(node, "first"))
+    with pytest.raises(ZeroDivisionError):
+        [1 / 0 for _ in site.work(first=weights(0))]
+    with pytest.raises(OperatorError, match="program ended"):
+        node.wait_for_result(assignment)
+
+
+def test_work_of_another_architecture_is_skipped_with_a_reason(node, loop, caplog):
+    with ThreadPoolExecutor(1) as thread:
+        work = thread.submit(next, loop)
+        with pytest.raises(OperatorError, match=r"tensor w is \[3\]"):
+            node.wait_for_result(node.assign(order(node, base=weights(1, 3), study="other")))
+        node.assign(order(node))
+        assert work.result(10).study["name"] == "s"
+    assert "other" in caplog.text
+
+
+def test_work_whose_base_model_was_deleted_is_skipped(node, loop):
+    with ThreadPoolExecutor(1) as thread:
+        work = thread.submit(next, loop)
+        with pytest.raises(OperatorError, match="base model"):
+            node.wait_for_result(node.assign(replace(order(node), base="sha256:" + "0" * 64)))
+        node.assign(order(node))
+        assert work.result(10).kind == "train"
+
+
+@pytest.mark.parametrize("reason", ["told to pause", "other base"])
+def test_dropped_result_is_logged_and_not_used_for_other_work(node, loop, caplog, reason):
+    assignment = node.assign(order(node))
+    work = next(loop)
+    cancel(node, assignment)
+    if reason == "told to pause":
+        assert work.progress(0.5) == "pause"
+    assert not work.submit(weights(2), samples=10)
+    assert [record.levelname for record in caplog.records] == ["WARNING"]
+    again = node.assign(order(node, base=weights(1 if reason == "told to pause" else 3)))
+    assert next(loop).number == again.order.number
+    assert not again.is_done
+
+
+def test_work_raises_once_its_loop_has_ended(node, loop):
+    assignment = node.assign(order(node))
+    work = next(loop)
+    loop.close()
+    cancel(node, assignment)
+    with pytest.raises(RoundOverError):
+        work.submit(weights(2), samples=10)
+
+
+def test_every_call_outlasts_a_restart_and_the_result_is_submitted_after_it(tmp_path):
+    with Site(tmp_path / "site" / "site.sock") as site, contextlib.closing(iter(site.work())) as loop:
+        with Node(tmp_path) as node:
+            node.assign(order(node))
+            work = next(loop)
+        assert (work.weights["w"].tolist(), work.progress(0.5)) == ([1, 1], "")
+        assert not work.submit(weights(2), samples=10, metrics={"loss": 1})
+        work.judged(0.5, 1.0)
+        with Node(tmp_path) as node, ThreadPoolExecutor(1) as thread:
+            thread.submit(next, loop)
+            assert submitted(node, node.assign(order(node))) == [2, 2]
+            node.assign(order(node, base=weights(2)))
+
+
+def test_busy_program_without_progress_reports_stays_alive(node, loop, clock):
+    node.assign(order(node))
+    next(loop)
+    clock.now += 3600
+    until(lambda: node.trainer_status().absence is None, "a heartbeat arrives")
+
+
+def test_silent_trainer_is_not_missing_while_a_study_waits_for_it(node, site, clock):
+    training = node.assign(order(node))
+    work = next(site.work())
+    cancel(node, training)
+    first = node.assign(order(node, "first"))
+    until(lambda: node.queue.current is first, "the work is queued")
+    clock.now += 200
+    assert node.trainer_status().absence is None
+    clock.now += work_queue.OTHER_WORK_TIMEOUT_S
+    work.progress(0.5)
+    with pytest.raises(OperatorError, match="busy"):
+        node.wait_for_result(first)
+
+
+def test_study_does_not_wait_for_a_program_of_another_study(node, site, clock):
+    first = node.assign(order(node, "first"))
+    until(lambda: node.queue.current is first, "the work is queued")
+    clock.now += work_queue.OTHER_STUDY_TIMEOUT_S + 1
+    assert site.ask("GET", "/v1/work?study=digits") == b""
+    with pytest.raises(OperatorError, match="digits"):
+        node.wait_for_result(first)
