@@ -61,6 +61,17 @@ def format_lineage(lineage: Sequence[LineageEntry], watched: MetricSpec, best: V
         yield f"A wider terminal also shows: {', '.join(column.heading for column in omitted)}."
 
 
+def has_better_value(lineage: Sequence[LineageEntry], watched: MetricSpec, best: Version) -> bool:
+    """Return whether a trained version has a better value than the best model, which needs an explanation."""
+    values = {
+        entry.version: value
+        for entry in lineage
+        if entry.metrics and (entry.study_round or entry.version == best)
+        if (value := watched.get_value(entry.metrics)) is not None
+    }
+    return best in values and any(watched.improvement(value, values[best]) > 0 for value in values.values())
+
+
 def _table_width(columns: Sequence[_Column], *, gap: int) -> int:
     return sum(column.width + gap for column in columns) - gap
 

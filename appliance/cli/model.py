@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from appliance.aggregation.model_diff import Distance, compare_models
 from appliance.aggregation.serialization import STATE_PREFIX
 from appliance.cli.class_results import print_class_results
-from appliance.cli.lineage_table import BEST_MARK, format_lineage
+from appliance.cli.lineage_table import BEST_MARK, format_lineage, has_better_value
 from appliance.cli.model_export import export
 from appliance.cli.model_options import parse_version, study_option
 from appliance.cli.model_predict import predict
@@ -35,6 +35,9 @@ from appliance.protocol.operator_requests import RollBack
 
 COMMIT_TIMEOUT_S = 60.0
 POLL_INTERVAL_S = 0.2
+_BETTER_VALUE_NOTE = """\
+  A better value does not count if it lost the sites' vote, was measured on
+  other validation rows, or was discarded by an operator's rollback."""
 
 
 @click.group(short_help="List, export, apply, compare and roll back models.")
@@ -82,6 +85,8 @@ def list_(file: Path, study: StudyName | None, *, as_json: bool, by_site: bool, 
         mark = "" if by_site else f"{BEST_MARK} "
         summary = f"{mark}Version {best} is the best by {metric_label(metric.name)}, in the study {lineage[-1].study}."
         click.echo(escape_unprintable(summary))
+        if not by_site and has_better_value(lineage, metric, best):
+            click.echo(_BETTER_VALUE_NOTE)
 
 
 def _print_classes(api: NodeApi, lineage: list[LineageEntry], best: Version | None) -> None:

@@ -1,4 +1,4 @@
-"""Progress of long commands, on standard error: a bar on a terminal, and otherwise occasional lines."""
+"""Progress of long commands, on standard error: a bar on a terminal, and otherwise occasional lines or nothing."""
 
 import contextlib
 import sys
@@ -20,19 +20,20 @@ _BAR_WIDTH = 20
 class ProgressReporter:
     """Shows the progress of one command. Create it with ``show_progress``."""
 
-    def __init__(self, bar: Progress | None, text: str) -> None:
+    def __init__(self, bar: Progress | None, text: str, *, prints_lines: bool = False) -> None:
         self._bar = bar
+        self._prints_lines = prints_lines
         self._task: TaskID | None = None if bar is None else bar.add_task(escape_unprintable(text), total=None)
         self._printed_text, self._printed_at = text, time.monotonic()
 
     def update(self, text: str, done: float = 0, total: float | None = None) -> None:
-        """Set the text and the bar. Without ``total`` it only shows activity; with nothing done, no line is printed."""
+        """Set the text and the bar. Without ``total``, the bar only shows activity."""
         text, now = escape_unprintable(text), time.monotonic()
         if self._bar is not None and self._task is not None:
             task = self._bar.tasks[0]
             task.total, task.finished_time = total, None  # ``Progress.update`` can reset neither
             self._bar.update(self._task, description=text, completed=done)
-        elif done and text != self._printed_text and now >= self._printed_at + LINE_INTERVAL_S:
+        elif self._prints_lines and text != self._printed_text and now >= self._printed_at + LINE_INTERVAL_S:
             self._printed_text, self._printed_at = text, now
             click.echo(text, err=True)
 
@@ -46,11 +47,15 @@ class ProgressReporter:
 
 
 @contextlib.contextmanager
-def show_progress(text: str) -> Iterator[ProgressReporter]:
-    """Show a progress bar until the context ends, and then erase it. Print the command's results after that."""
+def show_progress(text: str, *, prints_lines: bool = False) -> Iterator[ProgressReporter]:
+    """Show a progress bar until the context ends, and then erase it. Print the command's results after that.
+
+    Args:
+        prints_lines: without a terminal, print the text now and then, instead of nothing.
+    """
     console = Console(stderr=True, highlight=False)
     if not sys.stderr.isatty() or not console.is_interactive:
-        yield ProgressReporter(None, text)
+        yield ProgressReporter(None, text, prints_lines=prints_lines)
         return
     description = TextColumn("{task.description}", markup=False, table_column=Column(no_wrap=True, ratio=1))
     columns = BarColumn(_BAR_WIDTH), TimeElapsedColumn(), description

@@ -20,7 +20,8 @@ from appliance.cli.rendering import console, table
 from appliance.cli.site_results import print_site_results
 from appliance.cli.start_check import find_origin
 from appliance.cli.study_metrics import metrics
-from appliance.cli.study_wait import explain_interrupt, follow_study, start_when_ready, wait
+from appliance.cli.study_new import new
+from appliance.cli.study_wait import await_automatic_approvals, explain_interrupt, follow_study, start_when_ready, wait
 from appliance.common.absence_reasons import format_names
 from appliance.common.ids import short_digest
 from appliance.common.metrics import MetricSpec
@@ -56,6 +57,7 @@ def study() -> None:
 
 
 study.add_command(metrics)
+study.add_command(new)
 
 
 @study.command()
@@ -85,8 +87,10 @@ def start(file: Path, study_file: Path, *, follows: bool) -> None:
         click.echo(f"started the study {name}")
         follow_study(api, name)
         return
-    view = api.study(name).view
+    view = await_automatic_approvals(api, name) if config.studies.accept == "all" else api.study(name).view
     click.echo(f"started the study {name}; it {view.text}")
+    if view.lacks and view.command:
+        click.echo(describe_command(view))
     for line in _describe_wait(view):
         click.echo(line)
 
@@ -95,8 +99,8 @@ study.add_command(wait)
 
 
 def _describe_wait(view: StudyView) -> Iterator[str]:
-    """Yield the command that ends a study's wait, and the queue that follows its approval."""
-    if view.command:
+    """Yield the command that ends a study's pause or its wait in the queue, even if it still lacks approvals."""
+    if view.command and not view.lacks:
         yield describe_command(view)
     if view.lacks and view.behind:
         yield f"once approved, it is queued behind {format_names(view.behind)}"

@@ -31,6 +31,7 @@ RESTART_TIMEOUT_S = 600.0
 """The time for which the node may be unavailable while a study is followed."""
 CATCH_UP_S = 5.0
 """The time allowed for a node that has found its leader to apply the log. Until then, its studies may be outdated."""
+AUTOMATIC_APPROVAL_S = 3.0
 INTERRUPTED_STATUS = 130
 
 
@@ -78,6 +79,14 @@ def start_when_ready(api: NodeApi, study: Study, start: Callable[[], None]) -> N
             return
 
 
+def await_automatic_approvals(api: NodeApi, name: StudyName) -> StudyView:
+    """Return a new study's view, once it has enough approvals or the automatic ones have had time to arrive."""
+    deadline = time.monotonic() + AUTOMATIC_APPROVAL_S
+    while (view := api.study(name).view).lacks and time.monotonic() < deadline:
+        time.sleep(POLL_INTERVAL_S / 5)
+    return view
+
+
 def _why_not_ready(status: Status) -> str:
     """Return what a node lacks to start a study; empty if nothing, or if waiting would not help."""
     if not status.is_member:
@@ -123,7 +132,7 @@ def _wait_for_node(api: NodeApi, deadline: float, lacks: Callable[[Status], str]
                 raise OperatorError(f"gave up waiting for {missing} after {format_duration(READY_TIMEOUT_S)}: {remedy}")
             if missing != reported:
                 progress.log(f"waiting for {missing}")
-                progress.update(f"waiting for at most {format_duration(READY_TIMEOUT_S)}")
+                progress.update(f"giving up after {format_duration(READY_TIMEOUT_S)}")
             reported = missing
             time.sleep(POLL_INTERVAL_S)
 
@@ -131,7 +140,7 @@ def _wait_for_node(api: NodeApi, deadline: float, lacks: Callable[[Status], str]
 def follow_study(api: NodeApi, name: StudyName) -> None:
     """Show a study's progress until it finishes, and print its result. Raises OperatorError if it can't finish."""
     interrupted = f"the study {name} continues; to follow it again: p2pfl-node study wait {name}"
-    with explain_interrupt(interrupted), show_progress(name) as progress:
+    with explain_interrupt(interrupted), show_progress(name, prints_lines=True) as progress:
         started_at = api.study(name).at
         view = _poll_until_finished(api, name, progress)
         if api.study(name).at != started_at:
@@ -158,7 +167,7 @@ def _poll_until_finished(api: NodeApi, name: StudyName, progress: ProgressReport
             if time.monotonic() >= responded_at + RESTART_TIMEOUT_S:
                 raise OperatorError(f"{error} To follow the study again: p2pfl-node study wait {name}") from None
             notices: dict[object, list[str]] = {"node": ["the node does not respond; waiting for it to restart"]}
-            progress.update(f"waiting for at most {format_duration(RESTART_TIMEOUT_S)}")
+            progress.update(f"waiting for the node, for at most {format_duration(RESTART_TIMEOUT_S)}")
         else:
             responded_at, view = time.monotonic(), _find_study(status, name)
             if view is not None and view.state == "finished":
@@ -214,5 +223,6 @@ def _update_bar(progress: ProgressReporter, view: StudyView) -> None:
         progress.update(view.text.removeprefix("is "))
         return
     step = view.text.removeprefix("is training: ").partition(";")[0].removeprefix("is ")
+    step = "the final evaluation" if view.is_ending else step
     text = ", ".join(filter(None, (step, format_time_left(view), format_study_metric(view))))
     progress.update(text, view.trained_rounds, view.max_rounds or None)

@@ -29,9 +29,9 @@ def resolve_alias(alias: str, study: StudyView) -> Version:
         return study.best.version
     if study.state == "finished":
         raise OperatorError(f"the study {study.name} has no best model: no trained model was evaluated; use latest")
+    remedy = study.command if study.state == "paused" else f"p2pfl-node study wait {study.name}"
     raise OperatorError(
-        f"the study {study.name} has no best model yet: no trained model has been evaluated; use latest, or wait: "
-        f"p2pfl-node study wait {study.name}"
+        f"the study {study.name} has no best model yet: no trained model was evaluated; use latest, or run {remedy}"
     )
 
 

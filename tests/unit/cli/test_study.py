@@ -17,7 +17,7 @@ from appliance.config import template
 from appliance.config.cluster_init import ClusterPlan, create_cluster
 from appliance.config.config import load
 from appliance.config.study_file import render_study
-from appliance.operator.views import SiteResultView, StudyDetails
+from appliance.operator.views import EvaluationView, SiteResultView, StudyDetails
 from appliance.protocol.operator_requests import SetApproval, SetStudyState
 from appliance.trainer.approvals import APPROVALS_DIR, Approvals
 from appliance.trainer.task_code import code_digest
@@ -67,11 +67,13 @@ def _is_approved(folder: Path, study: Study) -> bool:
 
 
 async def test_list_shows_state_of_each_study(folder: Path, fake: FakeNode) -> None:
+    best = EvaluationView(9, Metrics(0.9, 0.3, 800, auroc=0.96))
+    fake.details = [msgspec.structs.replace(details(), view=msgspec.structs.replace(details().view, best=best))]
     result = await _invoke(folder, fake, "study", "list")
     heading, _, line = result.stdout.splitlines()
-    assert heading.split() == ["study", "version", "metric", "state"]
-    assert line.split(maxsplit=2)[:2] == ["loans", "12"]
-    assert "AUROC: 95.0 %" in line
+    assert heading.split() == ["study", "best", "metric", "state"]
+    assert line.split(maxsplit=2)[:2] == ["loans", "9"]
+    assert "AUROC: 96.0 %" in line
     assert line.rstrip().endswith("trains: round 13; not approved by node2")
     as_json = (await _invoke(folder, fake, "study", "list", "--json")).stdout
     assert msgspec.json.decode(as_json, type=list[StudyDetails]) == fake.details
