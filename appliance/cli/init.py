@@ -19,6 +19,7 @@ from appliance.common.settings import Data, TaskSettings
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.cluster_init import ClusterPlan, create_cluster, default_privacy, is_loopback
 from appliance.config.config import Config
+from appliance.site.client import INSTALLED
 from appliance.trainer.task_code import BUILT_IN, code_digest, resolve_factory
 
 DEFAULT_NODES = 5
@@ -111,6 +112,11 @@ class ImageSource(DataSource):
     show_default=True,
     help="Studies that may use a site's data: all, or those that its operator approves.",
 )
+@click.option(
+    "--state",
+    type=click.Path(path_type=Path),
+    help="State directory on each node's machine, such as a container's volume.  [default: in the node's directory]",
+)
 def init(
     *,
     folder: Path,
@@ -124,6 +130,7 @@ def init(
     task_folder: Path | None,
     name: str,
     accept: Literal["all", "ask"],
+    state: Path | None,
 ) -> None:
     """Generate a cluster in DIR: a CA, and each node's configuration and keys.
 
@@ -153,6 +160,7 @@ def init(
         privacy=default_privacy(nodes),
         accept=accept,
         trial=True,
+        state=state,
     )
     files = create_cluster(folder, plan, lambda configs: _verify(plan, configs, has_data_option=_is_given("data")))
     _print_next_steps(folder, plan, files[0])
@@ -200,6 +208,10 @@ def _verify_site(plan: ClusterPlan, config: Config, data: Data, *, has_data_opti
 
         Table(data.path, text_columns=())
     if not plan.has_first_study or (plan.task.name in BUILT_IN and data.source == "digits"):
+        return
+    # A plug-in must not run as root beside an installed node's keys, nor on a machine that only issues certificates.
+    if plan.task.code and (not is_loopback(config.me.host) or (os.geteuid() == 0 and INSTALLED.exists())):
+        click.echo(f"the task was not run; on each node, run {program_command()} check", err=True)
         return
     try:
         dry_run_study(config, plan.study)

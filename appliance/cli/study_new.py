@@ -260,5 +260,5 @@ def _print_next_steps(study: Study, out: Path, config: Config | None, file: Path
         socket = shlex.quote(os.path.relpath(config.state / SOCKET)) if config else "STATE/site/site.sock"
         script = shlex.quote(str(study.task.options.get("script", "SCRIPT")))
         click.echo(f"  {program} run --no-trainer{option} &  # at each site")
-        click.echo(f"  P2PFL_SITE={socket} python {escape_unprintable(script)} &  # at each site")
+        click.echo(f"  P2PFL_SITE={socket} python {escape_unprintable(script)} {study.name} &  # at each site")
     click.echo(f"  {program} study start {out} --wait{option}")

@@ -96,6 +96,7 @@ class ClusterPlan(Struct, frozen=True, kw_only=True):
             al., in which the aggregator decrypts each update (``sealed``); new clusters use ``default_privacy``.
         accept: every node's ``studies.accept``.
         trial: whether the first study gives way to the next one.
+        state: the state directory on every node's machine; None creates one in each node's directory.
     """
 
     nodes: int = 5
@@ -118,6 +119,7 @@ class ClusterPlan(Struct, frozen=True, kw_only=True):
     code: Path | None = None
     accept: Literal["ask", "all"] = "all"
     trial: bool = False
+    state: Path | None = None
 
     @property
     def has_first_study(self) -> bool:
@@ -181,6 +183,10 @@ def _validate_plan(plan: ClusterPlan) -> None:
     for host in plan.hosts:
         if not host or host.split() != [host] or host in {"0.0.0.0", "::"}:  # noqa: S104 - rejected, not bound
             raise OperatorError(f"the host {host!r} must be an address or hostname that the other nodes can reach")
+    if plan.state is not None and (
+        not plan.state.is_absolute() or len({*map(_normalize_host, plan.hosts)}) < plan.nodes
+    ):
+        raise OperatorError("--state needs an absolute path, and a different --host for each node")
     highest_port = max(member.mesh_port for member in _assign_addresses(plan).values()) + _OPERATOR_PORT_OFFSET
     if plan.base_port < 1 or highest_port > _MAX_PORT:
         raise OperatorError(
@@ -232,7 +238,8 @@ def _write_cluster(staging_dir: Path, plan: ClusterPlan) -> list[Config]:
     members, configs = _assign_addresses(plan), []
     for index, (node, member) in enumerate(members.items()):
         directory = _make_private_dir(staging_dir / node)
-        _make_private_dir(directory / "state")
+        if plan.state is None:
+            _make_private_dir(directory / "state")
         tls = _make_private_dir(directory / "tls")
         key = generate_key()
         write_atomically(tls / "ca.pem", ca, _PUBLIC_MODE)
@@ -270,7 +277,7 @@ def _node_config(plan: ClusterPlan, members: dict[NodeName, Member], node: NodeN
             certificate=Path("tls/node.pem"),
             private_key=Path("tls/node.key"),
         ),
-        state=Path("state"),
+        state=plan.state or Path("state"),
         consensus=plan.consensus,
         studies=_studies_settings(plan),
         data={plan.data.source: _node_data(plan, index)},

@@ -122,6 +122,11 @@ def _words(name: str) -> str:
     return " ".join(re.findall(r"[^\W_]+", re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name).casefold()))
 
 
+def is_person_key(name: str) -> bool:
+    """Return whether a column's name suggests a key that stands for one person, which a person's name does not."""
+    return _PERSON_NAME.fullmatch(_words(name)) is not None and not _words(name).endswith("name")
+
+
 def _is_named_as_identifier(name: str, distinct: int) -> bool:
     if _PERSON_NAME.fullmatch(_words(name)):
         return distinct >= _MIN_PERSONS

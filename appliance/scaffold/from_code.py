@@ -65,9 +65,7 @@ def draft_from_task(name: str, task: str, code_dir: Path | None, target: Target)
     text = pair("name", task) + (_render_pin(name, digest) if digest else "")
     report = [("task", f"{task}, pinned by its hash" if digest else task)]
     return Draft(
-        render(
-            name, text, Training(epochs=2, batch_size=32), "accuracy" if task in {"ann", "cnn"} else "loss", target
-        ),
+        render(name, text, Training(epochs=2, batch_size=32), "accuracy" if task in {"ann", "cnn"} else "loss", target),
         report,
     )
 

@@ -14,7 +14,7 @@ from appliance.aggregation.column_statistics import MAX_COLUMNS
 from appliance.common.errors import OperatorError
 from appliance.common.settings import Data, Training
 from appliance.common.study import MAX_STUDY_BYTES
-from appliance.scaffold.columns import FEATURE_KINDS, MIN_VALUE_ROWS, Column, Kind, infer_column
+from appliance.scaffold.columns import FEATURE_KINDS, MIN_VALUE_ROWS, Column, Kind, infer_column, is_person_key
 from appliance.scaffold.draft import Draft
 from appliance.scaffold.label import Label, infer_label
 from appliance.scaffold.leakage import leaks_label
@@ -162,9 +162,9 @@ def _find_leaks(whole: Table, features: Sequence[Column], label: Label) -> list[
 
 
 def _group_column(columns: Sequence[Column]) -> Column | None:
-    """Return the identifier with the most values among those that repeat, such as a patient's in a table of visits."""
+    """Return an identifier whose values repeat, such as a patient's in a table of visits."""
     repeated = [column for column in _select(columns, Kind.IDENTIFIER) if column.distinct < 0.95 * column.present]
-    return max(repeated, key=lambda column: column.distinct, default=None)
+    return max(repeated, key=lambda column: (is_person_key(column.name), column.distinct), default=None)
 
 
 def _render_task(label: Label, columns: Sequence[Column], leaks: Sequence[Column], rows: int, target: Target) -> str:

@@ -63,7 +63,10 @@ def infer_label(
             return Label(name, [], f"regression{reason}", warnings, bool(0 <= values.min() < values.std()))
     counts = value_counts(table, file_name)
     if is_regression or (is_regression is None and summary.minimum is None and _is_mostly_numbers(counts)):
-        Table(table.file.path, [name], (), table.mapping)  # raises the error that names the line and the remedy
+        try:
+            Table(table.file.path, [name], (), table.mapping)
+        except OperatorError as error:  # it names the line
+            raise OperatorError(f"{error}. If the label has classes, use --classification") from None
     if len(counts) < _BINARY:
         raise OperatorError(f"{name} has only one value at this site; name all classes: --class A --class B")
     if len(counts) > MAX_CLASSES or (2 * len(counts) > counts.total() and len(counts) > _MAX_NUMERIC_CLASSES):
@@ -81,7 +84,7 @@ def infer_label(
 
 def _is_mostly_numbers(counts: Counter[str]) -> bool:
     numbers = sum(re.fullmatch(r"\W*\d[\d\W]*", value) is not None for value in counts)
-    return numbers > max(_MAX_NUMERIC_CLASSES, len(counts) // 2) and numbers >= counts.total() // MIN_VALUE_ROWS
+    return numbers > max(_MAX_NUMERIC_CLASSES, len(counts) // 2)
 
 
 def _order_classes(counts: Counter[str]) -> list[str]:

@@ -129,16 +129,15 @@ sed 's/^interval_s = .*/interval_s = 1.0/' {folder}/study.toml >/etc/p2pfl-node/
 """
 
 
-def train_single_node(guest: Guest, options: str, extra_toml: str = "") -> None:
-    """Create a single-node cluster and wait for its first trained model. ``extra_toml`` is appended to the study."""
+def train_single_node(guest: Guest, options: str, study: str = "") -> None:
+    """Create a single-node cluster and wait for its first trained model. ``study`` replaces the one from init."""
+    replace_study = f"cat >/root/made/node0/study.toml <<'END'\n{study}\nEND" if study else ""
     guest.run(f"""
 systemctl stop p2pfl-node p2pfl-trainer
 rm -rf /root/made {STATE}/* {PKI}/*
 p2pfl-node init /root/made --nodes 1 {options}
+{replace_study}
 {install_script("/root/made/node0")}
-cat >>/etc/p2pfl-node/study.toml <<'END'
-{extra_toml}
-END
 systemctl start p2pfl-node || {{ journalctl --no-pager -n 30; exit 1; }}
 """)
     Cluster([guest]).wait_version(1)  # Version 0 is the untrained model.

@@ -17,7 +17,17 @@ TRAINER = "p2pfl-trainer"
 TRAINER_STATE = "/var/lib/p2pfl-trainer"
 DATA = f"{TRAINER_STATE}/loans.csv"
 TASK_ERROR = "injected task failure"
-OPTIONS = """
+STUDY = """
+name = "tabular"
+privacy.trusted_sites = true
+
+[rounds]
+interval_s = 1.0
+
+[task]
+name = "tabular"
+data = "table"
+
 [task.options]
 label = "repaid"
 classes = ["no", "yes"]
@@ -145,7 +155,7 @@ def test_cnn_trains_without_user_namespaces(site: HardenedGuest) -> None:
 
 
 def test_site_trains_on_data_that_node_cannot_read(site: HardenedGuest) -> None:
-    train_single_node(site, f"--task tabular --data table:{DATA}", OPTIONS)
+    train_single_node(site, f"--data table:{DATA}", study=STUDY)
     assert "refused" in site.run(f"runuser -u p2pfl-node -- cat {DATA} 2>/dev/null || echo refused")
     # The directory is hidden in the node's mount namespace, even from root.
     assert site.run(f"ls -A /proc/{site.processes()[0]}/root{TRAINER_STATE}").strip() == ""

@@ -1,6 +1,7 @@
 """The tutorials work as written."""
 
 import contextlib
+import csv
 import os
 import re
 import signal
@@ -8,19 +9,29 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.ports import free_ports
 from tests.process.waiting import until
 
 ROOT = Path(__file__).parents[3]
 
 
+def _blocks(page: str, language: str = "sh") -> list[str]:
+    text = (ROOT / "docs" / page).read_text(encoding="utf-8")
+    found = re.findall(r"^```(\w*)\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
+    return [content for each, content in found if each == language]
+
+
 def _run_page(page: str, folder: Path, within_s: float = 110) -> str:
-    """Run all shell blocks of a page in order, in an empty directory, and return their output.
+    return _run_script("\n".join(_blocks(page)), folder, within_s)
+
+
+def _run_script(script: str, folder: Path, within_s: float = 110) -> str:
+    """Run shell commands in an empty directory, and return their output.
 
     Only the ports are changed, because the defaults may be in use.
     """
-    text = (ROOT / "docs" / page).read_text(encoding="utf-8")
-    script = "\n".join(re.findall(r"^```sh\n(.*?)^```", text, re.MULTILINE | re.DOTALL))
     assert "p2pfl-node init" in script
     script = script.replace("p2pfl-node init", f"p2pfl-node init --base-port {free_ports(50)}")
     environment = {**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "PYTHONPATH": str(ROOT)}
@@ -31,6 +42,7 @@ def _run_page(page: str, folder: Path, within_s: float = 110) -> str:
             ["bash", "-euo", "pipefail", "-c", script],
             cwd=folder,
             env=environment,
+            stdin=subprocess.DEVNULL,
             stdout=file,
             stderr=subprocess.STDOUT,
             start_new_session=True,
@@ -64,30 +76,79 @@ def _is_group_alive(group: int) -> bool:
     return True
 
 
-def test_tabular_tutorial_runs_as_written(tmp_path: Path) -> None:
-    """The output matches the page, because the data and all seeds are fixed."""
-    printed = [
-        line.rstrip() for line in _run_page("task-tabular.md", tmp_path).replace(f"{tmp_path}/", "").splitlines()
-    ]
-    text = (ROOT / "docs" / "task-tabular.md").read_text(encoding="utf-8")
-    blocks = re.findall(r"^```(\w*)\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
-    documented = [content.splitlines() for language, content in blocks if not language]
-    for line in (line for block in documented[:2] for line in block if "%" not in line):
-        assert line in printed, printed
-    accuracy = re.findall(r"loans +6 +Accuracy: (\S+) % +finished: it has trained 5 rounds", "\n".join(printed))
-    assert float(accuracy[-1]) > 85, printed
-    assert documented[2][-3] in printed  # the header of the prediction file
+def test_five_commands_lead_from_three_tables_to_predictions(tmp_path: Path) -> None:
+    five_commands, *rest, example_data = _blocks("task-tabular.md")
+    assert [line.split()[0] for line in five_commands.splitlines()] == ["p2pfl-node"] * 5
+    printed = _run_script("".join([example_data, five_commands, *rest]), tmp_path, within_s=220)
+    lines = [line.rstrip() for line in printed.replace(f"{tmp_path}/", "").splitlines()]
+    inferred, predicted = _blocks("task-tabular.md", "")
+    assert [line for line in inferred.splitlines() if line not in lines] == [], printed
+    assert {re.sub(r"[\d. ]+", "", line) for line in predicted.splitlines()} <= {
+        re.sub(r"[\d. ]+", "", line) for line in lines
+    }, printed
+    with (tmp_path / "predictions.csv").open() as file:
+        rows = list(csv.DictReader(file))
+    assert len(rows) == 1500
+    assert sum(row["repaid"] == row["repaid_predicted"] for row in rows) > 0.9 * len(rows)
 
 
+@pytest.mark.timeout(400)
 def test_custom_task_tutorial_runs_as_written(tmp_path: Path) -> None:
-    printed = _run_page("task-own.md", tmp_path, within_s=220)
-    for study in ("my-task", "tuned", "own-loop"):
-        accuracy = re.findall(
-            rf"^{study} +\d+ +Accuracy: (\S+) % +finished: it has trained 3 rounds", printed, re.MULTILINE
-        )
-        assert accuracy, printed
-        assert float(accuracy[-1]) > 60, printed
-    assert "\n         probability of the answer 0." in printed
+    """Only the number of rounds is lowered, which saves minutes."""
+    shorten = r"sed -i 's/^last = 30/last = 3/' \2\n\1"
+    script = re.sub(r"(?m)^(p2pfl-node study start (\S+).*)", shorten, "\n".join(_blocks("task-own.md")))
+    printed = _run_script(script, tmp_path, within_s=380)
+    for study in ("demo", "tuned", "own-loop"):
+        assert _best_loss(study, printed) < 1, printed
+    assert "probability of the answer 0." in printed
+    assert "this site can run the study letters" in printed
+    assert (tmp_path / "demo.safetensors").exists()
+
+
+def _best_loss(study: str, printed: str) -> float:
+    losses = re.findall(rf"^{study} +\d+ +Loss: (\S+) +finished", printed, re.MULTILINE)
+    assert losses, printed
+    return float(losses[-1])
+
+
+def test_script_template_trains_as_generated_and_after_an_edit(tmp_path: Path) -> None:
+    script = """
+    p2pfl-node init c --nodes 3 --accept ask
+    export P2PFL_CONFIG=c/node0/node.toml
+    p2pfl-node study new own --template script
+    p2pfl-node check own.toml
+    sed -i 's/^last = 30/last = 2/' own.toml
+    echo '# edited' >>own_train.py
+    p2pfl-node study new edited --from own.toml
+    p2pfl-node run --all c --no-trainer 2>c/log &
+    for node in c/node?; do P2PFL_SITE=$node/state/site/site.sock python own_train.py edited & done
+    p2pfl-node study start edited.toml --wait &
+    waiting=$!
+    for node in c/node[12]; do
+        until p2pfl-node study approve edited --config $node/node.toml 2>/dev/null; do sleep 0.5; done
+    done
+    wait $waiting
+    p2pfl-node study list
+    """
+    assert _best_loss("edited", _run_script(script, tmp_path)) < 0.6
+
+
+@pytest.mark.nightly
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize(
+    ("page", "finished"),
+    [("task-tabular", ["loans"]), ("task-own", ["my-task", "tuned", "own-loop"]), ("studies", ["digits", "slower"])],
+)
+def test_tutorial_of_release_0_2_still_runs(tmp_path: Path, page: str, finished: list[str]) -> None:
+    shown = subprocess.run(
+        ["git", "show", f"b8d34436:docs/{page}.md"], cwd=ROOT, capture_output=True, text=True, check=False
+    )
+    if shown.returncode:
+        pytest.skip("a shallow clone lacks release 0.2")
+    script = "\n".join(re.findall(r"^```sh\n(.*?)^```", shown.stdout, re.MULTILINE | re.DOTALL))
+    printed = _run_script(script, tmp_path, within_s=380)
+    for study in finished:
+        assert re.search(rf"^{study} .* finished", printed, re.MULTILINE), printed
 
 
 def test_studies_page_runs_as_written(tmp_path: Path) -> None:

@@ -1,13 +1,16 @@
+- name: Determine the cluster's initial protocol version
+  ansible.builtin.import_tasks: protocol.yml
+
 - name: Copy the first study file
   ansible.builtin.copy:
-    src: "{{ p2pfl_node_study }}"
+    # The key trial needs protocol 2.
+    src: >-
+      {{ 'trial.toml' if p2pfl_node_study == 'study.toml' and p2pfl_node_protocol | default(1) | int > 1
+         else p2pfl_node_study }}
     dest: "{{ p2pfl_node_first_study }}"
     owner: root
     group: root
     mode: "0644"
-
-- name: Determine the cluster's initial protocol version
-  ansible.builtin.import_tasks: protocol.yml
 
 - name: Validate and write node.toml
   ansible.builtin.template:

@@ -1,0 +1,103 @@
+"""For every combination of options, ``init`` writes a cluster that ``check`` accepts, or writes nothing."""
+
+import sys
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from appliance.cli.main import main
+from appliance.config.config import load
+from appliance.config.study_file import load_study
+
+TASK = """
+from appliance.trainer.image_tasks import ann as make
+"""
+TABLES = "--data table:a.csv --data table:b.csv"
+
+
+@pytest.fixture(autouse=True)
+def _files(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    monkeypatch.delitem(sys.modules, "init_plugin", raising=False)
+    for name in ("a.csv", "b.csv"):
+        Path(name).write_text("x,y\n1,a\n2,b\n")
+    Path("empty.csv").touch()
+    Path("init_plugin.py").write_text(TASK)
+
+
+def run(command):
+    return CliRunner().invoke(main, command.split(), catch_exceptions=False)
+
+
+@pytest.mark.parametrize("data", ["", "--alpha 0.01", "--data mnist:.", "--data table:a.csv", TABLES])
+@pytest.mark.parametrize("task", ["", "ann", "cnn", "tabular", "init_plugin:make", "init_plugin:typo"])
+@pytest.mark.parametrize("accept", ["all", "ask"])
+def test_check_accepts_whatever_init_writes(data, task, accept):
+    created = run(f"init c --nodes 2 --task-folder . --accept {accept} {data} {task and '--task'} {task}")
+    if created.exit_code:
+        assert not [*Path().glob("*c"), *Path().glob(".c*")]
+        assert task or "mnist" in data, created.output
+        return
+    checked = run("check --config c/node1/node.toml")
+    assert checked.exit_code == 0, checked.output
+    assert Path("c/node1/study.toml").exists() == ("can run the study" in checked.output)
+
+
+def test_each_node_gets_its_whole_table():
+    assert run(f"init c {TABLES}").exit_code == 0
+    tables = [load(file).data["table"] for file in sorted(Path("c").glob("*/node.toml"))]
+    assert [(data.path, data.shards) for data in tables] == [(Path(name).absolute(), 1) for name in ("a.csv", "b.csv")]
+
+
+@pytest.mark.parametrize(
+    ("options", "cause"),
+    [
+        (f"{TABLES} --nodes 3", "2 tables"),
+        (f"{TABLES} --host a --host b --host c", "2 tables"),
+        (f"{TABLES} --alpha 1", "--alpha"),
+        ("--data table:a.csv --data digits", "--data"),
+        ("--data table:a.csv --data table:a.csv", "twice"),
+        ("--data table:a.csv --data table:missing.csv", "missing.csv"),
+        ("--data table:a.csv --data table:empty.csv", "empty.csv"),
+        ("--state /var/lib/p2pfl-node", "--host"),
+    ],
+)
+def test_inconsistent_options_are_rejected(options, cause):
+    result = run(f"init c {options}")
+    assert (result.exit_code, Path("c").exists()) == (1, False)
+    assert cause in result.stderr
+
+
+def test_table_of_another_machine_need_not_be_here():
+    result = run("init c --host a --host b --data table:a.csv --data table:/srv/b.csv --state /var/lib/p2pfl-node")
+    assert result.exit_code == 0
+    assert "/srv/b.csv" in result.stderr
+    assert load(Path("c/node1/node.toml")).state == Path("/var/lib/p2pfl-node")
+
+
+def test_study_copied_into_a_table_cluster_is_its_first():
+    run(f"init c {TABLES}")
+    assert load(Path("c/node0/node.toml")).studies.first is None
+    Path("c/node0/study.toml").touch()
+    assert load(Path("c/node0/node.toml")).studies.first == Path("c/node0/study.toml").absolute()
+
+
+def test_endless_first_studies_are_trials():
+    run("init c")
+    role = Path(__file__).parents[3] / "ansible/roles/p2pfl_node/files"
+    assert load_study(Path("c/node0/study.toml")).is_trial
+    trial, plain = load_study(role / "trial.toml"), load_study(role / "study.toml")
+    assert (trial.is_trial, plain.is_trial) == (True, False)
+    assert (trial.name, trial.task, trial.privacy) == (plain.name, plain.task, plain.privacy)
+
+
+def test_no_page_repairs_files_with_sed():
+    root = Path(__file__).parents[3]
+    pages = [root / "README.md", *root.glob("docs/**/*.md"), *root.glob("[ae]*/README.md")]
+    assert [
+        page.name
+        for page in pages
+        if "sed" in page.read_text(encoding="utf-8").replace("(", " ").replace("`", " ").split()
+    ] == []
