@@ -24,7 +24,7 @@ CODE = re.compile(r"^( *)```.*?^\1```", re.MULTILINE | re.DOTALL)
 LINK = re.compile(r'(?:\]\(|^\[[^]]+\]: |\bhref="|\bsrc=")([^)\s"]+)', re.MULTILINE)
 MENTION = re.compile(r"\bdocs/[\w/-]+\.(?:md|svg|png)\b")
 TEXT_SUFFIXES = {".py", ".yml", ".toml", ".service", ".spec", ".md", ".j2"}
-REFERENCE_PAGES = {"configuration.md", "api.md", "results.md"}
+REFERENCE_PAGES = {"configuration.md", "api.md", "python-api.md", "results.md"}
 """Reference pages, which are exempt from the word limit."""
 MAX_WORDS = 1500
 

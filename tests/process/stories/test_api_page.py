@@ -65,7 +65,8 @@ def test_api_page_python_example_runs(make_cluster: MakeCluster) -> None:
     node = cluster.wait_leader()
     cluster.wait_version(0)
     node.api.submit_request(SetStudyState("ann", "pause"))
-    [program] = re.findall(r"^```python\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
+    page = (Path(__file__).parents[3] / "docs" / "python-api.md").read_text(encoding="utf-8")
+    [program] = re.findall(r"^```python\n(.*?)^```", page, re.MULTILINE | re.DOTALL)
     environment = {**os.environ, "P2PFL_CONFIG": str(node.config_path)}
     result = subprocess.run(
         [sys.executable, "-c", program], env=environment, capture_output=True, text=True, timeout=150, check=False

@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 import safetensors.numpy
 
+from appliance.aggregation.counts import Counts
 from appliance.common.study import Study
 from appliance.site.work_orders import WorkKind, WorkOrder
 from tests.unit.site.server import Node
@@ -25,8 +26,11 @@ class Model(dict):
 
 model, my_rows = Model(weight=numpy.zeros((3, 4), numpy.float32)), range(600)
 
-def train(model, rows):
-    model["weight"] = model["weight"] + 1
+def evaluate(model):
+    return {"loss": model["weight"].mean(), "accuracy": 0.9}
+
+def train(model, epochs):
+    model["weight"] = model["weight"] + epochs
 """
 
 
@@ -47,7 +51,7 @@ def environment(tmp_path: Path) -> dict[str, str]:
     return {**os.environ, "P2PFL_SITE": str(tmp_path / "site" / "site.sock")}
 
 
-@pytest.mark.skipif(shutil.which("curl") is None, reason="curl is not installed")
+@pytest.mark.skipif(not (shutil.which("curl") and shutil.which("jq")), reason="curl or jq is not installed")
 def test_curl_example_submits_update(tmp_path: Path, environment: dict[str, str]) -> None:
     with Node(tmp_path) as node:
         assignment = node.assign(_order(node, "train", 7))
@@ -61,10 +65,10 @@ def test_curl_example_submits_update(tmp_path: Path, environment: dict[str, str]
             check=False,
         )
         assert (result.returncode, result.stderr) == (0, ""), result.stderr
-        assert result.stdout == '{"ending":""}'
+        assert result.stdout == '{"warnings":[]}{"ending":""}'
         done = node.wait_for_result(assignment)
         assert done is not None
-        assert done.samples == 600
+        assert (done.samples, Counts.parse(done.counts, 0).right) == (600, 135)
 
 
 def test_python_example_handles_every_work_kind(tmp_path: Path, environment: dict[str, str]) -> None:
