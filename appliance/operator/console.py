@@ -1,4 +1,4 @@
-"""The web console: a single page, and the server-sent event stream that keeps it up to date."""
+"""The web console: its static files, and the server-sent event stream that keeps it up to date."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -11,13 +11,7 @@ from appliance.operator.node_interface import BackendSlot
 from appliance.operator.views import Status
 
 PAGE_DIR = Path(__file__).parent / "page"
-_FILES = {
-    "": ("index.html", "text/html"),
-    "console.css": ("console.css", "text/css"),
-    "elements.js": ("elements.js", "text/javascript"),
-    "past.js": ("past.js", "text/javascript"),
-    "console.js": ("console.js", "text/javascript"),
-}
+_CONTENT_TYPES = {".html": "text/html", ".css": "text/css", ".js": "text/javascript"}
 
 DEMO_META_TAG = b'<meta name="p2pfl-demo">'
 
@@ -86,10 +80,11 @@ class EventFeed:
             models[model.version] = cached if cached is not None and cached[1] == content else (self.sequence, content)
         self._models = models
 
-    def events_after(self, sequence: int) -> bytes:
+    def events_after(self, sequence: int, *, with_lineage: bool = True) -> bytes:
         """Return the encoded events after the given sequence number; 0 returns all."""
         models = [content for changed_at, content in self._models.values() if changed_at > sequence]
-        lineage = _encode_event("lineage", b"[" + b",".join(models) + b"]") if models or not sequence else b""
+        has_lineage = with_lineage and (models or not sequence)
+        lineage = _encode_event("lineage", b"[" + b",".join(models) + b"]") if has_lineage else b""
         history = _encode_event("history", self._history) if self._history_sequence > sequence else b""
         return lineage + history + (_encode_event("status", self._status) if self._status_sequence > sequence else b"")
 
@@ -136,12 +131,13 @@ class EventStreamHandler:
         self._feed.poll(now())  # raises HTTP 503 before the stream starts if no node is running
         response = web.StreamResponse(headers={**_HEADERS, "Content-Type": "text/event-stream"})
         await response.prepare(request)
-        last_sent = 0
+        last_sent, with_lineage = 0, request.query.get("lineage") != "false"
         try:
             while True:
                 self._feed.poll(now())
                 if self._feed.sequence > last_sent:
-                    events, last_sent = self._feed.events_after(last_sent), self._feed.sequence
+                    events = self._feed.events_after(last_sent, with_lineage=with_lineage)
+                    last_sent = self._feed.sequence
                     async with asyncio.timeout(WRITE_TIMEOUT_S):
                         await response.write(events)
                 await asyncio.sleep(POLL_INTERVAL_S)
@@ -164,7 +160,11 @@ def page_routes(*, is_demo: bool = False) -> list[web.RouteDef]:
     Args:
         is_demo: add a button that kills the leader.
     """
-    contents = {path: ((PAGE_DIR / name).read_bytes(), content_type) for path, (name, content_type) in _FILES.items()}
+    contents = {
+        file.name.removesuffix("index.html"): (file.read_bytes(), _CONTENT_TYPES[file.suffix])
+        for file in PAGE_DIR.iterdir()
+        if file.suffix in _CONTENT_TYPES and not file.name.startswith(".")
+    }
     if is_demo:
         index, content_type = contents[""]
         contents[""] = index.replace(b"</title>", b"</title>" + DEMO_META_TAG, 1), content_type

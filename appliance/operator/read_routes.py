@@ -1,5 +1,6 @@
 """Read-only routes, open to every local user: node and cluster state, but no model weights."""
 
+import asyncio
 from pathlib import Path
 
 import msgspec
@@ -8,8 +9,12 @@ from prometheus_client import CONTENT_TYPE_LATEST
 
 from appliance.common.errors import OperatorError
 from appliance.operator.console import console_routes
+from appliance.operator.curves import encode_curves, lineage_since
 from appliance.operator.metrics import render_metrics
 from appliance.operator.node_interface import BackendSlot
+
+_COMPRESS_IN_THREAD_BYTES = 65_536
+_MAX_VERSION_DIGITS = 18
 
 
 def read_routes(backend: BackendSlot, state: Path) -> list[web.RouteDef]:
@@ -24,8 +29,25 @@ def read_routes(backend: BackendSlot, state: Path) -> list[web.RouteDef]:
         except OperatorError as error:
             return web.Response(status=404, text=f"{error}\n")
 
-    async def studies(_: web.Request) -> web.Response:
-        return json_response(msgspec.json.encode(backend.node.studies()))
+    async def curves(request: web.Request) -> web.Response:
+        since = request.query.get("since", "0")
+        if not since.isdecimal() or len(since) > _MAX_VERSION_DIGITS:
+            return web.Response(status=400, text="since must be a version number\n")
+        try:
+            entries = lineage_since(backend.node, request.query.get("study"), int(since))
+        except OperatorError as error:
+            return web.Response(status=404, text=f"{error}\n")
+        body = await asyncio.to_thread(encode_curves, entries)  # a long lineage must not delay heartbeats
+        response = web.Response(
+            body=body, content_type="application/json", zlib_executor_size=_COMPRESS_IN_THREAD_BYTES
+        )
+        response.enable_compression()
+        return response
+
+    async def studies(request: web.Request) -> web.Response:
+        name = request.query.get("study")
+        selected = [details for details in backend.node.studies() if name in (None, details.study.name)]
+        return json_response(msgspec.json.encode(selected))
 
     async def history(_: web.Request) -> web.Response:
         return json_response(msgspec.json.encode(backend.node.history()))
@@ -39,6 +61,7 @@ def read_routes(backend: BackendSlot, state: Path) -> list[web.RouteDef]:
     return [
         web.get("/v1/status", status),
         web.get("/v1/lineage", lineage),
+        web.get("/v1/curves", curves),
         web.get("/v1/studies", studies),
         web.get("/v1/history", history),
         web.get("/v1/elections", elections),

@@ -77,6 +77,7 @@ def lineage(models: int = MODELS, metrics: Callable[[int], Metrics] = classifica
             entry(version),
             term=1 if version < 20 else 2 if version < 45 else 5,
             leader="node4" if version < 20 else "node1" if version < 45 else "node2",
+            study_round=version or None,
             updates=4 if version in LATE_VERSIONS else 5,
             metrics=None if version == models - 1 else metrics(version),
             committed_at=now - 12.0 - 31.0 * (models - 1 - version),
@@ -136,6 +137,7 @@ def study(
         approvals="; ".join(f"{words} {format_names(nodes)}" for words, nodes in decisions if nodes),
         lacks=lacks,
         age_s=7400.0,
+        trained_rounds=version or 0,
     )
     return msgspec.structs.replace(view, **changes)
 
@@ -233,7 +235,9 @@ def _idle(*studies: StudyView) -> Status:
 
 def _queue() -> Status:
     """One study of each kind, in the order in which they were started."""
-    finished = [study(f"trial-{number}", "finished", "finished: it has trained 20 rounds") for number in range(5)]
+    finished = [
+        study(f"trial-{number}", "finished", "finished: it has trained 20 rounds", version=20) for number in range(7)
+    ]
     return healthy(
         studies=[
             *finished,
@@ -266,7 +270,7 @@ def _without_a_model(**changes: object) -> Status:
 def _regression() -> Status:
     """A regression task that monitors a custom metric."""
     newest, best = (EvaluationView(version, regression_metrics(version)) for version in (62, 40))
-    training = study(metrics=newest.metrics, watch=ERROR_METRIC, better="lower")
+    training = study(metrics=newest.metrics, best=best, watch=ERROR_METRIC, better="lower")
     paused = study("sepsis", "paused", "paused: an operator at node1 paused it", metrics=Metrics(0.0, 0.31049, 900))
     changes = {"judged": newest, "best": best, "here": None, "watch": ERROR_METRIC, "better": "lower"}
     return healthy(studies=[training, paused], **changes)

@@ -1,31 +1,40 @@
-"""Takes screenshots of the console for review: ``python -m tests.browser.shots DIRECTORY [SCENE ...]``."""
+"""Takes screenshots of the console for review: ``python -m tests.browser.shots DIRECTORY [SCENE[#ADDRESS] ...]``.
+
+For example, ``node-down`` or ``typical#/study/loans``.
+"""
 
 import asyncio
-import os
+import re
 import sys
 from pathlib import Path
 
 from playwright.async_api import async_playwright
 
-from tests.browser.conftest import CHROMIUM, open_console
+from tests.browser.conftest import CHROMIUM, node_with, open_node
 from tests.browser.scenes import SCENES
+from tests.browser.study_scenes import NODES
 
-WIDTHS = {390: 844, 1280: 800, 1920: 1080}
+WIDTHS = (375, 1280, 1920)
+STUDY_PAGES = ("typical#/study/loans", "typical#/study/costs", "typical#/compare?study=loans&study=loans-slow")
 
 
 async def main(folder: Path, names: list[str]) -> None:
     """Capture each scene at each width in both colour schemes."""
     async with async_playwright() as playwright:
         browser = await playwright.chromium.launch(executable_path=CHROMIUM, args=["--no-sandbox"])
-        for name in names or SCENES:
-            for width, height in WIDTHS.items():
-                for scheme in ("light", "dark"):
-                    size = {"width": width, "height": height}
-                    async with open_console(browser, SCENES[name](), viewport=size, color_scheme=scheme) as view:
-                        await view.page.screenshot(path=folder / f"{name}-{width}-{scheme}.png", full_page=True)
+        for name in names or (*SCENES, *NODES, *STUDY_PAGES):
+            scene, _, address = name.partition("#")
+            node = NODES[scene]() if scene in NODES else node_with(SCENES[scene]())
+            async with open_node(browser, node, address) as view:
+                for width in WIDTHS:
+                    await view.page.set_viewport_size({"width": width, "height": 800})
+                    for scheme in ("light", "dark"):
+                        await view.page.emulate_media(color_scheme=scheme)
+                        file = "-".join([*re.findall(r"\w+", name), str(width), f"{scheme}.png"])
+                        await view.page.screenshot(path=folder / file, full_page=True)
         await browser.close()
 
 
 if __name__ == "__main__":
-    os.makedirs(sys.argv[1], exist_ok=True)
+    Path(sys.argv[1]).mkdir(parents=True, exist_ok=True)
     asyncio.run(main(Path(sys.argv[1]), sys.argv[2:]))

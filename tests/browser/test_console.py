@@ -4,7 +4,7 @@ import itertools
 import time
 from collections import Counter
 from pathlib import Path
-from typing import Any, Literal, cast
+from typing import Any
 from urllib.parse import urlsplit
 
 import msgspec
@@ -16,47 +16,46 @@ from appliance.common.settings import Operator
 from appliance.operator import console as console_module
 from appliance.operator.server import operator_api
 from tests.browser.conftest import ConsolePage, open_console
-from tests.browser.scenes import MODELS, SCENES, healthy, lineage, missing
+from tests.browser.scenes import MODELS, SCENES, healthy, lineage, missing, study
 from tests.ports import free_ports
 from tests.unit.operator.fake import FakeNode
 
-Scheme = Literal["light", "dark"]
 SLACK_S = 0.25
 """Allowance for the test's round trip to the browser on a loaded machine."""
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
-WIDTHS = (390, 1280, 1920)
 MAX_PAGE_BYTES = 100_000
 
 EXPECTED_TEXTS = {
-    "site-results": ["Results by site", "update scaled down, metrics stand apart", "61.5 % of the weight"],
+    "site-results": ["The metrics of node3 stand apart", "61.5 % of the weight"],
     "stalled": ["commits no model", "It waits for node3"],
     "healthy": [
-        "hospitals, reported by node0 live node2 is the leader. Cluster is healthy.",
+        "hospitals, reported by node0 Overview Compare Cluster is healthy. live digits training Open study Round 64",
+        "Cluster is healthy. node2 is the leader.",
         "0 nodes down 0 sites missing 0 other problems",
         "Latest model 1",  # 12 s ago, or a little more
         "Accuracy 95.9 %",
         "Version 62 is the best so far.",
-        "Round 64: 4 of 5 have finished training, not yet node3.",
+        "Round 64 no round limit 4 of 5 have finished training, not yet node3.",
         "Training tolerates 2 more node failures.",
         "node3 is training missed 3 of 64",
         "Events 3 h 3 min ago node2 leads term 5, after node1 3 h 26 min ago node2 resumes the study digits",
-        "Hosts node0 10.0.0.70:7000 version 0.1.0 90 GB free certificate: 370 days node1",
+        "Hosts Node Address Version Free disk Certificate node0 10.0.0.70:7000 0.1.0 90 GB 370 days node1",
     ],
     "leader-killed": [
-        "No leader. Election in progress.",
+        "Election in progress. No leader.",
         "node2 is down. For 12 min. Start node2.",
         "1 node down",
         "node2 is down",
     ],
     "no-election": [
-        "No leader. Training has stopped.",
+        "Training has stopped. No leader.",
         "node0 reaches 4 of the 4 other nodes, but no leader is elected. For 4",
         "On each node: p2pfl-node status",
     ],
     "node-down": [
-        "node2 is the leader. node3 is missing.",
+        "node3 is missing. node2 is the leader.",
         "node3 is down. For 12 min. Start node3.",
         "On node3: systemctl start p2pfl-node",
         "Training tolerates 1 more node failure. A second one stops the cluster.",
@@ -69,13 +68,13 @@ EXPECTED_TEXTS = {
     ],
     "disk-full": ["node4 is missing: its disk is full. For 12 min. Free up disk space on node4."],
     "certificate": [
-        "node2 is the leader. 1 problem needs attention.",
+        "1 problem needs attention. node2 is the leader.",
         "The certificate of node0 expires in 12 days.",
         "p2pfl-node pki renew",
         "1 other problem",
     ],
     "minority": [
-        "No leader. Training has stopped.",
+        "Training has stopped. No leader.",
         "For 9",  # 95 s, or a little more
         "No quorum: node0 reaches 1 of the 4 other nodes, and needs 2.",
         "Start one of node1, node2 and node4. If it is already running, fix the network between it and node0.",
@@ -91,44 +90,45 @@ EXPECTED_TEXTS = {
         "Review the study on node4, and approve or refuse it there. On node4: p2pfl-node study show digits",
     ],
     "hours": [
-        "node2 is the leader. Cluster is healthy.",
+        "Cluster is healthy. node2 is the leader.",
         "node4 is inactive: outside its training hours",
         "0 sites missing",
     ],
     "own-fault": ["node0: the data of this site has no column income. For 12 min. See the trainer's log"],
     "first-start": [
-        "node2 is the leader. Cluster is healthy.",
+        "Cluster is healthy. node2 is the leader.",
         "Latest model none yet",
         "The initial model is being prepared.",
     ],
     "no-study": [
-        "node2 is the leader. No studies yet.",
+        "No studies yet. node2 is the leader.",
         "There is nothing to train. Run p2pfl-node study start FILE",
         "0 other problems",
         "node3 is up",
     ],
     "first-approvals": [
-        "node2 is the leader. 1 problem needs attention.",
+        "1 problem needs attention. node2 is the leader.",
         "The study mortgages is waiting for approvals: it has 1 of 3. For 2 h 3 min.",
         "On 2 of node0, node1, node3 and node4: p2pfl-node study approve mortgages",
-        "Studies mortgages is waiting for approvals: it has 1 of 3 not approved by node0, node1, node3 and node4",
+        "mortgages waiting 0 rounds Waiting for approvals: it has 1 of 3.",
+        "Not approved by node0, node1, node3 and node4",
     ],
     "queue": [
-        "node2 is the leader. 1 problem needs attention. For 3 h 3 min",
+        "1 problem needs attention. node2 is the leader. For 3 h 3 min",
         "The study readmission-within-30-days is waiting for approvals: it has 1 of 3.",
-        "Latest model 12 s ago version 63 of digits",
-        "Studies digits trains: round 64 refused by node4 version 63 · Accuracy: 95.9 %",
-        "mortgages is queued not approved by node1 and node3 readmission-within-30-days is waiting for approvals",
-        "sepsis paused: an operator at node1 paused it version 41 · AUROC: ",
-        "trial-4 finished: it has trained 20 rounds",
-        "2 more finished p2pfl-node study list Learning curve of digits",
+        " s ago version 63 of digits",
+        "digits training Round 64, no round limit Refused by node4. Accuracy 95.9 %",
+        "mortgages waiting 0 rounds Queued. Not approved by node1 and node3. readmission-within-30-days waiting",
+        "sepsis paused 41 rounds Paused: an operator at node1 paused it. AUROC 9",
+        "trial-6 finished 20 rounds Finished: it has trained 20 rounds",
+        "2 more finished",
         "node4 is inactive: it has refused the study",
     ],
     "regression": [
         "error in euros 1,581 version 62, on 12,000 samples from all sites",
         "Version 40 was better: error in euros 1,300.",
-        "digits trains: round 64 version 63 · error in euros: 1,581",
-        "sepsis paused: an operator at node1 paused it version 63 · Loss: 0.3105",
+        "digits training Round 64, no round limit error in euros 1,300 best: version 40",
+        "sepsis paused 63 rounds Paused: an operator at node1 paused it. Loss 0.3105",
     ],
     "paused": [
         "Training is paused.",
@@ -136,19 +136,19 @@ EXPECTED_TEXTS = {
         "0 other problems",
     ],
     "all-finished": [
-        "node2 is the leader. All studies are finished.",
+        "All studies are finished. node2 is the leader.",
         "No study is left to train. Run p2pfl-node study start FILE",
         "The cluster tolerates 2 more node failures.",
-        "Studies digits finished: it has trained 63 rounds version 63",
+        "Studies digits finished 63 rounds Finished: it has trained 63 rounds.",
         "node3 is idle",
     ],
     "hospitals": [
-        "porto-university-hospital-1 is the leader. graz-university-hospital-1 is missing.",
-        "Round 64: 11 of 11 have finished training.",
+        "graz-university-hospital-1 is missing. porto-university-hospital-1 is the leader.",
+        "11 of 11 have finished training.",
         "Training tolerates 5 more node failures.",
     ],
     "removed": [
-        "node0 is not a member. Not participating.",
+        "Not participating. node0 is not a member.",
         "Add it if it should participate.",
         "On any other node: p2pfl-node member add node0 --host HOST",
         "0 nodes down 0 sites missing 1 other problem",
@@ -162,29 +162,24 @@ EXPECTED_TEXTS = {
 }
 
 
-SCENES_WITH_STUDY_LIST = {"queue", "regression", "first-approvals", "paused", "all-finished"}
-"""Scenes that show the study list, which is hidden if the only study is training."""
-
-
 @pytest.mark.parametrize("scene", SCENES)
 async def test_console_shows_expected_texts_for_each_scene(console: ConsolePage, scene: str) -> None:
-    await console.show(SCENES[scene]())
+    status = SCENES[scene]()
+    await console.show(status)
     text = await console.text()
     for answer in EXPECTED_TEXTS[scene]:
         assert answer in text
-    assert ("Studies" in text) == (scene in SCENES_WITH_STUDY_LIST)
+    assert await console.page.locator("#studies .name a").count() == len(status.studies)
+    assert status.verdict in await console.page.title()
+    if status.problems or not status.leader:
+        assert "healthy" not in text + await console.page.title()
+        await expect(console.page.locator("#health")).not_to_have_class("calm")
 
 
 @pytest.mark.parametrize("scene", ["healthy", "disk-full", "minority", "queue"])
 async def test_console_has_no_accessibility_violation_or_horizontal_overflow(console: ConsolePage, scene: str) -> None:
     await console.show(SCENES[scene]())
-    for width, scheme in itertools.product(WIDTHS, ("light", "dark")):
-        await console.page.emulate_media(color_scheme=cast(Scheme, scheme))
-        await console.page.set_viewport_size({"width": width, "height": 900})
-        results = await Axe().run(console.page)
-        assert results.violations_count == 0, results.generate_report()
-        wide = "document.documentElement.scrollWidth > document.documentElement.clientWidth"
-        assert not await console.page.evaluate(wide), f"the page is wider than {width} pixels"
+    await console.check_accessibility(itertools.product((375, 1280, 1920), ("light", "dark")))
 
 
 async def test_text_with_unicode_line_separators_does_not_stop_the_page(browser: Browser) -> None:
@@ -209,14 +204,15 @@ async def test_page_load_transfers_at_most_100_kilobytes(browser: Browser) -> No
         network.on("Network.dataReceived", received)
         network.on("Network.loadingFinished", finished)
         await view.open()
-        await expect(view.page.locator("#curve")).to_have_attribute("aria-valuenow", "999")
+        await expect(view.page.locator("#curve")).to_have_attribute("aria-valuemax", "999")
         assert 50_000 < sizes.total() <= MAX_PAGE_BYTES
 
 
 async def test_status_change_appears_within_250_ms(console: ConsolePage) -> None:
     await console.show(SCENES["leader-killed"]())
     start = time.monotonic()
-    await console.show(healthy(leader="node1", term=6))
+    console.node.state = healthy(leader="node1", term=6)
+    await console.page.wait_for_function("() => document.getElementById('who').textContent.startsWith('node1')")
     assert time.monotonic() - start < 0.25 + SLACK_S
     assert "node1 is the leader." in await console.text()
 
@@ -224,39 +220,39 @@ async def test_status_change_appears_within_250_ms(console: ConsolePage) -> None
 async def test_new_model_appears_without_reload(console: ConsolePage) -> None:
     await console.show(healthy())
     console.node.entries = lineage(MODELS + 1)
-    status = healthy()
-    assert status.model is not None
-    await console.show(msgspec.structs.replace(status, model=msgspec.structs.replace(status.model, version=MODELS)))
-    assert f"Version {MODELS} 1" in await console.text()
+    advanced = study(version=MODELS)
+    await console.show(healthy(model=advanced.model, studies=[advanced]))
+    await expect(console.page.locator("#curve")).to_have_attribute("aria-valuemax", str(MODELS))
+    assert f"Version {MODELS - 1} · Accuracy" in await console.text()
     assert f"version {MODELS} " in await console.text()
     console.node.entries = lineage()
 
 
-async def test_curve_scale_shows_min_and_max_once_two_models_are_evaluated(browser: Browser) -> None:
+async def test_curve_scale_spans_the_values_once_two_models_are_evaluated(browser: Browser) -> None:
     async with open_console(browser, healthy(), models=2) as view:
-        assert await view.page.inner_text("#scale") == "54.2 %"
-        view.node.entries = lineage(3)
-        await view.show(healthy(judged=None))
-        assert (await view.page.inner_text("#scale")).split("\n") == ["58.7 %", "54.2 %"]
+        low, *_, high = await view.ticks("#curve", "y")
+        assert low < 54.2 < high
+        view.node.entries = [*view.node.entries[:1], *lineage(3)[1:]]
+        await view.show(healthy(studies=[study(version=2)]))
+        assert await view.ticks("#curve", "y") == [54, 55, 56, 57, 58, 59]
 
 
 async def test_curve_plots_monitored_metric_and_marks_best_model(browser: Browser) -> None:
     async with open_console(browser, SCENES["regression"]()) as view:
-        labels = await view.page.locator("#metrics label").all_inner_texts()
-        assert labels == ["Loss", "error in euros (lower is better)"], "regression has no accuracy"
-        await expect(view.page.get_by_label("error in euros")).to_be_checked()
-        assert (await view.page.inner_text("#scale")).split("\n") == ["1,679", "1,300"]
-        assert await view.page.locator("#curve .hole").get_attribute("x1") == "40.5"
-        await view.page.get_by_label("Loss").check()
-        assert "%" not in await view.page.inner_text("#scale")
+        assert "error in euros lower is better" in await view.text()
+        assert await view.ticks("#curve", "y") == [1300, 1400, 1500, 1600, 1700]
+        best = view.page.locator("#curve .best")
+        assert (await best.get_attribute("cx"), await best.get_attribute("cy")) == (f"{40 / 63:.2%}", "100.00%")
+        await view.open("/study/digits")
+        others = await view.page.locator(".multiples .chart-title b").all_inner_texts()
+        assert others == ["Loss"], "regression has no accuracy"
+        assert "%" not in await view.page.inner_text(".multiples")
 
 
-async def test_show_all_button_loads_full_lineage(browser: Browser) -> None:
+async def test_curve_shows_the_full_lineage(browser: Browser) -> None:
     async with open_console(browser, healthy(), models=300) as view:
-        await expect(view.page.locator("#curve")).to_have_attribute("aria-valuemin", "200")
-        await view.page.get_by_role("button", name="show all").click()
         await expect(view.page.locator("#curve")).to_have_attribute("aria-valuemin", "0")
-        await expect(view.page.get_by_role("button", name="show all")).to_have_count(0)
+        assert await view.ticks("#curve", "x") == [0, 50, 100, 150, 200, 250]
 
 
 async def test_console_reports_disconnection_and_reconnects(browser: Browser, tmp_path: Path) -> None:
@@ -270,11 +266,12 @@ async def test_console_reports_disconnection_and_reconnects(browser: Browser, tm
             await view.open()
         # The node detaches, and its API reports the reason.
         api.set_unavailable_reason("the disk is full; this node is waiting for space")
-        await expect(view.page.locator("#reign")).to_contain_text("the disk is full; this node is waiting for space")
+        await expect(view.page.locator("#lost")).to_contain_text("the disk is full; this node is waiting for space")
         assert "No response from node0. Data is " in await view.text()
     # The whole process is gone.
-    await expect(view.page.locator("#reign")).to_have_text("Retrying every second.")
+    await expect(view.page.locator("#lost p")).to_have_text("Retrying every second.")
     assert "not connected" in await view.text()
+    assert "healthy" not in await view.text() + await view.page.title()
     results = await Axe().run(view.page)
     assert results.violations_count == 0, results.generate_report()
     async with operator_api(settings, tmp_path) as api:
@@ -293,7 +290,7 @@ async def test_console_treats_silent_connection_as_disconnected(
         await view.open()
         monkeypatch.setattr(console_module, "KEEPALIVE_INTERVAL_S", 1e9)
         await view.page.clock.fast_forward(7000)
-        await expect(view.page.locator("#who")).to_have_text("No response from node0.")
+        await expect(view.page.locator("#health")).to_have_text("No response from node0.")
         await expect(view.page.locator("#who")).to_have_text("node2 is the leader.")
 
 
@@ -303,18 +300,13 @@ async def test_console_shows_reason_when_node_is_unavailable_at_load(browser: Br
         api.set_unavailable_reason("the disk is full")
         page = await window.new_page()
         await page.goto(f"http://127.0.0.1:{settings.port}/")
-        await expect(page.locator("main")).to_contain_text("Node unavailable. the disk is full")
+        await expect(page.locator("main")).to_contain_text("Node unavailable. the disk is full", use_inner_text=True)
 
 
-async def test_models_and_metrics_are_reachable_by_keyboard(console: ConsolePage) -> None:
+async def test_models_are_reachable_by_keyboard(console: ConsolePage) -> None:
     await console.show(healthy())
     keyboard, curve = console.page.keyboard, console.page.locator("#curve")
-    await console.page.evaluate("document.activeElement.blur()")
-    await keyboard.press("Tab")
-    await expect(console.page.get_by_label("Accuracy")).to_be_focused()
-    await keyboard.press("ArrowRight")
-    await expect(console.page.get_by_label("F1")).to_be_checked()
-    await keyboard.press("ArrowLeft")
+    await console.page.get_by_role("link", name="Open study").focus()
     await keyboard.press("Tab")
     await expect(curve).to_be_focused()
     await keyboard.press("Home")

@@ -1,51 +1,71 @@
-"use strict";
-// DOM helpers: element builders, rendering on change, and relative times that update themselves.
+// Element descriptions, and their application to the DOM. A string always becomes a text node, never markup.
 
-const renderedKeys = new Map();
+const SVG = "http://www.w3.org/2000/svg";
+const descriptions = new WeakMap();
+const memos = new Map();
 
-const $ = (id) => document.getElementById(id);
+const isPresent = (value) => value !== null && value !== undefined && value !== false;
+const flatten = (children) => children.flat(Infinity).filter((child) => isPresent(child) && child !== "");
 
-function populate(element, attributes, children) {
-  for (const [name, value] of Object.entries(attributes)) element.setAttribute(name, value);
-  element.append(...children);
-  return element;
+/** Describe an element. Children may be nested in arrays; null, undefined and false are left out. */
+export const h = (tag, attributes = {}, ...children) => ({ tag, attributes, children: flatten(children) });
+
+/** Return the previous result under this name, unless a dependency has changed. */
+export function memo(name, dependencies, compute) {
+  const known = memos.get(name);
+  if (known?.dependencies.length === dependencies.length && known.dependencies.every((each, index) => each === dependencies[index])) return known.result;
+  const result = compute();
+  memos.set(name, { dependencies, result });
+  return result;
 }
-const h = (tag, attributes = {}, ...children) => populate(document.createElement(tag), attributes, children);
-const s = (tag, attributes = {}, ...children) =>
-  populate(document.createElementNS("http://www.w3.org/2000/svg", tag), attributes, children);
+export const clearMemos = () => memos.clear();
 
-/** Re-render an element only if its dependencies have changed, so that text selection and focus are preserved. */
-function draw(id, dependencies, children) {
-  const key = JSON.stringify(dependencies);
-  if (renderedKeys.get(id) === key) return;
-  renderedKeys.set(id, key);
-  const focused = document.activeElement?.dataset?.key;
-  $(id).replaceChildren(...children());
-  if (focused) $(id).querySelector(`[data-key="${CSS.escape(focused)}"]`)?.focus();
-}
-
-// --- time, based on the node's clock because the browser's may differ ---
-
-const nodeTime = () => store.status.at + (performance.now() - store.receivedAt) / 1000;
-
-function formatDuration(seconds) {
-  const total = Math.max(0, Math.round(seconds));
-  if (total < 120) return `${total} s`;
-  if (total < 7200) return `${Math.floor(total / 60)} min`;
-  if (total < 172800) return `${Math.floor(total / 3600)} h ${Math.floor((total % 3600) / 60)} min`;
-  return `${Math.floor(total / 86400)} days`;
+/** Children are matched by `key` or `id`, or else by their order among the siblings of the same tag. */
+function identify(children) {
+  const counts = new Map();
+  return children.map((child) => {
+    const kind = `${child.tag ?? "#text"} ${child.attributes?.key ?? child.attributes?.id ?? ""}`;
+    counts.set(kind, (counts.get(kind) ?? 0) + 1);
+    return `${counts.get(kind)} ${kind}`;
+  });
 }
 
-/** A self-updating relative time. Its tooltip shows the absolute time in the browser's time zone. */
-function relativeTime(at, before = "", after = " ago") {
-  const date = new Date(at * 1000);
-  const title = date.toLocaleString(undefined, { dateStyle: "medium", timeStyle: "long" });
-  const element = h("time", { datetime: date.toISOString(), title });
-  Object.assign(element.dataset, { at, before, after });
-  return updateTime(element);
+/** Update an element's children in place, which preserves focus, text selection and scroll positions. */
+export function patch(parent, ...content) {
+  const children = flatten(content);
+  const nodes = [...parent.childNodes];
+  const existing = new Map(identify(nodes.map((node) => descriptions.get(node) ?? "")).map((id, index) => [id, nodes[index]]));
+  const ids = identify(children);
+  const wanted = new Set(ids);
+  for (const [id, node] of existing) if (!wanted.has(id)) node.remove();
+  let next = parent.firstChild;
+  children.forEach((child, index) => {
+    const node = existing.get(ids[index]) ?? create(parent, child);
+    if (node === next) next = node.nextSibling;
+    else parent.insertBefore(node, next);
+    update(node, child);
+  });
 }
-function updateTime(element) {
-  const text = element.dataset.before + formatDuration(nodeTime() - element.dataset.at) + element.dataset.after;
-  if (element.textContent !== text) element.textContent = text;
-  return element;
+
+function create(parent, { tag }) {
+  if (!tag) return document.createTextNode("");
+  return tag === "svg" || parent.namespaceURI === SVG ? document.createElementNS(SVG, tag) : document.createElement(tag);
+}
+
+function update(node, description) {
+  const previous = descriptions.get(node);
+  if (previous === description) return;
+  descriptions.set(node, description);
+  if (!description.tag) {
+    node.data = description;
+    return;
+  }
+  for (const name of Object.keys({ ...previous?.attributes, ...description.attributes })) {
+    const value = description.attributes[name];
+    if (name === "checked" || name.startsWith("on")) node[name] = value ?? null;
+    else if (name === "key" || value === previous?.attributes[name]) continue;
+    else if (isPresent(value)) node.setAttribute(name, value);
+    else node.removeAttribute(name);
+  }
+  patch(node, description.children);
 }

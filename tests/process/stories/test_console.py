@@ -16,7 +16,7 @@ SEEN_WITHIN_S = 1.0
 RECORD_LEADERS = """
   window.seen = {};
   const note = () => { seen[document.getElementById("who").textContent] ??= Date.now() / 1000; };
-  new MutationObserver(note).observe(document.getElementById("who"), { childList: true, subtree: true });
+  new MutationObserver(note).observe(document.getElementById("who"), { characterData: true, subtree: true });
   note();
 """
 
@@ -57,9 +57,12 @@ def _shown_at(page: Page, leader: NodeProcess) -> float | None:
 
 
 def _check_models(cluster: Cluster, page: Page) -> None:
-    """Check that the next model appears without a reload."""
+    """Check that the next model appears without a reload, and that the study's page is complete."""
     version = cluster.latest_version() + 1
     cluster.wait_version(version)
     until(
         lambda: int(page.locator("#curve").get_attribute("aria-valuenow") or 0) >= version, f"version {version} shown"
     )
+    page.get_by_role("link", name="Open study").click()
+    for heading in ("Learning curves", "ROC curve", "Results by class", "Time per round", "Approvals", "Settings"):
+        page.get_by_role("heading", name=heading).wait_for()

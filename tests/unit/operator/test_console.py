@@ -19,8 +19,8 @@ pytestmark = pytest.mark.timeout(30)
 
 
 @contextlib.asynccontextmanager
-async def _subscribe(port: int) -> AsyncIterator[aiohttp.ClientResponse]:
-    async with aiohttp.ClientSession() as session, session.get(f"http://127.0.0.1:{port}/v1/events") as response:
+async def _subscribe(port: int, query: str = "") -> AsyncIterator[aiohttp.ClientResponse]:
+    async with aiohttp.ClientSession() as session, session.get(f"http://127.0.0.1:{port}/v1/events{query}") as response:
         yield response
 
 
@@ -48,6 +48,11 @@ async def test_stream_sends_full_state_then_only_changes(tmp_path: Path) -> None
             name, models = await _next_event(response)
         assert (name, [each["version"] for each in models]) == ("lineage", [1, 2])
         assert (await _next_event(response))[1]["model"]["version"] == 7
+
+
+async def test_stream_omits_the_lineage_on_request(tmp_path: Path) -> None:
+    async with served(FakeNode(), tmp_path) as port, _subscribe(port, "?lineage=false") as response:
+        assert [(await _next_event(response))[0] for _ in range(2)] == ["history", "status"]
 
 
 async def test_stream_repeats_status_as_keepalive(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -113,7 +118,7 @@ async def test_client_that_does_not_read_is_disconnected(tmp_path: Path, monkeyp
 
 async def test_content_security_policy_forbids_external_resources(tmp_path: Path) -> None:
     async with served(FakeNode(), tmp_path) as port, aiohttp.ClientSession() as session:
-        for path in ("", "console.css", "elements.js", "console.js"):
+        for path in (file.name.removesuffix("index.html") for file in console.PAGE_DIR.iterdir()):
             async with session.get(f"http://127.0.0.1:{port}/{path}") as response:
                 assert response.status == 200
                 policy = response.headers["Content-Security-Policy"]

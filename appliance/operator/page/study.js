@@ -1,0 +1,141 @@
+// The page of one study.
+
+import { findVersion, mainCurve, noCurveReason, plottedMetrics, series, smallCurve, valueTable } from "./curves.js";
+import { h, memo } from "./elements.js";
+import { count, number, percent, plural } from "./format.js";
+import { formatMetric, metricLabel, metricValue, studyResult, watchedMetric } from "./metrics.js";
+import { classCard, residualCard, rocCard, siteCard } from "./results.js";
+import { compareLink } from "./routes.js";
+import { curvesOf, detailsOf, store } from "./store.js";
+import { timingCard } from "./timing.js";
+import { table } from "./tables.js";
+import { card, command, figures, note, pending, problemList, progress, relativeTime, stateBadge } from "./widgets.js";
+
+/** The reasons in `StudyView.sites` that stand for a decision (appliance/common/absence_reasons.py). */
+const DECISIONS = new Map([
+  ["it has not approved the study", "not approved"],
+  ["it has refused the study", "refused"],
+]);
+const SHORT_DIGEST_LENGTH = 12;
+const MAX_HEADLINE_METRICS = 5;
+
+/** The metrics of the study's best model, and its privacy budget. */
+export function resultFigures(study, points, details, limit) {
+  const result = studyResult(study);
+  if (!result) return null;
+  const round = findVersion(points, result.version)?.study_round;
+  const model = study.only_judges ? "Evaluated model" : result.version === null ? "Latest evaluated model" : `Best model: version ${result.version}${round ? `, round ${count(round)}` : ""}`;
+  const baseline = (metric) => metric === "accuracy" && result.metrics.usual !== undefined && `majority class: ${percent(result.metrics.usual)}`;
+  const budget = details?.study.privacy.epsilon;
+  return h(
+    "div",
+    { id: "result" },
+    note(h("b", {}, model), `, on ${plural(result.metrics.samples, "validation row")}${study.epsilon === null ? "" : ", with DP noise"}`),
+    figures([
+      ...result.names.slice(0, limit).map((metric) => [metricLabel(metric), formatMetric(metric, metricValue(result.metrics, metric)), baseline(metric)]),
+      study.epsilon !== null && ["Epsilon spent", number(Math.ceil(100 * study.epsilon) / 100), budget && `of ${number(budget)}`],
+    ]),
+  );
+}
+
+/** Explain a best model that is not the extreme of its pooled curve. */
+function voteNote(study, points, details) {
+  const metric = watchedMetric(study);
+  const [best, sign] = [metricValue(findVersion(points, study.best?.version)?.metrics, metric), study.better === "higher" ? 1 : -1];
+  if (details?.study.privacy.site_metrics !== "shared" || best === null) return null;
+  const isSurpassed = memo(`surpassed ${study.name}`, [points, best], () => series(points, metric).some(([, value]) => sign * (value - best) > 0));
+  return isSurpassed && note("The sites vote on the best model, each on its own rows, so another version can have a better pooled value.");
+}
+
+function curveCard(study, curves, details) {
+  const points = curves.value;
+  if (study.only_judges) return card("curves", "Learning curves", null, note(noCurveReason(study)));
+  if (!points) return card("curves", "Learning curves", null, pending(curves));
+  const metrics = plottedMetrics(study, points);
+  if (!metrics.length) return card("curves", "Learning curves", null, note(noCurveReason(study)));
+  return card(
+    "curves",
+    "Learning curves",
+    "On the pooled validation sets of the sites",
+    curves.error && pending(curves),
+    mainCurve(study, points, metrics[0]),
+    voteNote(study, points, details),
+    metrics.length > 1 && h("div", { class: "multiples" }, metrics.slice(1).map((metric) => smallCurve(study, points, metric))),
+    valueTable(study, points, metrics),
+  );
+}
+
+function approvalCard(study, details) {
+  const sites = Object.entries(study.sites).map(([site, { reason }]) => ({ site, decision: DECISIONS.get(reason) ?? "approved" }));
+  const open = sites.filter(({ decision }) => decision !== "approved");
+  const rows = [...open, ...sites.filter(({ decision }) => decision === "approved")].map(({ site, decision }) => ({
+    key: site,
+    cells: [[site, site === store.status.node && h("small", {}, " this site")], [h(decision === "approved" ? "span" : "b", {}, decision), study.validation_only.includes(site) && ", validation only"]],
+  }));
+  const digest = details?.digest.replace("sha256:", "").slice(0, SHORT_DIGEST_LENGTH);
+  return card(
+    "approvals",
+    "Approvals",
+    `${sites.length - open.length} of ${plural(sites.length, "site")}; a round needs ${study.needs}`,
+    table("Decision of each site", ["Site", "Decision"], rows, "words"),
+    open.length > 0 && study.state !== "finished" && digest &&
+      h(
+        "div",
+        { class: "steps" },
+        note("To approve, a site's operator first reviews the study on that site's node:"),
+        command(`p2pfl-node study show ${study.name}`),
+        note("The digest binds the approval to the settings on this page:"),
+        command(`p2pfl-node study approve ${study.name} --digest ${digest}`),
+      ),
+  );
+}
+
+const settingsCard = (details) =>
+  card(
+    "settings",
+    "Settings",
+    "The study file; most defaults are omitted",
+    details.value ? h("pre", { tabindex: 0, role: "group", "aria-label": "Study file" }, details.value.file.replace(/^# .*\n/gm, "").split(/^(\[.*\])$/m).map((part, index) => (index % 2 ? h("b", {}, part) : part))) : pending(details),
+  );
+
+const unknownStudy = (name) =>
+  h(
+    "section",
+    { class: "card empty" },
+    h("h1", {}, `There is no study ${name}`),
+    note(`It was deleted, or ${store.status.node} has not heard of it yet. This page opens it as soon as it exists.`),
+    h("p", {}, h("a", { href: "#/" }, "All studies")),
+  );
+
+const pair = (key, ...cards) => cards.some(Boolean) && h("div", { key, class: "pair" }, cards);
+
+export function studyPage({ name }) {
+  const { status } = store;
+  const study = status.studies.find((each) => each.name === name);
+  if (!study) return unknownStudy(name);
+  const [curves, loaded, result] = [curvesOf(study), detailsOf(study), studyResult(study)];
+  const details = loaded.value;
+  const here = status.study === name && status.quality?.here;
+  const problems = status.problems.filter((problem) => problem.study === name || problem.stops || (study.state === "training" && problem.kind.startsWith("site-")));
+  return [
+    h(
+      "div",
+      { id: "heading" },
+      h("div", { class: "name" }, h("h1", {}, name), stateBadge(study), status.studies.length > 1 && h("a", { class: "button", href: compareLink([name]) }, "Compare")),
+      details?.study.description && h("p", { class: "description" }, details.study.description),
+      details && note(`Task ${details.study.task.name} on ${details.study.task.data} · started by ${details.by}, `, relativeTime(details.at)),
+    ),
+    !store.disconnected && problemList(problems),
+    h(
+      "section",
+      { id: "summary", class: "card", "aria-label": "Progress and result" },
+      progress(study),
+      resultFigures(study, curves.value, details, study.only_judges ? Infinity : MAX_HEADLINE_METRICS),
+      (here || study.notes.length > 0) && h("ul", { id: "notes" }, here && h("li", {}, `${status.quality.name} at ${status.node}: ${here}.`), study.notes.map((text) => h("li", {}, text))),
+    ),
+    curveCard(study, curves, details),
+    pair("evaluation", rocCard(study, result), residualCard(study, result, details), classCard(study, result, details)),
+    siteCard(study, details),
+    pair("setup", h("div", { class: "stack" }, curves.value && timingCard(study, curves.value), approvalCard(study, details)), settingsCard(loaded)),
+  ];
+}
