@@ -15,7 +15,7 @@ from appliance.aggregation.serialization import STATE_PREFIX
 from appliance.cli.class_results import print_class_results
 from appliance.cli.lineage_table import BEST_MARK, format_lineage, has_better_value
 from appliance.cli.model_export import export
-from appliance.cli.model_options import parse_version, study_option
+from appliance.cli.model_options import VERSION, study_option
 from appliance.cli.model_predict import predict
 from appliance.cli.options import config_option
 from appliance.cli.progress import show_progress
@@ -113,8 +113,8 @@ model.add_command(predict)
 
 @model.command(short_help="Compare two model versions.")
 @config_option
-@click.argument("first", metavar="A", type=parse_version)
-@click.argument("second", metavar="B", type=parse_version)
+@click.argument("first", metavar="A", type=VERSION)
+@click.argument("second", metavar="B", type=VERSION)
 @study_option
 def diff(file: Path, first: Version | str, second: Version | str, study: StudyName | None) -> None:
     """Compare model versions A and B (numbers, best or latest): the distance per tensor, and the metrics of both."""
@@ -144,7 +144,7 @@ def _format_distance(distance: Distance) -> str:
 
 @model.command(short_help="Roll the active study back to a model version.")
 @config_option
-@click.argument("requested", metavar="VERSION", type=parse_version)
+@click.argument("requested", metavar="VERSION", type=VERSION)
 @click.option("--study", help="Roll back only if this is the active study.")
 def rollback(file: Path, requested: Version | str, study: StudyName | None) -> None:
     """Roll the active study back to model VERSION (a number, or best), and wait until the rollback is committed."""

@@ -6,7 +6,7 @@ import click
 import msgspec
 
 from appliance.aggregation.model_schema import Schema, find_schema_difference
-from appliance.cli.model_options import check_overwrite, parse_version, study_option, trainer_dir
+from appliance.cli.model_options import VERSION, check_overwrite, study_option, trainer_dir
 from appliance.cli.options import config_option
 from appliance.cli.progress import show_progress
 from appliance.common.errors import OperatorError
@@ -28,7 +28,7 @@ _LOCAL_MODEL_WARNING = (
 
 @click.command(short_help="Export a model version to a file.")
 @config_option
-@click.argument("version", type=parse_version)
+@click.argument("version", type=VERSION)
 @click.option("--out", type=click.Path(path_type=Path), required=True, help="Output file; metadata goes to FILE.json.")
 @click.option(
     "--format",

@@ -1,29 +1,29 @@
 """Options and helpers that the ``model`` commands share."""
 
-import contextlib
 from pathlib import Path
+from typing import Any
 
 import click
 
 from appliance.common.errors import OperatorError
-from appliance.common.ids import Version
 from appliance.config.config import Config
 from appliance.operator.model_versions import VERSION_ALIASES
 from appliance.site.client import INSTALLED
 
-_MAX_VERSION = 2**62 - 1
+
+class _VersionType(click.IntRange):
+    """A version number, or ``best`` or ``latest``, which stay strings."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        if value in VERSION_ALIASES:
+            return value
+        try:
+            return super().convert(value, param, ctx)
+        except click.BadParameter:
+            self.fail(f"{value!r} is not a version number, best or latest.", param, ctx)
 
 
-def parse_version(text: str) -> Version | str:
-    """Parse a VERSION argument: a number, ``best`` or ``latest``."""
-    if text in VERSION_ALIASES:
-        return text
-    with contextlib.suppress(ValueError):
-        if 0 <= (version := int(text)) <= _MAX_VERSION:
-            return version
-    raise click.BadParameter(f"{text!r} is not a version number, best or latest.")
-
-
+VERSION = _VersionType(min=0, max=2**62 - 1)
 study_option = click.option("--study", help="Study name.  [default: the most recently trained study]")
 _TRAINER_SERVICE_DIR = Path("/var/lib/p2pfl-trainer")
 

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from appliance.cli.model_options import check_overwrite, parse_version, study_option, trainer_dir
+from appliance.cli.model_options import VERSION, check_overwrite, study_option, trainer_dir
 from appliance.cli.options import config_option
 from appliance.cli.progress import show_progress
 from appliance.cli.row_counts import wrap_warning
@@ -24,7 +24,7 @@ if TYPE_CHECKING:  # imports PyTorch (slow)
 
 @click.command()
 @config_option
-@click.argument("version", type=parse_version)
+@click.argument("version", type=VERSION)
 @click.argument("table", type=click.Path(path_type=Path))
 @click.option(
     "--out", type=click.Path(path_type=Path), required=True, help="Output: .csv, .tsv, .csv.gz, .parquet or .xlsx."

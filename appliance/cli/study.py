@@ -15,13 +15,19 @@ from rich.text import Text
 from appliance.cli import disclosure
 from appliance.cli.disclosure import format_warning
 from appliance.cli.options import config_option
-from appliance.cli.progress import show_progress
 from appliance.cli.rendering import console, table
 from appliance.cli.site_results import print_site_results
 from appliance.cli.start_check import find_origin
 from appliance.cli.study_metrics import metrics
 from appliance.cli.study_new import new
-from appliance.cli.study_wait import await_automatic_approvals, explain_interrupt, follow_study, start_when_ready, wait
+from appliance.cli.study_wait import (
+    await_automatic_approvals,
+    explain_interrupt,
+    follow_study,
+    run_on_trainer,
+    start_when_ready,
+    wait,
+)
 from appliance.common.absence_reasons import format_names
 from appliance.common.ids import short_digest
 from appliance.common.metrics import MetricSpec
@@ -77,7 +83,7 @@ def start(file: Path, study_file: Path, *, follows: bool) -> None:
     name = new_study.name
     if notice:
         click.echo(notice, err=True)
-    submit = functools.partial(_submit_study, file, api, new_study, initial)
+    submit = functools.partial(_submit_study, file, api, new_study, initial, gives_up=follows)
     with explain_interrupt(f"interrupted; to see whether {name} was started: p2pfl-node study list"):
         if follows:
             start_when_ready(api, new_study, submit)
@@ -107,15 +113,14 @@ def _describe_wait(view: StudyView) -> Iterator[str]:
         yield f"to train {view.name} first: {pause_command(view.behind)}"
 
 
-def _submit_study(file: Path, api: NodeApi, new_study: Study, initial: bytes | None) -> None:
+def _submit_study(file: Path, api: NodeApi, new_study: Study, initial: bytes | None, *, gives_up: bool) -> None:
     # Searching all lineages is needed only for a file that has no schema itself.
     origin = find_origin(api, initial) if initial and missing_schema_warning(new_study, initial, None) else None
     if warning := missing_schema_warning(new_study, initial, origin):
         click.echo(format_warning(warning), err=True)
     suffix = "" if new_study.is_evaluation_only else " and creating the initial model"
     click.echo(f"testing the study on this site's trainer{suffix}", err=True)
-    with show_progress("waiting for the trainer"):
-        approval.approve_and_start(file, new_study, initial)
+    run_on_trainer(api, lambda: approval.approve_and_start(file, new_study, initial), gives_up=gives_up)
 
 
 @study.command(name="list")

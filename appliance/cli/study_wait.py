@@ -1,8 +1,11 @@
 """``p2pfl-node study wait`` and ``study start --wait``: waits for a node to be ready, and for a study to finish."""
 
 import contextlib
+import math
+import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent import futures
 from pathlib import Path
 
 import click
@@ -32,7 +35,9 @@ RESTART_TIMEOUT_S = 600.0
 CATCH_UP_S = 5.0
 """The time allowed for a node that has found its leader to apply the log. Until then, its studies may be outdated."""
 AUTOMATIC_APPROVAL_S = 3.0
+TRAINER_POLL_INTERVAL_S = 2.0
 INTERRUPTED_STATUS = 130
+_TRAINER = "this site's trainer"
 
 
 @click.command(short_help="Follow a study until it finishes.")
@@ -79,6 +84,41 @@ def start_when_ready(api: NodeApi, study: Study, start: Callable[[], None]) -> N
             return
 
 
+def run_on_trainer(api: NodeApi, request: Callable[[], None], *, gives_up: bool) -> None:
+    """Run a request that blocks until this site's trainer has answered, and report if no trainer is running.
+
+    Args:
+        gives_up: raise OperatorError if none runs for ``READY_TIMEOUT_S``. The node keeps the request.
+    """
+    result: futures.Future[None] = futures.Future()
+
+    def run() -> None:
+        try:
+            request()
+        except Exception as error:
+            result.set_exception(error)
+        else:
+            result.set_result(None)
+
+    # A daemon thread, because an executor would make Ctrl-C wait for the request.
+    thread = threading.Thread(target=run, daemon=True)
+    deadline = math.inf
+    with show_progress("waiting for the trainer") as progress:
+        thread.start()
+        while not futures.wait([result], TRAINER_POLL_INTERVAL_S).done:
+            if _poll(api, _why_not_ready)[1] != _TRAINER:
+                deadline = math.inf
+            elif deadline == math.inf:
+                deadline = time.monotonic() + READY_TIMEOUT_S
+                progress.log(f"waiting for {_TRAINER}, which is not running; see p2pfl-node status")
+            elif gives_up and time.monotonic() >= deadline:
+                raise OperatorError(
+                    f"gave up waiting for {_TRAINER}: start p2pfl-node trainer, or your training script; the study may "
+                    "then still start, so check p2pfl-node study list"
+                )
+    result.result()
+
+
 def await_automatic_approvals(api: NodeApi, name: StudyName) -> StudyView:
     """Return a new study's view, once it has enough approvals or the automatic ones have had time to arrive."""
     deadline = time.monotonic() + AUTOMATIC_APPROVAL_S
@@ -94,7 +134,7 @@ def _why_not_ready(status: Status) -> str:
     if status.leader is None:
         return "a leader"
     if status.node in status.nodes and status.nodes[status.node].lacks == "trainer":
-        return "this site's trainer"
+        return _TRAINER
     # Both studies need the trainer for their initial models, and the first one is skipped if another precedes it.
     is_failing = any(fault.startswith("study: ") for fault in status.faults)
     return "the cluster to start its first study" if status.is_beginning and not is_failing else ""
@@ -204,6 +244,8 @@ def _notices(status: Status, view: StudyView) -> Iterator[tuple[object, list[str
     """Yield what the study waits for, and the problems that concern it. Each is printed once, when its key appears."""
     problems = [each for each in status.problems if each.study in (None, view.name) or each.stops]
     problems = [each for each in problems if each.kind not in ("approvals", "queue-blocked")]  # the state has these
+    # The leader's round may still list this node as absent after its restart.
+    problems = [each for each in problems if (each.kind, each.node) != ("site-stopped", status.node)]
     yield from ((problem.key, _describe_problem(problem)) for problem in problems)
     if view.lacks and view.age_s < APPROVAL_GRACE_S:
         return  # the bar shows it, and automatic approvals are about to arrive

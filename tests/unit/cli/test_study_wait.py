@@ -9,6 +9,7 @@ import signal
 import struct
 import subprocess
 import termios
+import threading
 
 import pytest
 from click.testing import CliRunner
@@ -128,6 +129,18 @@ def test_start_is_repeated_after_a_restart_only_if_it_had_no_effect(after_restar
 
     study_wait.start_when_ready(ScriptedApi(READY, GONE, after_restart), LOANS, start)
     assert len(calls) == attempts
+
+
+def test_request_that_no_trainer_answers_is_explained_and_given_up(monkeypatch, capsys):
+    monkeypatch.setattr(study_wait, "READY_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(study_wait, "TRAINER_POLL_INTERVAL_S", 0.0)
+    answered = threading.Event()
+    try:
+        with pytest.raises(OperatorError, match="p2pfl-node trainer"):
+            study_wait.run_on_trainer(ScriptedApi(READY, NOT_READY[2]), answered.wait, gives_up=True)
+    finally:
+        answered.set()
+    assert "trainer" in capsys.readouterr().err
 
 
 async def test_start_with_wait_reports_a_rejection_at_once(config, tmp_path):
