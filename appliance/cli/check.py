@@ -17,6 +17,7 @@ from appliance.cli.capacity_check import capacity_warnings, observed_network
 from appliance.cli.disclosure import format_warning, trusted_sites_warning
 from appliance.cli.model_options import trainer_dir
 from appliance.cli.options import config_option
+from appliance.cli.progress import show_progress
 from appliance.cli.row_counts import no_metrics_warning, rounding_report, wrap_warning
 from appliance.cli.start_check import StartCheck
 from appliance.common.errors import ApplianceError, OperatorError, StateError
@@ -102,7 +103,9 @@ def _check_study(config: Config, study_file: Path, study: Study, start: StartChe
         return f"{study_file}: skipped, because PyTorch is not installed in this Python{suffix}"
 
     def dry_run() -> str:
-        return _dry_run(config, study, initial, network, start)
+        # Not around ``_run_as_service``, which may fork: the bar has a thread.
+        with show_progress("loading the data, and training on one batch"):
+            return _dry_run(config, study, initial, network, start)
 
     try:
         report = _run_as_service(TRAINER_USER, config, dry_run)

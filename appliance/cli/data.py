@@ -8,6 +8,7 @@ from rich.text import Text
 
 from appliance.aggregation.column_statistics import POOLED_BUFFER
 from appliance.cli.options import config_option
+from appliance.cli.progress import show_progress
 from appliance.cli.rendering import console, table
 from appliance.cli.row_counts import wrap_warning
 from appliance.common.errors import OperatorError
@@ -40,12 +41,16 @@ def describe(file: Path, name: str | None) -> None:
     source = tables[name] if name else next(iter(tables.values()))
     assert source.path is not None  # noqa: S101 - a table source always has a path
     mapping = ColumnMapping(source)
-    content = Table(source.path, mapping=mapping)
+    with show_progress(f"reading {source.path.name}") as progress:
+        content, summaries = Table(source.path, mapping=mapping), {}
+        for index, column in enumerate(content.names):
+            progress.update("summarizing the columns", index, len(content.names))
+            summaries[column] = content.summary(column)
     headings = ("missing", "distinct", "min", "mean", "max")
     columns = table("column", *headings, right=headings)
     days = []
     for column in content.names:
-        summary, study_name = content.summary(column), mapping.study_name(column)
+        summary, study_name = summaries[column], mapping.study_name(column)
         days += [column] * summary.is_days
         values = [_format_number(item) for item in (summary.minimum, summary.mean, summary.maximum) if item is not None]
         display_name = (
