@@ -8,7 +8,8 @@ from enum import StrEnum
 
 import numpy as np
 
-from appliance.trainer.tabular.table import ColumnSummary, Table
+from appliance.trainer.tabular.column_summary import ColumnSummary
+from appliance.trainer.tabular.table import Table
 from appliance.trainer.tabular.value_matching import code_value, is_missing, normalize_value
 
 MIN_VALUE_ROWS = 10

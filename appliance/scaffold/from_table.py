@@ -218,6 +218,8 @@ def _report(label: Label, columns: Sequence[Column]) -> Iterator[tuple[str, str]
 
 
 def _warnings(label: Label, columns: Sequence[Column], leaks: Sequence[Column], target: Target) -> Iterator[str]:
+    if unreadable := _select(columns, Kind.UNREADABLE):
+        yield f"the study does not use {_names(unreadable)}. Correct the table, and repeat this with --force."
     yield from label.warnings
     for column in leaks:
         yield (

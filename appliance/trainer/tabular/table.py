@@ -3,8 +3,7 @@
 import difflib
 import re
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Collection, Mapping
 from decimal import Decimal
 from pathlib import Path
 
@@ -16,6 +15,8 @@ from numpy.typing import NDArray
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.trainer.tabular.column_mapping import ColumnMapping
+from appliance.trainer.tabular.column_names import deduplicate_names, group_indices
+from appliance.trainer.tabular.column_summary import ColumnSummary
 from appliance.trainer.tabular.column_types import as_text, filter_rows
 from appliance.trainer.tabular.file_formats import open_table, read_errors
 from appliance.trainer.tabular.non_data_rows import find_data_rows, probe_columns
@@ -30,27 +31,6 @@ _LIKE_A_NUMBER = re.compile(r"(%\w)+(\.(%\w)+)?")
 """Date formats whose dates are valid numbers."""
 _ZERO = re.compile(r"\.0+|0e-\d+")
 """Zero as SPSS and decimal types write it, in columns whose other values normalize to 1, 2, ..."""
-
-
-@dataclass(frozen=True, slots=True)
-class ColumnSummary:
-    """Statistics of a column.
-
-    Attributes:
-        missing: the number of rows without a value.
-        distinct: the number of distinct values.
-        minimum, mean, maximum: set for a numeric column only.
-        is_days: whether the numbers stand for dates or durations.
-        values: the numbers that are not missing, in the order of the rows.
-    """
-
-    missing: int
-    distinct: int
-    minimum: float | None = None
-    mean: float | None = None
-    maximum: float | None = None
-    is_days: bool = False
-    values: NDArray[np.float64] = field(default_factory=lambda: np.empty(0), compare=False, repr=False)
 
 
 class NumericColumnError(OperatorError):
@@ -103,10 +83,10 @@ class Table:
         self._shown: set[str] | None = None
         with read_errors(path):
             self.file = open_table(path)
-            self._unique_names = _deduplicate_names(self.file.names)
+            self._unique_names = deduplicate_names(self.file.names)
             self._index_by_unique_name = {name: index for index, name in enumerate(self._unique_names)}
-            self._indices_by_name = _group_indices(self.file.names)
-            self._indices_by_normalized_name = _group_indices([normalize_value(name) for name in self.file.names])
+            self._indices_by_name = group_indices(self.file.names)
+            self._indices_by_normalized_name = group_indices([normalize_value(name) for name in self.file.names])
             numeric, timed, texts = map(self._indices, (numeric_columns, times, text_columns or ()))
             self._select_rows(keep_empty=text_columns is not None and not optional)
             everything = range(len(self.file.names)) if text_columns is None else ()
@@ -412,22 +392,3 @@ def _identifier(value: str) -> str:
         if isinstance(number, Decimal) and number == number.to_integral_value():
             return str(int(number))
     return value
-
-
-def _deduplicate_names(names: Sequence[str]) -> list[str]:
-    """Make names unique by appending the column number to empty or repeated ones."""
-    seen = dict[str, None]()
-    for index, name in enumerate(names, start=1):
-        candidate = name
-        while not candidate or candidate in seen:
-            candidate = f"{candidate or 'column'} {index}"
-        seen[candidate] = None
-    return list(seen)
-
-
-def _group_indices(names: Sequence[str]) -> dict[str, list[int]]:
-    """Return the indices at which each name occurs."""
-    groups = dict[str, list[int]]()
-    for index, name in enumerate(names):
-        groups.setdefault(name, []).append(index)
-    return groups

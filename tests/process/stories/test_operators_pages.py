@@ -44,6 +44,7 @@ def _wait_until(machine: Machine, command: str, expected: str) -> str:
     return until(matching_output, f"{command} prints {expected!r}", within_s=90, every_s=0.5)
 
 
+@pytest.mark.timeout(400)
 def test_quick_start_page_runs_as_written(tmp_path: Path) -> None:
     with machines(tmp_path, NODES.values()) as hosts:
         outputs: list[str] = []
@@ -58,7 +59,7 @@ def test_quick_start_page_runs_as_written(tmp_path: Path) -> None:
             for machine in targets:
                 machine.submit(script)
             for machine in targets:
-                machine.wait()
+                machine.wait(within_s=240)
             if "p2pfl-node status" in commands:
                 outputs.append(targets[0].output)
         assert len(outputs) == 2

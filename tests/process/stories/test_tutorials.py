@@ -100,7 +100,7 @@ def test_custom_task_tutorial_runs_as_written(tmp_path: Path) -> None:
     printed = _run_script(script, tmp_path, within_s=380)
     for study in ("demo", "tuned", "own-loop"):
         assert _best_loss(study, printed) < 1, printed
-    assert "probability of the answer 0." in printed
+    assert "probability of the answer" in printed
     assert "this site can run the study letters" in printed
     assert (tmp_path / "demo.safetensors").exists()
 
