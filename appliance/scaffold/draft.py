@@ -4,6 +4,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 
+def short_path(path: Path) -> Path:
+    """Return a path relative to the working directory if it is below it."""
+    resolved = path.resolve()
+    return resolved.relative_to(Path.cwd()) if resolved.is_relative_to(Path.cwd()) else path
+
+
 @dataclass(frozen=True, slots=True)
 class Draft:
     """A study file's text, and what its author should know.

@@ -16,7 +16,7 @@ from appliance.common.settings import SCRIPT_TASK, TaskSettings, Training
 from appliance.config.study_file import load_study, parse_study
 from appliance.config.template import format_value
 from appliance.config.toml import read_config_text
-from appliance.scaffold.draft import Draft
+from appliance.scaffold.draft import Draft, short_path
 from appliance.scaffold.study_text import Target, comment, pair, render
 from appliance.trainer.task_code import code_digest
 
@@ -42,7 +42,7 @@ def draft_from_template(name: str, template: str, code_dir: Path, target: Target
         task += _render_pin(name, _module_digest(file.name, source.encode()))
         task += f"\n[task.options]\n{_render_options(template)}"
     training = _LORA_TRAINING if template == "lora" else _TRAINING
-    report = [("code", f"{file}: it trains on generated data until you replace read_data")]
+    report = [("code", f"{short_path(file)}: it trains on generated data until you replace read_data")]
     return Draft(render(name, task, training, "loss", target), report, code={file: source})
 
 

@@ -15,7 +15,7 @@ from appliance.common.errors import OperatorError
 from appliance.common.settings import Data, Training
 from appliance.common.study import MAX_STUDY_BYTES
 from appliance.scaffold.columns import FEATURE_KINDS, MIN_VALUE_ROWS, Column, Kind, infer_column, is_person_key
-from appliance.scaffold.draft import Draft
+from appliance.scaffold.draft import Draft, short_path
 from appliance.scaffold.label import Label, infer_label
 from appliance.scaffold.leakage import leaks_label
 from appliance.scaffold.study_text import Target, comment, pair, render
@@ -82,7 +82,7 @@ def draft_from_table(name: str, data: Data, choices: TableChoices, target: Targe
     copied = {} if choices.classes or not label.classes else {label.name: label.classes}
     return Draft(
         render(name, task, training, "auroc" if label.classes else "R2", target),
-        [("table", f"{data.path}, {table.num_rows} rows"), *_report(label, columns)],
+        [("table", f"{short_path(data.path)}, {table.num_rows} rows"), *_report(label, columns)],
         [*(each.removeprefix("WARNING: ") for each in table.warnings), *_warnings(label, columns, leaks, target)],
         copied | {column.name: column.values for column in features if column.values},
     )
