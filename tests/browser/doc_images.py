@@ -96,7 +96,7 @@ def hospitals() -> Iterator[Hospitals]:
             try:
                 cluster = Hospitals(folder / "node0" / "node.toml")
                 cluster.start("heart-rate", "--wait", **REGRESSION, learning_rate=0.003, rounds=12)
-                cluster.start("heart-disease-slow", "--wait", **CLASSIFICATION, learning_rate=0.0001, rounds=20)
+                cluster.start("heart-disease-pilot", "--wait", **CLASSIFICATION, learning_rate=0.0001, rounds=20)
                 yield cluster
             finally:
                 run.terminate()

@@ -67,7 +67,8 @@ function plot(study, points, metric, isMain) {
     const y = metricScale(metric, [pairs], bestValue === null ? [] : [bestValue], isMain ? 5 : 3);
     const rollbacks = new Map(points.filter((point) => point.rolled_back_to !== undefined).map(({ round }) => [Math.round(200 * x.at(round)), round]));
     const marks = h("g", {}, [...rollbacks.values()].map((round) => rule(x, round, "rollback")), line(x, y, pairs), bestValue !== null && dot(x, y, [best.round, bestValue], "best", isMain ? 6 : 4.5));
-    return { x, y, marks, hasBest: bestValue !== null, hasRollbacks: rollbacks.size > 0, offScale: pairs.filter(([, value]) => isOffScale(y, value)).length };
+    const isSurpassed = pairs.some(([, value]) => (study.better === "higher" ? value > bestValue : value < bestValue));
+    return { x, y, marks, isSurpassed, hasBest: bestValue !== null, hasRollbacks: rollbacks.size > 0, offScale: pairs.filter(([, value]) => isOffScale(y, value)).length };
   });
 }
 
@@ -83,6 +84,8 @@ export function mainCurve(study, points, metric) {
   const parts = describe(study, point, metric).join(" · ");
   const range = { label: `${metricLabel(metric)} by version`, min: points[0].version, max: points.at(-1).version, now: point.version, text: `Version ${point.version} · ${parts}` };
   const attributes = { id: "curve", ...pointing(drawn.x, (round) => selectRound(points, round)), ...slider(range, setCursor) };
+  const isVoted = drawn.isSurpassed && metric === watchedMetric(study) && Object.keys(study.site_results).length > 1;
+  const best = isVoted ? "best model by the sites' vote, not by the pooled value" : "best model";
   const hints = [metric === watchedMetric(study) && `${study.better} is better`, drawn.y.isLog && "log scale"].filter(Boolean);
   return h(
     "div",
@@ -91,7 +94,7 @@ export function mainCurve(study, points, metric) {
       "div",
       { class: "chart-title" },
       h("p", {}, h("b", {}, metricLabel(metric)), hints.length > 0 && ` ${hints.join(", ")}`),
-      legend([drawn.hasBest && ["best", "best model"], drawn.hasRollbacks && ["rollback", "rollback"], drawn.offScale > 0 && ["beyond", `${plural(drawn.offScale, "value")} off the scale`]]),
+      legend([drawn.hasBest && ["best", best], drawn.hasRollbacks && ["rollback", "rollback"], drawn.offScale > 0 && ["beyond", `${plural(drawn.offScale, "value")} off the scale`]]),
     ),
     chart({ ...drawn, xTitle: "Round", kind: "large", attributes }, drawn.marks, cursorMarks(drawn, point, metric)),
     h("p", { id: "reading", class: "note" }, h("b", {}, `Version ${point.version}`), ` · ${parts} · `, relativeTime(point.committed_at)),

@@ -57,6 +57,7 @@ export function siteCard(study, details) {
 }
 
 function missingClassResultsReason(details) {
+  if (details.study.privacy.epsilon) return "With differential privacy, the sites report only accuracy and loss, so there are no results by class and no ROC curve.";
   if (store.status.protocol < 2) return ["Results by class and the ROC curve are recorded after ", h("code", {}, "p2pfl-node member finalize"), "."];
   if (details.classes.length > MAX_REPORTED_CLASSES) return `Results by class are recorded for up to ${MAX_REPORTED_CLASSES} classes.`;
   return "The sites reported no counts by class for this model.";
@@ -65,7 +66,7 @@ function missingClassResultsReason(details) {
 export function classCard(study, result, details) {
   if (!result || !details) return null;
   const results = result.metrics.by_class;
-  if (!results) return isClassifier(result.metrics) && card("by-class", "Results by class", null, note(missingClassResultsReason(details)));
+  if (!results) return (isClassifier(result.metrics) || details.classes.length > 0) && card("by-class", "Results by class", null, note(missingClassResultsReason(details)));
   const names = details.classes.length === results.samples.length ? details.classes : [];
   const rows = results.samples.map((samples, index) => {
     const [predicted, correct, auroc] = [results.predicted[index], results.correct[index], results.auroc[index]];

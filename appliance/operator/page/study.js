@@ -1,9 +1,9 @@
 // The page of one study.
 
-import { findVersion, mainCurve, noCurveReason, plottedMetrics, series, smallCurve, valueTable } from "./curves.js";
-import { h, memo } from "./elements.js";
+import { findVersion, mainCurve, noCurveReason, plottedMetrics, smallCurve, valueTable } from "./curves.js";
+import { h } from "./elements.js";
 import { count, number, percent, plural } from "./format.js";
-import { formatMetric, metricLabel, metricValue, studyResult, watchedMetric } from "./metrics.js";
+import { formatMetric, metricLabel, metricValue, studyResult } from "./metrics.js";
 import { classCard, residualCard, rocCard, siteCard } from "./results.js";
 import { compareLink } from "./routes.js";
 import { curvesOf, detailsOf, store } from "./store.js";
@@ -38,16 +38,7 @@ export function resultFigures(study, points, details, limit) {
   );
 }
 
-/** Explain a best model that is not the extreme of its pooled curve. */
-function voteNote(study, points, details) {
-  const metric = watchedMetric(study);
-  const [best, sign] = [metricValue(findVersion(points, study.best?.version)?.metrics, metric), study.better === "higher" ? 1 : -1];
-  if (details?.study.privacy.site_metrics !== "shared" || best === null) return null;
-  const isSurpassed = memo(`surpassed ${study.name}`, [points, best], () => series(points, metric).some(([, value]) => sign * (value - best) > 0));
-  return isSurpassed && note("The sites vote on the best model, each on its own rows, so another version can have a better pooled value.");
-}
-
-function curveCard(study, curves, details) {
+function curveCard(study, curves) {
   const points = curves.value;
   if (study.only_judges) return card("curves", "Learning curves", null, note(noCurveReason(study)));
   if (!points) return card("curves", "Learning curves", null, pending(curves));
@@ -59,7 +50,6 @@ function curveCard(study, curves, details) {
     "On the pooled validation sets of the sites",
     curves.error && pending(curves),
     mainCurve(study, points, metrics[0]),
-    voteNote(study, points, details),
     metrics.length > 1 && h("div", { class: "multiples" }, metrics.slice(1).map((metric) => smallCurve(study, points, metric))),
     valueTable(study, points, metrics),
   );
@@ -133,7 +123,7 @@ export function studyPage({ name }) {
       resultFigures(study, curves.value, details, study.only_judges ? Infinity : MAX_HEADLINE_METRICS),
       (here || study.notes.length > 0) && h("ul", { id: "notes" }, here && h("li", {}, `${status.quality.name} at ${status.node}: ${here}.`), study.notes.map((text) => h("li", {}, text))),
     ),
-    curveCard(study, curves, details),
+    curveCard(study, curves),
     pair("evaluation", rocCard(study, result), residualCard(study, result, details), classCard(study, result, details)),
     siteCard(study, details),
     pair("setup", h("div", { class: "stack" }, curves.value && timingCard(study, curves.value), approvalCard(study, details)), settingsCard(loaded)),
