@@ -16,10 +16,9 @@ def residual_bins(trainer: Trainer, model: bytes, heartbeat: HeartbeatCallback) 
     trainer.network.load(model)
     task, network = trainer.task, trainer.network.module.train(mode=False)
     predictions, targets = [], []
+    batches = torch.split(torch.arange(len(task.held_out)), trainer.evaluator.batch_size)
     with torch.no_grad():
-        for features, labels in task.held_out.batches(
-            torch.arange(len(task.held_out)).split(trainer.evaluator.batch_size)
-        ):
+        for features, labels in task.held_out.batches(batches):
             outputs = run_network(task, network, to_device(features, trainer.device))
             predictions.append(task.answers(outputs)[:, 0].cpu())
             targets.append(labels)

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest
-from appliance.common.settings import TaskSettings
+from appliance.common.settings import SCRIPT_TASK, TaskSettings
 
 ENTRY_POINT_GROUP = "p2pfl_node.tasks"
 """The entry point group under which installed packages register tasks."""
@@ -25,6 +25,10 @@ BUILT_IN = {
 
 def resolve_factory(name: str) -> str:
     """Return a task's factory as ``module:attribute``. Raises OperatorError if there is no such task."""
+    if name == SCRIPT_TASK:
+        raise OperatorError(
+            "task.name: this study needs your own training script; run it, and the node with --no-trainer"
+        )
     if name in BUILT_IN or ":" in name:
         return BUILT_IN.get(name, name)
     for entry_point in importlib.metadata.entry_points(group=ENTRY_POINT_GROUP, name=name):
@@ -73,6 +77,8 @@ def _find_source(module: str, code_dir: Path | None) -> Path:
 
 def find_mismatches(task: TaskSettings, code_dir: Path | None) -> list[str]:
     """Return one message for each of the study's requirements that this site does not meet."""
+    if task.name == SCRIPT_TASK:  # only the script can verify its code
+        return _resource_mismatches(task, code_dir)
     try:
         actual = code_digest(task.name, code_dir)
     except OperatorError as error:
@@ -86,7 +92,11 @@ def find_mismatches(task: TaskSettings, code_dir: Path | None) -> list[str]:
         mismatches.append(
             f"task.code: the study needs {task.code}, but the code of {task.name} here is {actual or 'built in'}"
         )
-    return [*mismatches, *_package_mismatches(task.packages.items()), *_file_mismatches(task.files.items(), code_dir)]
+    return [*mismatches, *_resource_mismatches(task, code_dir)]
+
+
+def _resource_mismatches(task: TaskSettings, code_dir: Path | None) -> list[str]:
+    return [*_package_mismatches(task.packages.items()), *_file_mismatches(task.files.items(), code_dir)]
 
 
 def _package_mismatches(required: Iterable[tuple[str, str]]) -> Iterable[str]:

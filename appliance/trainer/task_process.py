@@ -170,7 +170,8 @@ class _Worker:
     def run(self) -> None:
         """Execute the node's work orders, and run local-only training in between."""
         self._background.start()
-        for work in self._site.work():
+        while True:
+            work = next(self._site.work())  # not ``for``: this process handles interruptions itself
             if not self._background.stop():
                 log.warning("local-only training did not stop in time; restarting the task process")
                 os._exit(0)

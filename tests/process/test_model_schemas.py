@@ -50,7 +50,6 @@ def test_model_is_accepted_only_with_its_own_columns(make_cluster, tmp_path, pro
         until(lambda: node.api.study(name).view.state == "finished", f"the end of {name}", within_s=120)
         return node.lineage(name)[-1]
 
-    until(lambda: not node.status().nodes["node0"].lacks, "the trainer", within_s=120)
     trained, file = run(make_study("first", last=1)), tmp_path / "model.safetensors"
     assert command("model", "export", trained.version, "--out", file).exit_code == 0
     assert compute_digest(file.read_bytes()) == trained.digest

@@ -35,7 +35,6 @@ def start_cluster(make_cluster, nodes):
         node.reconfigure(data={"rows": Data("table", path)}, studies=replace(node.config.studies, first=None))
     cluster.start()
     cluster.wait_leader()
-    until(lambda: not any(view.lacks for view in cluster["node0"].status().nodes.values()), "trainers", within_s=120)
     return cluster, Node(cluster["node0"].config_path)
 
 

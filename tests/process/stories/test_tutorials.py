@@ -158,9 +158,12 @@ def test_studies_page_runs_as_written(tmp_path: Path) -> None:
         "started the study digits; it is waiting for approvals: it has 1 of 3",
         "missing here  nothing",
         "this site does not participate in digits",
-        "the study digits is finished",
+        "digits finished: ",
+        "(the best of slower)",
         "started the study exam",
     ):
         assert text in printed
-    assert re.search(r"^slower +6 .* finished: it has trained 5 rounds", printed, re.MULTILINE), printed
+    assert re.search(r"^slower finished: it has trained 5 rounds\nbest model: version \d", printed, re.MULTILINE), (
+        printed
+    )
     assert set(re.findall(r"^ +6 +(node\d) .* %", printed, re.MULTILINE)) == {"node0", "node1", "node2"}, printed
