@@ -69,7 +69,7 @@ function mesh(status) {
       { class: kind },
       h("circle", { cx: x, cy: y, r: (index === leader ? 18 : 11) * (isLarge ? 0.7 : 1) }),
       kind === "missing" && h("path", { d: `M${x - 5} ${y - 5}l10 10m0-10l-10 10` }),
-      (!isLarge || kind === "leads" || kind === "missing") && h("text", { ...label, "text-anchor": side }, node.length > 9 ? `${node.slice(0, 8)}…` : node),
+      (!isLarge || kind === "missing") && h("text", { ...label, "text-anchor": side }, node.length > 9 ? `${node.slice(0, 8)}…` : node),
     );
   });
   return h("svg", { id: "mesh", viewBox: "-250 -185 500 370", role: "img", "aria-label": "The nodes and their connections" }, links, markers);

@@ -69,7 +69,7 @@ function resultTable(members, first) {
   const metrics = availableMetrics(results.map((result) => result?.metrics), first);
   const rows = members.map(({ study, color }, index) => {
     const result = results[index];
-    const model = !result ? "none" : result.version === null ? "latest" : `version ${result.version}, by ${metricLabel(watchedMetric(study))}`;
+    const model = !result ? "none" : result.version === null ? "latest" : study.only_judges ? "evaluated" : `version ${result.version}, by ${metricLabel(watchedMetric(study))}`;
     const values = metrics.map((metric) => formatMetric(metric, metricValue(result?.metrics, metric)));
     const name = [h("span", { class: `swatch series ${color}` }), linkTo(study.name), study.epsilon !== null && h("small", {}, " with DP noise")];
     return { key: study.name, cells: [name, ...values, model, result ? count(result.metrics.samples) : "–", roundsText(study)] };

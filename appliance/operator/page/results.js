@@ -14,8 +14,12 @@ const MAX_REPORTED_CLASSES = 100;
 const ROC_SCALE = 1000;
 
 const ratio = (part, whole) => (whole ? part / whole : null);
-const modelName = (study, version) => (version === null ? "Latest evaluated model" : `Version ${version}${version === study.best?.version ? " (the best)" : ""}`);
 const isClassifier = (metrics) => metricValue(metrics, "auroc") !== null || metricValue(metrics, "f1") !== null || metrics.usual !== undefined;
+
+function modelName(study, version) {
+  if (study.only_judges) return "The evaluated model";
+  return version === null ? "Latest evaluated model" : `Version ${version}${version === study.best?.version ? " (the best)" : ""}`;
+}
 
 function noSiteResultsReason({ privacy }) {
   if (privacy.site_metrics === "shared") return "No site has reported its results yet.";
@@ -111,6 +115,7 @@ export function rocCard(study, result) {
 }
 
 export function residualCard(study, result, details) {
+  if (details?.classes.length) return null;
   const bins = details?.residuals?.bins ?? [];
   if (!bins.length) {
     const isRegression = details?.study.task.name === "tabular" && metricValue(result?.metrics, "RMSE") !== null;

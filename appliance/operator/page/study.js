@@ -22,18 +22,19 @@ const MAX_HEADLINE_METRICS = 5;
 /** The metrics of the study's best model, and its privacy budget. */
 export function resultFigures(study, points, details, limit) {
   const result = studyResult(study);
-  if (!result) return null;
+  const budget = details?.study.privacy.epsilon;
+  const epsilon = study.epsilon !== null && ["Epsilon spent", number(Math.ceil(100 * study.epsilon) / 100), budget && `of ${number(budget)}`];
+  if (!result) return epsilon && h("div", { id: "result" }, figures([epsilon]));
   const round = findVersion(points, result.version)?.study_round;
   const model = study.only_judges ? "Evaluated model" : result.version === null ? "Latest evaluated model" : `Best model: version ${result.version}${round ? `, round ${count(round)}` : ""}`;
   const baseline = (metric) => metric === "accuracy" && result.metrics.usual !== undefined && `majority class: ${percent(result.metrics.usual)}`;
-  const budget = details?.study.privacy.epsilon;
   return h(
     "div",
     { id: "result" },
     note(h("b", {}, model), `, on ${plural(result.metrics.samples, "validation row")}${study.epsilon === null ? "" : ", with DP noise"}`),
     figures([
       ...result.names.slice(0, limit).map((metric) => [metricLabel(metric), formatMetric(metric, metricValue(result.metrics, metric)), baseline(metric)]),
-      study.epsilon !== null && ["Epsilon spent", number(Math.ceil(100 * study.epsilon) / 100), budget && `of ${number(budget)}`],
+      epsilon,
     ]),
   );
 }
