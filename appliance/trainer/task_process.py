@@ -237,7 +237,7 @@ class _Worker:
             # After submitting, so that the round is not delayed: this evaluation is only for the site's status.
             metrics = trainer.evaluate_loaded(self._status.heartbeat)
             work.judged(metrics.accuracy, metrics.loss)
-        is_regression = order.study.task.name == "tabular" and not trainer.classes
+        is_regression = order.study.task.name == "tabular" and not trainer.task.classes
         if is_regression and order.kind in ("train", "judge") and order.base is not None:
             self._report_residuals(order.study, order.base, trainer)
 

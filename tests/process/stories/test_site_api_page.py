@@ -89,3 +89,16 @@ def test_python_example_handles_every_work_kind(tmp_path: Path, environment: dic
             script.kill()
             script.wait()
     assert submitted == {"first": {"weight": 0.0}, "describe": {}, "train": {"weight": 2.0}, "judge": {}}
+
+
+def test_readme_loop_reports_a_loss_and_trains(tmp_path: Path, environment: dict[str, str]) -> None:
+    readme = (Path(__file__).parents[3] / "README.md").read_text(encoding="utf-8")
+    (code,) = re.findall(r"^```python\n(.*?)^```", readme, re.MULTILINE | re.DOTALL)
+    zeros = safetensors.numpy.save({"weight": np.zeros((2, 4), np.float32), "bias": np.zeros(2, np.float32)})
+    with Node(tmp_path) as node, subprocess.Popen([sys.executable, "-c", code], env=environment) as script:
+        try:
+            done = node.wait_for_result(node.assign(WorkOrder("train", 1, node.models.put(zeros), Study(name="s"))))
+        finally:
+            script.kill()
+        assert Counts.parse(done.counts, 0).metrics().loss == pytest.approx(np.log(2), abs=1e-5)
+        assert safetensors.numpy.load(node.updates.weights.require(done.digest, "the update"))["weight"].any()
