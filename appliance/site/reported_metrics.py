@@ -68,7 +68,11 @@ def declared_metrics(report: MetricsReport) -> tuple[MetricName, ...]:
 def convert_report(report: MetricsReport, order: WorkOrder) -> ConvertedReport:
     """Return the statistics for a work order. Raises RemoteError if the report is invalid for any study."""
     values = _normalize(report.metrics)
-    loss, accuracy = values.pop("loss"), values.pop("accuracy", None)
+    accuracy, warnings = values.pop("accuracy", None), []
+    if "loss" not in values:
+        values["loss"] = None if accuracy is None else 1 - accuracy
+        warnings.append("metrics has no loss, so this site reports its error rate (1 - accuracy) as the loss")
+    loss = values.pop("loss")
     if accuracy is None and loss is None:
         accuracy = 0.0  # a diverged model, which the other sites must hear about
     if order.classes:
@@ -76,7 +80,7 @@ def convert_report(report: MetricsReport, order: WorkOrder) -> ConvertedReport:
     if accuracy is None and EXACT_ACCURACY in order.metrics:
         return ConvertedReport(warnings=("no metrics are reported: the study has an accuracy, and metrics has none",))
 
-    privacy, warnings = order.study.privacy, []
+    privacy = order.study.privacy
     allowed = () if privacy.epsilon is not None else without_internal_metrics(order.metrics)
     ignored = [name for name in values if name not in allowed]
     if NO_ACCURACY in order.metrics:
@@ -124,7 +128,7 @@ def _to_counts(cases: int, loss: float | None, accuracy: float | None, own: Mapp
 
 
 def _normalize(metrics: Mapping[str, float | None]) -> dict[MetricName, float | None]:
-    """Return the values by the names that a study uses. The result has a loss. Raises RemoteError."""
+    """Return the values by the names that a study uses. They include a loss or an accuracy. Raises RemoteError."""
     names = {given: _metric_name(given) for given in metrics}
     for builtin, pattern in _ALIASES.items():
         aliases = [given for given, name in names.items() if re.fullmatch(pattern, name, re.IGNORECASE)]
@@ -140,8 +144,8 @@ def _normalize(metrics: Mapping[str, float | None]) -> dict[MetricName, float | 
                 raise RemoteError(f"metrics: {given} is {value:g}: give a fraction from 0 to 1, not a percentage")
             value = min(value, 1.0)
         values[name] = value
-    if "loss" not in values:
-        raise RemoteError('metrics has no "loss": add it, or any value that falls as the model improves')
+    if values.keys().isdisjoint(_ALIASES):
+        raise RemoteError('metrics has neither "loss" nor "accuracy": add a loss, such as 1 - dice')
     return values
 
 

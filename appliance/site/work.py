@@ -120,8 +120,8 @@ class Work:
             samples: the number of training samples.
             counts: evaluation statistics of the base model on this site's validation set.
             task, classes: only for an initial model: the task's fingerprint and its number of classes.
-            metrics: the metrics of the base model, **evaluated before training**, by name. They must include ``loss``.
-                For an initial model, this may instead be the names of the custom metrics that ``counts`` will have.
+            metrics: the metrics of the base model, **evaluated before training**, by name, with ``loss`` or
+                ``accuracy``. For an initial model, this may instead be the names of the custom metrics of ``counts``.
             validation_samples: the number of samples that ``metrics`` were computed on. Defaults to ``samples``.
             multi_label: only for an initial model: whether a sample may belong to any number of the classes.
             epsilon: the privacy budget that the study has spent so far, if you train with differential privacy.

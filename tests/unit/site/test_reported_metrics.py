@@ -80,7 +80,7 @@ def test_usual_names_for_loss_and_accuracy_are_recognized(names):
 @pytest.mark.parametrize(
     ("metrics", "named"),
     [
-        ({"accuracy": 0.5}, "loss"),
+        ({"dice": 0.5}, "loss"),
         ({"loss": 1, "accuracy": 85.0}, "accuracy"),
         ({"loss": 1, "f1": 85.0}, "f1"),
         ({"loss": 1, "a_b": 1, "a b": 2}, "a b"),
@@ -115,6 +115,12 @@ def test_custom_metric_is_averaged_over_the_sites_that_define_it():
     assert pooled(*sites).own == {"dice": 0.4}
     [warning] = convert_report(report(*sites[2]), order_for(sites[0][0])).warnings
     assert "iou" in warning
+
+
+def test_accuracy_alone_gives_the_error_rate_as_loss():
+    assert pooled(({"accuracy": 0.9}, 10), ({"val_acc": 0.5}, 30)).loss == pytest.approx(0.4)
+    assert pooled(({"accuracy": math.nan}, 10)).loss > 1e14
+    assert convert_report(report({"accuracy": 0.9}), order_for({"accuracy": 0.9})).warnings
 
 
 @pytest.mark.parametrize("loss", [math.nan, math.inf])
