@@ -16,12 +16,10 @@ from appliance.aggregation import class_metrics, score_histograms, wide_integers
 from appliance.aggregation.wide_integers import Digits
 from appliance.common.errors import RemoteError
 from appliance.common.metrics import derive_display_metrics, with_reported_builtins
-from appliance.common.model_metadata import Metrics
+from appliance.common.model_metadata import MAX_LOSS, Metrics
 
 MAX_EVALUATED_SAMPLES = 10_000_000
 """Maximum samples per site. The total over 100,000 sites fits in 64 bits, whatever they report."""
-MAX_LOSS = 10**15
-"""Maximum absolute loss per sample. A NaN loss is replaced by this value."""
 
 _MILLION = 1_000_000
 _CONFIDENCE_BINS = 10

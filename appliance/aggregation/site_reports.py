@@ -6,8 +6,8 @@ from collections.abc import Iterable
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from appliance.aggregation.counts import MAX_EVALUATED_SAMPLES, MAX_LOSS, Counts
-from appliance.common.model_metadata import Metrics, Norms, SiteReport
+from appliance.aggregation.counts import MAX_EVALUATED_SAMPLES, Counts
+from appliance.common.model_metadata import MAX_LOSS, Metrics, Norms, SiteReport
 from appliance.common.norm_limits import round_up_norm
 
 MIN_SHARED_SAMPLES = 10

@@ -187,7 +187,7 @@ def _validate_sources(sources: Sequence[Data], nodes: int, task: str) -> None:
 
 def _verify(plan: ClusterPlan, configs: Sequence[Config], *, has_data_option: bool) -> None:
     """Raise OperatorError if a node can't read its data, or can't run the first study."""
-    seen = set[Path | None]()
+    seen, columns = set[Path | None](), dict[Path, Sequence[str]]()
     for config in configs:
         [data] = config.data.values()
         path, is_local = data.path, is_loopback(config.me.host)
@@ -195,18 +195,31 @@ def _verify(plan: ClusterPlan, configs: Sequence[Config], *, has_data_option: bo
             _warn(f"{path} is not on this machine; {config.node} needs it on {config.me.host}")
         elif path not in seen:
             seen.add(path)
-            _verify_site(plan, config, data, has_data_option=has_data_option)
+            if path is not None:
+                columns[path] = _read_header(path, plan.task.name)
+            _verify_first_study(plan, config, data, has_data_option=has_data_option)
         elif plan.each and is_local:
             raise OperatorError(f"{path} is given twice; give each node its own table, or one table for all")
+    for path, names in columns.items():
+        if missing := sorted({name for others in columns.values() for name in others} - set(names)):
+            _warn(
+                f"{os.path.relpath(path)} lacks columns that another table has: {', '.join(missing)[:200]}. Leave them out of the "
+                "study, or map their names in this site's node.toml."
+            )
 
 
-def _verify_site(plan: ClusterPlan, config: Config, data: Data, *, has_data_option: bool) -> None:
-    if data.path is not None and not os.access(data.path, os.R_OK):
-        raise OperatorError(f"{data.path}: {'permission denied' if os.path.exists(data.path) else 'does not exist'}")
-    if data.path is not None and plan.task.name == "tabular" and importlib.util.find_spec("pyarrow"):
-        from appliance.trainer.tabular.table import Table  # noqa: PLC0415 - needs PyArrow
+def _read_header(path: Path, task: str) -> Sequence[str]:
+    """Return a table's columns; empty for other data. Raises OperatorError if the data can't be read."""
+    if not os.access(path, os.R_OK):
+        raise OperatorError(f"{path}: {'permission denied' if os.path.exists(path) else 'does not exist'}")
+    if task != "tabular" or not importlib.util.find_spec("pyarrow"):
+        return ()
+    from appliance.trainer.tabular.table import Table  # noqa: PLC0415 - needs PyArrow
 
-        Table(data.path, text_columns=())
+    return Table(path, text_columns=()).names
+
+
+def _verify_first_study(plan: ClusterPlan, config: Config, data: Data, *, has_data_option: bool) -> None:
     if not plan.has_first_study or (plan.task.name in BUILT_IN and data.source == "digits"):
         return
     # A plug-in must not run as root beside an installed node's keys, nor on a machine that only issues certificates.

@@ -95,7 +95,7 @@ def _format_value(metric: MetricSpec, metrics: Metrics | None) -> str:
     value = None if metrics is None else metric.get_value(metrics)
     if value is None:
         return "-"
-    if value and not 1e-3 <= abs(value) < 1e9:
+    if value and not metric.is_proportion and not 1e-3 <= abs(value) < 1e9:
         return f"{value:.2e}"
     return f"{value:.4f}" if abs(value) < 100 else f"{value:.1f}"
 

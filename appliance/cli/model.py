@@ -35,9 +35,12 @@ from appliance.protocol.operator_requests import RollBack
 
 COMMIT_TIMEOUT_S = 60.0
 POLL_INTERVAL_S = 0.2
+_VOTE_NOTE = """\
+  The sites' vote decides: a model is better only if most sites find so on their
+  own rows, whatever its pooled value. See model list --sites."""
 _BETTER_VALUE_NOTE = """\
-  A better value does not count if it lost the sites' vote, was measured on
-  other validation rows, or was discarded by an operator's rollback."""
+  A better value does not count if it was measured on other validation rows, or
+  was discarded by an operator's rollback."""
 
 
 @click.group(short_help="List, export, apply, compare and roll back models.")
@@ -86,7 +89,7 @@ def list_(file: Path, study: StudyName | None, *, as_json: bool, by_site: bool, 
         summary = f"{mark}Version {best} is the best by {metric_label(metric.name)}, in the study {lineage[-1].study}."
         click.echo(escape_unprintable(summary))
         if not by_site and has_better_value(lineage, metric, best):
-            click.echo(_BETTER_VALUE_NOTE)
+            click.echo(_VOTE_NOTE if any(entry.sites for entry in lineage) else _BETTER_VALUE_NOTE)
 
 
 def _print_classes(api: NodeApi, lineage: list[LineageEntry], best: Version | None) -> None:

@@ -1,11 +1,13 @@
 """Options and helpers shared by several commands."""
 
+import re
 import shlex
 import shutil
 import sys
 from pathlib import Path
 
 import click
+from click.core import ParameterSource
 
 from appliance.config.config import DEFAULT_PATH
 
@@ -21,6 +23,15 @@ config_option = click.option(
     show_envvar=True,
     help="Node configuration file.",
 )
+
+
+def with_config(text: str) -> str:
+    """Add the current command's ``--config``, if it has one, to the commands in a text that control a study."""
+    context = click.get_current_context(silent=True)
+    if context is None or context.get_parameter_source("file") is not ParameterSource.COMMANDLINE:
+        return text
+    option = f" --config {shlex.quote(str(context.params['file']))}"
+    return re.sub(rf"{PROGRAM} study (pause|resume|stop|wait) [\w.-]+", lambda found: found[0] + option, text)
 
 
 def program_command() -> str:

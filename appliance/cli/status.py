@@ -14,7 +14,7 @@ from rich.padding import Padding
 from rich.table import Table
 from rich.text import Text
 
-from appliance.cli.options import config_option
+from appliance.cli.options import config_option, with_config
 from appliance.cli.rendering import console, stdout_is_tty, table
 from appliance.common.errors import OperatorError
 from appliance.config.config import load
@@ -111,7 +111,7 @@ def _render_problems(state: Status) -> Iterator[RenderableType]:
         yield Text.assemble((problem.what, "red"), (since, "dim"))
         yield Padding.indent(Text(problem.todo), 2)
         if problem.command:
-            yield Padding.indent(Text.assemble(f"On {problem.on}: ", (problem.command, "bold")), 2)
+            yield Padding.indent(Text.assemble(f"On {problem.on}: ", (with_config(problem.command), "bold")), 2)
         yield ""
 
 
@@ -143,7 +143,7 @@ def _render_studies(state: Status) -> Iterator[RenderableType]:
     explained = {problem.study for problem in state.problems if problem.command}
     for study in state.studies:
         if study.command and not study.is_preempted and study.name not in explained:
-            yield Text(describe_command(study))
+            yield Text(with_config(describe_command(study)))
     if len(finished) > MAX_FINISHED_STUDIES:
         yield Text(f"{len(finished) - MAX_FINISHED_STUDIES} more finished: p2pfl-node study list", style="dim")
     yield ""

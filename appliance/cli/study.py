@@ -14,7 +14,7 @@ from rich.text import Text
 
 from appliance.cli import disclosure
 from appliance.cli.disclosure import format_warning
-from appliance.cli.options import config_option
+from appliance.cli.options import config_option, with_config
 from appliance.cli.rendering import console, table
 from appliance.cli.site_results import print_site_results
 from appliance.cli.start_check import find_origin
@@ -29,13 +29,14 @@ from appliance.cli.study_wait import (
     wait,
 )
 from appliance.common.absence_reasons import format_names
+from appliance.common.errors import OperatorError
 from appliance.common.ids import short_digest
 from appliance.common.metrics import MetricSpec
 from appliance.common.settings import MIN_UPDATES, Data, TaskSettings
 from appliance.common.study import Study
 from appliance.config.config import Config, load
 from appliance.config.initial_schema import missing_schema_warning
-from appliance.config.study_file import load_study_with_warning, read_initial_model, render_study
+from appliance.config.study_file import load_study, load_study_with_warning, read_initial_model, render_study
 from appliance.operator.client import NodeApi
 from appliance.operator.formatting import describe_command, describe_study, format_study_metric, pause_command
 from appliance.operator.views import StudyDetails, StudyView
@@ -86,7 +87,7 @@ def start(file: Path, study_file: Path, *, follows: bool) -> None:
     submit = functools.partial(_submit_study, file, api, new_study, initial, gives_up=follows)
     with explain_interrupt(f"interrupted; to see whether {name} was started: p2pfl-node study list"):
         if follows:
-            start_when_ready(api, new_study, submit)
+            start_when_ready(api, new_study, submit, skips_first=_first_is_trial(config))
         else:
             submit()
     if follows:
@@ -96,7 +97,7 @@ def start(file: Path, study_file: Path, *, follows: bool) -> None:
     view = await_automatic_approvals(api, name) if config.studies.accept == "all" else api.study(name).view
     click.echo(f"started the study {name}; it {view.text}")
     if view.lacks and view.command:
-        click.echo(describe_command(view))
+        click.echo(with_config(describe_command(view)))
     for line in _describe_wait(view):
         click.echo(line)
 
@@ -104,13 +105,20 @@ def start(file: Path, study_file: Path, *, follows: bool) -> None:
 study.add_command(wait)
 
 
+def _first_is_trial(config: Config) -> bool:
+    try:
+        return config.studies.first is not None and load_study(config.studies.first).is_trial
+    except OperatorError:
+        return False  # the node reports it
+
+
 def _describe_wait(view: StudyView) -> Iterator[str]:
     """Yield the command that ends a study's pause or its wait in the queue, even if it still lacks approvals."""
     if view.command and not view.lacks:
-        yield describe_command(view)
+        yield with_config(describe_command(view))
     if view.lacks and view.behind:
         yield f"once approved, it is queued behind {format_names(view.behind)}"
-        yield f"to train {view.name} first: {pause_command(view.behind)}"
+        yield f"to train {view.name} first: {with_config(pause_command(view.behind))}"
 
 
 def _submit_study(file: Path, api: NodeApi, new_study: Study, initial: bytes | None, *, gives_up: bool) -> None:
@@ -146,7 +154,7 @@ def list_(file: Path, *, as_json: bool) -> None:
     if commands := [
         describe_command(each.view) for each in studies if each.view.command and not each.view.is_preempted
     ]:
-        click.echo("\n".join(["", *commands]))
+        click.echo(with_config("\n".join(["", *commands])))
 
 
 @study.command(short_help="Show a study's settings and requirements.")

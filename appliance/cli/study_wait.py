@@ -10,7 +10,7 @@ from pathlib import Path
 
 import click
 
-from appliance.cli.options import config_option
+from appliance.cli.options import config_option, with_config
 from appliance.cli.progress import ProgressReporter, show_progress
 from appliance.common.errors import NodeGoneError, OperatorError
 from appliance.common.ids import StudyName
@@ -64,12 +64,16 @@ def explain_interrupt(message: str) -> Iterator[None]:
         raise SystemExit(INTERRUPTED_STATUS) from None
 
 
-def start_when_ready(api: NodeApi, study: Study, start: Callable[[], None]) -> None:
-    """Call ``start`` once the node can start a study, and again if it failed because the node no longer could."""
+def start_when_ready(api: NodeApi, study: Study, start: Callable[[], None], *, skips_first: bool = False) -> None:
+    """Call ``start`` once the node can start a study, and again if it failed because the node no longer could.
+
+    ``skips_first``: do not wait for the cluster's first study to start.
+    """
+    why_not_ready = _why_no_trainer if skips_first else _why_not_ready
     deadline, is_retry = time.monotonic() + READY_TIMEOUT_S, False
     existed: bool | None = None
     while True:
-        status = _wait_for_node(api, deadline, _why_not_ready)
+        status = _wait_for_node(api, deadline, why_not_ready)
         exists = _find_study(status, study.name) is not None
         existed = exists if existed is None else existed
         if is_retry and exists and not existed and api.study(study.name).digest == study.digest:
@@ -77,7 +81,7 @@ def start_when_ready(api: NodeApi, study: Study, start: Callable[[], None]) -> N
         try:
             start()
         except OperatorError as error:
-            is_retry = isinstance(error, NodeGoneError) or bool(_poll(api, _why_not_ready)[1])
+            is_retry = isinstance(error, NodeGoneError) or bool(_poll(api, why_not_ready)[1])
             if not is_retry or time.monotonic() >= deadline:
                 raise
         else:
@@ -106,7 +110,7 @@ def run_on_trainer(api: NodeApi, request: Callable[[], None], *, gives_up: bool)
     with show_progress("waiting for the trainer") as progress:
         thread.start()
         while not futures.wait([result], TRAINER_POLL_INTERVAL_S).done:
-            if _poll(api, _why_not_ready)[1] != _TRAINER:
+            if _poll(api, _why_no_trainer)[1] != _TRAINER:
                 deadline = math.inf
             elif deadline == math.inf:
                 deadline = time.monotonic() + READY_TIMEOUT_S
@@ -127,17 +131,20 @@ def await_automatic_approvals(api: NodeApi, name: StudyName) -> StudyView:
     return view
 
 
-def _why_not_ready(status: Status) -> str:
+def _why_no_trainer(status: Status) -> str:
     """Return what a node lacks to start a study; empty if nothing, or if waiting would not help."""
     if not status.is_member:
         return ""
     if status.leader is None:
         return "a leader"
-    if status.node in status.nodes and status.nodes[status.node].lacks == "trainer":
-        return _TRAINER
-    # Both studies need the trainer for their initial models, and the first one is skipped if another precedes it.
+    return _TRAINER if status.node in status.nodes and status.nodes[status.node].lacks == "trainer" else ""
+
+
+def _why_not_ready(status: Status) -> str:
+    """Like ``_why_no_trainer``, but also wait for the first study, which is skipped if another precedes it."""
     is_failing = any(fault.startswith("study: ") for fault in status.faults)
-    return "the cluster to start its first study" if status.is_beginning and not is_failing else ""
+    is_pending = status.is_member and status.is_beginning and not is_failing
+    return _why_no_trainer(status) or ("the cluster to start its first study" if is_pending else "")
 
 
 def _why_unknown(status: Status, name: StudyName) -> str:
@@ -179,7 +186,7 @@ def _wait_for_node(api: NodeApi, deadline: float, lacks: Callable[[Status], str]
 
 def follow_study(api: NodeApi, name: StudyName) -> None:
     """Show a study's progress until it finishes, and print its result. Raises OperatorError if it can't finish."""
-    interrupted = f"the study {name} continues; to follow it again: p2pfl-node study wait {name}"
+    interrupted = with_config(f"the study {name} continues; to follow it again: p2pfl-node study wait {name}")
     with explain_interrupt(interrupted), show_progress(name, prints_lines=True) as progress:
         started_at = api.study(name).at
         view = _poll_until_finished(api, name, progress)
@@ -217,7 +224,7 @@ def _poll_until_finished(api: NodeApi, name: StudyName, progress: ProgressReport
             if view is not None:
                 _update_bar(progress, view)
         for line in (line for key, lines in notices.items() if key not in reported for line in lines):
-            progress.log(line)
+            progress.log(with_config(line))
         reported = notices
         time.sleep(POLL_INTERVAL_S)
 
@@ -234,10 +241,10 @@ def _require_can_finish(status: Status, name: StudyName, view: StudyView | None)
     if view is None:
         raise OperatorError(f"the study {name} was deleted")
     if view.is_preempted:
-        raise OperatorError(f"the study {name} {view.text}; to continue: {view.command}")
+        raise OperatorError(f"the study {name} {view.text}; to continue: {with_config(view.command)}")
     for problem in view.problems:
         if problem.kind == "study-paused":
-            raise OperatorError(f"{problem.what} {problem.todo} To resume: {problem.command}")
+            raise OperatorError(f"{problem.what} {problem.todo} To resume: {with_config(problem.command)}")
 
 
 def _notices(status: Status, view: StudyView) -> Iterator[tuple[object, list[str]]]:

@@ -11,6 +11,8 @@ from appliance.common.ids import Digest, NodeName, RequestId, Round, StudyName, 
 Accuracy = Annotated[float, Meta(ge=0.0, le=1.0)]
 Loss = Annotated[float, Meta(ge=-1.7976931348623157e308, le=1.7976931348623157e308)]
 """Any finite number: a negative log-likelihood can be below 0."""
+MAX_LOSS = 10**15
+"""Maximum absolute loss per sample. A NaN loss is replaced by this value."""
 MAX_SAMPLES = 10**12
 SampleCount = Annotated[int, Meta(ge=0, le=MAX_SAMPLES)]
 SampleTotal = Annotated[int, Meta(ge=0, le=MAX_SAMPLES * 100_000)]

@@ -33,7 +33,7 @@ from appliance.node.service_interfaces import Mesh, Worker
 from appliance.protocol.operator_requests import StartStudy
 from appliance.protocol.versioning import EXACT_ROUNDS_VERSION, PULL_VERSION, SCHEMA_VERSION, downgrade_to
 from appliance.rounds.timing import Backoff
-from appliance.site.work_orders import WorkOrder
+from appliance.site.work_orders import Assignment, WorkOrder
 from appliance.storage.models import ModelStore
 
 FOLLOWER_START_DELAY_S = 10.0
@@ -74,6 +74,7 @@ class StudyStarter:
         self._first_study_file = first_study_file
         self._retry = Backoff(initial_s=5.0, max_s=60.0)
         self._is_starting = False
+        self._trial_assignment: Assignment | None = None
         self._pending_models: set[asyncio.Future[InitialModel]] = set()
 
     def close(self) -> None:
@@ -94,10 +95,17 @@ class StudyStarter:
         if self._first_study_file is None or core.studies.has_history:
             self._executor.clear_fault("study")
             self._first_study_file = None
+            self._abandon_trial()
         elif not self._is_starting and core.is_member and self._may_start(now) and self._retry.is_due(now):
             self._retry.record_attempt(now)
             self._is_starting = True
             self._executor.spawn(self._start_first_study(self._first_study_file))
+
+    def _abandon_trial(self) -> None:
+        """Give up a trial that still waits for its initial model, which another study's program would never create."""
+        if self._trial_assignment is not None:
+            self._trial_assignment.cancel("stop")
+            self._trial_assignment = self._first_study_file = None
 
     def _may_start(self, now: Monotonic) -> bool:
         core = self._core
@@ -109,7 +117,7 @@ class StudyStarter:
             content = await asyncio.to_thread(read_initial_model, study, file.parent)
             await self.start(study, None if content is None else await self._store_initial_model(content))
         except OperatorError as error:
-            if not self._core.studies.has_history:
+            if self.is_starting_first_study:
                 self._executor.report_fault("study", error)
         finally:
             self._is_starting = False
@@ -237,6 +245,10 @@ class StudyStarter:
         jobs = self._jobs
         jobs.pause()  # training in progress resumes afterwards
         assignment = jobs.assign(WorkOrder("first", self._core.studies.next_round, base, study))
+        if not study.is_trial:
+            self._abandon_trial()
+        elif self.is_starting_first_study:
+            self._trial_assignment = assignment
         job = functools.partial(jobs.create_initial_model, assignment)
         self._thread.submit(job, functools.partial(_set_result, future), functools.partial(_set_exception, future))
         self._pending_models.add(future)

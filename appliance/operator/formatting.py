@@ -221,7 +221,7 @@ def build_quality_view(status: Status) -> QualityView | None:
         extra += "".join(f"{name} {value:.4g}; " for name, value in metrics.own.items())
     has_budget = any(study.name == status.study and study.epsilon is not None for study in status.studies)
     noise_note = ", with DP noise" if has_budget else ""
-    detail = f"{extra}version {status.judged.version}, on {metrics.samples:,} samples from all sites{noise_note}"
+    detail = f"{extra}version {status.judged.version}, on {metrics.samples:,} pooled samples{noise_note}"
     return QualityView(
         metric_display_name(metric.name),
         _format_metric(metric, metrics),

@@ -142,6 +142,11 @@ class BestModelTracker:
         return self._ranking.metric
 
     @property
+    def is_constant(self) -> bool:
+        """Whether the monitored metric has had the same value for all trained models."""
+        return not (self._groups and self._groups[self._reference_group].by_monitored.varies)
+
+    @property
     def best(self) -> EvaluatedModel | None:
         """The best model; None until a trained model has been evaluated."""
         return self._ranking.best

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from appliance.common.ids import NodeName, Version
 from appliance.common.metrics import ACCURACY, LOSS, MetricSpec
-from appliance.common.model_metadata import Metrics, SiteReport
+from appliance.common.model_metadata import MAX_LOSS, Metrics, SiteReport
 from appliance.common.quorum import max_byzantine
 from appliance.common.study import Study
 from appliance.rounds.best_model import beats_baseline, is_much_worse
@@ -75,8 +75,14 @@ class SiteHistory(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
         """Forget the best model's metrics. The restored model is evaluated next, and provides new ones."""
         return replace(self, reference={})
 
-    def vote(self, reports: dict[NodeName, SiteReport], study: Study, members: int) -> Vote | None:
-        """Return the vote on the model that the reports evaluate; None if too few sites have reported metrics."""
+    def vote(
+        self, reports: dict[NodeName, SiteReport], study: Study, members: int, *, is_constant: bool = False
+    ) -> Vote | None:
+        """Return the vote on the model that the reports evaluate; None if too few sites have reported metrics.
+
+        ``is_constant``: whether the monitored metric was the same for all trained models so far. The loss then decides
+        even if every site is tied, as it does without a vote.
+        """
         metrics = _site_metrics(reports)
         if len(metrics) < MIN_VOTING_SITES:
             return None
@@ -87,14 +93,17 @@ class SiteHistory(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
             current = metrics[site]
             metric = _informative_metric(study.rounds.monitored_metric, current, best)
             gain = metric.improvement(metric.get_value(current) or 0.0, metric.get_value(best) or 0.0)
-            improved += gain > 0
-            # Ties are common on a small validation set.
-            better += gain > 0 or (gain == 0 and current.loss < best.loss)
+            # A custom metric that only the best model has was NaN for this one.
+            is_undefined = study.rounds.watch in best.own.keys() - current.own.keys()
+            if not is_undefined and current.loss < MAX_LOSS:
+                improved += gain > 0
+                # Ties are common on a small validation set.
+                better += gain > 0 or (gain == 0 and current.loss < best.loss)
             if site in self.reference:
                 worse += is_much_worse(metric, current, best, self.untrained.get(site), study.aggregation.most_drop)
         # With at most f reports, a majority is still safer than pooled metrics, which one site could forge.
         needed = max(len(references) // 2, max_faulty if len(metrics) > max_faulty else 0) + 1
-        return Vote(better >= needed and improved > 0, worse >= needed, len(references), worse)
+        return Vote(better >= needed and (improved > 0 or is_constant), worse >= needed, len(references), worse)
 
     def _references(
         self, sites: Collection[NodeName], monitored: MetricSpec, max_faulty: int

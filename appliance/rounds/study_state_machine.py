@@ -420,7 +420,8 @@ class Studies:
         vote = None
         if masked_sum is not None and masked_sum.reports:
             reports = state.study.of_training_sites(masked_sum.reports)
-            vote = state.progress.sites.vote(reports, state.study, masked_sum.voters)
+            is_constant = state.lineage.tracker.is_constant
+            vote = state.progress.sites.vote(reports, state.study, masked_sum.voters, is_constant=is_constant)
         return RoundPlan(
             state.study,
             state.initial,

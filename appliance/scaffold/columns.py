@@ -81,7 +81,7 @@ def infer_column(table: Table, file_name: str, name: str) -> Column:
         return Column(name, kind, summary.distinct, present)
     if table.has_ambiguous_encoding(file_name):
         return Column(name, Kind.UNREADABLE)
-    counts = value_counts(table, file_name)
+    counts = value_counts(table, file_name, as_text=summary.minimum is None)
     values = _listed_values(counts)
     if summary.minimum is not None:
         kind = Kind.CATEGORY
@@ -92,12 +92,15 @@ def infer_column(table: Table, file_name: str, name: str) -> Column:
     return Column(name, kind, len(counts), present, values if kind == Kind.CATEGORY else [])
 
 
-def value_counts(table: Table, file_name: str) -> Counter[str]:
-    """Count a column's values that are not missing. Equal values, such as Yes and yes, get their commonest spelling."""
+def value_counts(table: Table, file_name: str, *, as_text: bool = False) -> Counter[str]:
+    """Count a column's values that are not missing. Equal values, such as Yes and yes, get their commonest spelling.
+
+    With ``as_text``, codes that are equal as numbers stay apart, such as the diagnoses 250.1 and 250.10.
+    """
     spellings, counts = dict[Decimal | str, str](), Counter[str]()
     for cell, count in table.cell_counts(file_name).most_common():
         if not is_missing(value := normalize_value(cell)):
-            key = code_value(value)
+            key = value if as_text else code_value(value)
             counts[spellings.setdefault(key, cell if isinstance(key, str) else value)] += count
     return counts
 

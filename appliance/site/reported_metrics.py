@@ -22,8 +22,11 @@ from appliance.site.work_orders import WorkOrder
 MAX_CUSTOM_METRICS = MAX_METRICS - 1
 """One of a study's metrics is ``EXACT_ACCURACY`` or ``NO_ACCURACY``."""
 
-_VALIDATION_PREFIX = r"(?:(?:eval|val|valid|validation|test)[ /-])?"
-_ALIASES = {"loss": _VALIDATION_PREFIX + "loss", "accuracy": _VALIDATION_PREFIX + "acc(?:uracy)?"}
+_PRIMARY = ("loss", "accuracy")
+_ALIASES = {
+    name: rf"(?:(?:eval|val|valid|validation|test)[ /-])?{pattern}(?: epoch)?"
+    for name, pattern in {"loss": "loss", "accuracy": "acc(?:uracy)?", "f1": "f1", "auroc": "auroc"}.items()
+}
 _FLOAT32_TOLERANCE = 1e-6
 
 
@@ -56,7 +59,7 @@ class ConvertedReport:
 def declared_metrics(report: MetricsReport) -> tuple[MetricName, ...]:
     """Return the metrics of a study, given those of its initial model. Raises RemoteError."""
     values = _normalize(report.metrics)
-    custom = [name for name in values if name not in _ALIASES]
+    custom = [name for name in values if name not in _PRIMARY]
     if len(custom) > MAX_CUSTOM_METRICS:
         raise RemoteError(
             f"metrics has {len(custom)} names besides loss and accuracy, and a study can have {MAX_CUSTOM_METRICS}: "
@@ -88,7 +91,7 @@ def convert_report(report: MetricsReport, order: WorkOrder) -> ConvertedReport:
         accuracy = None
     if ignored:
         reason = (
-            "a study has only the metrics that were submitted for its initial model"
+            "a study has only the metrics submitted for its initial model; pass first=, and report them for all work"
             if privacy.epsilon is None
             else "with privacy.epsilon, sites share only loss and accuracy"
         )
@@ -144,14 +147,14 @@ def _normalize(metrics: Mapping[str, float | None]) -> dict[MetricName, float | 
                 raise RemoteError(f"metrics: {given} is {value:g}: give a fraction from 0 to 1, not a percentage")
             value = min(value, 1.0)
         values[name] = value
-    if values.keys().isdisjoint(_ALIASES):
+    if values.keys().isdisjoint(_PRIMARY):
         raise RemoteError('metrics has neither "loss" nor "accuracy": add a loss, such as 1 - dice')
     return values
 
 
 def _metric_name(given: str) -> MetricName:
     name = given.replace("_", " ").strip()  # nodes of release 0.2 reject an underscore
-    if name.lower() in {*_ALIASES, *REPORTED_PROPORTIONS}:
+    if name.lower() in {*_PRIMARY, *REPORTED_PROPORTIONS}:
         return name.lower()
     try:
         msgspec.convert(name, MetricName)

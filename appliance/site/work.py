@@ -134,6 +134,8 @@ class Work:
                 raise OperatorError("metrics={...} replaces counts= and classes=: submit only one of them")
             evaluated = samples if validation_samples is None else to_count("validation_samples", validation_samples)
             report, metrics = encode_metrics(metrics, evaluated) if metrics else b"", ()
+        elif metrics and not all(isinstance(name, str) for name in metrics):
+            raise OperatorError('metrics must be one dictionary, such as {"loss": 0.4, "accuracy": 0.9}')
         if self.kind == "describe" and not self.order["columns"]:
             weights, counts, kept = {}, None, None  # only the sample count is needed
         elif self.kind == "judge":

@@ -37,6 +37,9 @@ class WorkIterator:
     def __iter__(self) -> Iterator[Work]:
         return WorkLoop(self._node, self._study, self._first).run()
 
+    def close(self) -> None:
+        """Do nothing. It exists for programs that treat this object as a generator."""
+
     def __next__(self) -> Work:
         while True:
             work = Work(self._node, self._node.wait_for_order(self._study))
@@ -133,6 +136,9 @@ class WorkLoop:
         try:
             with self._heartbeats(work):
                 yield work
+                if work.needs_metrics and not work.is_submitted:
+                    work = work.as_final_evaluation()
+                    yield work
         except GeneratorExit:
             work.fail("the training program ended while it evaluated the initial model; see its output")
             raise
@@ -140,7 +146,7 @@ class WorkLoop:
             self.node.local_models = {}
         if not work.is_submitted:
             with contextlib.suppress(*_INTERRUPTIONS):
-                send_result(self.node, work.number, Result(work.initial))
+                send_result(self.node, work.number, Result(work.initial, metrics=self.latest_metrics or b""))
 
     @contextlib.contextmanager
     def _heartbeats(self, work: "_LoopWork") -> Iterator[None]:
@@ -203,7 +209,8 @@ class _LoopWork(Work):
             return json.dumps({"ending": ""}).encode()
 
     def _send(self, result: Result) -> bool:
-        self._loop.latest_metrics = result.metrics
+        if result.metrics or self.kind != "describe":
+            self._loop.latest_metrics = result.metrics
         try:
             return super()._send(result)
         except _INTERRUPTIONS as error:
@@ -224,24 +231,38 @@ class _LoopWork(Work):
 
 
 class _InitialEvaluation(_LoopWork):
-    """Presents a study's initial model as evaluation work. The metrics that the program submits become the study's."""
+    """Presents a study's initial model to the program. The metrics that the program submits become the study's.
 
-    def __init__(self, loop: WorkLoop, order: Mapping[str, Any], initial: bytes) -> None:
+    Its kind is ``describe``, because a program may take ``judge`` for the end of the study.
+
+    Attributes:
+        needs_metrics: whether the study can't start without custom metrics, so that ``judge`` must follow if the
+            program reports none for ``describe``.
+    """
+
+    def __init__(self, loop: WorkLoop, order: Mapping[str, Any], initial: bytes, kind: str = "describe") -> None:
         digest = f"sha256:{hashlib.sha256(initial).hexdigest()}"
-        super().__init__(loop, {**order, "kind": "judge", "base": digest}, initial)
+        super().__init__(loop, {**order, "kind": kind, "base": digest}, initial)
         self.initial = initial
         self.is_submitted = False
+        self.needs_metrics = kind == "describe" and self.study["rounds"]["watch"] not in ("accuracy", "loss")
+
+    def as_final_evaluation(self) -> "_InitialEvaluation":
+        return _InitialEvaluation(self._loop, self.order, self.initial, "judge")
 
     def _send(self, result: Result) -> bool:
+        if self.needs_metrics and not result.metrics:
+            return True
+        metrics = result.metrics or self._loop.latest_metrics or b""
         try:
-            send_result(self._site, self.number, Result(self.initial, metrics=result.metrics))
+            send_result(self._site, self.number, Result(self.initial, metrics=metrics))
         except _INTERRUPTIONS as error:
             log.warning("study %s: the node did not take the initial model: %s", self.study["name"], error)
             return False
         except OperatorError as error:
             self.fail(str(error))  # ``study start`` prints it
             raise
-        self._loop.latest_metrics, self.is_submitted = result.metrics, True
+        self._loop.latest_metrics, self.is_submitted = metrics, True
         return True
 
 

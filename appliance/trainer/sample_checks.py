@@ -13,9 +13,9 @@ import torch
 from torch import Tensor, nn
 
 from appliance.aggregation.column_statistics import POOLED_BUFFER
-from appliance.aggregation.counts import MAX_LOSS
 from appliance.common.clock import Clock, system_clock
 from appliance.common.errors import OperatorError
+from appliance.common.model_metadata import MAX_LOSS
 from appliance.trainer.classification import IGNORE_INDEX, binary_labels, class_indices, main_output, require_logits
 from appliance.trainer.forward_pass import ignores_all_targets, run_network
 from appliance.trainer.nested_tensors import (

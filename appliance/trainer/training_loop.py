@@ -7,8 +7,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from appliance.aggregation.counts import MAX_LOSS
 from appliance.common.errors import OperatorError
+from appliance.common.model_metadata import MAX_LOSS
 from appliance.common.settings import Training
 from appliance.trainer.checkpoint import StateView, TrainingState, restore_state, view_state
 from appliance.trainer.forward_pass import compute_loss, ignores_all_targets, run_network

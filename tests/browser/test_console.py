@@ -125,7 +125,7 @@ EXPECTED_TEXTS = {
         "node4 is inactive: it has refused the study",
     ],
     "regression": [
-        "error in euros 1,581 version 62, on 12,000 samples from all sites",
+        "error in euros 1,581 version 62, on 12,000 pooled samples",
         "Version 40 was better: error in euros 1,300.",
         "digits training Round 64, no round limit error in euros 1,300 best: version 40",
         "sepsis paused 63 rounds Paused: an operator at node1 paused it. Loss 0.3105",

@@ -288,6 +288,7 @@ def _study_view(
     text = describe_queue(ahead)
     if study_state.state != "open":
         state, text = study_state.state, f"{study_state.state}: {display_text(study_state.state_reason)}"
+        text += ", by the sites' vote" if _was_stopped_by_vote(study_state) else ""
         text += _NO_METRICS_TEXT if _ended_without_metrics(study_state) else ""
     elif needed > (trainers := len(study_state.study.training_sites(voters))):
         text = f"is waiting for more sites: a round needs {needed}, but the cluster has {trainers}"
@@ -340,6 +341,12 @@ def _study_view(
         patience=study_state.study.rounds.patience,
         is_preempted=study_state.is_preempted,
     )
+
+
+def _was_stopped_by_vote(state: StudyState) -> bool:
+    """Return whether early stopping followed the sites' vote, so that the pooled metric may have improved."""
+    has_vote = any(model.is_better is False for model in state.lineage.models[-_RECENT_ROUNDS:])
+    return has_vote and " has not improved " in state.state_reason
 
 
 def _ended_without_metrics(state: StudyState) -> bool:

@@ -5,7 +5,7 @@ from itertools import islice
 
 from appliance.common.legacy_wording import display_text
 from appliance.common.metrics import ACCURACY
-from appliance.common.model_metadata import GlobalModel
+from appliance.common.model_metadata import MAX_LOSS, GlobalModel
 from appliance.common.norm_limits import limited_sites, site_weights
 from appliance.common.quorum import max_byzantine
 from appliance.common.settings import Aggregation
@@ -18,6 +18,8 @@ from appliance.rounds.study_state import PAUSED_AFTER_FAILURES, StudyState
 
 RECENT_ROUNDS = 3
 """The number of rounds for which a limited update is reported, and after which missing metrics are."""
+DIVERGED_LOSS = MAX_LOSS / 1000
+"""A NaN counts as ``MAX_LOSS``. The pooled loss exceeds this even if only a small site reports one."""
 
 
 def study_findings(state: StudyState, members: int) -> tuple[list[ProblemView], list[str]]:
@@ -92,6 +94,15 @@ def _metric_problems(state: StudyState) -> Iterator[ProblemView]:
             advice += ' With privacy.site_metrics = "shared", a new study evaluates on all validation rows.'
         description = f"The rounds of {name} bring no metrics: {effect} no effect."
         yield ProblemView("no-metrics", description, advice, CHECK_COMMAND, study=name, on="each node")
+    elif evaluations and all(each.loss >= DIVERGED_LOSS for each in evaluations):
+        yield ProblemView(
+            "diverged",
+            f"The loss of {name} is NaN or infinite at one site or more, in every recent round.",
+            "Check the sites' data and evaluation code, or start a study with a lower learning rate.",
+            f"p2pfl-node model list --study {name}",
+            study=name,
+            on="any node",
+        )
     # The default falls back to the loss by design, for tasks without an accuracy.
     elif evaluations and watched != ACCURACY and all(watched.get_value(each) is None for each in evaluations):
         yield ProblemView(

@@ -113,7 +113,7 @@ def _best_loss(study: str, printed: str) -> float:
 
 def test_script_template_trains_as_generated_and_after_an_edit(tmp_path: Path) -> None:
     script = """
-    p2pfl-node init c --nodes 3 --accept ask
+    p2pfl-node init c --nodes 3
     export P2PFL_CONFIG=c/node0/node.toml
     p2pfl-node study new own --template script
     p2pfl-node check own.toml
@@ -122,15 +122,11 @@ def test_script_template_trains_as_generated_and_after_an_edit(tmp_path: Path) -
     p2pfl-node study new edited --from own.toml
     p2pfl-node run --all c --no-trainer 2>c/log &
     for node in c/node?; do P2PFL_SITE=$node/state/site/site.sock python own_train.py edited & done
-    p2pfl-node study start edited.toml --wait &
-    waiting=$!
-    for node in c/node[12]; do
-        until p2pfl-node study approve edited --config $node/node.toml 2>/dev/null; do sleep 0.5; done
-    done
-    wait $waiting
+    p2pfl-node study start edited.toml --wait
     p2pfl-node study list
     """
     assert _best_loss("edited", _run_script(script, tmp_path)) < 0.6
+    assert "works only for the study" not in (tmp_path / "c" / "log").read_text(), "the trial must not delay the study"
 
 
 @pytest.mark.nightly

@@ -13,9 +13,9 @@ from hypothesis.extra.numpy import arrays
 from numpy.typing import NDArray
 from sklearn.metrics import average_precision_score, f1_score, log_loss, roc_auc_score
 
-from appliance.aggregation.counts import MAX_EVALUATED_SAMPLES, MAX_LOSS, Counts
+from appliance.aggregation.counts import MAX_EVALUATED_SAMPLES, Counts
 from appliance.common.errors import RemoteError
-from appliance.common.model_metadata import Metrics
+from appliance.common.model_metadata import MAX_LOSS, Metrics
 
 SITES = 5
 Predictions = tuple[NDArray[np.float32], NDArray[np.int64]]

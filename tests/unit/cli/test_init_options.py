@@ -45,6 +45,13 @@ def test_check_accepts_whatever_init_writes(data, task, accept):
     assert Path("c/node1/study.toml").exists() == ("can run the study" in checked.output)
 
 
+def test_columns_that_one_table_lacks_are_named():
+    assert not run(f"init same {TABLES}").stderr
+    Path("a.csv").write_text("x,y,bmi\n1,a,20\n2,b,30\n")
+    result = run(f"init c {TABLES}")
+    assert (result.exit_code, "b.csv" in result.stderr, "bmi" in result.stderr) == (0, True, True)
+
+
 def test_each_node_gets_its_whole_table():
     assert run(f"init c {TABLES}").exit_code == 0
     tables = [load(file).data["table"] for file in sorted(Path("c").glob("*/node.toml"))]

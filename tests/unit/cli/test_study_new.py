@@ -247,3 +247,9 @@ def test_copy_of_the_trial_study_differs_only_in_name_and_trial():
     old, copy = (tomllib.loads(Path(file).read_text()) for file in ("c/node0/study.toml", "s.toml"))
     assert old.pop("trial")
     assert copy == old | {"name": "s"}
+
+
+def test_codes_that_are_equal_only_as_numbers_stay_apart():
+    codes = ["250.1", "250.10", "401.9", "V45"]
+    write_table({"icd": draw(lambda rng: rng.choice(codes))})
+    assert sorted(new()[0]["categories"]["icd"]) == codes

@@ -159,11 +159,11 @@ def _interrupt_on_terminal(config, expected):
     master, terminal = pty.openpty()
     fcntl.ioctl(terminal, termios.TIOCSWINSZ, struct.pack("HHHH", 24, 80, 0, 0))
     with subprocess.Popen(
-        cli_command("study", "wait", "loans", "--config", config),
+        cli_command("study", "wait", "loans"),
         stdin=terminal,
         stdout=subprocess.PIPE,
         stderr=terminal,
-        env={**os.environ, "TERM": "xterm", "COLUMNS": "80", "PYTHONUTF8": "1"},
+        env={**os.environ, "TERM": "xterm", "COLUMNS": "80", "PYTHONUTF8": "1", "P2PFL_CONFIG": str(config)},
         preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),  # noqa: PLW1509 - a background job ignores it
     ) as process:
         os.close(terminal)

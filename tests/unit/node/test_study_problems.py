@@ -55,6 +55,7 @@ def test_settings_without_effect_are_problems_after_three_rounds() -> None:
     assert kinds(trained(Rounds(patience=2), None)) == ["no-metrics"]
     assert [len(each) for each in study_findings(trained(Rounds(), None), 3)] == [0, 1], "only a note without patience"
     assert kinds(trained(Rounds(watch="auroc"))) == ["watch-undefined"]
+    assert kinds(trained(judged=Metrics(0.0, 1e15 / 3, 100))) == ["diverged"]
     assert kinds(trained(judged=Metrics(0.0, 0.3, 100))) == [], "a task without an accuracy"
 
 

@@ -182,11 +182,11 @@ def test_quality_shows_f1_to_expose_majority_class_model() -> None:
     """With 1 positive in 1,000 samples, a model that never finds it still has 99.9 % accuracy."""
     judged = EvaluationView(62, Metrics(0.999, 0.01, 1000, f1=0.0, auroc=0.5, average_precision=0.001))
     quality = healthy(judged=judged, here=None).quality
-    assert quality == QualityView("Accuracy", "99.9 %", "F1 0.0 %; version 62, on 1,000 samples from all sites")
+    assert quality == QualityView("Accuracy", "99.9 %", "F1 0.0 %; version 62, on 1,000 pooled samples")
     quality = healthy(judged=judged, here=None, watch="auroc").quality
-    assert quality == QualityView("AUROC", "50.0 %", "F1 0.0 %; version 62, on 1,000 samples from all sites")
+    assert quality == QualityView("AUROC", "50.0 %", "F1 0.0 %; version 62, on 1,000 pooled samples")
     quality = healthy(judged=EvaluationView(62, Metrics(0.9, 0.1, 50)), here=None, watch="auroc").quality
-    assert quality == QualityView("Accuracy", "90.0 %", "version 62, on 50 samples from all sites"), "no AUROC"
+    assert quality == QualityView("Accuracy", "90.0 %", "version 62, on 50 pooled samples"), "no AUROC"
 
 
 def test_connection_errors_and_relay_dependencies_are_reported() -> None:
@@ -250,7 +250,7 @@ def test_quality_mentions_dp_noise() -> None:
     noisy = replace(study("digits", "training"), epsilon=2.0)
     quality = healthy(judged=EvaluationView(62, Metrics(0.9, 0.1, 50)), study="digits", studies=[noisy]).quality
     assert quality is not None
-    assert quality.detail == "version 62, on 50 samples from all sites, with DP noise"
+    assert quality.detail == "version 62, on 50 pooled samples, with DP noise"
 
 
 def test_trend_compares_latest_model_with_best() -> None:

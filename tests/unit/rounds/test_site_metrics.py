@@ -45,6 +45,18 @@ def test_loss_breaks_ties_if_some_site_improves() -> None:
     assert not sites.vote(reports(tied, tied, tied, tied), STUDY, 4).is_better
 
 
+def test_loss_decides_while_the_monitored_metric_is_constant() -> None:
+    tied, sites = replace(BEST, loss=0.4), history(*[BEST] * 4)
+    assert sites.vote(reports(*[tied] * 4), STUDY, 4, is_constant=True).is_better
+    assert not sites.vote(reports(tied, BEST, BEST, BEST), STUDY, 4, is_constant=True).is_better
+
+
+@pytest.mark.parametrize("current", [Metrics(0.8, 0.1, 1000), Metrics(0.8, 1e15, 1000, own={"dice": 1.0})])
+def test_model_with_a_nan_is_not_better(current: Metrics) -> None:
+    study = Study("s", rounds=Rounds(watch="dice", better="higher"))
+    assert not history(*[replace(BEST, own={"dice": 0.9})] * 3).vote(reports(*[current] * 3), study, 3).is_better
+
+
 def test_site_without_the_monitored_metric_votes_by_the_loss() -> None:
     study = Study("s", rounds=Rounds(watch="auroc"))
     assert history(*[BEST] * 3).vote(reports(*[Metrics(0.1, 0.4, 1000)] * 3), study, 3).is_better

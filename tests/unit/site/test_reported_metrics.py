@@ -71,7 +71,10 @@ def test_sample_counts_may_be_tensors_but_not_fractions():
         to_count("samples", 0.8)
 
 
-@pytest.mark.parametrize("names", [("eval_loss", "eval_accuracy"), ("val/loss", "val_acc"), ("Loss", "acc")])
+@pytest.mark.parametrize(
+    "names",
+    [("eval_loss", "eval_accuracy"), ("val/loss", "val_acc"), ("Loss", "acc"), ("val_loss_epoch", "val_acc_epoch")],
+)
 def test_usual_names_for_loss_and_accuracy_are_recognized(names):
     result = pooled((dict(zip((*names, "train_loss"), (2.0, 0.25, 1.0), strict=True)), 10))
     assert (result.loss, result.accuracy, result.own) == (2.0, 0.25, {"train loss": 1.0})
@@ -115,6 +118,10 @@ def test_custom_metric_is_averaged_over_the_sites_that_define_it():
     assert pooled(*sites).own == {"dice": 0.4}
     [warning] = convert_report(report(*sites[2]), order_for(sites[0][0])).warnings
     assert "iou" in warning
+
+
+def test_prefixed_f1_is_the_built_in_metric():
+    assert pooled(({"eval_loss": 1, "eval_f1": 0.5}, 10)).f1 == 0.5
 
 
 def test_accuracy_alone_gives_the_error_rate_as_loss():

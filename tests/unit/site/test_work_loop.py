@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from appliance.common.errors import OperatorError
 from appliance.common.metrics import without_internal_metrics
+from appliance.common.settings import Rounds
 from appliance.common.study import Study
 from appliance.site import Site, connection, server, work_loop, work_queue
 from appliance.site.client import RoundOverError
@@ -82,11 +83,34 @@ def test_initial_model_is_evaluated_and_submitted_untrained(node, site):
     live["w"] += 5
     assignment = node.assign(order(node, "first"))
     work = next(loop)
-    assert (work.kind, work.epochs, work.weights["w"].tolist()) == ("judge", 0, [0, 0])
+    assert (work.kind, work.epochs, work.weights["w"].tolist()) == ("describe", 0, [0, 0])
     assert safetensors.numpy.load(site.model(work.base))["w"].tolist() == [0, 0]
     assert work.submit(live, samples=10, metrics=METRICS)
     assert submitted(node, assignment) == [0, 0]
     assert without_internal_metrics(assignment.wait().metrics) == ("dice",)
+
+
+def test_program_that_evaluates_only_for_judge_can_name_the_watched_metric(node, loop):
+    study = Study("s", rounds=Rounds(watch="dice", better="higher"))
+    assignment = node.assign(WorkOrder("first", 1, None, study))
+    assert next(loop).submit({}, samples=10)
+    work = next(loop)
+    assert (work.kind, work.submit({}, samples=10, metrics=METRICS)) == ("judge", True)
+    assert without_internal_metrics(node.wait_for_result(assignment).metrics) == ("dice",)
+
+
+def test_statistics_round_does_not_erase_the_names_for_the_next_study(node, loop):
+    for kind, metrics in (("train", METRICS), ("describe", {}), ("first", {})):
+        assignment = node.assign(order(node, kind))
+        next(loop).submit(weights(2), samples=10, metrics=metrics)
+    assert without_internal_metrics(node.wait_for_result(assignment).metrics) == ("dice",)
+
+
+@pytest.mark.parametrize("metrics", [(0.4, 0.9), [{"val_loss": 0.4}]])
+def test_metrics_that_are_no_dictionary_are_rejected(node, loop, metrics):
+    node.assign(order(node))
+    with pytest.raises(OperatorError):
+        next(loop).submit(weights(2), samples=10, metrics=metrics)
 
 
 def test_study_with_an_initial_model_starts_from_it(node, loop):

@@ -12,9 +12,10 @@ from sklearn.metrics import roc_auc_score
 from torch import nn
 from torch.nn import functional
 
-from appliance.aggregation.counts import MAX_LOSS, Counts
+from appliance.aggregation.counts import Counts
 from appliance.aggregation.serialization import serialize
 from appliance.common.errors import OperatorError
+from appliance.common.model_metadata import MAX_LOSS
 from appliance.common.settings import Privacy, Rounds, Training
 from appliance.common.study import Study
 from appliance.trainer.privacy.noisy_statistics import PerSampleEvaluator

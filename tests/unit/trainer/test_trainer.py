@@ -12,13 +12,12 @@ import pytest
 import safetensors.numpy
 import torch
 
-from appliance.aggregation.counts import MAX_LOSS
 from appliance.aggregation.fedavg import FedAvg
 from appliance.aggregation.lazy_arrays import flatten_arrays
 from appliance.aggregation.serialization import parse, serialize, serialize_model, state_name
 from appliance.aggregation.update_validation import parse_update
 from appliance.common.errors import OperatorError, RemoteError
-from appliance.common.model_metadata import Metrics
+from appliance.common.model_metadata import MAX_LOSS, Metrics
 from appliance.common.settings import Data, Machine, Training
 from appliance.trainer import datasets
 from appliance.trainer.image_tasks import Ann, AnnTask

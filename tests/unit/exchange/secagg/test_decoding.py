@@ -9,10 +9,10 @@ import pytest
 from msgspec.structs import replace
 
 from appliance.aggregation.column_statistics import ColumnSums
-from appliance.aggregation.counts import MAX_EVALUATED_SAMPLES, MAX_LOSS, Counts
+from appliance.aggregation.counts import MAX_EVALUATED_SAMPLES, Counts
 from appliance.aggregation.serialization import parse_model
 from appliance.common.metrics import REGRESSION_MEANS
-from appliance.common.model_metadata import MAX_SAMPLES, Metrics, Norms, SiteReport
+from appliance.common.model_metadata import MAX_LOSS, MAX_SAMPLES, Metrics, Norms, SiteReport
 from appliance.common.settings import SERVER_OPTIMIZERS, Aggregation
 from appliance.exchange.secagg.decoding import InvalidSumError
 from appliance.exchange.secagg.encoding import SCALE
