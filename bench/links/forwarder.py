@@ -45,7 +45,6 @@ def forward(taps: list[int], loss: float, delay_s: float, seed: int) -> None:
         readable, _, _ = select.select([sys.stdin.fileno(), *taps], [], [], timeout_s)
         if sys.stdin.fileno() in readable:
             return
-        now = time.monotonic()
         for source in readable:
             for frame in _read_frames(source):
                 target = by_address.get(frame[:6])
@@ -54,8 +53,8 @@ def forward(taps: list[int], loss: float, delay_s: float, seed: int) -> None:
                     for tap in set(taps) - {source} if target is None else {target}:
                         _write_frame(tap, frame)
                 elif target is not None and losses.random() >= loss:
-                    delayed.append((now + delay_s, target, frame))
-        while delayed and delayed[0][0] <= now:
+                    delayed.append((time.monotonic() + delay_s, target, frame))
+        while delayed and delayed[0][0] <= time.monotonic():
             _write_frame(*delayed.popleft()[1:])
 
 
