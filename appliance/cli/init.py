@@ -203,8 +203,8 @@ def _verify(plan: ClusterPlan, configs: Sequence[Config], *, has_data_option: bo
     for path, names in columns.items():
         if missing := sorted({name for others in columns.values() for name in others} - set(names)):
             _warn(
-                f"{os.path.relpath(path)} lacks columns that another table has: {', '.join(missing)[:200]}. Leave them out of the "
-                "study, or map their names in this site's node.toml."
+                f"{os.path.relpath(path)} lacks columns that another table has: {', '.join(missing)[:200]}. "
+                "Leave them out of the study, or map their names in this site's node.toml."
             )
 
 
