@@ -278,7 +278,7 @@ def _finite(logits: NDArray[np.floating]) -> NDArray[np.float64]:
 def _total_millionths(mean: float, samples: int) -> int:
     """Return the total loss in millionths, given the mean loss and the number of samples."""
     return (
-        MAX_LOSS * _MILLION * samples
+        MAX_LOSS * _MILLION * int(samples)  # a NumPy integer would overflow
         if math.isnan(mean)
         else round(min(max(mean, -MAX_LOSS), MAX_LOSS) * _MILLION * samples)
     )

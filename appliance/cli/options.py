@@ -31,7 +31,9 @@ def with_config(text: str) -> str:
     if context is None or context.get_parameter_source("file") is not ParameterSource.COMMANDLINE:
         return text
     option = f" --config {shlex.quote(str(context.params['file']))}"
-    return re.sub(rf"{PROGRAM} study (pause|resume|stop|wait) [\w.-]+", lambda found: found[0] + option, text)
+    return re.sub(
+        rf"{PROGRAM} (study (pause|resume|stop|wait)|model list --study) [\w.-]+", lambda found: found[0] + option, text
+    )
 
 
 def program_command() -> str:

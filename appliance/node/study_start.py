@@ -102,10 +102,9 @@ class StudyStarter:
             self._executor.spawn(self._start_first_study(self._first_study_file))
 
     def _abandon_trial(self) -> None:
-        """Give up a trial that still waits for its initial model, which another study's program would never create."""
+        """End a trial's wait for its initial model, which another study's program would never create."""
         if self._trial_assignment is not None:
             self._trial_assignment.cancel("stop")
-            self._trial_assignment = self._first_study_file = None
 
     def _may_start(self, now: Monotonic) -> bool:
         core = self._core
@@ -117,10 +116,11 @@ class StudyStarter:
             content = await asyncio.to_thread(read_initial_model, study, file.parent)
             await self.start(study, None if content is None else await self._store_initial_model(content))
         except OperatorError as error:
-            if self.is_starting_first_study:
+            is_abandoned = self._trial_assignment is not None and self._trial_assignment.ending == "stop"
+            if not self._core.studies.has_history and not is_abandoned:
                 self._executor.report_fault("study", error)
         finally:
-            self._is_starting = False
+            self._is_starting, self._trial_assignment = False, None
 
     async def _store_initial_model(self, content: bytes) -> Digest:
         digest = await asyncio.to_thread(self._models.put, content)
@@ -247,7 +247,7 @@ class StudyStarter:
         assignment = jobs.assign(WorkOrder("first", self._core.studies.next_round, base, study))
         if not study.is_trial:
             self._abandon_trial()
-        elif self.is_starting_first_study:
+        elif self._is_starting:
             self._trial_assignment = assignment
         job = functools.partial(jobs.create_initial_model, assignment)
         self._thread.submit(job, functools.partial(_set_result, future), functools.partial(_set_exception, future))

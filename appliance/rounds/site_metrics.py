@@ -93,12 +93,14 @@ class SiteHistory(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
             current = metrics[site]
             metric = _informative_metric(study.rounds.monitored_metric, current, best)
             gain = metric.improvement(metric.get_value(current) or 0.0, metric.get_value(best) or 0.0)
-            # A custom metric that only the best model has was NaN for this one.
-            is_undefined = study.rounds.watch in best.own.keys() - current.own.keys()
-            if not is_undefined and current.loss < MAX_LOSS:
-                improved += gain > 0
-                # Ties are common on a small validation set.
-                better += gain > 0 or (gain == 0 and current.loss < best.loss)
+            defects, best_defects = (_defects(each, study.rounds.watch) for each in (current, best))
+            if defects > best_defects:
+                gain = -1.0
+            elif defects < best_defects and site in self.reference:  # another site's reference may be forged
+                gain = 1.0
+            improved += gain > 0
+            # Ties are common on a small validation set.
+            better += gain > 0 or (gain == 0 and current.loss < best.loss)
             if site in self.reference:
                 worse += is_much_worse(metric, current, best, self.untrained.get(site), study.aggregation.most_drop)
         # With at most f reports, a majority is still safer than pooled metrics, which one site could forge.
@@ -126,6 +128,11 @@ class SiteHistory(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
 
 def _site_metrics(reports: dict[NodeName, SiteReport]) -> dict[NodeName, Metrics]:
     return {site: report.metrics for site, report in reports.items() if report.metrics is not None}
+
+
+def _defects(metrics: Metrics, watch: str) -> tuple[bool, bool]:
+    """Return whether the loss was NaN, and whether a custom metric of this name was. Such a model loses to others."""
+    return metrics.loss >= MAX_LOSS, watch not in metrics.own
 
 
 def _informative_metric(monitored: MetricSpec, *models: Metrics) -> MetricSpec:

@@ -52,9 +52,15 @@ def test_loss_decides_while_the_monitored_metric_is_constant() -> None:
 
 
 @pytest.mark.parametrize("current", [Metrics(0.8, 0.1, 1000), Metrics(0.8, 1e15, 1000, own={"dice": 1.0})])
-def test_model_with_a_nan_is_not_better(current: Metrics) -> None:
+def test_model_with_a_nan_loses_to_one_without(current: Metrics) -> None:
     study = Study("s", rounds=Rounds(watch="dice", better="higher"))
-    assert not history(*[replace(BEST, own={"dice": 0.9})] * 3).vote(reports(*[current] * 3), study, 3).is_better
+    valid = replace(BEST, own={"dice": 0.9})
+    assert not history(*[valid] * 3).vote(reports(*[current] * 3), study, 3).is_better
+    assert history(*[current] * 3).vote(reports(*[valid] * 3), study, 3).is_better
+
+
+def test_monitored_metric_decides_if_the_loss_is_always_nan() -> None:
+    assert history(*[replace(BEST, loss=1e15)] * 3).vote(reports(*[replace(BETTER, loss=1e15)] * 3), STUDY, 3).is_better
 
 
 def test_site_without_the_monitored_metric_votes_by_the_loss() -> None:
