@@ -98,7 +98,7 @@ def value_counts(table: Table, file_name: str, *, as_text: bool = False) -> Coun
     With ``as_text``, codes that are equal as numbers stay apart, such as the diagnoses 250.1 and 250.10.
     """
     spellings, counts = dict[Decimal | str, str](), Counter[str]()
-    for cell, count in table.cell_counts(file_name).most_common():
+    for cell, count in table.raw_value_counts(file_name).most_common():
         if not is_missing(value := normalize_value(cell)):
             key = value if as_text else code_value(value)
             counts[spellings.setdefault(key, cell if isinstance(key, str) else value)] += count

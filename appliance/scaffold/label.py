@@ -10,10 +10,10 @@ import numpy as np
 
 from appliance.common.errors import OperatorError
 from appliance.scaffold.columns import MIN_VALUE_ROWS, sort_values, value_counts
+from appliance.trainer.tabular.options import MAX_TABLE_CLASSES
 from appliance.trainer.tabular.table import Table
 from appliance.trainer.tabular.value_matching import CodeList, code_value, is_missing, normalize_value
 
-MAX_CLASSES = 256
 _MAX_NUMERIC_CLASSES = 10
 _BINARY = 2
 _POSITIVE = re.compile(r"y|yes|t|true|pos|positive|\+|ja|j|oui|si|sí|m|malignant|present|fraud|>.*")
@@ -69,7 +69,7 @@ def infer_label(
             raise OperatorError(f"{error}. If the label has classes, use --classification") from None
     if len(counts) < _BINARY:
         raise OperatorError(f"{name} has only one value at this site; name all classes: --class A --class B")
-    if len(counts) > MAX_CLASSES or (2 * len(counts) > counts.total() and len(counts) > _MAX_NUMERIC_CLASSES):
+    if len(counts) > MAX_TABLE_CLASSES or (2 * len(counts) > counts.total() and len(counts) > _MAX_NUMERIC_CLASSES):
         raise OperatorError(
             f"{name} has {len(counts)} distinct values in {counts.total()} rows, too many for classes; "
             "choose another --label"
@@ -109,7 +109,7 @@ def _missing_label_warnings(table: Table, file_name: str, classes: Sequence[str]
     listed = set(map(normalize_value, classes))
     missing = {
         cell: count
-        for cell, count in table.cell_counts(file_name).items()
+        for cell, count in table.raw_value_counts(file_name).items()
         if is_missing(value := normalize_value(cell)) and value not in listed
     }
     if not missing:

@@ -137,7 +137,7 @@ class WorkLoop:
             with self._heartbeats(work):
                 yield work
                 if work.needs_metrics and not work.is_submitted:
-                    work = work.as_final_evaluation()
+                    work = work.as_judge_work()
                     yield work
         except GeneratorExit:
             work.fail("the training program ended while it evaluated the initial model; see its output")
@@ -247,7 +247,7 @@ class _InitialEvaluation(_LoopWork):
         self.is_submitted = False
         self.needs_metrics = kind == "describe" and self.study["rounds"]["watch"] not in ("accuracy", "loss")
 
-    def as_final_evaluation(self) -> "_InitialEvaluation":
+    def as_judge_work(self) -> "_InitialEvaluation":
         return _InitialEvaluation(self._loop, self.order, self.initial, "judge")
 
     def _send(self, result: Result) -> bool:

@@ -39,7 +39,8 @@ export function metricValue(metrics, metric) {
 /** The metrics that have a value in any of the results, beginning with `first`. */
 export function availableMetrics(results, first) {
   const custom = new Set();
-  for (const metrics of results) for (const name in metrics?.own) custom.add(customName(name));
+  // A training program's F1 or AUROC is both a custom and a built-in metric.
+  for (const metrics of results) for (const name in metrics?.own) if (metrics[name] !== metrics.own[name]) custom.add(customName(name));
   return [...new Set([first, ...custom, ...LABELS.keys()])].filter((metric) => results.some((metrics) => metricValue(metrics, metric) !== null));
 }
 

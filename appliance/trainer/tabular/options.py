@@ -17,6 +17,7 @@ from appliance.common.text_sanitizing import escape_unprintable
 from appliance.trainer.tabular.value_matching import normalize_value
 
 _Values = Annotated[list[str], Meta(min_length=1, max_length=1000)]
+MAX_TABLE_CLASSES = 256
 MAX_TARGET = 1e15
 """Bound on the absolute value of a regression target. Larger values are usually placeholders for missing data."""
 _ColumnName = Annotated[str, Meta(min_length=1)]
@@ -72,7 +73,9 @@ class Options(Section, frozen=True):
     """
 
     label: str
-    classes: Annotated[list[str], Meta(min_length=2, max_length=256)] = msgspec.field(default_factory=list)
+    classes: Annotated[list[str], Meta(min_length=2, max_length=MAX_TABLE_CLASSES)] = msgspec.field(
+        default_factory=list
+    )
     numbers: Annotated[tuple[str, ...], Meta(max_length=MAX_COLUMNS)] = ()
     categories: dict[str, _Values | HashBuckets] = msgspec.field(default_factory=dict)
     hidden: Annotated[tuple[Annotated[int, Meta(ge=1, le=65_536)], ...], Meta(max_length=16)] = (64, 32)

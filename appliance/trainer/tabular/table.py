@@ -361,8 +361,8 @@ class Table:
         cells = pc.unique(self._text(self._index_by_unique_name[name]).drop_null()).to_pylist()
         return any(map(self.file.encoding.is_ambiguous, cells))
 
-    def cell_counts(self, name: str) -> Counter[str]:
-        """Count the cells of one of ``names``, mapped and stripped but not normalized."""
+    def raw_value_counts(self, name: str) -> Counter[str]:
+        """Count the values of one of ``names``, mapped and stripped but not normalized."""
         study_name, counts = self._mapping.study_name(name), Counter[str]()
         cells, _, indices = self._encode(study_name, self._index_by_unique_name[name])
         mapped = self._mapping.translate(study_name, cells)
