@@ -19,6 +19,9 @@ AtLeastOne = Annotated[int, Meta(ge=1, le=2**63 - 1)]
 AtLeastZero = Annotated[int, Meta(ge=0, le=2**63 - 1)]
 Host = Annotated[str, Meta(pattern=r"^[A-Za-z0-9._:%-]{1,255}$")]
 """A host name or an IP address. An IPv6 address may include a zone."""
+ClusterName = Annotated[str, Meta(pattern=r"^[A-Za-z0-9._-]{1,64}$")]
+OUTBOUND_ONLY_SUFFIX = ".invalid"
+"""Ends the host of a member that accepts no connections. No such name resolves (RFC 6761, 6.4)."""
 _HostPort = Annotated[str, Meta(pattern=r"^(\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9.-]{1,255}):[0-9]{1,5}$")]
 """``host:port``, with an IPv6 address in brackets."""
 
@@ -39,6 +42,11 @@ class Member(Section, frozen=True):
         """The address in the format of the consensus log."""
         return f"{self.host} {self.mesh_port} {self.consensus_port}"
 
+    @property
+    def is_outbound_only(self) -> bool:
+        """Whether the member has declared that it accepts no connections."""
+        return self.host.endswith(OUTBOUND_ONLY_SUFFIX)
+
 
 class Cluster(Section, frozen=True):
     """The cluster's initial membership, including this node. It must be identical on all founding nodes.
@@ -46,12 +54,14 @@ class Cluster(Section, frozen=True):
     Attributes:
         join: this node joins an existing cluster, and waits until the leader adds it.
         protocol: the protocol version with which a new cluster starts. A running cluster has its version in its log.
+        file: the cluster file, if each member has its own trust anchor. It provides the other keys.
     """
 
-    name: Annotated[str, Meta(pattern=r"^[A-Za-z0-9._-]{1,64}$")]
+    name: ClusterName
     members: dict[NodeName, Member]
     join: bool = False
     protocol: Literal[1, 2] = 1
+    file: Path | None = None
 
     @property
     def founding_protocol(self) -> int:

@@ -11,6 +11,7 @@ import msgspec
 
 from appliance.common.errors import ConfigurationError, OperatorError
 from appliance.common.ids import DataName, NodeName
+from appliance.common.members import parse_address
 from appliance.common.settings import (
     Cluster,
     Consensus,
@@ -27,13 +28,27 @@ from appliance.common.settings import (
 )
 from appliance.common.sizes import DEFAULT_MESSAGE_BYTES
 from appliance.common.training_hours import Hours
-from appliance.config.toml import parse_typed, read_config_text
+from appliance.config.cluster_file import member_file_path, read_cluster_file, read_member_file
+from appliance.config.toml import convert_typed, parse_toml, read_config_text
 from appliance.consensus.addresses import initial_membership
 from appliance.raft.membership import check_size
 
 DEFAULT_PATH = Path("/etc/p2pfl-node/node.toml")
 
 MAX_PORT = 65535
+MEMBER_PKI = Path("pki/member")
+"""The directory with a member's keys and certificates under its own trust anchor, relative to the cluster file's."""
+
+
+def member_identity(directory: Path) -> Identity:
+    """Return the identity files of a member whose cluster file is in ``directory``."""
+    pki = directory / MEMBER_PKI
+    return Identity(pki / "ca.pem", pki / "node.pem", pki / "node.key")
+
+
+def consensus_key_path(directory: Path) -> Path:
+    """Return the consensus key file of a member whose cluster file is in ``directory``."""
+    return directory / MEMBER_PKI / "consensus.key"
 
 
 class Config(Section, frozen=True):
@@ -58,6 +73,16 @@ class Config(Section, frozen=True):
         return self.cluster.members[self.node]
 
     @property
+    def own_identity(self) -> Identity:
+        """The files of this node's certificate: under its own trust anchor if it has one, or else the shared CA."""
+        return self.identity if self.cluster.file is None else member_identity(self.cluster.file.parent)
+
+    @property
+    def shared_identity(self) -> Identity | None:
+        """The files of this node's certificate from a shared CA. A node has both identities during a migration."""
+        return None if self.cluster.file is not None and self.identity == self.own_identity else self.identity
+
+    @property
     def peers(self) -> tuple[NodeName, ...]:
         """All other members, sorted by name."""
         return tuple(sorted(name for name in self.cluster.members if name != self.node))
@@ -80,12 +105,35 @@ def load(path: Path) -> Config:
         ConfigurationError: the message names the file, the key and the allowed values.
     """
     text = read_config_text(path, "; specify the file with --config or P2PFL_CONFIG")
-    config: Config = _resolve_paths(parse_typed(text, Config, path), path.parent.resolve())
+    content, base_dir = parse_toml(text, path), path.parent.resolve()
+    _add_cluster_file(content, base_dir, path)
+    config: Config = _resolve_paths(convert_typed(content, Config, path), base_dir)
     studies = config.studies
     if studies.first_optional and studies.first is not None and not os.path.lexists(studies.first):
         config = msgspec.structs.replace(config, studies=msgspec.structs.replace(studies, first=None))
     _validate(config, path)
     return config
+
+
+def _add_cluster_file(content: dict[str, Any], base_dir: Path, path: Path) -> None:
+    """Fill in the keys that follow from ``cluster.file``. Values of a wrong type are left to the conversion."""
+    cluster, node = content.get("cluster"), content.get("node")
+    if not (isinstance(cluster, dict) and isinstance(cluster.get("file"), str) and isinstance(node, str)):
+        return
+    file_path = base_dir / cluster["file"]
+    file, own = read_cluster_file(file_path), read_member_file(member_file_path(file_path.parent, node))
+    if cluster.setdefault("name", file.name) != file.name:
+        raise ConfigurationError(f"{path}: cluster.name: differs from the name in {file_path}, which is {file.name}")
+    latest = file.latest
+    if file.is_export or "members" not in cluster:
+        cluster.update(join=node not in latest.voters, protocol=2)
+    records = {name: record for name, record in latest.anchored_records.items() if name in latest.voters}
+    members = {name: parse_address(record.address) for name, record in {**records, node: own.record}.items()}
+    if isinstance(configured := cluster.get("members", {}), dict):
+        # After a migration, only the node's own entry still has a use: it is the address to listen on.
+        kept = {name: each for name, each in configured.items() if name == node or not file.is_export}
+        cluster["members"] = {**msgspec.to_builtins(members), **kept}
+    content.setdefault("identity", msgspec.to_builtins(member_identity(file_path.parent), enc_hook=str))
 
 
 def _resolve_paths(value: Any, base_dir: Path) -> Any:
@@ -113,6 +161,8 @@ def _validate(config: Config, path: Path) -> None:
         reject("cluster.join", "is true, but cluster.members has no other node: list the running cluster's members")
     if config.cluster.join and config.consensus.engine == "raftos":
         reject("cluster.join", "is true, but the raftos engine does not support adding nodes")
+    if config.cluster.file is not None and config.consensus.engine == "raftos":
+        reject("cluster.file", "needs the built-in consensus engine: raftos signs nothing")
     if config.consensus.engine == "raftos" and config.consensus.raftos_secret is None:
         reject("consensus.raftos_secret", "is missing: raftos needs a file of 32 random bytes, the same on all nodes")
     _validate_addresses(config.cluster, config.consensus.engine, reject)
@@ -173,6 +223,8 @@ def _validate_addresses(cluster: Cluster, engine: str, reject: Callable[[str, st
         check_size(initial_membership(cluster))
     except OperatorError as error:
         reject("cluster.members", str(error))
+    if cluster.file is not None:
+        return  # the log has the current addresses
     for port in ("mesh_port", "consensus_port") if engine == "raftos" else ("mesh_port",):
         owners: dict[tuple[str, int], NodeName] = {}
         for name, member in members.items():

@@ -32,7 +32,7 @@ def read_config_text(path: Path, hint: str = "") -> str:
 
 def parse_typed(text: str, target_type: type[T], path: Path | str) -> T:
     """Parse TOML text into a typed value. Raises ConfigurationError; ``path`` is only used in its message."""
-    return convert_typed(_parse_toml(text, path), target_type, path)
+    return convert_typed(parse_toml(text, path), target_type, path)
 
 
 def convert_typed(content: dict[str, object], target_type: type[T], path: Path | str) -> T:
@@ -45,7 +45,8 @@ def convert_typed(content: dict[str, object], target_type: type[T], path: Path |
         ) from None
 
 
-def _parse_toml(text: str, path: Path | str) -> dict[str, object]:
+def parse_toml(text: str, path: Path | str) -> dict[str, object]:
+    """Parse TOML text. Raises ConfigurationError; ``path`` is only used in its message."""
     try:
         return tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:

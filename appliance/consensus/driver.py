@@ -21,7 +21,8 @@ from appliance.consensus.driver_dependencies import Signer, StateMachine, Transp
 from appliance.consensus.peer_liveness import Liveness, PeerAddresses
 from appliance.consensus.status import ConsensusStatus, LogFaultMonitor, build_status
 from appliance.raft.core import Raft
-from appliance.raft.membership import bootstrap_alternatives
+from appliance.raft.hard_state import VoterHistory
+from appliance.raft.membership import Membership, bootstrap_alternatives
 from appliance.raft.membership import decode_membership as membership_of_entry
 from appliance.raft.messages import Entry, Index, RaftMessage, check_proposal, decode, encode
 from appliance.raft.ready import Ready, RoleChange
@@ -62,6 +63,8 @@ class ConsensusDriver:
         compact_after: the number of committed entries between snapshots.
         signer: signs this node's votes, and verifies those of others.
         joins: this node is joining a running cluster, and waits until the leader adds it.
+        history: the founders and the voter changes in the cluster file, if the members have their own trust anchors.
+        abstains: this node signs no votes until ``end_abstention``.
 
     Raises OperatorError on entry (StateError for a problem with the directory).
     """
@@ -80,6 +83,8 @@ class ConsensusDriver:
         signer: Signer,
         compact_after: int = SNAPSHOT_INTERVAL_ENTRIES,
         joins: bool = False,
+        history: VoterHistory | None = None,
+        abstains: bool = False,
     ) -> None:
         self._node = node
         self._cluster = cluster
@@ -95,6 +100,10 @@ class ConsensusDriver:
         self._alternatives = bootstrap_alternatives(configured, node, cluster.members[node].address)
         # A joining node has no vote until it is promoted, so its bootstrap membership excludes it.
         self._bootstrap = configured.without(node) if joins else configured
+        self._known_changes = () if history is None else history.changes
+        if history is not None:
+            self._bootstrap, self._alternatives = history.first, []
+        self._abstains = abstains
         self._inbox: list[Callable[[Monotonic], None]] = []
         self._waiters: list[asyncio.Future[None]] = []
         self._peer_addresses = PeerAddresses()
@@ -139,6 +148,10 @@ class ConsensusDriver:
                 is_well_formed=self._is_well_formed,
                 validate=self._state_machine.validate,
             )
+            self._raft.set_abstaining(abstains=self._abstains)
+            for change in self._known_changes:
+                with contextlib.suppress(RemoteError):  # the file is from before a disaster recovery
+                    self._raft.step(self._node, change, now)
             self._transport.attach(self._on_message, self._on_peer_connected, self._on_peer_disconnected)
             self._task = asyncio.create_task(self._run(), name="consensus")
             self._stack = stack.pop_all()
@@ -184,6 +197,19 @@ class ConsensusDriver:
         Returns once the change is durable here. Raises OperatorError if the change is rejected.
         """
         await self._call(lambda now: self._raft.remove_member(node, now))
+
+    async def propose_membership(self, membership: Membership) -> None:
+        """Propose a membership that is one change away. Returns and raises like ``add_member``."""
+        await self._call(lambda now: self._raft.propose_membership(membership, now))
+
+    def end_abstention(self) -> None:
+        """Sign votes again."""
+        self._raft.set_abstaining(abstains=False)
+
+    @property
+    def voter_history(self) -> VoterHistory:
+        """All voter changes that this node knows."""
+        return self._raft.voter_history
 
     async def enable_bft(self) -> None:
         """Enable Byzantine fault tolerance (BFT mode), irreversibly. Only the leader can do this.
@@ -321,12 +347,12 @@ class ConsensusDriver:
         self._wakeup.set()
 
     def announce_certificate(self) -> None:
-        """Send all known X.509 certificates to all peers. Call it after this node's certificate is renewed."""
+        """Send the trusted X.509 certificates to all peers. Call it after this node's certificate is renewed."""
         for peer in self._peer_addresses.addresses.keys() - {self._node}:
             self._send_certificates(peer)
 
     def _send_certificates(self, peer: NodeName) -> None:
-        for certificate in self._signer.certificates:
+        for certificate in self._signer.trusted_certificates:
             self._transport.send(peer, certificate)
 
     def _request_certificates(self, now: Monotonic) -> None:
@@ -398,8 +424,9 @@ class ConsensusDriver:
             # This node is joining, or was removed and may be added again. Its log may not list the current leader.
             others = {name: member for name, member in self._cluster.members.items() if name != self._node}
             members = {**others, **members}
-        # A node that is being removed stays a member until the removal is committed.
-        peers = {**resolve_members(self._raft.committed_members, self._cluster), **members}
+        # Until a change is committed, a removed node stays a member, and an address does not change.
+        peers = {**members, **resolve_members(self._raft.committed_members, self._cluster)}
+        members = {name: peers[name] for name in members}
         self._liveness.set_peers(peers.keys() - {self._node}, now)
         self._peer_addresses.set_members(peers, now)
         self._transport.set_members(self._peer_addresses.addresses)

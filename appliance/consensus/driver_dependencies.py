@@ -67,8 +67,8 @@ class Signer(SigningKeys, Protocol):
     """Set when a signature could not be verified, possibly because a certificate is missing."""
 
     @property
-    def certificates(self) -> list[bytes]:
-        """All known certificates (DER), to send to peers."""
+    def trusted_certificates(self) -> list[bytes]:
+        """The known certificates (DER) of the CAs that are still trusted, to send to peers."""
 
     def add_certificate(self, certificate: bytes) -> None:
         """Add a certificate from a peer. Raises RemoteError if it is not a node certificate of this cluster."""

@@ -22,6 +22,7 @@ from appliance.consensus.addresses import initial_membership
 from appliance.consensus.driver_dependencies import StateMachine
 from appliance.consensus.peer_liveness import Liveness
 from appliance.consensus.raftos_shim import JsonSerializer, TolerantCryptor, import_raftos, read_shared_secret
+from appliance.raft.hard_state import VoterHistory
 from appliance.raft.membership import Membership
 from appliance.raft.messages import Entry, Index
 from appliance.raft.ready import Role
@@ -151,6 +152,18 @@ class RaftosEngine:
     async def enable_bft(self) -> None:
         """Always raise OperatorError, because raftos has no Byzantine fault tolerance to enable."""
         raise OperatorError("the raftos engine trusts every member, and has no Byzantine fault tolerance")
+
+    async def propose_membership(self, membership: Membership) -> None:  # noqa: ARG002 - part of the interface
+        """Always raise OperatorError, because raftos does not support membership changes."""
+        raise OperatorError("the raftos engine does not support membership changes")
+
+    def end_abstention(self) -> None:
+        """Do nothing: raftos signs no votes."""
+
+    @property
+    def voter_history(self) -> VoterHistory:
+        """The configured voters, which never change."""
+        return VoterHistory(self.status().membership)
 
     def snapshot(self) -> None:
         """Return None, because raftos has no snapshots."""

@@ -14,6 +14,7 @@ from appliance.protocol.messages import (
     EnvelopeMessage,
     MeshMessage,
     RelayedEnvelope,
+    Revocations,
     SignedStatement,
     SnapshotReply,
     decode_statement,
@@ -21,11 +22,19 @@ from appliance.protocol.messages import (
 from appliance.protocol.secagg_messages import MaskedRanges, MaskedUpdate
 
 MAX_SMALL_MESSAGE_BYTES = 128 * 1024
-"""The size limit for messages that carry neither a model, nor data on each of its tensors, nor a snapshot."""
+"""The size limit for messages that carry neither a model, nor data on each of its tensors, nor a snapshot or a CRL."""
 
 LARGE_MESSAGE_TYPES = frozenset(
     wire_tag(kind)
-    for kind in (RelayedEnvelope, MaskedRanges, MaskedUpdate, EnvelopeMessage, SignedStatement, SnapshotReply)
+    for kind in (
+        RelayedEnvelope,
+        MaskedRanges,
+        MaskedUpdate,
+        EnvelopeMessage,
+        SignedStatement,
+        SnapshotReply,
+        Revocations,
+    )
 )
 
 

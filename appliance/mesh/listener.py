@@ -8,7 +8,7 @@ import os
 import socket
 import ssl
 from collections.abc import Callable
-from typing import Any, Protocol
+from typing import Protocol
 
 from aiohttp import web
 
@@ -17,6 +17,7 @@ from appliance.common.ids import NodeName
 from appliance.mesh.limits import EvictingSet, KeyedRateLimiter
 from appliance.mesh.misbehaviour_log import THIS_NODE, UNAUTHENTICATED, PeerFaultLog
 from appliance.pki.identity import ALPN_RELAY, ALPN_STREAM
+from appliance.pki.tls import AuthenticatedPeer, get_peer
 
 _KEEPALIVE_TIMEOUT_S = 90.0
 _READ_BUFFER_BYTES = 256 * 1024
@@ -50,8 +51,7 @@ class Connection(web.RequestHandler):
 
     Attributes:
         source: the client's address, without the port.
-        names: the DNS names in the client's certificate; empty before the handshake.
-        serial: the certificate's serial number.
+        peer: the client and its certificate; None before the handshake.
         is_closed: whether the connection has ended or was aborted.
         via: the member that relays the connection; empty for a direct connection.
     """
@@ -80,13 +80,17 @@ class Connection(web.RequestHandler):
             max_headers=_MAX_HEADERS,
         )
         self.source = source
-        self.names: tuple[str, ...] = ()
-        self.serial = 0
+        self.peer: AuthenticatedPeer | None = None
         self.is_closed = False
         self.via = via
         self._socket = sock
         self._tls_transport: asyncio.Transport | None = None
         self._observer = observer
+
+    @property
+    def names(self) -> tuple[NodeName, ...]:
+        """The client's name; none before the handshake."""
+        return () if self.peer is None else (self.peer.name,)
 
     @property
     def is_established(self) -> bool:
@@ -109,9 +113,7 @@ class Connection(web.RequestHandler):
         if self.is_closed:
             self.abort()
             return
-        certificate: dict[str, Any] = transport.get_extra_info("peercert") or {}
-        self.names = tuple(name for kind, name in certificate.get("subjectAltName", ()) if kind == "DNS")
-        self.serial = int(certificate.get("serialNumber", "0"), 16)
+        self.peer = get_peer(transport)
         kind = transport.get_extra_info("ssl_object").selected_alpn_protocol()
         if kind == ALPN_STREAM or (kind == ALPN_RELAY and self._socket is not None):
             self._observer.on_protocol_switch(self, self._tls_transport, kind)  # type: ignore[arg-type]  # assigned above

@@ -138,10 +138,10 @@ class HttpMesh:
             )
             client.open()
 
-    def set_identity(self, identity: NodeIdentity, revoked: Collection[int]) -> None:
+    def set_identity(self, identity: NodeIdentity) -> None:
         """Switch to a new certificate or trust store.
 
-        Inbound connections that use a ``revoked`` certificate are aborted immediately; other inbound connections are
+        Connections whose certificate is no longer trusted are aborted immediately; other inbound connections are
         unaffected. Outbound connections are re-established.
         """
         self._identity = identity
@@ -151,13 +151,13 @@ class HttpMesh:
         for client in self._clients.values():
             client.set_tls(self._tls)
         self._dialer.set_identity(identity)
-        self._server.abort_connections(revoked)
-        self.streams.reauthenticate(revoked)
+        self._server.reauthenticate(identity.peer_trust)
+        self.streams.reauthenticate(identity.peer_trust)
 
     @property
-    def serials(self) -> dict[NodeName, int]:
-        """The serial number of the certificate that each peer last connected with."""
-        return self._server.serials
+    def certificates(self) -> dict[NodeName, bytes]:
+        """The certificate (DER) that each peer last connected with."""
+        return self._server.certificates
 
     def _close_client(self, client: PeerClient) -> None:
         task = asyncio.get_running_loop().create_task(client.close())

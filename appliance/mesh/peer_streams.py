@@ -18,6 +18,7 @@ from appliance.common.errors import RemoteError
 from appliance.common.ids import Monotonic, NodeName
 from appliance.mesh.limits import BAN_DURATION_S, PeerQuota, RateLimits
 from appliance.mesh.stream import HELLO_TIMEOUT_S, ConsensusStream, FrameKind, Hello, decode_hello, decode_keepalive
+from appliance.pki.trust_store import TrustStore
 from appliance.protocol.versioning import PROTOCOL_VERSION
 
 DUPLICATE_WINDOW_S = 60.0
@@ -206,10 +207,10 @@ class PeerStreams:
         self._pending.append(stream)
         return stream
 
-    def abort_streams(self, serials: frozenset[int] | None = None) -> None:
-        """Abort the streams on which the peer presented one of these certificates, or all streams if None."""
+    def abort_streams(self, trust: TrustStore | None = None) -> None:
+        """Abort the streams whose certificate a trust store rejects, or all streams if None."""
         for stream in [*self._streams.values(), *self._pending]:
-            if serials is None or stream.serial in serials:
+            if trust is None or (stream.peer is not None and not stream.peer.is_trusted_by(trust)):
                 stream.abort()
 
     def renew(self) -> None:
@@ -357,6 +358,9 @@ class PeerStreams:
         except OSError as os_error:  # includes TimeoutError
             error, is_rejected = os_error, isinstance(os_error, ssl.SSLCertVerificationError)
             stream.abort(os_error)
+        except asyncio.CancelledError:
+            stream.abort()  # it is in no list yet, so ``close`` would leave it open
+            raise
         if is_rejected and not stream.via:
             self.abort_streams()  # a certificate was rejected: don't let older streams make the peer look reachable
         return "" if error is None else self._host.describe_error(self.peer, error)

@@ -14,6 +14,7 @@ import asyncio
 import contextlib
 import secrets
 import socket
+import weakref
 from collections import Counter, deque
 from collections.abc import Callable, Coroutine
 from typing import Any, Protocol
@@ -155,10 +156,13 @@ class Relay:
         self._relayed_transports: set[asyncio.Transport] = set()
         self._dial_back_count: Counter[NodeName] = Counter()
         self._tasks: set[asyncio.Task[None]] = set()
+        self._open_transports: weakref.WeakSet[asyncio.Transport] = weakref.WeakSet()
+        self._is_closed = False
 
     async def close(self) -> None:
-        """Abort all relayed connections and cancel pending dial-backs."""
-        for transport in list(self._relayed_transports):
+        """Abort all reverse and relayed connections, even those in a graceful shutdown, and cancel dial-backs."""
+        self._is_closed = True
+        for transport in list(self._open_transports):
             transport.abort()
         for task in self._tasks:
             task.cancel()
@@ -202,6 +206,7 @@ class Relay:
 
     async def _dial(self, to: NodeName, ticket: bytes, peer: NodeName = "") -> asyncio.Transport:
         transport = await self._dialer.dial(to, self._host.get_member(to), ALPN_RELAY, BufferedConnection())
+        self._open_transports.add(transport)
         name = peer.encode()
         transport.write(ticket + bytes([len(name)]) + name)
         return transport
@@ -237,6 +242,10 @@ class Relay:
 
     def accept(self, peer: NodeName, transport: asyncio.Transport) -> None:
         """Accept a connection on which a member will present a ticket."""
+        if self._is_closed:
+            transport.abort()
+            return
+        self._open_transports.add(transport)
         connection = BufferedConnection()
         transport.set_protocol(connection)
         connection.connection_made(transport)

@@ -24,6 +24,7 @@ from appliance.mesh.misbehaviour_log import THIS_NODE, UNAUTHENTICATED, PeerFaul
 from appliance.mesh.relay import BufferedConnection
 from appliance.mesh.stream_manager import StreamManager
 from appliance.pki.identity import ALPN_STREAM
+from appliance.pki.trust_store import TrustStore
 from appliance.protocol.messages import MeshMessage
 from appliance.protocol.transfer_messages import decode_blob_request
 
@@ -61,7 +62,7 @@ class Server:
         spool: creates files for large messages. None keeps them in memory.
 
     Attributes:
-        serials: the serial number of the certificate that each member last connected with.
+        certificates: the certificate (DER) that each member last connected with.
         throttled: the number of messages per member that were delayed or rejected by the rate limit.
     """
 
@@ -92,7 +93,8 @@ class Server:
         self._acceptor: TlsAcceptor | None = None
         self._streams: StreamManager | None = None
         self.throttled: Counter[NodeName] = Counter()
-        self.serials: dict[NodeName, int] = {}
+        self.certificates: dict[NodeName, bytes] = {}
+        self._trust: TrustStore | None = None
 
     # --- lifecycle ---------------------------------------------------------------------------------------------------
 
@@ -122,10 +124,11 @@ class Server:
         if self._acceptor is not None:
             self._acceptor.tls = tls
 
-    def abort_connections(self, serials: Collection[int]) -> None:
-        """Abort the connections that authenticated with these certificates."""
+    def reauthenticate(self, trust: TrustStore) -> None:
+        """Abort the connections whose certificate is no longer trusted, including those still in their handshake."""
+        self._trust = trust
         for connection in list(self._connections):
-            if connection.serial in serials:
+            if not self._is_trusted(connection):
                 connection.abort()
 
     def set_members(self, members: Collection[NodeName]) -> None:
@@ -150,11 +153,14 @@ class Server:
 
     def on_authenticated(self, connection: Connection) -> None:
         """Count a connection towards its member's limit. A non-member's connection stays unauthenticated."""
+        if not self._is_trusted(connection):
+            connection.abort()
+            return
         peer = self._identify_member(connection)
-        if peer is None or self._acceptor is None:
+        if peer is None or connection.peer is None or self._acceptor is None:
             return
         self._acceptor.release(connection)
-        self.serials[peer] = connection.serial
+        self.certificates[peer] = connection.peer.certificate
         for oldest in self._connections.add(connection, peer):
             self._fault_log.warn(peer, "has too many connections; closing the oldest")
             oldest.abort()
@@ -163,11 +169,11 @@ class Server:
         """Hand a non-HTTP connection over to the stream manager or its ``Relay``."""
         self.on_closed(connection)
         peer = self._identify_member(connection)
-        if self._streams is None:
+        if self._streams is None or not self._is_trusted(connection):
             transport.abort()
         elif alpn == ALPN_STREAM:
-            if peer is not None:
-                self.serials[peer] = connection.serial
+            if peer is not None and connection.peer is not None:
+                self.certificates[peer] = connection.peer.certificate
             self._streams.accept(connection.names, transport, connection.via)
         elif peer is not None:
             self._streams.relay.accept(peer, transport)
@@ -197,6 +203,9 @@ class Server:
     def on_internal_error(self, error: BaseException) -> None:
         """Log an unexpected exception in a request handler."""
         self._fault_log.log_internal_error(error)
+
+    def _is_trusted(self, connection: Connection) -> bool:
+        return self._trust is None or connection.peer is None or connection.peer.is_trusted_by(self._trust)
 
     def _identify_member(self, connection: Connection) -> NodeName | None:
         """Return the member that this connection authenticated as, or None for a non-member."""

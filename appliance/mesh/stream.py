@@ -16,6 +16,7 @@ from msgspec import Meta, Struct
 
 from appliance.common.errors import RemoteError
 from appliance.common.ids import NodeName
+from appliance.pki.tls import AuthenticatedPeer, get_peer
 
 MAX_FRAME_BYTES = 1024 * 1024
 """The maximum size of a frame's kind and payload together."""
@@ -148,7 +149,7 @@ class ConsensusStream(asyncio.Protocol):
         is_outbound: whether this node opened the connection.
         via: the relay node; empty for a direct connection.
         slot: the index among the two streams to the peer. For an inbound stream, None until the peer's ``HELLO``.
-        serial: the serial number of the peer's certificate.
+        peer: the peer and its certificate; None until the connection is established.
         created_at: the creation time, on the event loop's clock.
         handshake: resolves to None when the peer's ``HELLO`` arrives, or to the error that closed the stream before.
     """
@@ -157,7 +158,7 @@ class ConsensusStream(asyncio.Protocol):
         self.is_outbound = slot is not None
         self.slot = slot
         self.via = via
-        self.serial = 0
+        self.peer: AuthenticatedPeer | None = None
         self._loop = asyncio.get_running_loop()
         self.created_at = self._last_received_at = self._loop.time()
         self.handshake: asyncio.Future[BaseException | None] = self._loop.create_future()
@@ -173,7 +174,7 @@ class ConsensusStream(asyncio.Protocol):
         for option, value in _TCP_OPTIONS if sock is not None else ():
             with contextlib.suppress(OSError):  # an older kernel
                 sock.setsockopt(socket.IPPROTO_TCP, option, value)
-        self.serial = int(transport.get_extra_info("peercert")["serialNumber"], 16)
+        self.peer = get_peer(transport)
         self._keepalive_timer = self._loop.call_later(KEEPALIVE_INTERVAL_S, self._on_keepalive_timer)
         if self.slot is not None:
             self.send(FrameKind.HELLO, self._owner.hello_payload(self.slot))

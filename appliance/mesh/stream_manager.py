@@ -13,6 +13,7 @@ from appliance.mesh.peer_streams import PeerStreams
 from appliance.mesh.relay import Relay, Serve
 from appliance.mesh.stream import ConsensusStream, FrameKind
 from appliance.pki.identity import ALPN_STREAM
+from appliance.pki.trust_store import TrustStore
 
 _MessageCallback = Callable[[NodeName, bytes], None]
 _PeerCallback = Callable[[NodeName], None]
@@ -68,10 +69,10 @@ class StreamManager:
         await asyncio.gather(*self._closing)
         await self.relay.close()
 
-    def reauthenticate(self, revoked: Collection[int]) -> None:
-        """Handle a certificate change: abort streams with a revoked certificate, and reopen those this node dialed."""
+    def reauthenticate(self, trust: TrustStore) -> None:
+        """Abort the streams whose certificate is no longer trusted, and reopen those that this node dialed."""
         for peer_streams in self._peers.values():
-            peer_streams.abort_streams(frozenset(revoked))
+            peer_streams.abort_streams(trust)
             peer_streams.renew()
 
     def send(self, peer: NodeName, content: bytes) -> None:

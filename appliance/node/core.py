@@ -195,10 +195,6 @@ class NodeCore:
             actions += self.participant.on_leader_changed(now)
         return actions
 
-    def on_new_cluster_forced(self) -> None:
-        """After disaster recovery: drop the pending removal requests, which referred to the old cluster."""
-        self.studies.on_members_changed(())
-
     def snapshot(self) -> bytes:
         """Serialize the state that results from all committed entries."""
         return self.studies.encode()
@@ -228,7 +224,7 @@ class NodeCore:
                 actions += self._apply_entry(entry, now)
             elif entry.kind == "members":
                 membership = decode_membership(entry)
-                self.studies.on_members_changed(membership.names, membership.learners)
+                self.studies.on_members_changed(membership.entries, membership.learners)
             elif entry.kind == "leads" and self.role is Role.LEADER and entry.term == self.term:
                 actions += self.aggregator.start(self.term, self._next_plan(now), now)
                 if self._resigning:

@@ -7,10 +7,14 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+import msgspec
+
+from appliance.common.clock import wall_clock
 from appliance.common.errors import OperatorError, StateError
 from appliance.common.ids import Monotonic, Term
 from appliance.config.config import Config
 from appliance.node.core import NodeCore
+from appliance.node.handlers.membership import RESTORED_MARKER
 from appliance.raft.disaster_recovery import build_initial_state, force_new_cluster, recover_log
 from appliance.raft.membership import Membership
 from appliance.raft.messages import EntryId
@@ -61,9 +65,13 @@ class Recovery:
     def force_new_cluster(self) -> Path:
         """Replace the consensus state with a one-node cluster; return the old state's new path. Raises StateError."""
         config, log, backup = self._config, self._log, unused_path(self._directory.with_name("consensus.former"))
-        force_new_cluster(log, self._term, Membership({config.node: config.me.address}, {}, guarded=True))
+        record = log.membership.anchored_records.get(config.node)
+        if log.membership.is_anchored and record is None:
+            raise OperatorError(f"{config.node} is not a member of the cluster; recover from another surviving node")
+        own = config.me.address if record is None else msgspec.structs.replace(record, accepts_shared_ca=False)
+        self._core.studies.on_recovery(config.node, wall_clock().timestamp())
+        force_new_cluster(log, self._term, Membership({config.node: own}, {}, guarded=True))
         self._replay()
-        self._core.on_new_cluster_forced()
         state, compaction = build_initial_state(log, self._core.snapshot())
         try:
             with ConsensusLog(backup) as new_log:
@@ -73,6 +81,7 @@ class Recovery:
         except StateError:
             shutil.rmtree(backup, ignore_errors=True)
             raise
+        (config.state / RESTORED_MARKER).unlink(missing_ok=True)
         fsync_directory(config.state)
         return backup
 

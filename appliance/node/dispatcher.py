@@ -175,10 +175,11 @@ class Dispatcher:
     def on_members(self, members: Mapping[NodeName, Member]) -> None:
         """Consensus callback: the membership has changed."""
         self.history.record_members(members.keys(), self._services.wall_clock().timestamp())
+        membership = self._services.consensus.status().membership
+        self._services.credentials.set_membership(membership)
         self._services.mesh.set_members(members)
         self._services.verifier.set_members(members)
         # Learners do not count in rounds: they may not even be running.
-        membership = self._services.consensus.status().membership
         voters = frozenset(membership.voters) & members.keys()
         was_member, is_member = self._core.is_member, is_cluster_member(self._core.node, members, membership)
         self._dispatch(
@@ -306,7 +307,7 @@ class Dispatcher:
             log.info("%s is shutting down: %s", peer, ABSENCE_TEXTS[message.reason], extra={"peer": peer})
             return
         try:
-            self._services.credentials.install_crl(message.content)
+            self._services.credentials.install_crl(message.content, self._now())
         except StateError as error:
             self._executor.report_fault("state", error)
 
@@ -329,7 +330,7 @@ class Dispatcher:
         self.handlers.transfers.tick()
         self._services.consensus.set_grace(self.handlers.transfers.reporter.congestion.seconds(now))
         self.handlers.validation.tick()
-        self.handlers.requests.tick()
+        self.handlers.membership.tick()
         self._check_training_hours()
         self._check_trainer()
         check_duplicate_identities(self._services.mesh, self._executor)

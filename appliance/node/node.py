@@ -169,6 +169,7 @@ class RunningNode:
             **self._faults,
             **self._services.consensus.faults,
             **self._dispatcher.handlers.validation.faults,
+            **self._dispatcher.handlers.membership.faults,
             **keys,
         }
 

@@ -11,6 +11,8 @@ from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from cryptography import x509
+
 from appliance import __version__
 from appliance.common.clock import Clock
 from appliance.common.ids import NodeName, Term
@@ -34,7 +36,9 @@ from appliance.node.credentials import Credentials
 from appliance.node.dispatcher import Dispatcher
 from appliance.node.executor import Executor
 from appliance.node.full_disk import run_with_full_disk_retry
+from appliance.node.handlers.membership import RESTORED_MARKER
 from appliance.node.handlers.sealed import EnvelopeSender
+from appliance.node.identities import load_identities
 from appliance.node.injected_dependencies import Environment, WorkerFactory
 from appliance.node.monitoring.history import ElectionHistory
 from appliance.node.node import RunningNode
@@ -45,7 +49,6 @@ from appliance.node.trainer_process import supervise
 from appliance.node.training_hours import TrainingHours
 from appliance.operator.server import operator_api
 from appliance.pki.consensus_signer import ConsensusSigner
-from appliance.pki.identity import NodeIdentity
 from appliance.pki.leader_statements import StatementVerifier
 from appliance.protocol.messages import MeshMessage
 from appliance.protocol.transfer_messages import BlobRequest
@@ -212,7 +215,7 @@ async def running_node(
 ) -> AsyncIterator[RunningNode]:
     """Build a node: first the services, then the core, then the dispatcher."""
     clock = environment.clock
-    identity = NodeIdentity.load(config.identity, config.node)
+    identities = load_identities(config)
     async with contextlib.AsyncExitStack() as stack:
         models, updates = ModelStore(config.state / "models"), UpdateStore(config.state / "update")
         evaluations = EvaluationStore(config.state / "judgements")
@@ -237,13 +240,7 @@ async def running_node(
         callbacks = DispatcherProxy()
         aggregator = _start_worker(stack, environment.worker, "aggregator")
         executor = Executor(aggregator, clock)
-        credentials = Credentials(
-            config.identity,
-            identity,
-            config.state / "trust.pem",
-            executor,
-            on_change=lambda: _apply_credentials(services),
-        )
+        credentials = Credentials(identities, config.state, executor, on_change=lambda: _apply_credentials(services))
         spool = _spool_factory(config.state / "arriving")
         mesh = environment.mesh(
             config.node,
@@ -259,12 +256,13 @@ async def running_node(
             clock=clock,
         )
         signer = ConsensusSigner(
-            lambda: credentials.identity,
+            lambda: credentials.shared_identity,
             lambda: credentials.trust,
             config.cluster.name,
             config.state / "certificates.pem",
+            identities.consensus_keys,
         )
-        consensus = _create_engine(config, environment, callbacks, mesh.streams, signer)
+        consensus = _create_engine(config, environment, callbacks, mesh.streams, signer, history=identities.history)
         services = Services(
             consensus=consensus,
             mesh=mesh,
@@ -344,23 +342,29 @@ async def running_node(
 
 
 def _apply_credentials(services: Services) -> None:
-    """Apply a new identity or CRL to all services, and broadcast the CRLs to the peers."""
+    """Apply a new identity or CRL to all services, and broadcast new CRLs to the peers."""
     credentials, mesh = services.credentials, services.mesh
-    mesh.set_identity(credentials.identity, credentials.trust.revoked)
+    mesh.set_identity(credentials.identity)
     services.verifier.set_trust(credentials.trust)
     services.consensus.announce_certificate()
-    for peer, serial in mesh.serials.items():
-        if serial in credentials.trust.revoked:
+    for peer, certificate in mesh.certificates.items():
+        if credentials.trust.is_revoked(x509.load_der_x509_certificate(certificate)):
             remedy = f"issue a new one, or remove the node: p2pfl-node member remove {peer}"
             log.warning(
                 "the certificate of %s is revoked, so all nodes reject it; %s", peer, remedy, extra={"peer": peer}
             )
-    for crl in credentials.revocations():
+    for crl in credentials.drain_new_revocations():
         mesh.broadcast(crl)
 
 
 def _create_engine(
-    config: Config, environment: Environment, callbacks: DispatcherProxy, streams: Transport, signer: ConsensusSigner
+    config: Config,
+    environment: Environment,
+    callbacks: DispatcherProxy,
+    streams: Transport,
+    signer: ConsensusSigner,
+    *,
+    history: VoterHistory | None,
 ) -> ConsensusEngine:
     if config.consensus.engine == "raftos":
         return RaftosEngine(
@@ -382,6 +386,8 @@ def _create_engine(
         transport=streams,
         signer=signer,
         joins=config.cluster.join,
+        history=history,
+        abstains=(config.state / RESTORED_MARKER).exists(),
     )
 
 

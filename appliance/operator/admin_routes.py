@@ -11,14 +11,17 @@ from aiohttp import web
 
 from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest, StudyName, Version
+from appliance.common.members import member_fingerprint
 from appliance.common.study import Study
 from appliance.common.zero_copy import CHUNK_BYTES, Buffer, read_chunks
 from appliance.operator.auth import peer_user
 from appliance.operator.model_versions import VERSION_ALIASES, VersionAlias, default_study, resolve_alias
 from appliance.operator.node_interface import BackendSlot, NodeBackend
 from appliance.operator.read_routes import json_response
+from appliance.protocol.messages import MAX_CRL_BYTES
 from appliance.protocol.operator_requests import (
     AddMember,
+    AdmitMember,
     EnableBft,
     Finalize,
     RemoveMember,
@@ -27,10 +30,11 @@ from appliance.protocol.operator_requests import (
     SetApproval,
     SetStudyState,
     StartStudy,
+    UpdateMember,
 )
 
 MAX_DOCUMENT_BYTES = 128 * 1024
-"""Maximum body size in bytes for a CRL or a study. Other requests, except model uploads, are small."""
+"""Maximum body size in bytes for a study or a request. Other bodies, except models and CRLs, are small."""
 
 log = logging.getLogger(__name__)
 
@@ -79,7 +83,7 @@ def admin_routes(backend: BackendSlot) -> list[web.RouteDef]:
         return web.Response(status=204)
 
     async def submit_request(request: web.Request) -> web.Response:
-        operator_request = _parse_request(await request.read(), backend.node)
+        operator_request = _parse_request(await request.clone(client_max_size=MAX_DOCUMENT_BYTES).read(), backend.node)
         async with _audited(request, describe_request(operator_request)):
             await backend.node.submit_request(operator_request)
         return web.Response(status=204)
@@ -96,7 +100,7 @@ def admin_routes(backend: BackendSlot) -> list[web.RouteDef]:
             return json_response(msgspec.json.encode(backend.node.reload()))
 
     async def revoke(request: web.Request) -> web.Response:
-        content = await request.clone(client_max_size=MAX_DOCUMENT_BYTES).read()
+        content = await request.clone(client_max_size=2 * MAX_CRL_BYTES).read()  # PEM is larger than DER
         async with _audited(request, "uploads a CRL"):
             backend.node.revoke(content)
         return web.Response(status=202)
@@ -164,6 +168,11 @@ def describe_request(request: Request) -> str:
             description = f"adds {node} ({host})"
         case RemoveMember(node, wanted):
             description = f"removes {node}" if wanted else f"withdraws the request to remove {node}"
+        case AdmitMember(node, record, replaces, wanted):
+            action = f"{'replace the anchor of' if replaces else 'add'} {node} ({member_fingerprint(node, record)})"
+            description = f"{'asks' if wanted else 'withdraws the request'} to {action}"
+        case UpdateMember(record):
+            description = f"updates this member's record ({record.address.partition(' ')[0]!r})"
         case EnableBft():
             description = "enables Byzantine fault tolerance"
         case Finalize():

@@ -62,13 +62,15 @@ class Authority:
     certificate: x509.Certificate
 
     @classmethod
-    def create(cls, cluster: str, *, now: datetime | None = None) -> "Authority":
-        """Create a new CA for a cluster."""
+    def create(cls, cluster: str, *, now: datetime | None = None, is_anchor: bool = False) -> "Authority":
+        """Create a new CA for a cluster or, with ``is_anchor``, for the member that ``cluster`` names."""
         key = generate_key()
         subject = x509.Name(
             [
                 x509.NameAttribute(NameOID.ORGANIZATION_NAME, cluster),
-                x509.NameAttribute(NameOID.COMMON_NAME, "p2pfl-node authority"),
+                x509.NameAttribute(
+                    NameOID.COMMON_NAME, "p2pfl-node trust anchor" if is_anchor else "p2pfl-node authority"
+                ),
             ]
         )
         builder = _certificate_builder(subject, key.public_key(), CA_LIFETIME, now).issuer_name(subject)

@@ -16,9 +16,11 @@ from cryptography.hazmat.primitives.serialization import Encoding, load_pem_priv
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
 from appliance.common.settings import Identity
+from appliance.pki.anchors import find_chain, parse_authorities
 from appliance.pki.authority import certificate_pem, key_pem
 from appliance.pki.certificates import X509_ERRORS, get_node_name
 from appliance.pki.leader_statements import signed_content
+from appliance.pki.tls import MeshContext, shake_hands
 from appliance.pki.trust_store import TrustStore
 from appliance.storage.files import write_atomically
 from appliance.storage.secret_files import read_file, read_secret
@@ -41,9 +43,14 @@ class NodeIdentity:
         certificate: x509.Certificate,
         key: EllipticCurvePrivateKey,
     ) -> None:
-        self.node: NodeName = get_node_name(certificate) or ""
+        self.node: NodeName = trust.identify(certificate) or get_node_name(certificate) or ""
+        self.anchor = trust.anchors.get(self.node)
+        """The member's own trust anchor, as read from the files; None under a shared CA."""
         self.trust = trust
         """The trust store as read from the files. The node may know newer CRLs."""
+        self.peer_trust = trust
+        """The trust store that authenticates peers."""
+        self._chain = [] if self.anchor is None else find_chain(self.anchor, certificate)
         self._certificate = certificate
         self.certificate_der = certificate.public_bytes(Encoding.DER)
         self.expires_at = certificate.not_valid_after_utc
@@ -56,15 +63,16 @@ class NodeIdentity:
         self._key = key
 
     @classmethod
-    def load(cls, files: Identity, node: NodeName, *, now: datetime | None = None) -> Self:
-        """Load and validate a node's identity files.
+    def load(cls, files: Identity, node: NodeName, *, now: datetime | None = None, is_anchored: bool = False) -> Self:
+        """Load and validate a node's identity files. ``is_anchored``: the CA is the member's own, not a shared one.
 
         Raises:
             OperatorError: names the invalid file and the remedy.
         """
         now = now or datetime.now(UTC)
-        trust = TrustStore.read(files.ca)
+        shared = None if is_anchored else TrustStore.read(files.ca)
         certificate = read_certificate(files.certificate)
+        trust = shared or TrustStore.read_anchor(files.ca, node, certificate)
         key = _read_private_key(files.private_key)
         cert_path = files.certificate
         if key.public_key() != certificate.public_key():
@@ -72,21 +80,22 @@ class NodeIdentity:
                 f"{files.private_key}: this private key does not match the certificate {cert_path}; "
                 "install the key and certificate that belong together"
             )
-        ca = trust.find_issuer(certificate)
-        if ca is None:
+        chain = find_chain(trust.anchors[node], certificate) if is_anchored else [trust.find_issuer(certificate)]
+        authorities = [ca for ca in chain if ca is not None]
+        if not authorities:
             raise OperatorError(
                 f"{cert_path}: this certificate is not signed by the CA in {files.ca}; "
                 "have the cluster's CA issue one (p2pfl-node pki csr, then pki issue)"
             )
-        name = get_node_name(certificate)
+        name = trust.identify(certificate)
         if name != node:
             raise OperatorError(
                 f"{cert_path}: is the certificate of {name or 'no node'}, but this node is {node}; "
                 "correct the key `node` in the configuration, or install this node's certificate"
             )
-        for file, cert in ((files.ca, ca), (cert_path, certificate)):
+        for file, cert in (*((files.ca, ca) for ca in authorities), (cert_path, certificate)):
             _check_validity_period(file, cert, now)
-        identity = cls(files, trust, ca, certificate, key)
+        identity = cls(files, trust, min(authorities, key=lambda ca: ca.not_valid_after_utc), certificate, key)
         try:
             identity._load_cert_chain(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
         except ssl.SSLError as error:
@@ -94,7 +103,20 @@ class NodeIdentity:
                 f"{cert_path}: TLS can't use this certificate and its key ({error.reason}); have a new one issued "
                 "(p2pfl-node pki renew)"
             ) from None
+        if is_anchored:
+            identity._check_handshake()
         return identity
+
+    def _check_handshake(self) -> None:
+        """Raise OperatorError if peers would reject this certificate, for example for its extended key usage."""
+        try:
+            shake_hands(self.client_context(self.node, allow_revoked=True), self.server_context(allow_revoked=True))
+        except ssl.SSLError as error:
+            reason = error.verify_message if isinstance(error, ssl.SSLCertVerificationError) else error.reason
+            raise OperatorError(
+                f"{self._files.certificate}: peers would reject this certificate ({reason}); "
+                "it must allow digital signatures, and both server and client authentication"
+            ) from None
 
     def sign(self, payload: bytes) -> bytes:
         """Sign an encoded ``LeaderStatement``, such as a round announcement (ECDSA P-256, SHA-256).
@@ -119,37 +141,49 @@ class NodeIdentity:
     def use_trust_store(self, trust: TrustStore, path: Path) -> None:
         """Use ``trust`` for all TLS contexts created from now on.
 
-        OpenSSL reads it from a file, so it is written to ``path``. Raises StateError.
+        OpenSSL reads the shared CAs and their CRLs from a file, so they are written to ``path``. Raises StateError.
         """
-        write_atomically(path, trust.pem, 0o600)
-        self._ca_file = path
+        if trust.authorities:
+            write_atomically(path, trust.pem, 0o600)
+        self._ca_file, self.peer_trust = path, trust
 
-    def server_context(self) -> ssl.SSLContext:
-        """Return the mesh's server-side TLS context: TLS 1.3, requiring a client certificate from a trusted CA."""
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    def server_context(self, *, allow_revoked: bool = False) -> ssl.SSLContext:
+        """Return the mesh's server-side TLS context: TLS 1.3, requiring the certificate of a node."""
+        context = MeshContext(ssl.PROTOCOL_TLS_SERVER)
         context.verify_mode = ssl.CERT_REQUIRED
         # Peers keep their connections for hours, so session tickets would be wasted.
         context.num_tickets = 0
         context.set_alpn_protocols([ALPN_STREAM, ALPN_RELAY, ALPN_HTTP])
-        return self._configure(context)
+        return self._configure(context, allow_revoked=allow_revoked)
 
-    def client_context(self, *, allow_revoked: bool = False) -> ssl.SSLContext:
-        """Return the mesh's client-side TLS context: TLS 1.3, and the peer's certificate must match the dialed name."""
-        context = self._configure(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
-        if allow_revoked:
-            context.verify_flags &= ~ssl.VerifyFlags.VERIFY_CRL_CHECK_LEAF
-        return context
+    def client_context(self, peer: NodeName = "", *, allow_revoked: bool = False) -> ssl.SSLContext:
+        """Return the mesh's client-side TLS context: TLS 1.3, requiring the certificate of one node.
 
-    def _configure(self, context: ssl.SSLContext) -> ssl.SSLContext:
+        That node is ``peer`` or, without it, the one that a connection's ``server_hostname`` names.
+        """
+        context = MeshContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.peer, context.check_hostname = peer, not peer and not self.peer_trust.anchors
+        return self._configure(context, allow_revoked=allow_revoked)
+
+    def _configure(self, context: MeshContext, *, allow_revoked: bool) -> ssl.SSLContext:
         context.minimum_version = ssl.TLSVersion.TLSv1_3
-        context.load_verify_locations(cafile=self._ca_file)
-        context.verify_flags |= ssl.VerifyFlags.VERIFY_CRL_CHECK_LEAF
+        context.trust = trust = self.peer_trust
+        context.allow_revoked = allow_revoked
+        if trust.authorities:
+            context.load_verify_locations(cafile=self._ca_file)
+        for name, anchor in trust.anchors.items():
+            if context.peer in {"", name} and parse_authorities(anchor):
+                context.load_verify_locations(cadata=b"".join((anchor.root, *anchor.intermediates)))
+        # OpenSSL tells a peer why it is rejected, but demands an unexpired CRL of each CA, which anchors need not have.
+        if not allow_revoked and not trust.anchors:
+            context.verify_flags |= ssl.VerifyFlags.VERIFY_CRL_CHECK_LEAF
         self._load_cert_chain(context)
         return context
 
     def _load_cert_chain(self, context: ssl.SSLContext) -> None:
-        """Load this node's certificate and key into a TLS context. Raises ssl.SSLError."""
-        with _as_file(certificate_pem(self._certificate)) as certificate, _as_file(key_pem(self._key)) as key:
+        """Load this node's certificate, intermediate CAs and key into a TLS context. Raises ssl.SSLError."""
+        chain = b"".join(map(certificate_pem, (self._certificate, *self._chain[:-1])))
+        with _as_file(chain) as certificate, _as_file(key_pem(self._key)) as key:
             context.load_cert_chain(certificate, key)
 
 

@@ -11,7 +11,7 @@ from cryptography import x509
 from appliance.common.clock import WallClock, wall_clock
 from appliance.common.errors import RemoteError
 from appliance.common.ids import NodeName
-from appliance.pki.certificates import X509_ERRORS, get_node_name, is_valid_at, verify_signature
+from appliance.pki.certificates import X509_ERRORS, is_valid_at, verify_signature
 from appliance.pki.trust_store import TrustStore
 from appliance.protocol.messages import LeaderStatement, SignedStatement, decode_statement
 
@@ -95,9 +95,9 @@ class StatementVerifier:
             certificate = x509.load_der_x509_certificate(der)
         except X509_ERRORS:
             raise RemoteError("statement: its certificate is not valid DER") from None
-        if certificate.serial_number in self._trust.revoked:
+        if self._trust.is_revoked(certificate):
             raise RemoteError("statement: its certificate is revoked")
-        name = get_node_name(certificate) if self._trust.find_issuer(certificate) else None
+        name = self._trust.identify(certificate)
         if name is None or name not in self._members:
             raise RemoteError("statement: its certificate was not issued to a member by this cluster's CA")
         self._cache[der] = name, certificate

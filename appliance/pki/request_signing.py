@@ -6,6 +6,8 @@ import msgspec
 from cryptography import x509
 
 from appliance.common.errors import RemoteError
+from appliance.common.members import Anchor
+from appliance.pki.anchors import find_chain
 from appliance.pki.certificates import X509_ERRORS, get_node_name, verify_signature
 from appliance.pki.identity import NodeIdentity
 from appliance.pki.trust_store import TrustStore
@@ -20,9 +22,10 @@ def sign_request(request: SiteRequest, identity: NodeIdentity, cluster: str) -> 
     return SignedRequest(0.0, content, identity.certificate_der, identity.sign_raw(_signed_content(cluster, content)))
 
 
-def verify_request(signed: SignedRequest, trust: TrustStore, cluster: str) -> SiteRequest:
+def verify_request(signed: SignedRequest, trust: TrustStore | Anchor | None, cluster: str) -> SiteRequest:
     """Return the decoded request. Raises RemoteError unless it is signed by the site that it names.
 
+    ``trust`` has the shared CA, or is that site's own anchor. With None, the certificate's issuer is not checked.
     Expiry and revocation are deliberately ignored, so that all nodes accept the same entries into their logs.
     """
     request = decode_site_request(signed)
@@ -30,7 +33,11 @@ def verify_request(signed: SignedRequest, trust: TrustStore, cluster: str) -> Si
         certificate = x509.load_der_x509_certificate(signed.certificate)
     except X509_ERRORS:
         raise RemoteError("a request with a malformed certificate") from None
-    if get_node_name(certificate) != request.by or trust.find_issuer(certificate) is None:
+    if isinstance(trust, TrustStore):
+        is_certified = get_node_name(certificate) == request.by and trust.find_issuer(certificate) is not None
+    else:
+        is_certified = trust is None or bool(find_chain(trust, certificate))
+    if not is_certified:
         raise RemoteError("a request with another node's certificate")
     if not verify_signature(certificate, signed.signature, _signed_content(cluster, signed.content)):
         raise RemoteError("a request with an invalid signature")
@@ -40,7 +47,7 @@ def verify_request(signed: SignedRequest, trust: TrustStore, cluster: str) -> Si
 def has_current_certificate(signed: SignedRequest, trust: TrustStore, now: datetime) -> bool:
     """Return whether the certificate of a request that passed ``verify_request`` is neither revoked nor expired."""
     certificate = x509.load_der_x509_certificate(signed.certificate)
-    return certificate.serial_number not in trust.revoked and now <= certificate.not_valid_after_utc
+    return not trust.is_revoked(certificate) and now <= certificate.not_valid_after_utc
 
 
 def _signed_content(cluster: str, content: bytes) -> bytes:

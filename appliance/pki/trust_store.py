@@ -1,6 +1,6 @@
-"""A node's trust store: the cluster's CAs, each with its latest CRL (RFC 5280, section 5).
+"""A node's trust store: the shared CA or the members' trust anchors, each CA with its latest CRL (RFC 5280, section 5).
 
-There is one CA, or two during a CA rotation.
+There is one shared CA, or two during a CA rotation.
 
 A CRL stays in effect until one with a higher number supersedes it: its ``nextUpdate`` is the CA's own expiry date. A
 CRL that expired would either readmit revoked nodes or lock out all nodes.
@@ -8,8 +8,8 @@ CRL that expired would either readmit revoked nodes or lock out all nodes.
 
 import contextlib
 import re
-from collections.abc import Collection, Iterable
-from dataclasses import dataclass
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -18,11 +18,15 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from appliance.common.errors import OperatorError, RemoteError
+from appliance.common.ids import NodeName
+from appliance.common.members import Anchor
+from appliance.pki.anchors import build_anchor, find_chain, parse_authorities
 from appliance.pki.authority import Authority, certificate_pem
-from appliance.pki.certificates import X509_ERRORS, is_issued_by
+from appliance.pki.certificates import X509_ERRORS, get_node_name, is_issued_by
 from appliance.storage.secret_files import read_file
 
 _CLOCK_SKEW = timedelta(hours=1)
+_FOREIGN_CRL = "revocation list: is not signed by this cluster's CA"
 _CRL_PEM_HEADER = b"-----BEGIN X509 CRL-----"
 
 
@@ -34,11 +38,13 @@ class RevocationList:
         number: the CRL number, which increases with each list. A CA's first list has number 1 and is empty.
         serials: the serial numbers of the revoked certificates.
         der: the encoded CRL.
+        next_update: the time at which the CRL expires, if it states one.
     """
 
     number: int
     serials: frozenset[int]
     der: bytes
+    next_update: datetime | None = None
 
     @property
     def pem(self) -> bytes:
@@ -59,14 +65,17 @@ def parse_crl(content: bytes, ca: x509.Certificate) -> RevocationList:
         key = ca.public_key()
         # Check the signature first: unsigned names need not be parsed, and the library warns about malformed ones.
         is_trusted = crl.is_signature_valid(key) and crl.issuer == ca.subject  # type: ignore[arg-type]  # a signing key
-        serials = frozenset(revoked.serial_number for revoked in crl)
+        serials = frozenset(revoked.serial_number for revoked in crl if is_trusted)
+        is_delta = any(isinstance(extension.value, x509.DeltaCRLIndicator) for extension in crl.extensions)
     except X509_ERRORS:
         raise RemoteError("revocation list: not a valid CRL") from None
     if not is_trusted:
-        raise RemoteError("revocation list: is not signed by this cluster's CA")
+        raise RemoteError(_FOREIGN_CRL)
+    if is_delta:
+        raise RemoteError("revocation list: is a delta CRL; use the CA's complete one")
     if number < 1:
         raise RemoteError("revocation list: has no CRL number")
-    return RevocationList(number, serials, crl.public_bytes(Encoding.DER))
+    return RevocationList(number, serials, crl.public_bytes(Encoding.DER), crl.next_update_utc)
 
 
 def revoke(
@@ -101,10 +110,20 @@ _CRL_PEM_BLOCK = re.compile(rb"-----BEGIN X509 CRL-----.*?-----END X509 CRL-----
 
 @dataclass(frozen=True)
 class TrustStore:
-    """The trusted CA certificates, and their CRLs in the same order."""
+    """The CAs that a node trusts, and for which names.
+
+    Attributes:
+        authorities, crls: the shared CAs, and their CRLs in the same order.
+        anchors: each member's own trust anchor.
+        anchor_crls: the CRLs of those CAs in ``anchors`` that have issued one. They never expire here.
+        shared_names: the only names that the shared CAs may certify; None for any name.
+    """
 
     authorities: tuple[x509.Certificate, ...]
     crls: tuple[RevocationList, ...]
+    anchors: Mapping[NodeName, Anchor] = field(default_factory=dict)
+    anchor_crls: Mapping[x509.Certificate, RevocationList] = field(default_factory=dict)
+    shared_names: frozenset[NodeName] | None = None
 
     @classmethod
     def from_authority(cls, authority: Authority) -> "TrustStore":
@@ -115,31 +134,73 @@ class TrustStore:
     def read(cls, path: Path) -> "TrustStore":
         """Read a PEM bundle of CA certificates and their CRLs, as produced by ``pem``. Raises OperatorError."""
         content = read_file(path)
+        authorities = _parse_bundle(content, path)
         try:
-            authorities = tuple(x509.load_pem_x509_certificates(content))
-            for each in authorities:
-                each.public_key()  # force parsing, which is lazy
-        except X509_ERRORS:
-            raise OperatorError(f"{path}: is not a PEM certificate; install the CA's ca.pem") from None
-        try:
-            crls = [_latest_crl(_CRL_PEM_BLOCK.findall(content), each) for each in authorities]
+            crls = [_latest_crl(split_crls(content), each) for each in authorities]
         except RemoteError as error:
             raise OperatorError(f"{path}: {error.reason}; install the CA's ca.pem unmodified") from None
         return cls(authorities, tuple(crls))
 
+    @classmethod
+    def read_anchor(cls, path: Path, node: NodeName, certificate: x509.Certificate) -> "TrustStore":
+        """Read a member's own CA chain, with any CRLs, as the anchor of its certificate. Raises OperatorError."""
+        content = read_file(path)
+        authorities = _parse_bundle(content, path)
+        try:
+            anchor = build_anchor(certificate, authorities)
+        except OperatorError as error:
+            raise OperatorError(f"{path}: {error}") from None
+        return cls((), (), {node: anchor}).with_crls(split_crls(content))
+
     @property
     def pem(self) -> bytes:
-        """The CA certificates and CRLs as one PEM bundle, which OpenSSL can also read."""
+        """The shared CAs' certificates and CRLs as one PEM bundle, which OpenSSL can also read."""
         return b"".join([*map(certificate_pem, self.authorities), *(each.pem for each in self.crls)])
 
     @property
     def revoked(self) -> frozenset[int]:
-        """The serial numbers of all revoked certificates."""
+        """The serial numbers of the certificates that the shared CAs have revoked."""
         return frozenset().union(*(each.serials for each in self.crls))
 
     def find_issuer(self, certificate: x509.Certificate) -> x509.Certificate | None:
-        """Return the trusted CA that issued this node certificate, or None."""
+        """Return the shared CA that issued this node certificate, or None."""
         return next((each for each in self.authorities if is_issued_by(certificate, each)), None)
+
+    def identify(self, certificate: x509.Certificate) -> NodeName | None:
+        """Return the node that a certificate stands for, or None. Expiry and revocation are not considered."""
+        for name, anchor in self.anchors.items():
+            if find_chain(anchor, certificate):
+                return name
+        shared_name = get_node_name(certificate)
+        may_certify = self.shared_names is None or shared_name in self.shared_names
+        return shared_name if may_certify and self.find_issuer(certificate) is not None else None
+
+    def is_revoked(self, certificate: x509.Certificate) -> bool:
+        """Return whether its issuer has revoked a certificate, or a CA in its chain. No other CA can."""
+        for anchor in self.anchors.values():
+            chain = find_chain(anchor, certificate)
+            for issued, issuer in zip([certificate, *chain], chain, strict=False):
+                if issuer in self.anchor_crls and issued.serial_number in self.anchor_crls[issuer].serials:
+                    return True
+        return certificate.serial_number in self.revoked and self.find_issuer(certificate) is not None
+
+    def authenticate(self, der: bytes, *, allow_revoked: bool = False) -> NodeName:
+        """Return the node that a peer's certificate stands for. Raises RemoteError if it is untrusted or revoked."""
+        try:
+            certificate = x509.load_der_x509_certificate(der)
+        except X509_ERRORS:
+            raise RemoteError("malformed certificate") from None
+        name = self.identify(certificate)
+        if name is None:
+            raise RemoteError("no trusted CA issued it to a node")
+        if not allow_revoked and self.is_revoked(certificate):
+            raise RemoteError("certificate revoked")
+        return name
+
+    @property
+    def all_crls(self) -> list[RevocationList]:
+        """The CRLs of the shared CAs and of the anchors."""
+        return [*self.crls, *self.anchor_crls.values()]
 
     def with_crl(self, content: bytes) -> "TrustStore":
         """Return a trust store with this CRL (PEM or DER), if it is newer than the current one.
@@ -147,13 +208,26 @@ class TrustStore:
         Raises:
             RemoteError: the content is not a CRL from a trusted CA.
         """
-        last_error: RemoteError  # always assigned: there is at least one CA
-        for index, authority in enumerate(self.authorities):
+        last_error = RemoteError(_FOREIGN_CRL)
+        for ca in (*self.authorities, *(ca for anchor in self.anchors.values() for ca in parse_authorities(anchor))):
             try:
-                return self._with_newer_crls({index: parse_crl(content, authority)})
+                crl = parse_crl(content, ca)
             except RemoteError as error:
-                last_error = error
+                last_error = last_error if error.reason == _FOREIGN_CRL else error
+                continue
+            if ca in self.authorities:
+                return self._with_newer_crls({self.authorities.index(ca): crl})
+            is_newer = ca not in self.anchor_crls or crl.number > self.anchor_crls[ca].number
+            return replace(self, anchor_crls={**self.anchor_crls, ca: crl}) if is_newer else self
         raise last_error
+
+    def with_crls(self, contents: Iterable[bytes]) -> "TrustStore":
+        """Return a trust store with those of these CRLs that a trusted CA has signed."""
+        trust = self
+        for content in contents:
+            with contextlib.suppress(RemoteError):  # its CA is no longer trusted
+                trust = trust.with_crl(content)
+        return trust
 
     def merged(self, other: "TrustStore") -> "TrustStore":
         """Return a trust store with this store's CAs and, for each, the newer CRL of the two stores."""
@@ -164,7 +238,22 @@ class TrustStore:
 
     def _with_newer_crls(self, crls: dict[int, RevocationList]) -> "TrustStore":
         newest = (max(each, crls.get(index, each), key=lambda crl: crl.number) for index, each in enumerate(self.crls))
-        return TrustStore(self.authorities, tuple(newest))
+        return replace(self, crls=tuple(newest))
+
+
+def split_crls(content: bytes) -> list[bytes]:
+    """Return the CRLs in a PEM bundle."""
+    return _CRL_PEM_BLOCK.findall(content)
+
+
+def _parse_bundle(content: bytes, path: Path) -> tuple[x509.Certificate, ...]:
+    try:
+        authorities = tuple(x509.load_pem_x509_certificates(content))
+        for each in authorities:
+            each.public_key()  # force parsing, which is lazy
+    except X509_ERRORS:
+        raise OperatorError(f"{path}: is not a PEM certificate; install the CA's ca.pem") from None
+    return authorities
 
 
 def _latest_crl(crls: Iterable[bytes], authority: x509.Certificate) -> RevocationList:

@@ -307,10 +307,14 @@ class TokenReply(Message, frozen=True, tag="TokenSigned"):
     signature: TokenBytes
 
 
-class Revocations(Message, frozen=True, tag="Revocations"):
-    """The newest certificate revocation list (X.509 CRL, in DER) that the sender has from the cluster's CA."""
+MAX_CRL_BYTES = 2**20
+"""Enough for about 20,000 certificates. Release 0.2 accepts 64 KiB."""
 
-    content: Annotated[bytes, Meta(max_length=65_536)]
+
+class Revocations(Message, frozen=True, tag="Revocations"):
+    """The newest certificate revocation list (X.509 CRL, in DER) that the sender has from a trusted CA."""
+
+    content: Annotated[bytes, Meta(max_length=MAX_CRL_BYTES)]
 
 
 ExchangeMessage = (

@@ -7,6 +7,7 @@ from msgspec import Meta, Struct
 
 from appliance.common.errors import RemoteError
 from appliance.common.ids import Digest, NodeName, RequestId, StudyName, Term, Version
+from appliance.common.members import MemberRecord
 from appliance.common.model_metadata import WallTime
 from appliance.common.settings import Host, Member, Port
 from appliance.common.study import InitialModel, Study
@@ -45,9 +46,7 @@ class SetStudyState(_Request, frozen=True, tag="Steer"):
 
 
 class RemoveMember(_Request, frozen=True, omit_defaults=True, tag="RemoveMember"):
-    """Remove a node from the cluster. The node itself must request it, or f + 1 voters, since f may be Byzantine.
-
-    For a learner, one voter is enough.
+    """Remove a node from the cluster. The node itself must request it, or enough voters (``may_remove``).
 
     Attributes:
         wanted: True requests the removal; False withdraws this site's earlier request.
@@ -58,7 +57,7 @@ class RemoveMember(_Request, frozen=True, omit_defaults=True, tag="RemoveMember"
 
 
 class AddMember(_Request, frozen=True, tag="AddMember"):
-    """Add a node to the cluster."""
+    """Add a node to a cluster that has a shared CA."""
 
     node: NodeName
     host: Host
@@ -73,6 +72,36 @@ class AddMember(_Request, frozen=True, tag="AddMember"):
 
 class Promote(_Request, frozen=True, tag="Promote"):
     """A learner's request to become a voter. Its signature proves that the node exists."""
+
+
+class AdmitMember(_Request, frozen=True, tag="AdmitMember"):
+    """Add a node with its own trust anchor. A majority of the voters must request the same record.
+
+    Attributes:
+        replaces: the node is a member already, and the record replaces its current one.
+        wanted: False withdraws this site's earlier request about the node.
+    """
+
+    node: NodeName
+    record: MemberRecord
+    replaces: bool = False
+    wanted: bool = True
+
+
+class UpdateMember(_Request, frozen=True, tag="UpdateMember"):
+    """Change the requesting member's own address, consensus key or intermediate CAs."""
+
+    record: MemberRecord
+
+
+class Demote(_Request, frozen=True, tag="Demote"):
+    """A member's request to become a learner, because it was restored from a backup and may have forgotten votes."""
+
+
+class AcceptAnchors(_Request, frozen=True, tag="AcceptAnchors"):
+    """A member's consent to migrate from the shared CA to the membership with this ``Membership.key``."""
+
+    key: Annotated[bytes, Meta(min_length=32, max_length=32)]
 
 
 class AuthorizeRollback(_Request, frozen=True, tag="AuthorizeRollback"):
@@ -103,7 +132,18 @@ class AcceptProtocol(_Request, frozen=True, tag="AcceptProtocol"):
 
 
 Change = (
-    StartStudy | SetApproval | SetStudyState | RemoveMember | AddMember | Promote | AuthorizeRollback | AcceptProtocol
+    StartStudy
+    | SetApproval
+    | SetStudyState
+    | RemoveMember
+    | AddMember
+    | Promote
+    | AuthorizeRollback
+    | AcceptProtocol
+    | AdmitMember
+    | UpdateMember
+    | Demote
+    | AcceptAnchors
 )
 """The changes that a site can sign."""
 
@@ -209,4 +249,15 @@ class Finalize(_Request, frozen=True, tag="Finalize"):
     """Upgrade the cluster to this release's protocol. All members must sign, and none can be downgraded afterwards."""
 
 
-Request = StartStudy | SetApproval | SetStudyState | RollBack | AddMember | RemoveMember | EnableBft | Finalize
+Request = (
+    StartStudy
+    | SetApproval
+    | SetStudyState
+    | RollBack
+    | AddMember
+    | RemoveMember
+    | EnableBft
+    | Finalize
+    | AdmitMember
+    | UpdateMember
+)

@@ -29,8 +29,11 @@ SCHEMA_VERSION = 2
 """The first protocol version with schemas in models, multi-label tasks, and splits by group or time."""
 
 FEATURE_VERSIONS: dict[str, int] = {
+    "AcceptAnchors": 2,
     "AcceptProtocol": 2,
+    "AdmitMember": 2,
     "AuthorizeRollback": 2,
+    "Demote": 2,
     "Finalize": 2,
     "Finished.report": 2,
     "GlobalModel.is_better": 2,
@@ -55,6 +58,7 @@ FEATURE_VERSIONS: dict[str, int] = {
     "ShardStatus": 2,
     "StartStudy.first.multi_label": 2,
     "TransferReport": 2,
+    "UpdateMember": 2,
     "UpgradeSigned": 2,
     "UpgradeWanted": 2,
     "privacy.site_metrics": 2,

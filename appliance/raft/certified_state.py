@@ -2,13 +2,14 @@
 
 from collections.abc import Iterable
 
+from appliance.common.ids import NodeName
 from appliance.raft.fault_detection import AmnesiaDetector, EquivocationDetector
 from appliance.raft.hard_state import HardState, VoterHistory
 from appliance.raft.hash_chain import GENESIS, is_unchained
 from appliance.raft.log import Log
 from appliance.raft.membership import Membership
-from appliance.raft.messages import Hash, Index, LogPoint, QuorumCertificate
-from appliance.raft.quorum_certificates import SigningKeys, Voters
+from appliance.raft.messages import Hash, Index, LogPoint, QuorumCertificate, Signature, Vote
+from appliance.raft.quorum_certificates import SigningKeys, Voters, encode_vote
 from appliance.raft.ready import CertifiedEntries
 
 
@@ -25,10 +26,13 @@ class CertifiedState:
         prepared_entries: the entries from the commit index at that time up to the prepared point. A later leader may
             overwrite them in the log before it has prepared anything, so they are stored separately, and the next
             leader restores them.
+        abstains: this node may have forgotten votes that it signed, because it was restored from a backup.
     """
 
     def __init__(self, log: Log, keys: SigningKeys, state: HardState, alternatives: Iterable[Membership]) -> None:
         self._log = log
+        self._keys = keys
+        self.abstains = False
         is_new = log.membership_index == 0 and state.proof is None
         # Without a stored voter history, use the log's latest membership, committed or not, as release 0.1 did.
         self.voters = Voters(state.roll or VoterHistory(log.membership), keys, alternatives if is_new else ())
@@ -83,6 +87,19 @@ class CertifiedState:
             blocked = self._first_blocked_change
             return voters_key == self.voters.latest.key and (blocked is None or point.index < blocked)
         return self.voters.find(voters_key) is not None
+
+    def can_sign(self, node: NodeName, voters: Membership) -> bool:
+        """Return whether this node, named ``node``, has its key in a voter set, and does not abstain.
+
+        Abstention is needless if a quorum needs every voter: another voter then remembers every certified vote.
+        """
+        must_abstain = self.abstains and voters.quorum < len(voters.voters)
+        return not must_abstain and self._keys.can_sign(voters.consensus_key(node))
+
+    def sign(self, node: NodeName, vote: Vote) -> Signature | None:
+        """Sign a vote as this node, with its key in the voter set that the vote names. Return None if it can't."""
+        voters = self.voters.find(vote.members) or self.voters.latest
+        return self._keys.sign(encode_vote(vote), voters.consensus_key(node)) if self.can_sign(node, voters) else None
 
     def verify_and_record(self, qc: QuorumCertificate) -> QuorumCertificate | None:
         """Verify and record a QC for a point in the log. Return it with its valid signatures, or None if too few."""

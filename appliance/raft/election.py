@@ -97,10 +97,11 @@ class Campaign:
         self.request = request
         self.retry_at = now
         self._keys = keys
+        self._voters = voters
         self._vote = request.to_vote(node)
         self._retry_interval_s = settings.heartbeat_interval_s
         self._tally = Tally(voters)
-        self._tally.record(node, True, keys.sign(encode_vote(self._vote)))
+        self._tally.record(node, True, keys.sign(encode_vote(self._vote), voters.consensus_key(node)))
 
     @property
     def is_pre_vote(self) -> bool:
@@ -117,7 +118,8 @@ class Campaign:
         """Count a reply if it belongs to this campaign. ``amnesiac`` means that the voter has lost log entries."""
         if reply.trial != self.is_pre_vote or (reply.granted and reply.term != self.request.term):
             return
-        if reply.granted and not self._keys.verify(voter, encode_vote(self._vote), reply.signature):
+        key = self._voters.consensus_key(voter)
+        if reply.granted and not self._keys.verify(voter, encode_vote(self._vote), reply.signature, key):
             return
         if reply.granted or reply.term >= self.request.term - self.is_pre_vote:
             self._tally.record(voter, reply.granted, reply.signature, amnesiac=amnesiac)
@@ -271,6 +273,8 @@ class Ballot:
     def is_voter(self) -> bool:
         """Whether this node may vote and campaign."""
         voters = self._voters.latest
+        if not self._certified.can_sign(self._node, voters):
+            return False
         # A joining node may vote only if a quorum needs every voter: another voter then has every committed entry.
         return self._node in voters.voters and (not self._is_joining or voters.quorum == len(voters.voters))
 
@@ -281,7 +285,8 @@ class Ballot:
         A QC that names it as a voter may predate the erasure of its state, so a QC alone does not admit it.
         """
         log, changes = self._log, self._voters.history.changes
-        if log.commit > 0 or self._certified.prepared_qc is not None or self._node in log.membership_at(0).voters:
+        is_founder = self._node in log.membership_at(0).voters and not (changes and self._voters.latest.is_anchored)
+        if log.commit > 0 or self._certified.prepared_qc is not None or is_founder:
             return False
         return not (changes and log.matches(changes[-1].proof.claim.mark))
 

@@ -25,7 +25,7 @@ from appliance.raft.messages import (
     Vote,
     limit_batch,
 )
-from appliance.raft.quorum_certificates import SigningKeys, VoteCollector, encode_vote
+from appliance.raft.quorum_certificates import SigningKeys, VoteCollector
 from appliance.raft.validator_interface import Proposal, Validate
 
 MAX_INFLIGHT_ENTRIES = 64
@@ -50,6 +50,7 @@ class FollowerProgress:
             reorders them.
         match_at_heartbeat: ``match`` at the last heartbeat. No progress since then indicates a lost message.
         certified_index: the index up to which the follower reports its log as both prepared and committed.
+        voters_index: the index of the latest voter change that the follower reports to know, with trust anchors.
         election_qc_sent: the quorum certificate (QC) of this leader's election was sent since the last heartbeat.
         election_qc_rejections: how often the follower did not accept this leader although that QC had been sent.
         is_ahead: the follower has entered a later term, so it can't sign votes in this one.
@@ -62,6 +63,7 @@ class FollowerProgress:
     last_reply_at: Monotonic | None = None
     match_at_heartbeat: Index = 0
     certified_index: Index = 0
+    voters_index: Index = 0
     election_qc_sent: bool = False
     election_qc_rejections: int = 0
     is_ahead: bool = False
@@ -69,6 +71,8 @@ class FollowerProgress:
 
 Send = Callable[[NodeName, RaftMessage], None]
 
+MAX_ANCHORED_CHANGES = 2
+"""The number of voter changes that are sent at once if they hold trust anchors."""
 MAX_ELECTION_QC_REJECTIONS = 3
 """After this many rejections, the leader assumes that a follower can't verify the election QC."""
 
@@ -119,7 +123,7 @@ class LeaderState:
         self._send = send
         self._certified = certified
         self._voters = certified.voters
-        self._keys = keys
+        self._keys, self._key_generation = keys, keys.generation
         self._validate = validate
         self._election_qc = election_qc
         self._collector = VoteCollector(node=node, term=term, log=log, voters=self._voters, keys=keys)
@@ -157,9 +161,9 @@ class LeaderState:
 
     @property
     def has_stale_election_qc(self) -> bool:
-        """Whether a follower can't verify the election QC, because the voters have changed since the election."""
+        """Whether a follower can't verify the election QC, because the voters or their keys have changed since."""
         voters_changed = self._election_qc.claim.members != self._voters.latest.key
-        return voters_changed and any(
+        return (voters_changed or self._keys.generation != self._key_generation) and any(
             follower.election_qc_rejections >= MAX_ELECTION_QC_REJECTIONS for follower in self._followers.values()
         )
 
@@ -318,7 +322,8 @@ class LeaderState:
             self._cast_own_vote(Vote("held", key, point))
 
     def _cast_own_vote(self, vote: Vote) -> None:
-        self.on_signed_vote(self._node, vote, self._keys.sign(encode_vote(vote)))
+        if (signature := self._certified.sign(self._node, vote)) is not None:
+            self.on_signed_vote(self._node, vote, signature)
 
     def _broadcast_qc(self, qc: QuorumCertificate) -> None:
         """Send a QC to all followers. Heartbeats retransmit it until they have it."""
@@ -356,7 +361,9 @@ class LeaderState:
 
     def _send_election_qc(self, name: NodeName, follower: FollowerProgress) -> None:
         """Send the election QC, preceded by the voter changes that the follower may lack."""
-        for change in self._voters.changes_after(follower.certified_index):
+        changes = self._voters.changes_after(max(follower.certified_index, follower.voters_index))
+        # Records are large, and a full send buffer would drop the QC. The follower's reply asks for the next changes.
+        for change in changes[:MAX_ANCHORED_CHANGES] if self._voters.latest.is_anchored else changes:
             self._send(name, change)
         self._send(name, self._election_qc)
         follower.election_qc_sent = True
@@ -386,7 +393,8 @@ class LeaderState:
     ) -> None:
         follower.certified_index = reply.proven
         if reply.term == 0:  # it has not accepted the election QC yet
-            follower.election_qc_rejections += follower.election_qc_sent
+            is_catching_up, follower.voters_index = reply.hint[1] > follower.voters_index, reply.hint[1]
+            follower.election_qc_rejections += follower.election_qc_sent and not is_catching_up
             if not follower.election_qc_sent:
                 self._send_election_qc(name, follower)
                 self._send_append(name, follower)

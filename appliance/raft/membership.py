@@ -5,30 +5,29 @@ until it knows that the first is committed. So any two quorums that could certif
 node.
 """
 
+import functools
 import hashlib
 import zlib
 from collections.abc import Iterable
-from typing import Annotated
 
 import msgspec
-from msgspec import Meta, field
+from msgspec import field
 
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.common.ids import NodeName
+from appliance.common.members import Address, Anchor, MemberRecord, hash_fields
 from appliance.common.quorum import max_byzantine, quorum
 from appliance.raft.messages import MAX_ENTRY_BYTES, Entry, Hash, Record
-
-Address = Annotated[str, Meta(max_length=300)]
-"""A node's network address. It is opaque to this package."""
-
 
 _ZLIB_MAGIC = b"\x78"
 """The first byte of a zlib stream (RFC 1950), and of no msgpack membership. Release 0.1 compressed large ones."""
 _MAX_DECOMPRESSED_BYTES = 64 * 1024
 
 
-class Membership(Record, frozen=True):
-    """The members of the cluster, with their addresses.
+class Membership(Record, frozen=True, dict=True):
+    """The members of the cluster, each with its address or, from protocol 2 on, its record.
+
+    Either all members have a trust anchor, or a shared CA certifies them all.
 
     Attributes:
         voters: vote in elections, and sign entries.
@@ -37,8 +36,8 @@ class Membership(Record, frozen=True):
             Release 0.1 had no such mode.
     """
 
-    voters: dict[NodeName, Address]
-    learners: dict[NodeName, Address] = field(default_factory=dict)
+    voters: dict[NodeName, Address | MemberRecord]
+    learners: dict[NodeName, Address | MemberRecord] = field(default_factory=dict)
     guarded: bool = False
 
     @property
@@ -58,10 +57,40 @@ class Membership(Record, frozen=True):
         """
         return quorum(len(self.voters), max_byzantine(len(self.voters)) if latest.guarded else 0)
 
-    @property
+    @functools.cached_property
     def key(self) -> Hash:
-        """A hash of the voters' names and the BFT flag. It identifies the voter set regardless of addresses."""
-        return hashlib.sha256(_encoder.encode((sorted(self.voters), self.guarded))).digest()
+        """A hash of the voters' names, the BFT flag, and the records of voters with anchors.
+
+        Every vote names it, and so the keys that verify the vote. A change of it is a voter change.
+        """
+        key = hashlib.sha256(_encoder.encode((sorted(self.voters), self.guarded))).digest()
+        for name, record in sorted(self.anchored_records.items()):
+            if name in self.voters:
+                key = hash_fields((key, record.digest, bytes([record.accepts_shared_ca])))
+        return key
+
+    @functools.cached_property
+    def entries(self) -> dict[NodeName, Address | MemberRecord]:
+        """The address or record of each voter and learner."""
+        return {**self.learners, **self.voters}
+
+    @functools.cached_property
+    def anchored_records(self) -> dict[NodeName, MemberRecord]:
+        """The records of the members that have a trust anchor."""
+        return {name: each for name, each in self.entries.items() if isinstance(each, MemberRecord) and each.anchor}
+
+    @property
+    def is_anchored(self) -> bool:
+        """Whether each member has its own trust anchor."""
+        return bool(self.anchored_records)
+
+    def anchor(self, node: NodeName) -> Anchor | None:
+        """Return a member's trust anchor; None with a shared CA, and for a node that is not a member."""
+        return self.anchored_records[node].anchor if node in self.anchored_records else None
+
+    def consensus_key(self, node: NodeName) -> bytes:
+        """Return the key that verifies a member's votes; empty if its certificates from the shared CA do."""
+        return self.anchored_records[node].consensus_key if node in self.anchored_records else b""
 
     @property
     def names(self) -> frozenset[NodeName]:
@@ -70,7 +99,19 @@ class Membership(Record, frozen=True):
 
     def address(self, node: NodeName) -> Address:
         """Return a node's address. Raises KeyError if it is not a member."""
-        return self.voters[node] if node in self.voters else self.learners[node]
+        entry = self.entries[node]
+        return entry.address if isinstance(entry, MemberRecord) else entry
+
+    def with_record(self, node: NodeName, record: MemberRecord) -> "Membership":
+        """Return a copy in which a node has this record. A node that is not a member becomes a learner."""
+        if node in self.voters:
+            return Membership({**self.voters, node: record}, self.learners, self.guarded)
+        return Membership(self.voters, {**self.learners, node: record}, self.guarded)
+
+    def with_demoted(self, voter: NodeName) -> "Membership":
+        """Return a copy in which this voter is a learner."""
+        voters = {node: entry for node, entry in self.voters.items() if node != voter}
+        return Membership(voters, {**self.learners, voter: self.voters[voter]}, self.guarded)
 
     def with_learner(self, node: NodeName, address: Address) -> "Membership":
         """Return a copy with one more learner.
@@ -104,9 +145,21 @@ class Membership(Record, frozen=True):
         return Membership(self.voters, self.learners, True)
 
     def can_transition_to(self, other: "Membership") -> bool:
-        """Return whether ``other`` is at most one change away (Raft thesis, 4.1), and does not disable BFT mode."""
-        changes = len(self.voters.keys() ^ other.voters.keys()) + (self.guarded != other.guarded)
-        return changes <= 1 and other.guarded >= self.guarded
+        """Return whether ``other`` is at most one change away (Raft thesis, 4.1), and keeps BFT mode and anchors.
+
+        New records count as one change, however many: the voters are the same nodes, so the quorums still intersect.
+        """
+        staying = self.voters.keys() & other.voters.keys()
+        has_new_records = any(self.anchored_records.get(name) != other.anchored_records.get(name) for name in staying)
+        changes = len(self.voters.keys() ^ other.voters.keys()) + (self.guarded != other.guarded) + has_new_records
+        return changes <= 1 and other.guarded >= self.guarded and other.is_anchored >= self.is_anchored
+
+    def can_migrate_to(self, other: "Membership") -> bool:
+        """Return whether ``other`` gives these members their own anchors, and still lets the shared CA connect them."""
+        records = other.anchored_records
+        are_same_voters = self.voters.keys() == other.voters.keys() == records.keys() and not self.learners
+        is_first_step = not self.is_anchored and all(record.accepts_shared_ca for record in records.values())
+        return are_same_voters and is_first_step and self.guarded and other.guarded
 
 
 _encoder = msgspec.msgpack.Encoder(order="deterministic")
@@ -173,4 +226,6 @@ def check_membership(membership: Membership) -> Membership:
     """Return the membership if it has a voter and no node is both voter and learner. Raises RemoteError otherwise."""
     if not membership.voters or membership.voters.keys() & membership.learners.keys():
         raise RemoteError("a membership without a voter, or with a node that is both voter and learner")
+    if membership.is_anchored and not (membership.guarded and membership.anchored_records.keys() == membership.names):
+        raise RemoteError("a membership with trust anchors for some members only, or without BFT mode")
     return membership

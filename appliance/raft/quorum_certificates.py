@@ -1,6 +1,6 @@
 """Collection and verification of quorum certificates (QCs), and the voter sets that they are verified against."""
 
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 from typing import Protocol
 
 import msgspec
@@ -16,14 +16,25 @@ from appliance.raft.messages import CertifiedConfigChange, Hash, Index, LogPoint
 _encoder = msgspec.msgpack.Encoder()
 
 
-class SigningKeys(Protocol):
-    """This node's signing key, and the public keys of all nodes."""
+class VerifyingKeys(Protocol):
+    """The public keys of all nodes."""
 
-    def sign(self, content: bytes) -> Signature:
+    def verify(self, node: NodeName, content: bytes, signature: Signature, key: bytes = b"") -> bool:
+        """Return whether a signature over the content is valid for that node. ``key``: its ``consensus_key``."""
+
+
+class SigningKeys(VerifyingKeys, Protocol):
+    """This node's signing keys, and the public keys of all nodes. An empty ``key`` stands for a node's certificates."""
+
+    @property
+    def generation(self) -> int:
+        """A number that changes with the shared CA or a member's certificate. New nodes may not know earlier ones."""
+
+    def can_sign(self, key: bytes) -> bool:
+        """Return whether this node has the private key."""
+
+    def sign(self, content: bytes, key: bytes = b"") -> Signature:
         """Sign as this node."""
-
-    def verify(self, node: NodeName, content: bytes, signature: Signature) -> bool:
-        """Return whether a signature over the content is valid for that node."""
 
 
 def encode_vote(vote: Vote) -> bytes:
@@ -31,15 +42,17 @@ def encode_vote(vote: Vote) -> bytes:
     return _encoder.encode(vote)
 
 
-def verify_qc(
-    qc: QuorumCertificate, voters: Collection[NodeName], quorum: int, keys: SigningKeys
-) -> QuorumCertificate | None:
+def verify_qc(qc: QuorumCertificate, voters: Membership, quorum: int, keys: VerifyingKeys) -> QuorumCertificate | None:
     """Return a QC with only its valid signatures, or None if fewer than ``quorum`` of these voters have signed."""
-    signatures = {name: signature for name, signature in qc.signatures.items() if name in voters}
+    signatures = {name: signature for name, signature in qc.signatures.items() if name in voters.voters}
     if len(signatures) < quorum:
         return None
     content = encode_vote(qc.claim)
-    verified = {name: signature for name, signature in signatures.items() if keys.verify(name, content, signature)}
+    verified = {
+        name: signature
+        for name, signature in signatures.items()
+        if keys.verify(name, content, signature, voters.consensus_key(name))
+    }
     return QuorumCertificate(qc.claim, verified) if len(verified) >= quorum else None
 
 
@@ -53,7 +66,7 @@ class Voters:
             first valid QC decides.
     """
 
-    def __init__(self, history: VoterHistory, keys: SigningKeys, alternatives: Iterable[Membership] = ()) -> None:
+    def __init__(self, history: VoterHistory, keys: VerifyingKeys, alternatives: Iterable[Membership] = ()) -> None:
         self._keys = keys
         self._alternatives = tuple(alternatives)
         self.history = history
@@ -103,10 +116,10 @@ class Voters:
         """
         voters = self.find(qc.claim.members)
         if voters is not None:
-            return verify_qc(qc, voters.voters, voters.quorum_for(latest or voters), self._keys)
+            return verify_qc(qc, voters, voters.quorum_for(latest or voters), self._keys)
         for voters in self._alternatives:
             if voters.key == qc.claim.members:
-                verified = verify_qc(qc, voters.voters, voters.quorum, self._keys)
+                verified = verify_qc(qc, voters, voters.quorum, self._keys)
                 if verified is not None:
                     self.reset_to(voters)
                 return verified
@@ -138,7 +151,7 @@ class Voters:
             self.add(change)
         elif vote.members == self.latest.key:
             raise RemoteError("a membership change of more than one step")
-        elif all(membership.key != vote.members for membership in self._last_two):
+        elif not self.latest.is_anchored and all(membership.key != vote.members for membership in self._last_two):
             self.add(change)  # this node missed changes of release 0.1, which have no QCs (see ``find``)
 
 
@@ -190,7 +203,7 @@ class VoteCollector:
         is_well_formed = vote.kind in {"held", "sure"} and vote.term == 0 and vote.node is None
         if voters is None or name not in voters.voters or vote.members != voters.key or not is_well_formed:
             return None
-        if name != self._node and not self._keys.verify(name, encode_vote(vote), signature):
+        if name != self._node and not self._keys.verify(name, encode_vote(vote), signature, voters.consensus_key(name)):
             raise RemoteError("a signature that is not the sender's")
         signatures = self._signatures.setdefault(vote, {})
         signatures[name] = signature

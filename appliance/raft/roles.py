@@ -10,7 +10,7 @@ from appliance.raft.hard_state import HardState
 from appliance.raft.leader import LeaderState
 from appliance.raft.log import Log
 from appliance.raft.messages import QuorumCertificate, RequestVote, RequestVoteReply, TimeoutNow
-from appliance.raft.quorum_certificates import SigningKeys, encode_vote
+from appliance.raft.quorum_certificates import SigningKeys
 from appliance.raft.ready import Outbox, Role, RoleChange
 from appliance.raft.timers import ElectionTimeout, Lease
 from appliance.raft.validator_interface import Validate
@@ -156,7 +156,7 @@ class Roles:
 
     def _send_vote_reply(self, candidate: NodeName, request: RequestVote, *, granted: bool) -> None:
         prepared, voters_index = self._certified.prepared_point.entry_id, self._voters.latest_index
-        signature = self._keys.sign(encode_vote(request.to_vote(candidate))) if granted else b""
+        signature = (self._certified.sign(self._node, request.to_vote(candidate)) if granted else None) or b""
         term = request.term if granted else self.ballot.term
         self._send(candidate, RequestVoteReply(term, request.trial, granted, signature, prepared, voters_index))
         if not granted and request.members != self._voters.latest.key:

@@ -6,15 +6,19 @@ from collections.abc import Collection, Iterable, Set
 
 from appliance.common.ids import Digest, Monotonic, NodeName, Round, StudyName
 from appliance.protocol.operator_requests import (
+    AcceptAnchors,
     AcceptProtocol,
     AddMember,
+    AdmitMember,
     AuthorizeRollback,
     CommittedChange,
+    Demote,
     Promote,
     RemoveMember,
     SetApproval,
     SetStudyState,
     StartStudy,
+    UpdateMember,
 )
 from appliance.rounds.actions import SubmitRequest
 from appliance.rounds.round_plan import RoundPlan
@@ -145,6 +149,15 @@ def describe_change(entry: CommittedChange) -> str:  # noqa: PLR0911 - one retur
             return f"{entry.by} {'asks' if wanted else 'withdraws its request'} to remove {node}"
         case AddMember(node):
             return f"{entry.by} asks to add {node}"
+        case AdmitMember(node, _, replaces, wanted):
+            action = "replace the trust anchor of" if replaces else "add"
+            return f"{entry.by} {'asks' if wanted else 'withdraws its request'} to {action} {node}"
+        case UpdateMember():
+            return f"{entry.by} asks to update its own record"
+        case Demote():
+            return f"{entry.by} was restored from a backup, and asks to become a learner"
+        case AcceptAnchors():
+            return f"{entry.by} agrees to move from the shared CA to the members' own trust anchors"
         case Promote():
             return f"{entry.by} asks to become a voter"
         case AuthorizeRollback(version=version):

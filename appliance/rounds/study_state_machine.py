@@ -5,7 +5,7 @@ it must therefore stay byte for byte: the rejections in ``Studies.results``, and
 """
 
 import copy
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 
 import msgspec
@@ -13,15 +13,19 @@ from msgspec import UNSET, Struct, UnsetType
 
 from appliance.common.absence_reasons import ABSENCE_TEXTS, STUDY_REFUSED_TEXT
 from appliance.common.ids import Digest, NodeName, RequestId, Round, StudyName
+from appliance.common.members import Address, MemberRecord
 from appliance.common.model_metadata import GlobalModel, MaskedSum, WallTime
 from appliance.common.settings import Models
 from appliance.common.study import InitialModel, Study, stored_study_error
 from appliance.protocol.log_entries import decode_entry_payload, decode_reassembled
 from appliance.protocol.operator_requests import (
+    AcceptAnchors,
     AcceptProtocol,
     AddMember,
+    AdmitMember,
     AuthorizeRollback,
     CommittedChange,
+    Demote,
     LegacyEntryPart,
     Promote,
     ProtocolUpgrade,
@@ -30,11 +34,13 @@ from appliance.protocol.operator_requests import (
     SetStudyState,
     SignedRequest,
     StartStudy,
+    UpdateMember,
     decode_site_request,
 )
-from appliance.protocol.versioning import EXACT_ROUNDS_VERSION
+from appliance.protocol.versioning import EXACT_ROUNDS_VERSION, SIGNED_CHANGES_VERSION
 from appliance.rounds.authorized_requests import AuthorizedRequests
 from appliance.rounds.lineage import RETAINED_ENTRIES
+from appliance.rounds.membership_requests import MembershipRequests
 from appliance.rounds.round_plan import RoundPlan
 from appliance.rounds.study_state import Progress, State, StudyState
 
@@ -49,6 +55,7 @@ _STATE_TRANSITIONS: dict[str, tuple[State, str]] = {
     "resume": ("open", ""),
     "stop": ("finished", "stopped"),
 }
+_MembershipRequest = RemoveMember | AddMember | Promote | AdmitMember | UpdateMember | Demote | AcceptAnchors
 _NOT_EVALUATED = "; its last model could not be evaluated"
 
 
@@ -89,6 +96,7 @@ class _Snapshot(Struct, frozen=True, forbid_unknown_fields=True):
     removals: dict[NodeName, list[NodeName]] = {}
     protocol: int | UnsetType = UNSET
     authorized: AuthorizedRequests | UnsetType = UNSET
+    member_requests: MembershipRequests | UnsetType = UNSET
 
 
 _decoder = msgspec.msgpack.Decoder(_Snapshot)
@@ -116,6 +124,7 @@ class Studies:
         self.removals: dict[NodeName, list[NodeName]] = {}
         self.protocol = 1
         self.authorized = AuthorizedRequests()
+        self.member_requests = MembershipRequests()
         self._parts: dict[RequestId, bytes] = {}
         self._sequence_numbers: dict[RequestId, tuple[NodeName, int]] = {}
         self._evicted_numbers: dict[NodeName, int] = {}
@@ -157,6 +166,8 @@ class Studies:
         snapshot = _Snapshot(saved, *rest, *request_state)
         if self.protocol > 1:  # protocol 1 keeps the bytes of release 0.2, because members compare their snapshots
             snapshot = msgspec.structs.replace(snapshot, protocol=self.protocol, authorized=self.authorized)
+        if self.member_requests != MembershipRequests():
+            snapshot = msgspec.structs.replace(snapshot, member_requests=self.member_requests)
         return msgspec.msgpack.encode(snapshot)
 
     @classmethod
@@ -176,6 +187,7 @@ class Studies:
         studies._sequence_numbers, studies._evicted_numbers = dict(snapshot.numbers), dict(snapshot.forgotten)
         studies.removals = {node: list(sites) for node, sites in snapshot.removals.items()}
         studies.protocol, studies.authorized = snapshot.protocol or 1, snapshot.authorized or AuthorizedRequests()
+        studies.member_requests = snapshot.member_requests or MembershipRequests()
         return studies
 
     def copy(self) -> "Studies":
@@ -186,7 +198,7 @@ class Studies:
             state.approvals, state.cohorts = dict(state.approvals), dict(state.cohorts)
         other.results, other.removals, other._parts = dict(self.results), dict(self.removals), dict(self._parts)
         other._sequence_numbers, other._evicted_numbers = dict(self._sequence_numbers), dict(self._evicted_numbers)
-        other.authorized = self.authorized.copy()
+        other.authorized, other.member_requests = self.authorized.copy(), self.member_requests.copy()
         return other
 
     def unshare(self, name: StudyName) -> None:
@@ -252,17 +264,37 @@ class Studies:
                 rejection = self._set_approval(entry.by, entry.change)
             case SetStudyState():
                 rejection = self._set_state(entry.by, entry.change)
-            case RemoveMember(node, wanted):
-                rejection = ""
-                others = {*self.removals.get(node, ())} - {entry.by}
-                self.removals[node] = sorted(others | {entry.by} if wanted else others)
-            case AddMember() | Promote() | AuthorizeRollback():
+            case AuthorizeRollback():
                 rejection = ""
                 self.authorized.add(entry.by, entry.change)
             case AcceptProtocol():
                 rejection = "it is valid only as part of a protocol upgrade"
+            case _:
+                rejection = ""
+                self._apply_membership_request(entry.by, entry.change, entry.at)
         self._record_result(entry.request, rejection)
         return not rejection
+
+    def _apply_membership_request(self, by: NodeName, change: _MembershipRequest, at: WallTime) -> None:
+        requests = self.member_requests
+        if self.protocol >= SIGNED_CHANGES_VERSION:
+            requests.requested_at = at
+        match change:
+            case RemoveMember(node, wanted):
+                others = {*self.removals.get(node, ())} - {by}
+                self.removals[node] = sorted(others | {by} if wanted else others)
+            case AddMember(node):
+                self.authorized.add(by, change)
+                added_by = {**requests.added_by, node: by}
+                requests.added_by = {name: each for name, each in added_by.items() if name in self.authorized.additions}
+            case Promote():
+                self.authorized.add(by, change)
+                requests.demotions = tuple(node for node in requests.demotions if node != by)
+            case Demote():
+                self.authorized.promotions = [node for node in self.authorized.promotions if node != by]
+                requests.add(by, change)
+            case _:
+                requests.add(by, change)
 
     def _record_result(self, request: RequestId, rejection: str) -> None:
         self.results[request] = rejection
@@ -273,10 +305,26 @@ class Studies:
                 site, number = self._sequence_numbers.pop(oldest)
                 self._evicted_numbers[site] = max(number, self._evicted_numbers.get(site, 0))
 
-    def on_members_changed(self, members: Collection[NodeName], learners: Collection[NodeName] = ()) -> None:
-        """Drop the requests that a membership change has fulfilled."""
+    def on_members_changed(
+        self, members: Mapping[NodeName, Address | MemberRecord], learners: Collection[NodeName] = ()
+    ) -> None:
+        """Drop the requests that a membership change has fulfilled, and record who made them."""
         self.authorized.on_membership(members, learners)
+        if self.protocol >= SIGNED_CHANGES_VERSION:
+            for node in sorted(self.removals.keys() - members.keys()):
+                if self.removals[node]:
+                    self.member_requests.record("removed", node, self.removals[node])
+            valid = self.member_requests.on_membership(members, learners)
+            self.removals = {node: [by for by in sites if by in valid] for node, sites in self.removals.items()}
         self.removals = {node: sites for node, sites in self.removals.items() if node in members}
+
+    def on_recovery(self, node: NodeName, at: WallTime) -> None:
+        """Drop the pending membership requests, because ``node`` forms a new cluster after a loss of quorum."""
+        self.removals = {}
+        self.on_members_changed({})
+        if self.protocol >= SIGNED_CHANGES_VERSION:
+            self.member_requests.requested_at = at
+            self.member_requests.record("recovered", node, [node])
 
     def check_can_start(self, name: StudyName) -> str:
         """Return the reason why no study with this name can be started; empty if one can."""

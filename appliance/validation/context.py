@@ -1,9 +1,10 @@
 """The inputs of the validation rules: the state before an entry, and this node's own observations."""
 
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass
 
 from appliance.common.ids import Digest, NodeName, Term
+from appliance.common.members import Anchor, MemberRecord
 from appliance.common.model_metadata import Metrics, SampleTotal
 from appliance.protocol.operator_requests import SignedRequest
 from appliance.protocol.secagg_messages import Cohort
@@ -34,7 +35,7 @@ class Observations:
     """Facts that this node knows independently of the leader.
 
     Attributes:
-        is_signed: verifies a request's certificate and signature.
+        is_signed: verifies a request's signature, and that the shared CA issued its certificate to the requester.
         is_current: checks that a request's certificate is neither revoked nor expired. Nodes may disagree on this.
         bootstrap_protocol: the protocol version that this node's configuration sets for a new cluster.
         stored: the digests of the models and masked sums on this node's disk.
@@ -44,6 +45,8 @@ class Observations:
         unmasked: the result of this node's own unmasking of a committed sum, if any.
         update: this site's pending update.
         waited_s: the time since this node applied the latest model or masked sum.
+        is_certified: verifies a request's signature, and that a trust anchor certifies its certificate.
+        find_anchor_error: returns why members with these records can't be in one cluster, or an empty string.
     """
 
     node: NodeName
@@ -56,6 +59,15 @@ class Observations:
     unmasked: UnmaskResult | None = None
     update: FinishedUpdate | None = None
     waited_s: float = 0.0
+    is_certified: Callable[[SignedRequest, Anchor], bool] = lambda *_: False
+    find_anchor_error: Callable[[Mapping[NodeName, MemberRecord]], str] = lambda _: ""
+
+    def is_signed_by(self, node: NodeName, signed: SignedRequest, membership: Membership) -> bool:
+        """Return whether a request has a node's signature, by the trust that holds under a membership."""
+        anchor = membership.anchor(node)
+        if anchor is None:
+            return not membership.is_anchored and self.is_signed(signed)
+        return self.is_certified(signed, anchor)
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,32 +1,42 @@
-"""Validation rules for membership changes."""
+"""Validation rules for membership changes, and for the requests that authorize them."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 
+from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
+from appliance.common.members import MemberRecord, parse_address
+from appliance.protocol.operator_requests import AcceptAnchors, AddMember, AdmitMember, Change, Demote, UpdateMember
 from appliance.protocol.versioning import SIGNED_CHANGES_VERSION
-from appliance.raft.membership import Membership
+from appliance.raft.membership import Membership, check_size
+from appliance.rounds.membership_requests import MAX_ADMISSIONS, MAX_UPDATES, MembershipRequests
 from appliance.validation.context import Context
-from appliance.validation.verdicts import require, wait_for
+from appliance.validation.verdicts import InvalidEntryError, require, wait_for
 
 
 def validate_membership(new: Membership, context: Context) -> None:
-    """Accept the initial membership, or one addition, promotion or removal, or the switch to BFT mode."""
+    """Accept the initial membership, the switch to BFT mode, or one change that enough members have requested."""
     old, authorized = context.membership, context.studies.authorized
     if context.is_bootstrap:
-        # Addresses are not compared: sites may reach a node at different ones, and local configuration has precedence.
-        require(new.key == old.key and not new.learners, "the initial members differ from cluster.members")
+        # With a shared CA, sites may reach a node at different addresses, and local configuration has precedence.
+        is_plain = new.is_anchored or all(isinstance(address, str) for address in new.voters.values())
+        require(new.key == old.key and is_plain and not new.learners, "the initial members differ from cluster.members")
         return
     require(not context.awaits_protocol, "the cluster's protocol must be committed first")
+    if new != old and new in requested_changes(old, context.studies.member_requests, migration=new):
+        _validate_records(new, context)
+        return
     needs_signature = context.studies.protocol >= SIGNED_CHANGES_VERSION
     if added := new.names - old.names:
         node = min(added)
+        require(not old.is_anchored, f"too few members asked to add {node}")
         expected = Membership(old.voters, {**old.learners, node: new.address(node)}, old.guarded)
         require(
             not needs_signature or authorized.additions.get(node) == new.address(node), f"no member asked to add {node}"
         )
     elif removed := old.names - new.names:
         node = min(removed)
-        expected = Membership(_without(old.voters, node), _without(old.learners, node), old.guarded)
+        require(set(old.voters) != {node}, f"{node} is the last voter")
+        expected = old.without(node)
         requested_by = context.studies.removals.get(node, ())
         require(may_remove(node, requested_by, old), f"too few members asked to remove {node}")
     elif promoted := new.voters.keys() & old.learners.keys():
@@ -36,16 +46,96 @@ def validate_membership(new: Membership, context: Context) -> None:
         is_live = node == context.local.node or node in context.local.live
         wait_for(needs_signature or is_live, f"this node can't reach {node}, which is to become a voter")
     else:
-        require(not old.guarded, "it adds, promotes or removes no member")
+        require(not old.guarded, "it adds, promotes or removes no member, and nobody may make this change alone")
         expected = Membership(old.voters, old.learners, True)
     require(new == expected, "it is not a single addition, promotion or removal")
 
 
+def requests_needed(membership: Membership) -> int:
+    """Return how many voters must ask to remove another voter or, with trust anchors, to admit or replace a member.
+
+    With anchors it is a majority, since a minority could otherwise make itself the majority. With a shared CA, f + 1.
+    """
+    return len(membership.voters) // 2 + 1 if membership.is_anchored else membership.max_faulty + 1
+
+
 def may_remove(node: NodeName, requested_by: Collection[NodeName], membership: Membership) -> bool:
-    """Return whether a member may be removed: it asked itself, or f + 1 voters did (one voter, for a learner)."""
-    voters = membership.voters.keys() & set(requested_by)
-    return node in requested_by or len(voters) > (membership.max_faulty if node in membership.voters else 0)
+    """Return whether a member asked to leave, or enough voters asked to remove it (shared CA: one for a learner)."""
+    needed = requests_needed(membership) if membership.is_anchored or node in membership.voters else 1
+    return node in requested_by or len(membership.voters.keys() & set(requested_by)) >= needed
 
 
-def _without(addresses: dict[NodeName, str], node: NodeName) -> dict[NodeName, str]:
-    return {name: address for name, address in addresses.items() if name != node}
+def requested_changes(
+    old: Membership, requests: MembershipRequests, migration: Membership | None
+) -> Iterator[Membership]:
+    """Yield each membership to which the committed requests authorize a step.
+
+    ``migration`` is the membership with trust anchors that is to replace the shared CA, if the caller knows one.
+    """
+    for request, requesters in requests.admission_requesters().items():
+        is_applicable = old.is_anchored and request.replaces == (request.node in old.names)
+        if is_applicable and len(old.voters.keys() & set(requesters)) >= requests_needed(old):
+            yield old.with_record(request.node, request.record)
+    for node, record in sorted(requests.updates.items()):
+        if node in old.names and _may_update(old, node, record):
+            yield old.with_record(node, record)
+    for node in requests.demotions:
+        if node in old.voters and len(old.voters) > 1:
+            yield old.with_demoted(node)
+    if (
+        migration is not None
+        and old.can_migrate_to(migration)
+        and all(requests.acceptances.get(node) == migration.key for node in old.voters)
+    ):
+        yield migration
+
+
+def _may_update(old: Membership, node: NodeName, record: MemberRecord) -> bool:
+    """Return whether a member may give itself this record: it keeps its root of trust, and so who controls it."""
+    current = old.anchor(node)
+    if current is None or record.anchor is None:
+        return current is None and record == MemberRecord(record.address)
+    return current.has_same_root(record.anchor) and not record.accepts_shared_ca
+
+
+def validate_membership_request(by: NodeName, change: Change, context: Context) -> None:
+    """Reject a member's request for a membership change that could never take effect. Others pass."""
+    old, requests = context.membership, context.studies.member_requests
+    match change:
+        case AddMember():
+            remedy = "p2pfl-node member add FILE, with the new member's member file"
+            require(not old.is_anchored, f"each member of this cluster has its own trust anchor: {remedy}")
+        case AdmitMember(node, record, replaces, wanted) if wanted:
+            require(old.is_anchored, "this cluster has a shared CA: p2pfl-node member add NODE --host HOST")
+            require(by in old.voters, f"{by} is not a voter yet")
+            require(replaces == (node in old.names), f"{node} is {'not' if replaces else 'already'} a member")
+            require(record.anchor is not None and not record.accepts_shared_ca, f"{node} has no trust anchor")
+            pending = {each.node for each in requests.admissions.get(by, ())} | {node}
+            require(len(pending) <= MAX_ADMISSIONS, f"{by} has {MAX_ADMISSIONS} pending requests; withdraw one first")
+            _validate_new_record(node, record, context)
+        case UpdateMember(record):
+            remedy = "a majority of the members must ask: p2pfl-node member add --replace FILE"
+            require(_may_update(old, by, record), f"it changes the trust anchor of {by}, for which {remedy}")
+            is_within_limit = requests.update_counts.get(by, 0) < MAX_UPDATES
+            require(is_within_limit, f"{by} has changed its record {MAX_UPDATES} times, so {remedy}")
+            _validate_new_record(by, record, context)
+        case Demote():
+            require(set(old.voters) != {by}, f"{by} is the last voter")
+        case AcceptAnchors():
+            require(not old.is_anchored, "the members already have their own trust anchors")
+
+
+def _validate_new_record(node: NodeName, record: MemberRecord, context: Context) -> None:
+    parse_address(record.address)
+    new = context.membership.with_record(node, record)
+    require(new != context.membership, f"{node} already has this record")
+    _validate_records(new, context)
+
+
+def _validate_records(new: Membership, context: Context) -> None:
+    try:
+        check_size(new)
+    except OperatorError as error:
+        raise InvalidEntryError(str(error)) from None
+    problem = context.local.find_anchor_error(new.anchored_records)
+    require(not problem, problem)

@@ -10,13 +10,15 @@ from appliance.protocol.operator_requests import (
 )
 from appliance.protocol.versioning import PROTOCOL_VERSION, SIGNED_CHANGES_VERSION, required_features
 from appliance.validation.context import Context
+from appliance.validation.membership import validate_membership_request
 from appliance.validation.verdicts import require, wait_for
 
 
 def validate_request(signed: SignedRequest, context: Context) -> None:
     """Accept a member's signed request, unless it is a replay."""
-    require(context.local.is_signed(signed), "the requesting site has not signed it")
     request = decode_site_request(signed)
+    is_signed = context.local.is_signed_by(request.by, signed, context.membership)
+    require(is_signed, "the requesting site has not signed it")
     require(request.by in context.membership.names, f"{request.by} is not a member of the cluster")
     require(not context.studies.is_replay(request.request, request.by, request.number), "the request is a replay")
     # Protocol 1 has AddMember too, but only unsigned.
@@ -33,6 +35,7 @@ def validate_request(signed: SignedRequest, context: Context) -> None:
     require(not isinstance(request.change, AcceptProtocol), "it is valid only as part of a protocol upgrade")
     is_learner = request.by in context.membership.learners
     require(is_learner or not isinstance(request.change, Promote), f"{request.by} is not a learner")
+    validate_membership_request(request.by, request.change, context)
     wait_for(context.local.is_current(signed), f"the certificate of {request.by} is revoked or expired")
 
 
@@ -50,7 +53,7 @@ def validate_upgrade(upgrade: ProtocolUpgrade, context: Context) -> None:
     )
     for node, signed in upgrade.signatures.items():
         require(signed.at == 0, f"the signature of {node} has a timestamp, which nobody has signed")
-        require(context.local.is_signed(signed), f"the signature of {node} is not valid")
+        require(context.local.is_signed_by(node, signed, context.membership), f"the signature of {node} is not valid")
         request = decode_site_request(signed)
         expected = node, AcceptProtocol(upgrade.protocol, context.term)
         require((request.by, request.change) == expected, f"{node} has not signed this protocol in this term")

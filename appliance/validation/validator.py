@@ -19,7 +19,10 @@ from appliance.validation.verdicts import InvalidEntryError, UnverifiedEntryErro
 
 
 def is_well_formed(data: bytes, is_signed: Callable[[SignedRequest], bool]) -> bool:
-    """Return whether a data entry may enter the log at all. The check is stateless, so all nodes agree."""
+    """Return whether a data entry may enter the log at all. The check is stateless, so all nodes agree.
+
+    ``is_signed`` must therefore not depend on the trusted CAs, which change. ``validate`` checks a request's issuer.
+    """
     try:
         decoded = decode_entry_payload(data)
     except RemoteError:
@@ -80,7 +83,7 @@ def _advance(context: Context, entry: Entry) -> Context:
     studies, local = context.studies.copy(), context.local
     if entry.kind == "members":
         membership = decode_membership(entry)
-        studies.on_members_changed(membership.names, membership.learners)
+        studies.on_members_changed(membership.entries, membership.learners)
         return replace(context, studies=studies)
     match studies.decode_entry(entry.data):
         case CommittedChange() as request:

@@ -17,6 +17,7 @@ from appliance.mesh.dialer import DIAL_TIMEOUT_S
 from appliance.mesh.relay import BufferedConnection
 from appliance.mesh.stream import ACK_TIMEOUT_S
 from appliance.pki.identity import NodeIdentity
+from appliance.pki.tls import AuthenticatedPeer
 
 if TYPE_CHECKING:
     from tests.virtual.network import Network, VirtualMesh
@@ -45,12 +46,10 @@ class VirtualTransport(asyncio.Transport):
         self._stalled_at: float | None = None
         self._ended = False
 
-    def set_tls_info(self, peer: NodeName, serial: int, kind: str) -> None:
+    def set_tls_info(self, peer: NodeName, certificate: bytes, kind: str) -> None:
         """Set the peer certificate and the ALPN protocol, as a TLS handshake would."""
-        self._extra = {
-            "peercert": {"serialNumber": f"{serial:X}", "subjectAltName": (("DNS", peer),)},
-            "ssl_object": SimpleNamespace(selected_alpn_protocol=lambda: kind),
-        }
+        tls = SimpleNamespace(selected_alpn_protocol=lambda: kind, peer=AuthenticatedPeer(peer, certificate))
+        self._extra = {"ssl_object": tls}
 
     # --- asyncio.Transport -------------------------------------------------------------------------------------------
 
@@ -159,8 +158,8 @@ class VirtualDialler:
         theirs = VirtualTransport(network, peer, BufferedConnection(), other.context)
         wire.other, theirs.other = theirs, wire
         network.transports |= {wire: None, theirs: None}
-        wire.set_tls_info(peer, other.identity.serial, alpn)
-        theirs.set_tls_info(me, mesh.identity.serial, alpn)
+        wire.set_tls_info(peer, other.identity.certificate_der, alpn)
+        theirs.set_tls_info(me, mesh.identity.certificate_der, alpn)
         other.context.run(other.accept, me, alpn, theirs)
         protocol.connection_made(wire)
         return wire
@@ -182,7 +181,7 @@ class VirtualDialler:
         if other is None or peer not in {None, name}:
             raise ConnectionResetError("closed by the peer")
         _verify_certificates(self._mesh, other)
-        outer.set_tls_info(name, other.identity.serial, alpn if peer else theirs)
+        outer.set_tls_info(name, other.identity.certificate_der, alpn if peer else theirs)
         buffered.hand_over(protocol)
         return outer
 

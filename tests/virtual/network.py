@@ -29,6 +29,7 @@ from appliance.mesh.relay import BufferedConnection
 from appliance.mesh.stream_manager import StreamManager
 from appliance.mesh.transfers import Transfers
 from appliance.pki.identity import ALPN_STREAM, NodeIdentity
+from appliance.pki.tls import AuthenticatedPeer, get_peer
 from appliance.protocol.base import wire_tag
 from appliance.protocol.messages import MeshMessage, Revocations, decode_mesh
 from appliance.protocol.transfer_messages import BlobRequest
@@ -56,7 +57,6 @@ class Network:
         spooled: the number of such messages.
         rejections: the receiver, sender and reason of each rejected mesh message.
         transports, timed_out: all connection ends, and those that the firewall has dropped.
-        issued: caches whether one node's CA issued another node's certificate.
     """
 
     loop: asyncio.AbstractEventLoop
@@ -74,7 +74,6 @@ class Network:
     rejections: list[tuple[NodeName, NodeName, str]] = field(default_factory=list)
     transports: dict[VirtualTransport, None] = field(default_factory=dict)
     timed_out: set[VirtualTransport] = field(default_factory=set)
-    issued: dict[tuple[NodeIdentity, NodeIdentity], bool] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         self._cut: set[tuple[NodeName, NodeName]] = set()
@@ -182,7 +181,7 @@ class VirtualMesh:
         self._network, self._wall, self._spool = network, wall, spool
         self._last_arrival: dict[NodeName, float] = {}
         self._queues: dict[NodeName, deque[tuple[memoryview, Callable[[], None] | None, bool]]] = {}
-        self._revoked: Collection[int] = ()
+        self._trusted: dict[tuple[NodeName, bytes], bool] = {}
         self.identity = identity
         self.streams = StreamManager(node, cluster, VirtualDialler(self, network), PeerFaultLog(clock), self._serve)
         self.transfers = Transfers(
@@ -197,7 +196,7 @@ class VirtualMesh:
             max_bytes=max_message_bytes,
             post_quantum=post_quantum,
         )
-        self.serials: dict[NodeName, int] = {}
+        self.certificates: dict[NodeName, bytes] = {}
         self.unreachable: dict[NodeName, str] = {}
         self.lost: dict[NodeName, int] = {}
         self.protocol_version = 1
@@ -217,7 +216,7 @@ class VirtualMesh:
     def accept(self, peer: NodeName, kind: str, transport: asyncio.Transport, through: NodeName = "") -> None:
         """Accept a connection from a peer."""
         if kind == ALPN_STREAM:
-            self.serials[peer] = self._network.meshes[peer].identity.serial
+            self.certificates[peer] = get_peer(transport).certificate
             self.streams.accept([peer], transport, through)
         else:
             self.streams.relay.accept(peer, transport)
@@ -229,9 +228,9 @@ class VirtualMesh:
     def set_members(self, members: Mapping[NodeName, Member]) -> None:
         self._members = dict(members)
 
-    def set_identity(self, identity: NodeIdentity, revoked: Collection[int]) -> None:
-        self.identity, self._revoked = identity, revoked
-        self.streams.reauthenticate(revoked)
+    def set_identity(self, identity: NodeIdentity) -> None:
+        self.identity, self._trusted = identity, {}
+        self.streams.reauthenticate(identity.peer_trust)
 
     @property
     def peers(self) -> AbstractSet[NodeName]:
@@ -335,7 +334,7 @@ class VirtualMesh:
             self.unreachable[peer] = "connection refused"
         elif other.context.run(other._receive, self.node, content):
             self.unreachable.pop(peer, None)
-            other.serials[self.node] = self.identity.serial
+            other.certificates[self.node] = self.identity.certificate_der
             return
         self.lost[peer] = self.lost.get(peer, 0) + 1
         if undelivered is not None:
@@ -354,10 +353,10 @@ class VirtualMesh:
         return dials and self.node in other._members
 
     def trusts(self, other: "VirtualMesh") -> bool:
-        if (is_issued := self._network.issued.get((self.identity, other.identity))) is None:
-            is_issued = self.identity.trust.find_issuer(other.identity._certificate) is not None
-            self._network.issued[self.identity, other.identity] = is_issued
-        return is_issued and self._wall() < other.identity.expires_at and other.identity.serial not in self._revoked
+        peer = other.node, other.identity.certificate_der
+        if peer not in self._trusted:
+            self._trusted[peer] = AuthenticatedPeer(*peer).is_trusted_by(self.identity.peer_trust)
+        return self._trusted[peer] and self._wall() < other.identity.expires_at
 
     def _receive(self, peer: NodeName, content: memoryview) -> bool:
         """Pass a message to the node, as the mesh server does. Return whether the sender sees it as delivered."""
@@ -383,5 +382,4 @@ class _RelayedProtocol(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
-        ((_, peer),) = transport.get_extra_info("peercert")["subjectAltName"]
-        self._mesh.accept(peer, ALPN_STREAM, transport, self._through)
+        self._mesh.accept(get_peer(transport).name, ALPN_STREAM, transport, self._through)

@@ -8,6 +8,7 @@ from appliance.common.clock import Clock, WallClock
 from appliance.common.errors import RemoteError
 from appliance.common.ids import Digest, Monotonic, Term
 from appliance.common.log_throttle import Throttle
+from appliance.common.members import Anchor
 from appliance.common.model_metadata import GlobalModel, MaskedSum
 from appliance.common.settings import Cluster
 from appliance.node.core import NodeCore
@@ -15,9 +16,11 @@ from appliance.node.credentials import Credentials
 from appliance.node.executor import Executor
 from appliance.node.handlers.secagg_participant import SecAggParticipantHandler
 from appliance.node.service_interfaces import ConsensusEngine
+from appliance.pki.anchors import find_anchor_error
 from appliance.pki.request_signing import has_current_certificate, verify_request
+from appliance.pki.trust_store import TrustStore
 from appliance.protocol.log_entries import decode_entry_payload
-from appliance.protocol.operator_requests import SignedRequest
+from appliance.protocol.operator_requests import SignedRequest, decode_site_request
 from appliance.raft.messages import Entry, Index
 from appliance.raft.validator_interface import Objection, Proposal
 from appliance.validation.context import Observations
@@ -73,12 +76,22 @@ class ValidationHandler:
 
     def accepts(self, data: bytes) -> bool:
         """Return whether an entry passes the stateless checks to enter the log (``StateMachine.is_well_formed``)."""
-        return is_well_formed(data, self.has_valid_signature)
+        return is_well_formed(data, lambda request: self._verify(request, None))
 
     def has_valid_signature(self, request: SignedRequest) -> bool:
-        """Return whether a request is signed by the site that it names as its author."""
+        """Return whether a request is signed by the site that it names, under the committed membership."""
+        membership = self._consensus.status().membership
+        if not membership.is_anchored:
+            return self._has_shared_ca_signature(request)
+        anchor = membership.anchor(decode_site_request(request).by)
+        return anchor is not None and self._verify(request, anchor)
+
+    def _has_shared_ca_signature(self, request: SignedRequest) -> bool:
+        return self._verify(request, self._credentials.trust)
+
+    def _verify(self, request: SignedRequest, trust: TrustStore | Anchor | None) -> bool:
         try:
-            verify_request(request, self._credentials.trust, self._cluster.name)
+            verify_request(request, trust, self._cluster.name)
         except RemoteError:
             return False
         return True
@@ -95,7 +108,9 @@ class ValidationHandler:
         core, now = self._core, self._clock()
         observations = Observations(
             node=core.node,
-            is_signed=self.has_valid_signature,
+            is_signed=self._has_shared_ca_signature,
+            is_certified=self._verify,
+            find_anchor_error=find_anchor_error,
             is_current=self._is_current,
             bootstrap_protocol=self._cluster.founding_protocol,
             stored=core.stored,

@@ -14,7 +14,6 @@ from appliance.common.clock import Clock, WallClock
 from appliance.common.errors import OperatorError, StateError
 from appliance.common.ids import NodeName, RequestId, Version
 from appliance.common.legacy_wording import display_text
-from appliance.common.log_throttle import Throttle
 from appliance.common.model_metadata import MAX_WALL_TIME
 from appliance.common.random import RandomBytes
 from appliance.common.settings import Cluster, Member
@@ -36,7 +35,6 @@ from appliance.protocol.operator_requests import (
     Change,
     EnableBft,
     Finalize,
-    Promote,
     RemoveMember,
     Request,
     RollBack,
@@ -281,7 +279,6 @@ class RequestHandler:
         self._cluster = cluster
         self._peer_versions = peer_versions
         self._processor = processor
-        self._promotion_throttle = Throttle(RETRY_INTERVAL_S)
         self._sequence_number = 0
         self._pending_replies: dict[RequestId, asyncio.Future[str]] = {}
         self._in_progress: set[RequestId] = set()
@@ -308,7 +305,7 @@ class RequestHandler:
         deadline, was_sent = self._clock() + REPLY_TIMEOUT_S, False
         try:
             while self._clock() < deadline:
-                was_sent |= self._send(request_id, request)
+                was_sent |= self.send(request_id, request)
                 await asyncio.wait([reply], timeout=RETRY_INTERVAL_S)
                 if request == RemoveMember(self._core.node) and not self._core.is_member:
                     return  # the leader sends no reply to a removed node
@@ -344,16 +341,7 @@ class RequestHandler:
             return self._core.studies.protocol >= SIGNED_CHANGES_VERSION
         return isinstance(request, Change)
 
-    def tick(self) -> None:
-        """On a learner: request promotion to voter. The leader grants it once this node has caught up."""
-        node, studies = self._core.node, self._core.studies
-        if studies.protocol < SIGNED_CHANGES_VERSION or node in studies.authorized.promotions:
-            return
-        is_learner = node in self._consensus.status().membership.learners
-        if is_learner and self._promotion_throttle.allows(node, self._clock()):
-            self._send(self._random(16), Promote())
-
-    def _send(self, id_: RequestId, request: Request | Change) -> bool:
+    def send(self, id_: RequestId, request: Request | Change) -> bool:
         """Send a request to the leader. Return False if there is none, or if this node is not a member."""
         leader = self._core.leader
         if leader is None or not self._core.is_member:
@@ -376,7 +364,7 @@ class RequestHandler:
 
     def submit_nowait(self, action: SubmitRequest) -> None:
         """Send a request of the core without waiting for the reply. The core retries if it has no effect."""
-        self._send(action.id, action.change)
+        self.send(action.id, action.change)
 
     def on_message(self, peer: NodeName, message: ForwardedRequest | ForwardedReply) -> None:
         """Handle a request forwarded to this leader, or the leader's reply."""

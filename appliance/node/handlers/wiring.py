@@ -12,6 +12,7 @@ from appliance.node.handlers.aggregator import AggregatorHandler, Proposer, Stat
 from appliance.node.handlers.callbacks import Dispatch
 from appliance.node.handlers.data_checks import DataCheckHandler
 from appliance.node.handlers.entry_validation import ValidationHandler
+from appliance.node.handlers.membership import MembershipHandler
 from appliance.node.handlers.model_downloads import ModelDownloader
 from appliance.node.handlers.model_requests import ModelRequester
 from appliance.node.handlers.operator_requests import RequestHandler, RequestProcessor
@@ -68,6 +69,17 @@ class Handlers:
         self._create_transfer_handlers(config.max_model_bytes)
         self._create_round_handlers(on_statement)
         self._create_cluster_handlers(config.cluster, roll_back)
+        self.membership = MembershipHandler(
+            core,
+            executor,
+            state=config.state,
+            migration=services.credentials.migration,
+            consensus=services.consensus,
+            credentials=services.credentials,
+            send=self.requests.send,
+            random=services.random,
+            clock=services.clock,
+        )
         self.data_checks = DataCheckHandler(
             core, executor, self.secagg_participant, jobs=services.participant_jobs, models=services.models
         )

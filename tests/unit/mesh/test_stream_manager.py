@@ -229,7 +229,7 @@ async def test_revocation_closes_streams_immediately(cluster: LoopbackCluster) -
         await until(lambda: count_streams(mesh, "node1") == 2)
         crl = revoke(cluster.authority, [revoked.serial], ours.trust.crls[0])
         ours.use_trust_store(ours.trust.with_crl(crl.der), cluster.directory / "trust.pem")
-        mesh.set_identity(ours, [revoked.serial])
+        mesh.set_identity(ours)
         assert count_streams(mesh, "node1") == 0
         await until(lambda: "revoked" in mesh.routes["node1"])
         await until(lambda: "certificate" in other.routes["node0"])
@@ -245,8 +245,10 @@ async def test_new_certificate_is_used_immediately_without_disconnect_event(clus
     async with cluster.mesh("node0") as mesh, cluster.mesh("node1") as other:
         await until(lambda: count_streams(mesh, "node1") == count_streams(other, "node0") == 2)
         recorder, fresh = StreamRecorder(mesh), cluster.identity("node1")
-        other.set_identity(fresh, [])
-        await until(lambda: fresh.serial in {each.serial for each in mesh.streams._peers["node1"].streams})
+        other.set_identity(fresh)
+        await until(
+            lambda: fresh.certificate_der in {each.peer.certificate for each in mesh.streams._peers["node1"].streams}
+        )
         assert recorder.events == []
 
 

@@ -12,8 +12,8 @@ from appliance.common.errors import OperatorError, RemoteError, StateError
 from appliance.common.ids import Monotonic
 from appliance.common.settings import Identity
 from appliance.node.credentials import CRL_BROADCAST_INTERVAL_S, POLL_INTERVAL_S, Credentials
+from appliance.node.identities import Identities, IdentityFiles
 from appliance.pki.authority import NODE_LIFETIME, Authority
-from appliance.pki.identity import NodeIdentity
 from appliance.pki.trust_store import TrustStore, revoke
 from tests.unit.pki.identities import write_identity
 
@@ -37,10 +37,8 @@ class Harness:
             report_fault=lambda area, error: self.faults.__setitem__(area, str(error)),
             clear_fault=lambda area: self.faults.pop(area, None),
         )
-        identity = NodeIdentity.load(self.files, "node0")
-        return Credentials(
-            self.files, identity, self.directory / "trust.pem", cast(Any, executor), on_change=self._changed
-        )
+        identities = Identities(IdentityFiles(self.files, "node0"))
+        return Credentials(identities, self.directory, cast(Any, executor), on_change=self._changed)
 
     def _changed(self) -> None:
         """Load the current credentials into a TLS context, as the mesh does."""
