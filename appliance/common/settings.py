@@ -77,6 +77,37 @@ class Identity(Section, frozen=True):
     private_key: Path
 
 
+PROXY_FROM_ENVIRONMENT = "environment"
+"""The value of ``network.proxy`` that selects ``HTTPS_PROXY`` and ``NO_PROXY``."""
+
+
+class Network(Section, frozen=True):
+    """How this site reaches the other members, and where it listens. Sites may differ in all keys.
+
+    Attributes:
+        proxy: the URL of an HTTP CONNECT proxy for every connection that the node opens, or ``environment``.
+        proxy_credentials: a file with ``USER:PASSWORD`` for the proxy. It must be readable by its owner only.
+        listen: the address to listen on, if it differs from the one that the other members connect to.
+        addresses: the addresses at which this site reaches members. They override those in the consensus log.
+    """
+
+    proxy: str | None = None
+    proxy_credentials: Path | None = None
+    listen: _HostPort | None = None
+    addresses: dict[NodeName, _HostPort] = {}
+
+
+def split_host_port(address: str) -> tuple[str, int]:
+    """Split ``host:port``, and remove the brackets of an IPv6 address."""
+    host, _, port = address.rpartition(":")
+    return host.strip("[]"), int(port)
+
+
+def join_host_port(host: str, port: int) -> str:
+    """Return ``host:port``, with an IPv6 address in brackets."""
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
 class Consensus(Section, frozen=True):
     """The consensus engine and its election timing. The defaults suit a LAN.
 

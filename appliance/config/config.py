@@ -22,6 +22,7 @@ from appliance.common.settings import (
     Machine,
     Member,
     Models,
+    Network,
     Operator,
     Section,
     StudiesSettings,
@@ -66,6 +67,7 @@ class Config(Section, frozen=True):
     envelopes: Envelopes = Envelopes()
     operator: Operator = Operator()
     logging: Logging = Logging()
+    network: Network = Network()
 
     @property
     def me(self) -> Member:

@@ -46,6 +46,7 @@ def render(config: Config) -> str:
             f"\n{_DATA_COMMENT}[data.{format_key(name)}]\n{render_pairs(_fields(data))}"
             for name, data in config.data.items()
         ),
+        render_section("network", config.network),
         render_section("trainer", config.trainer),
         render_section("models", config.models),
         render_section("consensus", config.consensus, always_show=("period_s",)),
