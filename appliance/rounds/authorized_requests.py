@@ -43,6 +43,11 @@ class AuthorizedRequests(Struct, forbid_unknown_fields=True):
     def on_rollback(self, request: RequestId) -> None:
         self.rollbacks = {by: rollback for by, rollback in self.rollbacks.items() if rollback.request != request}
 
+    def retain_signers(self, signers: Collection[NodeName]) -> None:
+        """Drop the promotions and rollbacks that other members have requested."""
+        self.promotions = [node for node in self.promotions if node in signers]
+        self.rollbacks = {by: rollback for by, rollback in self.rollbacks.items() if by in signers}
+
     def on_membership(self, members: Collection[NodeName], learners: Collection[NodeName]) -> None:
         """Drop the authorizations that are used up or obsolete, so that none can be used twice."""
         self.additions = {node: address for node, address in self.additions.items() if node not in members}

@@ -3,7 +3,7 @@
 from collections.abc import Collection, Iterable, Mapping
 from typing import Literal
 
-from msgspec import Struct
+from msgspec import Struct, structs
 
 from appliance.common.ids import NodeName
 from appliance.common.members import Address, MemberRecord, member_fingerprint
@@ -41,6 +41,7 @@ class MembershipRequests(Struct, forbid_unknown_fields=True):
 
     Attributes:
         acceptances: the ``Membership.key`` to which each member agrees to migrate from the shared CA.
+        demoted: the learners that were voters before a restore. They keep their say in membership changes.
         added_by: with a shared CA, the member that asked for each pending addition.
         requested_at: the leader's time of the latest membership request.
     """
@@ -53,17 +54,16 @@ class MembershipRequests(Struct, forbid_unknown_fields=True):
     added_by: dict[NodeName, NodeName] = {}
     requested_at: WallTime = 0.0
     events: tuple[MembershipEvent, ...] = ()
+    demoted: tuple[NodeName, ...] = ()
 
     def copy(self) -> "MembershipRequests":
-        return MembershipRequests(
-            dict(self.admissions),
-            dict(self.updates),
-            dict(self.update_counts),
-            self.demotions,
-            dict(self.acceptances),
-            dict(self.added_by),
-            self.requested_at,
-            self.events,
+        return structs.replace(
+            self,
+            admissions=dict(self.admissions),
+            updates=dict(self.updates),
+            update_counts=dict(self.update_counts),
+            acceptances=dict(self.acceptances),
+            added_by=dict(self.added_by),
         )
 
     def admission_requesters(self) -> dict[AdmitMember, list[NodeName]]:
@@ -98,8 +98,8 @@ class MembershipRequests(Struct, forbid_unknown_fields=True):
     ) -> set[NodeName]:
         """Record the requests that a new membership fulfils, and drop those that it makes obsolete.
 
-        Return the members whose requests still count. Those of a member whose anchor was replaced do not, because they
-        may have been signed with a stolen key.
+        Return the members whose requests still count. Those under a replaced anchor, or under the shared CA before a
+        migration, do not: whoever held that key may have forged them.
         """
         updated = {node for node, record in self.updates.items() if members.get(node) == record}
         for node in sorted(updated):
@@ -115,15 +115,16 @@ class MembershipRequests(Struct, forbid_unknown_fields=True):
         for node in self.demotions:
             if node in learners:
                 self.record("demoted", node, [node])
+        self.demoted = tuple(sorted(node for node in {*self.demoted, *self.demotions} if node in learners))
+        valid = members.keys() - admitted
         if self.acceptances and any(isinstance(each, MemberRecord) and each.anchor for each in members.values()):
             self.record("migrated", "", self.acceptances)
-            self.acceptances, self.updates = {}, {}
+            self.added_by, valid = {}, set()
 
         def is_pending(request: AdmitMember) -> bool:
             is_done = request.node in admitted or members.get(request.node) == request.record
             return not is_done and request.replaces == (request.node in members)
 
-        valid = members.keys() - admitted
         self.admissions = {by: tuple(filter(is_pending, each)) for by, each in self.admissions.items() if by in valid}
         self.updates = {by: record for by, record in self.updates.items() if by in valid}
         self.update_counts = {by: count for by, count in self.update_counts.items() if by in valid}

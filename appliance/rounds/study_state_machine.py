@@ -6,7 +6,6 @@ it must therefore stay byte for byte: the rejections in ``Studies.results``, and
 
 import copy
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import replace
 
 import msgspec
 from msgspec import UNSET, Struct, UnsetType
@@ -16,7 +15,7 @@ from appliance.common.ids import Digest, NodeName, RequestId, Round, StudyName
 from appliance.common.members import Address, MemberRecord
 from appliance.common.model_metadata import GlobalModel, MaskedSum, WallTime
 from appliance.common.settings import Models
-from appliance.common.study import InitialModel, Study, stored_study_error
+from appliance.common.study import Study, stored_study_error
 from appliance.protocol.log_entries import decode_entry_payload, decode_reassembled
 from appliance.protocol.operator_requests import (
     AcceptAnchors,
@@ -38,11 +37,13 @@ from appliance.protocol.operator_requests import (
     decode_site_request,
 )
 from appliance.protocol.versioning import EXACT_ROUNDS_VERSION, SIGNED_CHANGES_VERSION
+from appliance.rounds import state_size
 from appliance.rounds.authorized_requests import AuthorizedRequests
 from appliance.rounds.lineage import RETAINED_ENTRIES
 from appliance.rounds.membership_requests import MembershipRequests
 from appliance.rounds.round_plan import RoundPlan
-from appliance.rounds.study_state import Progress, State, StudyState
+from appliance.rounds.study_snapshot import StudySnapshot
+from appliance.rounds.study_state import State, StudyState
 
 MAX_RESULTS = 1000
 """The number of recent requests whose results are retained, for deduplication."""
@@ -59,25 +60,6 @@ _MembershipRequest = RemoveMember | AddMember | Promote | AdmitMember | UpdateMe
 _NOT_EVALUATED = "; its last model could not be evaluated"
 
 
-class _StudySnapshot(Struct, frozen=True, forbid_unknown_fields=True):
-    """The serialized form of a ``StudyState``.
-
-    The field names are frozen: ``first`` is its ``initial``, ``by`` and ``at`` are ``started_by`` and ``started_at``,
-    ``why`` is ``state_reason``, ``sites`` is ``approvals``, and ``summed`` is ``cohorts``.
-    """
-
-    study: Study
-    first: InitialModel
-    by: NodeName
-    at: WallTime
-    state: State
-    why: str
-    sites: dict[NodeName, bool]
-    models: list[GlobalModel]
-    summed: dict[Digest, tuple[NodeName, ...]] = {}
-    progress: Progress | UnsetType = UNSET
-
-
 class _Snapshot(Struct, frozen=True, forbid_unknown_fields=True):
     """The serialized form of ``Studies``.
 
@@ -85,7 +67,7 @@ class _Snapshot(Struct, frozen=True, forbid_unknown_fields=True):
     ``_sequence_numbers``, and ``forgotten`` is ``_evicted_numbers``.
     """
 
-    studies: list[_StudySnapshot]
+    studies: list[StudySnapshot]
     latest: StudyName | None
     next_round: Round
     answers: dict[RequestId, str]
@@ -146,21 +128,7 @@ class Studies:
 
     def encode(self) -> bytes:
         """Serialize the state for a snapshot."""
-        saved = [
-            _StudySnapshot(
-                s.study,
-                s.initial,
-                s.started_by,
-                s.started_at,
-                s.state,
-                s.state_reason,
-                s.approvals,
-                s.lineage.entries,
-                s.cohorts,
-                UNSET if s.progress == Progress() else s.progress,
-            )
-            for s in self.by_name.values()
-        ]
+        saved = [StudySnapshot.from_state(state) for state in self.by_name.values()]
         rest = self.latest, self.next_round, self.results, self._parts, self.masked_sum
         request_state = self._sequence_numbers, self._evicted_numbers, self.removals
         snapshot = _Snapshot(saved, *rest, *request_state)
@@ -174,10 +142,7 @@ class Studies:
     def decode(cls, content: bytes) -> "Studies":
         """Deserialize the output of ``encode``. Raises msgspec's errors."""
         snapshot, studies = _decoder.decode(content), cls()
-        for s in snapshot.studies:
-            state = StudyState(s.study, s.first, s.by, s.at, s.state, s.why, dict(s.sites), dict(s.summed), s.models)
-            state.progress = s.progress or Progress()
-            studies.by_name[s.study.name] = state
+        studies.by_name = {saved.study.name: saved.to_state() for saved in snapshot.studies}
         studies.latest, studies.next_round = snapshot.latest, snapshot.next_round
         studies.results, studies._parts, studies.masked_sum = (
             dict(snapshot.answers),
@@ -204,7 +169,7 @@ class Studies:
     def unshare(self, name: StudyName) -> None:
         """Give this copy its own lineage of a study (copy-on-write). Call it before adding a model to that study."""
         if (state := self.by_name.get(name)) is not None:
-            self.by_name[name] = replace(state, models=state.lineage.entries)
+            state.lineage = state.lineage.copy()
 
     # --- applying committed entries -----------------------------------------------------------------------------------
 
@@ -226,6 +191,15 @@ class Studies:
                 if state.lineage.head is not None and state.state != "finished":
                     state.progress = msgspec.structs.replace(state.progress, predates_upgrade=True)
         self.protocol = max(self.protocol, entry.protocol)
+        self._thin()
+
+    @property
+    def _thins_lineages(self) -> bool:
+        return self.protocol >= EXACT_ROUNDS_VERSION
+
+    def _thin(self) -> bool:
+        """Thin the lineages if the protocol does that, and return whether the state has room for another study."""
+        return not self._thins_lineages or state_size.thin_studies(self.by_name.values(), lambda: len(self.encode()))
 
     def is_replay(self, request: RequestId, by: NodeName, number: int) -> bool:
         """Return whether a request has been applied before, or is older than the retained results."""
@@ -315,6 +289,7 @@ class Studies:
                 if self.removals[node]:
                     self.member_requests.record("removed", node, self.removals[node])
             valid = self.member_requests.on_membership(members, learners)
+            self.authorized.retain_signers(valid)
             self.removals = {node: [by for by in sites if by in valid] for node, sites in self.removals.items()}
         self.removals = {node: sites for node, sites in self.removals.items() if node in members}
 
@@ -338,6 +313,10 @@ class Studies:
     def _start_study(self, entry: CommittedChange, change: StartStudy) -> str:
         study = change.study
         rejection = self.check_can_start(study.name) or stored_study_error(study)
+        if not rejection and not self._thin():
+            rejection = (
+                "the studies fill the cluster's state; delete one that nobody needs: p2pfl-node study delete NAME"
+            )
         if not rejection:
             state = StudyState(study, change.first, entry.by, entry.at)
             state.approvals[entry.by] = True  # starting a study implies approving it
@@ -359,6 +338,8 @@ class Studies:
             return _unknown_study_error(name)
         if change.to == "delete":
             del self.by_name[name]
+            for other in self.by_name.values():
+                other.reset_retention_limit()
             if self.masked_sum is not None and self.masked_sum.study == name:
                 self.masked_sum = None
             return ""
@@ -385,8 +366,9 @@ class Studies:
         if required not in (None, masked_sum.members):
             return False
         if not state.study.privacy.trusted_sites:
-            state.cohorts.setdefault(masked_sum.base, masked_sum.members)
-            if len(state.cohorts) > RETAINED_ENTRIES:
+            previous = state.cohorts.get(head.base or "")  # equal cohorts share their memory
+            state.cohorts.setdefault(head.digest, previous if previous == masked_sum.members else masked_sum.members)
+            if len(state.cohorts) > RETAINED_ENTRIES and not self._thins_lineages:
                 del state.cohorts[next(iter(state.cohorts))]
         if masked_sum.reports:
             best = state.lineage.tracker.best
@@ -410,7 +392,7 @@ class Studies:
         if model.updates and not self._matches_exchange(state.study, model):
             return False
         stop_reason, plan, previous_best = state.stop_reason, self.build_plan(state), state.lineage.tracker.best
-        if not state.lineage.apply(model):
+        if not state.lineage.apply(model, trims=not self._thins_lineages):
             return False
         if plan.has_exact_rules:
             state.record_progress(model, plan, previous_best)
@@ -426,6 +408,8 @@ class Studies:
                 "finished",
                 _summarize_evaluation(state, model) if state.study.is_evaluation_only else stop_reason,
             )
+        if self.next_round % state_size.THINNING_INTERVAL_ROUNDS == 0:
+            self._thin()
         return True
 
     def _matches_exchange(self, study: Study, model: GlobalModel) -> bool:

@@ -5,7 +5,16 @@ from collections.abc import Collection, Iterator
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
 from appliance.common.members import MemberRecord, parse_address
-from appliance.protocol.operator_requests import AcceptAnchors, AddMember, AdmitMember, Change, Demote, UpdateMember
+from appliance.common.quorum import max_byzantine
+from appliance.protocol.operator_requests import (
+    AcceptAnchors,
+    AddMember,
+    AdmitMember,
+    Change,
+    Demote,
+    RemoveMember,
+    UpdateMember,
+)
 from appliance.protocol.versioning import SIGNED_CHANGES_VERSION
 from appliance.raft.membership import Membership, check_size
 from appliance.rounds.membership_requests import MAX_ADMISSIONS, MAX_UPDATES, MembershipRequests
@@ -38,7 +47,8 @@ def validate_membership(new: Membership, context: Context) -> None:
         require(set(old.voters) != {node}, f"{node} is the last voter")
         expected = old.without(node)
         requested_by = context.studies.removals.get(node, ())
-        require(may_remove(node, requested_by, old), f"too few members asked to remove {node}")
+        is_requested = may_remove(node, requested_by, old, context.studies.member_requests.demoted)
+        require(is_requested, f"too few members asked to remove {node}")
     elif promoted := new.voters.keys() & old.learners.keys():
         node = min(promoted)
         expected = old.with_promoted(node)
@@ -51,18 +61,27 @@ def validate_membership(new: Membership, context: Context) -> None:
     require(new == expected, "it is not a single addition, promotion or removal")
 
 
-def requests_needed(membership: Membership) -> int:
-    """Return how many voters must ask to remove another voter or, with trust anchors, to admit or replace a member.
+def deciding_members(membership: Membership, demoted: Collection[NodeName] = ()) -> set[NodeName]:
+    """Return the members whose requests count: the voters, and those that are learners only because of a restore."""
+    return membership.voters.keys() | (membership.learners.keys() & set(demoted))
+
+
+def requests_needed(membership: Membership, demoted: Collection[NodeName] = ()) -> int:
+    """Return how many members must ask to remove another or, with trust anchors, to admit or replace one.
 
     With anchors it is a majority, since a minority could otherwise make itself the majority. With a shared CA, f + 1.
     """
-    return len(membership.voters) // 2 + 1 if membership.is_anchored else membership.max_faulty + 1
+    count = len(deciding_members(membership, demoted))
+    return 1 + (count // 2 if membership.is_anchored else max_byzantine(count) * membership.guarded)
 
 
-def may_remove(node: NodeName, requested_by: Collection[NodeName], membership: Membership) -> bool:
-    """Return whether a member asked to leave, or enough voters asked to remove it (shared CA: one for a learner)."""
-    needed = requests_needed(membership) if membership.is_anchored or node in membership.voters else 1
-    return node in requested_by or len(membership.voters.keys() & set(requested_by)) >= needed
+def may_remove(
+    node: NodeName, requested_by: Collection[NodeName], membership: Membership, demoted: Collection[NodeName] = ()
+) -> bool:
+    """Return whether a member asked to leave, or enough others asked to remove it (shared CA: one for a new node)."""
+    deciding = deciding_members(membership, demoted)
+    needed = requests_needed(membership, demoted) if membership.is_anchored or node in deciding else 1
+    return node in requested_by or len(deciding & set(requested_by)) >= needed
 
 
 def requested_changes(
@@ -72,9 +91,10 @@ def requested_changes(
 
     ``migration`` is the membership with trust anchors that is to replace the shared CA, if the caller knows one.
     """
+    deciding, needed = deciding_members(old, requests.demoted), requests_needed(old, requests.demoted)
     for request, requesters in requests.admission_requesters().items():
         is_applicable = old.is_anchored and request.replaces == (request.node in old.names)
-        if is_applicable and len(old.voters.keys() & set(requesters)) >= requests_needed(old):
+        if is_applicable and len(deciding & set(requesters)) >= needed:
             yield old.with_record(request.node, request.record)
     for node, record in sorted(requests.updates.items()):
         if node in old.names and _may_update(old, node, record):
@@ -107,12 +127,14 @@ def validate_membership_request(by: NodeName, change: Change, context: Context) 
             require(not old.is_anchored, f"each member of this cluster has its own trust anchor: {remedy}")
         case AdmitMember(node, record, replaces, wanted) if wanted:
             require(old.is_anchored, "this cluster has a shared CA: p2pfl-node member add NODE --host HOST")
-            require(by in old.voters, f"{by} is not a voter yet")
+            require(by in deciding_members(old, requests.demoted), f"{by} is not a voter yet")
             require(replaces == (node in old.names), f"{node} is {'not' if replaces else 'already'} a member")
             require(record.anchor is not None and not record.accepts_shared_ca, f"{node} has no trust anchor")
             pending = {each.node for each in requests.admissions.get(by, ())} | {node}
             require(len(pending) <= MAX_ADMISSIONS, f"{by} has {MAX_ADMISSIONS} pending requests; withdraw one first")
             _validate_new_record(node, record, context)
+        case RemoveMember(node, wanted) if wanted and context.studies.protocol >= SIGNED_CHANGES_VERSION:
+            require(node in old.names, f"{node} is not a member of the cluster")
         case UpdateMember(record):
             remedy = "a majority of the members must ask: p2pfl-node member add --replace FILE"
             require(_may_update(old, by, record), f"it changes the trust anchor of {by}, for which {remedy}")

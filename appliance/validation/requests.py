@@ -13,6 +13,9 @@ from appliance.validation.context import Context
 from appliance.validation.membership import validate_membership_request
 from appliance.validation.verdicts import require, wait_for
 
+MAX_SEQUENCE_GAP = 2**32
+"""Without a limit, one request with a stolen key could use up a member's sequence numbers for good."""
+
 
 def validate_request(signed: SignedRequest, context: Context) -> None:
     """Accept a member's signed request, unless it is a replay."""
@@ -21,6 +24,9 @@ def validate_request(signed: SignedRequest, context: Context) -> None:
     require(is_signed, "the requesting site has not signed it")
     require(request.by in context.membership.names, f"{request.by} is not a member of the cluster")
     require(not context.studies.is_replay(request.request, request.by, request.number), "the request is a replay")
+    if context.studies.protocol >= SIGNED_CHANGES_VERSION:
+        is_near = request.number <= context.studies.next_sequence_number(request.by) + MAX_SEQUENCE_GAP
+        require(is_near, "its sequence number is too far ahead")
     # Protocol 1 has AddMember too, but only unsigned.
     required_protocol = max(
         [

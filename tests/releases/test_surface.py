@@ -53,8 +53,9 @@ def _compare(old: Any, new: Any, *, is_output: bool) -> Iterator[tuple[str, str]
             changes = ["was removed"] if key not in new else _changes(entry, new[key], is_output=is_output)
             yield from ((key, change) for change in changes)
         if not is_output:
-            # A required field inside a new table breaks no existing input.
-            added = (key for key in new if key not in old and ("." not in key or key.rpartition(".")[0] in old))
+            # A required field inside a new table, or one that is an alternative to a string, breaks no existing input.
+            existing = {key for key, entry in old.items() if entry.get("type") != ["str"]}
+            added = (key for key in new if key not in old and ("." not in key or key.rpartition(".")[0] in existing))
             yield from ((key, "is new and required") for key in added if new[key].get("required"))
     elif not _is_call_compatible(new, old):
         yield "", f"changed from {old} to {new}"

@@ -12,7 +12,7 @@ from appliance.pki.authority import Authority
 from appliance.protocol.operator_requests import AdmitMember
 from tests.anchors import create_member, found
 from tests.virtual.cluster import Cluster
-from tests.virtual.operators import ask
+from tests.virtual.operators import submit_request
 
 
 class Consortium:
@@ -57,4 +57,4 @@ class Consortium:
     async def admit(self, name: NodeName, by: Iterable[NodeName], **options: bool) -> None:
         request = msgspec.structs.replace(AdmitMember(name, self.members[name].record), **options)
         for voter in by:
-            await ask(self.cluster, voter, request)
+            await submit_request(self.cluster, voter, request)

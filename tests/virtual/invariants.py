@@ -66,6 +66,13 @@ class Invariants:
             for key in self.lineages:
                 self._check_holders(key)
 
+    def on_recovery(self, before: Studies, after: Studies) -> None:
+        """Accept a recovered state, which must be a committed one except for the membership requests."""
+        assert _hash(before.encode()) in self._state_hashes
+        self._state_hashes.add(_hash(after.encode()))
+        before.removals, before.authorized, before.member_requests = {}, after.authorized, after.member_requests
+        assert before.encode() == after.encode()
+
     def watch(self, name: NodeName, node: RunningNode) -> None:
         """Hook a node's role changes and applied entries, which periodic checks could miss."""
         observe, core = node._elections.observe, node._core

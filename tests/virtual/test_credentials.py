@@ -11,6 +11,8 @@ from appliance.pki.certificates import is_issued_by
 from appliance.pki.identity import read_certificate
 from tests.virtual.cluster import Cluster, running
 from tests.virtual.loop import on_virtual_time
+from tests.virtual.operators import submit_request
+from tests.virtual.test_members import configure_as_joining
 
 REVOKED = "node3"
 
@@ -93,3 +95,25 @@ async def test_ca_is_rotated_while_cluster_trains(tmp_path: Path) -> None:
         cluster.start("node1")
         await cluster.run_rounds(2)
         assert cluster.lineage[-1].updates == 3
+
+
+@on_virtual_time
+async def test_node_joins_after_ca_rotation_under_the_same_leader(tmp_path: Path) -> None:
+    """The log and the leader's election QC are signed with certificates that the new node has no reason to trust."""
+    async with running(tmp_path, nodes=4, start=False) as cluster:
+        request, directory = configure_as_joining(cluster, "node3"), cluster.folder / "c"
+        cluster.start("node0", "node1", "node2")
+        await cluster.wait_for_round(1)
+        run_pki("create", "p2pfl", directory / "new", "--after", directory / "ca" / "ca.pem")
+        for bundle in ("both.pem", "ca.pem"):
+            for config in cluster.configs.values():
+                shutil.copy(directory / "new" / bundle, config.identity.ca)
+            await cluster.run(7)
+            for name in cluster.configs if bundle == "both.pem" else ():
+                renew(cluster, name, "new")
+            await cluster.run(7)
+        cluster.start("node3")
+        await submit_request(cluster, "node0", request)
+        await cluster.until(lambda: "node3" in cluster["node0"].members().voters)
+        await cluster.until(lambda: cluster.lineage[-1].updates == 4)
+        assert not cluster.find_logs("consensus rejected")

@@ -28,7 +28,9 @@ def recover(cluster: Cluster, *survivors: NodeName) -> NodeName:
             ends[name] = recovery.recoverable.end
     first = max(survivors, key=lambda name: ends[name])
     with open_for_recovery(_config(cluster, first)) as recovery:
+        before = recovery.recoverable.studies.copy()
         recovery.force_new_cluster()
+        cluster.invariants.on_recovery(before, recovery.recoverable.studies)
     return first
 
 

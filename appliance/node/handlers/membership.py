@@ -96,6 +96,8 @@ class MembershipHandler:
         node, studies = self._core.node, self._core.studies
         requests, record = studies.member_requests, membership.anchored_records.get(node)
         if self._demotion is not None:
+            if self._demotion in studies.results and node in membership.voters and node not in requests.demotions:
+                self._demotion = self._random(16)  # a delayed promotion or the migration has cancelled it
             return None if self._demotion in studies.results else Demote()
         if node in membership.learners and node not in studies.authorized.promotions:
             return Promote()  # the leader grants it once this node has caught up

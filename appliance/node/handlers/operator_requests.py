@@ -229,8 +229,9 @@ class RequestProcessor:
     async def _remove(self, node: NodeName) -> str | None:
         """Remove a member if enough sites have requested it."""
         consensus = self._consensus
-        membership = consensus.status().membership
-        if node not in membership.names or not may_remove(node, self._core.studies.removals.get(node, ()), membership):
+        membership, studies = consensus.status().membership, self._core.studies
+        requested_by, demoted = studies.removals.get(node, ()), studies.member_requests.demoted
+        if node not in membership.names or not may_remove(node, requested_by, membership, demoted):
             return ""
         await consensus.remove_member(node)
         return await self._wait_for_result(lambda: None if node in consensus.status().membership.names else "")
