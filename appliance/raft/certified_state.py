@@ -3,6 +3,7 @@
 from collections.abc import Iterable
 
 from appliance.common.ids import NodeName
+from appliance.common.quorum import max_byzantine
 from appliance.raft.fault_detection import AmnesiaDetector, EquivocationDetector
 from appliance.raft.hard_state import HardState, VoterHistory
 from appliance.raft.hash_chain import GENESIS, is_unchained
@@ -86,7 +87,9 @@ class CertifiedState:
         if self._log.voter_change_indexes(self._voters_commit_index, point.index):
             blocked = self._first_blocked_change
             return voters_key == self.voters.latest.key and (blocked is None or point.index < blocked)
-        return self.voters.find(voters_key) is not None
+        voters = self.voters.find(voters_key)
+        # A quorum of a set that tolerates fewer faults may share only a Byzantine node with one of the latest set.
+        return voters is not None and max_byzantine(len(voters.voters)) >= max_byzantine(len(self.voters.latest.voters))
 
     def can_sign(self, node: NodeName, voters: Membership) -> bool:
         """Return whether this node, named ``node``, has its key in a voter set, and does not abstain.
