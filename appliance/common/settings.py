@@ -1,5 +1,6 @@
 """The sections of the node configuration and of study files, with their defaults."""
 
+import ipaddress
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
@@ -22,7 +23,7 @@ Host = Annotated[str, Meta(pattern=r"^[A-Za-z0-9._:%-]{1,255}$")]
 ClusterName = Annotated[str, Meta(pattern=r"^[A-Za-z0-9._-]{1,64}$")]
 OUTBOUND_ONLY_SUFFIX = ".invalid"
 """Ends the host of a member that accepts no connections. No such name resolves (RFC 6761, 6.4)."""
-_HostPort = Annotated[str, Meta(pattern=r"^(\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9.-]{1,255}):[0-9]{1,5}$")]
+_HostPort = Annotated[str, Meta(pattern=r"^(\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9._-]{1,255}):[0-9]{1,5}$")]
 """``host:port``, with an IPv6 address in brackets."""
 
 
@@ -45,7 +46,7 @@ class Member(Section, frozen=True):
     @property
     def is_outbound_only(self) -> bool:
         """Whether the member has declared that it accepts no connections."""
-        return self.host.endswith(OUTBOUND_ONLY_SUFFIX)
+        return self.host.lower().removesuffix(".").endswith(OUTBOUND_ONLY_SUFFIX)
 
 
 class Cluster(Section, frozen=True):
@@ -77,6 +78,8 @@ class Identity(Section, frozen=True):
     private_key: Path
 
 
+ALL_INTERFACES = "::"
+"""The host of a listen address that covers IPv4 and IPv6."""
 PROXY_FROM_ENVIRONMENT = "environment"
 """The value of ``network.proxy`` that selects ``HTTPS_PROXY`` and ``NO_PROXY``."""
 
@@ -101,6 +104,14 @@ def split_host_port(address: str) -> tuple[str, int]:
     """Split ``host:port``, and remove the brackets of an IPv6 address."""
     host, _, port = address.rpartition(":")
     return host.strip("[]"), int(port)
+
+
+def is_loopback_host(host: str) -> bool:
+    """Return whether a host is a loopback address or ``localhost``. No name is resolved."""
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return f".{host.lower().removesuffix('.')}".endswith(".localhost")
 
 
 def join_host_port(host: str, port: int) -> str:

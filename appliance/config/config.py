@@ -13,6 +13,7 @@ from appliance.common.errors import ConfigurationError, OperatorError
 from appliance.common.ids import DataName, NodeName
 from appliance.common.members import parse_address
 from appliance.common.settings import (
+    ALL_INTERFACES,
     Cluster,
     Consensus,
     Data,
@@ -26,6 +27,9 @@ from appliance.common.settings import (
     Operator,
     Section,
     StudiesSettings,
+    is_loopback_host,
+    join_host_port,
+    split_host_port,
 )
 from appliance.common.sizes import DEFAULT_MESSAGE_BYTES
 from appliance.common.training_hours import Hours
@@ -135,6 +139,9 @@ def _add_cluster_file(content: dict[str, Any], base_dir: Path, path: Path) -> No
         # After a migration, only the node's own entry still has a use: it is the address to listen on.
         kept = {name: each for name, each in configured.items() if name == node or not file.is_export}
         cluster["members"] = {**msgspec.to_builtins(members), **kept}
+        me, network = members[node], content.setdefault("network", {})
+        if isinstance(network, dict) and not (node in kept or me.is_outbound_only or is_loopback_host(me.host)):
+            network.setdefault("listen", join_host_port(ALL_INTERFACES, me.mesh_port))
     content.setdefault("identity", msgspec.to_builtins(member_identity(file_path.parent), enc_hook=str))
 
 
@@ -184,6 +191,7 @@ def _validate(config: Config, path: Path) -> None:
         Hours(config.trainer.hours)
     except ValueError as error:
         reject("trainer.hours", str(error))
+    _validate_network(config, reject)
     _validate_ports(config, reject)
 
 
@@ -210,8 +218,25 @@ def _is_date_format(text: str) -> bool:
         return False
 
 
+def _validate_network(config: Config, reject: Callable[[str, str], None]) -> None:
+    network = config.network
+    if network.proxy is None and network.proxy_credentials is not None:
+        reject("network.proxy_credentials", "has no effect without network.proxy")
+    if config.consensus.engine == "raftos" and network != Network():
+        reject("network", "needs the built-in consensus engine: raftos sends UDP to the members' addresses")
+    if network.listen is not None and config.me.is_outbound_only:
+        reject("network.listen", f"has no effect, because {config.node} is outbound only")
+    if config.node in network.addresses:
+        reject(f"network.addresses.{config.node}", "is this node; network.listen sets the address to listen on")
+    addresses = {f"addresses.{name}": address for name, address in network.addresses.items()}
+    for key, address in {"listen": network.listen, **addresses}.items():
+        if address is not None and not 1 <= split_host_port(address)[1] <= MAX_PORT:
+            reject(f"network.{key}", f"is {address}, but the port must be 1 to {MAX_PORT}")
+
+
 def _validate_ports(config: Config, reject: Callable[[str, str], None]) -> None:
-    if config.operator.port == config.me.mesh_port:
+    listen = config.network.listen
+    if config.operator.port == (config.me.mesh_port if listen is None else split_host_port(listen)[1]):
         reject("operator.port", f"is {config.operator.port}, the same as this node's mesh port")
     metrics = config.operator.metrics
     if metrics is not None and not 1 <= int(metrics.rpartition(":")[2]) <= MAX_PORT:

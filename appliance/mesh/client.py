@@ -19,14 +19,15 @@ from aiohttp.http import HttpProcessingError
 from aiohttp.payload import BytesPayload
 
 from appliance.common.ids import NodeName
-from appliance.common.settings import Member
+from appliance.common.settings import Member, join_host_port
 from appliance.common.zero_copy import Parts
 from appliance.mesh.blobs import Response
-from appliance.mesh.dialer import describe_connection_error
+from appliance.mesh.dialer import TlsDialer, describe_connection_error
 from appliance.mesh.headers import MAX_SMALL_MESSAGE_BYTES
 from appliance.mesh.limits import BAN_DURATION_S
 from appliance.mesh.meter import TransferMeter
 from appliance.mesh.stream_manager import StreamManager
+from appliance.pki.identity import ALPN_HTTP
 from appliance.protocol.transfer_messages import BlobRequest
 
 
@@ -37,14 +38,13 @@ class OutboundMessage:
     Attributes:
         headers: its HTTP headers.
         on_failure: called if delivery fails.
-        fallback_tls: a more lenient TLS context, for a second attempt if this node rejects the peer's certificate. It
-            is used to send the CRL to a revoked peer. None for messages that such a peer must not receive.
+        allow_revoked: whether it is also sent to a peer with a revoked certificate, as only a CRL is.
     """
 
     headers: Mapping[str, str]
     parts: Parts
     on_failure: Callable[[], None] | None = None
-    fallback_tls: ssl.SSLContext | None = None
+    allow_revoked: bool = False
 
     @property
     def size(self) -> int:
@@ -105,7 +105,6 @@ MAX_PULLS = 6
 """The limit on concurrent pulls from one peer."""
 
 _log = logging.getLogger(__name__)
-_CONNECT_TIMEOUT_S = 5.0
 _FIRST_RESPONSE_TIMEOUT_S = 3.0
 """After this time, a small message is sent again on a new connection: a firewall may have forgotten the old one."""
 PUSH_SILENCE_TIMEOUT_S = 30.0
@@ -140,24 +139,25 @@ class _ChunkedPayload(BytesPayload):
                 self._on_written(len(chunk))
 
 
-class _Connector(aiohttp.TCPConnector):
-    """Dials the peer directly or, if it accepts no connections from here, uses a reverse connection or a relay."""
+class _Connector(aiohttp.BaseConnector):
+    """Dials the peer or, if it accepts no connections from here, uses a reverse connection or a relay."""
 
-    def __init__(self, peer: NodeName, streams: StreamManager, **options: Any) -> None:
-        super().__init__(**options)
+    def __init__(self, peer: NodeName, member: Member, dialer: TlsDialer, streams: StreamManager, limit: int) -> None:
+        super().__init__(limit=limit, keepalive_timeout=_KEEPALIVE_TIMEOUT_S)
         self._peer = peer
+        self._member = member
+        self._dialer = dialer
         self._streams = streams
 
-    async def _create_connection(self, req: Any, traces: Any, timeout: aiohttp.ClientTimeout) -> ResponseHandler:  # noqa: ASYNC109 - aiohttp's
-        if self._streams.is_outbound_only(self._peer):
-            try:
-                connection = await self._streams.relay.open(self._peer)
-            except OSError as error:
-                raise aiohttp.ClientConnectorError(req.connection_key, error) from error
-            protocol = self._factory()
-            connection.hand_over(protocol)
-        else:
-            protocol = await super()._create_connection(req, traces, timeout)
+    async def _create_connection(self, req: Any, traces: Any, timeout: aiohttp.ClientTimeout) -> ResponseHandler:  # noqa: ARG002, ASYNC109 - aiohttp's
+        protocol = self._factory()
+        try:
+            if self._streams.is_outbound_only(self._peer):
+                (await self._streams.relay.open(self._peer)).hand_over(protocol)
+            else:
+                await self._dialer.connect(self._peer, self._member, req.ssl, protocol)
+        except OSError as error:
+            raise aiohttp.ClientConnectorError(req.connection_key, error) from error
         # Megabytes of unsent data in the kernel would look like silence on a slow link.
         with contextlib.suppress(OSError, AttributeError):  # AttributeError: already closed
             sock = protocol.transport.get_extra_info("socket")  # type: ignore[union-attr]
@@ -174,13 +174,14 @@ class PeerClient:
         member: the peer's address.
         last_error: the reason why the peer is unreachable; empty if it is reachable or has not been tried.
         failed: the number of failed deliveries so far.
+        stalled: the number of messages and pulls so far that ended in silence.
     """
 
     def __init__(
         self,
         peer: NodeName,
         member: Member,
-        tls: ssl.SSLContext,
+        dialer: TlsDialer,
         queue_bytes: int,
         streams: StreamManager,
         *,
@@ -188,14 +189,13 @@ class PeerClient:
     ) -> None:
         self.member = member
         self.last_error = ""
-        self.failed = 0
+        self.failed = self.stalled = 0
         self._streams = streams
         self._peer = peer
-        self._address = f"{member.host}:{member.mesh_port}"
-        host = f"[{member.host}]" if ":" in member.host else member.host
-        self._origin = f"https://{host}:{member.mesh_port}"
+        self._address = join_host_port(*dialer.tcp.get_address(peer, member))
+        self._origin = f"https://{self._address}"
         self._meter = meter
-        self._tls = tls
+        self._dialer = dialer
         self._queue = SendQueue(queue_bytes)
         self._session: aiohttp.ClientSession | None = None
         self._pull_session: aiohttp.ClientSession | None = None
@@ -210,9 +210,10 @@ class PeerClient:
         """Queue a message."""
         self._queue.put(message)
 
-    def set_tls(self, tls: ssl.SSLContext) -> None:
-        """Use this TLS context, and therefore a new connection, from the next message on."""
-        self._tls = tls
+    @property
+    def _tls(self) -> ssl.SSLContext:
+        """The current TLS context. aiohttp pools connections by context, so a new identity gets new connections."""
+        return self._dialer.get_context(self._peer, ALPN_HTTP)
 
     def open(self) -> None:
         """Start the sender task. Must be called on the event loop."""
@@ -221,8 +222,8 @@ class PeerClient:
 
     def _create_session(self, connections: int) -> aiohttp.ClientSession:
         return aiohttp.ClientSession(
-            connector=_Connector(self._peer, self._streams, limit=connections, keepalive_timeout=_KEEPALIVE_TIMEOUT_S),
-            timeout=aiohttp.ClientTimeout(sock_connect=_CONNECT_TIMEOUT_S),
+            connector=_Connector(self._peer, self.member, self._dialer, self._streams, connections),
+            timeout=aiohttp.ClientTimeout(),
             cookie_jar=aiohttp.DummyCookieJar(),
             auto_decompress=False,
             trust_env=False,
@@ -233,18 +234,23 @@ class PeerClient:
         """Send a blob request, and yield the response in pieces. Raises OSError."""
         if self._pull_session is None or self._pull_session.closed:
             raise ConnectionAbortedError("it is no longer a member")
+        loop = asyncio.get_running_loop()
+        moved_at = loop.time()
         try:
             async with self._pull_session.post(
                 self._origin + BLOBS_PATH,
                 data=msgspec.msgpack.encode(request),
                 ssl=self._tls,
-                server_hostname=self._peer,
                 allow_redirects=False,
             ) as response:
                 if response.status != HTTPStatus.OK:
                     raise ConnectionRefusedError(f"HTTP status {response.status}")
                 while piece := await response.content.readany():
                     yield piece
+                    moved_at = loop.time()
+        except asyncio.CancelledError:
+            self.stalled += loop.time() > moved_at + _FIRST_RESPONSE_TIMEOUT_S
+            raise
         except (aiohttp.ClientError, HttpProcessingError) as error:
             raise ConnectionResetError(type(error).__name__) from None
 
@@ -255,6 +261,8 @@ class PeerClient:
             with contextlib.suppress(asyncio.CancelledError):
                 await self._task
         for session in filter(None, (self._session, self._pull_session)):
+            if session.connector is not None:
+                await session.connector.close(abort_ssl=True)
             await session.close()
 
     async def drained(self) -> None:
@@ -288,13 +296,13 @@ class PeerClient:
                 # attempt (ClientConnectorError) means that the peer is down, and is not retried.
                 if isinstance(error, aiohttp.ClientConnectorError):
                     raise
+                self.stalled += isinstance(error, TimeoutError)
                 return await self._post(session, message, self._tls, PUSH_SILENCE_TIMEOUT_S)
-        except aiohttp.ClientConnectorCertificateError as error:
-            if message.fallback_tls is not None:
-                with contextlib.suppress(aiohttp.ClientError, OSError):
-                    await self._post(session, message, message.fallback_tls, PUSH_SILENCE_TIMEOUT_S)
-            return self._describe_error(error.certificate_error)
         except aiohttp.ClientConnectorError as error:
+            if message.allow_revoked and isinstance(error.os_error, ssl.SSLCertVerificationError):
+                tls = self._dialer.get_context(self._peer, ALPN_HTTP, allow_revoked=True)
+                with contextlib.suppress(aiohttp.ClientError, OSError):
+                    await self._post(session, message, tls, PUSH_SILENCE_TIMEOUT_S)
             return self._describe_error(error.os_error)
         except TimeoutError:
             return "it did not respond in time"
@@ -302,7 +310,7 @@ class PeerClient:
             return self._describe_error(error)
 
     def _describe_error(self, error: BaseException) -> str:
-        return describe_connection_error(error, self._peer, self.member.host)
+        return describe_connection_error(error, self._peer, self._dialer.get_host(self._peer, self.member))
 
     async def _post(
         self,
@@ -324,7 +332,6 @@ class PeerClient:
                 data=_ChunkedPayload(message, on_written),
                 headers=message.headers,
                 ssl=tls,
-                server_hostname=self._peer,
                 allow_redirects=False,
             ) as response,
         ):

@@ -14,6 +14,7 @@ from aiohttp import web
 
 from appliance.common.clock import Clock
 from appliance.common.ids import NodeName
+from appliance.common.settings import ALL_INTERFACES
 from appliance.mesh.limits import EvictingSet, KeyedRateLimiter
 from appliance.mesh.misbehaviour_log import THIS_NODE, UNAUTHENTICATED, PeerFaultLog
 from appliance.pki.identity import ALPN_RELAY, ALPN_STREAM
@@ -149,6 +150,9 @@ AUTH_TIMEOUT_S = 5.0
 HANDSHAKES_PER_S = 10.0
 """The sustained limit per address; the burst allows all members to connect at once. A handshake costs 1 to 2 ms."""
 
+_STALLED_HANDSHAKE_REMEDY = (
+    "block the address or, if it is a member's, test for lost large packets (MTU): p2pfl-node check --peers"
+)
 _BACKLOG = 128
 _TCP_KEEPALIVE_S = 4
 """Keeps firewalls from forgetting a connection that is idle while the sites train."""
@@ -192,7 +196,7 @@ class TlsAcceptor:
 
     async def open(self, host: str, port: int) -> None:
         """Start listening. Raises OSError."""
-        self._listeners = await _listen(host, port)
+        self._listeners = await open_listeners(host, port)
         for listener in self._listeners:
             self._start_accepting(listener)
 
@@ -284,7 +288,9 @@ class TlsAcceptor:
 
     def _on_auth_timeout(self, connection: Connection) -> None:
         reason = f"no member certificate within {AUTH_TIMEOUT_S:g} s"
-        self._fault_log.warn(UNAUTHENTICATED, reason, connection.source)
+        # A member's handshake stalls too, if the path loses large packets.
+        remedy = "" if connection.is_established else _STALLED_HANDSHAKE_REMEDY
+        self._fault_log.warn(UNAUTHENTICATED, reason, connection.source, remedy)
         self.release(connection)
         connection.abort()
 
@@ -302,14 +308,17 @@ def _describe_handshake_error(error: OSError) -> str:
     return error.strerror or type(error).__name__
 
 
-async def _listen(host: str, port: int) -> list[socket.socket]:
+async def open_listeners(host: str, port: int) -> list[socket.socket]:
     """Return non-blocking listening sockets for all addresses of ``host`` that are local to this machine.
+
+    ``::`` stands for all interfaces, with IPv4 and IPv6.
 
     Raises:
         OSError: none of the addresses is local, or the port is in use on one of them.
     """
     loop = asyncio.get_running_loop()
-    addresses = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+    name = None if host == ALL_INTERFACES else host
+    addresses = await loop.getaddrinfo(name, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
     listeners: list[socket.socket] = []
     last_error = OSError(errno.EADDRNOTAVAIL, os.strerror(errno.EADDRNOTAVAIL))
     for family, _, _, _, address in dict.fromkeys(addresses):

@@ -14,10 +14,12 @@ from appliance.mesh.blobs import OpenBlob, Response
 from appliance.mesh.client import OutboundMessage, PeerClient
 from appliance.mesh.dialer import TlsDialer
 from appliance.mesh.headers import MAX_SMALL_MESSAGE_BYTES, build_headers
+from appliance.mesh.listen_address import find_listen_address
 from appliance.mesh.message_body import MessageFilter, OnMessage, Spool
 from appliance.mesh.misbehaviour_log import PeerFaultLog
 from appliance.mesh.server import Server
 from appliance.mesh.stream_manager import StreamManager
+from appliance.mesh.tcp import TcpDialer
 from appliance.mesh.transfers import Transfers
 from appliance.pki.identity import NodeIdentity
 from appliance.protocol.messages import MeshMessage, Revocations
@@ -46,6 +48,8 @@ class HttpMesh:
         open_blob: returns the blobs that peers may pull. None serves none.
         post_quantum: whether pulled models are encrypted with ML-KEM inside TLS.
         cluster: the cluster name. Consensus streams are only established with nodes that have the same one.
+        tcp: opens the TCP connections. None dials the members' addresses directly.
+        listen: the ``host:port`` to listen on. None is this node's address in ``members``.
 
     Attributes:
         protocol_version: the protocol version that all peers support. Messages are downgraded to it, and those that
@@ -66,9 +70,11 @@ class HttpMesh:
         open_blob: OpenBlob | None = None,
         post_quantum: bool = False,
         cluster: str = "",
+        tcp: TcpDialer | None = None,
+        listen: str | None = None,
     ) -> None:
         self._node = node
-        self._own_member = members[node]
+        self._listen_address = find_listen_address(node, members[node], listen)
         self._identity = identity
         self._on_message = on_message
         fault_log = PeerFaultLog(clock)
@@ -94,10 +100,8 @@ class HttpMesh:
             wants=wants,
             spool=spool,
         )
-        self._dialer = TlsDialer(identity)
+        self._dialer = TlsDialer(identity, tcp)
         self.streams = StreamManager(node, cluster, self._dialer, fault_log, self._server.serve)
-        self._tls = identity.client_context()
-        self._tls_allow_revoked = identity.client_context(allow_revoked=True)
         self._max_message_bytes = max_message_bytes
         self._clients: dict[NodeName, PeerClient] = {}
         self._closing: set[asyncio.Task[None]] = set()
@@ -107,7 +111,7 @@ class HttpMesh:
     async def __aenter__(self) -> Self:
         """Start the server and the clients. Raises OperatorError, naming the config key, if it can't listen."""
         tls = self._identity.server_context()
-        await self._server.start(self._node, self._own_member.host, self._own_member.mesh_port, tls, self.streams)
+        await self._server.start(self._listen_address, tls, self.streams, self._dialer.tcp.sockets)
         self.streams.set_members(self._initial_members)
         self.set_members(self._initial_members)
         return self
@@ -125,6 +129,7 @@ class HttpMesh:
         await asyncio.gather(*self._closing)
         await self.streams.close()
         await self._server.stop()
+        await self._dialer.tcp.sockets.close()
 
     def set_members(self, members: Mapping[NodeName, Member]) -> None:
         """Update the membership: connect to these nodes, and accept messages only from them."""
@@ -134,7 +139,7 @@ class HttpMesh:
                 self._close_client(self._clients.pop(peer))
         for peer in sorted(members.keys() - self._clients.keys() - {self._node}):
             client = self._clients[peer] = PeerClient(
-                peer, members[peer], self._tls, self._max_message_bytes, self.streams, meter=self.transfers.meter
+                peer, members[peer], self._dialer, self._max_message_bytes, self.streams, meter=self.transfers.meter
             )
             client.open()
 
@@ -145,11 +150,7 @@ class HttpMesh:
         unaffected. Outbound connections are re-established.
         """
         self._identity = identity
-        self._tls = identity.client_context()
-        self._tls_allow_revoked = identity.client_context(allow_revoked=True)
         self._server.set_tls(identity.server_context())
-        for client in self._clients.values():
-            client.set_tls(self._tls)
         self._dialer.set_identity(identity)
         self._server.reauthenticate(identity.peer_trust)
         self.streams.reauthenticate(identity.peer_trust)
@@ -204,10 +205,8 @@ class HttpMesh:
 
     def _encode(self, message: MeshMessage, on_failure: Callable[[], None] | None = None) -> OutboundMessage:
         """Encode a message. Revoked nodes receive only the CRL, so that they learn why they are being rejected."""
-        tls = self._tls_allow_revoked if isinstance(message, Revocations) else None
-        return OutboundMessage(
-            build_headers(message).headers, encode_parts(downgrade_to(message, self.protocol_version)), on_failure, tls
-        )
+        parts = encode_parts(downgrade_to(message, self.protocol_version))
+        return OutboundMessage(build_headers(message).headers, parts, on_failure, isinstance(message, Revocations))
 
     @property
     def routes(self) -> dict[NodeName, str]:

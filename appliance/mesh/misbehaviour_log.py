@@ -32,21 +32,21 @@ class PeerFaultLog:
         self._throttle = Throttle(_INTERVAL_S)
         self._peer_limiter = KeyedRateLimiter(_MAX_REASONS_PER_MINUTE / _INTERVAL_S, _MAX_REASONS_PER_MINUTE)
 
-    def warn(self, peer: str, reason: str, latest: str = "") -> None:
+    def warn(self, peer: str, reason: str, latest: str = "", remedy: str = "") -> None:
         """Log a warning unless it is throttled.
 
         Args:
             peer: a member's name, ``UNAUTHENTICATED`` or ``THIS_NODE``.
             latest: the address of the most recent client, if ``peer`` is ``UNAUTHENTICATED``.
+            remedy: replaces the usual one.
         """
         now = self._clock()
         if self._throttle.allows((peer, reason), now) and self._peer_limiter.allow(peer, now):
             name = "unauthenticated clients" if peer == UNAUTHENTICATED else peer
             source = f"{name} (latest: {latest})" if latest else name
-            remedy = (
-                "" if peer == THIS_NODE else f"; if this persists, {_REMEDIES.get(peer, f'read the log of {peer}')}"
-            )
-            _log.warning("mesh: %s: %s%s (logged at most once a minute)", source, reason, remedy, extra={"peer": peer})
+            remedy = remedy or _REMEDIES.get(peer, f"read the log of {peer}")
+            advice = "" if peer == THIS_NODE else f"; if this persists, {remedy}"
+            _log.warning("mesh: %s: %s%s (logged at most once a minute)", source, reason, advice, extra={"peer": peer})
 
     def log_internal_error(self, error: BaseException) -> None:
         """Log an internal error with its traceback. Throttled too, as a peer may be able to trigger it at will."""

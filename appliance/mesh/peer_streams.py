@@ -350,8 +350,8 @@ class PeerStreams:
         """Open a stream. Return the reason for a failure, or an empty string on success."""
         error: BaseException | None
         try:
+            await connect(self.peer, stream)
             async with asyncio.timeout(HELLO_TIMEOUT_S):
-                await connect(self.peer, stream)
                 # In TLS 1.3, the client learns only after the handshake that its certificate was rejected.
                 error = await stream.handshake
                 is_rejected = isinstance(error, ssl.SSLError | ConnectionResetError)

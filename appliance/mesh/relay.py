@@ -85,7 +85,8 @@ class BufferedConnection(asyncio.Protocol):
 
 
 TICKET_BYTES = 16
-DIAL_BACK_TIMEOUT_S = 5.0
+DIAL_BACK_TIMEOUT_S = 10.0
+"""Allows for a peer that dials through a proxy on a slow link."""
 MAX_RELAYED = 256
 """The maximum number of connections that this node relays at once."""
 _MAX_PER_MEMBER = 64

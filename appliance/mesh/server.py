@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import errno
 import logging
 import socket
 import ssl
@@ -18,11 +17,13 @@ from appliance.mesh.blobs import Blobs
 from appliance.mesh.client import BLOBS_PATH, MAX_PULLS, MESSAGES_PATH, PUSH_SILENCE_TIMEOUT_S
 from appliance.mesh.headers import MAX_SMALL_MESSAGE_BYTES, parse_headers
 from appliance.mesh.limits import BAN_DURATION_S, EvictingSet, PeerQuota, compute_rate_limits
+from appliance.mesh.listen_address import ListenAddress
 from appliance.mesh.listener import Connection, TlsAcceptor
 from appliance.mesh.message_body import BodyBuffer, MessageFilter, OnMessage, Spool, check_length
 from appliance.mesh.misbehaviour_log import THIS_NODE, UNAUTHENTICATED, PeerFaultLog
 from appliance.mesh.relay import BufferedConnection
 from appliance.mesh.stream_manager import StreamManager
+from appliance.mesh.tcp import OpenSockets
 from appliance.pki.identity import ALPN_STREAM
 from appliance.pki.trust_store import TrustStore
 from appliance.protocol.messages import MeshMessage
@@ -99,9 +100,11 @@ class Server:
     # --- lifecycle ---------------------------------------------------------------------------------------------------
 
     async def start(
-        self, node: NodeName, host: str, port: int, tls: ssl.SSLContext, streams: StreamManager | None = None
+        self, address: ListenAddress | None, tls: ssl.SSLContext, streams: StreamManager, sockets: OpenSockets
     ) -> None:
-        """Start listening. Connections that are not HTTP are passed to ``streams``.
+        """Start serving. Connections that are not HTTP are passed to ``streams``.
+
+        Without an address, only reverse and relayed connections are served.
 
         Raises:
             OperatorError: the port is in use or privileged, or the address is not local to this machine.
@@ -111,13 +114,15 @@ class Server:
         self._http = http = web.Server(self._handle_request, handler_cancellation=True)
 
         def create_connection(sock: socket.socket, source: str) -> Connection:
+            sockets.add(sock)
             return Connection(http, sock, source, self)
 
         self._acceptor = TlsAcceptor(tls, len(self._members), create_connection, self._fault_log, self._clock)
-        try:
-            await self._acceptor.open(host, port)
-        except OSError as error:
-            raise OperatorError(_describe_listen_error(error, node, host, port)) from None
+        if address is not None:
+            try:
+                await self._acceptor.open(address.host, address.port)
+            except OSError as error:
+                raise OperatorError(address.describe_error(error)) from None
 
     def set_tls(self, tls: ssl.SSLContext) -> None:
         """Use this TLS context for new connections."""
@@ -341,12 +346,3 @@ class Server:
 async def _read_chunk(request: web.BaseRequest) -> bytes:
     async with asyncio.timeout(PUSH_SILENCE_TIMEOUT_S):
         return await request.content.readany()
-
-
-def _describe_listen_error(error: OSError, node: NodeName, host: str, port: int) -> str:
-    key = f"cluster.members.{node}"
-    if error.errno == errno.EADDRINUSE:
-        return f"{key}.mesh_port: port {port} is in use by another process; stop that one, or choose another port"
-    if error.errno == errno.EACCES:
-        return f"{key}.mesh_port: port {port} needs privileges; choose one above 1023"
-    return f"{key}.host: can't listen on {host} ({error.strerror or error}); it must be an address of this machine"

@@ -175,6 +175,7 @@ class ConsensusStream(asyncio.Protocol):
             with contextlib.suppress(OSError):  # an older kernel
                 sock.setsockopt(socket.IPPROTO_TCP, option, value)
         self.peer = get_peer(transport)
+        self._last_received_at = self._loop.time()  # dialing through a proxy may have taken seconds
         self._keepalive_timer = self._loop.call_later(KEEPALIVE_INTERVAL_S, self._on_keepalive_timer)
         if self.slot is not None:
             self.send(FrameKind.HELLO, self._owner.hello_payload(self.slot))

@@ -165,7 +165,9 @@ class StreamManager:
     def describe_error(self, peer: NodeName, error: BaseException) -> str:
         """Describe a connection failure for the operator."""
         member = self._members.get(peer)
-        return "it is no longer a member" if member is None else describe_connection_error(error, peer, member.host)
+        if member is None:
+            return "it is no longer a member"
+        return describe_connection_error(error, peer, self._dialer.get_host(peer, member))
 
     def on_connected(self, peer: NodeName) -> None:
         """Notify consensus that the first stream to a peer has opened."""

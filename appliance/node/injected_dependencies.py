@@ -4,6 +4,7 @@ Tests pass a different ``Environment`` and an event loop with a virtual clock, t
 (``tests/virtual``). Timers and the thread pool come from the event loop, so they need no field here.
 """
 
+import os
 from collections.abc import Callable, Mapping
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
@@ -20,6 +21,7 @@ from appliance.exchange.job_dependencies import KeyPool, SiteTrainer
 from appliance.mesh import mesh
 from appliance.mesh.blobs import OpenBlob
 from appliance.mesh.message_body import MessageFilter, OnMessage, Spool
+from appliance.mesh.tcp import TcpDialer
 from appliance.node import service_interfaces
 from appliance.node.executor import WorkerThread
 from appliance.pki.identity import NodeIdentity
@@ -45,6 +47,8 @@ class MeshFactory(Protocol):
         open_blob: OpenBlob,
         post_quantum: bool,
         cluster: str,
+        tcp: TcpDialer,
+        listen: str | None,
     ) -> service_interfaces.Mesh: ...
 
 
@@ -75,6 +79,7 @@ class Environment:
 
     Attributes:
         random: generates secrets, so only tests may replace it with a predictable generator.
+        variables: the environment variables with which the process started.
     """
 
     mesh: MeshFactory = mesh.HttpMesh
@@ -84,3 +89,4 @@ class Environment:
     clock: Clock = system_clock
     wall: WallClock = wall_clock
     random: Random = field(default_factory=SystemRandom)
+    variables: Mapping[str, str] = field(default_factory=os.environ.copy, repr=False)

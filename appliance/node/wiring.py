@@ -17,7 +17,7 @@ from appliance import __version__
 from appliance.common.clock import Clock
 from appliance.common.ids import NodeName, Term
 from appliance.common.log_throttle import Throttle
-from appliance.common.settings import Member
+from appliance.common.settings import Member, Network
 from appliance.common.zero_copy import Buffer
 from appliance.config.config import Config
 from appliance.consensus.driver import ConsensusDriver
@@ -31,6 +31,7 @@ from appliance.exchange.sealed.update_compression import UpdateEncoder
 from appliance.exchange.secagg.jobs import SecAggJobs
 from appliance.exchange.secagg.share_store import ShareStore
 from appliance.mesh.headers import MessageHeaders
+from appliance.mesh.tcp import TcpDialer
 from appliance.node.core import NodeCore
 from appliance.node.credentials import Credentials
 from appliance.node.dispatcher import Dispatcher
@@ -42,6 +43,7 @@ from appliance.node.identities import load_identities
 from appliance.node.injected_dependencies import Environment, WorkerFactory
 from appliance.node.monitoring.history import ElectionHistory
 from appliance.node.node import RunningNode
+from appliance.node.proxy_settings import load_proxy
 from appliance.node.service_interfaces import ConsensusEngine, Worker
 from appliance.node.services import Services
 from appliance.node.study_start import StudyStarter
@@ -151,6 +153,8 @@ async def run(
         OperatorError: the node can't start or continue. The message gives the cause and the remedy.
     """
     environment, notifier = Environment(), Notifier()
+    if config.network.proxy is not None:
+        _hide_proxy_credentials()
     bugs: list[Exception] = []
     stop_on_bugs(stop, bugs, environment.clock)
 
@@ -254,6 +258,8 @@ async def running_node(
             post_quantum=suite != "rsa",
             cluster=config.cluster.name,
             clock=clock,
+            tcp=_create_tcp_dialer(config.network, environment.variables),
+            listen=config.network.listen,
         )
         signer = ConsensusSigner(
             lambda: credentials.shared_identity,
@@ -339,6 +345,22 @@ async def running_node(
             key_pool=key_pool,
             load_config=load_config,
         )
+
+
+def _hide_proxy_credentials() -> None:
+    """Keep child processes, such as the trainer, from inheriting a proxy URL with credentials."""
+    for name, value in list(os.environ.items()):
+        if name.lower().endswith("_proxy") and "@" in value:
+            del os.environ[name]
+
+
+def _create_tcp_dialer(network: Network, variables: Mapping[str, str]) -> TcpDialer:
+    proxy = load_proxy(network, variables)
+    if proxy is not None:
+        log.info("connecting to peers through the proxy %s", proxy.address)
+    elif network.proxy is not None:
+        log.warning('network.proxy is "environment", but HTTPS_PROXY is not set; connecting to peers directly')
+    return TcpDialer(proxy, network.addresses)
 
 
 def _apply_credentials(services: Services) -> None:

@@ -13,9 +13,9 @@ import msgspec
 
 from appliance.common.ids import NodeName
 from appliance.common.settings import Member
-from appliance.mesh.dialer import DIAL_TIMEOUT_S
 from appliance.mesh.relay import BufferedConnection
 from appliance.mesh.stream import ACK_TIMEOUT_S
+from appliance.mesh.tcp import DIAL_TIMEOUT_S, OutboundOnlyError
 from appliance.pki.identity import NodeIdentity
 from appliance.pki.tls import AuthenticatedPeer
 
@@ -143,9 +143,14 @@ class VirtualDialler:
     def set_identity(self, identity: NodeIdentity) -> None:
         """Do nothing: the identity is read from the mesh."""
 
+    def get_host(self, peer: NodeName, member: Member) -> str:
+        return member.host
+
     async def dial(self, peer: NodeName, member: Member, alpn: str, protocol: asyncio.Protocol) -> asyncio.Transport:
         network, mesh = self._network, self._mesh
         me = mesh.node
+        if member.is_outbound_only:
+            raise OutboundOnlyError
         if not network.can_dial(me, peer):
             await asyncio.sleep(DIAL_TIMEOUT_S)
             raise TimeoutError
