@@ -17,8 +17,9 @@ from appliance.cli.options import program_command
 from appliance.common.errors import OperatorError
 from appliance.common.settings import Data, TaskSettings
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.config.cluster_init import ClusterPlan, create_cluster, default_privacy, is_loopback
+from appliance.config.cluster_init import ClusterPlan, create_cluster, default_privacy
 from appliance.config.config import Config
+from appliance.config.member_addresses import is_loopback
 from appliance.site.client import INSTALLED
 from appliance.trainer.task_code import BUILT_IN, code_digest, resolve_factory
 

@@ -6,7 +6,6 @@
 The tree is built in a hidden sibling of DIR and then renamed, so DIR is never incomplete.
 """
 
-import ipaddress
 import os
 import re
 import shutil
@@ -42,6 +41,7 @@ from appliance.common.settings import (
 from appliance.common.study import Study, find_study_error
 from appliance.config import config, template
 from appliance.config.config import Config
+from appliance.config.member_addresses import find_address_error, find_host_error, is_loopback
 from appliance.config.study_file import load_study, render_study
 from appliance.pki.authority import Authority, certificate_pem, generate_key, key_pem
 from appliance.pki.ca_store import CaStore
@@ -181,8 +181,10 @@ def _validate_plan(plan: ClusterPlan) -> None:
     if len(plan.hosts) not in {1, plan.nodes}:
         raise OperatorError(f"{len(plan.hosts)} hosts given for {plan.nodes} nodes; give one for all, or one per node")
     for host in plan.hosts:
-        if not host or host.split() != [host] or host in {"0.0.0.0", "::"}:  # noqa: S104 - rejected, not bound
-            raise OperatorError(f"the host {host!r} must be an address or hostname that the other nodes can reach")
+        if problem := find_host_error(host):
+            raise OperatorError(problem)
+    if problem := find_address_error(_assign_addresses(plan)):
+        raise OperatorError(problem)
     if plan.state is not None and (
         not plan.state.is_absolute() or len({*map(_normalize_host, plan.hosts)}) < plan.nodes
     ):
@@ -214,14 +216,6 @@ def _assign_addresses(plan: ClusterPlan) -> dict[NodeName, Member]:
         extra_ports = {"consensus_port": port + 1} if plan.consensus.engine == "raftos" else {}
         members[f"node{index}"] = Member(host, port, **extra_ports)
     return members
-
-
-def is_loopback(host: str) -> bool:
-    """Return whether a host is "localhost" or a loopback address. Does not query DNS."""
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return host.lower() == "localhost"
 
 
 def _normalize_host(host: str) -> str:

@@ -12,7 +12,7 @@ from appliance.config.config import Config
 
 Value = str | int | float | bool | Path | tuple[str, ...] | list["Value"] | dict[str, "Value"]
 
-_HEADER = """\
+HEADER = """\
 # p2pfl-node configuration. Relative paths are relative to this file. Unknown keys are errors.
 # Validate it with: p2pfl-node check --config node.toml
 """
@@ -33,7 +33,7 @@ def render(config: Config) -> str:
     """Render a configuration as TOML that parses to the same configuration."""
     members = config.cluster.members
     parts = [
-        _HEADER,
+        HEADER,
         render_pairs({"node": config.node, "state": config.state}),
         _render_table("cluster", {"name": config.cluster.name, **_cluster_options(config)}),
         "".join(

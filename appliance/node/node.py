@@ -10,9 +10,11 @@ import msgspec
 
 from appliance.common.errors import DiskFullError, OperatorError, RemoteError
 from appliance.common.ids import Digest, Monotonic, NodeName, StudyName, Term
+from appliance.common.members import member_fingerprint
 from appliance.common.settings import Rounds
 from appliance.common.study import Study
 from appliance.common.zero_copy import Buffer
+from appliance.config.cluster_file import ClusterFile, encode_file
 from appliance.config.config import Config
 from appliance.config.reload import merge_reloadable
 from appliance.evidence.export import build_evidence
@@ -22,6 +24,7 @@ from appliance.node.dispatcher import Dispatcher
 from appliance.node.handlers.operator_requests import members_view
 from appliance.node.monitoring.history import ElectionHistory
 from appliance.node.monitoring.log_events import ProblemLogger, SlowWaitLogger
+from appliance.node.monitoring.membership import change_view, pending_requests, trust_notice
 from appliance.node.monitoring.peer_reports import build_node_report
 from appliance.node.monitoring.round_estimates import RoundEstimator
 from appliance.node.monitoring.stall_detection import (
@@ -64,6 +67,7 @@ from appliance.rounds.lineage import Lineage
 from appliance.site.work_orders import IdlePolicy
 from appliance.storage.checksummed import Absent
 from appliance.systemd.notify import Notifier
+from appliance.validation.membership import requests_needed
 
 TICK_S = 0.1
 HEALTH_CHECK_INTERVAL_S = 1.0
@@ -152,7 +156,8 @@ class RunningNode:
         )
 
     def _node_views(self, disk: DiskView | None) -> dict[NodeName, NodeView]:
-        views = self._dispatcher.handlers.peer_reports.views(self._core.node, self._own_report(disk), self.members())
+        members = members_view(self._services.consensus.status().membership, self._config.cluster)
+        views = self._dispatcher.handlers.peer_reports.views(self._core.node, self._own_report(disk), members)
         transfers = self._dispatcher.handlers.transfers.reporter.views()
         return {node: msgspec.structs.replace(view, transfer=transfers.get(node)) for node, view in views.items()}
 
@@ -347,9 +352,29 @@ class RunningNode:
     def members(self) -> MembersView:
         """Return the committed membership, as known to this node."""
         membership = self._services.consensus.status().membership
-        view = members_view(membership, self._config.cluster)
-        removals = self._core.studies.removals
-        return msgspec.structs.replace(view, removals=dict(removals), askers_needed=membership.max_faulty + 1)
+        studies, records, cluster_fingerprint = self._core.studies, membership.anchored_records, ""
+        if records:
+            with contextlib.suppress(OperatorError):  # during a migration
+                cluster_fingerprint = self._export().fingerprint
+        return msgspec.structs.replace(
+            members_view(membership, self._config.cluster),
+            removals=dict(studies.removals),
+            askers_needed=requests_needed(membership, studies.member_requests.demoted),
+            requests=pending_requests(membership, studies),
+            changes=[change_view(event) for event in studies.member_requests.events],
+            fingerprints={name: member_fingerprint(name, record) for name, record in records.items()},
+            cluster_fingerprint=cluster_fingerprint,
+            record=records.get(self._core.node),
+            trust_notice=trust_notice(membership),
+        )
+
+    def cluster_file(self) -> bytes:
+        """Return the cluster file with all changes of the voters. Raises OperatorError with a shared CA."""
+        self._require_membership()
+        return encode_file(self._export())
+
+    def _export(self) -> ClusterFile:
+        return ClusterFile.from_history(self._config.cluster.name, self._services.consensus.voter_history)
 
     @property
     def _has_other_voters(self) -> bool:

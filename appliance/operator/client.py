@@ -68,6 +68,10 @@ class NodeApi:
         """Fetch and decode ``/v1/members``."""
         return _members_decoder.decode(self.get("/v1/members"))
 
+    def cluster_file(self) -> bytes:
+        """Return the cluster file, with all changes of the voters."""
+        return self.get("/v1/cluster")
+
     def lineage(self, study: StudyName | None = None) -> list[LineageEntry]:
         """Return a study's models, oldest first. The default is the most recently trained study."""
         return _lineage_decoder.decode(self.get(f"/v1/lineage{_study_query(study)}"))

@@ -1,5 +1,6 @@
 """Human-readable text for durations, study and round progress, and model metrics."""
 
+import time
 from collections.abc import Iterator, Sequence
 
 from appliance.common.absence_reasons import (
@@ -13,7 +14,15 @@ from appliance.common.ids import StudyName
 from appliance.common.metrics import ACCURACY, LOSS, MetricSpec, margin_of_error
 from appliance.common.model_metadata import Gain, MetricName, Metrics
 from appliance.common.sizes import format_rate, format_size
-from appliance.operator.views import ProblemView, QualityView, Status, StudyView, TransferView
+from appliance.operator.views import (
+    MemberChangeView,
+    MemberRequestView,
+    ProblemView,
+    QualityView,
+    Status,
+    StudyView,
+    TransferView,
+)
 
 SECONDS_PER_DAY, SECONDS_PER_HOUR, SECONDS_PER_MINUTE = 86_400, 3600, 60
 MAX_NAMED_STUDIES = 3
@@ -299,3 +308,14 @@ def format_percent(ratio: float) -> str:
 def as_sentence(text: str) -> str:
     """Append a full stop unless the text already ends with ".", "!" or "?"."""
     return text if text.endswith((".", "!", "?")) else f"{text}."
+
+
+def format_member_request(request: MemberRequestView) -> list[str]:
+    """Return a pending request's sentence, and indented lines with its fingerprint and command."""
+    fingerprint = [f"  fingerprint {request.fingerprint}"] if request.fingerprint else []
+    return [request.text, *fingerprint, *([f"  to agree: {request.command}"] if request.command else [])]
+
+
+def format_member_change(change: MemberChangeView) -> str:
+    """Return a past membership change with its time."""
+    return f"{time.strftime('%Y-%m-%d %H:%M', time.gmtime(change.at))} UTC: {change.text}"

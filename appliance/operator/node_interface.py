@@ -68,6 +68,9 @@ class NodeBackend(Protocol):
     def members(self) -> MembersView:
         """Return the latest membership that this node knows to be committed."""
 
+    def cluster_file(self) -> bytes:
+        """Return the cluster file with all changes of the voters, as JSON. Raises OperatorError."""
+
 
 class BackendSlot:
     """Holds the node that serves the API, or the reason why none is running (e.g. a full disk)."""

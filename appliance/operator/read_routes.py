@@ -58,6 +58,12 @@ def read_routes(backend: BackendSlot, state: Path) -> list[web.RouteDef]:
     async def members(_: web.Request) -> web.Response:
         return json_response(msgspec.json.encode(backend.node.members()))
 
+    async def cluster_file(_: web.Request) -> web.Response:
+        try:
+            return json_response(backend.node.cluster_file())
+        except OperatorError as error:
+            return web.Response(status=404, text=f"{error}\n")
+
     return [
         web.get("/v1/status", status),
         web.get("/v1/lineage", lineage),
@@ -66,6 +72,7 @@ def read_routes(backend: BackendSlot, state: Path) -> list[web.RouteDef]:
         web.get("/v1/history", history),
         web.get("/v1/elections", elections),
         web.get("/v1/members", members),
+        web.get("/v1/cluster", cluster_file),
         *console_routes(backend),
         *monitoring_routes(backend, state),
     ]

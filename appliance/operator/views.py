@@ -7,6 +7,7 @@ from typing import Literal
 from msgspec import Struct
 
 from appliance.common.ids import Digest, NodeName, Round, StudyName, Term, Version
+from appliance.common.members import MemberRecord
 from appliance.common.metrics import MetricDirection
 from appliance.common.model_metadata import Gain, MetricName, Metrics, ResidualBin, WallTime
 from appliance.common.settings import Member
@@ -427,6 +428,47 @@ class NetworkView(Struct, frozen=True):
     bytes_per_s: float | None = None
 
 
+MemberRequestKind = Literal["add", "replace", "remove", "migrate"]
+
+
+class MemberRequestView(Struct, frozen=True):
+    """A requested membership change that has not taken effect.
+
+    Attributes:
+        node: the member concerned; empty for the migration from a shared CA.
+        by: the members that have asked for it.
+        missing: the number of further voters that must ask.
+        fingerprint: that of the member file to be admitted, if any.
+        command: the command with which another member agrees.
+    """
+
+    kind: MemberRequestKind
+    node: str
+    by: list[NodeName]
+    missing: int
+    fingerprint: str
+    text: str
+    command: str
+
+
+class MemberChangeView(Struct, frozen=True):
+    """A membership change that took effect.
+
+    Attributes:
+        kind: ``added``, ``removed``, ``replaced``, ``updated``, ``demoted``, ``migrated`` or ``recovered``.
+        by: the members that asked for it.
+        at: the leader's Unix time.
+        fingerprint: that of the member's new record, if it has a trust anchor.
+    """
+
+    kind: str
+    node: str
+    by: list[NodeName]
+    at: float
+    fingerprint: str
+    text: str
+
+
 class Status(Struct, frozen=True):
     """The response of ``/v1/status``.
 
@@ -475,6 +517,8 @@ class Status(Struct, frozen=True):
         study: the most recently trained study. All model and metric fields refer to it.
         is_beginning: whether the cluster has never had a study and is starting its first one automatically.
         overdue_s: seconds for which the cluster could have produced a new model but has not.
+        member_requests, member_changes: the pending membership changes, and the latest of the last week.
+        trust_notice: who can take over a cluster with a shared CA; otherwise empty. It does not affect the health.
     """
 
     node: NodeName
@@ -528,6 +572,9 @@ class Status(Struct, frozen=True):
     engine: str = "p2pfl"
     overdue_s: float = 0.0
     study_round: int | None = None
+    member_requests: list[MemberRequestView] = []
+    member_changes: list[MemberChangeView] = []
+    trust_notice: str = ""
 
 
 class EventView(Struct, frozen=True):
@@ -544,12 +591,23 @@ class MembersView(Struct, frozen=True):
         learners: new nodes that become voters once they have caught up.
         removals: for each member, the sites that have requested its removal.
         askers_needed: the number of sites that must request a member's removal, unless the member requests it itself.
+            With trust anchors, an admission needs as many.
+        requests, changes: the pending membership changes, and the past ones, oldest first.
+        fingerprints, cluster_fingerprint: those of the members and of the cluster file; empty with a shared CA.
+        record: this node's committed record, if it has a trust anchor.
+        trust_notice: as in ``Status``.
     """
 
     voters: dict[NodeName, Member]
     learners: dict[NodeName, Member]
     removals: dict[NodeName, list[NodeName]] = {}
     askers_needed: int = 1
+    requests: list[MemberRequestView] = []
+    changes: list[MemberChangeView] = []
+    fingerprints: dict[NodeName, str] = {}
+    cluster_fingerprint: str = ""
+    record: MemberRecord | None = None
+    trust_notice: str = ""
 
 
 class ReloadedView(Struct, frozen=True):

@@ -309,7 +309,7 @@ async def _accept_without_commit(_: Request) -> None:
 
 
 async def test_member_add_explains_why_learner_has_not_caught_up(node: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("appliance.cli.member.CATCH_UP_TIMEOUT_S", 0.3)
+    monkeypatch.setattr("appliance.cli.member_changes.CATCH_UP_TIMEOUT_S", 0.3)
     fake = FakeNode()
     monkeypatch.setattr(fake, "submit_request", _accept_without_commit)
     async with served(fake, node / "state"):
@@ -328,7 +328,7 @@ async def test_member_add_explains_why_learner_has_not_caught_up(node: Path, mon
 
 
 async def test_member_remove_fails_when_removal_is_not_committed(node: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("appliance.cli.member.REMOVE_TIMEOUT_S", 0.3)
+    monkeypatch.setattr("appliance.cli.member_changes.COMMIT_TIMEOUT_S", 0.3)
     fake = FakeNode()
     monkeypatch.setattr(fake, "submit_request", _accept_without_commit)
     async with served(fake, node / "state"):

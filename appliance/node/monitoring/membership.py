@@ -1,0 +1,98 @@
+"""Describes the membership for operators: pending requests and past changes, each with the members that asked."""
+
+from collections.abc import Collection, Iterator
+
+from appliance.common.absence_reasons import format_names
+from appliance.common.ids import NodeName
+from appliance.common.members import member_fingerprint
+from appliance.operator.views import MemberChangeView, MemberRequestKind, MemberRequestView
+from appliance.raft.membership import Membership
+from appliance.rounds.membership_requests import MembershipEvent
+from appliance.rounds.study_state_machine import Studies
+from appliance.validation.membership import deciding_members, may_remove, requests_needed
+
+RECENT_S = 7 * 86_400.0
+"""``status`` mentions a change for this long, so that an operator who looks once a week sees it."""
+MAX_RECENT_CHANGES = 5
+
+_CHANGE_TEXTS = {
+    "added": "{node} was added at the request of {by}",
+    "removed": "{node} was removed at the request of {by}",
+    "replaced": "The trust anchor of {node} was replaced at the request of {by}",
+    "updated": "{node} changed its own address, consensus key or intermediate CAs",
+    "demoted": "{node} was restored, and gave up its vote until it had caught up",
+    "migrated": "The shared CA was replaced by own trust anchors at the request of {by}",
+    "recovered": "{node} recovered the cluster alone, without a quorum of the former members",
+}
+_REQUEST_TEXTS = {
+    "add": "add {node}",
+    "replace": "replace the trust anchor of {node}",
+    "remove": "remove {node}",
+    "migrate": "replace the shared CA by own trust anchors",
+}
+_COMMANDS = {
+    "add": "add {node}.member.json",
+    "replace": "add --replace {node}.new.member.json",
+    "remove": "remove {node}",
+    "migrate": "join CLUSTER_FILE",
+}
+
+
+def pending_requests(membership: Membership, studies: Studies) -> list[MemberRequestView]:
+    """Return the requested membership changes that have not taken effect."""
+    return list(_pending_requests(membership, studies))
+
+
+def _pending_requests(membership: Membership, studies: Studies) -> Iterator[MemberRequestView]:
+    requests = studies.member_requests
+    voters, needed = deciding_members(membership, requests.demoted), requests_needed(membership, requests.demoted)
+    for request, requesters in requests.admission_requesters().items():
+        missing, fingerprint = needed - len(voters & set(requesters)), member_fingerprint(request.node, request.record)
+        yield _request_view("replace" if request.replaces else "add", request.node, requesters, missing, fingerprint)
+    for node, by in sorted(requests.added_by.items()):
+        yield _request_view("add", node, [by], 0)
+    for node, sites in sorted(studies.removals.items()):
+        if sites and node in membership.names:
+            missing = 0 if may_remove(node, sites, membership, requests.demoted) else needed - len(voters & set(sites))
+            yield _request_view("remove", node, sites, missing)
+    for key in sorted(set(requests.acceptances.values())):
+        accepted = [name for name, each in requests.acceptances.items() if each == key]
+        yield _request_view("migrate", "", accepted, len(voters - set(accepted)))
+
+
+def _request_view(
+    kind: MemberRequestKind, node: str, by: Collection[NodeName], missing: int, fingerprint: str = ""
+) -> MemberRequestView:
+    missing = max(missing, 0)
+    rest = f"{missing} more must agree" if missing else "it is about to take effect"
+    text = f"{format_names(by)} asked to {_REQUEST_TEXTS[kind].format(node=node)}; {rest}"
+    command = f"p2pfl-node member {_COMMANDS[kind].format(node=node)}" if missing else ""
+    return MemberRequestView(kind, node, sorted(by), missing, fingerprint, text, command)
+
+
+def change_view(event: MembershipEvent) -> MemberChangeView:
+    """Describe a change that took effect."""
+    has_left = event.kind == "removed" and event.node in event.by
+    template = "{node} left at its own request" if has_left else _CHANGE_TEXTS[event.kind]
+    text = template.format(node=event.node, by=format_names(event.by or ["nobody"]))
+    return MemberChangeView(event.kind, event.node, list(event.by), event.at, event.fingerprint, text)
+
+
+def recent_changes(studies: Studies, now: float) -> list[MemberChangeView]:
+    """Return the latest changes of the last week, oldest first."""
+    events = studies.member_requests.events[-MAX_RECENT_CHANGES:]
+    return [change_view(event) for event in events if event.at > now - RECENT_S]
+
+
+def trust_notice(membership: Membership) -> str:
+    """Return who can take over a cluster with a shared CA, or an empty string."""
+    if len(membership.names) > 1 and not membership.is_anchored:
+        return (
+            "This cluster has a shared CA. Whoever holds its key can impersonate any member, and so take the cluster "
+            "over. Between organisations, use own trust anchors: docs/consortium.md"
+        )
+    if names := [name for name, record in membership.anchored_records.items() if record.accepts_shared_ca]:
+        return (
+            f"The migration is not complete: the holder of the shared CA's key can still act as {format_names(names)}"
+        )
+    return ""
