@@ -12,6 +12,8 @@ import msgspec
 import numpy as np
 import pyarrow as pa
 import pyarrow.parquet
+from cryptography.hazmat.primitives.asymmetric.ec import ECDSA
+from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from appliance.aggregation.column_statistics import ColumnSums
@@ -19,24 +21,33 @@ from appliance.aggregation.compression import encode as encode_update
 from appliance.aggregation.counts import Counts
 from appliance.aggregation.serialization import Moment, element_count, serialize_model, state_name
 from appliance.common.ids import compute_digest
+from appliance.common.members import MemberRecord
 from appliance.common.model_metadata import GlobalModel, Metrics
 from appliance.common.settings import TaskSettings
 from appliance.common.study import InitialModel, Study
+from appliance.config.cluster_file import ClusterFile, MemberFile, encode_file
 from appliance.crypto.envelope import seal
 from appliance.crypto.envelope.padding import pad
 from appliance.exchange.sealed.blind_tokens import TokenClient
 from appliance.mesh.stream import FrameKind, Hello, encode_frame
+from appliance.node.identities import verify_cluster_file
+from appliance.pki.anchors import build_anchor, encode_consensus_key
 from appliance.pki.authority import certificate_pem, csr_pem, generate_key, key_pem
+from appliance.pki.consensus_keys import vote_label
 from appliance.pki.trust_store import revoke
 from appliance.protocol.operator_requests import Change, CommittedChange, SetApproval, SetStudyState, StartStudy
 from appliance.raft import messages as consensus
+from appliance.raft.hard_state import VoterHistory
+from appliance.raft.hash_chain import GENESIS, next_point
 from appliance.raft.membership import Membership, encode_membership
+from appliance.raft.quorum_certificates import encode_vote
 from appliance.raft.snapshot import Snapshot, encode_snapshot
 from appliance.rounds.study_state_machine import Studies
 from appliance.storage import wal
 from appliance.storage.models import PendingUpdate, Residual
 from appliance.trainer import shards
 from appliance.trainer.checkpoint import CheckpointHeader, TrainingId
+from tests.corporate_ca import CorporateCA
 from tests.fuzz.raft_targets import cluster
 from tests.fuzz.table_targets import SUMMED_COLUMNS
 from tests.fuzz.targets import COUNTED_CLASSES, ENCODINGS, LAYOUT, ROUND_KEY, VALID_TIME, authority, recipient
@@ -180,6 +191,7 @@ def _examples() -> dict[str, list[bytes]]:
         "log": list(_log_files(snapshot)),
         "certificate": list(_certificates()),
         "certificates": list(_known_certificates()),
+        **_member_seeds(),
         "configuration": [text.encode() for text in _CONFIGURATIONS],
         "study_file": [text.encode() for text in _STUDY_FILES],
         "tokens": list(_tokens()),
@@ -350,6 +362,31 @@ def _certificates() -> Iterator[bytes]:
     yield certificate_pem(ca.certificate)
     yield ca.certificate.public_bytes(Encoding.DER)
     yield key_pem(key)
+
+
+def _member_seeds() -> dict[str, list[bytes]]:
+    key, corporate = generate_key(), CorporateCA.create(intermediates=1, now=VALID_TIME)
+    issued = (
+        (authority().issue("node1", key.public_key(), now=VALID_TIME), [authority().certificate]),
+        (corporate.issue(key.public_key(), "CN=node2,O=Example Bank"), corporate.chain),
+    )
+    records = [MemberRecord("host 1 2", build_anchor(*each), encode_consensus_key(key)) for each in issued]
+    founders = Membership({"node1": records[0]}, {}, True)
+    entry = consensus.Entry(
+        1, 1, "members", encode_membership(founders.with_record("node2", records[1]).with_promoted("node2"))
+    )
+    vote = consensus.Vote("sure", founders.key, next_point(GENESIS, entry))
+    qc = consensus.QuorumCertificate(vote, {"node1": key.sign(vote_label("demo") + encode_vote(vote), ECDSA(SHA256()))})
+    export = ClusterFile.from_history(
+        "demo", VoterHistory(founders, (consensus.CertifiedConfigChange(GENESIS, entry, (), qc),))
+    )
+    verify_cluster_file(export)
+    presented = [certificate.public_bytes(Encoding.DER) for certificate, _ in issued]
+    member = MemberFile(name="node2", record=records[1])
+    return {
+        "anchor": [msgspec.msgpack.encode(each) for each in zip(records, presented, strict=True)],
+        "member_files": [encode_file(member), encode_file(export), msgspec.msgpack.encode(export)],
+    }
 
 
 def _known_certificates() -> Iterator[bytes]:

@@ -168,7 +168,7 @@ MUTATORS: dict[str, Callable[[bytes, int, int, ByteMutator], bytes]] = {
     **dict.fromkeys(
         (
             *("mesh", "statement", "to_leader", "to_participant", "consensus", "member", "snapshot", "voters"),
-            *("certificates", "studies", "kept_update", "residual"),
+            *("certificates", "studies", "kept_update", "residual", "anchor"),
         ),
         mutate,
     ),

@@ -46,6 +46,7 @@ from appliance.raft.snapshot import Snapshot, decode_snapshot, encode_snapshot
 from appliance.storage import wal
 from appliance.storage.wal import ConsensusLog
 from tests.fuzz import inner_targets as inner
+from tests.fuzz import member_targets as members
 from tests.fuzz import raft_targets as rafts
 from tests.fuzz import table_targets as tables
 from tests.fuzz.raft_targets import MEMBERS
@@ -369,6 +370,8 @@ TARGETS: dict[str, Target] = {
     "log": log,
     "certificate": certificate,
     "certificates": functools.partial(rafts.certificates, identity=identity(), scratch=Path(_SCRATCH.name)),
+    "anchor": members.anchor,
+    "member_files": functools.partial(members.member_files, scratch=Path(_SCRATCH.name)),
     "configuration": configuration,
     "study_file": study_file,
     "tokens": tokens,

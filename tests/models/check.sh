@@ -19,6 +19,8 @@ if [[ $1 == large ]]; then
   row holds layers "-DN=5 -DT=3 -DL=2" live
   row holds layers "-DN=7 -DF=2 -DT=2 -DL=2" live
   for first in abcdg abcd abc; do row holds members "-DT=2" $first; done
+  row holds members "-DT=2" abd rekey
+  row holds members "-DT=2" abcd restore
   exit $failed
 fi
 # All rules in place.
@@ -36,6 +38,14 @@ row "TWO LEADERS" layers "-DT=3 -DL=2" votes-twice
 row STUCK layers "-DT=3 -DL=2" live mark-moves
 row FORK members "-DT=1" abcdg unnamed
 row holds members "-DT=1"
+# A member that has lost its state. Among five, the quorums overlap enough even without abstention.
+row holds members "-DT=1" abd rekey
+row FORK members "-DT=1" abd rekey any-key
+row holds members "-DT=1 -DNODES=6" abcde restore
+row FORK members "-DT=1 -DNODES=6" abcde restore no-abstention
+# Documented limits: a replaced key counts until the next change, and three voters tolerate no Byzantine one.
+row FORK members "-DT=1" abd rekey old-key
+row FORK members "-DT=1" abd restore
 # Too small a quorum, and too many Byzantine nodes.
 row FORK layers "-DN=5 -DT=2 -DL=1" majority forks
 row FORK layers "-DN=4 -DF=2 -DT=2 -DL=1" forks

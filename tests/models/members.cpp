@@ -1,6 +1,9 @@
 // Explores which membership verifies a QC during membership changes. See README.md.
 // The Byzantine node is always a member, leads every term, and sends two conflicting logs. The correct nodes are a b c d g.
 // An entry is one of two values, or adds or removes d or g.
+// With `restore` or `rekey`, d and g are one member: d before it lost its state, and g afterwards. The entry x, which is
+// created after the loss, demotes it (`restore`) or replaces its key (`rekey`). The other change promotes it again, or
+// adds or removes c. -DNODES=6 adds the correct node e.
 #include <bit>
 #include <cstdio>
 #include <cstdlib>
@@ -14,6 +17,9 @@
 #ifndef L
 #define L 3
 #endif
+#ifndef NODES
+#define NODES 5
+#endif
 #define W 4
 #define N 6
 #define F 1
@@ -21,10 +27,16 @@
 #include "common.h"
 
 bool unnamed;  // votes don't name their membership: each verifier uses the latest two that it knows
-constexpr int NODES = 5, KINDS = 4;
-const char* names[KINDS] = {"a", "b", "d", "g"};
+bool restore, rekey;
+bool no_abstention;  // a restored node signs at once
+bool any_key;        // a member's new key also counts in the memberships before x
+bool old_key;        // the holder of the replaced key goes on signing after x
+constexpr int KINDS = 4, C = 1 << 2, D = 1 << 3, G = 1 << 4;
+const char* letters = "abcdge";
 
-struct Line { u8 parent, term, kind, len, changes, members[3], at[3]; };  // at[k]: the log point of change k
+// at[k]: the log point of change k. x: the number of the change x; 0 if there is none.
+struct Line { u8 parent, term, kind, len, changes, members[3], at[3], x; };
+int toggled(int kind) { return kind == 2 ? (rekey ? 0 : D) : restore ? D : rekey ? C : G; }
 std::vector<Line> line;
 bool on[256][256];  // on[a][b]: b is a prefix of a
 Set after[256];     // the inverse relation
@@ -34,13 +46,15 @@ std::string text(int m) {
   std::string s;
   for (; m; m = line[m].parent) {
     const Line& x = line[m];
-    std::string what = x.kind < 2 ? names[x.kind] : (line[x.parent].members[line[x.parent].changes] >> (x.kind + 1) & 1 ? "-" : "+") + std::string(names[x.kind]);
+    std::string what(1, letters[x.kind]);
+    if (int node = toggled(x.kind); x.kind >= 2)
+      what = !node ? "key" : (x.members[x.changes] & node ? "+" : "-") + std::string(1, letters[std::countr_zero((unsigned)node)]);
     s = std::to_string(x.term) + ":" + what + (s.empty() ? "" : " ") + s;
   }
   return "[" + s + "]";
 }
 
-struct State { Set proven, committed; u8 knows[NODES]; u8 pad[3]; };
+struct State { Set proven, committed; u8 knows[NODES]; u8 pad[8 - NODES]; };
 
 bool agrees(int signers, int members) { return std::popcount((unsigned)(signers & members)) + 1 >= quorum(members); }
 bool committed(const State& s, int m) {  // m or an extension of it
@@ -49,6 +63,14 @@ bool committed(const State& s, int m) {  // m or an extension of it
   return found;
 }
 bool change_committed(const State& s, int m, int k) { return k <= 0 || committed(s, line[m].at[k]); }
+// The members for which these nodes' signatures count, at point m and in its membership k.
+int counted(const State& s, int m, int k, int signers) {
+  if (!restore && !rekey) return signers;
+  int x = line[m].x;
+  bool before = !x || (old_key && k < x);
+  bool afterwards = rekey ? any_key || (x && k >= x) : no_abstention || (x && change_committed(s, m, x));
+  return (signers & ~(D | G)) | ((before && signers & D) || (afterwards && signers & G) ? D : 0);
+}
 // Whether some correct node accepts these signatures as a quorum.
 bool judged(const State& s, int m, int signers, bool vote) {
   const Line& x = line[m];
@@ -57,11 +79,11 @@ bool judged(const State& s, int m, int signers, bool vote) {
     for (int k = 0; k <= j; ++k) {
       int fit = 0;
       for (int i = 0; i < NODES; ++i) fit |= ((signers >> i & 1) && line[s.knows[i]].changes <= k + 1) << i;
-      if (change_committed(s, m, k) && agrees(fit, x.members[k])) return true;
+      if (change_committed(s, m, k) && agrees(counted(s, m, k, fit), x.members[k])) return true;
     }
     return false;
   }
-  auto by = [&](int k, int known) { return k >= 0 && change_committed(s, m, known) && agrees(signers, x.members[k]); };
+  auto by = [&](int k, int known) { return k >= 0 && change_committed(s, m, known) && agrees(counted(s, m, k, signers), x.members[k]); };
   if (!unnamed) return by(j, j) || by(j - 1, j - 1);  // the last two memberships before the point, if committed
   for (int known = vote ? 0 : std::max(0, j - 1); known <= j; ++known) if (by(known, known) || by(known - 1, known)) return true;
   return false;
@@ -101,10 +123,18 @@ bool forks(const State& s, int& a, int& b) {
 }
 
 int main(int argc, char** argv) {
-  unnamed = argc > 2;
+  std::string options;
+  for (int i = 2; i < argc; ++i) {
+    std::string option = argv[i];
+    bool* flag = option == "unnamed" ? &unnamed : option == "restore" ? &restore : option == "rekey" ? &rekey
+               : option == "no-abstention" ? &no_abstention : option == "any-key" ? &any_key : option == "old-key" ? &old_key : nullptr;
+    if (!flag) { fprintf(stderr, "unknown option %s\n", argv[i]); return 2; }
+    *flag = true;
+    options += " " + option;
+  }
   const char* first = argc > 1 ? argv[1] : "abcdg";
   int members = 0;
-  for (const char* c = first; *c; ++c) members |= 1 << (strchr("abcdg", *c) - "abcdg");
+  for (const char* c = first; *c; ++c) members |= 1 << (strchr(letters, *c) - letters);
   Line root{}; root.members[0] = members;
   line.push_back(root);
   for (size_t at = 0; at < line.size(); ++at)
@@ -113,9 +143,10 @@ int main(int argc, char** argv) {
         Line x = line[at];
         bool twice = false;
         for (int m = at; m; m = line[m].parent) twice |= kind >= 2 && line[m].kind == kind;
-        if (twice) continue;
+        if (twice || (restore && kind == 3 && !x.x)) continue;
         x.parent = at; x.term = t; x.kind = kind; ++x.len;
-        if (kind >= 2) { ++x.changes; x.members[x.changes] = x.members[x.changes - 1] ^ 1 << (kind + 1); x.at[x.changes] = line.size(); }
+        if (kind >= 2) { ++x.changes; x.members[x.changes] = x.members[x.changes - 1] ^ toggled(kind); x.at[x.changes] = line.size(); }
+        if (kind == 2 && (restore || rekey)) x.x = x.changes;
         line.push_back(x);
         if (line.size() > 255) { fprintf(stderr, "too many histories\n"); return 2; }
       }
@@ -123,7 +154,7 @@ int main(int argc, char** argv) {
   seconds();
   size_t tried = 0;
   auto verdict = [&](const char* what) {
-    printf("members: at first %s and the liar, terms=%d length=%d%s: %s; %zu tried, %.0f s\n", first, T, L, unnamed ? " unnamed" : "", what, tried, seconds());
+    printf("members: at first %s and the liar, terms=%d length=%d%s: %s; %zu tried, %.0f s\n", first, T, L, options.c_str(), what, tried, seconds());
   };
   State empty; memset(&empty, 0, sizeof empty);
   std::vector<State> level{empty};
@@ -156,9 +187,9 @@ int main(int argc, char** argv) {
               if (forks(r, a, b)) {
                 verdict("FORK");
                 printf("   committed: %s and %s\n   told in term %d:", text(a).c_str(), text(b).c_str(), t);
-                for (int i = 0; i < NODES; ++i) printf(" %c %s", "abcdg"[i], text(story[i]).c_str());
+                for (int i = 0; i < NODES; ++i) printf(" %c %s", letters[i], text(story[i]).c_str());
                 printf("\n   known to be proven before:");
-                for (int i = 0; i < NODES; ++i) printf(" %c %s", "abcdg"[i], text(s.knows[i]).c_str());
+                for (int i = 0; i < NODES; ++i) printf(" %c %s", letters[i], text(s.knows[i]).c_str());
                 printf("\n");
                 return 1;
               }

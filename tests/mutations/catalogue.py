@@ -1,5 +1,6 @@
 """The catalogue of all mutations."""
 
+from tests.mutations.anchors import ANCHORS
 from tests.mutations.elections import ELECTIONS
 from tests.mutations.log_rollback import LOG_ROLLBACK
 from tests.mutations.members import MEMBERS
@@ -13,6 +14,7 @@ MUTATIONS = (
     *SIGNATURES,
     *REPLICATION,
     *MEMBERS,
+    *ANCHORS,
     *LOG_ROLLBACK,
     *SECRECY,
     *SECAGG,

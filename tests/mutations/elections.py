@@ -136,7 +136,7 @@ ELECTIONS = (
     Mutation(
         "vote signature not verified",
         ELECTION,
-        "        if reply.granted and not self._keys.verify(voter, encode_vote(self._vote), reply.signature):\n"
+        "        if reply.granted and not self._keys.verify(voter, encode_vote(self._vote), reply.signature, key):\n"
         "            return\n",
         "",
         "one invalid signature spoils the election QC, and no node follows the leader",
@@ -158,14 +158,14 @@ ELECTIONS = (
     Mutation(
         "QC signatures not verified",
         "appliance/raft/quorum_certificates.py",
-        "if keys.verify(name, content, signature)}",
-        "if signature}",
+        "if keys.verify(name, content, signature, voters.consensus_key(name))",
+        "if signature",
         "one member forges the signatures of all",
     ),
     Mutation(
         "signatures of non-voters counted",
         "appliance/raft/quorum_certificates.py",
-        "for name, signature in qc.signatures.items() if name in voters}",
+        "for name, signature in qc.signatures.items() if name in voters.voters}",
         "for name, signature in qc.signatures.items()}",
         "removed nodes and learners elect and commit",
     ),

@@ -170,7 +170,7 @@ SECRECY = (
     Mutation(
         "revoked leader accepted",
         STATEMENTS,
-        "        if certificate.serial_number in self._trust.revoked:\n",
+        "        if self._trust.is_revoked(certificate):\n",
         "        if not certificate.serial_number:\n",
         "statements signed with a stolen key are accepted",
     ),

@@ -64,8 +64,8 @@ SIGNATURES = (
     Mutation(
         "vote for an earlier leader after a later election",
         CORE,
-        "if vote.mark.term == self._ballot.term:",
-        "if vote.mark.term:",
+        "if vote.mark.term == self._ballot.term and",
+        "if vote.mark.term and",
         "an earlier leader commits entries that the later one lacks",
     ),
     Mutation(
@@ -127,7 +127,8 @@ SIGNATURES = (
     Mutation(
         "signed vote not verified",
         QUORUM_CERTIFICATES,
-        "if name != self._node and not self._keys.verify(name, encode_vote(vote), signature):",
+        "if name != self._node and not self._keys.verify(name, encode_vote(vote), signature, "
+        "voters.consensus_key(name)):",
         "if not signature:",
         "a leader broadcasts a QC that nobody accepts, and continues without a quorum",
     ),

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import msgspec
 
+from appliance.common.members import Anchor, MemberRecord
 from appliance.common.model_metadata import GlobalModel, MaskedSum, Metrics, Norms, RoundTimes, SiteReport
 from appliance.common.settings import TaskSettings
 from appliance.common.study import InitialModel, Study
@@ -44,6 +45,7 @@ from appliance.protocol.messages import (
 )
 from appliance.protocol.operator_requests import (
     AddMember,
+    AdmitMember,
     CommittedChange,
     EnableBft,
     Finalize,
@@ -56,6 +58,7 @@ from appliance.protocol.operator_requests import (
     SetStudyState,
     SignedRequest,
     StartStudy,
+    UpdateMember,
 )
 from appliance.protocol.secagg_messages import (
     AdvertiseKeys,
@@ -93,6 +96,7 @@ START = StartStudy(
     Study("loans", task=TaskSettings("tabular", "loans", options={"label": "repaid"})),
     InitialModel(DIGEST, "tabular 1", 2, 14, metrics=("error in euros",)),
 )
+RECORD = MemberRecord("10.0.0.5 7000 7001", Anchor("CN=node5", b"root", (b"intermediate",)), b"consensus key")
 REQUESTS: tuple[Request, ...] = (
     START,
     SetApproval("loans", DIGEST, approves=True),
@@ -102,6 +106,8 @@ REQUESTS: tuple[Request, ...] = (
     RemoveMember("node5"),
     EnableBft(),
     Finalize(),
+    AdmitMember("node5", RECORD, replaces=True),
+    UpdateMember(RECORD),
 )
 SIGNED_REQUEST = SignedRequest(1.8e9, b"content", b"certificate", b"signature")
 Message = (

@@ -44,9 +44,11 @@ from appliance.raft.messages import (
 from appliance.raft.quorum_certificates import encode_vote
 from appliance.raft.ready import Ready, Role
 from appliance.raft.snapshot import Snapshot
+from tests.simulation.raft.consortium import Consortium, count_transitions, has_consortium, starts_anchored
 from tests.simulation.raft.disk import Disk
 from tests.simulation.raft.invariants import InvariantChecker, require
 from tests.simulation.raft.keys import VirtualKeys
+from tests.simulation.raft.retired_keys import forge_with_retired_keys
 from tests.simulation.raft.validation import validator
 from tests.simulation.raft.world import Faults, Process, Simulator
 
@@ -114,6 +116,10 @@ class ByzantineInvariantChecker(InvariantChecker):
         if not self._is_byzantine(node):
             super().on_started(node, raft)
 
+    def on_rollback(self, node: NodeName) -> None:
+        super().on_rollback(node)
+        self._signed = {signed: point for signed, point in self._signed.items() if signed[0] != node}
+
     def on_sent(self, node: NodeName, to: NodeName, message: RaftMessage) -> None:
         if self._is_byzantine(node):
             return
@@ -164,19 +170,22 @@ class ByzantineSimulator(Simulator):
     def __init__(self, seed: int, size: int, byzantine: int) -> None:
         rng = random.Random(f"liars {seed}")
         names = [f"node{i}" for i in range(size)]
+        extra = {"retired keys"} if has_consortium(seed) else set()
         self.attackers = {
-            name: Attacker(name, frozenset(rng.sample(ATTACKS, rng.randint(1, len(ATTACKS)))))
+            name: Attacker(name, frozenset({*rng.sample(ATTACKS, rng.randint(1, len(ATTACKS))), *extra}))
             for name in names[size - byzantine :]
         }
         self.attack_rng = rng
         self.attack_counts: Counter[str] = Counter()
         self.rejected = 0
         self.recovery_s = 0.0
-        super().__init__(seed, size, SETTINGS, spare=1, compact_after=rng.choice([4, 8, 10**6]))
+        compact_after = rng.choice([4, 8, 10**6])
+        super().__init__(seed, size, SETTINGS, spare=1, compact_after=compact_after, is_anchored=starts_anchored(seed))
+        self.consortium = Consortium(self, rng, frozenset(self.attackers)) if has_consortium(seed) else None
         self.max_events = 3_000_000
         for name, attacker in self.attackers.items():
             twin = name + TWIN
-            self.disks[twin] = Disk(membership.make_membership(self.names))
+            self.disks[twin] = Disk(self.disks[name].bootstrap)
             self.start(twin)
             self._choose_sides(attacker)
             self._schedule_attack(attacker)
@@ -196,7 +205,7 @@ class ByzantineSimulator(Simulator):
         if node in self.attackers:
             raft._validate = lambda _: None
         else:
-            raft._validate = validator(node, lambda entry: not is_available(entry))
+            raft._validate = validator(node, lambda entry: not is_available(entry), self.requests)
         return raft
 
     def leader(self) -> NodeName | None:
@@ -302,7 +311,8 @@ class ByzantineSimulator(Simulator):
                 self._transmit(attacker.name, source, RequestVoteReply(message.term, message.trial, True, signature))
 
     def _sign(self, attacker: Attacker, vote: Vote) -> bytes:
-        signature = VirtualKeys(attacker.name).sign(encode_vote(vote))
+        voters = self.checker.find_membership(vote.members)
+        signature = VirtualKeys(attacker.name).sign(encode_vote(vote), voters.consensus_key(attacker.name))
         attacker.signatures[vote][attacker.name] = signature
         return signature
 
@@ -358,6 +368,8 @@ class ByzantineSimulator(Simulator):
                     TimeoutNow(far, attacker.name),
                 ]
                 return [rng.choice(messages)]
+            case "retired keys":
+                return forge_with_retired_keys(process.raft, attacker.name, rng)
             case "replay":
                 return [decode(each) for each in rng.sample(attacker.captured, min(3, len(attacker.captured)))]
             case "sign anything":
@@ -418,6 +430,8 @@ def _inject_faults(sim: ByzantineSimulator) -> None:
                     suffix = rng.choice([b"", MISSING]) if name.removesuffix(TWIN) in sim.attackers else b""
                     data = b"%s %d %s" % (name.encode(), count, suffix)
                     sim.call(name, lambda raft, now, data=data: raft.propose(data, now))  # type: ignore[misc]
+        if sim.consortium is not None:
+            sim.consortium.step()
         match rng.choice(["", "", "crash", "restart", "cut", "split", "heal", "heal", "members"]):
             case "crash" if sim.running:
                 sim.crash(rng.choice(list(sim.running)))
@@ -450,11 +464,13 @@ def _change_members(sim: ByzantineSimulator) -> None:
     members = sim.raft(leader).log.committed_membership
     voters = sorted(members.voters)
     outside = sorted({*sim.names, *sim.spare} - members.names)
-    if len(voters) > 3 * len(sim.attackers) + 1 and (not outside or sim.attack_rng.random() < 0.5):
+    if len(voters) - len(sim.checker.abstaining) > 3 * len(sim.attackers) + 1 and (
+        not outside or sim.attack_rng.random() < 0.5
+    ):
         removed = sim.attack_rng.choice(voters)
         sim.change_membership(lambda raft, now: raft.remove_member(removed, now))
     elif outside:
-        sim.join(sim.attack_rng.choice(outside))
+        (sim.consortium or sim).join(sim.attack_rng.choice(outside))
 
 
 def _recover(sim: ByzantineSimulator) -> float:
@@ -463,13 +479,20 @@ def _recover(sim: ByzantineSimulator) -> float:
     sim.faults = Faults()
     for name in sorted(sim.disks.keys() - sim.running.keys() - set(sim.spare)):
         sim.start(name)
+    if sim.consortium is not None:
+        sim.consortium.heal()
     start = sim.now
     proposed: set[NodeName] = set()
     due = start
 
     def done() -> bool:
         nonlocal due
-        leader = sim.leader()
+        leader, latest = sim.leader(), sim.checker.membership
+        if (
+            sim.checker.abstaining
+            and len({*sim.honest} & latest.voters.keys() - sim.checker.abstaining) < latest.quorum
+        ):
+            return True  # a node that abstains counts as crashed, so a Byzantine node can block its demotion
         if leader is not None and sim.raft(leader).is_established_leader and sim.now >= due:
             due = sim.now + 0.2
             proposed.add(leader)
@@ -499,6 +522,7 @@ class Stats:
     rejected: int = 0
     attacks: Counter[str] = field(default_factory=Counter)
     times: list[float] = field(default_factory=list)
+    transitions: Counter[str] = field(default_factory=Counter)
 
     def add(self, other: "Stats") -> None:
         for item in fields(self):
@@ -510,7 +534,7 @@ class Stats:
         return (
             f"{self.seeds} seeds, {self.messages} messages, {self.committed} committed entries ({self.members} "
             f"membership entries), {self.attacks.total()} attacks, {self.rejected} rejected messages; recovery time "
-            f"{percentiles}, {times[-1]:.2f} s (max)"
+            f"{percentiles}, {times[-1]:.2f} s (max); {dict(self.transitions)}"
         )
 
 
@@ -521,7 +545,8 @@ def run_many(seeds: range, size: int, byzantine: int) -> Stats:
         sim = run(seed, size, byzantine)
         committed = sim.checker.committed
         members = sum(entry.kind == "members" for entry in committed)
-        stats.add(Stats(1, sim.sent, len(committed), members, sim.rejected, sim.attack_counts, [sim.recovery_s]))
+        counts = sim.sent, len(committed), members, sim.rejected
+        stats.add(Stats(1, *counts, sim.attack_counts, [sim.recovery_s], count_transitions(sim)))
     return stats
 
 

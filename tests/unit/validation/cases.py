@@ -8,14 +8,18 @@ import msgspec
 from msgspec.structs import replace
 
 from appliance.common.ids import compute_digest
+from appliance.common.members import Anchor, MemberRecord
 from appliance.common.model_metadata import ClassResults, GlobalModel, MaskedSum, Metrics, RoundTimes, SiteReport
 from appliance.common.settings import Privacy, Rounds
 from appliance.common.study import InitialModel, Study
 from appliance.protocol.operator_requests import (
+    AcceptAnchors,
     AcceptProtocol,
     AddMember,
+    AdmitMember,
     AuthorizeRollback,
     CommittedChange,
+    Demote,
     Promote,
     ProtocolUpgrade,
     RemoveMember,
@@ -24,6 +28,7 @@ from appliance.protocol.operator_requests import (
     SignedRequest,
     SiteRequest,
     StartStudy,
+    UpdateMember,
     decode_site_request,
 )
 from appliance.protocol.secagg_messages import Cohort
@@ -32,10 +37,12 @@ from appliance.raft.messages import Entry
 from appliance.raft.validator_interface import Proposal
 from appliance.rounds.best_model import EvaluatedModel
 from appliance.rounds.exchange_interfaces import FinishedUpdate
+from appliance.rounds.membership_requests import MAX_ADMISSIONS, MAX_UPDATES
 from appliance.rounds.rollback_reasons import OPERATOR_ROLLBACK_REASON
 from appliance.rounds.study_state_machine import Studies
 from appliance.validation.context import Observations, UnmaskResult
 from appliance.validation.validator import validate
+from tests.unit.validation.anchored_log import anchored, find_anchor_error, is_certified, record, signed_under
 
 VALID, INVALID, UNVERIFIED = "valid", "invalid", "unverified"
 FOUR = make_membership("abcd")
@@ -73,10 +80,16 @@ def apply(studies, value):
     assert apply_by_type[type(decoded)](decoded)
 
 
-def verdict(*entries, members=FOUR, protocol=2, before=(), is_bootstrap=False, **observed):
-    """Return node b's verdict on leader a's entries, which follow the certified entries ``before``."""
+def verdict(*entries, **state):
+    objection = find_objection(*entries, **state)
+    return VALID if objection is None else INVALID if objection.is_invalid else UNVERIFIED
+
+
+def find_objection(*entries, members=FOUR, protocol=2, before=(), is_bootstrap=False, update_counts=(), **observed):
+    """Return node b's objection to leader a's entries, which follow the certified entries ``before``."""
     studies = Studies()
     studies.protocol = protocol
+    studies.member_requests.update_counts.update(update_counts)
     for each in before if "waited_s" in observed else ():  # the wait starts when the node applies the entry
         apply(studies, each)
     before = () if "waited_s" in observed else before
@@ -90,10 +103,11 @@ def verdict(*entries, members=FOUR, protocol=2, before=(), is_bootstrap=False, *
         is_unbound = lambda each: isinstance(each, GlobalModel) and not each.study_digest  # noqa: E731
         entries = [replace(each, study_digest=digest) if is_unbound(each) else each for each in entries]
     local = Observations("b", lambda request: request.signature == b"valid", lambda _: True, stored=DIGESTS)
+    local = dataclasses.replace(local, is_certified=is_certified, find_anchor_error=find_anchor_error)
     proposal = Proposal(1, "a", members, is_bootstrap, [*map(to_entry, before)], [*map(to_entry, entries)])
     objection = validate(proposal, studies, dataclasses.replace(local, **observed))
     assert studies.encode() == state
-    return VALID if objection is None else INVALID if objection.is_invalid else UNVERIFIED
+    return objection
 
 
 def upgrade(nodes="abcd", protocol=2, term=1, **others):
@@ -229,6 +243,26 @@ def case(expected, *entries, **state):
     return expected, entries, state
 
 
+def anchored_case(expected, *entries, **state):
+    return case(expected, *entries, **{"members": ANCHORED, **state})
+
+
+def asked(members, change):
+    """Return the same request of several members, each signed under its own anchor."""
+    return [signed_under(by, by, change) for by in members]
+
+
+def accepted(members, key):
+    return [signed(by, AcceptAnchors(key)) for by in members]
+
+
+ANCHORED, MIGRATION = anchored("abcd"), anchored("abcd", accepts_shared_ca=True)
+ADMIT, ADMITTED = AdmitMember("e", record("e")), anchored("abcd", "e")
+NEW_ROOT, NEW_KEY = record("d", "new root"), record("d", key=b"new key", host="other")
+REPLACE = AdmitMember("d", NEW_ROOT, replaces=True)
+MOVED = MemberRecord("other 1 2")
+
+
 CASES = {
     "first entry of a term": case(VALID, Entry(1, 1, "leads", b"a")),
     "first entry that names another leader": case(INVALID, Entry(1, 1, "leads", b"c")),
@@ -263,6 +297,9 @@ CASES = {
     "removal requested by the member": case(VALID, signed("d", RemoveMember("d")), make_membership("abc")),
     "removal requested by two": case(VALID, *(signed(by, RemoveMember("d")) for by in "ab"), make_membership("abc")),
     "removal requested by one": case(INVALID, signed("a", RemoveMember("d")), make_membership("abc")),
+    "removal of the last voter": anchored_case(
+        INVALID, *asked("a", RemoveMember("a")), anchored("b"), members=anchored("a", "b")
+    ),
     "two removals at once": case(INVALID, signed("c", RemoveMember("c")), make_membership("ab")),
     "demotion": case(INVALID, make_membership("abc").with_learner("d", "d")),
     "other address": case(INVALID, replace(FOUR, voters={**FOUR.voters, "d": "x"})),
@@ -272,6 +309,92 @@ CASES = {
     "same members": case(INVALID, FOUR),
     "BFT mode on": case(VALID, FOUR, members=make_membership("abcd", bft_mode=False)),
     "BFT mode off": case(INVALID, make_membership("abcd", bft_mode=False)),
+    # Trust anchors
+    "initial anchors": anchored_case(VALID, ANCHORED, is_bootstrap=True, **BOOTSTRAP),
+    "other initial anchor": anchored_case(INVALID, ANCHORED.with_record("d", NEW_ROOT), is_bootstrap=True),
+    "other initial key": anchored_case(INVALID, ANCHORED.with_record("d", NEW_KEY), is_bootstrap=True),
+    "initial membership without its anchors": anchored_case(INVALID, FOUR, is_bootstrap=True),
+    "initial anchors under a shared CA": case(INVALID, ANCHORED, is_bootstrap=True),
+    "initial record under a shared CA": case(INVALID, FOUR.with_record("d", MOVED), is_bootstrap=True),
+    "admission by a majority": anchored_case(VALID, *asked("abc", ADMIT), ADMITTED),
+    "admission by half": anchored_case(INVALID, *asked("ab", ADMIT), ADMITTED),
+    "admission as a voter": anchored_case(INVALID, *asked("abc", ADMIT), ADMITTED.with_promoted("e")),
+    "admission of another record": anchored_case(
+        INVALID, *asked("abc", ADMIT), ANCHORED.with_record("e", record("e", "other"))
+    ),
+    "admission with a second change": anchored_case(
+        INVALID, *asked("abc", ADMIT), *asked("d", UpdateMember(NEW_KEY)), ADMITTED.with_record("d", NEW_KEY)
+    ),
+    "admission whose CA another has taken since": anchored_case(
+        INVALID,
+        *asked("abc", ADMIT),
+        *asked("abc", AdmitMember("f", record("f", "e"))),
+        ADMITTED,
+        ADMITTED.with_record("f", record("f", "e")),
+    ),
+    "addition without an anchor": anchored_case(INVALID, Membership(ANCHORED.voters, {"e": ADDRESS}, True), protocol=1),
+    "replacement by a majority": anchored_case(VALID, *asked("abc", REPLACE), ANCHORED.with_record("d", NEW_ROOT)),
+    "replacement by half": anchored_case(INVALID, *asked("ad", REPLACE), ANCHORED.with_record("d", NEW_ROOT)),
+    "removal by a majority": anchored_case(VALID, *asked("abc", RemoveMember("d")), anchored("abc")),
+    "removal by f + 1": anchored_case(INVALID, *asked("ab", RemoveMember("d")), anchored("abc")),
+    "own update": anchored_case(VALID, *asked("d", UpdateMember(NEW_KEY)), ANCHORED.with_record("d", NEW_KEY)),
+    "unrequested update": anchored_case(INVALID, ANCHORED.with_record("d", NEW_KEY)),
+    "own address under a shared CA": case(VALID, signed("d", UpdateMember(MOVED)), FOUR.with_record("d", MOVED)),
+    "requested demotion": anchored_case(VALID, *asked("d", Demote()), anchored("abc", "d")),
+    "demotion that others requested": anchored_case(INVALID, *asked("abc", Demote()), anchored("abc", "d")),
+    "promotion requested before the demotion": anchored_case(
+        INVALID, *asked("e", Promote()), *asked("e", Demote()), anchored("abcde"), members=ADMITTED
+    ),
+    "migration": case(VALID, *accepted("abcd", MIGRATION.key), MIGRATION),
+    "migration without one member": case(INVALID, *accepted("abc", MIGRATION.key), MIGRATION),
+    "migration to other anchors": case(
+        INVALID, *accepted("abcd", MIGRATION.key), MIGRATION.with_record("d", replace(NEW_ROOT, accepts_shared_ca=True))
+    ),
+    "migration that locks out the shared CA at once": case(INVALID, *accepted("abcd", ANCHORED.key), ANCHORED),
+    "migration that drops a learner": case(INVALID, *accepted("abcd", MIGRATION.key), MIGRATION, members=WITH_LEARNER),
+    "return to a shared CA": anchored_case(INVALID, FOUR),
+    # Requests under trust anchors
+    "request under the member's anchor": anchored_case(VALID, *asked("c", PAUSE)),
+    "request under another member's anchor": anchored_case(INVALID, signed_under("a", "c", PAUSE)),
+    "request under the former shared CA": anchored_case(INVALID, PAUSE_REQUEST, members=MIGRATION),
+    "request to add a node without an anchor": anchored_case(INVALID, *asked("a", AddMember("e", "host"))),
+    "admission request under a shared CA": case(INVALID, signed("d", REPLACE), members=make_membership("d")),
+    "admission request before the upgrade": anchored_case(INVALID, *asked("a", ADMIT), protocol=1),
+    "admission request of a learner": anchored_case(INVALID, *asked("e", REPLACE), members=ADMITTED),
+    "admission request for a member": anchored_case(INVALID, *asked("a", replace(REPLACE, replaces=False))),
+    "replacement request for a non-member": anchored_case(INVALID, *asked("a", replace(ADMIT, replaces=True))),
+    "admission request that accepts the shared CA": anchored_case(
+        INVALID, *asked("a", AdmitMember("e", record("e", accepts_shared_ca=True)))
+    ),
+    "admission request without an anchor": anchored_case(INVALID, *asked("a", AdmitMember("e", MOVED))),
+    "admission request with another member's CA": anchored_case(
+        INVALID, *asked("a", AdmitMember("e", record("e", "d")))
+    ),
+    "admission request with an invalid address": anchored_case(
+        INVALID, *asked("a", AdmitMember("e", record("e", host="a b")))
+    ),
+    "too many admission requests": anchored_case(
+        INVALID, *(signed_under("a", "a", AdmitMember(f"n{i}", record(f"n{i}"))) for i in range(MAX_ADMISSIONS + 1))
+    ),
+    "removal request for a non-member": anchored_case(INVALID, *asked("a", RemoveMember("e"))),
+    "update request for a new root": anchored_case(INVALID, *asked("d", UpdateMember(NEW_ROOT))),
+    "update request for a new subject": anchored_case(
+        INVALID, *asked("d", UpdateMember(replace(NEW_KEY, anchor=Anchor("CN=other", b"d"))))
+    ),
+    "update request without an anchor": anchored_case(INVALID, *asked("d", UpdateMember(MOVED))),
+    "update request that accepts the shared CA again": anchored_case(
+        INVALID, *asked("d", UpdateMember(record("d", accepts_shared_ca=True)))
+    ),
+    "update request for an anchor under a shared CA": case(INVALID, signed("d", UpdateMember(NEW_KEY))),
+    "update request without a change": anchored_case(INVALID, *asked("d", UpdateMember(record("d")))),
+    "update request before the upgrade": case(INVALID, signed("d", UpdateMember(MOVED)), protocol=1),
+    "too many update requests": anchored_case(
+        INVALID, *asked("d", UpdateMember(NEW_KEY)), update_counts={"d": MAX_UPDATES}
+    ),
+    "demotion request of the last voter": anchored_case(INVALID, *asked("a", Demote()), members=anchored("a")),
+    "demotion request before the upgrade": case(INVALID, signed("d", Demote()), protocol=1),
+    "second migration request": anchored_case(INVALID, *asked("a", AcceptAnchors(MIGRATION.key))),
+    "request with the last sequence number": anchored_case(INVALID, signed_under("c", "c", PAUSE, 2**62 - 1)),
     # Requests
     "request": case(VALID, PAUSE_REQUEST),
     "request with an invalid signature": case(INVALID, signed("c", PAUSE, b"false")),

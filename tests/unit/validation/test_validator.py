@@ -12,14 +12,22 @@ from appliance.protocol.log_entries import EntryPayload
 from appliance.raft.membership import Membership
 from appliance.raft.messages import Entry, EntryKind
 from appliance.validation import membership, models, requests, validator
-from tests.unit.validation.cases import CASES, verdict
+from tests.unit.validation.cases import CASES, find_objection, verdict
 
-RULES = [
-    (module, node.func.id, node.lineno)
-    for module in (membership, models, requests, validator)
-    for node in ast.walk(ast.parse(Path(module.__file__).read_text()))
-    if isinstance(node, ast.Call) and getattr(node.func, "id", "") in ("require", "wait_for")
-]
+BACKED_UP = {"too few members asked to add": "admission by half", "is the last voter": "removal of the last voter"}
+"""Rules of ``validate_membership`` that give the reason for what a later check refuses too, each with its case."""
+
+
+def find_rules(module):
+    for function in ast.parse(Path(module.__file__).read_text()).body:
+        for node in ast.walk(function):
+            if isinstance(node, ast.Call) and getattr(node.func, "id", "") in ("require", "wait_for"):
+                has_backup = any(reason in ast.unparse(node) for reason in BACKED_UP)
+                if not (has_backup and function.name == "validate_membership"):
+                    yield module, node.func.id, node.lineno
+
+
+RULES = [rule for module in (membership, models, requests, validator) for rule in find_rules(module)]
 
 
 @pytest.mark.parametrize("name", CASES)
@@ -33,6 +41,12 @@ def test_disabling_any_rule_makes_some_rejected_case_pass(monkeypatch, module, f
     rule = getattr(module, function)
     monkeypatch.setattr(module, function, lambda *args: None if sys._getframe(1).f_lineno == line else rule(*args))
     assert any(expected != "valid" == verdict(*entries, **state) for expected, entries, state in CASES.values())
+
+
+@pytest.mark.parametrize(("reason", "name"), BACKED_UP.items())
+def test_rule_with_backup_gives_its_reason(reason, name):
+    _, entries, state = CASES[name]
+    assert reason in find_objection(*entries, **state).reason
 
 
 def test_every_entry_field_has_documented_verifier():
