@@ -34,7 +34,9 @@ from appliance.protocol.operator_requests import (
 from appliance.raft.membership import Membership, decode_membership, encode_membership
 from appliance.raft.messages import Entry
 from appliance.rounds.rollback_reasons import OPERATOR_ROLLBACK_REASON
+from tests.virtual.byzantine_anchors import ANCHOR_ATTACKS, forge_anchor_entry
 from tests.virtual.cluster import SLOW_HEARTBEATS
+from tests.virtual.consortium import Consortium
 from tests.virtual.forgery import change_field
 from tests.virtual.histories import HistoryResult, main, play
 from tests.virtual.operators import start, submit_in_background, submit_request, toy_study
@@ -53,6 +55,7 @@ ATTACKS = [
     *(("unrequested", None, name) for name in UNREQUESTED),
     *(("replay", kind, "") for kind in (GlobalModel, MaskedSum, SignedRequest, Membership, ProtocolUpgrade)),
     *(("reorder", kind, "") for kind in (AddMember, RemoveMember, AuthorizeRollback)),
+    *(("anchors", None, name) for name in ANCHOR_ATTACKS),
 ]
 """Seed s runs ``ATTACKS[s % len(ATTACKS)]``."""
 
@@ -109,6 +112,12 @@ class Adversary:
             self.leadership._cast_own_prepare()
 
         await self.driver._call(action)
+
+    async def propose_valid(self, value):
+        """Propose an entry that is not the forgery, and return its index."""
+        await self.propose(*encode_entry(value))
+        entry, self.forged = self.forged, None
+        return entry.index
 
     def intercept(self, tamper):
         """Pass each entry to ``tamper`` until it returns replacement entries. The first of them is the forgery."""
@@ -225,6 +234,9 @@ def _draw_settings(attack, random):
 
 async def _run_history(attack, exchange, random, cluster):
     method, kind, name = attack
+    if method == "anchors" and name != "migrate":
+        Consortium(cluster).found()
+    cluster.start()
     await cluster.wait_for_round(2)
     if name == "study":
         await start(cluster, "node0", toy_study("other"))
@@ -234,6 +246,8 @@ async def _run_history(attack, exchange, random, cluster):
     adversary = Adversary(cluster, leader, random)
     if method in ("unrequested", "replay"):
         await adversary.propose(*(adversary.replay(kind) if kind else adversary.unrequested(name)))
+    elif method == "anchors":
+        await adversary.propose(*encode_entry(await forge_anchor_entry(name, adversary, other)))
     elif method == "reorder":
         adversary.reorder(kind)
     else:
@@ -256,7 +270,7 @@ def run_history(seed):
     random, attack = Random(f"byzantine {seed}"), ATTACKS[seed % len(ATTACKS)]
     settings = _draw_settings(attack, random)
     scenario = functools.partial(_run_history, attack, settings["privacy"].exchange, random)
-    return play(HistoryResult(MODULE, seed, f"{attack}\n{settings}"), scenario, seed=seed, **settings)
+    return play(HistoryResult(MODULE, seed, f"{attack}\n{settings}"), scenario, seed=seed, start=False, **settings)
 
 
 if __name__ == "__main__":

@@ -27,6 +27,8 @@ SAMPLE = [
     ("unrequested", None, "remove"),
     ("replay", GlobalModel, ""),
     ("reorder", AddMember, ""),
+    ("anchors", None, "replace"),
+    ("anchors", None, "impersonate"),
 ]
 """Covers each kind of attack. The command line plays all attacks."""
 
