@@ -2,8 +2,10 @@
 
 import math
 import shutil
+import textwrap
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
+from itertools import pairwise
 from typing import NamedTuple
 
 from appliance.common.absence_reasons import format_names
@@ -57,8 +59,23 @@ def format_lineage(lineage: Sequence[LineageEntry], watched: MetricSpec, best: V
     for row, entry in enumerate(lineage):
         yield gap.join(column.cells[row].rjust(size) for column, size in zip(columns, widths, strict=True))
         yield from (escape_unprintable(_NOTE_INDENT + note) for note in _notes(entry))
+    if note := describe_gaps(lineage):
+        yield from textwrap.wrap(note, 80)
     if omitted:
         yield f"A wider terminal also shows: {', '.join(column.heading for column in omitted)}."
+
+
+def describe_gaps(lineage: Sequence[LineageEntry]) -> str:
+    """Return a sentence on the versions that a long lineage no longer has; empty if it is complete."""
+    steps = pairwise((-1, *(entry.version for entry in lineage)))
+    complete_from = max((version for previous, version in steps if version > previous + 1), default=None)
+    if complete_from is None:
+        return ""
+    dropped = lineage[-1].version + 1 - len(lineage)
+    return (
+        f"The lineage of {lineage[-1].study} is complete from version {complete_from}. Of the versions before it, "
+        f"the nodes have dropped {dropped:,}."
+    )
 
 
 def has_better_value(lineage: Sequence[LineageEntry], watched: MetricSpec, best: Version) -> bool:

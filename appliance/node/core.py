@@ -31,6 +31,7 @@ from appliance.rounds.participant import Participant
 from appliance.rounds.participant_state import OutsideTrainingHours, TrainerStatus
 from appliance.rounds.rejections import Rejections
 from appliance.rounds.round_plan import RoundPlan
+from appliance.rounds.state_size import describe_unmet_retention
 from appliance.rounds.study_scheduler import AutoApprover, ModelPrefetcher, StudyScheduler, describe_change
 from appliance.rounds.study_state import StudyState
 from appliance.rounds.study_state_machine import Studies
@@ -144,6 +145,10 @@ class NodeCore:
     def missing_approvals(self, study: StudyState) -> int:
         """Return how many more training sites must approve a study before it can train."""
         return self._scheduler.missing_approvals(study)
+
+    def retention_note(self, study: StudyState) -> str:
+        """Return why this node can't retain a study's models as configured; empty if it can."""
+        return describe_unmet_retention(study, self._retention, is_thinned=self.studies.thins_lineages)
 
     @property
     def largest_model_bytes(self) -> int:

@@ -13,10 +13,12 @@ An operator who rolls back to a model has information that the metrics lack. Fro
 committed after the rollback are candidates.
 """
 
+import copy
 from collections import Counter, deque
-from dataclasses import dataclass, field
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, field, replace
 
-from msgspec import Struct
+from msgspec import UNSET, Struct, structs
 
 from appliance.common.ids import Digest, NodeName, Version
 from appliance.common.metrics import LOSS, MetricSpec, margin_of_error
@@ -54,6 +56,47 @@ class EvaluatedModel(Struct, frozen=True):
         if self.absent is not None and other.absent is not None:
             changed_sites = len(self.absent ^ other.absent) / 2 / max(1, self.members, other.members)
         return max(1 - fewer / max(1, more), changed_sites) <= MAX_VALIDATION_SET_DIFFERENCE
+
+
+def without_details(metrics: Metrics) -> Metrics:
+    """Return metrics without the results by class and the ROC curve, which make up most of their size."""
+    has_details = metrics.by_class is not UNSET or metrics.roc is not UNSET
+    return structs.replace(metrics, by_class=UNSET, roc=UNSET) if has_details else metrics
+
+
+class _SavedEvaluation(Struct, frozen=True, forbid_unknown_fields=True, array_like=True):
+    """An ``EvaluatedModel`` in a snapshot. ``result`` is None if the lineage has that version's digest and metrics."""
+
+    version: Version
+    result: tuple[Digest, Metrics] | None
+    absent: tuple[NodeName, ...] | None
+    members: int
+    is_better: bool | None
+
+
+_SavedRanking = tuple[_SavedEvaluation | None, int, bool]
+
+
+class _SavedGroup(Struct, frozen=True, forbid_unknown_fields=True):
+    representative: _SavedEvaluation
+    by_monitored: _SavedRanking
+    by_loss: _SavedRanking
+    beats_baseline: bool
+    initial_metrics: Metrics | None
+
+
+class SavedTracker(Struct, frozen=True, forbid_unknown_fields=True):
+    """A ``BestModelTracker`` in a snapshot. A thinned lineage lacks the entries to compute it again."""
+
+    groups: list[_SavedGroup]
+    recent: list[int]
+    reference_group: int
+    evaluations: list[tuple[_SavedEvaluation, bool]]
+    rollback_targets: dict[Digest, int]
+
+
+ResultLookup = Callable[[Version], tuple[Digest, Metrics] | None]
+"""Returns a version's digest and metrics, if the lineage has them."""
 
 
 @dataclass(slots=True)
@@ -131,6 +174,78 @@ class BestModelTracker:
         self._reference_group = 0
         self._evaluations: dict[Digest, tuple[EvaluatedModel, bool]] = {}
         self._rollback_targets: Counter[Digest] = Counter()
+
+    def copy(self) -> "BestModelTracker":
+        """Return an independent copy."""
+        other = copy.copy(self)
+        other._groups = [
+            replace(group, by_monitored=replace(group.by_monitored), by_loss=replace(group.by_loss))
+            for group in self._groups
+        ]
+        other._recent, other._evaluations = self._recent.copy(), self._evaluations.copy()
+        other._rollback_targets = self._rollback_targets.copy()
+        return other
+
+    @property
+    def candidates(self) -> set[Version]:
+        """The versions that are the best model, or become it if another validation set or metric decides."""
+        rankings = (ranking for group in self._groups for ranking in (group.by_monitored, group.by_loss))
+        return {ranking.best.version for ranking in rankings if ranking.best is not None}
+
+    def retain(self, digests: Collection[Digest], detailed: Collection[Digest]) -> None:
+        """Forget the evaluations of all models but ``digests``, and the details of all but ``detailed``."""
+        self._evaluations = {digest: each for digest, each in self._evaluations.items() if digest in digests}
+        for digest, (evaluated, is_trained) in self._evaluations.items():
+            if digest not in detailed and (metrics := without_details(evaluated.metrics)) is not evaluated.metrics:
+                self._evaluations[digest] = structs.replace(evaluated, metrics=metrics), is_trained
+        self._rollback_targets = Counter({d: count for d, count in self._rollback_targets.items() if d in digests})
+
+    def save(self, lookup: ResultLookup) -> SavedTracker:
+        """Return the state for a snapshot."""
+
+        def save(each: EvaluatedModel) -> _SavedEvaluation:
+            result, absent = (each.digest, each.metrics), None if each.absent is None else tuple(sorted(each.absent))
+            is_known = lookup(each.version) == result
+            return _SavedEvaluation(each.version, None if is_known else result, absent, each.members, each.is_better)
+
+        def ranking(each: _Ranking) -> _SavedRanking:
+            return None if each.best is None else save(each.best), each.since_best, each.varies
+
+        groups = [
+            _SavedGroup(
+                save(g.representative), ranking(g.by_monitored), ranking(g.by_loss), g.beats_baseline, g.initial_metrics
+            )
+            for g in self._groups
+        ]
+        evaluations = [(save(evaluated), is_trained) for evaluated, is_trained in self._evaluations.values()]
+        return SavedTracker(groups, [*self._recent], self._reference_group, evaluations, {**self._rollback_targets})
+
+    def restore(self, saved: SavedTracker, lookup: ResultLookup) -> None:
+        """Replace the state with a result of ``save``. Raises ValueError if it does not match the lineage."""
+
+        def load(each: _SavedEvaluation) -> EvaluatedModel:
+            if (result := each.result or lookup(each.version)) is None:
+                raise ValueError(f"the lineage has no evaluation of version {each.version}")
+            absent = None if each.absent is None else frozenset(each.absent)
+            return EvaluatedModel(each.version, *result, absent, each.members, each.is_better)
+
+        def ranking(metric: MetricSpec, each: _SavedRanking) -> _Ranking:
+            return _Ranking(metric, None if each[0] is None else load(each[0]), each[1], each[2])
+
+        self._groups = [
+            _EvaluationGroup(
+                load(group.representative),
+                ranking(self._monitored, group.by_monitored),
+                ranking(LOSS, group.by_loss),
+                group.beats_baseline,
+                group.initial_metrics,
+            )
+            for group in saved.groups
+        ]
+        self._recent, self._reference_group = deque(saved.recent, maxlen=RECENT_EVALUATIONS), saved.reference_group
+        evaluations = ((load(each), is_trained) for each, is_trained in saved.evaluations)
+        self._evaluations = {each[0].digest: each for each in evaluations}
+        self._rollback_targets = Counter(saved.rollback_targets)
 
     @property
     def _ranking(self) -> _Ranking:

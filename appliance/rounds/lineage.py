@@ -1,25 +1,52 @@
 """A study's lineage: its committed global models in order, with their metrics."""
 
-from collections.abc import Iterable, Sequence
-from itertools import pairwise
+import copy
+from bisect import bisect_left
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import islice, pairwise
+from operator import attrgetter
 
-from msgspec import UNSET
+from msgspec import UNSET, Struct
+from msgspec.structs import replace
 
 from appliance.common.ids import Digest, Version
 from appliance.common.metrics import ACCURACY, MetricSpec
 from appliance.common.model_metadata import GlobalModel, Metrics
 from appliance.common.settings import Models
-from appliance.rounds.best_model import BestModelTracker, EvaluatedModel
+from appliance.rounds.best_model import BestModelTracker, EvaluatedModel, SavedTracker, without_details
+from appliance.rounds.retention import select_models
 
 RETAINED_ENTRIES = 10_000
-"""The number of entries retained: a week at one model per minute. It bounds memory use and snapshot size."""
+"""The number of consecutive recent entries retained: a week at one model per minute, and the limit of ``Models``."""
 MAX_ENTRIES = RETAINED_ENTRIES + 1000
-"""The length at which the lineage is trimmed to ``RETAINED_ENTRIES``, in one batch."""
-_HOUR_S, _DAY_S = 3600, 86_400
+"""The length at which protocol 1 trims the lineage to ``RETAINED_ENTRIES``, in one batch."""
+DETAILED_ENTRIES = 100
+"""The number of recent entries whose results by class and ROC curve outlast a thinning."""
+_FIRST_VERSIONS = 3
+"""The initial model, the result of the statistics round and the first trained model are never dropped."""
+_RETAINED_ROLLBACKS = 20
+
+
+class SavedLineage(Struct, frozen=True, forbid_unknown_fields=True):
+    """What a thinned lineage knows beyond its entries, in a snapshot.
+
+    Attributes:
+        thinned_at: the newest version at the last thinning.
+        metrics: those of each evaluated version whose successor was dropped.
+        study_rounds: the training round of each version up to the first one after the last gap.
+        untrained: the digests of newly initialized networks.
+    """
+
+    thinned_at: Version
+    metrics: dict[Version, Metrics]
+    study_rounds: dict[Version, int | None]
+    untrained: list[Digest]
+    last_evaluated: tuple[Version, Metrics] | None
+    tracker: SavedTracker
 
 
 class Lineage:
-    """An append-only sequence of a study's most recent committed global models, oldest first.
+    """An append-only sequence of a study's committed global models, oldest first. A long one lacks old versions.
 
     Every node applies the same log entries in the same order. Whether an entry extends the lineage depends only on the
     entries before it, so all nodes accept and ignore the same ones. Two leaders that both proposed a model for the same
@@ -27,7 +54,12 @@ class Lineage:
     """
 
     def __init__(
-        self, models: Iterable[GlobalModel] = (), metric: MetricSpec = ACCURACY, *, untrained_versions: int = 1
+        self,
+        models: Iterable[GlobalModel] = (),
+        metric: MetricSpec = ACCURACY,
+        *,
+        untrained_versions: int = 1,
+        saved: SavedLineage | None = None,
     ) -> None:
         """Restore a lineage from the ``entries`` of another one.
 
@@ -35,6 +67,7 @@ class Lineage:
             metric: the metric by which models are compared.
             untrained_versions: the number of versions at the start of the study that are untrained, and so can't be
                 the best model.
+            saved: the result of the other lineage's ``save``.
         """
         entries = list(models)
         self._final_evaluation = entries.pop() if entries and entries[-1].is_tally else None
@@ -42,14 +75,20 @@ class Lineage:
         self._metric = metric
         self._untrained_versions = untrained_versions
         self._retained_cache: tuple[Models, frozenset[Digest]] | None = None
-        self._rebuild_tracker()
+        self._thinned_at: Version | None = None
+        self._metrics_before_gaps: dict[Version, Metrics] = {}
+        self.study_rounds: dict[Version, int | None] = {}
+        """The training rounds of the versions for which a gap makes it impossible to count them."""
+        self._rebuild_tracker(self.entries if saved is None else ())
+        if saved is not None:
+            self._restore(saved)
 
-    def _rebuild_tracker(self) -> None:
+    def _rebuild_tracker(self, entries: Sequence[GlobalModel]) -> None:
         self.tracker = BestModelTracker(self._metric)
         """Tracks the best model, and the number of evaluations since."""
-        self._last_evaluated: tuple[GlobalModel, Metrics] | None = None
+        self._last_evaluated: tuple[Version, Metrics] | None = None
         self._untrained: set[Digest] = set()
-        for model, successor in pairwise(self.entries):
+        for model, successor in pairwise(entries):
             self._track(model, successor)
 
     def _track(self, model: GlobalModel, successor: GlobalModel) -> None:
@@ -64,7 +103,7 @@ class Lineage:
             self._untrained.add(successor.digest)
         metrics = successor.judged
         if metrics is not None:
-            self._last_evaluated = model, metrics
+            self._last_evaluated = model.version, metrics
         elif successor.updates and successor.digest == model.digest and successor.study_digest is not UNSET:
             metrics = self.tracker.get_metrics(model.digest)  # a converged study runs out of patience in any case
         if metrics is not None:
@@ -90,7 +129,10 @@ class Lineage:
 
     @property
     def models(self) -> Sequence[GlobalModel]:
-        """The most recent committed models, oldest first; fewer than ``MAX_ENTRIES``."""
+        """The retained models, oldest first. The recent ones are consecutive.
+
+        In a thinned range, ``judged`` may be incomplete or None: use ``get_metrics``.
+        """
         return self._models
 
     @property
@@ -115,39 +157,110 @@ class Lineage:
     @property
     def last_evaluated(self) -> tuple[GlobalModel, Metrics] | None:
         """The most recently evaluated model and its metrics."""
-        return self._last_evaluated
+        if self._last_evaluated is None or (model := self.get(self._last_evaluated[0])) is None:
+            return None
+        return model, self._last_evaluated[1]
 
     def get(self, version: Version) -> GlobalModel | None:
         """Return a version's entry; None if it has been trimmed, or does not exist yet."""
-        index = version - self._models[0].version if self._models else -1
-        return self._models[index] if 0 <= index < len(self._models) else None
+        models = self._models
+        if not models or version > models[-1].version:
+            return None
+        index = max(0, len(models) - 1 - (models[-1].version - version))
+        if models[index].version != version:
+            index = bisect_left(models, version, key=attrgetter("version"))
+        return models[index] if models[index].version == version else None
+
+    def get_metrics(self, version: Version) -> Metrics | None:
+        """Return the metrics of a retained version, which the entry after it carried; None if it has none."""
+        if (metrics := self._metrics_before_gaps.get(version)) is not None:
+            return metrics
+        successor = self._final_evaluation if version == self.next_version - 1 else self.get(version + 1)
+        return None if successor is None else successor.judged
 
     def retained_models(self, policy: Models) -> frozenset[Digest]:
-        """Return the models to retain on disk: the best one, the most recent ones, and one per hour and per day.
-
-        Only hours and days in which a model was committed count. A leader with a wrong clock can therefore add a model
-        to the retained set, but can't cause the others to be deleted.
-        """
-        if self._retained_cache is not None and self._retained_cache[0] == policy:
-            return self._retained_cache[1]
-        newest: dict[Digest, None] = {}
-        hours: dict[int, Digest] = {}
-        days: dict[int, Digest] = {}
-        for model in reversed(self._models):
-            if len(newest) < policy.keep:
-                newest[model.digest] = None
-            if len(hours) < policy.hourly:
-                hours.setdefault(int(model.committed_at // _HOUR_S), model.digest)
-            if len(days) < policy.daily:
-                days.setdefault(int(model.committed_at // _DAY_S), model.digest)
-        best = () if self.best is None else (self.best[0].digest,)
-        self._retained_cache = policy, frozenset((*newest, *hours.values(), *days.values(), *best))
+        """Return the models to retain on disk: the best one, and those that the policy selects."""
+        if self._retained_cache is None or self._retained_cache[0] != policy:
+            best = () if self.best is None else (self.best[0],)
+            digests = frozenset(model.digest for model in (*select_models(self._models, policy), *best))
+            self._retained_cache = policy, digests
         return self._retained_cache[1]
 
-    def apply(self, model: GlobalModel) -> bool:
+    def copy(self) -> "Lineage":
+        """Return an independent copy."""
+        other = copy.copy(self)
+        other._models, other._untrained, other.tracker = [*self._models], {*self._untrained}, self.tracker.copy()
+        return other
+
+    @property
+    def is_freshly_thinned(self) -> bool:
+        """Whether no model was added since the last thinning."""
+        return self._thinned_at == self.next_version - 1
+
+    def thinned(self, limit: int, study_rounds: Mapping[Version, int | None]) -> "Lineage":
+        """Return a copy with only the entries that a retention policy up to ``limit``, or the tracker, can need.
+
+        ``study_rounds`` has the training round of each version.
+        """
+        models = self._models
+        detailed = {model.version for model in models[-min(limit, DETAILED_ENTRIES) :]} | self.tracker.candidates
+        rollbacks = islice((each for each in reversed(models) if each.rolled_back_to is not None), _RETAINED_ROLLBACKS)
+        selected = (*models[-limit:], *select_models(models, Models(limit, limit, limit)), *rollbacks)
+        versions = {*range(_FIRST_VERSIONS), *detailed, *(model.version for model in selected)}
+        versions.update(() if self._last_evaluated is None else (self._last_evaluated[0],))
+        retained = [model for model in models if model.version in versions]
+
+        def reduce(version: Version, metrics: Metrics | None) -> Metrics | None:
+            return metrics if metrics is None or version in detailed else without_details(metrics)
+
+        other = self.copy()
+        other._models, other._metrics_before_gaps, last_gap = retained[:1], {}, -1
+        for previous, model in pairwise(retained):
+            if previous.version + 1 == model.version:
+                judged = reduce(previous.version, model.judged)
+            else:
+                judged, last_gap = None, model.version
+                if metrics := reduce(previous.version, self.get_metrics(previous.version)):
+                    other._metrics_before_gaps[previous.version] = metrics
+            other._models.append(model if judged is model.judged else replace(model, judged=judged))
+        other.study_rounds = {each.version: study_rounds[each.version] for each in retained if each.version <= last_gap}
+        digests = {model.digest for model in retained}
+        other.tracker.retain(digests, {model.digest for model in retained if model.version in detailed})
+        other._untrained &= digests
+        other._thinned_at, other._retained_cache = self.next_version - 1, None
+        return other
+
+    def save(self) -> SavedLineage | None:
+        """Return what a snapshot needs besides ``entries``; None unless the lineage was thinned."""
+        if self._thinned_at is None:
+            return None
+        results = {model.version: self._get_result(model.version) for model in self._models}
+        return SavedLineage(
+            self._thinned_at,
+            self._metrics_before_gaps,
+            self.study_rounds,
+            sorted(self._untrained),
+            self._last_evaluated,
+            self.tracker.save(results.get),
+        )
+
+    def _restore(self, saved: SavedLineage) -> None:
+        self._thinned_at, self._metrics_before_gaps = saved.thinned_at, saved.metrics
+        self.study_rounds, self._untrained = saved.study_rounds, set(saved.untrained)
+        self._last_evaluated = saved.last_evaluated
+        self.tracker.restore(saved.tracker, self._get_result)
+
+    def _get_result(self, version: Version) -> tuple[Digest, Metrics] | None:
+        model, metrics = self.get(version), self.get_metrics(version)
+        return None if model is None or metrics is None else (model.digest, metrics)
+
+    def apply(self, model: GlobalModel, *, trims: bool = True) -> bool:
         """Apply a committed model or final evaluation if it extends the head, and return whether it does.
 
         An entry that does not extend the head comes from a leader that was deposed while its proposal was in flight.
+
+        Args:
+            trims: whether to drop all but the most recent entries of a long lineage, as protocol 1 does.
         """
         if not self._extends_head(model):
             return False
@@ -157,9 +270,9 @@ class Lineage:
             self._final_evaluation = model
         else:
             self._models.append(model)
-        if len(self._models) >= MAX_ENTRIES:
+        if trims and len(self._models) >= MAX_ENTRIES:
             del self._models[:-RETAINED_ENTRIES]
-            self._rebuild_tracker()  # gives the same state as on a node that restores these entries from a snapshot
+            self._rebuild_tracker(self.entries)  # the same state as on a node that restores them from a snapshot
         self._retained_cache = None
         return True
 

@@ -8,15 +8,16 @@ from dataclasses import InitVar, dataclass, field
 from typing import Literal
 
 from msgspec import UNSET, Struct
+from msgspec.structs import replace
 
 from appliance.common.ids import Digest, NodeName, Version
 from appliance.common.model_metadata import GlobalModel, RoundKind, WallTime
 from appliance.common.study import InitialModel, Study
 from appliance.rounds.best_model import MAX_FAILED_ROUNDS, EvaluatedModel
-from appliance.rounds.lineage import Lineage
+from appliance.rounds.lineage import RETAINED_ENTRIES, Lineage, SavedLineage
 from appliance.rounds.rollback_reasons import TIMEOUT_REASONS
 from appliance.rounds.round_plan import RoundPlan
-from appliance.rounds.site_metrics import SiteHistory, Vote
+from appliance.rounds.site_metrics import MIN_RETAINED_ROUNDS, SiteHistory, Vote
 
 State = Literal["open", "paused", "finished"]
 """An ``open`` study is training or queued."""
@@ -57,7 +58,8 @@ class StudyState:
         state_reason: the reason why it is paused or finished.
         cohorts: with secure aggregation, the sites whose updates were summed, keyed by the digest of the round's base
             model; see ``RoundPlan.required_cohort``.
-        lineage: the study's committed global models, restored from ``models``.
+        lineage: the study's committed global models, restored from ``models`` and ``saved``.
+        retention_limit: see ``appliance.rounds.state_size``.
         digest: the digest of the study's settings.
     """
 
@@ -71,13 +73,35 @@ class StudyState:
     cohorts: dict[Digest, tuple[NodeName, ...]] = field(default_factory=dict)
     models: InitVar[Iterable[GlobalModel]] = ()
     progress: Progress = field(default_factory=Progress)
+    saved: InitVar[SavedLineage | None] = None
+    retention_limit: int = field(default_factory=lambda: RETAINED_ENTRIES)
     lineage: Lineage = field(init=False)
     digest: Digest = field(init=False)
 
-    def __post_init__(self, models: Iterable[GlobalModel]) -> None:
+    def __post_init__(self, models: Iterable[GlobalModel], saved: SavedLineage | None) -> None:
         untrained_versions = 0 if self.study.initial else 1 + self.has_statistics_round
-        self.lineage = Lineage(models, self.study.rounds.monitored_metric, untrained_versions=untrained_versions)
+        metric = self.study.rounds.monitored_metric
+        self.lineage = Lineage(models, metric, untrained_versions=untrained_versions, saved=saved)
         self.digest = self.study.digest
+
+    def thin(self) -> None:
+        """Drop the versions beyond the retention limit. Changes no object that a copy of this state shares."""
+        if (head := self.lineage.head) is None:
+            return
+        self.lineage = self.lineage.thinned(self.retention_limit, dict(self.study_rounds()))
+        # Every model that a rollback can restore keeps its cohort, which prevents a differencing attack.
+        bases = {head.digest} if self.state == "finished" else {model.digest for model in self.lineage.models}
+        self.cohorts = {base: cohort for base, cohort in self.cohorts.items() if base in bases}
+        if self.state == "finished":
+            sites = self.progress.sites
+            versions = {*sorted(sites.reports)[-MIN_RETAINED_ROUNDS:], *self.lineage.tracker.candidates}
+            reports = {version: each for version, each in sites.reports.items() if version in versions}
+            self.progress = replace(self.progress, sites=replace(sites, reports=reports))
+
+    def reset_retention_limit(self) -> None:
+        """Let a study that can still train retain as many versions as the settings allow."""
+        if self.state != "finished":
+            self.retention_limit = RETAINED_ENTRIES
 
     def approvers(self, members: Collection[NodeName]) -> frozenset[NodeName]:
         """Return the members that have approved the study."""
@@ -125,6 +149,9 @@ class StudyState:
         untrained, models = self.untrained_versions, self.lineage.models
         for index in reversed(range(len(models))):
             model = models[index]
+            if model.version in self.lineage.study_rounds:
+                yield model.version, self.lineage.study_rounds[model.version]
+                continue
             is_statistics = index > 0 and self._needs_statistics(models[index - 1])
             is_trained = model.version > 0 and model.rolled_back_to is None and not is_statistics
             yield model.version, model.version - untrained if is_trained else None

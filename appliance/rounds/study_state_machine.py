@@ -194,12 +194,13 @@ class Studies:
         self._thin()
 
     @property
-    def _thins_lineages(self) -> bool:
+    def thins_lineages(self) -> bool:
+        """Whether long lineages are thinned. Protocol 1 drops all their old versions instead."""
         return self.protocol >= EXACT_ROUNDS_VERSION
 
     def _thin(self) -> bool:
         """Thin the lineages if the protocol does that, and return whether the state has room for another study."""
-        return not self._thins_lineages or state_size.thin_studies(self.by_name.values(), lambda: len(self.encode()))
+        return not self.thins_lineages or state_size.thin_studies(self.by_name.values(), lambda: len(self.encode()))
 
     def is_replay(self, request: RequestId, by: NodeName, number: int) -> bool:
         """Return whether a request has been applied before, or is older than the retained results."""
@@ -314,9 +315,7 @@ class Studies:
         study = change.study
         rejection = self.check_can_start(study.name) or stored_study_error(study)
         if not rejection and not self._thin():
-            rejection = (
-                "the studies fill the cluster's state; delete one that nobody needs: p2pfl-node study delete NAME"
-            )
+            rejection = "the studies fill a snapshot; delete one that nobody needs: p2pfl-node study delete NAME"
         if not rejection:
             state = StudyState(study, change.first, entry.by, entry.at)
             state.approvals[entry.by] = True  # starting a study implies approving it
@@ -368,7 +367,7 @@ class Studies:
         if not state.study.privacy.trusted_sites:
             previous = state.cohorts.get(head.base or "")  # equal cohorts share their memory
             state.cohorts.setdefault(head.digest, previous if previous == masked_sum.members else masked_sum.members)
-            if len(state.cohorts) > RETAINED_ENTRIES and not self._thins_lineages:
+            if len(state.cohorts) > RETAINED_ENTRIES and not self.thins_lineages:
                 del state.cohorts[next(iter(state.cohorts))]
         if masked_sum.reports:
             best = state.lineage.tracker.best
@@ -392,7 +391,7 @@ class Studies:
         if model.updates and not self._matches_exchange(state.study, model):
             return False
         stop_reason, plan, previous_best = state.stop_reason, self.build_plan(state), state.lineage.tracker.best
-        if not state.lineage.apply(model, trims=not self._thins_lineages):
+        if not state.lineage.apply(model, trims=not self.thins_lineages):
             return False
         if plan.has_exact_rules:
             state.record_progress(model, plan, previous_best)
@@ -408,7 +407,7 @@ class Studies:
                 "finished",
                 _summarize_evaluation(state, model) if state.study.is_evaluation_only else stop_reason,
             )
-        if self.next_round % state_size.THINNING_INTERVAL_ROUNDS == 0:
+        if model.is_tally or self.next_round % state_size.THINNING_INTERVAL_ROUNDS == 0:
             self._thin()
         return True
 
