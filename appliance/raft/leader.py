@@ -9,7 +9,7 @@ from appliance.common.quorum import Number, quorum_value
 from appliance.common.settings import Consensus
 from appliance.raft.certified_state import CertifiedState
 from appliance.raft.log import Log
-from appliance.raft.membership import Membership, encode_membership
+from appliance.raft.membership import Membership, decode_membership, encode_membership
 from appliance.raft.messages import (
     MAX_BATCH_ENTRIES,
     AppendEntries,
@@ -361,9 +361,12 @@ class LeaderState:
 
     def _send_election_qc(self, name: NodeName, follower: FollowerProgress) -> None:
         """Send the election QC, preceded by the voter changes that the follower may lack."""
-        changes = self._voters.changes_after(max(follower.certified_index, follower.voters_index))
-        # Records are large, and a full send buffer would drop the QC. The follower's reply asks for the next changes.
-        for change in changes[:MAX_ANCHORED_CHANGES] if self._voters.latest.is_anchored else changes:
+        anchored = 0
+        for change in self._voters.changes_after(max(follower.certified_index, follower.voters_index)):
+            # Anchors are large, and a full send buffer would drop the QC. The follower's reply asks for the rest.
+            anchored += decode_membership(change.entry).is_anchored
+            if anchored > MAX_ANCHORED_CHANGES:
+                break
             self._send(name, change)
         self._send(name, self._election_qc)
         follower.election_qc_sent = True
@@ -379,7 +382,7 @@ class LeaderState:
         """Handle a follower's reply, unless it is for another term. Raises RemoteError if it is impossible."""
         if reply.term not in {0, self._term}:
             return
-        if max(reply.index, reply.hint[1]) > self._log.last_index:
+        if max(reply.index, reply.hint[1] if reply.term else 0) > self._log.last_index:
             raise RemoteError("a reply about entries that were never sent")
         if (follower := self._followers.get(name)) is not None:
             self._update_progress(name, follower, reply, now)
