@@ -24,6 +24,8 @@ _COMMANDS = {
     "member": "member",
     "model": "model",
     "evidence": "evidence",
+    "backup": "backup",
+    "restore": "backup",
     "data": "data",
     "simulate": "simulate",
     "demo": "demo",

@@ -25,13 +25,13 @@ class _VersionType(click.IntRange):
 
 VERSION = _VersionType(min=0, max=2**62 - 1)
 study_option = click.option("--study", help="Study name.  [default: the most recently trained study]")
-_TRAINER_SERVICE_DIR = Path("/var/lib/p2pfl-trainer")
+TRAINER_SERVICE_DIR = Path("/var/lib/p2pfl-trainer")
 
 
 def trainer_dir(config: Config) -> Path:
     """Return the trainer's state directory. The installed trainer service has a separate one."""
     default = config.state / "trainer"
-    return _TRAINER_SERVICE_DIR if config.state == INSTALLED and not default.exists() else default
+    return TRAINER_SERVICE_DIR if config.state == INSTALLED and not default.exists() else default
 
 
 def check_overwrite(*paths: Path, force: bool) -> None:

@@ -64,6 +64,7 @@ LAYER = {
     "scaffold": NODE,
     "tracking": NODE,
     "local": LOCAL,
+    "backup": LOCAL,
     "cli": CLI,
     "__main__": START,
 }

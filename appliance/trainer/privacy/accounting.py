@@ -76,9 +76,13 @@ class PrivacySpent(Struct, frozen=True, forbid_unknown_fields=True):
     def with_charge(self, rounds: int = 0, fraction: float = 0.0) -> "PrivacySpent | None":
         """Return the total after an additional charge, or None if that exceeds the study's budget."""
         rounds, total_fraction = self.rounds + rounds, self.shares + fraction
-        limit = _QUERIES_FRACTION if self.plan.rounds else 1  # without training, queries may use the entire budget
+        limit = self.exhausted().shares
         is_within_budget = rounds <= self.plan.rounds and total_fraction <= limit * (1 + 1e-9)
         return PrivacySpent(self.plan, rounds, total_fraction) if is_within_budget else None
+
+    def exhausted(self) -> "PrivacySpent":
+        """Return the most that the study can spend. Without training, queries may use the entire budget."""
+        return PrivacySpent(self.plan, self.plan.rounds, _QUERIES_FRACTION if self.plan.rounds else 1.0)
 
     def since(self, earlier: "PrivacySpent") -> "PrivacySpent":
         """Return what was spent since ``earlier``."""

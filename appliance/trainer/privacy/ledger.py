@@ -26,6 +26,7 @@ from appliance.trainer.privacy.accounting import (
     compute_epsilon,
     full_budget_sigma,
 )
+from appliance.trainer.privacy.restore_record import RECONCILE_COMMAND, read_record
 from appliance.trainer.privacy.secure_random import SecureRandom
 
 _MIN_FRACTION = 1e-12
@@ -78,6 +79,11 @@ class LedgerEntry(Struct, frozen=True, forbid_unknown_fields=True):
         stable = replace(stable, rounds=stable.rounds + rounds, shares=stable.shares + fraction)
         return replace(self, spent=spent, answers={**self.answers, _STABLE_SPENT_KEY: _encode_spent(stable)})
 
+    def exhausted(self) -> Self:
+        """Return the entry after the study has spent its entire budget."""
+        rest = self.spent.exhausted().since(self.spent)
+        return self.with_charge(rest.rounds, max(rest.shares, 0.0)) or self
+
 
 def _encode_spent(stable: PrivacySpent) -> bytes:
     return msgspec.json.encode((stable.rounds, stable.shares))
@@ -92,7 +98,8 @@ class Ledger:
         self._path = directory / f"{data}.json"
         self._data = data
         self._limit = limit
-        self._entries = self._read()
+        self._entries = read_entries(self._path)
+        self._restore = read_record(directory)
 
     def get(self, study: Digest) -> LedgerEntry | None:
         """Return a study's entry."""
@@ -101,15 +108,22 @@ class Ledger:
     def put(self, study: Digest, entry: LedgerEntry) -> None:
         """Write an entry durably. Call this before releasing the result that it pays for. Raises StateError."""
         entries = {**self._entries, study: entry}
-        write_atomically(self._path, msgspec.json.format(msgspec.json.encode(entries)))
+        write_atomically(self._path, encode_entries(entries))
         self._entries = entries
 
     def limit_violation(self, study: Digest, entry: LedgerEntry) -> str:
         """Return an error message if this entry would exceed the dataset's epsilon limit, otherwise an empty string."""
         if self._limit is None:
             return ""
-        others = (other for digest, other in self._entries.items() if digest != study)
-        epsilon = _total_epsilon(*others, entry)
+        exhausted = self._restore.exhausted.get(self._data, {})
+        others = (
+            other.exhausted() if digest in exhausted else other
+            for digest, other in self._entries.items()
+            if digest != study
+        )
+        # The plans of these studies are lost, so their budgets add up (basic composition).
+        unplanned = sum(budget or 0.0 for digest, budget in exhausted.items() if digest not in self._entries)
+        epsilon = _total_epsilon(*others, entry) + unplanned
         if epsilon <= self._limit:
             return ""
         return (
@@ -117,13 +131,32 @@ class Ledger:
             f"bring it to epsilon {epsilon:.3g}, but node.toml allows {self._limit:g} ([data.{self._data}] epsilon)"
         )
 
-    def _read(self) -> dict[Digest, LedgerEntry]:
-        content = read_if_exists(self._path)
-        try:
-            return {} if content is None else msgspec.json.decode(content, type=dict[Digest, LedgerEntry])
-        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-            # Starting a new ledger would lose track of the budget already spent.
-            raise StateError(f"{self._path} is damaged ({error}); restore it from a backup") from None
+    def require_current(self, study: Study) -> None:
+        """Raise PrivacyError if a restore may have lost what a study, or any other, has spent."""
+        if self._restore.is_outdated(self._data):
+            raise PrivacyError(
+                f"the privacy ledger of the data {self._data} was restored from a backup, and may lack what was spent "
+                f"since; run {RECONCILE_COMMAND}"
+            )
+        if study.digest in self._restore.exhausted.get(self._data, {}):
+            raise PrivacyError(
+                f"the study {study.name} counts as having spent its privacy budget here, because this site was "
+                "restored from a backup; to continue, start another study"
+            )
+
+
+def read_entries(path: Path) -> dict[Digest, LedgerEntry]:
+    """Return the entries of a ledger file, which may be missing. Raises StateError."""
+    content = read_if_exists(path)
+    try:
+        return {} if content is None else msgspec.json.decode(content, type=dict[Digest, LedgerEntry])
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        # Starting a new ledger would lose track of the budget already spent.
+        raise StateError(f"{path} is damaged ({error}); restore it from a backup: p2pfl-node restore FILE") from None
+
+
+def encode_entries(entries: dict[Digest, LedgerEntry]) -> bytes:
+    return msgspec.json.format(msgspec.json.encode(entries))
 
 
 def _total_epsilon(*entries: LedgerEntry) -> float:
@@ -159,6 +192,7 @@ class PrivacyAccount:
         self.rng = rng
         self._ledger = ledger
         self._study = study
+        ledger.require_current(study)
         entry = ledger.get(study.digest)
         if entry is None:
             sigma = full_budget_sigma(study)
