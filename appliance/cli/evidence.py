@@ -1,6 +1,9 @@
 """``p2pfl-node evidence``: exports a study's signed audit trail."""
 
+import base64
 import shlex
+import ssl
+from collections.abc import Sequence
 from pathlib import Path
 
 import click
@@ -9,10 +12,11 @@ from appliance.cli.options import config_option
 from appliance.cli.progress import show_progress
 from appliance.common.errors import OperatorError
 from appliance.common.ids import StudyName
-from appliance.config.config import load
+from appliance.config.config import Config, load
 from appliance.evidence import check
+from appliance.evidence.files import write_stream
 from appliance.operator.client import NodeApi
-from appliance.storage.files import write_atomically
+from appliance.storage.files import read_if_exists
 
 
 @click.command(short_help="Export a study's signed audit trail.")
@@ -24,10 +28,12 @@ from appliance.storage.files import write_atomically
     "--founders",
     multiple=True,
     metavar="A,B,C",
-    help="Verify the file starting from these founding members; repeat for each recovery.",
+    help="With a shared CA: verify the file from these founding members; repeat for each recovery.",
 )
-@click.option("--revoked", multiple=True, type=click.Path(path_type=Path), help="The CA's CRL (revoked.pem).")
+@click.option("--revoked", multiple=True, type=click.Path(path_type=Path), help="The CRL (revoked.pem) of a CA.")
 @click.option("--allow-majority", is_flag=True, help="Accept majority quorums, for a cluster created by version 0.1.")
+@click.option("--trust", multiple=True, type=click.Path(path_type=Path), help="Another cluster file, or an old ca.pem.")
+@click.option("--merge", multiple=True, type=click.Path(path_type=Path), help="Another member's file, to verify gaps.")
 def evidence(
     *,
     file: Path,
@@ -37,32 +43,66 @@ def evidence(
     founders: tuple[str, ...],
     revoked: tuple[Path, ...],
     allow_majority: bool,
+    trust: tuple[Path, ...],
+    merge: tuple[Path, ...],
 ) -> None:
     """Export an evidence file: who approved STUDY, and which members signed each model version.
 
-    Anyone can verify the file offline, even years later, given the CA certificate and the founding members.
+    Anyone can verify the file offline, even years later, given the cluster file or, with a shared CA, the CA
+    certificate and the founding members.
     """
-    if not founders and (revoked or allow_majority):
+    config = load(file)
+    if not founders and (allow_majority or (revoked and config.cluster.file is None)):
         raise click.UsageError("--revoked and --allow-majority need --founders")
-    root = (
-        check.RootOfTrust([check.parse_names(value) for value in founders], revoked, allow_majority)
-        if founders
-        else None
-    )
+    root = check.RootOfTrust([check.parse_names(value) for value in founders], revoked, allow_majority)
     path = out or Path(f"{study}-evidence.json")
     if path.exists() and not force:
         raise OperatorError(f"{path} already exists; use --force to overwrite it")
-    config = load(file)
     with show_progress("collecting the signed entries"):
-        write_atomically(path, NodeApi(config.state).evidence(study), 0o644, overwrite=force)
-    options = [f"--founders={value}" for value in founders] + [f"--revoked={value}" for value in revoked]
-    options += ["--allow-majority"] * allow_majority
-    command = shlex.join(["python", check.__file__, str(path), str(config.identity.ca), *options])
-    click.echo(f"{path} can be verified offline: {command}")
+        write_stream(path, NodeApi(config.state).evidence_chunks(study), 0o644)
+    cluster_files = [] if config.cluster.file is None else [config.cluster.file]
     try:
-        with show_progress("verifying the signatures"):
-            lines = check.check(path, config.identity.ca, [], root=root)
+        shared_cas = _shared_cas(config, path) if founders or not cluster_files else []
+        try:
+            _verify(path, [*cluster_files, *shared_cas, *trust], root, merge)
+        except check.UnanchoredError as error:
+            if any(root) or trust or not cluster_files:
+                raise
+            click.echo(f"the cluster file does not verify all of it: {error}")
+            _verify(path, _shared_cas(config, path), root, merge)
     except check.VerificationError as error:
         raise OperatorError(f"{path} failed verification: {error}") from None
+
+
+def _verify(path: Path, trust: list[Path], root: check.RootOfTrust, merge: tuple[Path, ...]) -> None:
+    """Print the report, and the command with which an auditor gets the same one. Raises VerificationError."""
+    with show_progress("verifying the signatures"):
+        lines = check.check(path, None, [], root=root if any(root) else None, trust=trust, merge=merge)
+    founders = [",".join(names) for names in root.founders]
+    options: dict[str, Sequence[object]] = {
+        "trust": trust[1:],
+        "founders": founders,
+        "revoked": root.revoked,
+        "merge": merge,
+    }
+    command = ["python", check.__file__, str(path), *map(str, trust[:1])]
+    command += [f"--{option}={value}" for option, values in options.items() for value in values]
+    click.echo(f"{path} can be verified offline: {shlex.join(command + ['--allow-majority'] * root.allow_majority)}")
     for line in lines:
         click.echo(line)
+
+
+def _shared_cas(config: Config, path: Path) -> list[Path]:
+    """Return the file with the node's shared CAs, if it has had any. Retired ones are written beside the evidence."""
+    installed = None if config.shared_identity is None else config.shared_identity.ca
+    content = (installed and read_if_exists(installed)) or b""
+    remembered = check.read_header(path).get("authorities", ())
+    retired = [der for der in remembered if der.encode() not in b"".join(content.split())]
+    if not retired:
+        return [installed] if installed and content else []
+    bundle = path.with_name(f"{path.stem}-ca.pem")
+    write_stream(
+        bundle, [*(ssl.DER_cert_to_PEM_cert(base64.b64decode(der)).encode() for der in retired), content], 0o644
+    )
+    click.echo(f"{bundle} includes the retired CAs; an auditor must obtain each from its owner")
+    return [bundle]

@@ -1,39 +1,49 @@
 """Verifies an evidence file from "p2pfl-node evidence" offline. Needs only Python 3.11 and the cryptography package.
 
-The root of trust is the CA certificate plus the names of the founding members. Obtain neither from the member that gave
-you the file. With --founders, exit status 0 means that everything reported as verified chains back to that root.
-Without it, 0 only means that the file is internally consistent: any single member can forge such a file.
+The root of trust is the cluster file or, with a shared CA, its certificate plus --founders. Do not obtain it from the
+member that gave you the evidence. Exit status 0 means that everything reported as verified chains back to that root.
+Without a root of trust, 0 only means that the file is internally consistent: any single member can forge such a file.
 """
 
 import argparse
+import heapq
 import json
+import math
+import re
 import struct
 import sys
-from base64 import b64decode
-from collections.abc import Collection, Iterator, Sequence
+from base64 import b64decode, b64encode
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
-from hashlib import sha256
+from hashlib import file_digest, sha256
 from itertools import pairwise
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TextIO
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature
-from cryptography.hazmat.primitives.asymmetric.ec import ECDSA
+from cryptography.hazmat.primitives.asymmetric.ec import ECDSA, SECP256R1, EllipticCurvePublicKey
 from cryptography.hazmat.primitives.hashes import SHA256
 
 Json = dict[str, Any]
+RECOVERY_TERM_STEP = 10**6
+"""A disaster recovery advances the term to the next multiple of this."""
+_MERGE_REMEDY = "ask other members for their files, and add them with --merge"
 
 
 class VerificationError(Exception):
     """The evidence is incomplete, differs from what was signed, or does not chain back to the root of trust."""
 
 
-def require(message: str, *, ok: object) -> None:
-    """Raise VerificationError with ``message`` unless ``ok`` is true."""
+class UnanchoredError(VerificationError):
+    """The given root of trust does not cover all of the evidence, which may still be consistent."""
+
+
+def require(message: str, *, ok: object, error: type[VerificationError] = VerificationError) -> None:
+    """Raise ``error`` with ``message`` unless ``ok`` is true."""
     if not ok:
-        raise VerificationError(printable(message))
+        raise error(printable(message))
 
 
 def printable(text: str) -> str:
@@ -42,18 +52,20 @@ def printable(text: str) -> str:
 
 
 class RootOfTrust(NamedTuple):
-    """The facts that the auditor supplies and trusts, in addition to the CA certificate.
+    """The facts that the auditor supplies and trusts, in addition to cluster files and CA certificates.
 
     Attributes:
-        founders: the cluster's initial voter set, and the initial voter set after each disaster recovery.
-        revoked: paths of the CA's CRLs (PEM).
+        founders: with a shared CA, the cluster's initial voter set, and that after each disaster recovery.
+        revoked: paths of the CRLs of the shared CA or of members' CAs.
         allow_majority: accept a simple majority as a quorum where the log says that Byzantine fault tolerance was off.
     """
 
-    founders: Sequence[Collection[str]]
+    founders: Sequence[Collection[str]] = ()
     revoked: Sequence[Path] = ()
     allow_majority: bool = False
 
+
+# --- formats ----------------------------------------------------------------------------------------------------------
 
 _MSGPACK_CONSTANTS = {0xC0: None, 0xC2: False, 0xC3: True}
 _NUMBER_FORMATS = dict(zip(range(0xCA, 0xD4), "fdBHIQbhiq", strict=True))
@@ -81,64 +93,163 @@ def unpack(content: bytes, offset: int = 0) -> tuple[Any, int]:
     return (dict(zip(items[::2], items[1::2], strict=True)) if is_map else items), offset
 
 
-def hash_voters(voters: list[str], *, bft: bool) -> bytes:
-    """Return the hash that identifies a voter set in a signed vote."""
-    count = bytes([0x90 + len(voters)]) if len(voters) < 16 else b"\xdc" + struct.pack(">H", len(voters))
-    names = (name.encode() for name in sorted(voters))
-    packed = b"".join((bytes([0xA0 + len(n)]) if len(n) < 32 else bytes([0xD9, len(n)])) + n for n in names)
-    return sha256(b"\x92" + count + packed + (b"\xc3" if bft else b"\xc2")).digest()
-
-
 def reject_duplicate_keys(pairs: list[tuple[str, Any]]) -> Json:
     """Reject a JSON object with a duplicate key: a person could read one value while this script uses the other."""
     require("duplicate key in a JSON object", ok=len(dict(pairs)) == len(pairs))
     return dict(pairs)
 
 
-class KeyRing:
-    """The node certificates issued by the CA, and the serial numbers that it has revoked."""
+class JsonReader:
+    """Reads a JSON document one value at a time, because a year of evidence need not fit in memory."""
 
-    def __init__(self, cluster: str, ca_path: Path, crl_paths: Sequence[Path]) -> None:
-        self._cluster, self._ca_certificates = cluster, x509.load_pem_x509_certificates(ca_path.read_bytes())
-        self._certificates: dict[str, dict[bytes, Any]] = {}
-        self._revoked: set[int] = set()
-        issuers: list[Any] = [each.public_key() for each in self._ca_certificates]
-        for path in crl_paths:
-            crl = x509.load_pem_x509_crl(path.read_bytes())
-            require(f"{path} is not signed by this CA", ok=any(map(crl.is_signature_valid, issuers)))
-            self._revoked |= {each.serial_number for each in crl}
+    _SPACE = re.compile(r"[ \t\r\n]*")
+    _MAX_VALUE_CHARS = 2**28
 
-    def add(self, der: bytes) -> None:
-        """Add a certificate if the CA issued it to a node; ignore it otherwise."""
-        certificate = x509.load_der_x509_certificate(der)
-        names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-        (name,) = names.get_values_for_type(x509.DNSName)
-        is_node = not certificate.extensions.get_extension_for_class(x509.BasicConstraints).value.ca
-        for ca in self._ca_certificates if is_node else ():
-            with suppress(ValueError, InvalidSignature):
-                certificate.verify_directly_issued_by(ca)
-                self._certificates.setdefault(name, {})[der] = certificate
+    def __init__(self, stream: TextIO) -> None:
+        self._stream, self._text, self._position = stream, "", 0
+        self._decoder = json.JSONDecoder(object_pairs_hook=reject_duplicate_keys)
 
-    def verify_signature(
-        self, node: str, label: str, content: bytes, signature: bytes, at: float | None = None
-    ) -> bool:
-        """Verify a node's signature. Given a Unix time ``at``, its certificate must be unrevoked and unexpired then."""
-        signed = f"p2pfl-node/{label}/1\0{self._cluster}\0".encode() + content
-        for certificate in reversed(self._certificates.get(node, {}).values()):
-            if at is None or (
-                certificate.serial_number not in self._revoked and at <= certificate.not_valid_after_utc.timestamp()
-            ):
-                with suppress(InvalidSignature, TypeError):
-                    certificate.public_key().verify(signature, signed, ECDSA(SHA256()))
-                    return True
-        return False
+    def _read_more(self) -> bool:
+        rest = self._text[self._position :]
+        more = self._stream.read(max(2**18, len(rest))) if len(rest) < self._MAX_VALUE_CHARS else ""
+        self._text, self._position = rest + more, 0
+        return bool(more)
 
-    def signers(self, qc: Json, at: float | None = None) -> set[str]:
-        """Return the nodes with a valid signature on the vote (the key "claim") of a quorum certificate."""
-        vote, signatures = b64decode(qc["claim"]), qc["signatures"].items()
-        return {
-            node for node, each in signatures if self.verify_signature(node, "consensus", vote, b64decode(each), at)
-        }
+    def peek(self) -> str:
+        """Return the next character that is not white space; an empty string at the end."""
+        while True:
+            if space := self._SPACE.match(self._text, self._position):
+                self._position = space.end()
+            if self._position < len(self._text) or not self._read_more():
+                return self._text[self._position : self._position + 1]
+
+    def expect(self, character: str) -> None:
+        """Consume a punctuation character."""
+        require("the evidence file is incomplete, or is not valid JSON", ok=self.peek() == character)
+        self._position += 1
+
+    def value(self) -> Any:
+        """Consume and return the next value."""
+        self.peek()
+        while True:
+            with suppress(json.JSONDecodeError):
+                value, self._position = self._decoder.raw_decode(self._text, self._position)
+                return value
+            require("the evidence file is incomplete, or is not valid JSON", ok=self._read_more())
+
+    def items(self, opening: str, closing: str) -> Iterator[None]:
+        """Yield before each item of an array or object. The caller consumes the item."""
+        self.expect(opening)
+        if self.peek() != closing:
+            yield
+            while self.peek() != closing:
+                self.expect(",")
+                yield
+        self.expect(closing)
+
+
+def read_steps(path: Path, header: Json) -> Iterator[Json]:
+    """Yield the steps of an evidence file, and put its other fields into ``header``."""
+    with path.open("rb") as start:
+        encoding = json.detect_encoding(start.read(4))
+    with path.open(encoding=encoding) as stream:
+        reader = JsonReader(stream)
+        for _ in reader.items("{", "}"):
+            key = reader.value()
+            reader.expect(":")
+            require("duplicate key in a JSON object", ok=key not in header)
+            header[key] = None if key == "steps" else reader.value()
+            if key == "steps":
+                yield from (reader.value() for _ in reader.items("[", "]"))
+        reader.expect("")
+
+
+def read_header(path: Path) -> Json:
+    """Return the fields of an evidence file, without the steps."""
+    header: Json = {}
+    for _ in read_steps(path, header):
+        pass
+    require(
+        f"{path}: unsupported file format", ok=header.get("format") == "p2pfl-node evidence 1" and "steps" in header
+    )
+    return header
+
+
+def hash_fields(fields: Iterable[bytes]) -> bytes:
+    """Return the SHA-256 hash of the fields' SHA-256 hashes."""
+    return sha256(b"".join(sha256(field).digest() for field in fields)).digest()
+
+
+def fingerprint(fields: Iterable[bytes]) -> str:
+    """Return a fingerprint as p2pfl-node prints it."""
+    return hash_fields(fields)[:20].hex(" ", 2)
+
+
+class Member(NamedTuple):
+    """The record of a member that has its own trust anchor. ``authorities`` are its CAs (DER), the root first."""
+
+    address: str
+    consensus_key: bytes
+    subject: str
+    authorities: tuple[bytes, ...]
+    accepts_shared_ca: bool
+
+    @classmethod
+    def parse(cls, raw: Json) -> "Member":
+        """Parse a record from msgpack, or from JSON, where bytes are in Base64."""
+        anchor = raw["anchor"]
+        fields = raw["consensus_key"], anchor["root"], *anchor.get("intermediates", ())
+        key, *authorities = (b64decode(each) if isinstance(each, str) else each for each in fields)
+        return cls(raw["address"], key, anchor["subject"], tuple(authorities), raw.get("accepts_shared_ca", False))
+
+    @property
+    def digest(self) -> bytes:
+        """A hash of the address, the consensus key and the anchor."""
+        return hash_fields((self.address.encode(), self.consensus_key, self.subject.encode(), *self.authorities))
+
+    def describe(self, name: str) -> str:
+        """Return the name with the fingerprint of the member file."""
+        return f"{name} ({fingerprint((name.encode(), self.digest))})"
+
+
+class Membership:
+    """The members from log index ``since`` on.
+
+    Attributes:
+        names: the voters.
+        bft: whether Byzantine fault tolerance is on.
+        records: those of the voters and learners; empty with a shared CA.
+        key: the hash by which a vote names its eligible signers and their keys.
+    """
+
+    def __init__(self, since: int, raw: list[Any]) -> None:
+        voters, learners, bft = raw
+        everyone = learners | voters
+        self.since, self.names, self.bft = since, sorted(voters), bool(bft)
+        self.records = {n: Member.parse(r) for n, r in everyone.items() if isinstance(r, dict) and r.get("anchor")}
+        is_valid = not self.records or (self.bft and self.records.keys() == everyone.keys())
+        require(f"entry {since} is not a valid membership change", ok=is_valid)
+        count = bytes([0x90 + len(voters)]) if len(voters) < 16 else b"\xdc" + struct.pack(">H", len(voters))
+        names = (name.encode() for name in self.names)
+        packed = b"".join((bytes([0xA0 + len(n)]) if len(n) < 32 else bytes([0xD9, len(n)])) + n for n in names)
+        self.key = sha256(b"\x92" + count + packed + (b"\xc3" if bft else b"\xc2")).digest()
+        for record in (self.records[name] for name in self.names if self.records):
+            self.key = hash_fields((self.key, record.digest, bytes([record.accepts_shared_ca])))
+
+    def changes_from(self, old: "Membership") -> list[str]:
+        """Describe each difference in the voters. A valid change has exactly one."""
+        changes = [f"{name} leaves" for name in old.names if name not in self.names]
+        changes += [f"{name} joins" for name in self.names if name not in old.names]
+        changes += ["BFT mode begins"] * (self.bft != old.bft)
+        if self.records and not old.records:
+            return [*changes, "the members move to their own trust anchors"]
+        for name in (name for name in self.names if name in old.names and self.records):
+            before, after = old.records[name], self.records[name]
+            if (before.subject, before.authorities[0]) != (after.subject, after.authorities[0]):
+                changes.append(f"{name} gets a new trust anchor")
+            elif before != after:
+                changes.append(f"{name} {'retires the shared CA' if before[:4] == after[:4] else 'updates its record'}")
+        return changes
 
 
 class Segment:
@@ -151,7 +262,7 @@ class Segment:
         voters_hash: the hash of the voter set that the commit certificate names as its eligible signers.
     """
 
-    def __init__(self, raw: Json, kind: str) -> None:
+    def __init__(self, raw: Json, *kinds: str) -> None:
         index, chain = raw["before"]["index"], bytes.fromhex(raw["before"]["chain"])
         self.raw, self.prev_index = raw, index
         self.disclosed: list[tuple[int, Any]] = []
@@ -163,84 +274,487 @@ class Segment:
             well_formed &= len(digest) == 32
             if content:
                 entry_index, _, entry_kind, data, _ = unpack(content)[0]
-                require(f"entry {index} is not of kind {kind}", ok=entry_kind == kind)
+                require(f"entry {index} is not of kind {kinds[0]}", ok=entry_kind in kinds)
                 well_formed &= entry_index == index
-                self.disclosed.append((index, unpack(data)[0]))
-        phase, self.voters_hash, (_, *signed), *_ = unpack(b64decode(raw["claim"]))[0]
+                payload = unpack(data)[0]
+                self.disclosed.append((index, Membership(index, payload) if entry_kind == "members" else payload))
+        phase, self.voters_hash, (self.term, *signed), *_ = unpack(b64decode(raw["claim"]))[0]
         # "sure" is the wire name of the commit phase.
         is_intact = well_formed and [phase, *signed] == ["sure", index, chain]
         require(f"entry {index} or an earlier one was modified", ok=is_intact)
         self.last_index: int = index
 
 
-class VoterSet(NamedTuple):
-    """The voters in effect from log index ``since``, and whether Byzantine fault tolerance (``bft``) is on."""
+class ClusterFile:
+    """A cluster file: the founders and, in an export, the later changes of the voters."""
 
-    since: int
-    names: list[str]
-    bft: bool
+    def __init__(self, path: Path, content: bytes) -> None:
+        try:
+            raw = json.loads(content, object_pairs_hook=reject_duplicate_keys)
+            is_supported = raw["format"] == "p2pfl-node cluster 1"
+            self.name: str = raw["name"]
+            self.founders = {name: Member.parse(each).digest for name, each in sorted(raw["founders"].items())}
+            self.changes = [Segment(self._convert(b64decode(each)), "members") for each in raw.get("changes", ())]
+        except (ValueError, LookupError, TypeError, AttributeError, struct.error, VerificationError):
+            is_supported = False
+        require(f"{path} is neither an intact cluster file nor a CA certificate (PEM)", ok=is_supported)
+        founders = (field for name, digest in self.founders.items() for field in (name.encode(), digest))
+        self.fingerprint = fingerprint((self.name.encode(), *founders))
+
+    @staticmethod
+    def _convert(change: bytes) -> Json:
+        """Convert a certified change to the form that it has in an evidence file, with the signed bytes intact."""
+        (_, index, chain), entry_start = unpack(change, unpack(change, 1)[1])
+        entry_end = unpack(change, entry_start)[1]
+        hashes, proof_start = unpack(change, entry_end)
+        claim_start = unpack(change, proof_start + 1)[1]
+        claim_end = unpack(change, claim_start)[1]
+        return {
+            "before": {"index": index, "chain": chain.hex()},
+            "entries": [{"entry": b64encode(change[entry_start:entry_end])}, *({"hash": h.hex()} for h in hashes)],
+            "claim": b64encode(change[claim_start:claim_end]),
+            "signatures": {name: b64encode(each) for name, each in unpack(change, claim_end)[0].items()},
+        }
+
+    def matches(self, first: Membership, changes: list[Segment]) -> bool:
+        """Return whether a history starts with the founders, and has the same changes as far as both go."""
+        pairs = zip(self.changes, changes, strict=False)
+        ours_and_theirs = ((a.disclosed[0][1], b.disclosed[0][1]) for a, b in pairs)
+        is_founded = self.founders == {name: each.digest for name, each in first.records.items() if name in first.names}
+        return is_founded and all((a.since, a.key) == (b.since, b.key) for a, b in ours_and_theirs)
+
+
+# --- keys and voters --------------------------------------------------------------------------------------------------
+
+
+def has_issued(ca: x509.Certificate, certificate: x509.Certificate) -> bool:
+    """Return whether a CA has signed a certificate."""
+    with suppress(ValueError, TypeError, InvalidSignature):
+        certificate.verify_directly_issued_by(ca)
+        return True
+    return False
+
+
+def is_ca(certificate: x509.Certificate) -> bool:
+    """Return whether a certificate is that of a CA."""
+    return any(isinstance(each.value, x509.BasicConstraints) and each.value.ca for each in certificate.extensions)
+
+
+class KeyRing:
+    """The auditor's cluster files, shared CAs and CRLs, and the node certificates that those CAs have issued.
+
+    A key's deadline is the Unix time at which its certificate expires: -inf if it is revoked, and inf if it has none.
+
+    Attributes:
+        root: None if the auditor has no root of trust.
+    """
+
+    def __init__(self, cluster: str, paths: Iterable[Path], root: RootOfTrust | None) -> None:
+        self._cluster = cluster
+        self.shared_cas: list[x509.Certificate] = []
+        self.cluster_files: list[ClusterFile] = []
+        for path in paths:
+            if b"-----BEGIN CERTIFICATE-----" in (content := path.read_bytes()):
+                self.shared_cas += x509.load_pem_x509_certificates(content)
+            else:
+                self.cluster_files.append(file := ClusterFile(path, content))
+                require(f"{path} is of the cluster {file.name}, but the evidence of {cluster}", ok=file.name == cluster)
+        is_complete = root is None or root.founders or self.cluster_files
+        require("--revoked and --allow-majority need --founders or a cluster file", ok=is_complete)
+        self.root = RootOfTrust() if root is None and self.cluster_files else root
+        self._crls = [(path, crl) for path in (root.revoked if root else ()) for crl in self._read_crls(path)]
+        self._revoked: dict[x509.Certificate, set[int]] = {}
+        self._keys: dict[str, list[tuple[Any, float]]] = {}
+        self._consensus_keys: dict[bytes, EllipticCurvePublicKey] = {}
+
+    @staticmethod
+    def _read_crls(path: Path) -> list[x509.CertificateRevocationList]:
+        content = path.read_bytes()
+        blocks = re.findall(rb"-----BEGIN X509 CRL-----.*?-----END X509 CRL-----", content, re.DOTALL)
+        try:
+            return [x509.load_pem_x509_crl(each) for each in blocks] or [x509.load_der_x509_crl(content)]
+        except ValueError:
+            raise VerificationError(f"{path} is not a revocation list") from None
+
+    @staticmethod
+    def _has_signed(ca: Any, crl: x509.CertificateRevocationList) -> bool:
+        return crl.issuer == ca.subject and crl.is_signature_valid(ca.public_key())
+
+    def verify_crls(self, members: Iterable[Member]) -> None:
+        """Raise VerificationError for a CRL that neither a shared CA nor a CA of these members has signed."""
+        own = {der for member in members for der in member.authorities}
+        for path, crl in self._crls:
+            authorities = [*self.shared_cas, *map(x509.load_der_x509_certificate, own)]
+            is_signed = any(self._has_signed(ca, crl) for ca in authorities)
+            require(f"{path} is not signed by this CA, nor by the CA of a member", ok=is_signed)
+
+    def _deadline(self, chain: list[x509.Certificate]) -> float:
+        for issued, ca in pairwise(chain):
+            if ca not in self._revoked:
+                crls = (crl for _, crl in self._crls if self._has_signed(ca, crl))
+                self._revoked[ca] = {each.serial_number for crl in crls for each in crl}
+            if issued.serial_number in self._revoked[ca]:
+                return -math.inf
+        return chain[0].not_valid_after_utc.timestamp()
+
+    def add(self, der: bytes) -> None:
+        """Add a certificate if a shared CA issued it to a node; ignore it otherwise."""
+        certificate = x509.load_der_x509_certificate(der)
+        for ca in (ca for ca in self.shared_cas if has_issued(ca, certificate) and not is_ca(certificate)):
+            names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+            (name,) = names.get_values_for_type(x509.DNSName)
+            key, known = certificate.public_key(), self._keys.get(name, [])
+            deadline = max([self._deadline([certificate, ca]), *(until for other, until in known if other == key)])
+            self._keys[name] = [(key, deadline), *(each for each in known if each[0] != key)]
+
+    def _is_valid(self, key: Any, label: str, content: bytes, signature: bytes) -> bool:
+        with suppress(InvalidSignature, TypeError):
+            key.verify(signature, f"p2pfl-node/{label}/1\0{self._cluster}\0".encode() + content, ECDSA(SHA256()))
+            return True
+        return False
+
+    def _verify_shared(self, node: str, label: str, content: bytes, signature: bytes) -> float | None:
+        keys = self._keys.get(node, [])
+        for position, (key, deadline) in enumerate(keys):
+            if self._is_valid(key, label, content, signature):
+                keys.insert(0, keys.pop(position))  # the node's next signature is probably by the same key
+                return deadline
+        return None
+
+    def verify_request(self, site: str, entry: Json, member: Member | None) -> float | None:
+        """Return the deadline of the key that signed a request; None unless the anchor or shared CA certifies it."""
+        signed = "demand", entry["content"], entry["signature"]
+        if member is None:
+            self.add(entry["certificate"])
+            return self._verify_shared(site, *signed)
+        chain = [certificate := x509.load_der_x509_certificate(entry["certificate"])]
+        authorities = [x509.load_der_x509_certificate(der) for der in member.authorities]
+        for ca in reversed(authorities):
+            chain += [ca] * has_issued(ca, chain[-1])
+        is_certified = chain[1:][-1:] == authorities[:1] and certificate.subject.rfc4514_string() == member.subject
+        is_valid = is_certified and not is_ca(certificate) and self._is_valid(certificate.public_key(), *signed)
+        return self._deadline(chain) if is_valid else None
+
+    def signers(self, qc: Json, records: dict[str, Member]) -> dict[str, float]:
+        """Return the valid signers of a quorum certificate, with deadlines. Without records, the shared CA decides."""
+        vote, signers = b64decode(qc["claim"]), {}
+        for node, signature in qc["signatures"].items():
+            signed = "consensus", vote, b64decode(signature)
+            if node in records:
+                if (key := records[node].consensus_key) not in self._consensus_keys:
+                    self._consensus_keys[key] = EllipticCurvePublicKey.from_encoded_point(SECP256R1(), key)
+                if self._is_valid(self._consensus_keys[key], *signed):
+                    signers[node] = math.inf
+            elif not records and (deadline := self._verify_shared(node, *signed)) is not None:
+                signers[node] = deadline
+        return signers
+
+
+def describe_request(site: str, change: Json) -> str:
+    """Describe a signed membership request."""
+    node, record = change.get("node", site), change.get("record", {})
+    member = Member.parse(record).describe(node) if record.get("anchor") else node
+    action = {
+        "AddMember": f"add {node}",
+        "AdmitMember": f"{'replace' if change.get('replaces') else 'add'} {member}",
+        "RemoveMember": f"remove {node}",
+        "UpdateMember": f"update {member}",
+        "Promote": "become a voter",
+        "Demote": "become a learner",
+        "AcceptAnchors": "move to the members' own trust anchors",
+    }[change["type"]]
+    return f"{site} {'asked' if change.get('wanted', True) else 'withdrew its request'} to {action}"
 
 
 class VoterHistory:
-    """The voters at each log index: a chain of valid membership changes, each signed by a quorum of the prior set."""
+    """The voters at each log index: a chain of valid membership changes, each signed by a quorum of the prior set.
 
-    def __init__(self, keys: KeyRing, raw: Json, root: RootOfTrust | None) -> None:
-        self._keys, self._root = keys, root
-        names, _, bft = unpack(b64decode(raw["first"]))[0]
-        self.chain = [VoterSet(0, sorted(names), bool(bft))]
-        message = f"a voter history starts with {', '.join(sorted(names))}, which does not match --founders"
-        require(message, ok=root is None or set(names) in map(set, root.founders))
-        for change in raw["changes"]:
-            segment, old = Segment(change, "members"), self.chain[-1]
-            ((index, (names, _, bft)),) = segment.disclosed
-            require(f"entry {index}: the membership changes are out of order", ok=index > old.since)
-            num_changes = len(set(old.names) ^ set(names)) + (bft != old.bft)
-            require(f"entry {index} is not a valid membership change", ok=num_changes == 1 and bft >= old.bft)
-            self._verify_quorum(segment, [old], bft=bft, at=0.0)  # membership entries have no timestamp
-            self.chain.append(VoterSet(index, sorted(names), bft))
+    Attributes:
+        chain: the voter sets that the root of trust covers.
+        file: the auditor's cluster file in which the history begins, if any.
+        is_rooted: whether the root of trust names a voter set of the history. Otherwise it is a recovery, or forged.
+        requests: the signed membership requests by log index.
+        votes: the node, its consensus key and the number of recoveries so far, for all votes that were verified.
+        last_shared: the last index that a quorum has signed under a shared CA.
+    """
 
-    def _sets_until(self, index: int) -> list[VoterSet]:
-        return [each for each in self.chain if each.since <= index]
+    def __init__(self, keys: KeyRing, raw: Json) -> None:
+        self._keys, root = keys, keys.root
+        changes = [Segment(change, "members") for change in raw["changes"]]
+        sets = [Membership(0, unpack(b64decode(raw["first"]))[0])]
+        for ((_, membership),) in (change.disclosed for change in changes):
+            sets.append(membership)
+        start = next((position for position, each in enumerate(sets) if each.records), len(changes))
+        files = (each for each in keys.cluster_files if each.matches(sets[start], changes[start:]))
+        self.file = max(files, key=lambda each: len(each.changes), default=None)
+        if self.file:  # so that a file can't revive retired keys by omitting the changes that the auditor knows
+            changes += self.file.changes[len(changes) - start :]
+        self.first = sets[0]
+        is_named = root is None or set(self.first.names) in map(set, root.founders)
+        self._trusts_shared_ca = bool(keys.shared_cas) and is_named and not self.first.records
+        self._needs_old_root = (
+            f"a voter history starts with {', '.join(self.first.names)}, which does not match --founders; "
+            "the cluster had a shared CA, so the root of trust is its ca.pem and --founders"
+        )
+        if sets[-1].records:
+            self._needs_old_root = (
+                "the study began before the members moved to their own trust anchors, so it needs the old root of "
+                "trust as well: --trust ca.pem --founders A,B,C, with the first members under the shared CA"
+            )
+        self.is_rooted = root is None or self._trusts_shared_ca or self.file is not None
+        self.votes: set[tuple[str, bytes, int]] = set()
+        self.last_shared = 0
+        start = 0 if self._trusts_shared_ca else start
+        self.chain = [sets[start]]
+        self.at(sets[start].since)
+        for change in changes[start:]:
+            self._add_change(change)
+        self.requests: dict[int, str] = {}
+        self._memberships = list(self.chain)
+        for each in raw.get("requests", ()):
+            self._add_requests(Segment(each, "data", "members"))
 
-    def voters(self, index: int = 0) -> list[str]:
-        """Return the voters at a log index."""
-        return self._sets_until(index)[-1].names
+    def _add_change(self, change: Segment) -> None:
+        old, ((index, new),) = self.chain[-1], change.disclosed
+        require(f"entry {index}: the membership changes are out of order", ok=index > old.since)
+        is_valid = len(new.changes_from(old)) == 1 and new.bft >= old.bft and bool(new.records) >= bool(old.records)
+        require(f"entry {index} is not a valid membership change", ok=is_valid)
+        deadline, message = self._verify_quorum(change, [old], bft=new.bft)
+        require(message, ok=deadline > 0)  # membership entries have no timestamp
+        self.chain.append(new)
 
-    def verify(self, segment: Segment, at: float) -> None:
-        """Raise VerificationError unless a quorum has signed the segment's commit certificate."""
-        candidates = self._sets_until(segment.last_index)[
-            -2:
-        ]  # a node may sign before it learns that the latest change is committed
-        self._verify_quorum(segment, candidates, bft=candidates[-1].bft, at=at)
+    def _add_requests(self, segment: Segment) -> None:
+        """Verify membership requests, and the changes of learners, whose anchors no voter set may contain."""
+        try:
+            deadline, message = self.verify(segment)
+            require(message, ok=deadline > 0)
+            for index, entry in segment.disclosed:
+                if isinstance(entry, Membership):
+                    self._memberships = sorted([*self._memberships, entry], key=lambda each: each.since)
+                    continue
+                request, deadline = self.verify_request(index, entry)
+                note = " (its certificate has been revoked)" * (deadline < 0)
+                self.requests[index] = describe_request(request["by"], request["change"]) + note
+        except VerificationError:
+            # An audit of a later study needs neither the shared CA, nor its predecessors.
+            anchored = [each for each in self.chain if each.records]
+            if any(each.key == segment.voters_hash for each in anchored) and segment.prev_index >= anchored[0].since:
+                raise
 
-    def _verify_quorum(self, segment: Segment, candidates: list[VoterSet], *, bft: bool, at: float) -> None:
-        voters = {
-            n for each in candidates if hash_voters(each.names, bft=each.bft) == segment.voters_hash for n in each.names
-        }
-        require(f"entry {segment.last_index} is signed for a voter set that was not in effect at that entry", ok=voters)
-        max_faulty, signers = (len(voters) - 1) // 3, self._keys.signers(segment.raw) & voters
-        message = f"entry {segment.last_index}: only {len(signers)} of {len(voters)} signatures are valid under this CA"
+    def _sets_until(self, index: int) -> list[Membership]:
+        sets = [each for each in self.chain if each.since <= index]
+        require(self._needs_old_root, ok=sets and (sets[-1].records or self._trusts_shared_ca), error=UnanchoredError)
+        return sets
+
+    def at(self, index: int) -> Membership:
+        """Return the voter set at a log index."""
+        return self._sets_until(index)[-1]
+
+    def verify(self, segment: Segment) -> tuple[float, str]:
+        """Raise VerificationError unless a quorum has signed the segment's commit certificate.
+
+        Return the time after which too many of their keys had expired, and the message for that case.
+        """
+        # A node may sign before it learns that the latest change is committed.
+        candidates = self._sets_until(segment.last_index)[-2:]
+        if len(candidates) == 1 and candidates[0].since and not self._trusts_shared_ca:
+            require(self._needs_old_root, ok=candidates[0].key == segment.voters_hash, error=UnanchoredError)
+        return self._verify_quorum(segment, candidates, bft=candidates[-1].bft)
+
+    def _verify_quorum(self, segment: Segment, candidates: list[Membership], *, bft: bool) -> tuple[float, str]:
+        entry, root = f"entry {segment.last_index}", self._keys.root
+        named = [each for each in candidates if each.key == segment.voters_hash]
+        require(f"{entry} is signed for a voter set that was not in effect at that entry", ok=named)
+        voters, records = named[-1].names, named[-1].records
+        signers = {n: until for n, until in self._keys.signers(segment.raw, records).items() if n in voters}
+        max_faulty = (len(voters) - 1) // 3
+        message = f"{entry}: only {len(signers)} of {len(voters)} signatures are valid"
+        message += "" if records else " under this CA (if it was replaced, add the other one with --trust)"
         require(message, ok=len(signers) > (len(voters) + max_faulty * bft) // 2)
-        if self._root is None:
-            return
+        if records:
+            self.votes |= {(n, records[n].consensus_key, segment.term // RECOVERY_TERM_STEP) for n in signers}
+        else:
+            self.last_shared = max(self.last_shared, segment.last_index)
+        if root is None or records:
+            return math.inf, ""
         # Only the auditor may lower the quorum: the BFT flag of the initial voter set is not signed.
-        has_quorum = self._root.allow_majority or len(signers) > (len(voters) + max_faulty) // 2
+        has_quorum = root.allow_majority or len(signers) > (len(voters) + max_faulty) // 2
         require(f"{message}; if version 0.1 founded this cluster, pass --allow-majority", ok=has_quorum)
         # A revoked or expired key may be in anyone's hands. Any max_faulty + 1 valid keys include an honest one.
-        current = self._keys.signers(segment.raw, at) & voters
-        message = (
-            f"entry {segment.last_index}: the keys of {', '.join(sorted(signers - current))} are revoked, "
-            "or had expired"
-        )
-        require(message, ok=len(current) > max_faulty)
+        deadline = sorted(signers.values())[-max_faulty - 1]
+        stale = ", ".join(sorted(node for node, until in signers.items() if until <= deadline))
+        return deadline, f"{entry}: the keys of {stale} are revoked, or had expired"
+
+    def verify_request(self, index: int, entry: Json) -> tuple[Json, float]:
+        """Verify a request with the anchor or shared CA in effect at its index. Return it, and its key's deadline."""
+        request, voters = unpack(entry["content"])[0], self.at(index)
+        site = request["by"]
+        members: list[Member | None] = [voters.records.get(site)]
+        if voters.records and site not in voters.names:  # the file may lack the entry that added this learner
+            latest = [each for each in self._memberships if each.since <= index][-1]
+            following = [each for each in self._memberships if each.since > index and site in each.records][:1]
+            members = [each.records[site] for each in (latest, *following) if site in each.records]
+        deadlines = [self._keys.verify_request(site, entry, member) for member in members]
+        valid = [each for each in deadlines if each is not None]
+        remedy = "" if voters.records else " under this CA (if it was replaced, add the other one with --trust)"
+        require(f"entry {index}: the signature of {site} is not valid{remedy}", ok=valid)
+        return request, valid[0]
+
+    @property
+    def members(self) -> set[Member]:
+        """The records of all members at any time."""
+        return {record for each in self._memberships for record in each.records.values()}
+
+    def survivors(self, earlier: "VoterHistory") -> list[str]:
+        """Return the last voters of the history before a recovery that have signed in this one, with the same keys.
+
+        A vote of an earlier term proves nothing, nor does that of a member that this history first gave another key:
+        a forger could replay genuine votes after either.
+        """
+        recoveries, last = max((count for _, _, count in earlier.votes), default=0), earlier.chain[-1]
+        first_keys = {n: each.records[n].consensus_key for each in self.chain[::-1] for n in each.names if each.records}
+        signed = {name for name, key, count in self.votes if count > recoveries and key == first_keys[name]}
+        return [
+            n for n in last.names if n in signed and last.records and last.records[n].consensus_key == first_keys[n]
+        ]
 
     def __str__(self) -> str:
         """Describe the initial voters and each membership change."""
-        parts = [", ".join(self.voters())]
-        for old, new in pairwise(self.chain):
-            changed = [f"{n} {'joins' if n in new.names else 'leaves'}" for n in set(old.names) ^ set(new.names)]
-            parts.append(f"{''.join(changed) or 'BFT mode begins'} at entry {new.since}")
-        return "; ".join(parts)
+        changes = (f"{new.changes_from(old)[0]} at entry {new.since}" for old, new in pairwise(self.chain))
+        return "; ".join([", ".join(self.chain[0].names), *changes])
+
+
+class Step(NamedTuple):
+    """A verified segment's entry (None if all are redacted), and the result of ``VoterHistory.verify``."""
+
+    position: int
+    entry: Json | None
+    history: VoterHistory
+    time: float
+    expiry: tuple[float, str]
+
+
+class EvidenceFile:
+    """One member's file. ``histories`` has those that its steps need: the founders of others need not be trusted."""
+
+    def __init__(self, path: Path, header: Json, keys: KeyRing) -> None:
+        self._path, self._header, self._keys = path, header, keys
+        self.histories: dict[int, VoterHistory] = {}
+        for each in header["certificates"]:
+            keys.add(b64decode(each))
+
+    def _history(self, number: int) -> VoterHistory:
+        if number not in self.histories:
+            require("a step names no voter history", ok=number >= 0)
+            history = self.histories[number] = VoterHistory(self._keys, self._header["histories"][number])
+            if not history.is_rooted:
+                message = (
+                    f"a voter history starts with {', '.join(history.chain[0].names)}, whose trust anchors are not "
+                    "those of the founders in a cluster file that you gave. It is another cluster, or there was a "
+                    "recovery: add the cluster file from before or after it with --trust"
+                )
+                require(message, ok=number > 0 and len(history.first.names) == 1, error=UnanchoredError)
+                self._history(number - 1)
+        return self.histories[number]
+
+    def steps(self) -> Iterator[Step]:
+        """Verify and yield the study's entries in log order."""
+        last_index = last_history = 0
+        for raw in read_steps(self._path, {}):
+            segment = Segment(raw, "data")
+            is_ordered = last_index <= segment.prev_index and last_history <= raw["history"]
+            require(f"entry {segment.last_index} is out of order", ok=is_ordered)
+            last_index, last_history, history = segment.last_index, raw["history"], self._history(raw["history"])
+            expiry = history.verify(segment)
+            time = min((e.get("at", e.get("committed_at", 0)) for _, e in segment.disclosed), default=math.inf)
+            for index, entry in segment.disclosed or [(last_index, None)]:
+                yield Step(index, entry, history, time, expiry)
+
+    def verify_recoveries(self) -> list[str]:
+        """Verify and describe each break in the chain of quorums. Call it after ``steps``."""
+        lines = []
+        for number, history in sorted(self.histories.items()):
+            earlier, founders = self.histories.get(number - 1), ", ".join(history.first.names)
+            had_anchors = any(each.chain[-1].records for other, each in self.histories.items() if other < number)
+            require("a shared CA follows the members' own trust anchors", ok=history.first.records or not had_anchors)
+            line = f"RECOVERY by {founders} alone, a break in the chain of quorums"
+            if earlier is not None and earlier.chain[-1].records:
+                survivors, voters = history.survivors(earlier), len(earlier.chain[-1].names)
+                line += f"; {len(survivors)} of the {voters} earlier voters signed after it: {', '.join(survivors)}"
+                is_endorsed = history.is_rooted or 2 * len(survivors) > voters
+            else:
+                is_endorsed = history.is_rooted
+            remedy = "Any one member could forge that: add the cluster file exported after the recovery with --trust"
+            require(f"{line}. {remedy}", ok=is_endorsed, error=UnanchoredError)
+            if len(history.first.names) == 1 and (number > 0 or any(count for _, _, count in history.votes)):
+                lines.append(line)
+        return lines
+
+
+# --- the study --------------------------------------------------------------------------------------------------------
+
+
+class Lineage:
+    """Verifies that each model version is based on its predecessor, and keeps only what the report needs.
+
+    Release 0.2 discarded old versions, so those before ``retained`` consecutive ones of protocol 1 may be missing.
+
+    Attributes:
+        first, last: the ends of the last run of consecutive versions.
+        found: the last version with each of the digests asked for, and whether it is signed.
+    """
+
+    def __init__(self, unsigned: list[Json], retained: int, digests: Collection[str]) -> None:
+        self._unsigned = sorted(unsigned, key=self._order, reverse=True)
+        self._retained, self._digests = retained, digests
+        self._gaps: list[str] = []
+        self._run = 0
+        self.first: Json = {}
+        self.last: Json = {}
+        self.last_signed: Json = {}
+        self.found: dict[str, tuple[int, bool]] = {}
+
+    @staticmethod
+    def _order(model: Json) -> tuple[int, bool]:
+        return model["version"], model.get("is_tally", False)
+
+    def add(self, model: Json) -> None:
+        """Add the next signed version."""
+        earlier = self.last_signed
+        # Unsigned versions may only fill a gap at a disaster recovery.
+        may_fill = not earlier or earlier["term"] // RECOVERY_TERM_STEP != model["term"] // RECOVERY_TERM_STEP
+        while self._unsigned and self._order(self._unsigned[-1]) <= self._order(model):
+            require(f"version {model['version']} does not follow version {earlier.get('version')}", ok=may_fill)
+            self._append(self._unsigned.pop(), is_signed=False)
+        self._append(model, is_signed=True)
+        self.last_signed = model
+
+    def _append(self, model: Json, *, is_signed: bool) -> None:
+        version, last = model["version"], self.last
+        if not last:
+            self.first = model
+            if (version, model["base"]) != (0, None):
+                self._gaps.append(f"the versions before {version or 'the first evaluation'} are missing")
+        elif (version - last["version"], model["base"]) != (not model.get("is_tally"), last["digest"]):
+            message, end = f"version {version} does not follow version {last['version']}", version - 1
+            end += model.get("is_tally", False)
+            require(f"{message}; ask other members", ok=end > last["version"])
+            self._gaps.append(f"{message}: versions {last['version'] + 1} to {end} are missing")
+            self.first, self._run = model, 0
+        self._run += "study_digest" not in model
+        if self._run >= self._retained:
+            self._gaps.clear()
+        del self._gaps[5:]
+        self.last = model
+        if model["digest"] in self._digests:
+            self.found[model["digest"]] = version, is_signed
+
+    def finish(self) -> None:
+        """Raise VerificationError if versions are missing, or unsigned ones follow the last signed one."""
+        while self._unsigned:
+            require(f"version {self._unsigned[0]['version']} is not signed", ok=not self.last_signed)
+            self._append(self._unsigned.pop(), is_signed=False)
+        require("; ".join([*self._gaps, _MERGE_REMEDY]), ok=not self._gaps)
 
 
 class Audit:
@@ -248,56 +762,53 @@ class Audit:
 
     Attributes:
         decisions: each site's latest signed decision on the study: approval (True) or refusal (False).
-        versions: the log entries of the study's global models that a quorum has signed.
-        indexes: the log indexes of all entries that are not redacted.
-        stale_signers: the sites that signed a request with a revoked or expired key.
+        first_index, last_index, entry_count: of the entries that are not redacted.
+        stale_signers: the sites that signed a request with a revoked or expired key, each with the key's deadline.
     """
 
-    def __init__(self, evidence: Json, keys: KeyRing, root: RootOfTrust | None) -> None:
-        self.study = json.loads(evidence["study"], object_pairs_hook=reject_duplicate_keys)
-        self.digest = "sha256:" + sha256(evidence["study"].encode()).hexdigest()
-        used = {each["history"] for each in evidence["steps"]}  # the founders of unused histories need not be trusted
-        self.histories = {
-            at: VoterHistory(keys, each, root) for at, each in enumerate(evidence["histories"]) if at in used
-        }
+    def __init__(self, study: str, lineage: Lineage, unsigned_decisions: Json, *, is_anchored: bool) -> None:
+        self.study = json.loads(study, object_pairs_hook=reject_duplicate_keys)
+        self.digest = "sha256:" + sha256(study.encode()).hexdigest()
         self.decisions: dict[str, bool] = {}
-        self.versions: list[Json] = []
-        self.indexes: list[int] = []
-        self.stale_signers: set[str] = set()
-        self._keys, self._is_anchored, self._unsigned_decisions = keys, root is not None, evidence["unsigned"]["sites"]
+        self.first_index = self.last_index = self.entry_count = 0
+        self.stale_signers: set[tuple[str, float]] = set()
+        self._lineage, self._is_anchored, self._unsigned_decisions = lineage, is_anchored, unsigned_decisions
+        self._expired: dict[float, str] = {}
+        self._last_entry: Json = {}
+        self._is_trained = False
         self._initial_models: list[Json] = []
         self._seen_requests: set[bytes] = set()
         self._ever_approved: set[str] = set()
         self._approved_in_round: set[str] = set()
-        segments = [Segment(each, "data") for each in evidence["steps"]]
-        for earlier, later in pairwise(segments):
-            is_ordered = earlier.last_index <= later.prev_index and earlier.raw["history"] <= later.raw["history"]
-            require(f"entry {later.last_index} is out of order", ok=is_ordered)
-        # Cap each timestamp by those of later entries, so one leader's fast clock can't make valid keys look expired.
-        times = [float("inf")]
-        for segment in reversed(segments):
-            times.append(
-                min([times[-1], *(each.get("at", each.get("committed_at", 0)) for _, each in segment.disclosed)])
-            )
-        for segment, at in zip(segments, reversed(times), strict=False):
-            history = self.histories[segment.raw["history"]]
-            history.verify(segment, at)
-            for index, entry in segment.disclosed:
-                self.indexes.append(index)
-                if entry["type"] == "Demanded":  # the wire tag of a signed request
-                    self._on_request(index, entry, at)
-                else:
-                    require(f"entry {index} is neither a request nor a model", ok=entry["type"] == "GlobalModel")
-                    self._on_version(entry, history.voters(index))
-        if self._is_anchored:
-            require("the signed start of the study is missing; ask other members", ok=self._initial_models)
-            self._verify_budget()
 
-    def _on_request(self, index: int, entry: Json, at: float) -> None:
-        self._keys.add(entry["certificate"])
-        request = unpack(entry["content"])[0]
-        site, change, signed = request["by"], request["change"], ("demand", entry["content"], entry["signature"])
-        require(f"entry {index}: the signature of {site} is not valid", ok=self._keys.verify_signature(site, *signed))
+    def add(self, step: Step) -> None:
+        """Verify the next entry. Several files may supply the same one."""
+        index, entry = step.position, step.entry
+        self._expired.setdefault(*step.expiry)
+        if entry is not None and index == self.last_index:
+            require(f"the files differ in entry {index}", ok=entry == self._last_entry)
+        elif entry is not None:
+            self.first_index, self.last_index, self._last_entry = self.first_index or index, index, entry
+            self.entry_count += 1
+            if entry["type"] == "Demanded":  # the wire tag of a signed request
+                self._on_request(index, *step.history.verify_request(index, entry))
+            else:
+                require(f"entry {index} is neither a request nor a model", ok=entry["type"] == "GlobalModel")
+                self._on_version(entry, step.history.at(index).names)
+        # A key counts as expired only if all later entries agree, so one leader's fast clock can't make it look so.
+        self._expired = {deadline: message for deadline, message in self._expired.items() if deadline < step.time}
+        self.stale_signers = {(site, deadline) for site, deadline in self.stale_signers if deadline < step.time}
+
+    def finish(self) -> None:
+        """Verify what only the whole study shows."""
+        require(next(iter(self._expired.values()), ""), ok=not self._expired)
+        if self._is_anchored:
+            require(f"the signed start of the study is missing; {_MERGE_REMEDY}", ok=self._initial_models)
+            self._verify_budget()
+        self._lineage.finish()
+
+    def _on_request(self, index: int, request: Json, deadline: float) -> None:
+        site, change = request["by"], request["change"]
         is_start = change["type"] == "StartStudy" and change["study"] == self.study
         is_decision = change["type"] == "Decide" and change["study"] == self.study["name"]
         is_this_study = is_start or (is_decision and change["digest"] == self.digest)
@@ -307,7 +818,8 @@ class Audit:
         self._seen_requests.add(request["request"])
         # A second start, or a decision before the start, belongs to a deleted study with the same settings.
         is_in_order = is_start != bool(self._initial_models) or not self._is_anchored
-        require(f"entry {index}: the signed start of the study is missing before it, or duplicated", ok=is_in_order)
+        message = f"entry {index}: the signed start of the study is missing before it, or duplicated; {_MERGE_REMEDY}"
+        require(message, ok=is_in_order)
         if is_start:
             self._initial_models.append(change["first"])
         if self.decisions.get(site):  # its update may already be in the round during which it refuses
@@ -315,8 +827,7 @@ class Audit:
         self.decisions[site] = is_start or change["approves"]  # starting a study implies approving it
         if self.decisions[site]:
             self._ever_approved.add(site)
-        if not self._keys.verify_signature(site, *signed, at):
-            self.stale_signers.add(site)
+        self.stale_signers.add((site, deadline))
 
     def _on_version(self, model: Json, voters: list[str]) -> None:
         name = f"version {model['version']}"
@@ -325,9 +836,7 @@ class Audit:
             f"{name} belongs to another study of this name", ok=model.get("study_digest", self.digest) == self.digest
         )
         if self._initial_models or self._is_anchored:
-            require(
-                f"the signed start of the study is missing before {name}; ask other members", ok=self._initial_models
-            )
+            require(f"the signed start of the study is missing before {name}; {_MERGE_REMEDY}", ok=self._initial_models)
             matches = (
                 (model.get("task", ""), model.get("classes", 0)) == (first["task"], first["classes"])
                 and (model["version"] > 0 or model["digest"] == first["digest"])
@@ -346,118 +855,172 @@ class Audit:
             )
             is_covered = model["updates"] <= len(self._ever_approved) or not self._is_anchored
             require(f"{name} has more updates than there are sites that approved the study", ok=is_covered)
-        self.versions.append(model)
+        self._lineage.add(model)
+        # With secure aggregation ("sum"), the first round only counts samples.
+        self._is_trained |= bool(model["updates"]) and model["version"] > (self.study["privacy"]["exchange"] == "sum")
         self._approved_in_round.clear()
 
     def _verify_budget(self) -> None:
         """Verify that the reported epsilon fits the study's privacy budget, to expose models of a same-named study."""
         budget = self.study["privacy"]["epsilon"]
-        # With secure aggregation ("sum"), the first round only counts samples.
-        untrained = int(self.study["privacy"]["exchange"] == "sum")
-        if budget is not None and any(each["updates"] and each["version"] > untrained for each in self.versions):
-            spent = self.versions[-1].get("epsilon", 0)
+        if budget is not None and self._is_trained:
+            spent = self._lineage.last_signed.get("epsilon", 0)
             message = f"the study has a privacy budget of epsilon {budget:g}, but its last version reports {spent:g}"
             require(message, ok=0 < spent <= budget * 1.001)
 
 
-def verify_lineage(signed: list[Json], unsigned: list[Json], retained: int) -> list[Json]:
-    """Return all model versions in order. Raise VerificationError unless each is based on its predecessor."""
-    versions = sorted([*unsigned, *signed], key=lambda each: (each["version"], each.get("is_tally", False)))
-    # Disaster recovery advances the term to the next million. Unsigned versions may only fill a gap at such a boundary.
-    adjacent_signed = [(a, b) for a, b in pairwise(signed) if a["term"] // 10**6 == b["term"] // 10**6 or not unsigned]
-    for last, each in [*adjacent_signed, *pairwise(versions)]:
-        follows = (each["version"] - last["version"], each["base"]) == (not each.get("is_tally"), last["digest"])
-        require(f"version {each['version']} does not follow version {last['version']}; ask other members", ok=follows)
-    if versions:
-        first_version, last = versions[0]["version"], versions[-1]
-        is_complete = (first_version, versions[0]["base"]) == (0, None) or len(versions) >= retained
-        require(f"the versions before {first_version or 'the first evaluation'} are missing", ok=is_complete)
-        require(f"version {last['version']} is not signed", ok=last in signed[-1:] or not signed)
-    return versions
+# --- the report -------------------------------------------------------------------------------------------------------
 
 
-def equivocations(pairs: list[list[Json]], keys: KeyRing) -> Iterator[str]:
+def equivocations(pairs: list[list[Json]], keys: KeyRing, histories: list[VoterHistory]) -> Iterator[str]:
     """Verify each pair of conflicting votes, and yield a line that names the nodes that signed both."""
+    anchored = {each.key: each.records for history in histories for each in history.chain if each.records}
     for pair in pairs:
         votes = [unpack(b64decode(each["claim"]))[0] for each in pair]
         (slot, value), (other_slot, other_value) = (c[3:5] if c[0] == "vote" else (c[2][:2], c[2][2]) for c in votes)
-        nodes = sorted(keys.signers(pair[0]) & keys.signers(pair[1]))
+        first, second = (keys.signers(qc, anchored.get(vote[1], {})) for qc, vote in zip(pair, votes, strict=True))
+        nodes = sorted(first.keys() & second.keys())
         conflict = slot == other_slot and value != other_value and all(c[0] in ("vote", "held", "sure") for c in votes)
+        if conflict and not nodes and anchored and not all(vote[1] in anchored for vote in votes):
+            yield "unsigned: a proof of equivocation is from a time that this root of trust does not cover"
+            continue
         require("invalid equivocation proof: no node signed two conflicting votes", ok=conflict and nodes)
         yield f"EQUIVOCATION by nodes that are Byzantine or ran on an old copy of their state: {', '.join(nodes)}"
 
 
-def assumptions(audit: Audit, root: RootOfTrust) -> Iterator[str]:
+def reported_membership(reported: Json) -> Iterator[str]:
+    """Yield the past changes and pending requests as the exporting node states them."""
+    for state, key in (("done", "changes"), ("pending", "pending")):
+        for each in reported.get(key, ()):
+            subject = " ".join(
+                filter(None, [each["kind"], each["node"], each["fingerprint"] and f"({each['fingerprint']})"])
+            )
+            yield f"unsigned: {state}: {subject}, asked by {', '.join(each['by']) or 'an unknown member'}"
+
+
+def assumptions(audit: Audit, root: RootOfTrust, histories: list[VoterHistory]) -> Iterator[str]:
     """Yield the assumptions that remain after successful verification."""
-    min_voters = min(len(each.names) for history in audit.histories.values() for each in history.chain)
+    min_voters = min(len(each.names) for history in histories for each in history.chain)
     yield (
         "fewer than a third of the voters were faulty at any time, or have leaked their keys since; the smallest "
         f"voter set ({min_voters}) tolerates {(min_voters - 1) // 3}"
     )
+    if last_shared := max(history.last_shared for history in histories) * any(each.members for each in histories):
+        yield f"no holder of the shared CA's key forged an entry up to {last_shared}"
     if root.allow_majority:
         yield "no voter was faulty before BFT mode began (--allow-majority)"
     if not root.revoked:
         yield "no key was revoked (--revoked was not given)"
-    if audit.stale_signers:
-        yield (
-            f"{', '.join(sorted(audit.stale_signers))} really made the requests that are signed with revoked or "
-            "expired keys"
-        )
+    if stale := sorted({site for site, _ in audit.stale_signers}):
+        yield f"{', '.join(stale)} really made the requests that are signed with revoked or expired keys"
     yield "the timestamps (used for key expiry) and epsilon are correct; members report them"
-    omitted = audit.indexes[-1] - audit.indexes[0] + 1 - len(audit.indexes)
+    omitted = audit.last_index - audit.first_index + 1 - audit.entry_count
     yield (
         f"no refusal, later version or other study of this name is withheld; the file ends at entry "
-        f"{audit.indexes[-1]}, and omits {omitted} entries since entry {audit.indexes[0]}. Compare other members' files"
+        f"{audit.last_index}, and omits {omitted} entries since entry {audit.first_index}. Compare other members' files"
     )
 
 
+def _require_signed(sites: Json, versions: list[Json], root: RootOfTrust | None) -> list[str]:
+    warning = f"UNSIGNED, so anyone could have modified it: {len(versions)} versions, decisions of {len(sites)} sites"
+    message = f"{warning}; {_MERGE_REMEDY}, or read it without --founders and without a cluster file"
+    require(message, ok=not (root and (sites or versions)), error=UnanchoredError)
+    return [warning] if sites or versions else []
+
+
+def _membership_lines(files: list[EvidenceFile], keys: KeyRing) -> Iterator[str]:
+    histories = [history for file in files for _, history in sorted(file.histories.items())]
+    used = [history.file for history in histories if history.file]
+    message = "the evidence does not show the founders of the cluster file; give the root of trust of the study's time"
+    require(message, ok=used or not keys.cluster_files, error=UnanchoredError)
+    keys.verify_crls(member for history in histories for member in history.members)
+    label = "verified: " if keys.root else ""
+    yield from (f"{label}the cluster file has the fingerprint {file.fingerprint}" for file in used)
+    yield from (
+        f"{label}voters {h}" if label else f"founding members, to be confirmed independently: {h}" for h in histories
+    )
+    yield from (line for file in files for line in file.verify_recoveries())
+    requests = {index: text for history in histories for index, text in history.requests.items()}
+    yield from (f"{label}entry {index}: {text}" for index, text in sorted(requests.items()))
+
+
 def _report_lines(
-    evidence: Json, ca_path: Path, models: list[Path], retained: int, root: RootOfTrust | None
+    paths: list[Path], trusted: list[Path], models: list[Path], retained: int, root: RootOfTrust | None
 ) -> Iterator[str]:
-    require("unsupported file format", ok=evidence["format"] == "p2pfl-node evidence 1")
-    sites, unsigned = evidence["unsigned"]["sites"], evidence["unsigned"]["versions"]
-    warning = f"UNSIGNED, so anyone could have modified it: {len(unsigned)} versions, decisions of {len(sites)} sites"
-    require(f"{warning}; ask other members, or read it without --founders", ok=not (root and (sites or unsigned)))
-    keys = KeyRing(evidence["cluster"], ca_path, root.revoked if root else ())
-    for each in evidence["certificates"]:
-        keys.add(b64decode(each))
-    audit = Audit(evidence, keys, root)
-    versions = verify_lineage(audit.versions, unsigned, retained)
-    label = "verified: " if root else ""
+    evidence, *others = headers = [read_header(path) for path in paths]
+    for path, other in zip(paths[1:], others, strict=True):
+        require(f"{path} is of another study", ok=all(other[key] == evidence[key] for key in ("cluster", "study")))
+    keys = KeyRing(evidence["cluster"], trusted, root)
+    root, label = keys.root, "verified: " if keys.root else ""
+    # What one file lacks signatures for, another one must supply.
+    sites, unsigned = ({}, []) if others else (evidence["unsigned"]["sites"], evidence["unsigned"]["versions"])
+    _require_signed(sites, unsigned, root)
+    digests = {}
+    for model in models:
+        with model.open("rb") as stream:
+            digests[model] = "sha256:" + file_digest(stream, "sha256").hexdigest()
+    files = [EvidenceFile(path, header, keys) for path, header in zip(paths, headers, strict=True)]
+    lineage = Lineage(unsigned, retained, set(digests.values()))
+    audit = Audit(evidence["study"], lineage, sites, is_anchored=root is not None)
+    for step in heapq.merge(*(file.steps() for file in files), key=lambda step: step.position):
+        audit.add(step)
+    audit.finish()
+    sites = {site: each for site, each in evidence["unsigned"]["sites"].items() if audit.decisions.get(site) != each}
+    histories = [history for file in files for history in file.histories.values()]
     yield f"{label}study {audit.study['name']} of the cluster {evidence['cluster']}: {audit.digest}"
-    for history in audit.histories.values():
-        yield f"verified: voters {history}" if root else f"founding members, to be confirmed independently: {history}"
-    if sites or unsigned:
-        yield warning
+    yield from dict.fromkeys(_membership_lines(files, keys))
+    yield from reported_membership(evidence.get("membership", {}))
+    yield from _require_signed(sites, unsigned, root)
     decisions = sorted((audit.decisions | sites).items())
     yield f"{label}approved by: {', '.join(site for site, approves in decisions if approves)}"
     if refused := [site for site, approves in decisions if not approves]:
         yield f"{label}refused by: {', '.join(refused)}"
-    if versions:
-        last = versions[-1]
-        at, spent = datetime.fromtimestamp(last["committed_at"], UTC), last.get("epsilon", 0)
-        span = f"versions {versions[0]['version']} to {last['version']}"
-        yield f"{label}{span}, the last committed {at:%Y-%m-%d %H:%M} UTC; epsilon spent: {spent:g}"
-    yield from equivocations(evidence["contradictions"], keys)
-    for model in models:
-        version = {v["digest"]: v for v in versions}.get("sha256:" + sha256(model.read_bytes()).hexdigest(), {})
-        require(f"{model} is not a version of this study", ok=version)
-        yield f"{label}{model} is version {version['version']}{', UNSIGNED' * (version in unsigned)}"
+    if last := lineage.last:
+        first, at = lineage.first["version"], datetime.fromtimestamp(last["committed_at"], UTC)
+        span = f"versions {first} to {last['version']}"
+        yield f"{label}{span}, the last committed {at:%Y-%m-%d %H:%M} UTC; epsilon spent: {last.get('epsilon', 0):g}"
+        if first:
+            yield f"MISSING: versions before {first}; release 0.2 kept only the latest ones, or they are withheld"
+    yield from equivocations([pair for header in headers for pair in header["contradictions"]], keys, histories)
+    for model, digest in digests.items():
+        require(f"{model} is not a version of this study", ok=digest in lineage.found)
+        version, is_signed = lineage.found[digest]
+        yield f"{label}{model} is version {version}{'' if is_signed else ', UNSIGNED'}"
     if root:
-        yield from (f"assumed: {each}" for each in assumptions(audit, root))
+        yield from (f"assumed: {each}" for each in assumptions(audit, root, histories))
     else:
-        yield "UNANCHORED: any single member could have forged all of this. Name the founding members with --founders"
+        remedy = (
+            "Give the cluster file"
+            if any(h.members for h in histories)
+            else "Name the founding members with --founders"
+        )
+        yield f"UNANCHORED: any single member could have forged all of this. {remedy}"
 
 
 def check(
-    evidence: Path, ca_path: Path, models: list[Path], retained: int = 10_000, root: RootOfTrust | None = None
+    evidence: Path,
+    ca_path: Path | None,
+    models: list[Path],
+    retained: int = 10_000,
+    root: RootOfTrust | None = None,
+    *,
+    trust: Sequence[Path] = (),
+    merge: Sequence[Path] = (),
 ) -> list[str]:
-    """Return the report's lines, or raise VerificationError. Old versions may be missing if ``retained`` remain."""
+    """Return the report's lines, or raise VerificationError.
+
+    Args:
+        ca_path, trust: cluster files, and certificates of shared CAs.
+        retained: see ``Lineage``.
+        merge: other members' evidence of the same study.
+    """
     try:
-        document = json.loads(evidence.read_bytes(), object_pairs_hook=reject_duplicate_keys)
-        return [printable(line) for line in _report_lines(document, ca_path, models, retained, root)]
+        trusted = [*filter(None, [ca_path]), *trust]
+        return [printable(line) for line in _report_lines([evidence, *merge], trusted, models, retained, root)]
     except VerificationError:
         raise
+    except OSError as error:
+        raise VerificationError(f"can't read {error.filename}: {error.strerror}") from error
     except Exception as error:  # the file is untrusted, and the parsers raise many exception types
         raise VerificationError(repr(error)) from error
 
@@ -472,22 +1035,24 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     option = parser.add_argument
     option("evidence", type=Path)
-    option("authority", type=Path, help="the cluster's ca.pem, obtained from the CA")
+    option("authority", type=Path, nargs="?", help="the cluster file, or the ca.pem of a shared CA")
     option("models", type=Path, nargs="*", default=[], help="safetensors files to match against the versions")
     option(
-        "--founders", type=parse_names, action="append", metavar="A,B,C", help="founding members; repeat per recovery"
+        "--founders", type=parse_names, action="append", metavar="A,B,C", help="under a shared CA; repeat per recovery"
     )
-    option("--revoked", type=Path, action="append", default=[], metavar="FILE", help="the CA's revoked.pem")
+    option("--revoked", type=Path, action="append", default=[], metavar="FILE", help="a CA's revocation list")
+    option("--trust", type=Path, action="append", default=[], metavar="FILE", help="another cluster file or ca.pem")
+    option("--merge", type=Path, action="append", default=[], metavar="FILE", help="another member's evidence")
     option("--allow-majority", action="store_true", help="for a cluster that version 0.1 founded")
     try:
         args = parser.parse_intermixed_args()
     except SystemExit as exit_request:
         sys.exit(1 if exit_request.code else 0)  # only 0 and 1 are documented; argparse would exit with 2
-    if not args.founders and (args.revoked or args.allow_majority):
-        sys.exit("--revoked and --allow-majority need --founders")
-    root = RootOfTrust(args.founders, args.revoked, args.allow_majority) if args.founders else None
+    root = RootOfTrust(args.founders or (), args.revoked, args.allow_majority)
+    files = args.evidence, args.authority, args.models
     try:
-        sys.stdout.writelines(f"{line}\n" for line in check(args.evidence, args.authority, args.models, root=root))
+        lines = check(*files, root=root if any(root) else None, trust=args.trust, merge=args.merge)
+        sys.stdout.writelines(f"{line}\n" for line in lines)
     except VerificationError as error:
         sys.exit(f"WRONG: {error}")
 

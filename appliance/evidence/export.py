@@ -1,150 +1,218 @@
 """Builds the evidence file for auditors: the signed history of one study's models. ``check.py`` verifies it."""
 
 import base64
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import msgspec
 
 from appliance.common.ids import NodeName, RequestId
+from appliance.common.members import MemberRecord, member_fingerprint
 from appliance.common.model_metadata import GlobalModel
 from appliance.common.study import Study
-from appliance.evidence.store import StoredEvidence, decode_audited_entry
-from appliance.protocol.operator_requests import (
-    SetApproval,
-    SignedRequest,
-    SiteRequest,
-    StartStudy,
-    decode_site_request,
-)
+from appliance.evidence.store import EvidenceStore, Start, StoredEvidence, decode_audited_entry
+from appliance.protocol.operator_requests import SetApproval, SiteRequest
 from appliance.raft.disaster_recovery import RECOVERY_TERM_STEP
 from appliance.raft.hard_state import VoterHistory
 from appliance.raft.hash_chain import hash_entry
-from appliance.raft.membership import encode_membership
+from appliance.raft.membership import decode_membership, encode_membership
 from appliance.raft.messages import Entry, Hash, Index, LogPoint, QuorumCertificate
 from appliance.raft.quorum_certificates import encode_vote
+from appliance.raft.ready import CertifiedEntries
+from appliance.rounds.study_state_machine import Studies
 
 FORMAT = "p2pfl-node evidence 1"
+CHUNK_BYTES = 2**18
+
+Json = dict[str, Any]
 
 
-def build_evidence(
-    study: Study,
-    lineage: Sequence[GlobalModel],
-    sites: Mapping[NodeName, bool],
-    *,
-    stored: StoredEvidence,
-    certificates: Iterable[bytes],
-    cluster: str,
-    started: tuple[NodeName, float],
-) -> bytes:
-    """Return the evidence file as JSON.
+@dataclass(frozen=True)
+class ExportRequest:
+    """A copy of what the replicated state says about a study, for use on another thread.
 
-    Args:
-        lineage: all model versions of the study.
+    Attributes:
+        lineage: the versions that are still in memory. The signed ones come from the store.
         sites: the sites that approved (True) or refused (False) the study.
-        stored: the contents of the ``EvidenceStore``. Entries of other studies are redacted to hashes.
-        certificates: all certificates known to the node (DER).
-        started: the site that started the study, and the Unix time. They distinguish the study from a deleted one that
-            had the same settings.
+        membership: see ``report_membership``.
+        certificates: the node certificates of a shared CA that the node knows (DER).
     """
-    models = {_version_key(model): model for model in lineage}
-    start = _find_start(stored, study, started)
-    decided: dict[NodeName, bool] = {}
-    seen_requests: set[RequestId] = set()
-    signed: set[tuple[int, bool]] = set()
-    histories: list[VoterHistory] = []
-    steps = []
-    for history, certified in stored.segments:
-        if not histories or histories[-1].first != history.first or len(history.changes) < len(histories[-1].changes):
-            histories.append(history)
-        histories[-1] = history
-        items = []
+
+    cluster: str
+    study: Study
+    started: Start
+    lineage: Sequence[GlobalModel]
+    sites: Mapping[NodeName, bool]
+    membership: Json
+    certificates: Sequence[bytes] = ()
+
+
+def report_membership(studies: Studies) -> Json:
+    """Return the past membership changes and the pending requests, with who asked. Nobody has signed this summary."""
+    requests = studies.member_requests
+
+    def item(kind: str, node: str, by: Iterable[NodeName], record: MemberRecord | None = None) -> Json:
+        fingerprint = member_fingerprint(node, record) if record and record.anchor else ""
+        return {"kind": kind, "node": node, "by": sorted(by), "fingerprint": fingerprint}
+
+    admissions = requests.admission_requesters().items()
+    pending = [
+        *(item("replace" if each.replaces else "add", each.node, by, each.record) for each, by in admissions),
+        *(item("add", node, [by]) for node, by in sorted(requests.added_by.items())),
+        *(item("remove", node, by) for node, by in sorted(studies.removals.items()) if by),
+        *(item("update", node, [node], record) for node, record in sorted(requests.updates.items())),
+        *(item("demote", node, [node]) for node in requests.demotions),
+        *([item("migrate", "", requests.acceptances)] if requests.acceptances else []),
+    ]
+    return {"changes": msgspec.to_builtins(requests.events), "pending": pending}
+
+
+def export_evidence(request: ExportRequest, store: EvidenceStore) -> Generator[bytes, None, None]:
+    """Yield the evidence file (JSON) in chunks. Entries of other studies are redacted to hashes. Raises StateError."""
+    study = msgspec.json.encode(request.study, order="sorted").decode()
+    chunk = bytearray(msgspec.json.encode({"format": FORMAT, "cluster": request.cluster, "study": study})[:-1])
+    chunk += b',"steps":['
+    with store.read() as stored:
+        export = _Export(request, stored)
+        for position, step in enumerate(export.steps()):
+            chunk += (b",\n" if position else b"\n") + msgspec.json.encode(step)
+            if len(chunk) >= CHUNK_BYTES:
+                yield bytes(chunk)
+                chunk.clear()
+    yield bytes(chunk) + b"\n]," + msgspec.json.encode(export.remaining_fields())[1:]
+
+
+class _Export:
+    """One pass over the store, which selects the entries that nodes applied to the study."""
+
+    def __init__(self, request: ExportRequest, stored: StoredEvidence) -> None:
+        self._request, self._stored, self._digest = request, stored, request.study.digest
+        self._start = stored.starts.get((request.study.name, request.started), 0)
+        self._lineage = {_version_key(model): model for model in request.lineage}
+        self._newest = max(self._lineage, default=(-1, False))
+        self._histories: list[tuple[VoterHistory, list[Json]]] = []
+        self._equivocations: list[list[Json]] = []
+        self._decided: dict[NodeName, bool] = {}
+        self._seen_requests: set[RequestId] = set()
+        self._previous: GlobalModel | None = None
+        self._inherited: list[GlobalModel] = []
+
+    def steps(self) -> Iterator[Json]:
+        for record in self._stored.records:
+            match record:
+                case QuorumCertificate() as first, QuorumCertificate() as second:
+                    self._equivocations.append([_encode_certificate(first), _encode_certificate(second)])
+                case VoterHistory() as history, CertifiedEntries() as certified:
+                    of_study, of_members = self._select(certified, history)
+                    if of_members:
+                        self._histories[-1][1].append(_redact(certified, of_members))
+                    if of_study:
+                        yield {"history": len(self._histories) - 1, **_redact(certified, of_study)}
+
+    def _select(self, certified: CertifiedEntries, history: VoterHistory) -> tuple[set[Index], set[Index]]:
+        """Return the indexes of the entries about the study, and of those about members that the history lacks."""
+        last, requests = self._histories[-1] if self._histories else (None, [])
+        if last is history or (last and last.first == history.first and _is_prefix(last, history)):
+            self._histories[-1] = history, requests
+        else:
+            self._histories.append((history, []))
+        of_study, of_members = set(), set()
         for entry in certified.entries:
-            payload, is_disclosed = decode_audited_entry(entry), False
-            # Nodes ignore an entry that is committed a second time, so duplicates are redacted.
-            if isinstance(payload, GlobalModel):
-                is_disclosed = (
-                    entry.index > start
-                    and models.get(_version_key(payload)) == payload
-                    and _version_key(payload) not in signed
-                )
-                if is_disclosed:
-                    signed.add(_version_key(payload))
-            elif (
-                isinstance(payload, SignedRequest)
-                and (request := decode_site_request(payload)).request not in seen_requests
-            ):
-                seen_requests.add(request.request)
-                is_disclosed = entry.index == start or (entry.index > start and _is_decision(request, study))
-                if is_disclosed:
-                    decided[request.by] = not isinstance(request.change, SetApproval) or request.change.approves
-            items.append(entry if is_disclosed else hash_entry(entry))
-        if any(isinstance(each, Entry) for each in items):
-            steps.append({"history": len(histories) - 1, **_encode_segment(certified.before, items, certified.proof)})
-    unsigned_decisions = {site: approves for site, approves in sites.items() if decided.get(site) != approves}
-    study_json = msgspec.json.encode(study, order="sorted")
-    content = {
-        "format": FORMAT,
-        "cluster": cluster,
-        "study": study_json.decode(),
-        "certificates": [_base64(each) for each in certificates],
-        "histories": [_encode_history(history) for history in histories],
-        "steps": steps,
-        "contradictions": [
-            [_encode_certificate(first), _encode_certificate(second)] for first, second in stored.equivocations
-        ],
-        "unsigned": {"sites": unsigned_decisions, "versions": _inherited_versions(lineage, signed)},
-    }
-    return msgspec.json.encode(content)
+            if (audited := decode_audited_entry(entry)) is None:
+                continue
+            study, payload, _ = audited
+            if isinstance(payload, SiteRequest):
+                if payload.request in self._seen_requests:
+                    continue  # nodes ignore an entry that is committed a second time
+                self._seen_requests.add(payload.request)
+            if payload is None:
+                is_voter_change = any(change.entry.index == entry.index for change in history.changes)
+                if not is_voter_change and decode_membership(entry).is_anchored:
+                    of_members.add(entry.index)
+            elif study is None:
+                of_members.add(entry.index)
+            elif study == self._request.study.name and self._add(payload, entry.index):
+                of_study.add(entry.index)
+        return of_study, of_members
+
+    def _add(self, payload: GlobalModel | SiteRequest, index: Index) -> bool:
+        """Add an entry that has the study's name, and return whether it belongs to this study."""
+        if index < self._start:
+            return False
+        if isinstance(payload, GlobalModel):
+            return self._add_version(payload)
+        change = payload.change
+        if index == self._start or (isinstance(change, SetApproval) and change.digest == self._digest):
+            self._decided[payload.by] = not isinstance(change, SetApproval) or change.approves
+            return True
+        return False
+
+    def _add_version(self, model: GlobalModel) -> bool:
+        key, previous = _version_key(model), self._previous
+        if (applied := self._lineage.get(key)) is not None:  # it may lack details of its metrics
+            is_applied = (applied.term, applied.round, applied.digest) == (model.term, model.round, model.digest)
+        else:
+            is_after_start = bool(self._start) or model.committed_at >= self._request.started[1]
+            is_fork = previous is not None and model.version == previous.version + 1 and model.base != previous.digest
+            is_ours = is_after_start and (model.study_digest or self._digest) == self._digest
+            is_applied = is_ours and not is_fork and not model.is_tally and key < self._newest
+        if not is_applied or (previous is not None and key <= _version_key(previous)):
+            return False
+        if previous is None or previous.term // RECOVERY_TERM_STEP != model.term // RECOVERY_TERM_STEP:
+            self._inherited += self._versions_between(previous, key)
+        self._previous = model
+        return True
+
+    def _versions_between(self, previous: GlobalModel | None, end: tuple[int, bool]) -> list[GlobalModel]:
+        """Return the consecutive versions in memory that lead up to ``end``.
+
+        Only those that the cluster inherited when it was bootstrapped are legitimately unsigned: release 0.1 created
+        them, or they were uncommitted when a disaster recovery began. Any other unsigned version is left out: it has
+        lost its signatures, and an auditor must see the gap.
+        """
+        versions, version = [], end[0] - (not end[1])
+        while (version, False) in self._lineage and (previous is None or version > previous.version):
+            versions.append(self._lineage[version, False])
+            version -= 1
+        return versions[::-1]
+
+    def remaining_fields(self) -> Json:
+        """Return the fields that are known only after ``steps``."""
+        request, archived, unsigned = self._request, self._stored.certificates, self._inherited
+        if self._previous is None and self._lineage:
+            unsigned = [*self._versions_between(None, self._newest), self._lineage[self._newest]]
+        sites = {site: approves for site, approves in request.sites.items() if self._decided.get(site) != approves}
+        certificates = {**archived, **dict.fromkeys(request.certificates, False)}
+        return {
+            "certificates": [_base64(der) for der, is_ca in certificates.items() if not is_ca],
+            "authorities": [_base64(der) for der, is_ca in certificates.items() if is_ca],
+            "histories": [{**_encode_history(history), "requests": requests} for history, requests in self._histories],
+            "contradictions": self._equivocations,
+            "unsigned": {"sites": sites, "versions": unsigned},
+            "membership": request.membership,
+        }
 
 
-def _inherited_versions(lineage: Sequence[GlobalModel], signed: Container[tuple[int, bool]]) -> list[GlobalModel]:
-    """Return the versions that are legitimately unsigned, because the cluster inherited them when it was bootstrapped.
-
-    Release 0.1 created them, or they were uncommitted when a disaster recovery began. Any other unsigned version is
-    left out: it will either reach the store soon, or has lost its signatures, and then an auditor must see the gap.
-    """
-    inherited: list[GlobalModel] = []
-    gap: list[GlobalModel] = []
-    previous_generation = None
-    for model in lineage:
-        if _version_key(model) not in signed:
-            gap.append(model)
-            continue
-        generation = model.term // RECOVERY_TERM_STEP
-        if generation != previous_generation:
-            inherited += gap
-        gap, previous_generation = [], generation
-    return gap if previous_generation is None else inherited
+def _is_prefix(earlier: VoterHistory, later: VoterHistory) -> bool:
+    return [each.entry for each in earlier.changes] == [each.entry for each in later.changes[: len(earlier.changes)]]
 
 
 def _version_key(model: GlobalModel) -> tuple[int, bool]:
     return model.version, model.is_tally
 
 
-def _find_start(stored: StoredEvidence, study: Study, started: tuple[NodeName, float]) -> Index:
-    """Return the log index of the request that started the study, or 0 if this node does not have it."""
-    for _, certified in stored.segments:
-        for entry in certified.entries:
-            if isinstance(payload := decode_audited_entry(entry), SignedRequest):
-                request = decode_site_request(payload)
-                is_start = isinstance(request.change, StartStudy) and request.change.study == study
-                if is_start and (request.by, payload.at) == started:
-                    return entry.index
-    return 0
+def _redact(certified: CertifiedEntries, disclosed: set[Index]) -> Json:
+    items = (entry if entry.index in disclosed else hash_entry(entry) for entry in certified.entries)
+    return _encode_segment(certified.before, items, certified.proof)
 
 
-def _is_decision(request: SiteRequest, study: Study) -> bool:
-    change = request.change
-    return isinstance(change, SetApproval) and (change.study, change.digest) == (study.name, study.digest)
-
-
-def _encode_history(history: VoterHistory) -> dict[str, Any]:
+def _encode_history(history: VoterHistory) -> Json:
     changes = [_encode_segment(change.before, [change.entry, *change.then], change.proof) for change in history.changes]
     return {"first": _base64(encode_membership(history.first)), "changes": changes}
 
 
-def _encode_segment(before: LogPoint, entries: Iterable[Entry | Hash], qc: QuorumCertificate) -> dict[str, Any]:
+def _encode_segment(before: LogPoint, entries: Iterable[Entry | Hash], qc: QuorumCertificate) -> Json:
     """Encode consecutive entries (some redacted to hashes) and the commit certificate of the last one."""
     return {
         "before": {"index": before.index, "chain": before.chain.hex()},
@@ -156,7 +224,7 @@ def _encode_segment(before: LogPoint, entries: Iterable[Entry | Hash], qc: Quoru
     }
 
 
-def _encode_certificate(qc: QuorumCertificate) -> dict[str, Any]:
+def _encode_certificate(qc: QuorumCertificate) -> Json:
     signatures = {node: _base64(signature) for node, signature in qc.signatures.items()}
     return {"claim": _base64(encode_vote(qc.claim)), "signatures": signatures}
 

@@ -1,33 +1,56 @@
-"""Append-only store of audit evidence: the committed log entries that concern studies, with their commit certificates.
+"""Append-only store of audit evidence: committed entries about studies and members, with their commit certificates.
 
 The entries are copied here because the consensus log is compacted. No node depends on this file to operate: if a crash
-destroys its tail, the log delivers those entries again.
+destroys its tail, the log delivers those entries again. A study's entries stay until it is deleted, so the file is
+never read into memory as a whole.
 """
 
 import contextlib
 import logging
+import mmap
 import os
 import threading
-from collections import deque
-from collections.abc import Iterator
+from collections import Counter, deque
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import NamedTuple, TypeGuard
+from typing import BinaryIO, NamedTuple, cast
 
 import msgspec
 
-from appliance.common.ids import StudyName, Version
+from appliance.common.errors import StateError
+from appliance.common.ids import NodeName, StudyName
 from appliance.common.model_metadata import GlobalModel
-from appliance.protocol.log_entries import EntryPayload, decode_entry_payload
-from appliance.protocol.operator_requests import SetApproval, SignedRequest, StartStudy, decode_site_request
+from appliance.evidence.certificates import CertificateArchive
+from appliance.evidence.files import read_frames, write_stream
+from appliance.protocol.log_entries import decode_entry_payload
+from appliance.protocol.operator_requests import (
+    AcceptAnchors,
+    AddMember,
+    AdmitMember,
+    Demote,
+    Promote,
+    RemoveMember,
+    SetApproval,
+    SignedRequest,
+    SiteRequest,
+    StartStudy,
+    UpdateMember,
+    decode_site_request,
+)
 from appliance.raft.hard_state import VoterHistory
 from appliance.raft.messages import Entry, Index, QuorumCertificate, Record
 from appliance.raft.ready import CertifiedEntries
-from appliance.rounds.lineage import MAX_ENTRIES
 from appliance.storage import wal
-from appliance.storage.files import quarantine, read_if_exists, state_error, write_atomically, write_fully
+from appliance.storage.files import quarantine, require_space, state_error, write_fully
 
-TRIM_AFTER = MAX_ENTRIES
-"""The number of frames appended between two trims of the file. A trim removes the oldest model versions."""
+MIN_TRIM_BYTES = 2**20
+TRIM_FRACTION = 0.25
+"""The file is rewritten without deleted studies once they take up this part of it, and ``MIN_TRIM_BYTES``."""
+_COPY_BYTES = 2**20
+_MEMBERSHIP_REQUESTS = (AddMember, AdmitMember, RemoveMember, UpdateMember, Promote, Demote, AcceptAnchors)
+
+Start = tuple[NodeName, float]
+"""The site that started a study, and the Unix time. They distinguish it from a deleted study of the same name."""
 
 _log = logging.getLogger(__name__)
 
@@ -46,94 +69,239 @@ class _Frame(Record, frozen=True):
     contradiction: tuple[QuorumCertificate, QuorumCertificate] | None = None
 
 
+class AuditedEntry(NamedTuple):
+    """A log entry that an audit needs.
+
+    Attributes:
+        study: None for a membership, or a request to change it.
+        payload: None for a membership.
+        at: the leader's time of a request.
+    """
+
+    study: StudyName | None
+    payload: GlobalModel | SiteRequest | None
+    at: float = 0.0
+
+
 class StoredEvidence(NamedTuple):
     """The contents of an evidence store, oldest first.
 
     Attributes:
-        segments: certified entries, each with the voter history that identifies its eligible signers.
-        equivocations: pairs of conflicting quorum certificates. A node that signed both is Byzantine, or ran on an old
-            copy of its state.
+        records: certified entries, each with the voter history that identifies its eligible signers; and pairs of
+            conflicting quorum certificates. They are read from the file on demand.
+        starts: the log index of the request that started each study, including deleted ones.
+        certificates: see ``CertificateArchive``.
     """
 
-    segments: list[tuple[VoterHistory, CertifiedEntries]]
-    equivocations: list[tuple[QuorumCertificate, QuorumCertificate]]
+    records: Iterator[tuple[VoterHistory, CertifiedEntries] | tuple[QuorumCertificate, QuorumCertificate]]
+    starts: Mapping[tuple[StudyName, Start], Index]
+    certificates: Mapping[bytes, bool]
+
+
+class _Queued(NamedTuple):
+    frame: _Frame
+    studies: Mapping[StudyName, Start] | None = None
+    certificates: Sequence[bytes] = ()
 
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(_Frame)
 
 
-def decode_audited_entry(entry: Entry) -> EntryPayload | None:
-    """Decode an entry's payload. Return None if it is irrelevant to the audit of a study."""
-    payload = decode_entry_payload(entry.data) if entry.kind == "data" else None
-    if isinstance(payload, SignedRequest):
-        return payload if isinstance(decode_site_request(payload).change, StartStudy | SetApproval) else None
-    return payload if isinstance(payload, GlobalModel) else None
+def decode_audited_entry(entry: Entry) -> AuditedEntry | None:
+    """Decode an entry. Return None if it is irrelevant to an audit."""
+    if entry.kind != "data":
+        return AuditedEntry(None, None) if entry.kind == "members" else None
+    payload = decode_entry_payload(entry.data)
+    if isinstance(payload, GlobalModel):
+        return AuditedEntry(payload.study, payload)
+    if not isinstance(payload, SignedRequest):
+        return None
+    request = decode_site_request(payload)
+    match request.change:
+        case StartStudy(study):
+            return AuditedEntry(study.name, request, payload.at)
+        case SetApproval(name):
+            return AuditedEntry(name, request, payload.at)
+    return AuditedEntry(None, request, payload.at) if isinstance(request.change, _MEMBERSHIP_REQUESTS) else None
+
+
+def _audited_entries(frame: _Frame) -> dict[Index, AuditedEntry]:
+    entries = () if frame.stretch is None else frame.stretch.entries
+    return {entry.index: audited for entry in entries if (audited := decode_audited_entry(entry)) is not None}
+
+
+class _Summary:
+    """What the store needs to know of its file in order to append to it, and to decide when to trim it."""
+
+    def __init__(self) -> None:
+        self.size = 0
+        self.history: VoterHistory | None = None
+        self.last_index: Index = 0
+        self.starts: dict[tuple[StudyName, Start], Index] = {}
+        self._study_bytes: Counter[StudyName] = Counter()
+        self._bytes_before_start: dict[tuple[StudyName, Start], int] = {}
+
+    def add(self, frame: _Frame, size: int) -> None:
+        self.size += size
+        if frame.stretch is None:
+            return
+        self.history, self.last_index = frame.roll or self.history, frame.stretch.proof.claim.mark.index
+        entries = _audited_entries(frame)
+        for index, (study, payload, at) in entries.items():
+            if study is not None and isinstance(payload, SiteRequest) and isinstance(payload.change, StartStudy):
+                self.starts.setdefault((study, (payload.by, at)), index)
+                self._bytes_before_start.setdefault((study, (payload.by, at)), self._study_bytes[study])
+        studies = {each.study for each in entries.values()}
+        if frame.roll is None and len(studies) == 1 and (study := studies.pop()) is not None:
+            self._study_bytes[study] += size
+
+    def deleted_bytes(self, studies: Mapping[StudyName, Start]) -> int:
+        """Return a lower bound on the size of the frames for which ``is_needed`` is false."""
+        return sum(
+            self._bytes_before_start.get((name, studies[name]), 0) if name in studies else size
+            for name, size in self._study_bytes.items()
+        )
+
+    def is_needed(self, frame: _Frame, studies: Mapping[StudyName, Start]) -> bool:
+        """Return whether a frame concerns the members, or one of these studies."""
+        return (frame.roll is not None or frame.stretch is None) or any(
+            name is None or (name in studies and index >= self.starts.get((name, studies[name]), 0))
+            for index, (name, _, _) in _audited_entries(frame).items()
+        )
 
 
 class EvidenceStore:
-    """An append-only, thread-safe file of audit evidence. Raises StateError on I/O errors."""
+    """An append-only, thread-safe file of audit evidence. Raises StateError on I/O errors.
+
+    Only ``flush`` and ``read`` access the disk. The first call scans the whole file.
+    """
 
     def __init__(self, path: Path) -> None:
         self._path = path
         self._lock = threading.Lock()
-        self._queue: deque[tuple[CertifiedEntries, VoterHistory] | tuple[QuorumCertificate, QuorumCertificate]] = (
-            deque()
-        )
-        self._history: VoterHistory | None = None
-        self._last_index: Index = 0
-        self._frame_count = 0
-        content = read_if_exists(path) or b""
-        end = 0
-        for frame, frame_end in _parse(content):
-            if frame.stretch is not None:
-                self._history, self._last_index = frame.roll or self._history, frame.stretch.proof.claim.mark.index
-            self._frame_count, end = self._frame_count + 1, frame_end
-        if end < len(content):
-            self._truncate_tail(content, end)
-        self._trim_at = max(self._frame_count, TRIM_AFTER) + TRIM_AFTER
+        self._queue: deque[_Queued] = deque()
+        self._loaded: tuple[_Summary, CertificateArchive] | None = None
 
-    def _truncate_tail(self, content: bytes, end: int) -> None:
-        """Truncate the unreadable tail. Unless it is just a torn write, quarantine the whole file first."""
-        if wal.has_other_version(content, end) or not wal.is_torn(content, end):
-            quarantined = quarantine(self._path).name
-            _log.warning(
-                "%s is unreadable from byte %d; the whole file is preserved as %s", self._path, end, quarantined
-            )
-        write_atomically(self._path, content[:end])
+    def add(
+        self,
+        certified: CertifiedEntries,
+        history: VoterHistory,
+        studies: Mapping[StudyName, Start] | None = None,
+        certificates: Sequence[bytes] = (),
+    ) -> None:
+        """Queue committed entries for ``flush``, which stores them if they are new and an audit needs them.
 
-    def add(self, certified: CertifiedEntries, history: VoterHistory) -> None:
-        """Queue committed entries for ``flush``, which stores them if they are new and concern a study."""
-        self._queue.append((certified, history))
+        Args:
+            studies: all studies that exist after these entries. The evidence of others may be discarded.
+            certificates: the shared CAs, and the node certificates that verify the signatures (DER).
+        """
+        self._queue.append(_Queued(_Frame(history, certified), studies, certificates))
 
     def add_equivocation(self, first: QuorumCertificate, second: QuorumCertificate) -> None:
         """Queue two conflicting quorum certificates for ``flush``."""
-        self._queue.append((first, second))
+        self._queue.append(_Queued(_Frame(contradiction=(first, second))))
 
     def flush(self) -> None:
-        """Write the queued items in order. Raises StateError; the next call retries."""
-        with self._lock:
-            while self._queue:
-                match self._queue[0]:
-                    case CertifiedEntries() as certified, VoterHistory() as history:
-                        self._write_entries(certified, history)
-                    case QuorumCertificate() as first, QuorumCertificate() as second:
-                        self._append(wal.encode_frame(_encoder.encode(_Frame(contradiction=(first, second)))))
-                self._queue.popleft()
+        """Write the queued items in order, or leave them to the thread that is doing so. The next call retries."""
+        # Waiting for a scan or a trim would occupy all threads of the node's pool.
+        while self._queue and self._lock.acquire(blocking=False):
+            try:
+                self._write_queue()
+            finally:
+                self._lock.release()
 
-    def _write_entries(self, certified: CertifiedEntries, history: VoterHistory) -> None:
-        new_entries = certified.after(self._last_index)
-        if new_entries is None or not any(map(decode_audited_entry, new_entries.entries)):
+    @contextlib.contextmanager
+    def read(self) -> Iterator[StoredEvidence]:
+        """Open the contents, including what is queued. Later appends and trims do not affect them."""
+        with contextlib.ExitStack() as stack:
+            with self._lock:
+                with contextlib.suppress(StateError):  # a full disk must not prevent an export
+                    self._write_queue()
+                summary, archive = self._load()
+                frames = _parse(stack.enter_context(self._open()), summary.size) if summary.size else iter(())
+                stored = StoredEvidence(self._records(frames, summary.size), dict(summary.starts), archive.certificates)
+            with contextlib.suppress(StateError):
+                self.flush()  # what other threads have left to this one
+            yield stored
+
+    def _records(
+        self, frames: Iterator[tuple[_Frame, int]], size: int
+    ) -> Iterator[tuple[VoterHistory, CertifiedEntries] | tuple[QuorumCertificate, QuorumCertificate]]:
+        history: VoterHistory | None = None
+        for frame in self._all_of(frames, size):
+            history = frame.roll or history
+            if frame.contradiction is not None:
+                yield frame.contradiction
+            if frame.stretch is not None and history is not None:
+                yield history, frame.stretch
+
+    def _all_of(self, frames: Iterator[tuple[_Frame, int]], size: int) -> Iterator[_Frame]:
+        """Yield the frames, and raise StateError if the file has been damaged since it was scanned."""
+        end = 0
+        for frame, end in frames:  # noqa: B007 - the last offset is used below
+            yield frame
+        if end < size:
+            raise StateError(f"{self._path} is damaged at byte {end}; restore it from a backup, or ask another member")
+
+    @contextlib.contextmanager
+    def _open(self) -> Iterator[BinaryIO]:
+        try:
+            with self._path.open("rb") as stream:
+                yield stream
+        except OSError as error:
+            raise state_error("read", self._path, error) from error
+
+    def _load(self) -> tuple[_Summary, CertificateArchive]:
+        if self._loaded is None:
+            summary = _Summary()
+            for leftover in self._path.parent.glob(f".{self._path.name}.*.tmp"):
+                with contextlib.suppress(OSError):
+                    leftover.unlink()
+            if self._path.exists():
+                with self._open() as stream:
+                    size = os.fstat(stream.fileno()).st_size
+                    for frame, end in _parse(stream, size):
+                        summary.add(frame, end - summary.size)
+                    if summary.size < size:
+                        self._truncate_tail(stream, summary.size)
+            self._loaded = summary, CertificateArchive(self._path.with_name(f"{self._path.name}-certificates.pem"))
+        return self._loaded
+
+    def _truncate_tail(self, stream: BinaryIO, end: int) -> None:
+        """Truncate the unreadable tail. Unless it is just a torn write, quarantine the whole file first."""
+        with mmap.mmap(stream.fileno(), 0, access=mmap.ACCESS_READ) as mapped:
+            content = cast("bytes", mapped)
+            is_torn = not wal.has_other_version(content, end) and wal.is_torn(content, end)
+        if is_torn:
+            os.truncate(self._path, end)
             return
-        self._append(
-            wal.encode_frame(_encoder.encode(_Frame(None if history == self._history else history, new_entries)))
-        )
-        self._history, self._last_index = history, new_entries.proof.claim.mark.index
-        self._frame_count += 1
-        if self._frame_count >= self._trim_at:
-            self._trim()
+        require_space(self._path.parent, end)
+        quarantined = quarantine(self._path).name
+        _log.warning("%s is unreadable from byte %d; the whole file is preserved as %s", self._path, end, quarantined)
+        stream.seek(0)
+        write_stream(self._path, (stream.read(min(_COPY_BYTES, end - start)) for start in range(0, end, _COPY_BYTES)))
 
-    def _append(self, content: bytes) -> None:
+    def _write_queue(self) -> None:
+        while self._queue:
+            (summary, archive), (frame, studies, certificates) = self._load(), self._queue[0]
+            archive.add(certificates)
+            if frame.stretch is None:
+                self._append(frame, summary)
+            elif (entries := frame.stretch.after(summary.last_index)) is None:
+                studies = None  # the log is being replayed, so the file may have studies that these do not include
+            else:
+                frame = _Frame(None if frame.roll == summary.history else frame.roll, entries)
+                if _audited_entries(frame) or (frame.roll is not None and summary.history is not None):
+                    self._append(frame, summary)
+            self._queue.popleft()
+            threshold = max(MIN_TRIM_BYTES, TRIM_FRACTION * summary.size)
+            if studies is not None and (deleted := summary.deleted_bytes(studies)) >= threshold:
+                require_space(self._path.parent, summary.size - deleted)
+                self._trim(summary, studies)
+
+    def _append(self, frame: _Frame, summary: _Summary) -> None:
+        content = wal.encode_frame(_encoder.encode(frame))
         try:
             fd = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
             try:
@@ -148,54 +316,30 @@ class EvidenceStore:
                 os.close(fd)
         except OSError as error:
             raise state_error("write", self._path, error) from error
+        summary.add(frame, len(content))
 
-    def read(self) -> StoredEvidence:
-        """Return the contents of the file. Raises StateError."""
-        stored = StoredEvidence([], [])
-        history: VoterHistory | None = None
-        for frame, _ in _parse(read_if_exists(self._path) or b""):
-            history = frame.roll or history
-            if frame.contradiction is not None:
-                stored.equivocations.append(frame.contradiction)
-            if frame.stretch is not None and history is not None:
-                stored.segments.append((history, frame.stretch))
-        return stored
+    def _trim(self, summary: _Summary, studies: Mapping[StudyName, Start]) -> None:
+        """Rewrite the file without the entries of deleted studies."""
+        trimmed, (_, archive) = _Summary(), self._load()
 
-    def _trim(self) -> None:
-        """Rewrite the file without the model versions that are so old that their study's lineage has dropped them."""
-        stored = self.read()
-        newest: dict[StudyName, Version] = {}
-        for _, certified in stored.segments:
-            newest |= {
-                model.study: model.version
-                for model in map(decode_audited_entry, certified.entries)
-                if _is_version(model)
-            }
-        frames = [wal.encode_frame(_encoder.encode(_Frame(contradiction=pair))) for pair in stored.equivocations]
-        previous: VoterHistory | None = None
-        for history, certified in stored.segments:
-            payloads = [each for each in map(decode_audited_entry, certified.entries) if each is not None]
-            if all(_is_version(each) and each.version < newest[each.study] - MAX_ENTRIES for each in payloads):
-                continue
-            frames.append(
-                wal.encode_frame(_encoder.encode(_Frame(None if history == previous else history, certified)))
-            )
-            previous = history
-        write_atomically(self._path, frames)
-        self._frame_count, self._trim_at = len(frames), len(frames) + TRIM_AFTER
+        def needed_frames(stream: BinaryIO) -> Iterator[bytes]:
+            for frame in self._all_of(_parse(stream, summary.size), summary.size):
+                if summary.is_needed(frame, studies):
+                    content = wal.encode_frame(_encoder.encode(frame))
+                    trimmed.add(frame, len(content))
+                    yield content
+
+        self._loaded = None  # after an error, either file may be in place
+        with self._open() as stream:
+            write_stream(self._path, needed_frames(stream))
+        self._loaded = trimmed, archive
 
 
-def _is_version(payload: EntryPayload | None) -> TypeGuard[GlobalModel]:
-    return isinstance(payload, GlobalModel)
-
-
-def _parse(content: bytes) -> Iterator[tuple[_Frame, int]]:
+def _parse(stream: BinaryIO, size: int) -> Iterator[tuple[_Frame, int]]:
     """Yield each frame and its end offset, stopping at the first unreadable frame."""
-    payload, end = wal.decode_frame(content, 0)
-    while payload is not None:
+    for payload, end in read_frames(stream, size):
         try:
             frame = _decoder.decode(payload)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
             return
         yield frame, end
-        payload, end = wal.decode_frame(content, end)

@@ -5,6 +5,8 @@ import logging
 from collections.abc import Iterable, Mapping, Sequence
 from typing import assert_never
 
+from cryptography.hazmat.primitives.serialization import Encoding
+
 from appliance.common.absence_reasons import ABSENCE_TEXTS
 from appliance.common.errors import OperatorError, RemoteError, StateError
 from appliance.common.ids import Digest, Monotonic, NodeName, RequestId, Term, Version
@@ -164,7 +166,10 @@ class Dispatcher:
 
     def on_certified(self, certified: CertifiedEntries, voter_history: VoterHistory) -> None:
         """Consensus callback: store committed entries and their quorum certificate as audit evidence."""
-        self._services.evidence.add(certified, voter_history)
+        studies = {name: (each.started_by, each.started_at) for name, each in self._core.studies.by_name.items()}
+        authorities = [ca.public_bytes(Encoding.DER) for ca in self._services.credentials.trust.authorities]
+        certificates = [*authorities, *self._services.signer.certificates]
+        self._services.evidence.add(certified, voter_history, studies, certificates)
         self._executor.run_in_pool(self._services.evidence.flush, ignore)
 
     def on_equivocation(self, equivocation: Equivocation) -> None:

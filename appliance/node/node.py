@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import logging
 import shutil
-from collections.abc import AsyncIterable, Callable, Collection
+from collections.abc import AsyncIterable, Callable, Collection, Iterator
 
 import msgspec
 
@@ -17,14 +17,14 @@ from appliance.common.zero_copy import Buffer
 from appliance.config.cluster_file import ClusterFile, encode_file
 from appliance.config.config import Config
 from appliance.config.reload import merge_reloadable
-from appliance.evidence.export import build_evidence
+from appliance.evidence.export import ExportRequest, export_evidence, report_membership
 from appliance.exchange.job_dependencies import KeyPool
 from appliance.node.core import NodeCore
 from appliance.node.dispatcher import Dispatcher
 from appliance.node.handlers.operator_requests import members_view
 from appliance.node.monitoring.history import ElectionHistory
 from appliance.node.monitoring.log_events import ProblemLogger, SlowWaitLogger
-from appliance.node.monitoring.membership import change_view, pending_requests, trust_notice
+from appliance.node.monitoring.membership import add_membership, change_view, pending_requests, trust_notice
 from appliance.node.monitoring.peer_reports import build_node_report
 from appliance.node.monitoring.round_estimates import RoundEstimator
 from appliance.node.monitoring.stall_detection import (
@@ -143,6 +143,7 @@ class RunningNode:
             stalls=self._study_stalls.stalls,
             slow_rounds={name: self._estimator.slow_round(each) for name, each in self._core.studies.by_name.items()},
         )
+        status = add_membership(status, self._services.consensus.status().membership, self._core.studies)
         return msgspec.structs.replace(self._first_seen.add_durations(status, now), overdue_s=self._overdue_s)
 
     def _own_report(self, disk: DiskView | None) -> NodeReport:
@@ -275,26 +276,26 @@ class RunningNode:
         return digest, content
 
     async def evidence(self, study: StudyName) -> bytes:
-        """Export the audit evidence for a study's models. Raises OperatorError if there is none."""
+        """Return all of ``evidence_chunks`` at once."""
+        return await asyncio.to_thread(b"".join, self.evidence_chunks(study))
+
+    def evidence_chunks(self, study: StudyName) -> Iterator[bytes]:
+        """Export a study's audit evidence. Iterate on another thread. Raises OperatorError if there is none."""
         state = self._core.studies.by_name.get(study)
         if state is None:
             raise OperatorError(f"there is no study {study[:100]}; see p2pfl-node study list")
         if self._config.consensus.engine == "raftos":
             raise OperatorError('there is no evidence: with consensus.engine = "raftos", entries are not signed')
-        lineage, sites, certificates = state.lineage.entries, dict(state.approvals), self._services.signer.certificates
-
-        def export() -> bytes:
-            return build_evidence(
-                state.study,
-                lineage,
-                sites,
-                stored=self._services.evidence.read(),
-                certificates=certificates,
-                cluster=self._config.cluster.name,
-                started=(state.started_by, state.started_at),
-            )
-
-        return await asyncio.to_thread(export)
+        request = ExportRequest(
+            self._config.cluster.name,
+            state.study,
+            (state.started_by, state.started_at),
+            state.lineage.entries,
+            dict(state.approvals),
+            report_membership(self._core.studies),
+            self._services.signer.certificates,
+        )
+        return export_evidence(request, self._services.evidence)
 
     def resign(self) -> str | None:
         """Ask the leader to transfer leadership. Return the reason if that is not possible, else None."""

@@ -68,7 +68,15 @@ def admin_routes(backend: BackendSlot) -> list[web.RouteDef]:
     async def evidence(request: web.Request) -> web.Response:
         study = request.query.get("study", "")
         async with _audited(request, f"reads the evidence of the study {study[:100]}"):
-            return json_response(await backend.node.evidence(study))
+            remaining = backend.node.evidence_chunks(study)
+            first = await asyncio.to_thread(next, remaining, b"")  # so that an early error becomes the response
+
+        async def chunks(chunk: bytes) -> AsyncIterator[bytes]:
+            while chunk:
+                yield chunk
+                chunk = await asyncio.to_thread(next, remaining, b"")
+
+        return web.Response(body=chunks(first), content_type="application/json")
 
     async def upload_model(request: web.Request) -> web.Response:
         chunks, size = request.content.iter_chunked(CHUNK_BYTES), request.content_length or 0

@@ -1,7 +1,9 @@
 """Client for the operator API of a local node, over the Unix socket in its state directory."""
 
+import contextlib
 import http.client
 import urllib.parse
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -108,6 +110,17 @@ class NodeApi:
         """Return a study's audit evidence."""
         return self.get(f"/v1/evidence{_study_query(study)}", LONG_TIMEOUT_S)
 
+    def evidence_chunks(self, study: StudyName) -> Iterator[bytes]:
+        """Yield a study's audit evidence, which may be too large for memory. Raises if it ends prematurely."""
+        with self._open("GET", f"/v1/evidence{_study_query(study)}", None, LONG_TIMEOUT_S) as response:
+            if response.status != http.client.OK:
+                error = NodeGoneError if response.status == http.client.SERVICE_UNAVAILABLE else OperatorError
+                raise error(_error_message(response.status, response.read()))
+            try:
+                yield from iter(lambda: response.read(2**20), b"")
+            except http.client.IncompleteRead:
+                raise OperatorError("the node did not send all of the evidence; see its log") from None
+
     def start_study(self, study: Study, initial: bytes | None) -> None:
         """Start a study on the cluster. ``initial`` is its initial model, if the study names a file."""
         query = ""
@@ -134,11 +147,18 @@ class NodeApi:
     def _request(
         self, method: str, path: str, content: bytes | None = None, timeout_s: float = TIMEOUT_S
     ) -> tuple[int, bytes]:
+        with self._open(method, path, content, timeout_s) as response:
+            return response.status, response.read()
+
+    @contextlib.contextmanager
+    def _open(
+        self, method: str, path: str, content: bytes | None, timeout_s: float
+    ) -> Iterator[http.client.HTTPResponse]:
         connection = UnixConnection(self.state / SOCKET_NAME, timeout_s)
         try:
             connection.request(method, path, content)
-            response = connection.getresponse()
-            return response.status, response.read()
+            with connection.getresponse() as response:
+                yield response
         except PermissionError:
             raise OperatorError(
                 f"permission denied for the node at {self.state}: {permission_hint(self.state)}"

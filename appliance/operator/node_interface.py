@@ -53,8 +53,8 @@ class NodeBackend(Protocol):
     async def find_model(self, which: str, study: StudyName | None = None) -> tuple[Digest, Buffer]:
         """Return a committed model by version or digest. Raises OperatorError if this node does not store it."""
 
-    async def evidence(self, study: StudyName) -> bytes:
-        """Return a study's audit evidence as JSON. Raises OperatorError."""
+    def evidence_chunks(self, study: StudyName) -> Iterator[bytes]:
+        """Return a study's audit evidence as JSON. Iterating reads from disk. Raises OperatorError."""
 
     def resign(self) -> str | None:
         """Ask the leader to resign. Return an error message if the request cannot be made, otherwise None."""

@@ -330,6 +330,28 @@ def test_withheld_refusal_is_undetected_but_counted_as_omitted_entry(log: Eviden
     assert re.search(r"entry 7, .*omits 1 entries", assumed)
 
 
+def test_versions_that_0_2_trimmed_are_reported_as_missing(log: EvidenceBuilder) -> None:
+    log.ready().version().version().version().version().version()
+    del log.steps[5:7]  # version 0 stays, as it did if it shared its certificate with an approval
+    files, root = (log.write(), log.folder / "ca.pem", []), RootOfTrust([FOUR_NODES])
+    report = "\n".join(check(*files, retained=3, root=root))
+    assert re.search(r"verified: versions 3 to 5.*\nMISSING: versions before 3", report)
+    with pytest.raises(VerificationError, match="versions 1 to 2 are missing"):
+        check(*files, retained=4, root=root)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_reads_any_layout_of_the_json_and_rejects_a_truncated_file(log: EvidenceBuilder, encoding: str) -> None:
+    expected, file, ca = check(log.ready().write(), log.folder / "ca.pem", []), log.write(), log.folder / "ca.pem"
+    text = json.dumps(dict(reversed(json.loads(file.read_text()).items())), indent=5000)
+    file.write_text(text, encoding)
+    assert check(file, ca, []) == expected
+    for damaged in (text[:-1], text[: len(text) // 2], text + "{}", ""):
+        file.write_text(damaged, encoding)
+        with pytest.raises(VerificationError, match="incomplete"):
+            check(file, ca, [])
+
+
 def test_other_request_type_is_not_accepted_as_approval(log: EvidenceBuilder) -> None:
     log.start().request("node1", SetStudyState("loans", "pause"))
     with pytest.raises(VerificationError, match=r"entry \d+ .*another study"):
@@ -373,7 +395,7 @@ def test_incomplete_root_of_trust_options_fail_without_traceback(log: EvidenceBu
 def test_evidence_command_accepts_root_of_trust_options(log: EvidenceBuilder, monkeypatch: pytest.MonkeyPatch) -> None:
     config = create_cluster(log.folder / "c", ClusterPlan(nodes=4))[0]
     (config.parent / "tls/ca.pem").write_bytes((log.folder / "ca.pem").read_bytes())
-    monkeypatch.setattr(NodeApi, "evidence", lambda *_: log.write().read_bytes())
+    monkeypatch.setattr(NodeApi, "evidence_chunks", lambda *_: [log.write().read_bytes()])
     log.ready()
 
     def call(*options: str) -> tuple[int, bool]:

@@ -1,4 +1,4 @@
-"""The evidence store survives crashes, a full disk and files from other versions, and its size is bounded."""
+"""The evidence store survives crashes, a full disk and files from other versions, and drops deleted studies only."""
 
 import errno
 import os
@@ -7,7 +7,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from appliance.common.errors import DiskFullError
+from appliance.common.errors import DiskFullError, StateError
 from appliance.common.ids import compute_digest
 from appliance.common.model_metadata import GlobalModel
 from appliance.evidence import store
@@ -49,7 +49,12 @@ def add(evidence: EvidenceStore, segment: CertifiedEntries, history: VoterHistor
 
 
 def stored_segments(path: Path) -> list[CertifiedEntries]:
-    return [segment for _, segment in EvidenceStore(path).read().segments]
+    return [segment for _, segment in records(EvidenceStore(path))]
+
+
+def records(evidence: EvidenceStore) -> list:
+    with evidence.read() as stored:
+        return list(stored.records)
 
 
 def test_restart_neither_duplicates_nor_loses_entries(tmp_path: Path) -> None:
@@ -105,21 +110,33 @@ def test_store_resumes_without_gap_after_disk_full(tmp_path: Path, monkeypatch: 
     assert stored_segments(path) == segments[1:], "the failed write leaves no gap"
 
 
-def test_trimming_drops_old_versions_and_keeps_equivocation_proofs(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(store, "MAX_ENTRIES", 10)
-    monkeypatch.setattr(store, "TRIM_AFTER", 10)
-    path = tmp_path / "evidence"
-    evidence = EvidenceStore(path)
+def test_trimming_drops_deleted_studies_only(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(store, "MIN_TRIM_BYTES", 1000)
+    evidence = EvidenceStore(tmp_path / "evidence")
     equivocation = make_segments(1)[0].proof, make_segments(2)[1].proof
     evidence.add_equivocation(*equivocation)
-    for segment in make_segments(100):
+    kept, deleted = make_segments(101)[1:], make_segments(100, "deleted")[1:]
+    segments = [*kept[:30], *deleted[30:], kept[100]]
+    studies = {"digits": ("a", 0.0), "deleted": ("a", 0.0)}
+    for segment in segments[:-1]:
+        evidence.add(segment, HISTORY, studies)
+    evidence.add(segments[0], HISTORY, {})  # a replay after a restart says nothing about later studies
+    with evidence.read() as before:
+        evidence.add(segments[-1], HISTORY, {"digits": ("a", 0.0)})
+        evidence.flush()
+        assert list(before.records) == [equivocation, *((HISTORY, each) for each in segments[:-1])]
+    assert records(evidence) == [equivocation, *((HISTORY, each) for each in (*kept[:30], kept[100]))]
+    assert [each.name for each in tmp_path.iterdir()] == ["evidence"]
+
+
+def test_damage_after_the_start_fails_the_export(tmp_path: Path) -> None:
+    path = tmp_path / "evidence"
+    evidence = EvidenceStore(path)
+    for segment in make_segments(3):
         add(evidence, segment)
-    contents = evidence.read()
-    assert contents.equivocations == [equivocation]
-    assert contents.segments[-1] == (HISTORY, make_segments(100)[-1])
-    assert 10 <= len(contents.segments) <= 30
+    path.write_bytes(path.read_bytes()[:-1] + b"?")
+    with pytest.raises(StateError, match="damaged"):
+        records(evidence)
 
 
 def test_each_segment_is_stored_with_its_voter_history(tmp_path: Path) -> None:
@@ -127,4 +144,4 @@ def test_each_segment_is_stored_with_its_voter_history(tmp_path: Path) -> None:
     first, second, third = make_segments(3)[1:]
     for segment, history in [(first, HISTORY), (second, HISTORY), (third, other_history)]:
         add(evidence, segment, history)
-    assert evidence.read().segments == [(HISTORY, first), (HISTORY, second), (other_history, third)]
+    assert records(evidence) == [(HISTORY, first), (HISTORY, second), (other_history, third)]

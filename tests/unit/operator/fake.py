@@ -2,7 +2,7 @@
 
 import contextlib
 import os
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import msgspec
@@ -162,9 +162,9 @@ class FakeNode:
                 return each.digest, self.bytes[each.digest]
         raise OperatorError(f"version {which} is not stored on this node")
 
-    async def evidence(self, study: StudyName) -> bytes:
+    def evidence_chunks(self, study: StudyName) -> Iterator[bytes]:
         self._raise_if_refusing()
-        return msgspec.json.encode({"study": study})
+        return iter([msgspec.json.encode({"study": study})])
 
     def resign(self) -> str | None:
         self.resign_calls += 1
