@@ -1,5 +1,6 @@
 """``p2pfl-node member``: founds a cluster, and lists and changes its membership."""
 
+import textwrap
 from pathlib import Path
 
 import click
@@ -16,6 +17,7 @@ from appliance.common.settings import Member
 from appliance.config.config import load
 from appliance.operator.client import NodeApi
 from appliance.operator.formatting import format_member_change, format_member_request
+from appliance.operator.views import MembersView
 from appliance.protocol.operator_requests import EnableBft, Finalize
 
 
@@ -39,18 +41,27 @@ def list_(file: Path) -> None:
                 click.echo(f"{'':15} {members.fingerprints[name]}")
     if members.cluster_fingerprint:
         click.echo(f"\nCluster fingerprint: {members.cluster_fingerprint}")
+    # With a shared CA, scripts for release 0.2 expect nothing but the members on standard output.
+    _echo_changes(members, err=not members.fingerprints)
+
+
+def _echo_changes(members: MembersView, *, err: bool) -> None:
     if members.requests:
-        click.echo("\nPending requests")
+        click.echo("\nPending requests", err=err)
     for request in members.requests:
-        for line in format_member_request(request):
-            echo_wrapped(line.strip(), "    " if line.startswith(" ") else "  ")
+        text, *details = format_member_request(request)
+        echo_wrapped(text, "  ", err=err)
+        for line in details:
+            click.echo(f"    {line}", err=err)
     if members.changes:
-        click.echo("\nPast changes")
+        click.echo("\nPast changes", err=err)
     for change in members.changes:
-        echo_wrapped(format_member_change(change), "  ")
+        click.echo(
+            textwrap.fill(format_member_change(change), 79, initial_indent="  ", subsequent_indent="    "), err=err
+        )
     if members.trust_notice:
-        # Scripts read the members of a cluster with a shared CA from standard output, one per line.
-        echo_wrapped(f"Note: {members.trust_notice}", err=True)
+        click.echo(err=err)
+        echo_wrapped(members.trust_notice, err=err)
 
 
 def _format_member(name: NodeName, address: Member, state: str) -> str:

@@ -32,6 +32,7 @@ from appliance.config.cluster_file import MemberFile, read_member_file
 from appliance.config.config import Config, load
 from appliance.config.member_addresses import find_address_error
 from appliance.config.member_identity import MemberIdentity
+from appliance.config.toml import parse_toml, read_config_text
 from appliance.operator.client import NodeApi
 from appliance.operator.views import MemberRequestView, MembersView, Status
 from appliance.protocol.operator_requests import AddMember, AdmitMember, RemoveMember, UpdateMember
@@ -289,11 +290,21 @@ def update(*, file: Path, host: str | None, mesh_port: int | None, outbound_only
     if outbound_only and (host or mesh_port):
         raise click.UsageError("--outbound-only excludes --host and --mesh-port")
     config = load(file)
+    if outbound_only and _configured_listen(file) is not None:
+        raise OperatorError(f"{file}: remove network.listen first; an outbound-only node does not listen")
     api, name = NodeApi(config.state), config.node
+    identity = None if config.cluster.file is None else MemberIdentity(config.cluster.file.parent, name)
+    if new_key and identity is not None and not identity.consensus_key.exists():
+        identity.add_key()  # the node can't start without the file
+        raise OperatorError(f"{identity.consensus_key}: was missing; start the node, and run this command again")
     members = api.members()
     old = {**members.voters, **members.learners}.get(name)
     if old is None:
         raise OperatorError(f"{name} is not a member of the cluster")
+    if identity is not None and members.record is None:
+        raise OperatorError(
+            "the migration from the shared CA is pending; see p2pfl-node member list, and retry after it"
+        )
     if new_key and members.record is None:
         raise OperatorError("with a shared CA, the certificate's key signs the votes; replace it: p2pfl-node pki renew")
     if mesh_port and not host and old.is_outbound_only:
@@ -302,9 +313,8 @@ def update(*, file: Path, host: str | None, mesh_port: int | None, outbound_only
     new = Member(new_host, mesh_port or old.mesh_port, old.consensus_port)
     _check_address(members, name, new)
     record = msgspec.structs.replace(members.record or MemberRecord(""), address=new.address, accepts_shared_ca=False)
-    if new_key and config.cluster.file is not None:
-        key = MemberIdentity(config.cluster.file.parent, name).add_key()
-        record = msgspec.structs.replace(record, consensus_key=key)
+    if new_key and identity is not None:
+        record = msgspec.structs.replace(record, consensus_key=identity.add_key())
     commit_own_record(config, record)
     click.echo(f"{name}  {format_address(new)}")
     if record.anchor is not None:
@@ -316,11 +326,10 @@ def update(*, file: Path, host: str | None, mesh_port: int | None, outbound_only
 def commit_own_record(config: Config, record: MemberRecord) -> None:
     """Have the cluster commit this member's new record, and then write it to its member file. Raises OperatorError."""
     api = NodeApi(config.state)
-    before = api.members()
-    if before.record != record:
+    if not _has_record(api.members(), config.node, record):
         api.submit_request(UpdateMember(record))
     deadline = time.monotonic() + COMMIT_TIMEOUT_S
-    while not _has_record(before, api.members(), config.node, record):
+    while not _has_record(api.members(), config.node, record):
         if time.monotonic() >= deadline:
             raise OperatorError(
                 f"the change was requested, but not committed within {COMMIT_TIMEOUT_S:.0f} s; see p2pfl-node status, "
@@ -331,26 +340,31 @@ def commit_own_record(config: Config, record: MemberRecord) -> None:
         MemberIdentity(config.cluster.file.parent, config.node).save_record(record)
 
 
-def _has_record(before: MembersView, members: MembersView, name: NodeName, record: MemberRecord) -> bool:
+def _has_record(members: MembersView, name: NodeName, record: MemberRecord) -> bool:
     if record.anchor is not None:
         return members.record == record
-    return members.changes != before.changes and {**members.voters, **members.learners}.get(name) == parse_address(
-        record.address
-    )
+    # The view has the address in node.toml until the member has a record, which only its first update gives it.
+    has_record = any((change.kind, change.node) == ("updated", name) for change in members.changes)
+    return has_record and {**members.voters, **members.learners}.get(name) == parse_address(record.address)
 
 
 def _address_steps(file: Path, config: Config, new: Member) -> str:
     """Return what the operator must do so that the node listens at its new address."""
-    text = "The other members use the new address from now on."
-    if (listen := config.network.listen) is not None:
+    text, listen = "The other members use the new address from now on.", _configured_listen(file)
+    if listen is not None:
         is_same_port = split_host_port(listen)[1] == new.mesh_port
-        return f"{text} This node keeps listening on {listen} (network.listen)" + (
-            "."
-            if is_same_port or new.is_outbound_only
-            else f": forward port {new.mesh_port} to it, or change that key."
+        remedy = (
+            "" if is_same_port else f" Forward port {new.mesh_port} to it, or change that key and restart the node."
         )
-    port = f" on port {new.mesh_port}" if new.mesh_port != config.me.mesh_port else ""
-    steps = "restart this node" + ("" if new.is_outbound_only else f", so that it listens there{port}")
+        return f"{text} This node keeps listening on {listen} (network.listen).{remedy}"
     if load(file).me != new:
-        return f"{text} Set cluster.members.{config.node} to it in {file}, and {steps}."
-    return f"{text} Check the firewalls, and {steps}."
+        text += f" Set cluster.members.{config.node} in {file} to the host {new.host} and port {new.mesh_port}."
+    if new.is_outbound_only:
+        return f"{text} Restart the node, so that it stops listening."
+    return f"{text} Open port {new.mesh_port} in the firewall, and restart the node, so that it listens there."
+
+
+def _configured_listen(file: Path) -> str | None:
+    """Return ``network.listen`` as written in the file, without the default that follows from the address."""
+    network = parse_toml(read_config_text(file), file).get("network")
+    return network.get("listen") if isinstance(network, dict) else None

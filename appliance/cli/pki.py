@@ -5,19 +5,26 @@ from pathlib import Path
 
 import click
 from cryptography import x509
+from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
+from appliance.cli.member_options import echo_step, reporting_file_errors
 from appliance.cli.options import config_option
+from appliance.cli.pki_anchor import install_renewed, renewal_csr
 from appliance.common.errors import OperatorError
+from appliance.common.settings import Identity
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.config.config import load
+from appliance.config.cluster_file import member_file_path, read_cluster_file, read_member_file
+from appliance.config.config import Config, load
 from appliance.operator.client import NodeApi
+from appliance.pki.anchors import format_name, parse_authorities
 from appliance.pki.authority import Authority, certificate_pem, csr_pem, generate_key, key_pem
 from appliance.pki.ca_store import CaStore
+from appliance.pki.certificate_files import read_certificates
 from appliance.pki.certificates import X509_ERRORS, get_cluster_name, get_node_name
 from appliance.pki.identity import read_certificate
-from appliance.pki.trust_store import TrustStore
-from appliance.storage.files import write_atomically
+from appliance.pki.trust_store import TrustStore, split_crls
+from appliance.storage.files import read_if_exists, write_atomically
 from appliance.storage.secret_files import read_file, read_secret
 
 _FILE = click.Path(path_type=Path)
@@ -32,19 +39,50 @@ def pki() -> None:
 
 @pki.command(short_help="Show the node's certificate and trusted CAs.")
 @config_option
+@reporting_file_errors()
 def show(file: Path) -> None:
-    """Show the node's certificate and trusted CAs, with their expiry dates."""
+    """Show the node's certificate and trusted CAs, with their expiry dates and fingerprints."""
     config = load(file)
-    trust, stored_trust = TrustStore.read(config.identity.ca), config.state / "trust.pem"
+    if config.cluster.file is None:
+        _show_shared(config, config.identity)
+        return
+    _show_anchor(config, config.cluster.file)
+    if (shared := config.shared_identity) is not None and shared.ca.exists() and shared.certificate.exists():
+        click.echo("\nFrom the shared CA, in use until the migration is complete:")
+        _show_shared(config, shared)
+
+
+def _show_anchor(config: Config, cluster_file: Path) -> None:
+    files = config.own_identity
+    certificate = read_certificate(files.certificate)
+    trust = TrustStore.read_anchor(files.ca, config.node, certificate)
+    trust = trust.with_crls(split_crls(read_if_exists(config.state / "crls.pem") or b""))
+    for level, authority in enumerate(parse_authorities(trust.anchors[config.node])):
+        click.echo(f"{'Intermediate' if level else 'Root'} CA {format_name(authority.subject)}")
+        click.echo(f"  {_format_validity(authority)}\n{_format_digest(authority)}")
+    validity = "REVOKED, RENEW IT" if trust.is_revoked(certificate) else _format_validity(certificate)
+    click.echo(f"{config.node}: {validity}, {files.certificate}")
+    click.echo(f"  subject {format_name(certificate.subject)}\n  serial  {certificate.serial_number:x}")
+    member = read_member_file(member_file_path(cluster_file.parent, config.node))
+    click.echo(f"Member fingerprint:  {member.fingerprint}")
+    click.echo(f"Cluster fingerprint: {read_cluster_file(cluster_file).fingerprint}")
+
+
+def _format_digest(certificate: x509.Certificate) -> str:
+    return f"  SHA-256 {certificate.fingerprint(SHA256()).hex()}"
+
+
+def _show_shared(config: Config, files: Identity) -> None:
+    trust, stored_trust = TrustStore.read(files.ca), config.state / "trust.pem"
     revoked = (trust.merged(TrustStore.read(stored_trust)) if stored_trust.exists() else trust).revoked
     for authority in trust.authorities:
         click.echo(
             f"CA of {escape_unprintable(get_cluster_name(authority))}: {_format_validity(authority)}, "
-            f"{config.identity.ca}"
+            f"{files.ca}\n{_format_digest(authority)}"
         )
-    certificate = read_certificate(config.identity.certificate)
+    certificate = read_certificate(files.certificate)
     validity = "REVOKED, RENEW IT" if certificate.serial_number in revoked else _format_validity(certificate)
-    click.echo(f"{get_node_name(certificate)}: {validity}, {config.identity.certificate}")
+    click.echo(f"{get_node_name(certificate)}: {validity}, {files.certificate}")
 
 
 @pki.command()
@@ -152,29 +190,77 @@ def distribute(file: Path, revoked: Path) -> None:
 
 @pki.command()
 @config_option
-def renew(file: Path) -> None:
+@click.option("--ca", "folder", type=_FILE, help="CA directory. With it, the certificate is also issued and installed.")
+@reporting_file_errors()
+def renew(file: Path, folder: Path | None) -> None:
     """Generate a new key and signing request. The current key and certificate stay in use until pki install."""
     config = load(file)
-    key, request = _new_key_path(config.identity.private_key), config.identity.certificate.with_suffix(".csr")
+    if folder is not None:
+        _renew_with_ca(config, CaStore.open(folder))
+        return
+    key, request = _new_key_path(config.own_identity.private_key), _request_path(config)
     # An old CSR from ``pki csr`` may be overwritten: it is useless without its key.
     _require_absent(key)
     private_key = generate_key()
+    content = csr_pem(config.node, private_key) if config.cluster.file is None else renewal_csr(config, private_key)
     write_atomically(key, key_pem(private_key), 0o600)
-    write_atomically(request, csr_pem(config.node, private_key), 0o644)
+    write_atomically(request, content, 0o644)
+    if config.cluster.file is not None:
+        text = f"{request}: have your corporate CA issue it with the same subject, or your own root CA:"
+        echo_step(text, "pki", "issue", "--renew", "--ca", "CA_DIR", "--out", "new.pem", request.name, is_local=False)
+        echo_step("Then install the certificate, followed by any new intermediate CAs:", "pki", "install", "new.pem")
+        return
     click.echo(
         f"{request}: have the CA sign it: p2pfl-node pki issue --renew --ca CA_DIR --out new.pem {request.name}\n"
         f"then: p2pfl-node pki install --config {file} new.pem"
     )
 
 
+def _renew_with_ca(config: Config, ca_store: CaStore) -> None:
+    files, private_key = config.own_identity, generate_key()
+    if ca_store.authority.certificate not in read_certificates([files.ca]):
+        raise OperatorError(f"{ca_store.directory}: is not the CA in {files.ca}; nothing was changed")
+    certificate = ca_store.authority.issue(config.node, private_key.public_key(), host=config.me.host)
+    ca_store.record(certificate)
+    write_atomically(_new_key_path(files.private_key), key_pem(private_key), 0o600)
+    _install(config, [certificate], ca_store.directory)
+
+
 @pki.command()
 @config_option
 @click.argument("certificate", type=_FILE)
-def install(file: Path, certificate: Path) -> None:
-    """Install the renewed CERTIFICATE and its key. The running node reloads them automatically."""
+@click.argument("chain", type=_FILE, nargs=-1)
+@reporting_file_errors()
+def install(file: Path, certificate: Path, chain: tuple[Path, ...]) -> None:
+    """Install the renewed CERTIFICATE and its key. The running node reloads them automatically.
+
+    If a corporate CA has a new intermediate, give it as CHAIN (PEM, DER or PKCS #7). The cluster commits it first.
+    """
     config = load(file)
-    key = _new_key_path(config.identity.private_key)
-    renewed, content = read_certificate(certificate), read_secret(key)
+    is_shared = config.cluster.file is None
+    if is_shared and chain:
+        raise click.UsageError("a shared CA has no chain")
+    _install(
+        config, [read_certificate(certificate)] if is_shared else read_certificates([certificate, *chain]), certificate
+    )
+
+
+def _install(config: Config, certificates: list[x509.Certificate], source: Path) -> None:
+    files = config.own_identity
+    key = _new_key_path(files.private_key)
+    if config.cluster.file is None:
+        renewed = _install_shared(config, key, certificates[0], source)
+    else:  # a corporate CA may also renew the certificate of the current key
+        renewed = install_renewed(
+            config, config.cluster.file.parent, key if key.exists() else files.private_key, certificates
+        )
+    key.unlink(missing_ok=True)
+    _request_path(config).unlink(missing_ok=True)
+    click.echo(f"{files.certificate}: {_format_validity(renewed)}; a running node uses it within seconds")
+
+
+def _install_shared(config: Config, key: Path, renewed: x509.Certificate, source: Path) -> x509.Certificate:
+    content = read_secret(key)
     try:
         key_matches = load_pem_private_key(content, None).public_key() == renewed.public_key()
     except X509_ERRORS:
@@ -184,12 +270,16 @@ def install(file: Path, certificate: Path) -> None:
         or get_node_name(renewed) != config.node
         or TrustStore.read(config.identity.ca).find_issuer(renewed) is None
     ):
-        raise OperatorError(f"{certificate}: does not match this node's signing request or CA; nothing was changed")
+        raise OperatorError(f"{source}: does not match this node's signing request or CA; nothing was changed")
     write_atomically(config.identity.private_key, content, 0o600)
     write_atomically(config.identity.certificate, certificate_pem(renewed), 0o644)
-    key.unlink()
-    config.identity.certificate.with_suffix(".csr").unlink(missing_ok=True)
-    click.echo(f"{config.identity.certificate}: {_format_validity(renewed)}; a running node uses it within seconds")
+    return renewed
+
+
+def _request_path(config: Config) -> Path:
+    if config.cluster.file is None:
+        return config.identity.certificate.with_suffix(".csr")
+    return config.cluster.file.with_name(f"{config.node}.csr")
 
 
 def _new_key_path(path: Path) -> Path:

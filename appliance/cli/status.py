@@ -23,6 +23,8 @@ from appliance.operator.formatting import (
     describe_command,
     describe_study,
     format_duration,
+    format_member_change,
+    format_member_request,
     format_study_metric,
     format_time_left,
 )
@@ -81,7 +83,7 @@ def render(state: Status, *, brief: bool = False) -> RenderableType:
     # Use ``Text`` so that strings from a peer or the OS are not interpreted as markup.
     leader_text = "No leader." if state.leader is None else f"{state.leader} is the leader."
     leader_text = leader_text if state.is_member else f"{state.node} is not a member."
-    style = "bold red" if state.problems else "bold" if state.leader is None else "bold green"
+    style = "bold red" if state.problems else "bold" if state.leader is None or state.member_requests else "bold green"
     headline = Text.assemble((leader_text, "bold"), " ", (state.verdict, style))
     reporter = f"{state.node} of {state.cluster}"
     subtitle = Text(
@@ -98,6 +100,7 @@ def render(state: Status, *, brief: bool = False) -> RenderableType:
         counts,
         "",
         *_render_problems(state),
+        *_render_member_requests(state),
         _render_nodes(state),
         "",
         *studies,
@@ -112,6 +115,14 @@ def _render_problems(state: Status) -> Iterator[RenderableType]:
         yield Padding.indent(Text(problem.todo), 2)
         if problem.command:
             yield Padding.indent(Text.assemble(f"On {problem.on}: ", (with_config(problem.command), "bold")), 2)
+        yield ""
+
+
+def _render_member_requests(state: Status) -> Iterator[RenderableType]:
+    for request in state.member_requests:
+        text, *details = format_member_request(request)
+        yield Text(f"{text}.", style="yellow")
+        yield from (Padding.indent(Text(line), 2) for line in details)
         yield ""
 
 
@@ -197,6 +208,10 @@ def _render_details(state: Status, *, brief: bool) -> Table:
         grid.add_row("versions", ", ".join(f"{name} runs {version}" for name, version in versions.items()))
     for index, text in enumerate(state.outlook[:1] if brief else state.outlook):
         grid.add_row("" if index else "resilience", Text(text))
+    for index, change in enumerate(state.member_changes[-1:] if brief else state.member_changes):
+        grid.add_row("" if index else "membership", Text(format_member_change(change)))
+    if state.trust_notice and not brief:
+        grid.add_row("trust", Text(state.trust_notice))
     return grid
 
 

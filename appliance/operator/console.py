@@ -105,6 +105,7 @@ def _change_key(status: Status) -> object:
         *(status.peers, status.sites, status.faults, status.verdict, status.underway, status.outlook),
         *((problem.what, problem.stops) for problem in status.problems),
         *((study.name, study.text, study.approvals, study.metrics, study.notes) for study in status.studies),
+        *(status.member_requests, status.member_changes, status.trust_notice),
         None if status.progress is None else round(status.progress, 1),
     )
 

@@ -311,9 +311,9 @@ def as_sentence(text: str) -> str:
 
 
 def format_member_request(request: MemberRequestView) -> list[str]:
-    """Return a pending request's sentence, and indented lines with its fingerprint and command."""
-    fingerprint = [f"  fingerprint {request.fingerprint}"] if request.fingerprint else []
-    return [request.text, *fingerprint, *([f"  to agree: {request.command}"] if request.command else [])]
+    """Return a pending request's sentence, and lines with its fingerprint and command."""
+    fingerprint = [f"fingerprint {request.fingerprint}"] if request.fingerprint else []
+    return [request.text, *fingerprint, *([f"to agree: {request.command}"] if request.command else [])]
 
 
 def format_member_change(change: MemberChangeView) -> str:

@@ -121,6 +121,31 @@ class Node:
         """Return one row per study, with its state, its progress and the metrics of its best model."""
         return [study_row(details) for details in self._api.studies()]
 
+    def members(self) -> list[Row]:
+        """Return one row per member, with its address and, if it has its own trust anchor, its fingerprint."""
+        view = self._api.members()
+        return [
+            {
+                "node": name,
+                "host": None if address.is_outbound_only else address.host,
+                "port": None if address.is_outbound_only else address.mesh_port,
+                "votes": name in view.voters,
+                "fingerprint": view.fingerprints.get(name),
+            }
+            for name, address in sorted({**view.voters, **view.learners}.items())
+        ]
+
+    def member_requests(self) -> list[Row]:
+        """Return one row per pending membership change: who asked, how many more must, and the command."""
+        return [{**msgspec.structs.asdict(each), "by": ", ".join(each.by)} for each in self._api.members().requests]
+
+    def member_changes(self) -> list[Row]:
+        """Return one row per past membership change, oldest first, with the members that asked for it."""
+        return [
+            {**msgspec.structs.asdict(each), "by": ", ".join(each.by), "at": datetime.fromtimestamp(each.at, UTC)}
+            for each in self._api.members().changes
+        ]
+
     def models(self, study: str) -> list[Row]:
         """Return one row per model version of a study, oldest first."""
         return [model_row(entry) for entry in self._api.lineage(study)]

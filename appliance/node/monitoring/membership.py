@@ -2,10 +2,12 @@
 
 from collections.abc import Collection, Iterator
 
+import msgspec
+
 from appliance.common.absence_reasons import format_names
 from appliance.common.ids import NodeName
 from appliance.common.members import member_fingerprint
-from appliance.operator.views import MemberChangeView, MemberRequestKind, MemberRequestView
+from appliance.operator.views import MemberChangeView, MemberRequestKind, MemberRequestView, Status
 from appliance.raft.membership import Membership
 from appliance.rounds.membership_requests import MembershipEvent
 from appliance.rounds.study_state_machine import Studies
@@ -14,6 +16,8 @@ from appliance.validation.membership import deciding_members, may_remove, reques
 RECENT_S = 7 * 86_400.0
 """``status`` mentions a change for this long, so that an operator who looks once a week sees it."""
 MAX_RECENT_CHANGES = 5
+_LAST_DATE = 253_402_214_400.0
+"""9999-12-31. A leader may claim a later time, which ``datetime`` can't represent."""
 
 _CHANGE_TEXTS = {
     "added": "{node} was added at the request of {by}",
@@ -75,13 +79,27 @@ def change_view(event: MembershipEvent) -> MemberChangeView:
     has_left = event.kind == "removed" and event.node in event.by
     template = "{node} left at its own request" if has_left else _CHANGE_TEXTS[event.kind]
     text = template.format(node=event.node, by=format_names(event.by or ["nobody"]))
-    return MemberChangeView(event.kind, event.node, list(event.by), event.at, event.fingerprint, text)
+    return MemberChangeView(event.kind, event.node, list(event.by), min(event.at, _LAST_DATE), event.fingerprint, text)
 
 
-def recent_changes(studies: Studies, now: float) -> list[MemberChangeView]:
-    """Return the latest changes of the last week, oldest first."""
-    events = studies.member_requests.events[-MAX_RECENT_CHANGES:]
-    return [change_view(event) for event in events if event.at > now - RECENT_S]
+def add_membership(status: Status, membership: Membership, studies: Studies) -> Status:
+    """Return the status with the pending requests and recent changes. Its verdict mentions them."""
+    requests, events = pending_requests(membership, studies), studies.member_requests.events
+    recent = [event for event in events if event.at > status.at - RECENT_S]
+    # A member can change its own record often, which must not hide a removal or a recovery.
+    shown = sorted(recent, key=lambda event: event.kind not in ("updated", "demoted"))[-MAX_RECENT_CHANGES:]
+    verdict = status.verdict
+    if requests:
+        verdict += " A membership change is pending." if len(requests) == 1 else " Membership changes are pending."
+    elif recent:
+        verdict += " The membership changed recently."
+    return msgspec.structs.replace(
+        status,
+        verdict=verdict,
+        member_requests=requests,
+        member_changes=[change_view(event) for event in recent if event in shown],
+        trust_notice=trust_notice(membership),
+    )
 
 
 def trust_notice(membership: Membership) -> str:

@@ -4,7 +4,7 @@ import { h } from "./elements.js";
 import { number } from "./format.js";
 import { store } from "./store.js";
 import { table } from "./tables.js";
-import { card, figures, note, relativeTime, withCommands } from "./widgets.js";
+import { card, command, figures, note, relativeTime, withCommands } from "./widgets.js";
 
 const MAX_EVENTS = 8;
 const MAX_LANE_VERSIONS = 100;
@@ -152,6 +152,15 @@ export function eventCard() {
   const lines = store.events.toReversed().map(({ at, text }) => h("li", { key: `${at} ${text}` }, relativeTime(at), h("span", {}, text)));
   const earlier = lines.length > MAX_EVENTS && h("details", {}, h("summary", {}, "Earlier"), h("ul", { class: "log" }, lines.slice(MAX_EVENTS)));
   return lines.length > 0 && card("events", "Events", null, h("ul", { class: "log" }, lines.slice(0, MAX_EVENTS)), earlier);
+}
+
+export function membershipCard({ member_requests: requests, member_changes: changes, trust_notice: notice }) {
+  const requestLine = ({ text, fingerprint, command: agree }) =>
+    h("li", { key: text + fingerprint }, h("b", {}, "Pending"), h("div", {}, h("p", {}, `${text}.`), fingerprint && note(`Fingerprint ${fingerprint}`), agree && note("To agree: ", command(agree))));
+  const changeLine = ({ at, text }) => h("li", {}, relativeTime(at), h("span", {}, `${text}.`));
+  const lines = [...requests.map(requestLine), ...changes.toReversed().map(changeLine)];
+  const earlier = changes.length > 0 && ["All changes: ", h("code", {}, "p2pfl-node member list")];
+  return (lines.length > 0 || notice !== "") && card("membership", "Membership", earlier, lines.length > 0 && h("ul", { class: "log" }, lines), notice && note(notice));
 }
 
 export function hostCard({ nodes }) {

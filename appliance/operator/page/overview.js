@@ -1,6 +1,6 @@
 // The front page: what is being learned, all studies, and the cluster.
 
-import { demoRemedy, eventCard, healthCard, hostCard, operationCard, siteLanes } from "./cluster.js";
+import { demoRemedy, eventCard, healthCard, hostCard, membershipCard, operationCard, siteLanes } from "./cluster.js";
 import { mainCurve, noCurveReason, plottedMetrics } from "./curves.js";
 import { h } from "./elements.js";
 import { capitalize } from "./format.js";
@@ -71,14 +71,17 @@ export function overviewPage() {
   const { status } = store;
   const problems = !store.disconnected && problemList(status.problems, demoRemedy);
   const isBlocked = status.problems.some((problem) => problem.stops);
+  const hasRequests = status.member_requests.length > 0;
   const current = status.studies.find(({ name }) => name === status.study);
   return [
     isBlocked && problems,
     h("div", { id: "top" }, learningCard(status), healthCard(status)),
     !isBlocked && problems,
+    hasRequests && membershipCard(status),
     status.studies.length > 0 && studyList(status),
     operationCard(status),
     siteLanes(status, (current && curvesOf(current).value) ?? []),
+    !hasRequests && membershipCard(status),
     h("div", { class: "pair" }, eventCard(), hostCard(status)),
   ];
 }

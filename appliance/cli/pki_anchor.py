@@ -1,0 +1,80 @@
+"""The parts of ``p2pfl-node pki`` for a member that has its own trust anchor."""
+
+import contextlib
+from collections.abc import Sequence
+from pathlib import Path
+
+import click
+import msgspec
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
+from cryptography.hazmat.primitives.serialization import Encoding
+
+from appliance.cli.member_changes import commit_own_record
+from appliance.common.errors import NodeGoneError, OperatorError
+from appliance.common.members import MAX_INTERMEDIATES, Anchor, MemberRecord
+from appliance.config.cluster_file import read_member_file
+from appliance.config.config import Config
+from appliance.config.member_identity import PRIVATE_MODE, PUBLIC_MODE, MemberIdentity, verify_chain
+from appliance.operator.client import NodeApi
+from appliance.pki.anchors import find_chain, format_name, parse_authorities
+from appliance.pki.authority import certificate_pem
+from appliance.pki.certificate_files import build_csr
+from appliance.pki.identity import read_certificate
+from appliance.pki.trust_store import split_crls
+from appliance.storage.files import write_atomically
+from appliance.storage.secret_files import read_file, read_secret
+
+
+def renewal_csr(config: Config, key: EllipticCurvePrivateKey) -> bytes:
+    """Return a signing request with the current certificate's names, because the anchor pins its subject."""
+    current = read_certificate(config.own_identity.certificate)
+    extensions = [each.value for each in current.extensions if isinstance(each.value, x509.SubjectAlternativeName)]
+    return build_csr(key, current.subject, [name for names in extensions for name in names])
+
+
+def install_renewed(config: Config, directory: Path, key: Path, given: Sequence[x509.Certificate]) -> x509.Certificate:
+    """Install the certificate for a key, once the cluster knows all its intermediate CAs. Raises OperatorError."""
+    files, record = config.own_identity, _current_record(config, directory)
+    assert record.anchor is not None  # noqa: S101 - a member file has one
+    pinned, known = record.anchor, parse_authorities(record.anchor)
+    # A reissued or cross-signed certificate of the root is the same CA, but the anchor has only one.
+    others = [each for each in given if all(each.public_key() != root.public_key() for root in known[:1])]
+    anchor, certificate, chain = verify_chain(config.node, key, [*others, *known])
+    if not anchor.has_same_root(pinned):
+        difference = (
+            f"the subject {format_name(certificate.subject)}, but the members know this node as {pinned.subject}"
+            if anchor.root == pinned.root
+            else f"another root CA than this member's, {format_name(chain[-1].subject)}"
+        )
+        raise OperatorError(
+            f"the certificate has {difference}; nothing was changed. Have it issued like the current one, or have a "
+            "majority replace the trust anchor: p2pfl-node member create --replace"
+        )
+    if not {*anchor.intermediates} <= {*pinned.intermediates}:
+        extended = _extend(pinned, anchor, read_certificate(files.certificate))
+        try:
+            commit_own_record(config, msgspec.structs.replace(record, anchor=extended, accepts_shared_ca=False))
+        except OperatorError as error:
+            raise OperatorError(
+                f"the certificate was not installed: the cluster must first commit its new intermediate CA, but {error}"
+            ) from None
+        click.echo(f"the members now trust {format_name(chain[0].subject)}")
+    write_atomically(files.ca, b"".join([*map(certificate_pem, chain), *split_crls(read_file(files.ca))]), PUBLIC_MODE)
+    write_atomically(files.private_key, read_secret(key), PRIVATE_MODE)
+    write_atomically(files.certificate, certificate_pem(certificate), PUBLIC_MODE)
+    return certificate
+
+
+def _current_record(config: Config, directory: Path) -> MemberRecord:
+    own = read_member_file(MemberIdentity(directory, config.node).member_file).record
+    with contextlib.suppress(NodeGoneError):
+        return NodeApi(config.state).members().record or own
+    return own
+
+
+def _extend(pinned: Anchor, new: Anchor, current: x509.Certificate) -> Anchor:
+    """Return the new anchor with the current certificate's CAs, if they fit, so that the node stays connected."""
+    in_use = [ca.public_bytes(Encoding.DER) for ca in reversed(find_chain(pinned, current)[:-1])]
+    both = tuple(dict.fromkeys([*in_use, *new.intermediates]))
+    return msgspec.structs.replace(new, intermediates=both) if len(both) <= MAX_INTERMEDIATES else new
