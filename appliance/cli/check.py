@@ -17,6 +17,7 @@ from appliance.cli.capacity_check import capacity_warnings, observed_network
 from appliance.cli.disclosure import format_warning, trusted_sites_warning
 from appliance.cli.model_options import trainer_dir
 from appliance.cli.options import config_option
+from appliance.cli.peer_check import check_peers
 from appliance.cli.progress import show_progress
 from appliance.cli.row_counts import no_metrics_warning, rounding_report, wrap_warning
 from appliance.cli.start_check import StartCheck
@@ -35,18 +36,37 @@ from appliance.trainer.import_errors import describe_import_error
 
 NODE_USER, TRAINER_USER = "p2pfl-node", "p2pfl-trainer"
 """System users of the installed services. The node has the keys and network access; the trainer reads the data."""
+_SHARED_CA_NOTE = (
+    "whoever holds the key of the shared CA can impersonate, add and remove members;\n"
+    "  between organisations, give each its own trust anchor (docs/consortium.md)"
+)
 
 
 @click.command(short_help="Validate the configuration, or dry-run a study.")
 @config_option
 @click.argument("study_file", metavar="[STUDY]", type=click.Path(path_type=Path), required=False)
-def check(file: Path, study_file: Path | None) -> None:
+@click.option("--peers", is_flag=True, help="Test the network path to each peer, and answer the peers' tests.")
+@click.option(
+    "--wait",
+    "wait_s",
+    type=click.IntRange(0, 86_400),
+    metavar="SECONDS",
+    help="With --peers: retry and keep answering for up to this long, until the other sites have run it too.",
+)
+def check(file: Path, study_file: Path | None, peers: bool, wait_s: int | None) -> None:
     """Validate the node's configuration and files without starting the node.
 
     With a STUDY file: load this site's data as the study specifies, train on one batch, and print a report. It
     fails if starting the study would.
     """
+    if peers and study_file is not None:
+        raise click.UsageError("--peers and STUDY are separate checks: run one after the other")
+    if wait_s is not None and not peers:
+        raise click.UsageError("--wait needs --peers")
     config = load(file)
+    if peers:
+        check_peers(config, wait_s or 0)
+        return
     if study_file is not None:
         study, notice = load_study_with_warning(study_file, len(config.cluster.members))
         start = StartCheck.observe(config)
@@ -71,9 +91,11 @@ def _check_node(config: Config, file: Path) -> None:
         return "\n".join([f"{file}: {summary}", *(f"Warning: {warning}" for warning in warnings)])
 
     click.echo(_run_as_service(NODE_USER, config, validate))
-    members = tomllib.loads(read_config_text(file))["cluster"]["members"].values()
+    members = tomllib.loads(read_config_text(file))["cluster"].get("members", {}).values()
     if config.consensus.engine != "raftos" and any("consensus_port" in member for member in members):
         click.echo('consensus_port has no effect: only engine = "raftos" uses it, and no firewall needs to open it')
+    if config.cluster.file is None and config.peers:
+        click.echo(_SHARED_CA_NOTE)
     if config.state != INSTALLED:
         click.echo("the trainer will share the node's user and network; the installed services isolate them")
 

@@ -43,7 +43,7 @@ PROXY_GATEWAY = Cause(
 )
 FOREIGN_ISSUER = Cause(
     "issuer",
-    "it presents a certificate of an untrusted issuer",
+    "its issuer is",
     "If that is a proxy or a firewall, exempt the connection from TLS inspection. Otherwise another server has the "
     "address, or the certificate of {peer} is not from the CA that the cluster has for it.",
 )

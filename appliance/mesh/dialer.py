@@ -71,7 +71,7 @@ class TlsDialer:
 
     def set_identity(self, identity: NodeIdentity) -> None:
         """Use this identity for new connections."""
-        self._identity = identity
+        self._identity, self.trust = identity, identity.peer_trust
         self._server_context = identity.server_context()
         self._client_contexts: dict[tuple[NodeName, str, bool], ssl.SSLContext] = {}
 
@@ -163,4 +163,4 @@ def _describe_tls_error(error: ssl.SSLError, peer: str) -> str:
         return next(descriptions, f"the connection broke ({error}); {CERTIFICATE_HINT}")
     if error.verify_message == "CRL has expired":
         return CRL_EXPIRED.text
-    return f"{WRONG_CERTIFICATE.text} {peer} by this cluster's CA ({error.verify_message or error})"
+    return f"{WRONG_CERTIFICATE.text} {peer} by a trusted CA ({error.verify_message or error})"

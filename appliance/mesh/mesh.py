@@ -17,6 +17,7 @@ from appliance.mesh.headers import MAX_SMALL_MESSAGE_BYTES, build_headers
 from appliance.mesh.listen_address import find_listen_address
 from appliance.mesh.message_body import MessageFilter, OnMessage, Spool
 from appliance.mesh.misbehaviour_log import PeerFaultLog
+from appliance.mesh.path_diagnosis import PathDiagnosis
 from appliance.mesh.server import Server
 from appliance.mesh.stream_manager import StreamManager
 from appliance.mesh.tcp import TcpDialer
@@ -104,6 +105,7 @@ class HttpMesh:
         self.streams = StreamManager(node, cluster, self._dialer, fault_log, self._server.serve)
         self._max_message_bytes = max_message_bytes
         self._clients: dict[NodeName, PeerClient] = {}
+        self._diagnosis = PathDiagnosis(self._dialer, self.streams, self._clients)
         self._closing: set[asyncio.Task[None]] = set()
         self._initial_members = members
         self.protocol_version = 1
@@ -114,6 +116,7 @@ class HttpMesh:
         await self._server.start(self._listen_address, tls, self.streams, self._dialer.tcp.sockets)
         self.streams.set_members(self._initial_members)
         self.set_members(self._initial_members)
+        self._diagnosis.start()
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -123,6 +126,7 @@ class HttpMesh:
                 await asyncio.gather(*(client.drained() for client in self._clients.values()))
         except TimeoutError:
             _log.info("mesh: closing with unsent messages")
+        await self._diagnosis.close()
         await self.transfers.close()
         for client in self._clients.values():
             self._close_client(client)
@@ -235,8 +239,9 @@ class HttpMesh:
 
     @property
     def unreachable(self) -> dict[NodeName, str]:
-        """The peers that the last message failed to reach, each with the reason."""
-        return {peer: client.last_error for peer, client in self._clients.items() if client.last_error}
+        """The peers that the last message or probe failed to reach, each with the reason."""
+        errors = {peer: client.last_error for peer, client in self._clients.items() if client.last_error}
+        return errors | self._diagnosis.causes
 
     @property
     def lost(self) -> dict[NodeName, int]:

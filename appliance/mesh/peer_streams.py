@@ -16,6 +16,7 @@ import msgspec
 
 from appliance.common.errors import RemoteError
 from appliance.common.ids import Monotonic, NodeName
+from appliance.mesh.dialer import HandshakeTimeoutError
 from appliance.mesh.limits import BAN_DURATION_S, PeerQuota, RateLimits
 from appliance.mesh.stream import HELLO_TIMEOUT_S, ConsensusStream, FrameKind, Hello, decode_hello, decode_keepalive
 from appliance.pki.trust_store import TrustStore
@@ -351,10 +352,9 @@ class PeerStreams:
         error: BaseException | None
         try:
             await connect(self.peer, stream)
-            async with asyncio.timeout(HELLO_TIMEOUT_S):
-                # In TLS 1.3, the client learns only after the handshake that its certificate was rejected.
-                error = await stream.handshake
-                is_rejected = isinstance(error, ssl.SSLError | ConnectionResetError)
+            # In TLS 1.3, the client learns only after the handshake that its certificate was rejected, or lost.
+            error = await _await_hello(stream)
+            is_rejected = isinstance(error, ssl.SSLError | ConnectionResetError)
         except OSError as os_error:  # includes TimeoutError
             error, is_rejected = os_error, isinstance(os_error, ssl.SSLCertVerificationError)
             stream.abort(os_error)
@@ -364,3 +364,12 @@ class PeerStreams:
         if is_rejected and not stream.via:
             self.abort_streams()  # a certificate was rejected: don't let older streams make the peer look reachable
         return "" if error is None else self._host.describe_error(self.peer, error)
+
+
+async def _await_hello(stream: ConsensusStream) -> BaseException | None:
+    """Return the error that closed a stream before the peer's ``HELLO``, if any. Raises HandshakeTimeoutError."""
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(HELLO_TIMEOUT_S):
+            if not isinstance(error := await stream.handshake, TimeoutError):
+                return error
+    raise HandshakeTimeoutError

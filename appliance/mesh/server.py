@@ -21,6 +21,7 @@ from appliance.mesh.listen_address import ListenAddress
 from appliance.mesh.listener import Connection, TlsAcceptor
 from appliance.mesh.message_body import BodyBuffer, MessageFilter, OnMessage, Spool, check_length
 from appliance.mesh.misbehaviour_log import THIS_NODE, UNAUTHENTICATED, PeerFaultLog
+from appliance.mesh.probe import PROBE_PATH, answer_probe, get_probe_sizes
 from appliance.mesh.relay import BufferedConnection
 from appliance.mesh.stream_manager import StreamManager
 from appliance.mesh.tcp import OpenSockets
@@ -100,7 +101,11 @@ class Server:
     # --- lifecycle ---------------------------------------------------------------------------------------------------
 
     async def start(
-        self, address: ListenAddress | None, tls: ssl.SSLContext, streams: StreamManager, sockets: OpenSockets
+        self,
+        address: ListenAddress | None,
+        tls: ssl.SSLContext,
+        streams: StreamManager | None = None,
+        sockets: OpenSockets | None = None,
     ) -> None:
         """Start serving. Connections that are not HTTP are passed to ``streams``.
 
@@ -114,7 +119,8 @@ class Server:
         self._http = http = web.Server(self._handle_request, handler_cancellation=True)
 
         def create_connection(sock: socket.socket, source: str) -> Connection:
-            sockets.add(sock)
+            if sockets is not None:
+                sockets.add(sock)
             return Connection(http, sock, source, self)
 
         self._acceptor = TlsAcceptor(tls, len(self._members), create_connection, self._fault_log, self._clock)
@@ -228,6 +234,9 @@ class Server:
                 raise _Rejection(403, "is not a member of this cluster")
             if (request.method, request.path) == ("POST", BLOBS_PATH):
                 return await self._serve_blob(request, connection, peer)
+            if (request.method, request.path) == ("POST", PROBE_PATH):
+                await self._throttle(peer, sum(get_probe_sizes(request)), f"{peer} {PROBE_PATH}")
+                return await answer_probe(request)
             await self._receive_message(request, connection, peer)
         except _Rejection as rejection:
             client = peer or ", ".join(connection.names) or "an unnamed client"

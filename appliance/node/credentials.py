@@ -3,6 +3,7 @@
 import logging
 from collections.abc import Callable
 from dataclasses import replace
+from datetime import UTC, datetime
 from pathlib import Path
 
 from cryptography import x509
@@ -11,6 +12,7 @@ from appliance.common.errors import OperatorError, RemoteError, StateError
 from appliance.common.ids import Monotonic, NodeName
 from appliance.common.log_throttle import Throttle
 from appliance.common.members import MemberRecord
+from appliance.node.crl_expiry import find_crl_expiry
 from appliance.node.executor import Executor
 from appliance.node.identities import Identities, IdentityFiles
 from appliance.pki.anchors import find_anchor_error, find_chain
@@ -27,7 +29,8 @@ CRL_BROADCAST_BYTES_PER_S = 100.0
 """Bounds the periodic broadcast to each peer, because corporate CRLs are large."""
 REVOKED_MESSAGE = "it is revoked, so all other nodes reject this node; request a new one: p2pfl-node pki renew"
 EXPIRY_WARNING_DAYS = 30.0
-EXPIRY_WARNING_INTERVAL_S = 86_400.0
+EXPIRY_WARNING_INTERVAL_S = 600.0
+"""Short, because a CRL may last only hours."""
 
 log = logging.getLogger(__name__)
 
@@ -156,6 +159,7 @@ class Credentials:
         self._report_if_revoked()
         revoked = sum(len(crl.serials) for crl in updated.all_crls)
         log.info("installed a newer revocation list: %d certificates are revoked", revoked)
+        self._check_expiry()
         self._on_change()
         return True
 
@@ -220,6 +224,10 @@ class Credentials:
         self._on_change()
 
     def _check_expiry(self) -> None:
+        if warning := find_crl_expiry(self.trust, self.identity.node, datetime.now(UTC)):
+            self._executor.report_fault("revocation list", OperatorError(warning))
+        else:
+            self._executor.clear_fault("revocation list")
         for owner, path, days in self.identity.days_until_expiry():
             if days < EXPIRY_WARNING_DAYS:
                 self._executor.report_fault(

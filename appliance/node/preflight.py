@@ -11,17 +11,26 @@ import shutil
 import socket
 import tempfile
 from collections.abc import Iterator
+from datetime import UTC, datetime
 from pathlib import Path
 
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric.mlkem import MLKEM768PrivateKey
 
 from appliance.common.errors import ConfigurationError, StateError
+from appliance.common.settings import ALL_INTERFACES, PROXY_FROM_ENVIRONMENT
 from appliance.config.config import Config
 from appliance.consensus import raftos_shim
+from appliance.mesh.listen_address import ListenAddress, find_listen_address
+from appliance.mesh.proxy import Proxy
+from appliance.mesh.tcp import TcpDialer
+from appliance.node.crl_expiry import find_crl_expiry
+from appliance.node.identities import Identities, load_identities
+from appliance.node.proxy_settings import load_proxy, parse_proxy
 from appliance.pki.certificates import get_cluster_name
 from appliance.pki.identity import NodeIdentity, read_certificate
 from appliance.pki.trust_store import TrustStore
+from appliance.site.client import INSTALLED
 from appliance.storage.wal import ConsensusLog
 
 
@@ -30,23 +39,27 @@ def run_preflight(config: Config, file: Path) -> tuple[NodeIdentity, list[str]]:
 
     Raises OperatorError if the node can't start, or if it has never run and could not talk to its peers.
     """
-    identity = NodeIdentity.load(config.identity, config.node)
+    identities = load_identities(config)
+    files = identities.own or identities.shared
+    assert files is not None  # noqa: S101 - a node has an identity
+    proxy = load_proxy(config.network, os.environ)
     if config.consensus.engine == "raftos":
         raftos_shim.require_raftos()
         raftos_shim.read_shared_secret(config.consensus)
-    crypto_warnings = check_cryptography(config)
+    warnings = [*check_cryptography(config), *_identity_warnings(identities)]
+    warnings += [f"{file}: {warning}" for warning in _network_warnings(config, proxy, file)]
     _check_state_directory(config.state)
     has_run = os.path.exists(config.state / "consensus" / "log")
     if not _is_running(config.state):
         _check_log(config.state / "consensus")
-        _check_listeners(config, file)
-    config_warnings = [
-        f"{file}: {warning}" for warning in (*_cluster_name_warnings(config), *_peer_address_warnings(config))
-    ]
+        warnings += _check_listeners(config, file)
+    name_warnings = () if identities.shared is None else _cluster_name_warnings(config)
+    config_warnings = [f"{file}: {warning}" for warning in (*name_warnings, *_peer_address_warnings(config, proxy))]
     # The committed membership overrides the configured one: a removed member may still be listed in the file.
-    if config_warnings and not has_run:
+    # With a cluster file, an address is another organisation's to correct, and this node can start meanwhile.
+    if config_warnings and not has_run and config.cluster.file is None:
         raise ConfigurationError(config_warnings[0])
-    return identity, config_warnings + crypto_warnings
+    return files.identity, config_warnings + warnings
 
 
 def check_cryptography(config: Config) -> list[str]:
@@ -125,14 +138,14 @@ def _check_log(directory: Path) -> None:
             logging.disable(logging.NOTSET)
 
 
-def _check_listeners(config: Config, file: Path) -> None:
-    """Reject addresses and ports that can't be bound, except privileged ports (443) that the service may bind."""
-    member, key = config.me, f"cluster.members.{config.node}"
+def _check_listeners(config: Config, file: Path) -> list[str]:
+    """Reject addresses and ports that can't be bound. Return warnings of privileged ports, which a service may bind."""
+    member, key, warnings = config.me, f"cluster.members.{config.node}", []
     tcp, udp = socket.SOCK_STREAM, socket.SOCK_DGRAM
-    listeners = [
-        (f"{key}.host", f"{key}.mesh_port", member.host, member.mesh_port, tcp),
-        ("operator.port", "operator.port", "127.0.0.1", config.operator.port, tcp),
-    ]
+    listeners = [("operator.port", "operator.port", "127.0.0.1", config.operator.port, tcp)]
+    if (mesh := find_listen_address(config.node, member, config.network.listen)) is not None:
+        host = "0.0.0.0" if mesh.host == ALL_INTERFACES else mesh.host  # noqa: S104 - IPv6 may be disabled
+        listeners.insert(0, (mesh.host_key, mesh.port_key, host, mesh.port, tcp))
     if config.consensus.engine == "raftos":
         listeners.append((f"{key}.host", f"{key}.consensus_port", member.host, member.consensus_port, udp))
     if config.operator.metrics is not None:
@@ -148,10 +161,14 @@ def _check_listeners(config: Config, file: Path) -> None:
                     problem = f"{port_key}: port {number} is in use; stop the process using it, or choose another port"
                 elif error.errno == errno.EADDRNOTAVAIL and _has_network():
                     problem = f"{host_key}: {host} is not an address of this machine"
+                    problem += "; behind NAT, set network.listen" if host_key == f"{key}.host" else ""
+                elif error.errno == errno.EACCES and config.state != INSTALLED:
+                    warnings.append(f"{file}: {ListenAddress(host, number, host_key, port_key).describe_error(error)}")
                 elif error.errno == socket.EAI_NONAME and _has_network():
                     problem = _unknown_host_message(host_key, host)
                 if problem:
                     raise ConfigurationError(f"{file}: {problem}") from None
+    return warnings
 
 
 def _bind(host: str, port: int, kind: socket.SocketKind) -> socket.socket:
@@ -183,21 +200,68 @@ def _cluster_name_warnings(config: Config) -> Iterator[str]:
         )
 
 
-def _peer_address_warnings(config: Config) -> Iterator[str]:
-    """Yield a warning for each peer whose configured host can't be right."""
+def _identity_warnings(identities: Identities) -> Iterator[str]:
+    if identities.shared_error:
+        yield f"{identities.shared_error} (after the move to own trust anchors, remove [identity] from node.toml)"
+    for files in filter(None, (identities.shared, identities.own)):
+        if warning := find_crl_expiry(files.identity.trust, files.identity.node, datetime.now(UTC)):
+            yield f"the revocation list {warning}"
+
+
+def _network_warnings(config: Config, proxy: Proxy | None, file: Path) -> Iterator[str]:
+    """Yield warnings about this site's own settings. None of them keeps the node from starting."""
+    network, me = config.network, config.me
+    if network.proxy == PROXY_FROM_ENVIRONMENT:
+        if proxy is None:
+            yield 'network.proxy: is "environment", but HTTPS_PROXY is not set here; without it, the node uses no proxy'
+    elif network.proxy is not None and parse_proxy(network.proxy).credentials:
+        yield f"network.proxy: the trainer can read the password in {file.name}; use network.proxy_credentials"
+    for name in sorted(network.addresses.keys() - config.cluster.members.keys()):
+        yield f"network.addresses.{name}: has no effect, unless a member of this name has been added since"
+    members = config.cluster.members.values()
+    if len(members) > 1 and all(member.is_outbound_only for member in members):
+        yield "all members are outbound only, so none can reach another; at least one must accept connections"
+    dialed = [each for each in config.peers if not config.cluster.members[each].is_outbound_only]
+    remote = [each for each in dialed if _is_remote(config.cluster.members[each].host)]
+    if not (listen := find_listen_address(config.node, me, network.listen)) or not remote or not _has_network():
+        return
+    if any(address.is_loopback for address in _resolve(listen.host)) and network.listen is None:
+        yield (
+            f"{listen.host_key}: {listen.host} is a loopback address here, so {remote[0]} can't reach this node; "
+            "use the machine's own address, or set network.listen"
+        )
+
+
+def _is_remote(host: str) -> bool:
+    return bool(addresses := _resolve(host)) and not any(map(_is_local_address, addresses))
+
+
+def _resolve(host: str) -> list[ipaddress.IPv4Address | ipaddress.IPv6Address]:
+    try:
+        return [ipaddress.ip_address(each[4][0]) for each in socket.getaddrinfo(host, None)]
+    except (OSError, UnicodeError):
+        return []
+
+
+def _peer_address_warnings(config: Config, proxy: Proxy | None) -> Iterator[str]:
+    """Yield a warning for each peer whose host can't be right. A proxy resolves the hosts that it connects to."""
     if not _has_network():
         return
-    hosts = {name: _parse_address(member.host) for name, member in sorted(config.cluster.members.items())}
-    has_remote_hosts = any(address is not None and not _is_local_address(address) for address in hosts.values())
+    members, overrides = config.cluster.members, config.network.addresses
+    tcp, addresses = TcpDialer(proxy, overrides), [_parse_address(member.host) for member in members.values()]
+    has_remote_hosts = any(address is not None and not _is_local_address(address) for address in addresses)
     for name in config.peers:
-        address, host = hosts[name], config.cluster.members[name].host
-        key = f"cluster.members.{name}.host"
+        host, port = tcp.get_address(name, members[name])
+        if members[name].is_outbound_only or tcp.get_proxy(host, port) is not None:
+            continue
+        key = f"cluster.members.{name}.host" if config.cluster.file is None else f"the address of {name}"
+        key, address = f"network.addresses.{name}" if name in overrides else key, _parse_address(host)
         if address is None:
             if _is_unresolvable(host):
-                yield _unknown_host_message(key, host)
+                yield f"{_unknown_host_message(key, host)}; if only a proxy resolves it, set network.proxy"
         elif address.is_unspecified or address.is_multicast:
             yield f"{key}: {host} is not a unicast address; use the address at which {name} is reachable"
-        elif address.is_loopback and has_remote_hosts:
+        elif address.is_loopback and has_remote_hosts and name not in overrides:  # an override may be a local tunnel
             yield f"{key}: {host} is a loopback address; use the address at which the other nodes reach {name}"
 
 
@@ -228,4 +292,6 @@ def _is_unresolvable(host: str) -> bool:
         socket.getaddrinfo(host, None)
     except socket.gaierror as error:
         return error.errno == socket.EAI_NONAME
+    except UnicodeError:  # e.g. two consecutive dots
+        return True
     return False

@@ -7,6 +7,7 @@ from typing import NamedTuple, Self
 from msgspec.structs import replace
 
 from appliance.common.absence_reasons import ABSENCE_TEXTS, STUDY_REFUSED_TEXT, format_any_of, format_names
+from appliance.common.connection_failures import BLACK_HOLE, Cause, find_cause
 from appliance.common.ids import NodeName
 from appliance.common.quorum import quorum
 from appliance.operator.formatting import describe_transfer, explain_idle, format_expiry
@@ -62,8 +63,21 @@ def absence_reason(status: Status, node: NodeName) -> str:
     site = status.sites.get(node)
     cause = site.reason or "reason unknown" if site is not None and site.state == "missing" else ""
     if node in down_peers(status):
-        return cause if cause in _SHUTDOWN_REASONS else ABSENCE_TEXTS["down"]
+        return cause if cause in _SHUTDOWN_REASONS and node not in find_path_failures(status) else ABSENCE_TEXTS["down"]
     return "" if cause in PLANNED_ABSENCES else cause
+
+
+def find_path_failures(status: Status) -> dict[NodeName, tuple[Cause, str]]:
+    """Return the cause and the reason for each peer whose connections fail in a way that starting it would not fix."""
+    failures, network = {}, status.network
+    for peer in sorted(status.peers):
+        for reason in (network.unreachable.get(peer, ""), network.ways.get(peer, "")):
+            cause = find_cause(reason)
+            is_current = cause == BLACK_HOLE or (status.peers[peer] != "up" and find_cause(network.ways.get(peer, "")))
+            if cause is not None and is_current and not cause.fits_stopped_peer:
+                failures[peer] = cause, reason
+                break
+    return failures
 
 
 def down_peers(status: Status) -> set[NodeName]:
@@ -175,6 +189,8 @@ def _node_state(status: Status, node: NodeName) -> dict[str, str]:
         return {"state": "waiting", "text": "is not a member" if node == status.node else "is not connected"}
     if node in cluster_name_mismatches(status):
         return {"state": "missing", "text": f"is missing: its cluster name is {status.nodes[node].cluster}"}
+    if node in down_peers(status) and node in find_path_failures(status):
+        return {"state": "missing", "text": "is unreachable"}
     if cause := absence_reason(status, node):
         return {"state": "missing", "text": "is down" if cause == ABSENCE_TEXTS["down"] else f"is missing: {cause}"}
     state, transfer = _participation_state(status, node), status.nodes.get(node, NodeView()).transfer

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from appliance.common.absence_reasons import ABSENCE_TEXTS, Absence, format_any_of
+from appliance.common.absence_reasons import ABSENCE_TEXTS, Absence, format_any_of, format_names
 from appliance.common.ids import Monotonic, NodeName, StudyName
 from appliance.operator.cluster_health import (
     ELECTION_GRACE_S,
@@ -20,6 +20,7 @@ from appliance.operator.cluster_health import (
     count_quorum,
     describe_resilience,
     down_peers,
+    find_path_failures,
     has_quorum,
     summarize_health,
 )
@@ -35,6 +36,7 @@ from appliance.operator.remedies import (
     ABSENCE_REMEDIES,
     DEFAULT_FAULT_REMEDY,
     FAULT_REMEDIES,
+    PEER_CHECK_COMMAND,
     STATUS_COMMAND,
     UNKNOWN_ABSENCE_REMEDY,
     Remedy,
@@ -43,7 +45,7 @@ from appliance.operator.remedies import (
 from appliance.operator.study_diagnostics import study_problems
 from appliance.operator.views import ProblemView, Status
 
-EXPIRY_KINDS = frozenset({"certificate", "authority"})
+EXPIRY_KINDS = frozenset({"certificate", "authority", "fault-revocation list"})
 """Problem kinds that concern an upcoming expiry, and therefore have no duration."""
 
 _ABSENCE_BY_TEXT: dict[str, Absence] = {text: absence for absence, text in ABSENCE_TEXTS.items()}
@@ -52,6 +54,15 @@ _AREAS_WITH_REMEDY = frozenset({"connection", "copy", "trainer"})
 STARTUP_GRACE_S = 60.0
 """Time allowed after startup for the nodes to connect to each other."""
 _RELAY_PREFIX = "through "
+_ROUTES = ("it dials us", "not reached yet", _RELAY_PREFIX)
+_MEMBERSHIP_SUBJECTS = {
+    "restore": "{node}: ",
+    "membership": "{node}: ",
+    "migration": "{node}: ",
+    "trust anchor": "The trust anchor of {node}: ",
+    "revocation list": "{node}: the revocation list ",
+}
+"""The words before the message of each fault area that concerns the membership. These messages include a remedy."""
 _LOG_FAULT_PREFIX = "log of "
 """Prefix of fault areas that concern a consensus log. It is followed by the log's owner, which may be another node."""
 
@@ -95,6 +106,7 @@ class FirstSeenTracker:
 
 def _find_problems(status: Status) -> Iterator[ProblemView]:
     yield from _consensus_problems(status)
+    yield from _path_problems(status)
     yield from _local_problems(status)
     yield from _relay_problems(status)
     if has_quorum(status):  # without a quorum no site participates, which is already reported above
@@ -120,6 +132,8 @@ def _consensus_problems(status: Status) -> Iterator[ProblemView]:
         )
     elif count.spare < 0:
         unreachable = sorted(down_peers(status) & set(status.voters) - cluster_name_mismatches(status))
+        failures = find_path_failures(status)
+        unreachable = [peer for peer in unreachable if peer not in failures]
         needed = min(-count.spare, len(unreachable))
         names = format_any_of(unreachable, needed) if unreachable else ""
         subject, pronoun = ("it is", "it") if needed == 1 else ("they are", "them")
@@ -128,7 +142,10 @@ def _consensus_problems(status: Status) -> Iterator[ProblemView]:
             f"No quorum: {local_node} reaches {count.up - 1} of the {count.members - 1} other nodes, and needs "
             f"{count.needed - 1}.",
             f"Start {names}. If {subject} already running, fix the network between {pronoun} and {local_node}."
+            + _describe_routes(status, unreachable)
             if unreachable
+            else "See below for why it can't connect to the others."
+            if failures
             else "See below for why the others reject it.",
             remedy_command(status, unreachable[0], ABSENCE_REMEDIES["down"]) if unreachable else "",
             stops=True,
@@ -144,6 +161,29 @@ def _consensus_problems(status: Status) -> Iterator[ProblemView]:
             stops=True,
             since_s=since,
             on="each node",
+        )
+
+
+def _describe_routes(status: Status, peers: list[NodeName]) -> str:
+    """Return a sentence for each reason why some of these peers have no route."""
+    by_reason: dict[str, list[NodeName]] = {}
+    for peer in peers:
+        if (reason := status.network.ways.get(peer, "direct")) != "direct" and not reason.startswith(_ROUTES):
+            by_reason.setdefault(reason, []).append(peer)
+    return "".join(f" {format_names(names)}: {reason}." for reason, names in by_reason.items())
+
+
+def _path_problems(status: Status) -> Iterator[ProblemView]:
+    """Yield the known causes of failed connections. They need no quorum, and may be why there is none."""
+    local_node = status.node
+    for peer, (cause, reason) in find_path_failures(status).items():
+        yield ProblemView(
+            f"path-{cause.kind}",
+            f"The connection from {local_node} to {peer} fails: {reason}.",
+            as_sentence(cause.advice.format(peer=peer, node=local_node)),
+            PEER_CHECK_COMMAND,
+            peer,
+            on=local_node,
         )
 
 
@@ -179,6 +219,8 @@ def _relay_problems(status: Status) -> Iterator[ProblemView]:
 
 def _fault_problem(status: Status, area: str, text: str) -> ProblemView:
     local_node, remedy = status.node, FAULT_REMEDIES.get(area, DEFAULT_FAULT_REMEDY)
+    if area in _MEMBERSHIP_SUBJECTS:
+        return _membership_problem(local_node, area, text, remedy)
     if area == "training" and "the disk is full" in text:  # the node's own disk, which the trainer's log does not show
         remedy = ABSENCE_REMEDIES["disk"]
     description, advice = f"{local_node}: {text}", remedy.advice.format(node=local_node)
@@ -204,6 +246,24 @@ def _fault_problem(status: Status, area: str, text: str) -> ProblemView:
     )
 
 
+def _membership_problem(node: NodeName, area: str, text: str, remedy: Remedy) -> ProblemView:
+    """Split a message of the form "problem; advice: command". ``remedy`` supplies the parts that it lacks."""
+    command = remedy.command
+    if match := re.search(r"(:|, see) (p2pfl-node [-a-zA-Z ]+)$", text):
+        text, command = text[: match.start()] + (", see:" if match[1] != ":" else ""), match[2]
+    description, *rest = re.split(r"; |\. ", text, maxsplit=1)
+    description = description.replace("waits for", "waits for a command") if text.endswith("waits for") else description
+    advice = _capitalize(rest[0]) if rest else remedy.advice.format(node=node)
+    return ProblemView(
+        f"fault-{area}",
+        as_sentence(_MEMBERSHIP_SUBJECTS[area].format(node=node) + description),
+        advice if advice.endswith(":") else as_sentence(advice),
+        command,
+        node,
+        on=node,
+    )
+
+
 def _capitalize(text: str) -> str:
     return text[:1].upper() + text[1:]
 
@@ -218,7 +278,7 @@ def _log_problem(status: Status, area: str, text: str) -> ProblemView:
 
 
 def _site_problems(status: Status) -> Iterator[ProblemView]:
-    blocking = blocking_sites(status)
+    blocking, failures = blocking_sites(status), find_path_failures(status)
     has_fault = any(fault.startswith(("training:", "state:", "trainer:", "task:")) for fault in status.faults)
     for node in sorted({*status.peers, *status.sites} - cluster_name_mismatches(status)):
         reason_text = absence_reason(status, node)
@@ -234,6 +294,8 @@ def _site_problems(status: Status) -> Iterator[ProblemView]:
                     continue  # it has recovered, but no leader has announced that yet
                 description = f"{status.leader} cannot reach {node}, but {status.node} can."
                 remedy = Remedy(f"Fix the network between {status.leader} and {node}.", STATUS_COMMAND)
+            elif node in failures:
+                description, remedy = f"{node} is unreachable.", Remedy("See the failed connection to {node}.")
             elif route:
                 cause = f"{status.node} cannot reach it: {route}. "
         advice, command = cause + remedy.advice.format(node=node), remedy_command(status, node, remedy)

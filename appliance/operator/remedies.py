@@ -28,6 +28,7 @@ class Remedy(NamedTuple):
 START_COMMAND = "systemctl start p2pfl-node"
 STATUS_COMMAND = "p2pfl-node status"
 CHECK_COMMAND = "p2pfl-node check"
+PEER_CHECK_COMMAND = "p2pfl-node check --peers"
 DISK_FREE_COMMAND = "df -h /var/lib/p2pfl-node"
 NODE_LOG_COMMAND = "journalctl -u p2pfl-node -p warning"
 TRAINER_LOG_COMMAND = "journalctl -u p2pfl-trainer"
@@ -78,6 +79,10 @@ FAULT_REMEDIES = {
         "Set cluster.members in the node.toml of {node} to the nodes in p2pfl-node member list, plus {node} itself. "
         "Then restart {node}.",
     ),
+    "membership": Remedy("The leader retries automatically. See the pending requests.", "p2pfl-node member list"),
+    "trust anchor": Remedy("Correct it on {node}.", CHECK_COMMAND),
+    "migration": Remedy("Until then, the shared CA stays in effect.", "p2pfl-node member list"),
+    "revocation list": Remedy(""),
     "signing": Remedy(
         "Meanwhile one failure fewer is tolerated. If it persists, force an election.", "p2pfl-node resign"
     ),

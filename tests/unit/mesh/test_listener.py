@@ -9,6 +9,7 @@ import time
 import pytest
 
 from appliance.mesh import listener
+from appliance.mesh.listen_address import ListenAddress
 from appliance.pki.authority import Authority
 from appliance.protocol.messages import ResignRequest, encode
 from tests.unit.mesh.loopback_cluster import LoopbackCluster, until
