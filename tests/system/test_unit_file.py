@@ -14,7 +14,7 @@ KNOWN_TO_239 = {
     *("NoNewPrivileges", "ProtectSystem", "ProtectHome", "PrivateTmp", "PrivateDevices"),
     *("ProtectKernelTunables", "ProtectKernelModules", "ProtectControlGroups", "RestrictAddressFamilies"),
     *("RestrictNamespaces", "RestrictRealtime", "MemoryDenyWriteExecute", "LockPersonality", "RemoveIPC"),
-    *("KeyringMode", "SystemCallArchitectures", "SystemCallFilter", "SystemCallErrorNumber"),
+    *("KeyringMode", "SystemCallArchitectures", "SystemCallFilter", "SystemCallErrorNumber", "UnsetEnvironment"),
 }
 """The directives in use that systemd 239 documents (systemd.unit, systemd.exec and others)."""
 HARDENING_ONLY = {
@@ -62,6 +62,12 @@ def test_every_directive_is_known_to_rhel_8_or_only_hardens(unit: str) -> None:
 @for_both_units
 def test_units_isolate_data_from_network(unit: str) -> None:
     assert REQUIRED[unit].items() <= _directives(unit).items()
+
+
+@pytest.mark.parametrize("directive", ["AmbientCapabilities", "CapabilityBoundingSet"])
+def test_only_node_has_capability_and_only_for_low_ports(directive: str) -> None:
+    assert _directives("p2pfl-node")[directive] == "CAP_NET_BIND_SERVICE"
+    assert _directives("p2pfl-trainer")[directive] == ""
 
 
 @for_both_units

@@ -21,7 +21,7 @@ def checkout(tmp_path: Path) -> Path:
     for name in ("bash", "dirname", "nice", "id"):
         (tmp_path / "bin" / name).symlink_to(str(shutil.which(name)))
     scripts = {"make": 'echo "$1" >>targets; [ "$1" != "$FAILS" ]'}
-    scripts |= dict.fromkeys(("chromium", "prometheus", "curl", "jq"), "")
+    scripts |= dict.fromkeys(("chromium", "prometheus", "curl", "jq", "tinyproxy"), "")
     for name, script in scripts.items():
         (tmp_path / "bin" / name).write_text(f"#!/bin/sh\n{script}\n")
         (tmp_path / "bin" / name).chmod(0o755)

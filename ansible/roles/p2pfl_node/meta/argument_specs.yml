@@ -20,6 +20,10 @@ argument_specs:
         type: str
         default: "{{ ansible_host | default(inventory_hostname) }}"
         description: The IP address at which the other nodes reach this one.
+      p2pfl_node_mesh_port:
+        type: int
+        default: 7000
+        description: The TCP port at which the other nodes reach this one, such as 443. Set it in the inventory, before the first run.
       p2pfl_node_join:
         type: bool
         default: false

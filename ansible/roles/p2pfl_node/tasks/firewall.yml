@@ -19,7 +19,7 @@
     permanent: true
     immediate: true
   loop: >-
-    {{ p2pfl_node_rules_now.stdout_lines | select('search', ' port port="7000" protocol="tcp" accept$')
+    {{ p2pfl_node_rules_now.stdout_lines | select('search', ' port port="' ~ p2pfl_node_mesh_port ~ '" protocol="tcp" accept$')
        | difference(p2pfl_node_rules) }}
 
 - name: Close the port that release 0.1 needed

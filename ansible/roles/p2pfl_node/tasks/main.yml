@@ -1,3 +1,6 @@
+- name: Check that the node has no trust anchor of its own
+  ansible.builtin.import_tasks: shared_ca.yml
+
 - name: Run preflight checks
   ansible.builtin.import_tasks: preflight.yml
 

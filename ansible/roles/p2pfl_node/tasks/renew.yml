@@ -1,3 +1,6 @@
+- name: Check that the node has no trust anchor of its own
+  ansible.builtin.import_tasks: shared_ca.yml
+
 - name: Get the certificate's expiry
   ansible.builtin.command: p2pfl-node status --json
   check_mode: false

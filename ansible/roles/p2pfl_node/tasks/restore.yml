@@ -1,6 +1,9 @@
 - name: Check that the play includes all nodes
   ansible.builtin.import_tasks: all_or_none.yml
 
+- name: Check that the node has no trust anchor of its own
+  ansible.builtin.import_tasks: shared_ca.yml
+
 - name: Find the node's archive in the backup
   ansible.builtin.stat:
     path: "{{ p2pfl_node_backup }}/{{ inventory_hostname }}.tar.gz"

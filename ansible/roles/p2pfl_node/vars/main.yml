@@ -1,4 +1,4 @@
-# Internal: do not set these in an inventory. The port matches the package's SELinux module and firewalld service.
+# Internal: do not set these in an inventory. The default port matches the package's SELinux module and firewalld service.
 p2pfl_node_packages: [p2pfl-node, p2pfl-node-core, p2pfl-trainer, p2pfl-node-selinux]
 p2pfl_node_pki: /etc/p2pfl-node/pki
 p2pfl_node_config: /etc/p2pfl-node/node.toml
@@ -33,10 +33,10 @@ p2pfl_node_rules: >-
   {%- for address in p2pfl_node_peer_addresses -%}
   {%- set family = 'ipv6' if ':' in address else 'ipv4' -%}
   {%- set _ = found.append('rule family="' ~ family ~ '" source address="' ~ address
-                           ~ '" port port="7000" protocol="tcp" accept') -%}
+                           ~ '" port port="' ~ p2pfl_node_mesh_port ~ '" protocol="tcp" accept') -%}
   {%- endfor -%}
   {{ found }}
 # The UDP rules that this role created for release 0.1. The raftos engine still needs them, created manually.
 p2pfl_node_former_rules: >-
   {{ [] if (p2pfl_node_settings.consensus | default({})).engine | default('') == 'raftos' else
-     p2pfl_node_rules | map('replace', 'port="7000" protocol="tcp"', 'port="7001" protocol="udp"') }}
+     p2pfl_node_rules | map('replace', 'port="' ~ p2pfl_node_mesh_port ~ '" protocol="tcp"', 'port="7001" protocol="udp"') }}
