@@ -61,7 +61,7 @@ def create_backup(
                 with zipfile.ZipFile(output, "w") as archive:
                     writer = ArchiveWriter(archive)
                     collector = _Collector(writer, [file.parent, trainer, *site_owned_paths(config)])
-                    protocol = collector.add_state(config.state, Path(scratch))
+                    protocol = max(collector.add_state(config.state, Path(scratch)), config.cluster.founding_protocol)
                     collector.add_trainer(trainer)
                     collector.add_configuration(config, file)
                     place: Literal["state", "service", "custom"] = trainer_place
