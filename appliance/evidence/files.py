@@ -41,3 +41,10 @@ def write_stream(path: Path, parts: Iterable[bytes], mode: int = 0o600) -> None:
         with contextlib.suppress(OSError):
             temporary.unlink(missing_ok=True)
     fsync_directory(path.parent)
+
+
+def remove_leftovers(path: Path) -> None:
+    """Remove the temporary files of a ``write_stream`` that a crash has interrupted."""
+    for leftover in path.parent.glob(f".{path.name}.{'[0-9a-f]' * 8}.tmp"):
+        with contextlib.suppress(OSError):
+            leftover.unlink()

@@ -21,7 +21,7 @@ from appliance.common.errors import StateError
 from appliance.common.ids import NodeName, StudyName
 from appliance.common.model_metadata import GlobalModel
 from appliance.evidence.certificates import CertificateArchive
-from appliance.evidence.files import read_frames, write_stream
+from appliance.evidence.files import read_frames, remove_leftovers, write_stream
 from appliance.protocol.log_entries import decode_entry_payload
 from appliance.protocol.operator_requests import (
     AcceptAnchors,
@@ -255,9 +255,7 @@ class EvidenceStore:
     def _load(self) -> tuple[_Summary, CertificateArchive]:
         if self._loaded is None:
             summary = _Summary()
-            for leftover in self._path.parent.glob(f".{self._path.name}.*.tmp"):
-                with contextlib.suppress(OSError):
-                    leftover.unlink()
+            remove_leftovers(self._path)
             if self._path.exists():
                 with self._open() as stream:
                     size = os.fstat(stream.fileno()).st_size
