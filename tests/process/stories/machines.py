@@ -7,11 +7,14 @@ temporary overlays on the host's. ``commands/`` contains stubs for the RHEL comm
 import contextlib
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
 from collections.abc import Iterable, Iterator
 from pathlib import Path
+
+import pytest
 
 from tests.process.waiting import until
 
@@ -29,6 +32,18 @@ for folder in /etc /var/lib; do
     mount -t overlay overlay -o "lowerdir=$folder,upperdir=$name,workdir=$name.work" "$folder"
 done
 """
+
+
+def _can_create_namespaces() -> bool:
+    """Return whether this user can create network namespaces."""
+    if os.geteuid() != 0 or shutil.which("ip") is None:
+        return False
+    name = f"p2pfl-{os.getpid()}-probe"
+    made = subprocess.run(["ip", "netns", "add", name], capture_output=True, check=False).returncode == 0
+    return made and subprocess.run(["ip", "netns", "delete", name], check=False).returncode == 0
+
+
+needs_machines = pytest.mark.skipif(not _can_create_namespaces(), reason="needs root and network namespaces")
 
 
 class Machine:

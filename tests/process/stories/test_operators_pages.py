@@ -3,16 +3,14 @@
 The tests perform the manual steps between commands, such as copying a file or waiting for an election.
 """
 
-import os
 import re
 import shutil
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from tests.process.stories.machines import EACH, Machine, blocks, machines
+from tests.process.stories.machines import EACH, Machine, blocks, machines, needs_machines
 from tests.process.waiting import until
 
 CA_HOST = "10.0.0.10"
@@ -22,16 +20,7 @@ PKI = "/etc/p2pfl-node/pki"
 CONFIGURATION = "/etc/p2pfl-node/node.toml"
 
 
-def _can_create_namespaces() -> bool:
-    """Return whether this user can create network namespaces."""
-    if os.geteuid() != 0 or shutil.which("ip") is None:
-        return False
-    name = f"p2pfl-{os.getpid()}-probe"
-    made = subprocess.run(["ip", "netns", "add", name], capture_output=True, check=False).returncode == 0
-    return made and subprocess.run(["ip", "netns", "delete", name], check=False).returncode == 0
-
-
-pytestmark = pytest.mark.skipif(not _can_create_namespaces(), reason="needs root and network namespaces")
+pytestmark = needs_machines
 
 
 def _wait_until(machine: Machine, command: str, expected: str) -> str:
