@@ -151,7 +151,7 @@ HANDSHAKES_PER_S = 10.0
 """The sustained limit per address; the burst allows all members to connect at once. A handshake costs 1 to 2 ms."""
 
 _STALLED_HANDSHAKE_REMEDY = (
-    "block the address or, if it is a member's, test for lost large packets (MTU): p2pfl-node check --peers"
+    "block the address or, if it is a member's, test its path, which may lose large packets: p2pfl-node check --peers"
 )
 _BACKLOG = 128
 _TCP_KEEPALIVE_S = 4
@@ -279,9 +279,9 @@ class TlsAcceptor:
             )
         except OSError as error:
             if not connection.is_closed:
-                self._fault_log.warn(
-                    UNAUTHENTICATED, f"the TLS handshake failed ({_describe_handshake_error(error)})", connection.source
-                )
+                reason = f"the TLS handshake failed ({_describe_handshake_error(error)})"
+                remedy = "" if isinstance(error, ssl.SSLError) else _STALLED_HANDSHAKE_REMEDY
+                self._fault_log.warn(UNAUTHENTICATED, reason, connection.source, remedy)
         finally:
             if not connection.is_established:
                 self.release(connection)

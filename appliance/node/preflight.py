@@ -18,7 +18,7 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric.mlkem import MLKEM768PrivateKey
 
 from appliance.common.errors import ConfigurationError, StateError
-from appliance.common.settings import ALL_INTERFACES, PROXY_FROM_ENVIRONMENT
+from appliance.common.settings import ALL_INTERFACES, PROXY_FROM_ENVIRONMENT, is_loopback_host
 from appliance.config.config import Config
 from appliance.consensus import raftos_shim
 from appliance.mesh.listen_address import ListenAddress, find_listen_address
@@ -30,7 +30,6 @@ from appliance.node.proxy_settings import load_proxy, parse_proxy
 from appliance.pki.certificates import get_cluster_name
 from appliance.pki.identity import NodeIdentity, read_certificate
 from appliance.pki.trust_store import TrustStore
-from appliance.site.client import INSTALLED
 from appliance.storage.wal import ConsensusLog
 
 
@@ -162,7 +161,7 @@ def _check_listeners(config: Config, file: Path) -> list[str]:
                 elif error.errno == errno.EADDRNOTAVAIL and _has_network():
                     problem = f"{host_key}: {host} is not an address of this machine"
                     problem += "; behind NAT, set network.listen" if host_key == f"{key}.host" else ""
-                elif error.errno == errno.EACCES and config.state != INSTALLED:
+                elif error.errno == errno.EACCES:
                     warnings.append(f"{file}: {ListenAddress(host, number, host_key, port_key).describe_error(error)}")
                 elif error.errno == socket.EAI_NONAME and _has_network():
                     problem = _unknown_host_message(host_key, host)
@@ -223,13 +222,13 @@ def _network_warnings(config: Config, proxy: Proxy | None, file: Path) -> Iterat
         yield "all members are outbound only, so none can reach another; at least one must accept connections"
     dialed = [each for each in config.peers if not config.cluster.members[each].is_outbound_only]
     remote = [each for each in dialed if _is_remote(config.cluster.members[each].host)]
-    if not (listen := find_listen_address(config.node, me, network.listen)) or not remote or not _has_network():
+    if me.is_outbound_only or not remote or not _has_network():
         return
-    if any(address.is_loopback for address in _resolve(listen.host)) and network.listen is None:
-        yield (
-            f"{listen.host_key}: {listen.host} is a loopback address here, so {remote[0]} can't reach this node; "
-            "use the machine's own address, or set network.listen"
-        )
+    # With ``network.listen``, it does not matter how this machine resolves its own name.
+    if is_loopback_host(me.host) or (network.listen is None and any(each.is_loopback for each in _resolve(me.host))):
+        key = f"cluster.members.{config.node}.host" if config.cluster.file is None else "this member's address"
+        remedy = "use the machine's own address" + ("" if is_loopback_host(me.host) else ", or set network.listen")
+        yield f"{key}: {me.host} is a loopback address here, so {remote[0]} can't reach this node; {remedy}"
 
 
 def _is_remote(host: str) -> bool:
@@ -237,6 +236,8 @@ def _is_remote(host: str) -> bool:
 
 
 def _resolve(host: str) -> list[ipaddress.IPv4Address | ipaddress.IPv6Address]:
+    if ":" in host and _parse_address(host) is None:
+        return []
     try:
         return [ipaddress.ip_address(each[4][0]) for each in socket.getaddrinfo(host, None)]
     except (OSError, UnicodeError):
@@ -252,11 +253,13 @@ def _peer_address_warnings(config: Config, proxy: Proxy | None) -> Iterator[str]
     has_remote_hosts = any(address is not None and not _is_local_address(address) for address in addresses)
     for name in config.peers:
         host, port = tcp.get_address(name, members[name])
-        if members[name].is_outbound_only or tcp.get_proxy(host, port) is not None:
-            continue
         key = f"cluster.members.{name}.host" if config.cluster.file is None else f"the address of {name}"
         key, address = f"network.addresses.{name}" if name in overrides else key, _parse_address(host)
-        if address is None:
+        if address is None and ":" in host:
+            yield f"{key}: {host} is no host name or IP address; the port is a separate setting"
+        elif members[name].is_outbound_only or tcp.get_proxy(host, port) is not None:
+            continue
+        elif address is None:
             if _is_unresolvable(host):
                 yield f"{_unknown_host_message(key, host)}; if only a proxy resolves it, set network.proxy"
         elif address.is_unspecified or address.is_multicast:

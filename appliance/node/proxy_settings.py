@@ -51,6 +51,8 @@ def load_proxy(network: Network, variables: Mapping[str, str]) -> Proxy | None:
         return proxy
     with contextlib.suppress(PermissionError):  # ``read_secret`` reports it
         if not path.exists():
+            if ":" in str(path):  # it may be the password
+                raise ConfigurationError("network.proxy_credentials: must name a file, which has USER:PASSWORD in it")
             raise ConfigurationError(f"network.proxy_credentials: {path} is missing; write USER:PASSWORD into it")
     lines = read_secret(path).removeprefix(b"\xef\xbb\xbf").strip(b"\r\n").splitlines()
     if len(lines) != 1 or b":" not in lines[0]:

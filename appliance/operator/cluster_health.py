@@ -237,8 +237,8 @@ def _activity_noun(status: Status) -> str:
 def _describe_bft(status: Status) -> Iterator[str]:
     """Yield sentences about the cluster's Byzantine fault tolerance."""
     count = len(status.voters)
-    if not status.is_member or count == 1:
-        return
+    if not status.is_member or count == 1 or (status.leader is None and status.term == 0):
+        return  # a new cluster has no protocol version until its first leader commits one
     if status.engine != "p2pfl":
         yield f"No Byzantine fault tolerance: the {status.engine} engine does not support it."
     elif status.protocol < PROTOCOL_VERSION:

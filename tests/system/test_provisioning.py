@@ -9,7 +9,8 @@ from tests.system.control import Control
 from tests.system.guests import Guest, sh
 from tests.system.repository import INSTALL_RHEL_STUB
 
-MAX_EXPOSURE = 1.5
+MAX_EXPOSURE = {"p2pfl-node": 1.6, "p2pfl-trainer": 1.5}
+"""The node's includes up to 0.2 for CAP_NET_BIND_SERVICE."""
 OTHER_HOST = "192.0.2.1"
 """An unrelated host for which an operator has opened a port."""
 
@@ -139,7 +140,7 @@ def test_services_are_hardened_and_still_train(cluster: Cluster) -> None:
         reported = guest.run(f"systemd-analyze security --no-pager {unit} | tail -1")
         exposure = float(next(word for word in reported.split() if word.replace(".", "").isdigit()))
         report(f"systemd-analyze security: {reported.strip().lstrip('→ ')}")
-        assert exposure <= MAX_EXPOSURE
+        assert exposure <= MAX_EXPOSURE[unit]
     version = cluster.version(guest)
     cluster.wait_version(version + 1)
 

@@ -6,9 +6,13 @@ import shutil
 import ssl
 import subprocess
 import sys
+from datetime import UTC, datetime, timedelta
 
 import aiohttp
 import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.serialization import Encoding
 from msgspec.structs import replace
 
 from appliance.common import connection_failures as causes
@@ -21,8 +25,8 @@ from tests.unit.mesh.loopback_cluster import until
 from tests.unit.mesh.test_proxy import resolve_with
 
 
-async def probe(cluster, member=None):
-    dialer = TlsDialer(cluster.identity("node0"))
+async def probe(cluster, member=None, identity=None):
+    dialer = TlsDialer(identity or cluster.identity("node0"))
     try:
         return await PathProbe(dialer, "node1", member or cluster.members["node1"]).run(asyncio.Lock())
     finally:
@@ -46,6 +50,15 @@ async def test_peer_without_probes_is_not_measurable(cluster, monkeypatch):
 async def test_other_members_certificate_is_not_taken_for_inspection(cluster):
     async with cluster.mesh("node2"):
         assert find_cause((await probe(cluster, cluster.members["node2"])).failure) == causes.WRONG_CERTIFICATE
+
+
+async def test_expired_crl_is_named(cluster):
+    identity, ca, now = cluster.identity("node0"), cluster.authority, datetime.now(UTC)
+    builder = x509.CertificateRevocationListBuilder(ca.certificate.subject, now - timedelta(2), now - timedelta(1))
+    crl = builder.add_extension(x509.CRLNumber(9), critical=False).sign(ca.key, SHA256())
+    identity.use_trust_store(identity.trust.with_crl(crl.public_bytes(Encoding.DER)), cluster.directory / "trust.pem")
+    async with cluster.mesh("node1"):
+        assert find_cause((await probe(cluster, identity=identity)).failure) == causes.CRL_EXPIRED
 
 
 @pytest.mark.parametrize("wanted", [str(MAX_PROBE_BYTES + 1), "-1", ""])

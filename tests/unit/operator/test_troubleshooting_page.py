@@ -14,6 +14,7 @@ from appliance.rounds.participant_state import ParticipantPhase
 
 ROOT = Path(__file__).parents[3]
 PAGE = (ROOT / "docs" / "troubleshooting.md").read_text(encoding="utf-8")
+PAGE += (ROOT / "docs" / "network.md").read_text(encoding="utf-8").partition("## Connection problems")[2]
 QUOTED_MESSAGES = [
     text for cell in re.findall(r"^\| (`.*?) \| ", PAGE, re.MULTILINE) for text in re.findall(r"`([^`]+)`", cell)
 ]
