@@ -13,7 +13,6 @@ from appliance.cli.member_options import (
     confirm_fingerprint,
     echo_members,
     echo_step,
-    echo_wrapped,
     fingerprint_option,
     reporting_file_errors,
 )
@@ -21,7 +20,7 @@ from appliance.cli.options import config_option
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
 from appliance.common.members import MemberRecord, parse_address
-from appliance.common.settings import ClusterName
+from appliance.common.settings import PROXY_FROM_ENVIRONMENT, ClusterName, Network
 from appliance.config.cluster_file import ClusterFile, encode_file, read_cluster_file, read_member_file
 from appliance.config.config import load
 from appliance.config.member_addresses import find_address_error
@@ -29,6 +28,7 @@ from appliance.config.member_config import KeyPath
 from appliance.config.member_identity import PUBLIC_MODE
 from appliance.config.template import Value
 from appliance.node.identities import verify_cluster_file
+from appliance.node.proxy_settings import load_proxy
 from appliance.operator.client import NodeApi
 from appliance.raft.membership import Membership, check_size
 from appliance.storage.files import write_atomically
@@ -52,7 +52,7 @@ def found(cluster: str, files: tuple[Path, ...], out: Path | None) -> None:
         raise OperatorError(
             f"the cluster name {cluster!r} must be 1 to 64 letters, digits, dots, hyphens or underscores"
         ) from None
-    if cluster.endswith(".json") or cluster != cluster.strip():
+    if cluster.endswith(".json") or "\n" in cluster:
         raise click.UsageError(f"{cluster!r} is not a name: the cluster's name comes before the member files")
     records: dict[NodeName, MemberRecord] = {}
     paths: dict[NodeName, Path] = {}
@@ -165,6 +165,8 @@ def join(
         raise OperatorError(f"{cluster_file}: {error}; do not use it") from None
     if proxy is not None and "@" in proxy:
         raise click.UsageError("other users can read node.toml: put the proxy's password in network.proxy_credentials")
+    if proxy not in (None, PROXY_FROM_ENVIRONMENT):
+        load_proxy(Network(proxy), {})
     options: dict[KeyPath, str | None] = {
         ("state",): None if state is None else str(state.absolute()),
         ("studies", "accept"): accept,
@@ -188,19 +190,20 @@ def join(
         click.echo(line)
     if not plan.has_data:
         click.echo(format_warning("this site has no data yet; repeat this with --data, or edit node.toml."), err=True)
+    click.echo()
     if plan.is_migration:
-        echo_wrapped(
-            "Restart the node, one site at a time. When all have done so, the shared CA admits nobody any more. "
-            "p2pfl-node member list shows who is missing."
+        text = (
+            "Restart the node, one site at a time. When all have, the shared CA admits nobody. To see who is missing:"
         )
-    elif plan.is_new or plan.leaves_log:
-        echo_step(
-            "Test the path to the others, then start the node (systemctl enable --now p2pfl-node):", "check", "--peers"
-        )
+        echo_step(text, "member", "list")
+    elif plan.is_new:
+        echo_step("Test the path to the other members:", "check", "--peers")
+        echo_step("Then start the node: systemctl enable --now p2pfl-node, or", "run")
     else:
-        click.echo("Restart the node.")
+        click.echo("Start the node." if plan.leaves_log else "Restart the node.")
     if plan.own.name not in cluster.latest.names:
-        text = f"{plan.own.name} is not a member yet (fingerprint {plan.own.fingerprint}). A majority must run:"
+        echo_members({plan.own.name: plan.own.record}, plan.own.name)
+        text = f"{plan.own.name} is not a member in this file. A majority must confirm its fingerprint, and run:"
         echo_step(text, "member", "add", f"{plan.own.name}.member.json", is_local=False)
 
 

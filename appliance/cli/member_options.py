@@ -81,6 +81,7 @@ def confirm_fingerprint(actual: str, given: str | None, question: str) -> None:
         return
     with contextlib.suppress(click.Abort):
         if click.confirm(textwrap.fill(question, _WIDTH - 8)):
+            click.echo()
             return
     raise OperatorError("not confirmed, so nothing was changed; in a script, pass --fingerprint")
 

@@ -77,12 +77,14 @@ def _show_shared(config: Config, files: Identity) -> None:
     revoked = (trust.merged(TrustStore.read(stored_trust)) if stored_trust.exists() else trust).revoked
     for authority in trust.authorities:
         click.echo(
-            f"CA of {escape_unprintable(get_cluster_name(authority))}: {_format_validity(authority)}, "
-            f"{files.ca}\n{_format_digest(authority)}"
+            f"CA of {escape_unprintable(get_cluster_name(authority))}: {_format_validity(authority)}, {files.ca}"
         )
     certificate = read_certificate(files.certificate)
     validity = "REVOKED, RENEW IT" if certificate.serial_number in revoked else _format_validity(certificate)
     click.echo(f"{get_node_name(certificate)}: {validity}, {files.certificate}")
+    for authority in trust.authorities:
+        click.echo(f"Fingerprint of the CA that expires on {authority.not_valid_after_utc:%Y-%m-%d}")
+        click.echo(_format_digest(authority))
 
 
 @pki.command()

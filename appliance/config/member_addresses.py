@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from appliance.common.absence_reasons import format_names
 from appliance.common.ids import NodeName
-from appliance.common.settings import Member, join_host_port
+from appliance.common.settings import Member, is_loopback_host, join_host_port
 
 _HOST_NAME = re.compile(r"(?=.{1,254}$)(\w([\w-]{0,61}\w)?\.)*\w([\w-]{0,61}\w)?\.?", re.ASCII)
 _NUMERIC_END = re.compile(r"(.*\.)?(\d+|0x[0-9a-f]*)\.?", re.IGNORECASE)
@@ -22,11 +22,8 @@ def _parse_ip(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None
 
 
 def is_loopback(host: str) -> bool:
-    """Return whether a host is a loopback address, or one of the names that are reserved for it."""
-    if (address := _parse_ip(host)) is not None:
-        return address.is_loopback
-    name = host.lower().removesuffix(".")
-    return name in {"localhost", "localhost.localdomain", "ip6-localhost"} or name.endswith(".localhost")
+    """Return whether a host is a loopback address, or one of its usual names."""
+    return is_loopback_host(str(_parse_ip(host) or host)) or host.lower() in {"localhost.localdomain", "ip6-localhost"}
 
 
 def find_host_error(host: str) -> str:

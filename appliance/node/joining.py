@@ -63,9 +63,12 @@ class Join:
         self.own = read_member_file(self.identity.member_file)
         self._check_own_entry()
         is_packaged = path.parent.resolve() == DEFAULT_PATH.parent or "node" in self._content
-        state = values.get(("state",)) or self._content.get("state") or (_PACKAGED_STATE if is_packaged else "state")
+        configured = self._content.get("state") or (_PACKAGED_STATE if is_packaged else "state")
+        state, current = values.get(("state",), configured), path.parent / str(configured)
         self.state = path.parent / str(state)
         self._has_log = (self.state / "consensus" / "log").exists()
+        if self._cluster and not self._has_log and (current / "consensus" / "log").exists():
+            raise OperatorError(f"this node's log is in {current}; leave out --state, or move the directory first")
         self.is_known = self.is_migration = self.is_new = self.leaves_log = False
         if "file" in self._cluster:
             self._plan_update()
@@ -83,7 +86,7 @@ class Join:
         if name := find_own_name(directory, is_replacement=True):
             replacement, record = MemberIdentity(directory, name, True), self._file.latest.anchored_records.get(name)
             # A node that is not a member is admitted with its newest identity.
-            if record is None or replacement.is_certified_by(record):
+            if record is None or record.consensus_key in read_consensus_keys(replacement.consensus_key):
                 return replacement
         if name := find_own_name(directory):
             return MemberIdentity(directory, name)

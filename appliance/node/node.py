@@ -24,7 +24,13 @@ from appliance.node.dispatcher import Dispatcher
 from appliance.node.handlers.operator_requests import members_view
 from appliance.node.monitoring.history import ElectionHistory
 from appliance.node.monitoring.log_events import ProblemLogger, SlowWaitLogger
-from appliance.node.monitoring.membership import add_membership, change_view, pending_requests, trust_notice
+from appliance.node.monitoring.membership import (
+    add_membership,
+    past_changes,
+    pending_requests,
+    trust_notice,
+    with_admission_remedy,
+)
 from appliance.node.monitoring.peer_reports import build_node_report
 from appliance.node.monitoring.round_estimates import RoundEstimator
 from appliance.node.monitoring.stall_detection import (
@@ -143,6 +149,8 @@ class RunningNode:
             stalls=self._study_stalls.stalls,
             slow_rounds={name: self._estimator.slow_round(each) for name, each in self._core.studies.by_name.items()},
         )
+        if not status.is_member and self._config.shared_identity is None:
+            status = with_admission_remedy(status)
         status = add_membership(status, self._services.consensus.status().membership, self._core.studies)
         return msgspec.structs.replace(self._first_seen.add_durations(status, now), overdue_s=self._overdue_s)
 
@@ -362,7 +370,7 @@ class RunningNode:
             removals=dict(studies.removals),
             askers_needed=requests_needed(membership, studies.member_requests.demoted),
             requests=pending_requests(membership, studies),
-            changes=[change_view(event) for event in studies.member_requests.events],
+            changes=past_changes(studies),
             fingerprints={name: member_fingerprint(name, record) for name, record in records.items()},
             cluster_fingerprint=cluster_fingerprint,
             record=records.get(self._core.node),

@@ -15,6 +15,7 @@ from playwright.async_api import Browser, Route, expect
 from appliance.common.settings import Operator
 from appliance.operator import console as console_module
 from appliance.operator.server import operator_api
+from appliance.operator.views import MemberChangeView, MemberRequestView
 from tests.browser.conftest import ConsolePage, open_console
 from tests.browser.scenes import MODELS, SCENES, healthy, lineage, missing, study
 from tests.ports import free_ports
@@ -180,6 +181,20 @@ async def test_console_shows_expected_texts_for_each_scene(console: ConsolePage,
 async def test_console_has_no_accessibility_violation_or_horizontal_overflow(console: ConsolePage, scene: str) -> None:
     await console.show(SCENES[scene]())
     await console.check_accessibility(itertools.product((375, 1280, 1920), ("light", "dark")))
+
+
+async def test_console_shows_pending_and_past_membership_changes(console: ConsolePage) -> None:
+    status, fingerprint = healthy(), " ".join(["5d33"] * 10)
+    command = "p2pfl-node member add fund.member.json"
+    request = MemberRequestView("add", "fund", ["node1"], 2, fingerprint, "node1 asked to add fund; 2 more", command)
+    change = MemberChangeView("removed", "node7", ["node1"], status.at - 600, "", "node7 was removed")
+    fields = {"member_requests": [request], "member_changes": [change], "trust_notice": "It has a shared CA."}
+    await console.show(
+        msgspec.structs.replace(status, verdict=f"{status.verdict} A membership change is pending.", **fields)
+    )
+    text = await console.text()
+    assert all(part in text for part in (request.text, fingerprint, command, change.text, fields["trust_notice"]))
+    await console.check_accessibility([(375, "dark"), (1280, "light")])
 
 
 async def test_text_with_unicode_line_separators_does_not_stop_the_page(browser: Browser) -> None:

@@ -9,7 +9,6 @@ from appliance.common.ids import NodeName
 from appliance.common.members import member_fingerprint
 from appliance.operator.views import MemberChangeView, MemberRequestKind, MemberRequestView, Status
 from appliance.raft.membership import Membership
-from appliance.rounds.membership_requests import MembershipEvent
 from appliance.rounds.study_state_machine import Studies
 from appliance.validation.membership import deciding_members, may_remove, requests_needed
 
@@ -74,20 +73,30 @@ def _request_view(
     return MemberRequestView(kind, node, sorted(by), missing, fingerprint, text, command)
 
 
-def change_view(event: MembershipEvent) -> MemberChangeView:
-    """Describe a change that took effect."""
-    has_left = event.kind == "removed" and event.node in event.by
-    template = "{node} left at its own request" if has_left else _CHANGE_TEXTS[event.kind]
-    text = template.format(node=event.node, by=format_names(event.by or ["nobody"]))
-    return MemberChangeView(event.kind, event.node, list(event.by), min(event.at, _LAST_DATE), event.fingerprint, text)
+def past_changes(studies: Studies) -> list[MemberChangeView]:
+    """Return the changes that took effect, oldest first."""
+    changes, migrating = [], set[str]()
+    for event in studies.member_requests.events:
+        template = _CHANGE_TEXTS[event.kind]
+        if event.kind == "migrated":
+            migrating = set(event.by)
+        elif event.kind == "updated" and event.node in migrating:  # a node's first update after the migration
+            template = "{node} retired the shared CA for its name"
+        elif event.kind == "removed" and event.node in event.by:
+            template = "{node} left at its own request"
+        migrating.discard(event.node)
+        text, at = template.format(node=event.node, by=format_names(event.by or ["nobody"])), min(event.at, _LAST_DATE)
+        changes.append(MemberChangeView(event.kind, event.node, list(event.by), at, event.fingerprint, text))
+    return changes
 
 
 def add_membership(status: Status, membership: Membership, studies: Studies) -> Status:
     """Return the status with the pending requests and recent changes. Its verdict mentions them."""
     requests, events = pending_requests(membership, studies), studies.member_requests.events
-    recent = [event for event in events if event.at > status.at - RECENT_S]
+    is_recent = bool(events) and events[-1].at > status.at - RECENT_S
+    recent = [change for change in past_changes(studies) if change.at > status.at - RECENT_S] if is_recent else []
     # A member can change its own record often, which must not hide a removal or a recovery.
-    shown = sorted(recent, key=lambda event: event.kind not in ("updated", "demoted"))[-MAX_RECENT_CHANGES:]
+    shown = sorted(recent, key=lambda change: change.kind not in ("updated", "demoted"))[-MAX_RECENT_CHANGES:]
     verdict = status.verdict
     if requests:
         verdict += " A membership change is pending." if len(requests) == 1 else " Membership changes are pending."
@@ -97,9 +106,22 @@ def add_membership(status: Status, membership: Membership, studies: Studies) -> 
         status,
         verdict=verdict,
         member_requests=requests,
-        member_changes=[change_view(event) for event in recent if event in shown],
+        member_changes=[change for change in recent if change in shown],
         trust_notice=trust_notice(membership),
     )
+
+
+def with_admission_remedy(status: Status) -> Status:
+    """Return the status of a node with its own trust anchor, which is not added by its name and address."""
+    remedy = {
+        "todo": "If it should participate, a majority of the members must admit its member file.",
+        "command": f"p2pfl-node member {_COMMANDS['add'].format(node=status.node)}",
+        "on": "the other nodes",
+    }
+    problems = [
+        msgspec.structs.replace(each, **remedy) if each.kind == "no-member" else each for each in status.problems
+    ]
+    return msgspec.structs.replace(status, problems=problems)
 
 
 def trust_notice(membership: Membership) -> str:

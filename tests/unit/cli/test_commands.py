@@ -301,7 +301,7 @@ async def test_members_are_listed_added_and_removed(node: Path) -> None:
         assert _error_message(await _call_async(node, "member", "remove", "node0")) == fake.refusal
         wrong = await _call_async(node, "member", "add", "node8", "--host", "a b")
         assert wrong.exit_code == 2
-        assert "must be an IP address" in wrong.stderr
+        assert "must be an address or hostname" in wrong.stderr
 
 
 async def _accept_without_commit(_: Request) -> None:

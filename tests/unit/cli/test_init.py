@@ -69,7 +69,8 @@ def test_init_derives_node_count_from_hosts(tmp_path: Path) -> None:
     [
         (["10.0.0.1", "10.0.0.2", "10.0.0.3"], [7000, 7000, 7000]),
         (["10.0.0.1", "10.0.0.2", "10.0.0.1"], [7000, 7000, 7010]),
-        (["127.0.0.1", "localhost", "b.example", "B.example"], [7000, 7010, 7000, 7010]),
+        (["127.0.0.1", "localhost"], [7000, 7010]),
+        (["a.example", "b.example", "B.example"], [7000, 7000, 7010]),
     ],
 )
 def test_nodes_have_the_same_ports_unless_they_share_a_host(tmp_path: Path, hosts: list[str], ports: list[int]) -> None:
@@ -77,6 +78,15 @@ def test_nodes_have_the_same_ports_unless_they_share_a_host(tmp_path: Path, host
     assert result.exit_code == 0, result.output
     configs = [load(tmp_path / "c" / f"node{number}" / "node.toml") for number in range(len(hosts))]
     assert [(each.me.mesh_port, each.operator.port) for each in configs] == [(port, port + 2) for port in ports]
+
+
+@pytest.mark.parametrize(
+    "host", ["bank.example:7000", "[::1]:7000", "https://bank.example", "0:0::0", "0", "10.0.0.256", "127.0.1.1"]
+)
+def test_host_that_the_others_cannot_reach_is_rejected(tmp_path: Path, host: str) -> None:
+    result = _init(tmp_path / "c", "--host", "10.0.0.1", "--host", host)
+    assert (result.exit_code, (tmp_path / "c").exists()) == (1, False)
+    assert host in result.output
 
 
 @pytest.mark.parametrize(

@@ -15,6 +15,7 @@ import pytest
 from appliance.common.errors import OperatorError
 from appliance.common.settings import Operator
 from appliance.common.study import MAX_STUDY_BYTES
+from appliance.operator.admin_routes import MAX_DOCUMENT_BYTES
 from appliance.operator.server import operator_api
 from appliance.protocol.operator_requests import RemoveMember, Request, RollBack
 from tests.ports import free_ports
@@ -130,6 +131,12 @@ async def test_members_endpoint_lists_voters_and_learners(api: aiohttp.ClientSes
             "learners": {"node1": {"host": "10.0.0.2", "mesh_port": 7010, "consensus_port": 7011}},
             "removals": {},
             "askers_needed": 1,
+            "requests": [],
+            "changes": [],
+            "fingerprints": {},
+            "cluster_fingerprint": "",
+            "record": None,
+            "trust_notice": "",
         }
 
 
@@ -212,7 +219,9 @@ async def test_chunked_request_is_accepted_and_oversized_request_gives_413(
     async with api.post("/v1/requests", data=chunks()) as response:
         assert (response.status, arrived.is_set()) == (204, True)
     assert node.requests == [RemoveMember("node0")]
-    async with api.post("/v1/requests", data=b" " * 5000 + b'{"type": "RollBack", "version": 0}') as response:
+    async with api.post(
+        "/v1/requests", data=b" " * MAX_DOCUMENT_BYTES + b'{"type": "RollBack", "version": 0}'
+    ) as response:
         assert response.status == 413
     assert len(node.requests) == 1
 
