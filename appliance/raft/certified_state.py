@@ -8,10 +8,26 @@ from appliance.raft.fault_detection import AmnesiaDetector, EquivocationDetector
 from appliance.raft.hard_state import HardState, VoterHistory
 from appliance.raft.hash_chain import GENESIS, is_unchained
 from appliance.raft.log import Log
-from appliance.raft.membership import Membership
+from appliance.raft.membership import Membership, decode_membership
 from appliance.raft.messages import Hash, Index, LogPoint, QuorumCertificate, Signature, Vote
 from appliance.raft.quorum_certificates import SigningKeys, Voters, encode_vote
 from appliance.raft.ready import CertifiedEntries
+
+
+def _without_torn_changes(history: VoterHistory, state: HardState) -> VoterHistory:
+    """Drop the last changes of a sole voter's record if their entries are not durable.
+
+    A sole voter commits such a change within one write, which stores the history first. No other node has seen it.
+    """
+    durable_index = max(state.commit, 0 if state.proof is None else state.proof.claim.mark.index)
+    changes = list(history.changes)
+    while changes and changes[-1].entry.index > durable_index:
+        voters = decode_membership(changes[-1].entry).voters.keys()
+        previous = decode_membership(changes[-2].entry) if len(changes) > 1 else history.first
+        if len(voters) > 1 or voters != previous.voters.keys():
+            break
+        changes.pop()
+    return VoterHistory(history.first, tuple(changes))
 
 
 class CertifiedState:
@@ -36,7 +52,8 @@ class CertifiedState:
         self.abstains = False
         is_new = log.membership_index == 0 and state.proof is None
         # Without a stored voter history, use the log's latest membership, committed or not, as release 0.1 did.
-        self.voters = Voters(state.roll or VoterHistory(log.membership), keys, alternatives if is_new else ())
+        history = _without_torn_changes(state.roll, state) if state.roll else VoterHistory(log.membership)
+        self.voters = Voters(history, keys, alternatives if is_new else ())
         self.equivocation_detector = EquivocationDetector(self.voters)
         self.amnesia_detector = AmnesiaDetector(state.signed)
         self.prepared_qc, self.prepared_entries = state.proof, state.entries

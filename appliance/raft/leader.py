@@ -14,6 +14,7 @@ from appliance.raft.messages import (
     MAX_BATCH_ENTRIES,
     AppendEntries,
     AppendEntriesReply,
+    CertifiedConfigChange,
     Entry,
     EntryKind,
     Index,
@@ -349,7 +350,7 @@ class LeaderState:
             if follower.last_reply_at is None:
                 self._send_election_qc(name, follower)
             elif follower.certified_index < self._log.last_index:
-                for change in self._voters.changes_after(follower.certified_index)[:1]:
+                for change in self._missing_changes(follower)[:1]:
                     self._send(name, change)
                 for qc in self._collector.qcs.values():
                     self._send(name, qc)
@@ -362,7 +363,7 @@ class LeaderState:
     def _send_election_qc(self, name: NodeName, follower: FollowerProgress) -> None:
         """Send the election QC, preceded by the voter changes that the follower may lack."""
         anchored = 0
-        for change in self._voters.changes_after(max(follower.certified_index, follower.voters_index)):
+        for change in self._missing_changes(follower):
             # Anchors are large, and a full send buffer would drop the QC. The follower's reply asks for the rest.
             anchored += decode_membership(change.entry).is_anchored
             if anchored > MAX_ANCHORED_CHANGES:
@@ -370,6 +371,9 @@ class LeaderState:
             self._send(name, change)
         self._send(name, self._election_qc)
         follower.election_qc_sent = True
+
+    def _missing_changes(self, follower: FollowerProgress) -> list[CertifiedConfigChange]:
+        return self._voters.changes_after(follower.voters_index or follower.certified_index)
 
     def keep_alive(self) -> list[tuple[NodeName, RaftMessage]]:
         """Return heartbeats that refer only to entries that each follower has acknowledged."""
@@ -382,7 +386,7 @@ class LeaderState:
         """Handle a follower's reply, unless it is for another term. Raises RemoteError if it is impossible."""
         if reply.term not in {0, self._term}:
             return
-        if max(reply.index, reply.hint[1] if reply.term else 0) > self._log.last_index:
+        if max(reply.index, reply.hint[1] if reply.term and not reply.accepted else 0) > self._log.last_index:
             raise RemoteError("a reply about entries that were never sent")
         if (follower := self._followers.get(name)) is not None:
             self._update_progress(name, follower, reply, now)
@@ -404,6 +408,7 @@ class LeaderState:
             return
         follower.last_reply_at, follower.is_ahead, follower.election_qc_rejections = now, reply.is_ahead, 0
         if reply.accepted:
+            follower.voters_index = reply.hint[1]
             if reply.index > follower.match:
                 follower.window = min(follower.window + 1, MAX_INFLIGHT_ENTRIES)
             follower.match = max(follower.match, reply.index)

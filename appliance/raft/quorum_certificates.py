@@ -147,6 +147,8 @@ class Voters:
         )
         if vote.kind != "sure" or not chain_matches:
             raise RemoteError("a membership change that does not match its certificate")
+        if self.latest.guarded and vote.members != self.latest.key:
+            return  # this node lacks a change in between, or the signers were no longer the voters
         if self.latest.can_transition_to(new):
             self.add(change)
         elif vote.members == self.latest.key:
