@@ -167,8 +167,11 @@ def read_steps(path: Path, header: Json) -> Iterator[Json]:
 def read_header(path: Path) -> Json:
     """Return the fields of an evidence file, without the steps."""
     header: Json = {}
-    for _ in read_steps(path, header):
-        pass
+    try:
+        for _ in read_steps(path, header):
+            pass
+    except UnicodeError:
+        raise VerificationError(f"{path} is not an evidence file") from None
     require(
         f"{path}: unsupported file format", ok=header.get("format") == "p2pfl-node evidence 1" and "steps" in header
     )
@@ -528,18 +531,18 @@ class VoterHistory:
         try:
             deadline, message = self.verify(segment)
             require(message, ok=deadline > 0)
-            for index, entry in segment.disclosed:
-                if isinstance(entry, Membership):
-                    self._memberships = sorted([*self._memberships, entry], key=lambda each: each.since)
-                    continue
+        except VerificationError:
+            if any(each.records and each.key == segment.voters_hash for each in self.chain):
+                raise
+            return  # an audit of a later study needs neither the shared CA, nor its predecessors
+        for index, entry in segment.disclosed:
+            if isinstance(entry, Membership):
+                self._memberships = sorted([*self._memberships, entry], key=lambda each: each.since)
+                continue
+            with suppress(VerificationError):  # its CA, or its learner's anchor, is unknown; it is then not reported
                 request, deadline = self.verify_request(index, entry)
                 note = " (its certificate has been revoked)" * (deadline < 0)
                 self.requests[index] = describe_request(request["by"], request["change"]) + note
-        except VerificationError:
-            # An audit of a later study needs neither the shared CA, nor its predecessors.
-            anchored = [each for each in self.chain if each.records]
-            if any(each.key == segment.voters_hash for each in anchored) and segment.prev_index >= anchored[0].since:
-                raise
 
     def _sets_until(self, index: int) -> list[Membership]:
         sets = [each for each in self.chain if each.since <= index]
@@ -1022,7 +1025,7 @@ def check(
     except OSError as error:
         raise VerificationError(f"can't read {error.filename}: {error.strerror}") from error
     except Exception as error:  # the file is untrusted, and the parsers raise many exception types
-        raise VerificationError(repr(error)) from error
+        raise VerificationError(repr(error)[:300]) from error
 
 
 def parse_names(text: str) -> list[str]:
