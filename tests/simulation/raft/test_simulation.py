@@ -25,6 +25,12 @@ def test_invariants_hold_under_random_faults(group: int) -> None:
         chaos.run(seed)
 
 
+@pytest.mark.parametrize("seed", [277, 281, 499, 1275, 2539, 3293])
+def test_cluster_recovers_in_histories_with_rare_membership_changes(seed: int) -> None:
+    """A node or a leader misses changes, voter sets recur, or a sole voter crashes while it changes its key."""
+    chaos.run(seed)
+
+
 @pytest.mark.timeout(60 + SEEDS)
 @pytest.mark.parametrize(("size", "faulty"), [(4, 1), (5, 1), (7, 2), (8, 2), (10, 3)])
 def test_correct_nodes_stay_safe_and_live_with_byzantine_members(size: int, faulty: int) -> None:

@@ -141,6 +141,7 @@ FORGERIES = {
     "earlier index": [CHANGES[0], certify(5, FIVE, REKEYED)],
     "two steps": [certify(10, FOUNDERS, REKEYED)],
     "back to a shared CA": [certify(10, FOUNDERS, make_membership("abcd"))],
+    "signed by the previous voter set": [*CHANGES, certify(40, REKEYED, LATEST.without("c"))],
     "signed by a retired voter set": [*CHANGES, certify(40, FIVE, LATEST.without("c"))],
 }
 
