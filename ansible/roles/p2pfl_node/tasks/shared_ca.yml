@@ -3,7 +3,7 @@
     argv: [grep, -Eqs, '^([^#]*[{,.[:space:]])?file[[:space:]]*=', "{{ p2pfl_node_config }}"]
   check_mode: false
   changed_when: false
-  failed_when: false
+  failed_when: p2pfl_node_cluster_file.cmd is not defined or p2pfl_node_cluster_file.rc not in [0, 1, 2]
   register: p2pfl_node_cluster_file
 
 - name: Check that the node uses the shared CA
