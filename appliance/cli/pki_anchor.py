@@ -1,6 +1,7 @@
 """The parts of ``p2pfl-node pki`` for a member that has its own trust anchor."""
 
 import contextlib
+import time
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -10,7 +11,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from appliance.cli.member_changes import commit_own_record
+from appliance.cli.member_changes import POLL_INTERVAL_S, commit_own_record
 from appliance.common.errors import NodeGoneError, OperatorError
 from appliance.common.members import MAX_INTERMEDIATES, Anchor, MemberRecord
 from appliance.config.cluster_file import read_member_file
@@ -24,6 +25,8 @@ from appliance.pki.identity import read_certificate
 from appliance.pki.trust_store import split_crls
 from appliance.storage.files import write_atomically
 from appliance.storage.secret_files import read_file, read_secret
+
+RELOAD_TIMEOUT_S = 15.0
 
 
 def renewal_csr(config: Config, key: EllipticCurvePrivateKey) -> bytes:
@@ -63,7 +66,21 @@ def install_renewed(config: Config, directory: Path, key: Path, given: Sequence[
     write_atomically(files.ca, b"".join([*map(certificate_pem, chain), *split_crls(read_file(files.ca))]), PUBLIC_MODE)
     write_atomically(files.private_key, read_secret(key), PRIVATE_MODE)
     write_atomically(files.certificate, certificate_pem(certificate), PUBLIC_MODE)
+    _wait_for_reload(NodeApi(config.state), certificate)
     return certificate
+
+
+def _wait_for_reload(api: NodeApi, certificate: x509.Certificate) -> None:
+    """Wait until a running node signs with the certificate, because the next command may revoke the previous one."""
+    deadline = time.monotonic() + RELOAD_TIMEOUT_S
+    with contextlib.suppress(OperatorError):  # a stopped node loads it when it starts
+        while (
+            api.members().record and api.status().certificate.expires_at != certificate.not_valid_after_utc.timestamp()
+        ):
+            if time.monotonic() >= deadline:
+                click.echo("Warning: the node has not loaded the certificate yet; see p2pfl-node status", err=True)
+                return
+            time.sleep(POLL_INTERVAL_S)
 
 
 def _current_record(config: Config, directory: Path) -> MemberRecord:

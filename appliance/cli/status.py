@@ -1,6 +1,7 @@
 """``p2pfl-node status`` and ``resign``."""
 
 import contextlib
+import textwrap
 import time
 from collections import Counter
 from collections.abc import Iterator
@@ -33,6 +34,8 @@ from appliance.operator.views import Status, StudyView
 REFRESH_INTERVAL_S = 1.0
 MAX_FINISHED_STUDIES = 3
 RESIGN_TIMEOUT_S = 15.0
+NOTICE_WIDTH = 64
+"""Redirected output is not wrapped, and all rows are padded to the longest."""
 
 
 @click.command(short_help="Show the status of the node and the cluster.")
@@ -211,7 +214,7 @@ def _render_details(state: Status, *, brief: bool) -> Table:
     for index, change in enumerate(state.member_changes[-1:] if brief else state.member_changes):
         grid.add_row("" if index else "membership", Text(format_member_change(change)))
     if state.trust_notice and not brief:
-        grid.add_row("trust", Text(state.trust_notice))
+        grid.add_row("trust", Text(textwrap.fill(state.trust_notice, NOTICE_WIDTH)))
     return grid
 
 

@@ -82,6 +82,8 @@ def past_changes(studies: Studies) -> list[MemberChangeView]:
             migrating = set(event.by)
         elif event.kind == "updated" and event.node in migrating:  # a node's first update after the migration
             template = "{node} retired the shared CA for its name"
+        elif event.kind == "updated" and not event.fingerprint:
+            template = "{node} changed its own address"
         elif event.kind == "removed" and event.node in event.by:
             template = "{node} left at its own request"
         migrating.discard(event.node)
@@ -129,7 +131,7 @@ def trust_notice(membership: Membership) -> str:
     if len(membership.names) > 1 and not membership.is_anchored:
         return (
             "This cluster has a shared CA. Whoever holds its key can impersonate any member, and so take the cluster "
-            "over. Between organisations, use own trust anchors: docs/consortium.md"
+            "over. Between organisations, give each its own CA: docs/consortium.md"
         )
     if names := [name for name, record in membership.anchored_records.items() if record.accepts_shared_ca]:
         return (
