@@ -81,6 +81,7 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True):
     authorities: list[str]
     trainer: Literal["state", "service", "custom"]
     items: dict[_Text, Item]
+    was_only_voter: bool = False
 
     @property
     def size(self) -> int:

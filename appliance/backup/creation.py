@@ -22,6 +22,7 @@ from appliance.common.errors import OperatorError, StateError
 from appliance.config.config import Config
 from appliance.protocol.log_entries import decode_entry_payload
 from appliance.protocol.operator_requests import ProtocolUpgrade
+from appliance.raft.membership import decode_membership
 from appliance.storage.files import fsync_directory
 from appliance.storage.wal import ConsensusLog
 
@@ -68,7 +69,9 @@ def create_backup(
                     if trainer == config.state / "trainer":
                         place = "state"
                     origin = FORMAT, __version__, config.node, config.cluster.name, now, protocol
-                    manifest = Manifest(*origin, authority_digests(config), place, writer.items)
+                    manifest = Manifest(
+                        *origin, authority_digests(config), place, writer.items, collector.is_only_voter
+                    )
                     writer.finish(manifest)
                 output.flush()
                 os.fsync(output.fileno())
@@ -87,6 +90,7 @@ class _Collector:
         self._writer = writer
         self._excluded = {path.resolve() for path in excluded}
         self.warnings: list[str] = []
+        self.is_only_voter = False
 
     def add_state(self, state: Path, scratch: Path) -> int:
         """Add the node's state, and return its protocol version."""
@@ -115,6 +119,9 @@ class _Collector:
                 entries = [each for each in log.recovered.entries if each.kind == "data" and each.index <= commit]
         except StateError as error:
             raise OperatorError(f"no backup was written: {str(error).replace(str(copy), str(path))}") from None
+        if (history := log.hard_state.roll) is not None:
+            latest = decode_membership(history.changes[-1].entry) if history.changes else history.first
+            self.is_only_voter = len(latest.voters) == 1
         for name, (_, status) in files.items():
             with (copy / name).open("rb") as file:
                 self._writer.add_file(f"state/consensus/{name}", file.fileno(), status, (copy / name).stat().st_size)

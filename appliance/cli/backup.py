@@ -30,6 +30,11 @@ _PATH = click.Path(path_type=Path)
 _trainer_option = click.option(
     "--trainer-folder", metavar="DIR", type=_PATH, help="The trainer's directory, if it runs with its own --folder."
 )
+_ONLY_VOTER = (
+    "Warning: this node was the only voter at that time, so it will lead alone. If the cluster has gained members "
+    "since, do NOT start it: it would begin a second history. Restore a newer backup, or rejoin with an empty state "
+    '(docs/operate.md, "Replace a disk or a damaged state directory").'
+)
 _PROTOCOL_1 = (
     "The backup is from protocol 1. Unless the cluster has run member finalize since, the node will not vote, and must "
     'be removed and added again: see docs/backup.md, "Protocol 1". Do not start release 0.2 on this state.'
@@ -114,7 +119,9 @@ def _describe(manifest: Manifest, outcome: Outcome, file: Path) -> Iterator[str]
             load_identities(load(file))
         except OperatorError as error:
             yield f"The node can't start yet: {error}"
-    if manifest.protocol < SIGNED_CHANGES_VERSION:
+    if manifest.was_only_voter:
+        yield _ONLY_VOTER
+    elif manifest.protocol < SIGNED_CHANGES_VERSION:
         yield _PROTOCOL_1
     else:
         yield "Start the node and its trainer. The node catches up, and then votes again."

@@ -17,7 +17,8 @@ from appliance.backup.contents import TRAINER_STATE
 from appliance.common.errors import OperatorError
 from appliance.config.config import load
 from appliance.node.handlers.membership import RESTORED_MARKER
-from appliance.raft.hard_state import HardState
+from appliance.raft.hard_state import HardState, VoterHistory
+from appliance.raft.membership import Membership
 from appliance.raft.messages import Entry
 from appliance.storage.files import lock_directory
 from appliance.storage.wal import ConsensusLog
@@ -59,7 +60,7 @@ def test_restore_in_place_keeps_newer_configuration_and_moves_state_aside(site, 
     (state / "evidence").write_text("newer")
     contents = {*tree(site.parent).values()}
     for _ in range(2):
-        assert "member finalize" in run("restore", site, archive)
+        assert "member finalize" not in run("restore", site, archive)
     assert contents <= {*tree(site.parent).values()}
     assert site.read_text().endswith("# changed\n")
     assert not (site.parent / "approved/0a").exists()
@@ -156,6 +157,21 @@ def test_archive_alone_does_not_choose_the_state_directory(site, archive, tmp_pa
     assert not elsewhere.exists()
     run("restore", tmp_path / "new/node.toml", archive, "--state", elsewhere)
     assert (elsewhere / RESTORED_MARKER).exists()
+
+
+def test_backup_and_restore_name_the_remaining_steps_under_protocol_1(site, tmp_path):
+    site.write_text(site.read_text().replace("protocol = 2", "protocol = 1"))
+    assert "member finalize" in run("backup", site, tmp_path / "b")
+    assert "member finalize" in run("restore", site, tmp_path / "b")
+
+
+def test_restore_warns_if_the_node_was_the_only_voter(site, tmp_path):
+    config = load(site)
+    with ConsensusLog(config.state / "consensus") as log:
+        history = VoterHistory(Membership({config.node: config.me.address}, {}), ())
+        log.save(HardState(1, roll=history), None, None, ())
+    run("backup", site, tmp_path / "b")
+    assert "only voter" in run("restore", site, tmp_path / "b")
 
 
 def test_backup_is_consistent_while_vote_and_log_change(site, tmp_path):
