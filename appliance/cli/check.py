@@ -33,6 +33,7 @@ from appliance.operator.views import NetworkView
 from appliance.scaffold.from_code import script_digest
 from appliance.site.client import INSTALLED
 from appliance.trainer.import_errors import describe_import_error
+from appliance.trainer.privacy.restore_record import RECORD_NAME
 
 NODE_USER, TRAINER_USER = "p2pfl-node", "p2pfl-trainer"
 """System users of the installed services. The node has the keys and network access; the trainer reads the data."""
@@ -225,11 +226,11 @@ def _dry_run(
 
 def _copy_privacy_ledger(config: Config, study: Study, directory: Path) -> None:
     """Let a dry run see the budget that is spent, without charging the ledger."""
-    name = Path("privacy", f"{study.task.data}.json")
-    if study.privacy.epsilon is not None:
+    names = () if study.privacy.epsilon is None else (f"{study.task.data}.json", RECORD_NAME)
+    for name in (Path("privacy", each) for each in names):
         with contextlib.suppress(FileNotFoundError, PermissionError):
             content = (trainer_dir(config) / name).read_bytes()
-            (directory / name).parent.mkdir()
+            (directory / name).parent.mkdir(exist_ok=True)
             (directory / name).write_bytes(content)
 
 

@@ -10,6 +10,7 @@ from typing import Protocol
 
 import click
 
+from appliance.cli.lineage_table import describe_gaps
 from appliance.cli.options import config_option
 from appliance.common.errors import NodeGoneError, OperatorError
 from appliance.config.config import load
@@ -59,6 +60,8 @@ def metrics(
     for details in studies:
         if by_site and not details.study.privacy.shares_site_metrics:
             click.echo(f'{details.study.name}: results by site need privacy.site_metrics = "shared"', err=True)
+        if note := describe_gaps(api.lineage(details.study.name)):
+            click.echo(note, err=True)
     if is_csv:
         results = [each for found in studies for each in study_results(api.lineage(found.study.name), by_site=by_site)]
         best = {each.study.name: each.view.best.version for each in studies if each.view.best}

@@ -40,7 +40,8 @@ def lineage_since(node: NodeBackend, study: StudyName | None, since: Version) ->
     head = node.lineage(newest=1, study=study)
     if not head or head[0].version < since:
         return []
-    return node.lineage(newest=head[0].version - since + 1, study=study)
+    entries = node.lineage(newest=head[0].version - since + 1, study=study)
+    return [entry for entry in entries if entry.version >= since]  # a long lineage has gaps
 
 
 def encode_curves(entries: list[LineageEntry]) -> bytes:

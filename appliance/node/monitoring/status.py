@@ -302,6 +302,7 @@ def _study_view(
         epsilon = 0.0 if lineage.last_entry is None else lineage.last_entry.epsilon
         text += f"; privacy: epsilon {math.ceil(100 * epsilon) / 100:g} of {budget:g}"
     problems, notes = study_findings(study_state, len(voters))
+    notes += filter(None, [core.retention_note(study_state)])
     results_version = site_results_version(study_state)
     is_advancing = state == "training" and stall is None and core.leader is not None
     return StudyView(
@@ -475,9 +476,6 @@ def lineage_view(
     """Return the latest ``limit`` models of a lineage in their operator API form; 0 returns all."""
     answers = {} if evaluation is None else evaluation.answers
     models = lineage.models[-limit:]
-    entries = lineage.entries
-    final_metrics = entries[-1].judged if entries and entries[-1].is_tally else None
-    evaluations = (*(model.judged for model in models[1:]), final_metrics)
     study_rounds = {} if study_state is None else dict(islice(study_state.study_rounds(), len(models)))
     return [
         LineageEntry(
@@ -491,7 +489,7 @@ def lineage_view(
             members=model.members,
             updates=model.updates,
             samples=model.samples,
-            metrics=metrics,
+            metrics=lineage.get_metrics(model.version),
             absent={member: ABSENCE_TEXTS[reason] for member, reason in model.absent.items()},
             committed_at=model.committed_at,
             duration_s=model.duration_s,
@@ -507,7 +505,7 @@ def lineage_view(
             waiting_s=model.waiting_s,
             study_round=study_rounds.get(model.version),
         )
-        for model, metrics in zip(models, evaluations, strict=False)
+        for model in models
     ]
 
 
