@@ -23,7 +23,7 @@ Host = Annotated[str, Meta(pattern=r"^[A-Za-z0-9._:%-]{1,255}$")]
 ClusterName = Annotated[str, Meta(pattern=r"^[A-Za-z0-9._-]{1,64}$")]
 OUTBOUND_ONLY_SUFFIX = ".invalid"
 """Ends the host of a member that accepts no connections. No such name resolves (RFC 6761, 6.4)."""
-_HostPort = Annotated[str, Meta(pattern=r"^(\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9._-]{1,255}):[0-9]{1,5}$")]
+_HostPort = Annotated[str, Meta(pattern=r"^(\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9.-]{1,255}):[0-9]{1,5}$")]
 """``host:port``, with an IPv6 address in brackets."""
 
 
