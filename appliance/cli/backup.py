@@ -24,6 +24,7 @@ from appliance.node.handlers.membership import RESTORED_MARKER
 from appliance.node.identities import load_identities
 from appliance.operator.client import NodeApi
 from appliance.protocol.versioning import SIGNED_CHANGES_VERSION
+from appliance.storage.secret_files import read_secret
 from appliance.trainer.privacy.restore_record import RECONCILE_COMMAND, read_record, write_record
 
 _PATH = click.Path(path_type=Path)
@@ -116,7 +117,9 @@ def _describe(manifest: Manifest, outcome: Outcome, file: Path) -> Iterator[str]
         yield f"Before you start the node, move {unpacked} to {expected}"
     if not outcome.outside:
         try:
-            load_identities(load(file))
+            load_identities(config := load(file))
+            if config.network.proxy_credentials is not None:
+                read_secret(config.network.proxy_credentials)
         except OperatorError as error:
             yield f"The node can't start yet: {error}"
     if manifest.was_only_voter:

@@ -11,12 +11,14 @@ from dataclasses import replace
 from pathlib import Path
 
 import click
+import msgspec
 
 from appliance.common.absence_reasons import format_names
 from appliance.common.connection_failures import REJECTED, find_cause
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
 from appliance.common.settings import Member, join_host_port
+from appliance.config.cluster_file import ClusterFile
 from appliance.config.config import Config
 from appliance.mesh.dialer import TlsDialer
 from appliance.mesh.listen_address import find_listen_address
@@ -57,6 +59,8 @@ def _load_identities(config: Config, trust_file: Path) -> list[NodeIdentity]:
     """Return the node's identities, each trusting all peers. During a migration, a peer may accept only one."""
     identities = load_identities(config)
     shared, file = identities.shared, identities.cluster_file
+    with contextlib.suppress(OperatorError):  # a running member knows the changes since the file was written
+        file = file and msgspec.json.decode(NodeApi(config.state).cluster_file(), type=ClusterFile)
     records = {} if file is None else file.latest.anchored_records
     anchors = {name: record.anchor for name, record in records.items() if record.anchor is not None}
     trust = replace(TrustStore((), ()) if shared is None else shared.identity.trust, anchors=anchors)
@@ -74,10 +78,12 @@ class _PeerCheck:
         self._tcp = TcpDialer(load_proxy(config.network, os.environ), config.network.addresses)
         self._members: Mapping[NodeName, Member] = config.cluster.members
         self._routes: Mapping[NodeName, str] | None = None
+        self._awaits_admission = config.cluster.join and config.cluster.file is not None
         with contextlib.suppress(OperatorError):
             api = NodeApi(config.state)
             view, self._routes = api.members(), api.status().network.ways
             self._members = {**view.voters, **view.learners} or self._members
+            self._awaits_admission &= config.node not in {*view.voters, *view.learners}
         self._peers = sorted(self._members.keys() - {config.node})
         self._reports: dict[NodeName, PathReport] = {}
         self._probed_by: set[NodeName] = set()
@@ -93,7 +99,7 @@ class _PeerCheck:
         return route if route.startswith(_INDIRECT_ROUTES) else "it dials us" if peer in self._probed_by else ""
 
     def _is_unknown(self, peer: NodeName) -> bool:
-        """Return whether a peer was admitted after the cluster file was written."""
+        """Return whether a peer is a learner, or was admitted after a stopped node's cluster file was written."""
         trust = self._identities[0].peer_trust
         return not trust.authorities and peer not in trust.anchors
 
@@ -160,18 +166,22 @@ class _PeerCheck:
         report, route = self._reports.get(peer), self._other_route(peer)
         if report is None:
             is_outbound_only = self._members[peer].is_outbound_only
-            yield "not tested", "run check --peers there" if is_outbound_only else "it is not in the cluster file"
+            yield "not tested", "run check --peers there" if is_outbound_only else "it is not a voter yet; repeat later"
         else:
             yield from report.steps.items()
         if report is not None and report.failure:
             cause = find_cause(report.failure)
             advice = _NO_ANSWER_ADVICE if cause is None or cause.fits_stopped_peer else cause.advice
+            if self._awaits_admission and (cause == REJECTED or "connection broke" in report.failure):
+                advice = "{peer} accepts {node} only once a majority has admitted it (member add). Repeat this then."
             yield "failed" if route else "FAILED", report.failure
             yield "remedy", advice.format(peer=peer, node=self._config.node)
         if peer in self._probed_by:
             yield "inbound", "its test has reached this site"
         elif route:
             yield "route", route
+        elif self._is_listening:
+            yield "inbound", "no test from it has arrived, so that direction is untested"
 
 
 def _wrap(prefix: str, text: str) -> str:

@@ -29,7 +29,7 @@ CRL_BROADCAST_BYTES_PER_S = 100.0
 """Bounds the periodic broadcast to each peer, because corporate CRLs are large."""
 REVOKED_MESSAGE = "it is revoked, so all other nodes reject this node; request a new one: p2pfl-node pki renew"
 EXPIRY_WARNING_DAYS = 30.0
-EXPIRY_WARNING_INTERVAL_S = 600.0
+EXPIRY_WARNING_INTERVAL_S = 60.0
 """Short, because a CRL may last only hours."""
 
 log = logging.getLogger(__name__)

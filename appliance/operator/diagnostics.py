@@ -59,6 +59,7 @@ _MEMBERSHIP_SUBJECTS = {
     "restore": "{node}: ",
     "membership": "{node}: ",
     "migration": "{node}: ",
+    "address": "{node}: ",
     "trust anchor": "The trust anchor of {node}: ",
     "revocation list": "{node}: the revocation list ",
 }

@@ -83,6 +83,7 @@ FAULT_REMEDIES = {
     "trust anchor": Remedy("Correct it on {node}.", CHECK_COMMAND),
     "migration": Remedy("Until then, the shared CA stays in effect.", "p2pfl-node member list"),
     "revocation list": Remedy(""),
+    "address": Remedy(""),
     "signing": Remedy(
         "Meanwhile one failure fewer is tolerated. If it persists, force an election.", "p2pfl-node resign"
     ),

@@ -111,7 +111,7 @@ class CertifiedState:
     def can_sign(self, node: NodeName, voters: Membership) -> bool:
         """Return whether this node, named ``node``, has its key in a voter set, and does not abstain.
 
-        Abstention is needless if a quorum needs every voter: another voter then remembers every certified vote.
+        If a quorum needs every voter, it may: the leader is not restored, and remembers every certified vote.
         """
         must_abstain = self.abstains and voters.quorum < len(voters.voters)
         return not must_abstain and self._keys.can_sign(voters.consensus_key(node))

@@ -86,7 +86,7 @@ class Roles:
         """The time at which ``tick`` must be called next."""
         if self.leader_state is None:
             due = self._campaign_due if self.campaign is None else min(self._campaign_due, self.campaign.retry_at)
-            return due if self.is_voter else Monotonic(float("inf"))
+            return due if self._may_campaign else Monotonic(float("inf"))
         return self.leader_state.next_deadline
 
     @property
@@ -111,7 +111,7 @@ class Roles:
             ):  # there is no transferee, so get a new election QC
                 self._step_down(now)
                 self._start_campaign(now, pre_vote=True)
-        elif now >= self._campaign_due and self.is_voter:
+        elif now >= self._campaign_due and self._may_campaign:
             self._start_campaign(now, pre_vote=True)
         elif self.campaign is not None and now >= self.campaign.retry_at:
             self._request_votes(self.campaign, now)
@@ -135,6 +135,11 @@ class Roles:
     def is_voter(self) -> bool:
         """Whether this node may vote. A node that is being removed may until that is committed (Raft thesis, 4.2.2)."""
         return self.ballot.is_voter
+
+    @property
+    def _may_campaign(self) -> bool:
+        """A restored node never leads others, so that two restored voters can't commit a second history."""
+        return self.is_voter and not (self._certified.abstains and len(self._voters.latest.voters) > 1)
 
     def _in_lease(self, now: Monotonic) -> bool:
         return self.lease.holds(now) if self.leader_state is None else now < self.leader_state.quorum_lost_at
@@ -308,5 +313,5 @@ class Roles:
         if self.leader_state is None and self.lease.is_held_by(message.term, sender):
             self.lease.release(now)
             self._pre_vote_grant.prefer(message.heir, now)
-            if message.heir == self._node and self.campaign is None and self.is_voter:
+            if message.heir == self._node and self.campaign is None and self._may_campaign:
                 self._start_campaign(now, pre_vote=True)

@@ -172,8 +172,8 @@ ELECTIONS = (
     Mutation(
         "campaign without a pre-vote",
         ROLES,
-        "self._campaign_due and self.is_voter:\n            self._start_campaign(now, pre_vote=True)",
-        "self._campaign_due and self.is_voter:\n            self._start_campaign(now, pre_vote=False)",
+        "self._campaign_due and self._may_campaign:\n            self._start_campaign(now, pre_vote=True)",
+        "self._campaign_due and self._may_campaign:\n            self._start_campaign(now, pre_vote=False)",
         "voters reject a candidate without a pre-vote QC, so no leader is elected",
     ),
     Mutation(

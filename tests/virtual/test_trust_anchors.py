@@ -268,3 +268,29 @@ async def test_member_of_a_shared_ca_changes_its_address(tmp_path: Path) -> None
         )
         await cluster.run_rounds(2)
         assert events(cluster) == [("updated", "node1", ("node1",))]
+        assert {name: faults[0].partition(":")[0] for name, faults in cluster.faults().items()} == {"node1": "address"}
+
+
+@on_virtual_time
+async def test_one_of_two_nodes_rejoins_after_a_restore_but_two_restored_ones_elect_nobody(tmp_path: Path) -> None:
+    async with running(tmp_path, nodes=2, protocol=2) as cluster:
+        await cluster.wait_for_round(1)
+        backups = {name: cluster.copy(name) for name in cluster.configs}
+        cluster.allow_file_loss()
+
+        def restore(name: NodeName) -> None:
+            cluster.kill(name)
+            cluster.state_dirs[name] = cluster.copy(name, backups[name])
+            (cluster.state_dirs[name] / RESTORED_MARKER).touch()
+
+        await cluster.run_rounds(2)
+        restore("node1")
+        cluster.start()
+        await cluster.until(lambda: events(cluster) and "node1" in membership(cluster).voters)
+        await cluster.run_rounds(2)
+        for name in cluster.configs:
+            restore(name)
+        cluster.start()
+        await cluster.run(20)
+        assert cluster.leader is None
+        assert all(any(fault.startswith("restore") for fault in cluster.faults()[name]) for name in cluster.configs)

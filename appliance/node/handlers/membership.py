@@ -2,7 +2,6 @@
 
 import logging
 from collections.abc import Callable
-from pathlib import Path
 
 import msgspec
 
@@ -11,7 +10,10 @@ from appliance.common.clock import Clock
 from appliance.common.errors import OperatorError, StateError
 from appliance.common.ids import Monotonic, RequestId
 from appliance.common.log_throttle import Throttle
+from appliance.common.members import MemberRecord, parse_address
 from appliance.common.random import RandomBytes
+from appliance.common.settings import ALL_INTERFACES, join_host_port
+from appliance.config.config import Config
 from appliance.node.core import NodeCore
 from appliance.node.credentials import Credentials
 from appliance.node.executor import Executor
@@ -29,7 +31,8 @@ RESTORED_MARKER = "restored"
 
 _RESTORED_FAULT = (
     "this node was restored from a backup, and does not vote until the others have made it a learner. That needs "
-    "protocol 2 and a leader without it; if there can be none, see p2pfl-node member recover --help"
+    "protocol 2 and a leader. If the members have moved, join with a new export; if there can be no leader, see "
+    "p2pfl-node member recover --help"
 )
 
 log = logging.getLogger(__name__)
@@ -39,7 +42,6 @@ class MembershipHandler:
     """Drives membership changes. Runs on the event loop.
 
     Args:
-        state: the node's state directory.
         migration: the membership of this node's cluster file, if the node also has a certificate of a shared CA.
         send: signs a request and sends it to the leader, without waiting for the reply.
     """
@@ -49,7 +51,7 @@ class MembershipHandler:
         core: NodeCore,
         executor: Executor,
         *,
-        state: Path,
+        config: Config,
         migration: Membership | None,
         consensus: ConsensusEngine,
         credentials: Credentials,
@@ -59,7 +61,8 @@ class MembershipHandler:
     ) -> None:
         self._core = core
         self._executor = executor
-        self._marker = state / RESTORED_MARKER
+        self._config = config
+        self._marker = config.state / RESTORED_MARKER
         self._migration = migration
         self._consensus = consensus
         self._credentials = credentials
@@ -154,7 +157,23 @@ class MembershipHandler:
             faults["trust anchor"] = problem
         if problem := self._find_migration_error(membership):
             faults["migration"] = problem
+        if problem := self._find_port_error(membership):
+            faults["address"] = problem
         return faults
+
+    def _find_port_error(self, membership: Membership) -> str:
+        """Compare the port that the other members dial with this node's, unless ``network.listen`` chooses that."""
+        record, own = membership.entries.get(self._core.node), self._config.me
+        has_own_choice = self._config.network.listen not in (None, join_host_port(ALL_INTERFACES, own.mesh_port))
+        if not isinstance(record, MemberRecord) or has_own_choice:
+            return ""
+        dialed = parse_address(record.address)
+        if dialed.is_outbound_only or (dialed.mesh_port == own.mesh_port and not own.is_outbound_only):
+            return ""
+        return (
+            f"the other members dial port {dialed.mesh_port}, on which this node does not listen. Set network.listen, "
+            f"or run p2pfl-node member update --host {dialed.host} --mesh-port {dialed.mesh_port}; then restart it"
+        )
 
     def _find_migration_error(self, membership: Membership) -> str:
         target = self._migration

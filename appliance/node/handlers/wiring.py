@@ -72,7 +72,7 @@ class Handlers:
         self.membership = MembershipHandler(
             core,
             executor,
-            state=config.state,
+            config=config,
             migration=services.credentials.migration,
             consensus=services.consensus,
             credentials=services.credentials,
