@@ -25,7 +25,7 @@ from appliance.config.cluster_file import ClusterFile, encode_file, read_cluster
 from appliance.config.config import load
 from appliance.config.member_addresses import find_address_error
 from appliance.config.member_config import KeyPath
-from appliance.config.member_identity import PUBLIC_MODE
+from appliance.config.member_identity import PUBLIC_MODE, find_own_name
 from appliance.config.template import Value
 from appliance.node.identities import verify_cluster_file
 from appliance.node.proxy_settings import load_proxy
@@ -188,6 +188,9 @@ def join(
         confirm_fingerprint(cluster.fingerprint, fingerprint, question)
     for line in plan.apply():
         click.echo(line)
+    if not plan.identity.is_replacement and find_own_name(plan.identity.directory, is_replacement=True):
+        text = "this file does not have your new trust anchor, so the old one stays in use; ask for a newer export."
+        click.echo(format_warning(text), err=True)
     if not plan.has_data:
         click.echo(format_warning("this site has no data yet; repeat this with --data, or edit node.toml."), err=True)
     click.echo()

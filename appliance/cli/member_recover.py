@@ -11,6 +11,7 @@ from appliance.common.absence_reasons import format_names
 from appliance.config.cluster_file import ClusterFile, encode_file
 from appliance.config.config import load
 from appliance.config.member_identity import PUBLIC_MODE
+from appliance.raft.disaster_recovery import RECOVERY_TERM_STEP
 from appliance.storage.files import write_atomically
 
 _DRY_RUN_TEXT = """\
@@ -73,12 +74,15 @@ def recover(file: Path, yes: bool) -> None:
             _echo_paragraphs(_DRY_RUN_TEXT.format(others=format_names(others) or "no other node") + lost)
             return
         backup_dir = pending.force_new_cluster()
+        new_term = pending.term
     record = recovered.members.anchored_records.get(node_name)
     if record is None or config.cluster.file is None:
         _echo_paragraphs((_DONE_TEXT + _NEXT_SHARED_TEXT).format(me=node_name, former=backup_dir))
         return
     founders = {node_name: msgspec.structs.replace(record, accepts_shared_ca=False)}
-    cluster = ClusterFile(name=config.cluster.name, founders=founders, is_export=True)
+    cluster = ClusterFile(
+        name=config.cluster.name, founders=founders, is_export=True, recovery=new_term // RECOVERY_TERM_STEP
+    )
     keep_copy(config.cluster.file)
     write_atomically(config.cluster.file, encode_file(cluster), PUBLIC_MODE)
     text = _DONE_TEXT + _NEXT_ANCHORED_TEXT

@@ -24,6 +24,7 @@ from appliance.pki.certificate_files import read_certificates
 from appliance.pki.certificates import X509_ERRORS, get_cluster_name, get_node_name
 from appliance.pki.identity import read_certificate
 from appliance.pki.trust_store import TrustStore, split_crls
+from appliance.protocol.messages import MAX_CRL_BYTES
 from appliance.storage.files import read_if_exists, write_atomically
 from appliance.storage.secret_files import read_file, read_secret
 
@@ -186,7 +187,13 @@ def revoke(folder: Path, what: tuple[str, ...]) -> None:
 @click.argument("revoked", type=_FILE)
 def distribute(file: Path, revoked: Path) -> None:
     """Load the CA's latest CRL (revoked.pem) into the running node, which forwards it to all other nodes."""
-    NodeApi(load(file).state).revoke(read_file(revoked))
+    content = read_file(revoked)
+    if len(content) > 2 * MAX_CRL_BYTES:
+        raise OperatorError(
+            f"{revoked}: a CRL may have {MAX_CRL_BYTES // 2**20} MiB. To lock out an old certificate without one, get "
+            "one with another subject, and have the anchor replaced: p2pfl-node member create --replace"
+        )
+    NodeApi(load(file).state).revoke(content)
     click.echo("the CRL is active here and is being sent to the other nodes; nodes that are down receive it later")
 
 

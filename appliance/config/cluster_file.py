@@ -8,10 +8,11 @@ import msgspec
 from msgspec import Meta, Struct
 
 from appliance.common.errors import ConfigurationError, OperatorError, RemoteError
-from appliance.common.ids import NodeName
+from appliance.common.ids import NodeName, Term
 from appliance.common.members import MemberRecord, format_fingerprint, hash_fields, member_fingerprint, parse_address
 from appliance.common.settings import ClusterName
 from appliance.common.text_sanitizing import escape_unprintable
+from appliance.raft.disaster_recovery import RECOVERY_TERM_STEP
 from appliance.raft.hard_state import VoterHistory
 from appliance.raft.membership import Membership, check_size, decode_membership
 from appliance.raft.messages import CertifiedConfigChange
@@ -39,6 +40,7 @@ class ClusterFile(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True)
         founders: the first members that had trust anchors; after a disaster recovery, the member that began it.
         changes: each later change of the voters, as an encoded ``CertifiedConfigChange``.
         is_export: a running cluster wrote the file.
+        recovery: the number of the disaster recovery that began this history, which tells two by one member apart.
     """
 
     format: Literal["p2pfl-node cluster 1"] = "p2pfl-node cluster 1"
@@ -46,9 +48,10 @@ class ClusterFile(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True)
     founders: Annotated[dict[NodeName, MemberRecord], Meta(min_length=1)]
     changes: tuple[bytes, ...] = ()
     is_export: bool = False
+    recovery: Annotated[int, Meta(ge=0, lt=2**62)] = 0
 
     @classmethod
-    def from_history(cls, name: str, history: VoterHistory) -> "ClusterFile":
+    def from_history(cls, name: str, history: VoterHistory, term: Term = 0) -> "ClusterFile":
         """Export a node's voter history, from its first membership with trust anchors on. Raises OperatorError."""
         memberships = [history.first, *(decode_membership(change.entry) for change in history.changes)]
         if not memberships[-1].is_anchored:
@@ -57,13 +60,17 @@ class ClusterFile(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True)
             raise OperatorError("the migration from the shared CA is not complete; see p2pfl-node status")
         start = next(position for position, membership in enumerate(memberships) if membership.is_anchored)
         changes = tuple(msgspec.msgpack.encode(change) for change in history.changes[start:])
-        return cls(name=name, founders=memberships[start].anchored_records, changes=changes, is_export=True)
+        founders = memberships[start].anchored_records
+        is_migrated = any(record.accepts_shared_ca for record in founders.values())
+        recovery = 0 if is_migrated else term // RECOVERY_TERM_STEP
+        return cls(name=name, founders=founders, changes=changes, is_export=True, recovery=recovery)
 
     @property
     def fingerprint(self) -> str:
         """The cluster's identity. It covers the name and the founders, so it is the same in every export."""
         founders = (field for name, each in sorted(self.founders.items()) for field in (name.encode(), each.digest))
-        return format_fingerprint(hash_fields((self.name.encode(), *founders)))
+        recovery = [str(self.recovery).encode()] if self.recovery else []
+        return format_fingerprint(hash_fields((self.name.encode(), *founders, *recovery)))
 
     @property
     def history(self) -> VoterHistory:

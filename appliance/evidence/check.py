@@ -302,7 +302,8 @@ class ClusterFile:
             is_supported = False
         require(f"{path} is neither an intact cluster file nor a CA certificate (PEM)", ok=is_supported)
         founders = (field for name, digest in self.founders.items() for field in (name.encode(), digest))
-        self.fingerprint = fingerprint((self.name.encode(), *founders))
+        recovery = [str(raw["recovery"]).encode()] if raw.get("recovery") else []
+        self.fingerprint = fingerprint((self.name.encode(), *founders, *recovery))
 
     @staticmethod
     def _convert(change: bytes) -> Json:

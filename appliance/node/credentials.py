@@ -122,8 +122,9 @@ class Credentials:
             return "the members have their own trust anchors, but node.toml has no cluster.file: p2pfl-node member join"
         if not find_chain(record.anchor, x509.load_der_x509_certificate(self._own.identity.certificate_der)):
             return (
-                "the cluster has another one for this member, which does not certify this node's certificate; "
-                "a majority can replace it: p2pfl-node member add --replace FILE"
+                "the cluster has another one for this member, which does not certify this node's certificate. If you "
+                "had it replaced, join with a new export and restart: p2pfl-node member join FILE. Otherwise a "
+                "majority can replace it: p2pfl-node member add --replace FILE"
             )
         if any(len(crl.der) > MAX_CRL_BYTES for crl in self._own.identity.trust.all_crls):
             return f"a CRL in its ca.pem is larger than {MAX_CRL_BYTES} bytes, so the other members do not receive it"

@@ -55,6 +55,11 @@ class Recovery:
         self._replay()
         self.recoverable = RecoverableState(self._log.last_point.entry_id, self._log.membership, self._core.studies)
 
+    @property
+    def term(self) -> Term:
+        """The term of the log's last entry; after ``force_new_cluster``, the new cluster's first."""
+        return self._log.last_term
+
     def _replay(self) -> None:
         """Apply the committed entries as a running node would, and discard the resulting actions."""
         restored, entries = self._log.drain_committed()

@@ -383,7 +383,9 @@ class RunningNode:
         return encode_file(self._export())
 
     def _export(self) -> ClusterFile:
-        return ClusterFile.from_history(self._config.cluster.name, self._services.consensus.voter_history)
+        return ClusterFile.from_history(
+            self._config.cluster.name, self._services.consensus.voter_history, self._core.term
+        )
 
     @property
     def _has_other_voters(self) -> bool:

@@ -6,6 +6,7 @@ A CRL stays in effect until one with a higher number supersedes it: its ``nextUp
 CRL that expired would either readmit revoked nodes or lock out all nodes.
 """
 
+import codecs
 import contextlib
 import re
 from collections.abc import Collection, Iterable, Mapping
@@ -59,6 +60,8 @@ def parse_crl(content: bytes, ca: x509.Certificate) -> RevocationList:
         RemoteError: the CRL is malformed or not signed by this CA. The reason does not quote the input.
     """
     try:
+        if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):  # as PowerShell saves text
+            content = content.decode("utf-16").encode()
         is_pem = _CRL_PEM_HEADER in content  # an editor may have inserted text before it
         crl = x509.load_pem_x509_crl(content) if is_pem else x509.load_der_x509_crl(content)
         number = crl.extensions.get_extension_for_class(x509.CRLNumber).value.crl_number
@@ -67,14 +70,14 @@ def parse_crl(content: bytes, ca: x509.Certificate) -> RevocationList:
         is_trusted = crl.is_signature_valid(key) and crl.issuer == ca.subject  # type: ignore[arg-type]  # a signing key
         serials = frozenset(revoked.serial_number for revoked in crl if is_trusted)
         is_delta = any(isinstance(extension.value, x509.DeltaCRLIndicator) for extension in crl.extensions)
+    except x509.ExtensionNotFound:
+        raise RemoteError("revocation list: has no CRL number; have the CA add that extension") from None
     except X509_ERRORS:
         raise RemoteError("revocation list: not a valid CRL") from None
     if not is_trusted:
         raise RemoteError(_FOREIGN_CRL)
     if is_delta:
         raise RemoteError("revocation list: is a delta CRL; use the CA's complete one")
-    if number < 1:
-        raise RemoteError("revocation list: has no CRL number")
     return RevocationList(number, serials, crl.public_bytes(Encoding.DER), crl.next_update_utc)
 
 

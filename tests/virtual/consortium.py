@@ -52,7 +52,7 @@ class Consortium:
         self.cluster.configure([name], cluster=config.cluster, identity=config.identity)
 
     def export(self, name: NodeName) -> ClusterFile:
-        return ClusterFile.from_history(self.name, self.cluster[name]._services.consensus.voter_history)
+        return msgspec.json.decode(self.cluster[name].cluster_file(), type=ClusterFile)
 
     async def admit(self, name: NodeName, by: Iterable[NodeName], **options: bool) -> None:
         request = msgspec.structs.replace(AdmitMember(name, self.members[name].record), **options)

@@ -257,6 +257,15 @@ async def test_survivors_keep_their_anchors_through_a_recovery(tmp_path: Path) -
         await cluster.run(5)
         assert membership(cluster).names == {"node0", "node1"}
 
+        fingerprint = consortium.export("node1").fingerprint
+        assert fingerprint == consortium.export("node0").fingerprint
+        for name in ("node0", "node1"):
+            cluster.kill(name)
+        recover(cluster, "node0")
+        cluster.start("node0")
+        await cluster.wait_for_leader()
+        assert consortium.export("node0").fingerprint != fingerprint
+
 
 @on_virtual_time
 async def test_member_of_a_shared_ca_changes_its_address(tmp_path: Path) -> None:
