@@ -16,6 +16,8 @@ ORDER = (
     "test_founding",
     "test_packages",
     "test_trainer",
+    "test_port_443",
+    "test_own_anchor",
     "test_large_model",
     "test_provisioning",
     "test_failures",
