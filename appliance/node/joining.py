@@ -135,6 +135,10 @@ class Join:
                 raise OperatorError(f"it is older than {self._target}; ask for a new one: p2pfl-node member export")
         elif self._has_log and previous.name != file.name:
             raise OperatorError(self._other_cluster_text(previous.name))
+        elif self._has_log and file.is_export and file.recovery < previous.recovery:
+            raise OperatorError(
+                f"it predates the recovery in {self._target}; ask for a new one: p2pfl-node member export"
+            )
         elif self._has_log and "members" in self._cluster and not (previous.is_export or file.is_export):
             self._plan_migration()
         elif self._has_log and (previous.is_export and not file.is_export):

@@ -130,10 +130,10 @@ class HardenedGuest(Guest):
 
 
 @pytest.fixture(scope="module")
-def site(lab: Lab, disks: Path) -> Iterator[HardenedGuest]:
+def site(lab: Lab, disks: Path, request: pytest.FixtureRequest) -> Iterator[HardenedGuest]:
     """A guest that allows no user namespaces, with the package installed."""
     assert lab.guests[0].address == f"{SUBNET}.11", "the spy tries to reach this one"
-    guest = HardenedGuest(CACHE / "rootfs", disks)
+    guest = HardenedGuest(CACHE / "rootfs", disks / request.path.stem)
     guest.make_disk()
     guest.boot()
     try:
