@@ -32,7 +32,7 @@ systemctl start p2pfl-node || { journalctl --no-pager -n 30; exit 1; }
 def test_member_founds_renews_and_restores_under_the_packaged_users(site: HardenedGuest) -> None:  # noqa: F811 - the fixture
     cluster = Cluster([site])
     site.run(FOUND)
-    until(lambda: (cluster.status(site) or {}).get("leader"), "a leader", 60)
+    until(lambda: (cluster.status(site) or {}).get("leader"), "a leader", within_s=60)
     site.run(STUDY)
     cluster.wait_version(2)
     for key in (f"{PKI}/member/consensus.key", f"{PKI}/member/node.key", "/etc/p2pfl-node/bank-ca/ca.key"):
