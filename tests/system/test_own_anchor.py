@@ -13,7 +13,12 @@ p2pfl-node member join loans.cluster.json --fingerprint "$fingerprint" --data di
 systemctl start p2pfl-node || { journalctl --no-pager -n 30; exit 1; }
 """
 STUDY = """
-printf 'name = "digits"\\n[task]\\nname = "ann"\\ndata = "digits"\\n[rounds]\\ninterval_s = 1.0\\n' >/root/digits.toml
+cat >/root/digits.toml <<END
+name = "digits"
+task = { name = "ann", data = "digits" }
+rounds = { interval_s = 1.0 }
+privacy = { trusted_sites = true }
+END
 p2pfl-node study start /root/digits.toml
 """
 RENEW = """
