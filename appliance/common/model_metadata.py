@@ -7,6 +7,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 
 from appliance.common.absence_reasons import Absence
 from appliance.common.ids import Digest, NodeName, RequestId, Round, StudyName, Term, Version
+from appliance.common.transcript import Question
 
 Accuracy = Annotated[float, Meta(ge=0.0, le=1.0)]
 Loss = Annotated[float, Meta(ge=-1.7976931348623157e308, le=1.7976931348623157e308)]
@@ -38,11 +39,12 @@ Encoding = Literal["float32", "float16", "int8"]
 """The wire encoding of an update's weights (``appliance.aggregation.compression``)."""
 
 
-RoundKind = Literal["describe", "train", "judge"]
+RoundKind = Literal["describe", "train", "judge", "analyze"]
 """The work that sites do in a round.
 
 ``describe``: the statistics round before the first training, in which sites report sums of their table columns.
 ``train``: evaluate the base model, then train it. ``judge``: only evaluate the base model, the study's final one.
+``analyze``: contribute to the next sum of an analysis.
 """
 
 
@@ -200,6 +202,7 @@ class GlobalModel(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
         study_digest: binds the entry to its study, since study names can be reused. Present from protocol 2.
         is_better: the sites' vote on whether the base model is better than the best so far; unset without a vote.
         times: the parts of ``duration_s``, from protocol 2. Unset without updates, or if the leader changed in between.
+        question: in an analysis, what the sites added. The entry's digest is then that of a ``Transcript``.
     """
 
     study: StudyName
@@ -228,6 +231,7 @@ class GlobalModel(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
     study_digest: Digest | UnsetType = UNSET
     is_better: bool | UnsetType = UNSET
     times: RoundTimes | UnsetType = UNSET
+    question: Question | UnsetType = UNSET
 
     @property
     def waiting_s(self) -> float | None:
@@ -276,6 +280,25 @@ class MaskedSum(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=T
     @property
     def is_exact(self) -> bool:
         return self.reports is not UNSET
+
+    @property
+    def question(self) -> Question | None:
+        """What the sites added, if the study is an analysis."""
+        return None
+
+    def for_question(self, question: Question | None) -> "MaskedSum":
+        """Return this entry as the sum of an analysis, or unchanged without a question."""
+        return self if question is None else AnalysisSum(**msgspec.structs.asdict(self), asked=question)
+
+
+class AnalysisSum(MaskedSum, frozen=True, kw_only=True, tag="AnalysisSum"):
+    """The masked sum of a round of an analysis. It is a type of its own because ``MaskedSum`` can't gain a field."""
+
+    asked: Question
+
+    @property
+    def question(self) -> Question:
+        return self.asked
 
 
 class TensorLayout(Struct, frozen=True, forbid_unknown_fields=True):

@@ -292,6 +292,7 @@ class TaskSettings(Section, frozen=True):
         files: the SHA-256 of each file that the task reads, such as pretrained weights, by its name in the task's
             code directory.
         options: task-specific settings.
+        kind: ``analysis`` if the task computes statistics from sums, rather than training a model.
     """
 
     name: Annotated[str, Meta(min_length=1, max_length=200)] = "ann"
@@ -300,6 +301,7 @@ class TaskSettings(Section, frozen=True):
     packages: dict[str, str] = {}
     files: dict[str, Digest] = {}
     options: dict[str, Any] = {}
+    kind: Literal["analysis"] | UnsetType = UNSET
 
 
 class Data(Section, frozen=True):
@@ -393,6 +395,7 @@ class Privacy(Section, frozen=True):
         delta: the delta of (epsilon, delta)-differential privacy.
         site_metrics: with ``sum``, ``shared`` publishes each site's row count, validation metrics and update norm to
             the members, by name. That permits exact weights, norm limits and a vote on the best model.
+        sites: the members that take part in an analysis; all of them if unset.
     """
 
     exchange: ExchangeName = "sealed"
@@ -402,6 +405,7 @@ class Privacy(Section, frozen=True):
     epsilon: Positive | None = None
     delta: Annotated[float, Meta(gt=0, lt=1)] = 1e-5
     site_metrics: Literal["shared"] | UnsetType = UNSET
+    sites: Annotated[tuple[NodeName, ...], Meta(min_length=1, max_length=1000)] | UnsetType = UNSET
 
     @property
     def shares_site_metrics(self) -> bool:

@@ -24,6 +24,7 @@ from appliance.common.settings import (
     TaskSettings,
     Training,
 )
+from appliance.common.transcript import Transcript
 
 MAX_STUDY_BYTES = 16 * 1024
 """The size limit of an encoded study, which is stored in the consensus log and sent to each new member."""
@@ -33,6 +34,11 @@ _TRUSTED_SITES_HINT = (
 )
 MAX_OPTIONS_DEPTH = 8
 """The nesting limit for tables and lists in ``task.options``."""
+
+_ANALYSIS_KEYS = frozenset(
+    ("rounds.deadline_s", "rounds.interval_s", "privacy.exchange", "privacy.trusted_sites", "privacy.colluding")
+) | {"privacy.sites"}
+"""The keys outside ``task`` that affect an analysis."""
 
 T = TypeVar("T")
 
@@ -68,13 +74,27 @@ class Study(Section, frozen=True):
         return self.rounds.last == 0
 
     @property
+    def is_analysis(self) -> bool:
+        """Whether the sites compute statistics from sums (``appliance.analysis``), rather than train a model."""
+        return self.task.kind == "analysis"
+
+    @property
+    def interval_s(self) -> float:
+        """The minimum time between the starts of two rounds. An analysis ignores the default, which suits training."""
+        return 0.0 if self.is_analysis and self.rounds.interval_s == Rounds().interval_s else self.rounds.interval_s
+
+    def includes(self, site: NodeName) -> bool:
+        """Return whether ``privacy.sites`` lets a site take part."""
+        return self.privacy.sites is UNSET or site in self.privacy.sites
+
+    @property
     def is_trial(self) -> bool:
         return self.trial is True
 
     @property
     def is_endless(self) -> bool:
         """Whether the study trains until an operator stops it."""
-        return self.rounds.last is None and self.rounds.patience is None
+        return self.rounds.last is None and self.rounds.patience is None and not self.is_analysis
 
     @property
     def validation_sites(self) -> tuple[NodeName, ...]:
@@ -100,6 +120,8 @@ class Study(Section, frozen=True):
         Args:
             members: the number of members, without the validation-only ones.
         """
+        if self.is_analysis:
+            return self.privacy.min_updates  # all of its sites must take part: see ``RoundPlan.required_cohort``
         return max(self.rounds.quorum or members // 2 + 1, self.aggregation.min_updates, self.privacy.min_updates)
 
 
@@ -150,6 +172,10 @@ def _study_errors(study: Study, members: int | None) -> Iterator[str]:
     # invalid study is committed, its error becomes replicated state, whose hash nodes of different releases compare.
     rounds, aggregation, privacy = study.rounds, study.aggregation, study.privacy
     min_updates = aggregation.min_updates
+    if study.is_analysis:
+        yield from _analysis_errors(study)
+    elif privacy.sites is not UNSET:
+        yield 'privacy.sites: has an effect only with task.kind = "analysis"; remove this key'
     if study.validation_sites:
         yield from _validation_site_errors(study)
     if members is not None:
@@ -183,6 +209,29 @@ def _study_errors(study: Study, members: int | None) -> Iterator[str]:
         yield f"is longer than {MAX_STUDY_BYTES // 1024} KiB: every member keeps it in its log; shorten task.options"
 
 
+def _analysis_errors(study: Study) -> Iterator[str]:
+    privacy = study.privacy
+    if privacy.exchange != "sum":
+        yield 'privacy.exchange: an analysis needs secure aggregation; set exchange = "sum" under [privacy]'
+    if privacy.epsilon is not None:
+        yield "privacy.epsilon: is not available in an analysis, where noise would invalidate the standard errors"
+    defaults = Study(study.name)
+    unused = [key for key in ("initial", "trial") if getattr(study, key) != getattr(defaults, key)]
+    for name in ("training", "aggregation", "delivery", "rounds", "privacy"):
+        section, default = getattr(study, name), getattr(defaults, name)
+        unused += [
+            f"{name}.{key}" for key in section.__struct_fields__ if getattr(section, key) != getattr(default, key)
+        ]
+    for key in unused:
+        if key not in _ANALYSIS_KEYS:
+            yield f"{key}: has no effect on an analysis; remove this key"
+    if privacy.sites is not UNSET:
+        if len(set(privacy.sites)) < len(privacy.sites):
+            yield "privacy.sites: names a site twice"
+        if len(privacy.sites) < privacy.min_updates:
+            yield f"privacy.sites: must name {privacy.min_updates} sites or more{_TRUSTED_SITES_HINT}"
+
+
 def _cluster_size_errors(study: Study, members: int) -> Iterator[str]:
     trainers = members - len(study.validation_sites)
     if trainers < 1 <= members:
@@ -211,11 +260,12 @@ def _validation_site_errors(study: Study) -> Iterator[str]:
 
 def find_unknown_site_error(study: Study, members: Collection[NodeName]) -> str:
     """Return the error if the study names a site that is not a member; otherwise an empty string."""
-    unknown = set(study.validation_sites).difference(members)
+    key = "privacy.sites" if study.privacy.sites else "rounds.validation_only"
+    unknown = set(study.privacy.sites or study.validation_sites).difference(members)
     if not unknown:
         return ""
     verb = "is not a member" if len(unknown) == 1 else "are not members"
-    return f"rounds.validation_only: {format_names(unknown)} {verb}; the members are {format_names(members)}"
+    return f"{key}: {format_names(unknown)} {verb}; the members are {format_names(members)}"
 
 
 def _secagg_errors(study: Study, members: int | None) -> Iterator[str]:
@@ -248,6 +298,9 @@ def _metric_errors(rounds: Rounds) -> Iterator[str]:
 
 def find_initial_model_error(study: Study, initial: InitialModel) -> str:
     """Return the error if the initial model does not suit the study or ``rounds.watch``; otherwise an empty string."""
+    if study.is_analysis:
+        # Totals that the starting site has made up could make the other sites sum cells with too few rows.
+        return "" if initial.digest == Transcript(study.digest).digest else "an analysis must begin without totals"
     if study.is_evaluation_only and initial.columns:
         return "initial: this model is untrained, so it can't be evaluated"
     watch = study.rounds.watch

@@ -25,6 +25,7 @@ class WorkOrder(Struct, frozen=True):
             - ``train``: evaluate the base model, then train from it.
             - ``judge``: only evaluate the base model.
             - ``describe``: return this site's column statistics.
+            - ``analyze``: contribute to the next sum of an analysis, whose base is its transcript.
         round: the round that the work belongs to, counted across all studies. For an initial model, the next round.
         base: the digest of the base model, which is the model to start from. None only with ``first``, for a newly
             initialized network.

@@ -19,6 +19,7 @@ PUBLIC = ROOT / "p2pfl_node"
 
 COMMON, PROTOCOL, CORE, EXCHANGE, CRYPTO, ADAPTER, JOBS, NODE, LOCAL, CLI, START = range(11)
 SECAGG_ARITHMETIC = (
+    "exchange.secagg.analysis_sums",
     "exchange.secagg.encoding",
     "exchange.secagg.decoding",
     "exchange.secagg.ranges",
@@ -45,6 +46,7 @@ LAYER = {
     "exchange.secagg.participant": EXCHANGE,
     "exchange.secagg.cohort_validation": EXCHANGE,
     **dict.fromkeys(SECAGG_ARITHMETIC, EXCHANGE),
+    "analysis": CRYPTO,
     "crypto": CRYPTO,
     "pki": CRYPTO,
     "mesh": ADAPTER,

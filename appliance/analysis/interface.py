@@ -1,0 +1,61 @@
+"""The interface of an analysis (docs/analyses.md). Built-in analyses and plug-ins use the same one."""
+
+from collections.abc import Callable, Generator, Hashable, Mapping, Sequence
+from typing import Any, Protocol, TypeVar
+
+import numpy as np
+from numpy.typing import ArrayLike, NDArray
+
+T = TypeVar("T")
+K = TypeVar("K", bound=Hashable)
+
+Category = str | int | float | bool
+MISSING = -1
+"""The code of a missing value in ``Rows.categories``."""
+
+
+class AnalysisError(Exception):
+    """Ends an analysis with a message that all members read. Raise it only because of the totals or the options."""
+
+
+class Rows(Protocol):
+    """This site's table. Each method returns a new array with one element for each row."""
+
+    def numbers(self, column: str) -> NDArray[np.float64]:
+        """Return a numeric column. A missing value is NaN."""
+
+    def categories(self, column: str, values: Sequence[Category]) -> NDArray[np.int64]:
+        """Return each row's index in ``values``, or -1 if its value is missing. Any other value is an error."""
+
+
+class EmptyRows:
+    """A table that has every column, and no row."""
+
+    def numbers(self, column: str) -> NDArray[np.float64]:  # noqa: ARG002 - implements Rows
+        return np.empty(0, np.float64)
+
+    def categories(self, column: str, values: Sequence[Category]) -> NDArray[np.int64]:  # noqa: ARG002 - as above
+        return np.empty(0, np.int64)
+
+
+Sums = Generator[Sequence[ArrayLike], list[NDArray[Any]], T]
+"""Yields this site's arrays, receives their totals as int64 or float64, and returns a ``T``."""
+Analysis = Callable[[Rows, dict[str, Any]], Sums[Mapping[str, Any]]]
+"""Takes the site's rows and the study's ``task.options``, and returns tables by name (``result.encode_tables``)."""
+
+
+def together(parts: Mapping[K, Sums[T]]) -> Sums[dict[K, T]]:
+    """Run several generators in the same sums, and return their results by key. The longest sets the number of sums."""
+    results: dict[K, T] = {}
+    answers: dict[K, Any] = dict.fromkeys(parts)
+    while True:
+        asked: dict[K, Sequence[ArrayLike]] = {}
+        for key, answer in answers.items():
+            try:
+                asked[key] = parts[key].send(answer)
+            except StopIteration as end:
+                results[key] = end.value
+        if not asked:
+            return {key: results[key] for key in parts}
+        totals = iter((yield [array for arrays in asked.values() for array in arrays]))
+        answers = {key: [next(totals) for _ in arrays] for key, arrays in asked.items()}

@@ -1,0 +1,121 @@
+"""The transcript of an analysis: its committed totals and, at the end, its result.
+
+Each version of an analysis is a whole transcript, so it is stored, replicated and retained like a model.
+"""
+
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta, Struct
+
+from appliance.common.errors import RemoteError
+from appliance.common.ids import Digest, compute_digest
+
+MAX_SUMS = 200
+MAX_QUESTION_BYTES = 8 * 2**20
+MAX_TRANSCRIPT_BYTES = 32 * 2**20
+MAX_ERROR_LENGTH = 600
+INTEGER_BYTES, FLOAT_BYTES = 8, 64
+"""The width of a number in a masked sum (``appliance.aggregation.exact_sums``)."""
+
+
+class Question(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """What the sites add in one round of an analysis. A site takes part only in a sum of its own question.
+
+    Attributes:
+        digest: covers the position of the sum, and the shapes and types of its arrays. In the final round, it is the
+            digest of the result, of which every site contributes a copy.
+        integers, floats: the length of a contribution, in which the integers come first.
+        is_final: whether the analysis has ended.
+        error: the reason why the analysis, or a part of it, has failed. It follows from the totals alone.
+    """
+
+    digest: Digest
+    integers: Annotated[int, Meta(ge=0, le=MAX_QUESTION_BYTES)] = 0
+    floats: Annotated[int, Meta(ge=0, le=MAX_QUESTION_BYTES)] = 0
+    is_final: bool = False
+    error: Annotated[str, Meta(max_length=MAX_ERROR_LENGTH)] = ""
+
+    def __post_init__(self) -> None:
+        if self.size > MAX_QUESTION_BYTES:
+            raise ValueError("the question is too large")
+        if not self.error.isprintable() or (self.floats if self.is_final else self.error):
+            raise ValueError("the question is malformed")
+
+    @property
+    def size(self) -> int:
+        """The length of a contribution's numbers, in bytes."""
+        return INTEGER_BYTES * self.integers + FLOAT_BYTES * self.floats
+
+
+class Contribution(Struct, frozen=True, forbid_unknown_fields=True):
+    """One site's encoded numbers for a question: the update that its trainer submits."""
+
+    question: Question
+    numbers: bytes
+
+    def __post_init__(self) -> None:
+        if len(self.numbers) != self.question.size:
+            raise ValueError("the numbers do not match the question")
+
+    def encode(self) -> bytes:
+        return msgspec.msgpack.encode(self)
+
+    @classmethod
+    def decode(cls, content: bytes | memoryview) -> "Contribution":
+        """Raises RemoteError."""
+        try:
+            return msgspec.msgpack.decode(content, type=cls)
+        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+            raise RemoteError("this study is an analysis, which only the built-in trainer can run") from None
+
+
+class Totals(Struct, frozen=True, forbid_unknown_fields=True):
+    """The result of one sum: its ``Question.digest``, and the totals as little-endian int64 and float64."""
+
+    question: Digest
+    integers: bytes
+    floats: bytes
+
+
+class Transcript(Struct, frozen=True, forbid_unknown_fields=True):
+    """The content of one version of an analysis.
+
+    Attributes:
+        study: the study's digest.
+        result: JSON (``appliance.analysis.result``); None until the analysis has ended.
+    """
+
+    study: Digest
+    sums: tuple[Totals, ...] = ()
+    result: bytes | None = None
+
+    @property
+    def size(self) -> int:
+        """The size of the totals in bytes."""
+        return sum(len(totals.integers) + len(totals.floats) for totals in self.sums)
+
+    def find_limit_error(self, integers: int, floats: int) -> str:
+        """Return the limit that another sum of this length would exceed; empty if there is none."""
+        if (size := INTEGER_BYTES * integers + FLOAT_BYTES * floats) > MAX_QUESTION_BYTES:
+            return f"sum {len(self.sums) + 1} has {size:,} bytes, and the limit is {MAX_QUESTION_BYTES:,}; ask for less"
+        if len(self.sums) >= MAX_SUMS:
+            return f"it has not ended after {MAX_SUMS} sums, which is the limit"
+        if self.size + 8 * (integers + floats) > MAX_TRANSCRIPT_BYTES:
+            return f"its totals exceed the limit of {MAX_TRANSCRIPT_BYTES:,} bytes; divide it into several studies"
+        return ""
+
+    @property
+    def digest(self) -> Digest:
+        return compute_digest(self.encode())
+
+    def encode(self) -> bytes:
+        return msgspec.msgpack.encode(self)
+
+    @classmethod
+    def decode(cls, content: bytes | memoryview) -> "Transcript":
+        """Raises RemoteError."""
+        try:
+            return msgspec.msgpack.decode(content, type=cls)
+        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+            raise RemoteError("not the transcript of an analysis") from None
