@@ -292,6 +292,11 @@ class StudyView(Struct, frozen=True):
         command: the command that ends its wait, if it is queued, paused or lacks approvals; otherwise empty.
         patience: ``rounds.patience``. If it is set, the study may end before ``max_rounds`` and ``left_s``.
         is_preempted: whether it is a trial study that was paused because another study trained.
+        is_analysis: whether it computes statistics from sums. It then has no model, metrics or training rounds, its
+            state is ``training`` while it runs, and ``sites`` has only the sites that take part in it.
+        sums: the number of an analysis's committed sums.
+        has_result: whether an analysis has committed its result, in which some tables may have failed.
+        has_failed: whether an analysis, or one of its tables, has failed. ``text`` has the cause.
     """
 
     name: StudyName
@@ -329,15 +334,23 @@ class StudyView(Struct, frozen=True):
     command: str = ""
     patience: int | None = None
     is_preempted: bool = False
+    is_analysis: bool = False
+    sums: int = 0
+    has_result: bool = False
+    has_failed: bool = False
 
     @property
     def is_endless(self) -> bool:
         """Whether it trains until an operator stops it."""
-        return self.max_rounds is None and self.patience is None
+        return self.max_rounds is None and self.patience is None and not self.is_analysis
 
     def training_sites(self, sites: Iterable[NodeName]) -> set[NodeName]:
-        """Return ``sites`` without the validation-only ones."""
-        return set(sites).difference(self.validation_only)
+        """Return ``sites`` without the validation-only ones, and without those outside an analysis."""
+        return {site for site in sites if site not in self.validation_only and self.includes(site)}
+
+    def includes(self, site: NodeName) -> bool:
+        """Return False for a member outside an analysis."""
+        return not self.is_analysis or site in self.sites
 
 
 class ResidualsView(Struct, frozen=True):
