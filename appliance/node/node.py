@@ -13,7 +13,8 @@ from appliance.common.ids import Digest, Monotonic, NodeName, StudyName, Term
 from appliance.common.members import member_fingerprint
 from appliance.common.settings import Rounds
 from appliance.common.study import Study
-from appliance.common.zero_copy import Buffer
+from appliance.common.transcript import Transcript
+from appliance.common.zero_copy import Buffer, read_chunks
 from appliance.config.cluster_file import ClusterFile, encode_file
 from appliance.config.config import Config
 from appliance.config.reload import merge_reloadable
@@ -55,6 +56,9 @@ from appliance.node.monitoring.study_stalls import StudyStallDetector
 from appliance.node.services import Services
 from appliance.node.study_start import StudyStarter
 from appliance.operator.diagnostics import FirstSeenTracker
+from appliance.operator.model_versions import require_training
+from appliance.operator.result_view import ResultView
+from appliance.operator.results import build_result, require_result
 from appliance.operator.views import (
     DiskView,
     EventView,
@@ -65,6 +69,7 @@ from appliance.operator.views import (
     ReloadedView,
     Status,
     StudyDetails,
+    StudyView,
     UpdateView,
 )
 from appliance.protocol.messages import NodeReport, ResignRequest, ShutdownNotice
@@ -217,6 +222,16 @@ class RunningNode:
             raise OperatorError(f"there is no study {study[:100]}; see p2pfl-node study list")
         return state.lineage
 
+    def _get_model_lineage(self, study: StudyName | None) -> Lineage:
+        """Like ``_get_lineage``, but reject an analysis: its versions hold totals, which can have counts of 1."""
+        lineage = self._get_lineage(study)
+        if study is not None and self._core.studies.by_name[study].study.is_analysis:
+            require_training(self._study_view(study))
+        return lineage
+
+    def _study_view(self, study: StudyName) -> StudyView:
+        return next(details.view for details in self.studies() if details.study.name == study)
+
     def studies(self) -> list[StudyDetails]:
         """Return the details of all studies, in scheduling order."""
         node_views, wall_now, stalls = self._node_views(None), self._services.wall_clock(), self._study_stalls.stalls
@@ -258,7 +273,7 @@ class RunningNode:
 
     async def model(self, study: StudyName | None = None) -> tuple[Digest, Buffer] | None:
         """Return the best evaluated model, or else the latest one stored on this node; None if there is none."""
-        lineage = self._get_lineage(study)
+        lineage = self._get_model_lineage(study)
         best = () if lineage.best is None else (lineage.best[0],)
         for committed in (*best, *reversed(lineage.models)):
             content = await asyncio.to_thread(self._services.models.open, committed.digest)
@@ -268,7 +283,7 @@ class RunningNode:
 
     async def find_model(self, which: str, study: StudyName | None = None) -> tuple[Digest, Buffer]:
         """Return the committed model with a version or digest. Raises OperatorError if it is not stored here."""
-        lineage = self._get_lineage(study)
+        lineage = self._get_model_lineage(study)
         # Limit the length: no version has that many digits, and parsing a huge number is slow.
         model = lineage.get(int(which)) if which.isascii() and which.isdigit() and len(which) < 20 else None
         is_known_digest = which in {model.digest for model in lineage.models}
@@ -283,11 +298,29 @@ class RunningNode:
             )
         return digest, content
 
+    async def result(self, study: StudyName) -> ResultView:
+        """Return the result of an analysis. Raises OperatorError if there is none, or it is not stored here."""
+        lineage, view = self._get_lineage(study), self._study_view(study)
+        require_result(view)
+        head = lineage.models[-1]
+        digest, error = head.digest, head.question.error if head.question else ""
+
+        def read() -> ResultView:
+            content = self._services.models.open(digest)
+            if isinstance(content, Absent):
+                raise OperatorError(
+                    f"this node has not received the result of {study} yet; try again shortly, or use another node"
+                )
+            transcript = Transcript.decode(b"".join(read_chunks(content)))
+            return build_result(study, view.sites, len(transcript.sums), transcript.result or b"{}", error)
+
+        return await asyncio.to_thread(read)
+
     async def evidence(self, study: StudyName) -> bytes:
         """Return all of ``evidence_chunks`` at once."""
         return await asyncio.to_thread(b"".join, self.evidence_chunks(study))
 
-    def evidence_chunks(self, study: StudyName) -> Iterator[bytes]:
+    def evidence_chunks(self, study: StudyName, *, totals: bool = False) -> Iterator[bytes]:
         """Export a study's audit evidence. Iterate on another thread. Raises OperatorError if there is none."""
         state = self._core.studies.by_name.get(study)
         if state is None:
@@ -302,6 +335,8 @@ class RunningNode:
             dict(state.approvals),
             report_membership(self._core.studies),
             self._services.signer.certificates,
+            self._services.models.get,
+            totals,
         )
         return export_evidence(request, self._services.evidence)
 

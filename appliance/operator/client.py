@@ -6,6 +6,7 @@ import urllib.parse
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -17,6 +18,9 @@ from appliance.operator.auth import SOCKET_NAME, permission_hint
 from appliance.operator.model_versions import default_study, resolve_alias
 from appliance.operator.views import LineageEntry, MembersView, ReloadedView, Status, StudyDetails
 from appliance.protocol.operator_requests import Request
+
+if TYPE_CHECKING:
+    from appliance.operator.result_view import ResultView
 
 TIMEOUT_S = 5.0
 LONG_TIMEOUT_S = 600.0
@@ -106,13 +110,21 @@ class NodeApi:
             raise OperatorError(f"the model from the node does not match version {entry.version}; see the node's log")
         return content
 
+    def result(self, study: StudyName) -> "ResultView":
+        """Return the result of an analysis. Raises OperatorError if there is none."""
+        from appliance.operator.result_view import decode_result  # noqa: PLC0415 - most commands need no NumPy
+
+        name = urllib.parse.quote(self.study(study).study.name, safe="")
+        return decode_result(self.get(f"/v1/studies/{name}/result", LONG_TIMEOUT_S))
+
     def evidence(self, study: StudyName) -> bytes:
         """Return a study's audit evidence."""
         return self.get(f"/v1/evidence{_study_query(study)}", LONG_TIMEOUT_S)
 
-    def evidence_chunks(self, study: StudyName) -> Iterator[bytes]:
+    def evidence_chunks(self, study: StudyName, *, totals: bool = False) -> Iterator[bytes]:
         """Yield a study's audit evidence, which may be too large for memory. Raises if it ends prematurely."""
-        with self._open("GET", f"/v1/evidence{_study_query(study)}", None, LONG_TIMEOUT_S) as response:
+        path = f"/v1/evidence{_study_query(study)}{'&totals=true' * totals}"
+        with self._open("GET", path, None, LONG_TIMEOUT_S) as response:
             if response.status != http.client.OK:
                 error = NodeGoneError if response.status == http.client.SERVICE_UNAVAILABLE else OperatorError
                 raise error(_error_message(response.status, response.read()))

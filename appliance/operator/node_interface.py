@@ -9,6 +9,7 @@ from aiohttp import web
 from appliance.common.ids import Digest, StudyName
 from appliance.common.study import Study
 from appliance.common.zero_copy import Buffer
+from appliance.operator.result_view import ResultView
 from appliance.operator.views import EventView, LineageEntry, MembersView, ReloadedView, Status, StudyDetails
 from appliance.protocol.operator_requests import Request
 
@@ -53,7 +54,10 @@ class NodeBackend(Protocol):
     async def find_model(self, which: str, study: StudyName | None = None) -> tuple[Digest, Buffer]:
         """Return a committed model by version or digest. Raises OperatorError if this node does not store it."""
 
-    def evidence_chunks(self, study: StudyName) -> Iterator[bytes]:
+    async def result(self, study: StudyName) -> ResultView:
+        """Return the result of an analysis. Raises OperatorError if there is none, or this node does not store it."""
+
+    def evidence_chunks(self, study: StudyName, *, totals: bool = False) -> Iterator[bytes]:
         """Return a study's audit evidence as JSON. Iterating reads from disk. Raises OperatorError."""
 
     def resign(self) -> str | None:

@@ -1,6 +1,7 @@
 """Read-only routes, open to every local user: node and cluster state, but no model weights."""
 
 import asyncio
+from collections.abc import Callable
 from pathlib import Path
 
 import msgspec
@@ -11,7 +12,8 @@ from appliance.common.errors import OperatorError
 from appliance.operator.console import console_routes
 from appliance.operator.curves import encode_curves, lineage_since
 from appliance.operator.metrics import render_metrics
-from appliance.operator.node_interface import BackendSlot
+from appliance.operator.node_interface import BackendSlot, NodeBackend
+from appliance.operator.result_view import ResultView
 
 _COMPRESS_IN_THREAD_BYTES = 65_536
 _MAX_VERSION_DIGITS = 18
@@ -49,6 +51,9 @@ def read_routes(backend: BackendSlot, state: Path) -> list[web.RouteDef]:
         selected = [details for details in backend.node.studies() if name in (None, details.study.name)]
         return json_response(msgspec.json.encode(selected))
 
+    async def result(request: web.Request) -> web.Response:
+        return await _result_response(backend.node, request.match_info["study"], msgspec.json.encode)
+
     async def history(_: web.Request) -> web.Response:
         return json_response(msgspec.json.encode(backend.node.history()))
 
@@ -69,6 +74,7 @@ def read_routes(backend: BackendSlot, state: Path) -> list[web.RouteDef]:
         web.get("/v1/lineage", lineage),
         web.get("/v1/curves", curves),
         web.get("/v1/studies", studies),
+        web.get("/v1/studies/{study}/result", result),
         web.get("/v1/history", history),
         web.get("/v1/elections", elections),
         web.get("/v1/members", members),
@@ -76,6 +82,17 @@ def read_routes(backend: BackendSlot, state: Path) -> list[web.RouteDef]:
         *console_routes(backend),
         *monitoring_routes(backend, state),
     ]
+
+
+async def _result_response(node: NodeBackend, study: str, encode: Callable[[ResultView], bytes]) -> web.Response:
+    try:
+        node.lineage(newest=1, study=study)
+    except OperatorError as error:
+        return web.Response(status=404, text=f"{error}\n")
+    try:
+        return json_response(await asyncio.to_thread(encode, await node.result(study)))
+    except OperatorError as error:
+        return web.Response(status=409, text=f"{error}\n")
 
 
 def monitoring_routes(backend: BackendSlot, state: Path) -> list[web.RouteDef]:

@@ -18,9 +18,10 @@ from typing import Any, Literal
 import msgspec
 from msgspec import UNSET
 
-from appliance.common.errors import NodeGoneError
+from appliance.common.errors import NodeGoneError, OperatorError
 from appliance.common.metrics import BUILTIN_METRICS, MetricSpec
 from appliance.common.model_metadata import Metrics
+from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.config import DEFAULT_PATH, load
 from appliance.config.study_file import load_study, read_initial_model, study_from_mapping
 from appliance.operator.client import NodeApi
@@ -158,6 +159,25 @@ class Node:
         """
         entries = self._api.lineage(study) if version is None else [self._api.lineage_entry(version, study)]
         return [row for entry in entries for row in site_rows(entry)]
+
+    def result(self, study: str) -> dict[str, dict[str, list[Any]]]:
+        """Return the tables of a finished analysis by name, each as columns that ``pandas.DataFrame`` accepts.
+
+        A table that has failed has only the column ``error``, and is logged as a warning. If all tables have failed,
+        OperatorError is raised.
+        """
+        result = self._api.result(study)
+        errors = {name: escape_unprintable(table.error) for name, table in result.tables.items() if table.error}
+        if errors and len(errors) == len(result.tables):
+            reasons = "; ".join(f"{name}: {error}" for name, error in errors.items())
+            raise OperatorError(f"the analysis {study} has failed: {reasons}")
+        for name, error in errors.items():
+            log.warning("the table %s of %s has failed: %s", name, study, error)
+        return {name: {"error": [each.error]} if each.error else each.columns for name, each in result.tables.items()}
+
+    def result_details(self, study: str) -> dict[str, Row]:
+        """Return one row for each table of ``result``, by name: its sites, rows, error and further values."""
+        return self._api.result(study).details
 
     def settings(self, study: str) -> dict[str, Any]:
         """Return a study's complete settings, including defaults. With a new name, they can be passed to ``start``."""
