@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 import numpy as np
 
+from appliance.analysis.statistics import options as statistics_options
 from appliance.common.errors import ConfigurationError, OperatorError
 from appliance.common.settings import Delivery
 from appliance.common.study import Study, find_study_error, supports_secure_aggregation
@@ -69,11 +70,15 @@ def _encode_numpy(value: Any) -> object:
 
 def _validate_task_options(study: Study, path: Path | str) -> Study:
     """Validate the task options as far as possible without the task's code, and return the study."""
-    if study.task.name == "tabular":
-        try:
+    try:
+        if study.task.name == "statistics" and study.is_analysis:
+            statistics_options.parse_options(study.task.options)
+        elif study.task.name == "tabular" and not study.is_analysis:
             options.parse_options(study.task.options)
-        except OperatorError as error:
-            raise ConfigurationError(f"{path}: {error}") from None
+        elif study.task.name == "statistics" and study.task.code is None:
+            raise OperatorError('task.kind: is missing; statistics needs kind = "analysis"')
+    except OperatorError as error:
+        raise ConfigurationError(f"{path}: {error}") from None
     return study
 
 

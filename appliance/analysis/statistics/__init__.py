@@ -1,0 +1,14 @@
+"""The built-in analysis ``statistics``. Each method gives the result that the pooled rows would give.
+
+- ``options``: the schema of ``task.options``.
+- ``analysis``: the generator, which runs all methods in the same sums.
+- ``cohort``: selects the rows, and counts them before any value is summed.
+- ``summary``, ``survival``, ``regression``: the methods.
+- ``likelihoods``, ``newton``: a site's share of a model's likelihood, and its maximization from the totals.
+- ``suppression``: hides small counts in a result.
+- ``disclosure``: tells an approver which totals all members see.
+- ``inference``: intervals and p-values, computed for display.
+
+What follows from totals must have the same bits on every machine. It therefore uses only exactly rounded operations
+in a fixed order: no BLAS, ``exp`` or ``log``. What a site computes from its own rows may use them.
+"""
