@@ -8,11 +8,14 @@ from typing import TYPE_CHECKING
 from appliance import __version__
 
 __all__ = [
+    "AnalysisError",
     "Counts",
     "Node",
     "NodeGoneError",
     "OperatorError",
+    "ResultTable",
     "RoundOverError",
+    "Rows",
     "Samples",
     "Site",
     "Stored",
@@ -21,10 +24,13 @@ __all__ = [
     "__version__",
     "declare_operators",
     "load",
+    "together",
 ]
 
 if TYPE_CHECKING:
     from appliance.aggregation.counts import Counts
+    from appliance.analysis.interface import AnalysisError, Rows, together
+    from appliance.analysis.result import ResultTable
     from appliance.common.errors import NodeGoneError, OperatorError
     from appliance.sdk.node import Node
     from appliance.site.client import RoundOverError, Site, Work
@@ -36,11 +42,14 @@ else:
     from importlib import import_module
 
     _MODULES = {
+        "AnalysisError": "appliance.analysis.interface",
         "Counts": "appliance.aggregation.counts",
         "Node": "appliance.sdk.node",
         "NodeGoneError": "appliance.common.errors",
         "OperatorError": "appliance.common.errors",
+        "ResultTable": "appliance.analysis.result",
         "RoundOverError": "appliance.site.client",
+        "Rows": "appliance.analysis.interface",
         "Samples": "appliance.trainer.task",
         "Site": "appliance.site.client",
         "Stored": "appliance.trainer.task",
@@ -48,6 +57,7 @@ else:
         "Work": "appliance.site.client",
         "declare_operators": "appliance.trainer.vision",
         "load": "appliance.trainer.datasets",
+        "together": "appliance.analysis.interface",
     }
 
     def __getattr__(name):

@@ -16,6 +16,7 @@ from appliance.site.client import SOCKET
 from appliance.trainer.approvals import Approvals
 
 if TYPE_CHECKING:
+    from appliance.trainer.analysis_session import AnalysisSession
     from appliance.trainer.study_session import Session
 
 NICENESS = 5
@@ -66,11 +67,14 @@ def trainer(files: Sequence[Path], folder: Path | None, parent: int | None) -> N
     ).run()
 
 
-def _create_session(config: Config, folder: Path, study: Study) -> "Session":
+def _create_session(config: Config, folder: Path, study: Study) -> "Session | AnalysisSession":
+    from appliance.trainer.analysis_session import AnalysisSession  # noqa: PLC0415 - imports NumPy (slow)
     from appliance.trainer.personalization.local_model import LocalModel  # noqa: PLC0415 - imports PyTorch (slow)
     from appliance.trainer.study_session import Session, create_trainer  # noqa: PLC0415 - as above
 
     log_setup.configure_logging(config.node, config.logging.level)
+    if study.is_analysis:
+        return AnalysisSession(study, config.data, folder, config.studies.code, config.node)
     study_trainer = create_trainer(study, config.data, config.trainer, folder, config.studies.code, node=config.node)
     checkpoint_interval_s = config.trainer.checkpoint_s
     local_model = (

@@ -97,3 +97,8 @@ class Site:
     def ask(self, method: str, path: str, body: bytes | memoryview | None = None) -> bytes:
         """Send a request and return the response body. Raises NodeGoneError if the node does not respond."""
         return self._connection.ask(method, path, body)
+
+
+def wait_for_any_work(site: Site) -> Work:
+    """Return the next work, also that of an analysis, which ``Site.work`` fails. Only the built-in trainer calls it."""
+    return Work(site._connection, site._connection.wait_for_order(None))

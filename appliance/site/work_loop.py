@@ -21,6 +21,10 @@ INITIAL_EVALUATION_TIMEOUT_S = 240.0
 
 _INTERRUPTIONS = (NodeGoneError, RoundOverError)
 _SCHEDULING_FIELDS = ("number", "round")
+_ANALYSIS_REASON = (
+    "an analysis needs the built-in trainer, and this site runs its own training program; stop that, and run "
+    "p2pfl-node trainer until the analysis has ended"
+)
 
 log = logging.getLogger(__name__)
 
@@ -42,7 +46,7 @@ class WorkIterator:
 
     def __next__(self) -> Work:
         while True:
-            work = Work(self._node, self._node.wait_for_order(self._study))
+            work = Work(self._node, _wait_for_training_order(self._node, self._study))
             if work.kind != "first" or self._first is None:
                 return work
             work.submit(work.weights if work.base else self._first)
@@ -69,7 +73,7 @@ class WorkLoop:
         try:
             while True:
                 try:
-                    work = self._prepare(self.node.wait_for_order(self._study))
+                    work = self._prepare(_wait_for_training_order(self.node, self._study))
                 except _INTERRUPTIONS:
                     time.sleep(RETRY_S)
                     continue
@@ -168,7 +172,7 @@ class WorkLoop:
                     if self._first is None or not (is_overdue or (has_ended and self.latest_metrics is not None)):
                         continue
                     order = node.poll(self._study)
-                    if order and order["kind"] == "first" and not done.is_set():
+                    if order and order["kind"] == "first" and not done.is_set() and not _reject_analysis(node, order):
                         self._submit_initial_model(node, order)
 
     def _submit_initial_model(self, node: Connection, order: Mapping[str, Any]) -> None:
@@ -264,6 +268,22 @@ class _InitialEvaluation(_LoopWork):
             raise
         self._loop.latest_metrics, self.is_submitted = metrics, True
         return True
+
+
+def _wait_for_training_order(node: Connection, study: str | None) -> dict[str, Any]:
+    while _reject_analysis(node, order := node.wait_for_order(study)):
+        pass
+    return order
+
+
+def _reject_analysis(node: Connection, order: Mapping[str, Any]) -> bool:
+    """Fail the work if it belongs to an analysis, and return whether it does."""
+    if order["study"].get("task", {}).get("kind") != "analysis":
+        return False
+    log.warning("study %s: skipping its work: %s", order["study"]["name"], _ANALYSIS_REASON)
+    with contextlib.suppress(*_INTERRUPTIONS):
+        Work(node, order).fail(_ANALYSIS_REASON)
+    return True
 
 
 def _describe(order: Mapping[str, Any]) -> str:

@@ -4,15 +4,16 @@ import contextlib
 import hashlib
 import subprocess
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
 import msgspec
 import numpy as np
 
 from appliance.common.errors import OperatorError
-from appliance.common.ids import compute_digest
+from appliance.common.ids import DataName, compute_digest
 from appliance.common.settings import Data
+from appliance.common.study import Study
 from appliance.storage.files import remove_durably, state_error
 from appliance.trainer.shards import Examples, Shard, partition, read_shard
 
@@ -54,6 +55,17 @@ def prepare_all(sites: Iterable[tuple[Data, Path]]) -> None:
     jobs = [(data, _cache_path(data, cache)) for data, cache in sites if data.source == "mnist"]
     if jobs:
         _run_prepare(jobs)
+
+
+def find_data(study: Study, datasets: Mapping[DataName, Data]) -> Data:
+    """Return the one of this site's datasets that a study names. Raises OperatorError."""
+    name = study.task.data
+    if name not in datasets:
+        raise OperatorError(
+            f"this site has no data called {name}, which the study {study.name} needs (known here: "
+            f"{', '.join(sorted(datasets)) or 'none'}): configure it in node.toml, under [data.{name}]"
+        )
+    return datasets[name]
 
 
 def describe(data: Data) -> str:

@@ -17,7 +17,7 @@ from appliance.site.work_orders import WorkOrder
 from appliance.storage.checksummed import Absent
 from appliance.trainer import task_loader
 from appliance.trainer.checkpoint import CheckpointHeader, CheckpointStore, StateView, TrainingId, TrainingState
-from appliance.trainer.datasets import describe
+from appliance.trainer.datasets import describe, find_data
 from appliance.trainer.local_layer_store import LocalLayerStore
 from appliance.trainer.personalization.local_model import LocalModel
 from appliance.trainer.privacy.study_setup import open_account
@@ -53,13 +53,7 @@ def create_trainer(
         OperatorError: the task, the data or the device is unusable.
         PrivacyError: the dataset requires a privacy budget, but the study has none.
     """
-    name = study.task.data
-    if name not in datasets:
-        raise OperatorError(
-            f"this site has no data called {name}, which the study {study.name} needs (known here: "
-            f"{', '.join(sorted(datasets)) or 'none'}): configure it in node.toml, under [data.{name}]"
-        )
-    limit = datasets[name].epsilon
+    name, limit = study.task.data, find_data(study, datasets).epsilon
     if limit is not None and study.privacy.epsilon is None:
         raise PrivacyError(
             f"the study {study.name} has no privacy budget, but this site requires one for the data {name} "
@@ -150,6 +144,8 @@ class Session:
                 )
             case "train":
                 return self._train(order, fetch, reporter)
+            case "analyze":
+                raise OperatorError(f"the study {order.study.name} is not an analysis")
             case _:
                 assert_never(order.kind)
 

@@ -12,19 +12,17 @@ import os
 import select
 import signal
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
 from appliance.common.clock import system_clock
 from appliance.common.errors import OperatorError
 from appliance.common.ids import Monotonic
-from appliance.common.study import Study
 from appliance.rounds.timing import Backoff
 from appliance.site.client import Site
 from appliance.systemd.notify import Notifier
 from appliance.trainer.approvals import Approvals
-from appliance.trainer.study_session import Session
-from appliance.trainer.task_process import SharedStatus, serve
+from appliance.trainer.task_process import SessionFactory, SharedStatus, serve
 
 HANG_TIMEOUT_S = 300.0
 """Time without a heartbeat after which a busy task process is killed. It is longer than any single step: a mini-batch,
@@ -88,7 +86,7 @@ class SupervisedProcess:
     def __init__(
         self,
         approvals: Approvals,
-        create_session: Callable[[Study], Session],
+        create_session: SessionFactory,
         socket: Path,
         directory: Path,
         *,

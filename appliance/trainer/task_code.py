@@ -21,6 +21,9 @@ BUILT_IN = {
     "cnn": "appliance.trainer.image_tasks:cnn",
     "tabular": "appliance.trainer.tabular.task:tabular",
 }
+STATISTICS = "statistics"
+"""The name of the built-in analysis."""
+_BUILT_IN_FUNCTIONS = {**BUILT_IN, STATISTICS: "appliance.analysis.statistics.analysis:statistics"}
 
 
 def resolve_factory(name: str) -> str:
@@ -29,11 +32,11 @@ def resolve_factory(name: str) -> str:
         raise OperatorError(
             "task.name: this study needs your own training script; run it, and the node with --no-trainer"
         )
-    if name in BUILT_IN or ":" in name:
-        return BUILT_IN.get(name, name)
+    if name in _BUILT_IN_FUNCTIONS or ":" in name:
+        return _BUILT_IN_FUNCTIONS.get(name, name)
     for entry_point in importlib.metadata.entry_points(group=ENTRY_POINT_GROUP, name=name):
         return entry_point.value
-    available = sorted({*BUILT_IN, *importlib.metadata.entry_points(group=ENTRY_POINT_GROUP).names})
+    available = sorted({*_BUILT_IN_FUNCTIONS, *importlib.metadata.entry_points(group=ENTRY_POINT_GROUP).names})
     raise OperatorError(f"task.name: there is no task {name}; use one of {', '.join(available)}, or MODULE:FACTORY")
 
 
@@ -46,7 +49,7 @@ def code_digest(name: str, code_dir: Path | None) -> Digest | None:
     Raises:
         OperatorError: the module is not on this machine.
     """
-    if name in BUILT_IN:
+    if name in _BUILT_IN_FUNCTIONS:
         return None
     top_module = resolve_factory(name).partition(":")[0].partition(".")[0]
     root = _find_source(top_module, code_dir)
@@ -77,6 +80,10 @@ def _find_source(module: str, code_dir: Path | None) -> Path:
 
 def find_mismatches(task: TaskSettings, code_dir: Path | None) -> list[str]:
     """Return one message for each of the study's requirements that this site does not meet."""
+    if task.kind == "analysis" and task.name in {*BUILT_IN, SCRIPT_TASK}:
+        return [f'task.name: {task.name} trains a model; remove task.kind, or use the analysis "{STATISTICS}"']
+    if task.kind != "analysis" and task.name == STATISTICS:
+        return [f'task.name: {STATISTICS} is an analysis; add to [task]: kind = "analysis"']
     if task.name == SCRIPT_TASK:  # only the script can verify its code
         return _resource_mismatches(task, code_dir)
     try:

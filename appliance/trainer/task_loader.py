@@ -1,6 +1,7 @@
 """Instantiates a study's task: a built-in one, an installed plug-in, or a module in the site's code directory."""
 
 import importlib
+import inspect
 import logging
 from pathlib import Path
 
@@ -34,7 +35,10 @@ def load(settings: TaskSettings, data: Data, cache: Path, code_dir: Path | None 
     module, _, factory = task_code.resolve_factory(settings.name).partition(":")
     try:
         with seeded(data.seed):  # a random split must stay the same after a restart
-            task = getattr(importlib.import_module(module), factory)(data, settings.options, cache)
+            create = getattr(importlib.import_module(module), factory)
+            if inspect.isgeneratorfunction(create):
+                raise OperatorError(f'task.name: {settings.name} is an analysis; add to [task]: kind = "analysis"')
+            task = create(data, settings.options, cache)
     except OperatorError:
         raise
     except Exception as error:

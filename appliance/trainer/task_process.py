@@ -1,12 +1,14 @@
 """The task process, which is the only process that runs task code and reads this site's data."""
 
+import contextlib
 import functools
 import logging
 import mmap
 import os
 import signal
 import struct
-from collections.abc import Callable
+import threading
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import FrameType
 from typing import NoReturn
@@ -18,8 +20,9 @@ from appliance.common.errors import ApplianceError, NodeGoneError, OperatorError
 from appliance.common.ids import Digest, compute_digest
 from appliance.common.model_metadata import Gain, Residuals
 from appliance.common.study import Study
-from appliance.site.client import Ending, RoundOverError, Site, Work
+from appliance.site.client import Ending, RoundOverError, Site, Work, wait_for_any_work
 from appliance.site.work_orders import WorkOrder
+from appliance.trainer.analysis_session import AnalysisSession
 from appliance.trainer.approvals import Approvals
 from appliance.trainer.cpu_priority import set_background_priority
 from appliance.trainer.import_errors import describe_import_error
@@ -86,13 +89,16 @@ class SharedStatus:
 
 _OOM_SCORE_ADJ = "1000"
 """Makes the task process the OOM killer's first choice (proc(5), oom_score_adj)."""
+ANALYSIS_REPORT_INTERVAL_S = 1.0
+
+SessionFactory = Callable[[Study], Session | AnalysisSession]
 
 log = logging.getLogger(__name__)
 
 
 def serve(
     approvals: Approvals,
-    create_session: Callable[[Study], Session],
+    create_session: SessionFactory,
     socket: Path,
     directory: Path,
     status: SharedStatus,
@@ -136,7 +142,7 @@ class _Worker:
     def __init__(
         self,
         approvals: Approvals,
-        create_session: Callable[[Study], Session],
+        create_session: SessionFactory,
         socket: Path,
         directory: Path,
         status: SharedStatus,
@@ -145,9 +151,9 @@ class _Worker:
     ) -> None:
         self._approvals = approvals
         self._create_session = create_session
-        self._session: Session | None = None
+        self._session: Session | AnalysisSession | None = None
         self._study: Study | None = None
-        self._site = Site(socket)
+        self._socket, self._site = socket, Site(socket)
         self._background = BackgroundTrainer(
             approvals, self._get_session, socket, directory, self._exit, enabled=personalization
         )
@@ -171,7 +177,7 @@ class _Worker:
         """Execute the node's work orders, and run local-only training in between."""
         self._background.start()
         while True:
-            work = next(self._site.work())  # not ``for``: this process handles interruptions itself
+            work = wait_for_any_work(self._site)
             if not self._background.stop():
                 log.warning("local-only training did not stop in time; restarting the task process")
                 os._exit(0)
@@ -194,19 +200,26 @@ class _Worker:
                 os._exit(0)
             self._background.start()
 
-    def _get_session(self, study: Study) -> Session:
+    def _get_session(self, study: Study) -> Session | AnalysisSession:
         """Return the study's session, loading its data on first use."""
         if self._session is None:
             self._study = study
             self._session = self._create_session(study)
-            self._background.on_study_loaded(study, self._session.local_model)
-            if self._session.local_model is not None and (reason := self._session.local_model.inactive_reason):
+            local_model = None if isinstance(self._session, AnalysisSession) else self._session.local_model
+            self._background.on_study_loaded(study, local_model)
+            if local_model is not None and (reason := local_model.inactive_reason):
                 log.info("study %s: %s", study.name, reason)
         return self._session
 
     def _execute(self, work: Work, order: WorkOrder) -> None:
         self._approvals.require(order.study)
         session = self._get_session(order.study)
+        if isinstance(session, AnalysisSession):
+            with self._reporting(work, order.study):
+                update = session.execute(order, functools.partial(self._fetch_base, order.base or ""))
+            self._approvals.require(order.study)
+            work.submit(update, task=session.fingerprint)
+            return
         trainer = session.trainer
         result = session.execute(
             order,
@@ -240,6 +253,34 @@ class _Worker:
         is_regression = order.study.task.name == "tabular" and not trainer.task.classes
         if is_regression and order.kind in ("train", "judge") and order.base is not None:
             self._report_residuals(order.study, order.base, trainer)
+
+    @contextlib.contextmanager
+    def _reporting(self, work: Work, study: Study) -> Iterator[None]:
+        """Report progress from a thread, because an analysis has no mini-batches between which to do so.
+
+        Only an exit can interrupt an analysis. It loses nothing: the next process replays the committed totals.
+        """
+        done = threading.Event()
+
+        def report() -> None:
+            with Site(self._socket) as site:
+                while not done.wait(ANALYSIS_REPORT_INTERVAL_S):
+                    try:
+                        ending = self._report_progress(Work(site, work.order), study, 0.0, "")
+                    except OperatorError as error:
+                        self._status.exit_reason = str(error)
+                        os._exit(1)
+                    if ending and not done.is_set():
+                        self._status.current_work = None
+                        self._exit()
+
+        thread = threading.Thread(target=report, name="analysis-progress", daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            done.set()
+            thread.join()
 
     def _report_residuals(self, study: Study, base: Digest, trainer: Trainer) -> None:
         try:

@@ -16,6 +16,7 @@ from appliance.site.client import Ending
 from appliance.site.work_orders import Assignment, IdlePolicy, ValidationMetrics, WorkOrder, WorkResult
 from appliance.storage.evaluations import EvaluationStore
 from appliance.storage.models import ModelStore, UpdateStore
+from appliance.trainer.analysis_session import AnalysisSession
 from appliance.trainer.approvals import Approvals
 from appliance.trainer.study_session import Session, create_trainer
 from appliance.trainer.trainer import TrainingResult
@@ -38,7 +39,7 @@ class VirtualTrainer:
     def __init__(
         self,
         approvals: Approvals,
-        make: Callable[[Study], Session],
+        make: Callable[[Study], Session | AnalysisSession],
         models: ModelStore,
         updates: UpdateStore,
         batches: int,
@@ -47,7 +48,7 @@ class VirtualTrainer:
         self._make = make
         self._models = models
         self._updates = updates
-        self._present: tuple[Study, Session] | None = None
+        self._present: tuple[Study, Session | AnalysisSession] | None = None
         self.idle_policy = IdlePolicy()
         self.after_batch: Callable[[Assignment], None] = lambda _: None
         self.change_result: Callable[[WorkOrder, TrainingResult], TrainingResult] = lambda _, result: result
@@ -64,7 +65,8 @@ class VirtualTrainer:
             return None
         try:
             self._approvals.require(assignment.order.study)
-            return self._do(self._session(assignment.order.study), assignment)
+            session = self._session(assignment.order.study)
+            return (self._analyze if isinstance(session, AnalysisSession) else self._do)(session, assignment)
         except PrivacyError:
             raise
         except ApplianceError as error:
@@ -72,7 +74,23 @@ class VirtualTrainer:
         except Exception as error:
             raise OperatorError(f"{type(error).__name__}: {error}") from error
 
-    def _session(self, study: Study) -> Session:
+    def restart(self) -> None:
+        """Forget the session, as a task process that is killed does."""
+        self._present = None
+
+    def _analyze(self, session: AnalysisSession, assignment: Assignment) -> WorkResult | None:
+        """Execute the work of an analysis. It counts as one mini-batch, and its contribution as the weights."""
+        order = assignment.order
+        update = session.execute(order, functools.partial(self._models.require, order.base or "", "the base model"))
+        self.after_batch(assignment)
+        self._approvals.require(order.study)
+        if assignment.is_done:
+            return None
+        with self._updates.weights.open_incoming() as incoming:
+            incoming.write(self.change_result(order, TrainingResult(update, 0, b"")).weights)
+            return WorkResult(incoming.commit(), task=session.fingerprint)
+
+    def _session(self, study: Study) -> Session | AnalysisSession:
         """Return the study's session; a real trainer has a process for each study."""
         if self._present is None or self._present[0] != study:
             self._present = study, self._make(study)
@@ -122,7 +140,9 @@ async def virtual_trainer(
         batches: the mini-batches per epoch, overriding the study's batch size. Virtual time passes between them.
     """
 
-    def make(study: Study) -> Session:
+    def make(study: Study) -> Session | AnalysisSession:
+        if study.is_analysis:
+            return AnalysisSession(study, config.data, state / "trainer", config.studies.code, config.node)
         trainer = create_trainer(study, config.data, config.trainer, state / "trainer", config.studies.code)
         trainer._settings = msgspec.structs.replace(study.training, batch_size=-(-trainer.samples // batches))
         return Session(

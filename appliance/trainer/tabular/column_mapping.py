@@ -1,12 +1,16 @@
 """Maps a study's column names and values to a site's, as configured under ``[data.NAME]`` in ``node.toml``."""
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from difflib import get_close_matches
 
 from msgspec import UNSET
 
 from appliance.common.settings import Data
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.trainer.tabular.value_matching import CodeList, normalize_value
+
+_MAX_VALUE_CHARS = 30
+"""Values in reports are truncated to this many characters."""
 
 
 class ColumnMapping:
@@ -66,3 +70,18 @@ class ColumnMapping:
             else:
                 continue
             yield escape_unprintable(f"values.{name} in node.toml has no effect: {problem}")
+
+
+def value_mapping_hint(column: str, value: str, listed: Sequence[str]) -> str:
+    """Return a hint on mapping an unexpected value in node.toml."""
+    similar = get_close_matches(value, listed, n=1)
+    example = (
+        f'values."{escape_unprintable(column)}" = '
+        f'{{ "{truncate_value(value)}" = "{truncate_value(similar[0]) if similar else "..."}" }}'
+    )
+    return f"If this site uses different codes, map them in node.toml, under this data: {example}"
+
+
+def truncate_value(value: str) -> str:
+    """Return the beginning of a value, escaped for a report."""
+    return escape_unprintable(value[:_MAX_VALUE_CHARS])

@@ -10,10 +10,10 @@ from numpy.typing import NDArray
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.trainer.tabular import holdout_split
-from appliance.trainer.tabular.column_mapping import ColumnMapping
+from appliance.trainer.tabular.column_mapping import ColumnMapping, value_mapping_hint
 from appliance.trainer.tabular.feature_encoder import feature_matrix, read_table
 from appliance.trainer.tabular.options import MAX_TARGET, Options, Split
-from appliance.trainer.tabular.schema_check import format_report, value_mapping_hint
+from appliance.trainer.tabular.schema_check import format_report
 from appliance.trainer.tabular.table import Table
 from appliance.trainer.tabular.value_matching import is_missing, normalize_value
 

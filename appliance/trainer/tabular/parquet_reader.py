@@ -152,7 +152,7 @@ def _find_parts(folder: Path) -> list[Path]:
     for pattern, name in _TABLE_FORMATS.items():
         if any(folder.glob(pattern)):
             raise OperatorError(f"{folder} is {name} table, which can't be read; export it as Parquet")
-    parts = sorted(_visible_files(folder))
+    parts = sorted(visible_files(folder))
     for part in parts:
         with part.open("rb") as file:
             if file.read(4) != b"PAR1":
@@ -163,13 +163,13 @@ def _find_parts(folder: Path) -> list[Path]:
     return parts
 
 
-def _visible_files(folder: Path) -> Iterator[Path]:
+def visible_files(folder: Path) -> Iterator[Path]:
     """Yield the files below a folder, except markers such as _SUCCESS. An unreadable subfolder raises OSError."""
     for path in folder.iterdir():
         if path.name.startswith(("_", ".")) and not (path.is_dir() and "=" in path.name):
             continue
         if path.is_dir():
-            yield from _visible_files(path)
+            yield from visible_files(path)
         elif path.suffix == ".parquet" or path.stat().st_size:
             yield path
 

@@ -1,9 +1,8 @@
 """Checks a site's table against a study's schema. The reports quote data, so only the site's operator may see them."""
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from difflib import get_close_matches
 
 import numpy as np
 from numpy.typing import NDArray
@@ -11,15 +10,13 @@ from numpy.typing import NDArray
 from appliance.common.errors import OperatorError
 from appliance.common.settings import Data, TaskSettings
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.trainer.tabular.column_mapping import ColumnMapping
+from appliance.trainer.tabular.column_mapping import ColumnMapping, truncate_value, value_mapping_hint
 from appliance.trainer.tabular.feature_encoder import read_table
 from appliance.trainer.tabular.options import Options, parse_options
 from appliance.trainer.tabular.table import Table
 from appliance.trainer.tabular.value_matching import is_missing, normalize_value
 
 _MAX_EXAMPLES = 3
-_MAX_VALUE_CHARS = 30
-"""Values in reports are truncated to this many characters."""
 _MAX_LINES = 20
 _MAX_CLASS_LIKE_VALUES = 2
 
@@ -56,7 +53,7 @@ class ColumnMatch:
         if num_unexpected:
             text += (
                 f", {num_unexpected} have other values: "
-                f"{_join_examples(f'{_truncate(value)} ({count})' for value, count in self.unexpected)}"
+                f"{_join_examples(f'{truncate_value(value)} ({count})' for value, count in self.unexpected)}"
             )
         if missing := self.rows - self.matching - num_unexpected:
             text += f", {missing} missing"
@@ -68,19 +65,9 @@ class ColumnMatch:
         if not self.unexpected:
             return "Is this the right file?"
         return (
-            f"The study lists {_join_examples(map(_truncate, self.listed))}. "
+            f"The study lists {_join_examples(map(truncate_value, self.listed))}. "
             f"{value_mapping_hint(self.column, self.unexpected[0][0], self.listed)}"
         )
-
-
-def value_mapping_hint(column: str, value: str, listed: Sequence[str]) -> str:
-    """Return a hint on mapping an unexpected value in node.toml."""
-    similar = get_close_matches(value, listed, n=1)
-    example = (
-        f'values."{escape_unprintable(column)}" = '
-        f'{{ "{_truncate(value)}" = "{_truncate(similar[0]) if similar else "..."}" }}'
-    )
-    return f"If this site uses different codes, map them in node.toml, under this data: {example}"
 
 
 def check_columns(table: Table, options: Options, labelled: NDArray[np.bool_]) -> Iterator[ColumnMatch]:
@@ -166,7 +153,3 @@ def match_report(task: TaskSettings, data: Data | None) -> list[str]:
 def _join_examples(texts: Iterable[str]) -> str:
     first = [text for text, _ in zip(texts, range(_MAX_EXAMPLES + 1), strict=False)]
     return ", ".join([*first[:_MAX_EXAMPLES], "..."] if len(first) > _MAX_EXAMPLES else first)
-
-
-def _truncate(value: str) -> str:
-    return escape_unprintable(value[:_MAX_VALUE_CHARS])

@@ -176,6 +176,16 @@ class Table:
         scanned = (self._try_scan(index, column) for index, column in columns.items())
         return {column.decimal for column in scanned if isinstance(column, NumericColumn)} - {""}
 
+    def _choose_decimal(self, column: NumericColumn, shown: set[str]) -> None:
+        """Settle an ambiguous mark by those of the whole file, with a warning. Raises NotANumberError."""
+        column.choose_decimal(shown, self.file.default_decimal)
+        is_inferred = column.ambiguous_mark not in {"", self.file.default_decimal} and not self._mapping.decimal
+        if is_inferred and not column.warnings:
+            column.warnings.append(
+                "is read with the decimal mark of other columns. To confirm it, in node.toml, under this "
+                f'data, set decimal = "{column.decimal_in_use}"'
+            )
+
     def _warn_not_numeric(self, index: int, error: NotANumberError) -> None:
         self._column_warnings[index] = [f"in {self.location(error.row).removeprefix(f'{self._path}: ')} {error}"]
 
@@ -314,13 +324,7 @@ class Table:
             if column.ambiguous_mark and self._shown is None:
                 self._shown = self._decimal_marks(self._columns)
             try:
-                column.choose_decimal(self._shown or set(), self.file.default_decimal)
-                is_inferred = column.ambiguous_mark not in {"", self.file.default_decimal} and not self._mapping.decimal
-                if is_inferred and not column.warnings:
-                    column.warnings.append(
-                        "is read with the decimal mark of other columns. To confirm it, in node.toml, under this "
-                        f'data, set decimal = "{column.decimal_in_use}"'
-                    )
+                self._choose_decimal(column, self._shown or set())
                 self._column_warnings[index] = column.warnings
                 return self._numeric_summary(index, column)
             except NotANumberError as error:

@@ -1,0 +1,60 @@
+"""Loads a study's analysis and the rows that it runs on. Does not import PyTorch."""
+
+import importlib
+import inspect
+import logging
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from appliance.analysis.interface import Analysis
+from appliance.common.errors import OperatorError
+from appliance.common.settings import Data, TaskSettings
+from appliance.trainer import task_code
+from appliance.trainer.import_errors import describe_import_error
+
+if TYPE_CHECKING:
+    from appliance.trainer.tabular.analysis_rows import TableRows
+
+log = logging.getLogger(__name__)
+
+
+def load_analysis(task: TaskSettings, code_dir: Path | None) -> Analysis:
+    """Import an analysis, if this site has exactly the code that the study pins. Raises OperatorError."""
+    task_code.verify_requirements(task, code_dir)
+    module, _, name = task_code.resolve_factory(task.name).partition(":")
+    try:
+        analysis: Analysis = getattr(importlib.import_module(module), name)
+        signature = inspect.signature(analysis)
+    except Exception as error:  # a plug-in may raise anything
+        log.debug("the analysis %s can't be loaded", task.name, exc_info=error)
+        reason = describe_import_error(error) if isinstance(error, ImportError) else f"{type(error).__name__}: {error}"
+        raise OperatorError(f"task.name: {task.name} can't be loaded ({reason})") from error
+    try:
+        signature.bind("rows", "options")
+    except TypeError:
+        raise OperatorError(
+            f"task.name: {task.name} is not an analysis, which takes (rows, options); to train with it, remove "
+            "task.kind"
+        ) from None
+    return analysis
+
+
+def load_rows(task: TaskSettings, data: Data) -> "TableRows":
+    """Read a site's table: only the study's columns if they are known in advance. Raises OperatorError."""
+    from appliance.trainer.tabular.analysis_rows import TableRows  # noqa: PLC0415 - imports PyArrow
+
+    if task.name != task_code.STATISTICS:
+        return TableRows(data)
+    from appliance.analysis.statistics.options import parse_options  # noqa: PLC0415 - TEMP
+
+    options = parse_options(task.options)
+    return TableRows(data, [*options.numbers, *options.categories])
+
+
+def analysis_fingerprint(task: TaskSettings) -> str:
+    """Return what must match at all sites besides the study: the version of a built-in analysis."""
+    if task.name != task_code.STATISTICS:
+        return f"{task.name} ({(task.code or '').removeprefix('sha256:')[:12]})"
+    from appliance.analysis.statistics.options import VERSION  # noqa: PLC0415 - TEMP
+
+    return f"{task.name} {VERSION}"
