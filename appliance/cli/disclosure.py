@@ -114,6 +114,10 @@ def warn_of_second_sum(api: NodeApi, site: NodeName, only_study: str | None = No
             f"{'study' if len(names) == 1 else 'studies'}: p2pfl-node study stop NAME"
         )
         click.echo(format_warning(text), err=True)
+    views = [each.view for each in studies if only_study in (None, each.study.name) and each.view.state != "finished"]
+    if failing := [view.name for view in views if view.sums and view.includes(site)]:
+        text = f"without {site}, {format_names(failing)} will fail: an analysis never continues with other sites."
+        click.echo(format_warning(text), err=True)
 
 
 def _has_summed(details: StudyDetails, site: NodeName) -> bool:

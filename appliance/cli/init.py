@@ -252,6 +252,8 @@ def _print_next_steps(folder: Path, plan: ClusterPlan, file: Path) -> None:
     if not plan.has_first_study:
         kind = "--label COLUMN" if plan.task.name == "tabular" else f"--task {shlex.quote(plan.task.name)}"
         click.echo(f"Write a study:\n  {program} study new NAME {kind} {config}")
+    if plan.task.name == "tabular":
+        click.echo(f"Or an analysis:\n  {program} study new NAME --template statistics {config}")
     click.echo(
         f"Run all nodes in this terminal, until Ctrl-C:\n"
         f"  {program} run --all {shlex.quote(str(folder))}\n"

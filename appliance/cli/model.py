@@ -15,7 +15,7 @@ from appliance.aggregation.serialization import STATE_PREFIX
 from appliance.cli.class_results import print_class_results
 from appliance.cli.lineage_table import BEST_MARK, format_lineage, has_better_value
 from appliance.cli.model_export import export
-from appliance.cli.model_options import VERSION, study_option
+from appliance.cli.model_options import VERSION, model_api, study_option
 from appliance.cli.model_predict import predict
 from appliance.cli.options import config_option
 from appliance.cli.progress import show_progress
@@ -64,7 +64,7 @@ def list_(file: Path, study: StudyName | None, *, as_json: bool, by_site: bool, 
     value. "local" is that metric for this site's predictions on its own validation set. "sites" counts the updates.
     "disk" shows whether the model file is stored on this node.
     """
-    api = NodeApi(load(file).state)
+    api = model_api(load(file), study)
     if as_json:
         click.echo(msgspec.json.encode(api.lineage(study)))
         return
@@ -121,7 +121,7 @@ model.add_command(predict)
 @study_option
 def diff(file: Path, first: Version | str, second: Version | str, study: StudyName | None) -> None:
     """Compare model versions A and B (numbers, best or latest): the distance per tensor, and the metrics of both."""
-    api = NodeApi(load(file).state)
+    api = model_api(load(file), study)
     entries = [api.lineage_entry(first, study)]
     entries.append(api.lineage_entry(second, entries[0].study))  # another study may have become the default
     with show_progress("comparing the models"):
@@ -151,7 +151,7 @@ def _format_distance(distance: Distance) -> str:
 @click.option("--study", help="Roll back only if this is the active study.")
 def rollback(file: Path, requested: Version | str, study: StudyName | None) -> None:
     """Roll the active study back to model VERSION (a number, or best), and wait until the rollback is committed."""
-    api = NodeApi(load(file).state)
+    api = model_api(load(file), study)
     lineage = api.lineage()
     active, latest = (lineage[-1].study, lineage[-1].version) if lineage else (None, -1)
     if study not in (None, active):

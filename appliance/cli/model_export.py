@@ -6,7 +6,7 @@ import click
 import msgspec
 
 from appliance.aggregation.model_schema import Schema, find_schema_difference
-from appliance.cli.model_options import VERSION, check_overwrite, study_option, trainer_dir
+from appliance.cli.model_options import VERSION, check_overwrite, model_api, study_option, trainer_dir
 from appliance.cli.options import config_option
 from appliance.cli.progress import show_progress
 from appliance.common.errors import OperatorError
@@ -14,7 +14,6 @@ from appliance.common.ids import StudyName, Version
 from appliance.common.study import Study
 from appliance.config.config import Config, load
 from appliance.config.initial_schema import model_schema
-from appliance.operator.client import NodeApi
 from appliance.operator.model_versions import describe_version
 from appliance.operator.views import LineageEntry
 from appliance.storage.files import write_atomically
@@ -52,7 +51,7 @@ def export(
         raise OperatorError("--own combines the global model and this site's part into one program: add --format torch")
     config, metadata_file = load(file), out.with_name(out.name + ".json")
     check_overwrite(out, metadata_file, force=force)
-    api = NodeApi(config.state)
+    api = model_api(config, study)
     entry = api.lineage_entry(version, study)
     description = describe_version(version, entry)
     with show_progress(f"reading {description}") as progress:

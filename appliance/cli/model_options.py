@@ -6,8 +6,10 @@ from typing import Any
 import click
 
 from appliance.common.errors import OperatorError
+from appliance.common.ids import StudyName
 from appliance.config.config import Config
-from appliance.operator.model_versions import VERSION_ALIASES
+from appliance.operator.client import NodeApi
+from appliance.operator.model_versions import VERSION_ALIASES, require_training
 from appliance.site.client import INSTALLED
 
 
@@ -26,6 +28,15 @@ class _VersionType(click.IntRange):
 VERSION = _VersionType(min=0, max=2**62 - 1)
 study_option = click.option("--study", help="Study name.  [default: the most recently trained study]")
 TRAINER_SERVICE_DIR = Path("/var/lib/p2pfl-trainer")
+
+
+def model_api(config: Config, study: StudyName | None) -> NodeApi:
+    """Return the node's API. Raises OperatorError if the named study is an analysis, or else if all studies are."""
+    api = NodeApi(config.state)
+    views = [each.view for each in api.studies() if study in (None, each.view.name)]
+    if views and all(view.is_analysis for view in views):
+        require_training(views[-1])
+    return api
 
 
 def trainer_dir(config: Config) -> Path:

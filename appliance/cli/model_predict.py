@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from appliance.cli.model_options import VERSION, check_overwrite, study_option, trainer_dir
+from appliance.cli.model_options import VERSION, check_overwrite, model_api, study_option, trainer_dir
 from appliance.cli.options import config_option
 from appliance.cli.progress import show_progress
 from appliance.cli.row_counts import wrap_warning
@@ -14,7 +14,6 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import StudyName, Version
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.config import Config, load
-from appliance.operator.client import NodeApi
 from appliance.operator.model_versions import describe_version
 from appliance.operator.views import LineageEntry
 
@@ -65,7 +64,7 @@ def predict(
 
         check_target(table, out)
         config = load(file)
-        api = NodeApi(config.state)
+        api = model_api(config, study)
         entry = api.lineage_entry(version, study)
         progress.update(f"reading {describe_version(version, entry)}", 1, 3)
         task = api.study(entry.study).study.task

@@ -22,6 +22,7 @@ from appliance.config.config import load
 from appliance.operator.client import NodeApi
 from appliance.operator.formatting import (
     describe_command,
+    describe_result,
     describe_study,
     format_duration,
     format_member_change,
@@ -158,6 +159,8 @@ def _render_studies(state: Status) -> Iterator[RenderableType]:
     for study in state.studies:
         if study.command and not study.is_preempted and study.name not in explained:
             yield Text(with_config(describe_command(study)))
+    if finished and finished[-1].has_result:
+        yield Text(with_config(describe_result(finished[-1])))
     if len(finished) > MAX_FINISHED_STUDIES:
         yield Text(f"{len(finished) - MAX_FINISHED_STUDIES} more finished: p2pfl-node study list", style="dim")
     yield ""
@@ -171,14 +174,11 @@ def _format_result(study: StudyView) -> str:
 
 def _format_study_counts(studies: list[StudyView]) -> str:
     """Count studies by state, e.g. "1 training, 2 waiting, 5 finished"."""
-    counts = Counter(study.state for study in studies)
+    counts = Counter("running" if each.is_analysis and each.state == "training" else each.state for each in studies)
     return ", ".join(f"{count} {state}" for state, count in counts.most_common())
 
 
-def _render_details(state: Status, *, brief: bool) -> Table:
-    grid = Table.grid(padding=(0, 2))
-    grid.add_column(style="dim", no_wrap=True)
-    grid.add_column(overflow="fold")
+def _add_model_rows(grid: Table, state: Status, *, brief: bool) -> None:
     model = state.model
     if model is None:
         grid.add_row("latest model", "none committed yet")
@@ -192,6 +192,14 @@ def _render_details(state: Status, *, brief: bool) -> Table:
         if state.quality.here:
             grid.add_row("", state.quality.here.partition(";")[0] if brief else state.quality.here)
     grid.add_row("trend", Text(state.trend))
+
+
+def _render_details(state: Status, *, brief: bool) -> Table:
+    grid = Table.grid(padding=(0, 2))
+    grid.add_column(style="dim", no_wrap=True)
+    grid.add_column(overflow="fold")
+    if not state.studies or not all(study.is_analysis for study in state.studies):
+        _add_model_rows(grid, state, brief=brief)
     time_left = "".join(
         f" {format_time_left(study).capitalize()}." for study in state.studies if study.left_s is not None
     )

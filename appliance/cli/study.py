@@ -3,7 +3,7 @@
 import functools
 import importlib
 import textwrap
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -13,6 +13,7 @@ from rich.table import Table
 from rich.text import Text
 
 from appliance.cli import disclosure
+from appliance.cli.analysis_disclosure import disclosure_sections
 from appliance.cli.disclosure import format_warning
 from appliance.cli.options import config_option, with_config
 from appliance.cli.rendering import console, table
@@ -30,15 +31,22 @@ from appliance.cli.study_wait import (
 )
 from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
-from appliance.common.ids import short_digest
+from appliance.common.ids import NodeName, short_digest
 from appliance.common.metrics import MetricSpec
 from appliance.common.settings import MIN_UPDATES, Data, TaskSettings
 from appliance.common.study import Study
+from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.config import Config, load
 from appliance.config.initial_schema import missing_schema_warning
 from appliance.config.study_file import load_study, load_study_with_warning, read_initial_model, render_study
 from appliance.operator.client import NodeApi
-from appliance.operator.formatting import describe_command, describe_study, format_study_metric, pause_command
+from appliance.operator.formatting import (
+    describe_command,
+    describe_result,
+    describe_study,
+    format_study_metric,
+    pause_command,
+)
 from appliance.operator.views import StudyDetails, StudyView
 from appliance.protocol.operator_requests import SetStudyState
 from appliance.sdk import approval
@@ -56,11 +64,14 @@ _TRAINING_STATE_TEXTS = {
     "missing": "missing",
 }
 _EVALUATION_STATE_TEXTS = {**_TRAINING_STATE_TEXTS, "training": "evaluating", "finished": "finished evaluating"}
+_ANALYSIS_STATE_TEXTS = {**_TRAINING_STATE_TEXTS, "training": "computing", "finished": "finished computing"}
+_TEXT_WIDTH = 64
+"""Redirected output is not wrapped, and all rows are padded to the longest."""
 
 
 @click.group(short_help="Start, approve, inspect and control studies.")
 def study() -> None:
-    """Start, approve, inspect and control studies (federated training jobs). Every command works on any node."""
+    """Start, approve, inspect and control studies (training or analyses). Every command works on any node."""
 
 
 study.add_command(metrics)
@@ -116,6 +127,8 @@ def _describe_wait(view: StudyView) -> Iterator[str]:
     """Yield the command that ends a study's pause or its wait in the queue, even if it still lacks approvals."""
     if view.command and not view.lacks:
         yield with_config(describe_command(view))
+    if view.has_result:
+        yield with_config(describe_result(view))
     if view.lacks and view.behind:
         yield f"once approved, it is queued behind {format_names(view.behind)}"
         yield f"to train {view.name} first: {with_config(pause_command(view.behind))}"
@@ -126,7 +139,7 @@ def _submit_study(file: Path, api: NodeApi, new_study: Study, initial: bytes | N
     origin = find_origin(api, initial) if initial and missing_schema_warning(new_study, initial, None) else None
     if warning := missing_schema_warning(new_study, initial, origin):
         click.echo(format_warning(warning), err=True)
-    suffix = "" if new_study.is_evaluation_only else " and creating the initial model"
+    suffix = "" if new_study.is_evaluation_only or new_study.is_analysis else " and creating the initial model"
     click.echo(f"testing the study on this site's trainer{suffix}", err=True)
     run_on_trainer(api, lambda: approval.approve_and_start(file, new_study, initial), gives_up=gives_up)
 
@@ -155,6 +168,8 @@ def list_(file: Path, *, as_json: bool) -> None:
         describe_command(each.view) for each in studies if each.view.command and not each.view.is_preempted
     ]:
         click.echo(with_config("\n".join(["", *commands])))
+    if finished := [each.view for each in studies if each.view.has_result]:
+        click.echo(("" if commands else "\n") + with_config(describe_result(finished[-1])))
 
 
 @study.command(short_help="Show a study's settings and requirements.")
@@ -165,12 +180,7 @@ def show(file: Path, name: str) -> None:
     config = load(file)
     api = NodeApi(config.state)
     details = api.study(name)
-    grid = Table.grid(padding=(0, 2))
-    grid.add_column(style="dim", no_wrap=True)
-    grid.add_column(overflow="fold")
-    for heading, text in _review_rows(details, config, [each.study for each in api.studies()]):
-        grid.add_row(heading, Text(text))
-    # Use ``Text`` so that strings from a peer are not interpreted as markup.
+    grid = _render_rows(_review_rows(details, config, api.studies()))
     view = details.view
     console().print(Text(f"{name} {describe_study(view)}"))
     for line in _describe_wait(view):
@@ -184,6 +194,25 @@ def show(file: Path, name: str) -> None:
     click.echo(f"An approval applies to exactly these settings:\n\n{textwrap.indent(text, '  ')}", nl=False)
 
 
+def _render_rows(rows: Iterable[tuple[str, str]]) -> Table:
+    grid = Table.grid(padding=(0, 2))
+    grid.add_column(style="dim", no_wrap=True)
+    grid.add_column(overflow="fold")
+    for heading, text in rows:
+        grid.add_row(heading, Text(text))  # so that strings from a peer are not interpreted as markup
+    return grid
+
+
+def _analysis_rows(details: StudyDetails, site: NodeName, studies: list[StudyDetails]) -> Iterator[tuple[str, str]]:
+    for heading, texts in disclosure_sections(details, studies, site).items():
+        lines = (
+            line
+            for text in texts
+            for line in textwrap.wrap(escape_unprintable(text), _TEXT_WIDTH, subsequent_indent="  ")
+        )
+        yield heading, "\n".join(lines)
+
+
 def _summary_rows(details: StudyDetails) -> Iterator[tuple[str, str]]:
     if details.study.description:
         yield "description", details.study.description
@@ -194,9 +223,9 @@ def _summary_rows(details: StudyDetails) -> Iterator[tuple[str, str]]:
         yield "best model", f"version {best.version}, {format_study_metric(details.view)}"
 
 
-def _review_rows(details: StudyDetails, config: Config, studies: list[Study]) -> Iterator[tuple[str, str]]:
+def _review_rows(details: StudyDetails, config: Config, studies: list[StudyDetails]) -> Iterator[tuple[str, str]]:
     """Yield (heading, text) rows with everything an operator should know before approving a study."""
-    task, rounds = details.study.task, details.study.rounds
+    task = details.study.task
     yield from _summary_rows(details)
     data_config = config.data.get(task.data)
     yield (
@@ -206,6 +235,27 @@ def _review_rows(details: StudyDetails, config: Config, studies: list[Study]) ->
     for index, line in enumerate(_column_report(task, data_config)):
         yield "" if index else "columns", line
     yield "task", f"{task.name}, {'built in' if task.code is None else f'code {short_digest(task.code)}'}"
+    yield from (_analysis_rows if details.study.is_analysis else _training_rows)(details, config.node, studies)
+    unmet = find_mismatches(task, config.studies.code)
+    if data_config is None:
+        unmet.append(f"the dataset {task.data}: configure it in node.toml under [data.{task.data}]")
+    for index, text in enumerate(unmet if unmet and details.view.includes(config.node) else ["nothing"]):
+        yield "" if index else "missing here", text
+    for index, (site, site_view) in enumerate(details.view.sites.items()):
+        trains = details.study.trains_at(site) and not details.study.is_evaluation_only
+        state_texts = _TRAINING_STATE_TEXTS if trains else _EVALUATION_STATE_TEXTS
+        state_texts = _ANALYSIS_STATE_TEXTS if details.study.is_analysis else state_texts
+        yield "" if index else "sites", f"{site}: {site_view.reason or state_texts[site_view.state]}"
+    here = details.view.sites.get(config.node)
+    if details.view.state != "finished" and here is not None and here.reason in disclosure.NOT_APPROVED:
+        yield (
+            "to approve",
+            f"p2pfl-node study approve {details.study.name} --digest {short_digest(details.study.digest)}",
+        )
+
+
+def _training_rows(details: StudyDetails, site: NodeName, studies: list[StudyDetails]) -> Iterator[tuple[str, str]]:
+    rounds = details.study.rounds
     round_limit = "until stopped" if rounds.last is None else f"at most {rounds.last}"
     early_stopping = f"; early stopping on {rounds.watch}, patience {rounds.patience}" if rounds.patience else ""
     evaluation_only = "none: the sites only evaluate an existing model" if details.study.is_evaluation_only else ""
@@ -220,26 +270,12 @@ def _review_rows(details: StudyDetails, config: Config, studies: list[Study]) ->
         not evaluation_only and details.study.updates_needed(members=2) < MIN_UPDATES
     ):  # a larger cluster may lose members
         yield "", "trusted_sites: in a round with two sites, the other site can compute this site's update"
-    for index, text in enumerate(disclosure.shared_data(details, config.node)):
+    for index, text in enumerate(disclosure.shared_data(details, site)):
         yield "" if index else "data shared", text
     for index, text in enumerate(disclosure.remaining_risks(details.study)):
         yield "" if index else "risks", text
-    if repetition := disclosure.repetition_warning(details.study, studies):
+    if repetition := disclosure.repetition_warning(details.study, [each.study for each in studies]):
         yield "warning", repetition
-    unmet = find_mismatches(task, config.studies.code)
-    if data_config is None:
-        unmet.append(f"the dataset {task.data}: configure it in node.toml under [data.{task.data}]")
-    for index, text in enumerate(unmet or ["nothing"]):
-        yield "" if index else "missing here", text
-    for index, (site, site_view) in enumerate(details.view.sites.items()):
-        trains = details.study.trains_at(site) and not evaluation_only
-        state_texts = _TRAINING_STATE_TEXTS if trains else _EVALUATION_STATE_TEXTS
-        yield "" if index else "sites", f"{site}: {site_view.reason or state_texts[site_view.state]}"
-    if details.view.state != "finished" and details.view.sites[config.node].reason in disclosure.NOT_APPROVED:
-        yield (
-            "to approve",
-            f"p2pfl-node study approve {details.study.name} --digest {short_digest(details.study.digest)}",
-        )
 
 
 def _column_report(task: TaskSettings, data_config: Data | None) -> list[str]:
@@ -259,7 +295,12 @@ def _column_report(task: TaskSettings, data_config: Data | None) -> list[str]:
 def approve(file: Path, name: str, digest: str) -> None:
     """Allow a study to use this site's data. Review it first: p2pfl-node study show NAME."""
     approval.set_approval(file, name, approves=True, digest=digest)
-    click.echo(f"this site approved {name}; it {NodeApi(load(file).state).study(name).view.text}")
+    config = load(file)
+    api = NodeApi(config.state)
+    details = api.study(name)
+    if details.study.is_analysis and not digest:  # the digest comes from study show, which has printed this
+        console().print(_render_rows(_analysis_rows(details, config.node, api.studies())))
+    click.echo(escape_unprintable(f"this site approved {name}; it {details.view.text}"))
 
 
 @study.command(short_help="Deny a study access to this site's data.")
@@ -268,9 +309,12 @@ def approve(file: Path, name: str, digest: str) -> None:
 def refuse(file: Path, name: str) -> None:
     """Deny a study access to this site's data, revoking any earlier approval."""
     config = load(file)
-    disclosure.warn_of_second_sum(NodeApi(config.state), config.node, name)
+    api = NodeApi(config.state)
+    disclosure.warn_of_second_sum(api, config.node, name)
     approval.set_approval(file, name, approves=False)
-    click.echo(f"this site does not participate in {name}; updates already sent remain in the models")
+    is_analysis = api.study(name).study.is_analysis
+    kept = "the members keep any totals so far" if is_analysis else "updates already sent remain in the models"
+    click.echo(f"this site does not participate in {name}; {kept}")
 
 
 def _add_state_command(action: str, help_text: str, confirmation: str) -> None:
@@ -287,7 +331,7 @@ def _add_state_command(action: str, help_text: str, confirmation: str) -> None:
 
 _add_state_command("pause", "Pause a study; the next one in the queue trains meanwhile.", "the study {} is paused")
 _add_state_command(
-    "resume", "Return a paused study to the queue.", "the study {} is resumed and trains when its turn comes"
+    "resume", "Return a paused study to the queue.", "the study {} is resumed and continues when its turn comes"
 )
 _add_state_command("stop", "Stop a study permanently. Its models are kept.", "the study {} is finished")
 

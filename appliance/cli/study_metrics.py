@@ -15,6 +15,7 @@ from appliance.cli.options import config_option
 from appliance.common.errors import NodeGoneError, OperatorError
 from appliance.config.config import load
 from appliance.operator.client import NodeApi
+from appliance.operator.model_versions import require_training
 from appliance.operator.views import StudyDetails
 from appliance.sdk.node import Node
 from appliance.tracking.csv_table import render_csv
@@ -54,9 +55,7 @@ def metrics(
         raise click.UsageError("--mlflow is empty; give a URI, such as http://localhost:5000")
     config = load(file)
     api = NodeApi(config.state)
-    studies = [api.study(name) for name in dict.fromkeys(names)] or api.studies()
-    if not studies:
-        raise OperatorError("no studies yet; start one with p2pfl-node study start FILE")
+    studies = _select_studies(api, names)
     for details in studies:
         if by_site and not details.study.privacy.shares_site_metrics:
             click.echo(f'{details.study.name}: results by site need privacy.site_metrics = "shared"', err=True)
@@ -78,6 +77,17 @@ def metrics(
                     with contextlib.suppress(NodeGoneError):  # ``watch`` waits for the node; the next export catches up
                         newest = _export(api, details, trackers, by_site=by_site)
             _export(api, details, trackers, by_site=by_site)
+
+
+def _select_studies(api: NodeApi, names: Iterable[str]) -> list[StudyDetails]:
+    """Return the named studies, or else all that are not analyses. Raises OperatorError."""
+    if not (studies := [api.study(name) for name in dict.fromkeys(names)]):
+        if not (every := api.studies()):
+            raise OperatorError("no studies yet; start one with p2pfl-node study start FILE")
+        studies = [each for each in every if not each.view.is_analysis] or every[-1:]
+    for details in studies:
+        require_training(details.view)
+    return studies
 
 
 def _open_trackers(details: StudyDetails, cluster: str, log_dir: Path | None, uri: str | None) -> list[_Tracker]:

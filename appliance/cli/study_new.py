@@ -27,14 +27,21 @@ from appliance.scaffold.study_text import Target
 from appliance.site.client import SOCKET
 
 _TABLE_OPTIONS = ("classes", "is_regression", "hash_categories")
+_ANALYSIS_TEMPLATES = ("statistics", "analysis")
 _MAX_SHOWN_VALUES = 20
 
 
 @click.command(name="new", short_help="Write a study file from a table or a template.")
 @config_option
 @click.argument("name")
-@click.option("--label", metavar="COLUMN", help="Predict this column of a table from the others.")
-@click.option("--template", type=click.Choice(TEMPLATES), help="Also write code: a task, a script, or LoRA.")
+@click.option("--label", metavar="COLUMN", help="Predict this column from the others; or an outcome or event.")
+@click.option(
+    "--template",
+    type=click.Choice([*TEMPLATES, *_ANALYSIS_TEMPLATES]),
+    help="Also write code: a task, a script, LoRA, or an analysis. statistics needs none.",
+)
+@click.option("--time", metavar="COLUMN", help="Statistics: the follow-up time, for survival curves and Cox.")
+@click.option("--term", "terms", metavar="COLUMN", multiple=True, help="Statistics: repeat for each.  [default: all]")
 @click.option("--task", metavar="TASK", help="Use an existing task: ann, cnn, script or MODULE:FACTORY.")
 @click.option(
     "--from",
@@ -63,13 +70,20 @@ def new(
     hash_categories: bool,
     yes: bool,
     force: bool,
+    time: str | None,
+    terms: tuple[str, ...],
 ) -> None:
     """Write the study file NAME.toml. Give one of --label, --template, --task and --from.
 
     With --label, the columns' types and the classes are inferred from this site's table. The study suits the cluster
     of the node's configuration; without one, a new cluster of at least three sites. Nothing is sent.
+
+    --template statistics writes an analysis with a summary table. With --label it adds a regression, and with --time
+    too, survival curves and a Cox regression. If the first --term is a category, it groups the summary and the curves.
     """
-    _validate_options([label, template, task, source], label=label, task=task, has_data=bool(source and data))
+    _validate_statistics_options(template, label=label, time=time)
+    sources = [None if template == "statistics" else label, template, task, source]
+    _validate_options(sources, label=label, task=task, has_data=bool(source and data))
     name = _validate_name(name.removesuffix(".toml"))
     out = Path(f"{name}.toml")
     if os.path.lexists(out) and not force and not (source and source.resolve() == out.resolve()):
@@ -78,6 +92,15 @@ def new(
     code_dir = config.studies.code if config else None
     if source is not None:
         draft = draft_from_study(name, source, code_dir or source.absolute().parent)
+    elif template in _ANALYSIS_TEMPLATES:
+        from appliance.scaffold import analysis_from_table as analysis  # noqa: PLC0415 - needs PyArrow
+
+        dataset, table = _find_table(config, name, data)
+        if template == "statistics":
+            chosen = analysis.AnalysisChoices(label, time, terms, classes, is_regression)
+            draft = analysis.draft_statistics(name, table, chosen, _target(config, dataset))
+        else:
+            draft = analysis.draft_plugin(name, table, code_dir or Path(), _target(config, dataset))
     elif label is not None:
         from appliance.scaffold.from_table import TableChoices, draft_from_table  # noqa: PLC0415 - needs PyArrow
 
@@ -94,7 +117,8 @@ def new(
     _require_no_other_code(draft.code)
     _print_report(draft, [*draft.warnings, *_setup_warnings(study, config, file)])
     if draft.copied:
-        _confirm_copy(out, draft.copied, asks=not yes and sys.stdin.isatty())
+        remedy = "choose other columns with --term" if study.is_analysis else "use --hash-categories and --class"
+        _confirm_copy(out, draft.copied, remedy, asks=not yes and sys.stdin.isatty())
     for path, text in {**draft.code, out: draft.text}.items():
         _write(path, text)
     _print_next_steps(study, out, config, file)
@@ -102,6 +126,15 @@ def new(
 
 def _is_given(option: str) -> bool:
     return click.get_current_context().get_parameter_source(option) is ParameterSource.COMMANDLINE
+
+
+def _validate_statistics_options(template: str | None, *, label: str | None, time: str | None) -> None:
+    if template != "statistics" and (time is not None or _is_given("terms")):
+        raise click.UsageError("--time and --term need --template statistics")
+    if time is not None and label is None:
+        raise click.UsageError("--time needs the column of the event: add --label COLUMN")
+    if template == "statistics" and _is_given("hash_categories"):
+        raise click.UsageError("an analysis lists the values of its categories; remove --hash-categories")
 
 
 def _validate_options(sources: list[object], *, label: str | None, task: str | None, has_data: bool) -> None:
@@ -202,6 +235,8 @@ def _setup_warnings(study: Study, config: Config | None, file: Path) -> list[str
         warnings.append(
             f'the leader reads each update: secure aggregation needs {MIN_UPDATES} sites, and exchange = "sum".'
         )
+    elif study.is_analysis and study.privacy.trusted_sites:
+        warnings.append(f"with fewer than {MIN_UPDATES} sites, the totals reveal each site's own sums.")
     return warnings
 
 
@@ -232,7 +267,7 @@ def _print_report(draft: Draft, warnings: list[str]) -> None:
         click.echo(format_warning(escape_unprintable(warning)), err=True)
 
 
-def _confirm_copy(out: Path, copied: Mapping[str, list[str]], *, asks: bool) -> None:
+def _confirm_copy(out: Path, copied: Mapping[str, list[str]], remedy: str, *, asks: bool) -> None:
     text = f"{out} will contain these values from this site's table. All members can read them once the study starts."
     click.echo(format_warning(text), err=True)
     for column, values in copied.items():
@@ -240,7 +275,7 @@ def _confirm_copy(out: Path, copied: Mapping[str, list[str]], *, asks: bool) -> 
         shown = ", ".join(values[:_MAX_SHOWN_VALUES]) + (f" and {more} more" if more > 0 else "")
         click.echo(_wrap(f"  {column}:", shown), err=True)
     if asks and not click.confirm("Copy them?", err=True):
-        raise OperatorError("nothing was written; to copy no values, use --hash-categories and --class")
+        raise OperatorError(f"nothing was written; to copy no values, {remedy}")
 
 
 def _write(path: Path, text: str) -> None:
@@ -262,3 +297,5 @@ def _print_next_steps(study: Study, out: Path, config: Config | None, file: Path
         click.echo(f"  {program} run --no-trainer{option} &  # at each site")
         click.echo(f"  P2PFL_SITE={socket} python {escape_unprintable(script)} {study.name} &  # at each site")
     click.echo(f"  {program} study start {out} --wait{option}")
+    if study.is_analysis:
+        click.echo(f"  {program} study result {study.name}{option}")

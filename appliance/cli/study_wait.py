@@ -12,6 +12,7 @@ import click
 
 from appliance.cli.options import config_option, with_config
 from appliance.cli.progress import ProgressReporter, show_progress
+from appliance.common.absence_reasons import ABSENCE_TEXTS
 from appliance.common.errors import NodeGoneError, OperatorError
 from appliance.common.ids import StudyName
 from appliance.common.study import Study
@@ -21,6 +22,7 @@ from appliance.operator.client import NodeApi
 from appliance.operator.formatting import (
     APPROVAL_GRACE_S,
     describe_command,
+    describe_result,
     format_duration,
     format_study_metric,
     format_time_left,
@@ -44,9 +46,10 @@ _TRAINER = "this site's trainer"
 @config_option
 @click.argument("name")
 def wait(file: Path, name: str) -> None:
-    """Show a study's progress until it finishes, then print its best model.
+    """Show a study's progress until it finishes, then print its best model, or how to see its result.
 
-    Exits with 1 if the study pauses itself or is deleted. Ctrl-C leaves the study running.
+    Exits with 1 if the study pauses itself or is deleted, or if an analysis fails or is stopped. Ctrl-C leaves the
+    study running.
     """
     api = NodeApi(load(file).state)
     with explain_interrupt(f"stopped waiting; this does not affect the study {name}"):
@@ -192,8 +195,16 @@ def follow_study(api: NodeApi, name: StudyName) -> None:
         view = _poll_until_finished(api, name, progress)
         if api.study(name).at != started_at:
             raise OperatorError(f"the study {name} was deleted, and another one with its name was started")
+    if view.is_analysis and (view.has_failed or not view.has_result):
+        cause = view.text.removeprefix("finished: ").removeprefix("it has failed: ")
+        hint = f"; {with_config(describe_result(view))}" if view.has_result else ""
+        raise OperatorError(
+            f"the analysis {name} {'has failed' if view.has_failed else 'has no result'}: {cause}{hint}"
+        )
     click.echo(escape_unprintable(f"{name} {view.text}"))
-    if view.best is not None:
+    if view.has_result:
+        click.echo(with_config(describe_result(view)))
+    elif view.best is not None:
         samples = f"on {view.best.metrics.samples:,} validation rows"
         click.echo(
             escape_unprintable(f"best model: version {view.best.version}, {format_study_metric(view)} {samples}")
@@ -259,6 +270,8 @@ def _notices(status: Status, view: StudyView) -> Iterator[tuple[object, list[str
     if view.command:
         state = "; ".join(filter(None, (view.text, view.approvals if view.lacks else "")))
         yield state, [f"{view.name} {state}", f"  {describe_command(view)}"]
+    elif view.is_analysis and ABSENCE_TEXTS["hours"] in view.text:
+        yield view.text, [f"{view.name} {view.text}", "  It continues within trainer.hours of that site's node.toml."]
     elif view.state == "training" and view.is_endless:
         yield "endless", [f"{view.name} has no last round; to end it: p2pfl-node study stop {view.name}"]
 
@@ -268,8 +281,8 @@ def _describe_problem(problem: ProblemView) -> list[str]:
 
 
 def _update_bar(progress: ProgressReporter, view: StudyView) -> None:
-    if view.state != "training":
-        progress.update(view.text.removeprefix("is "))
+    if view.state != "training" or view.is_analysis:
+        progress.update(view.text.removeprefix("is ").removeprefix("running: "))
         return
     step = view.text.removeprefix("is training: ").partition(";")[0].removeprefix("is ")
     step = "the final evaluation" if view.is_ending else step

@@ -91,7 +91,14 @@ def _fields(section: Struct) -> dict[str, Value]:
 
 def render_pairs(fields: Mapping[str, Value]) -> str:
     """Render ``key = value`` lines."""
-    return "".join(f"{format_key(key)} = {format_value(value)}\n" for key, value in fields.items())
+    return "".join(f"{format_key(key)} = {_format_lines(value)}\n" for key, value in fields.items())
+
+
+def _format_lines(value: Value) -> str:
+    """Render a value. Each table in a list gets its own line."""
+    if isinstance(value, list) and any(isinstance(item, dict) for item in value):
+        return "[\n" + "".join(f"    {format_value(item)},\n" for item in value) + "]"
+    return format_value(value)
 
 
 def render_nested_table(header: str, content: Mapping[str, Any]) -> str:

@@ -55,6 +55,11 @@ _TRAINING_STATE_TEXTS = {
     "finished": "has finished training",
 }
 _EVALUATION_STATE_TEXTS = {**_TRAINING_STATE_TEXTS, "training": "is evaluating", "finished": "has finished evaluating"}
+_ANALYSIS_STATE_TEXTS = {
+    "waiting": "is waiting for the next sum",
+    "training": "is computing its part of the sum",
+    "finished": "has computed its part of the sum",
+}
 _BFT_DISABLED_TEXT = "Byzantine fault tolerance is off. To enable it, run: p2pfl-node member guard"
 
 
@@ -170,7 +175,8 @@ def _has_warnings(status: Status) -> bool:
 
 def _describe_missing(status: Status, missing: Sequence[NodeName]) -> str:
     if blocking := blocking_sites(status).intersection(missing):
-        return f"Training is waiting for {format_names(blocking) if len(blocking) <= 2 else f'{len(blocking)} sites'}."
+        names = format_names(blocking) if len(blocking) <= 2 else f"{len(blocking)} sites"
+        return f"The analysis is waiting for {names}." if _is_analysing(status) else f"Training is waiting for {names}."
     list_names = len(missing) <= 2
     return (
         f"{format_names(missing) if list_names else f'{len(missing)} sites'} "
@@ -207,7 +213,10 @@ def _participation_state(status: Status, node: NodeName) -> dict[str, str]:
         return {"state": "waiting", "text": "is idle"}
     if site.state == "missing":
         return {"state": "resting", "text": f"is inactive: {site.reason}"}
-    is_evaluating = (study := _active_study(status)) is not None and (study.is_ending or node in study.validation_only)
+    if (study := _active_study(status)) is not None and study.is_analysis:
+        text = _ANALYSIS_STATE_TEXTS[site.state] if study.includes(node) else f"is not a site of {study.name}"
+        return {"state": site.state, "text": text}
+    is_evaluating = study is not None and (study.is_ending or node in study.validation_only)
     return {
         "state": site.state,
         "text": (_EVALUATION_STATE_TEXTS if is_evaluating else _TRAINING_STATE_TEXTS)[site.state],
@@ -230,7 +239,16 @@ def _plural(noun: str, count: int) -> str:
     return noun if count == 1 else f"{noun}s"
 
 
+def _is_analysing(status: Status) -> bool:
+    """Return whether the active study is an analysis or, without one, all studies that could run are."""
+    runnable = [study for study in status.studies if study.state == "waiting" and not study.lacks]
+    due = [active] if (active := _active_study(status)) else runnable
+    return bool(due) and all(study.is_analysis for study in due)
+
+
 def _activity_noun(status: Status) -> str:
+    if _is_analysing(status):
+        return "the analysis"
     return "training" if explain_idle(status) is None else "the cluster"
 
 
@@ -259,9 +277,10 @@ def _describe_bft(status: Status) -> Iterator[str]:
 def _describe_cohort(status: Status, study: StudyView, cohort: Sequence[NodeName]) -> str:
     if len(study.training_sites(cohort)) < study.needs:
         return "Training does not resume automatically."
+    activity = _activity_noun(status)
     if missing := missing_cohort_members(status, study):
-        return f"Training resumes automatically once {format_names(missing)} can participate."
-    return f"If one of the {len(cohort)} sites of this round fails, training waits for it."
+        return f"{activity.capitalize()} resumes automatically once {format_names(missing)} can participate."
+    return f"If one of the {len(cohort)} sites of this round fails, {activity} waits for it."
 
 
 def describe_resilience(status: Status) -> Iterator[str]:

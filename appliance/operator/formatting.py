@@ -60,9 +60,14 @@ def describe_command(study: StudyView) -> str:
     if study.state == "paused":
         return f"to resume {study.name}: {study.command}"
     if not study.lacks:
-        return f"to train {study.name} now: {study.command}"
+        return f"to {'run' if study.is_analysis else 'train'} {study.name} now: {study.command}"
     is_approval = study.command.startswith("p2pfl-node study approve ")
     return f"{'at each site that agrees' if is_approval else 'too few sites can approve it'}: {study.command}"
+
+
+def describe_result(study: StudyView) -> str:
+    """Return the command that prints an analysis's result, with its purpose."""
+    return f"to see {'any valid tables' if study.has_failed else 'the result'}: p2pfl-node study result {study.name}"
 
 
 def pause_command(names: Sequence[StudyName]) -> str:
@@ -117,12 +122,15 @@ def explain_idle(status: Status) -> tuple[str, str] | None:
     if queue and all(study.lacks for study in queue):
         waiting_text = f"{format_names([study.name for study in queue])} {'is' if len(queue) == 1 else 'are'} waiting"
         too_few_sites = all(study.needs > len(study.training_sites(status.voters)) for study in queue)
-        return "Not training yet.", f"{waiting_text} for {'more sites' if too_few_sites else 'approvals'}."
+        headline = "Not running yet." if all(study.is_analysis for study in queue) else "Not training yet."
+        return headline, f"{waiting_text} for {'more sites' if too_few_sites else 'approvals'}."
     if queue or (not status.studies and status.is_beginning):
         return None
     if paused:
         paused_text = f"{format_names(paused)} {'is' if len(paused) == 1 else 'are'} paused"
-        return "Training is paused.", f"{paused_text}. Run p2pfl-node study resume {paused[0]} to continue."
+        is_training = any(study.name in paused and not study.is_analysis for study in status.studies)
+        headline = "Training is paused." if is_training else "The analysis is paused."
+        return headline, f"{paused_text}. Run p2pfl-node study resume {paused[0]} to continue."
     if status.studies:
         return "All studies are finished.", f"No study is left to train. Run {_START_COMMAND} to start another."
     return "No studies yet.", f"There is nothing to train. Run {_START_COMMAND} to start a study."
@@ -142,6 +150,10 @@ def approval_problems(status: Status) -> Iterator[ProblemView]:
             )
         elif len(undecided) < study.lacks:
             advice, command = "Too many sites have refused it. Stop it, and start one that they approve.", "stop"
+            if study.is_analysis:
+                advice = (
+                    f"It needs all of its sites, but is {study.approvals}. Stop it, and choose others: privacy.sites."
+                )
         else:
             advice = f"Review it at each site (p2pfl-node study show {study.name}), then approve or refuse it."
             command = "approve"
@@ -159,10 +171,20 @@ def describe_activity(status: Status) -> str:
         return f"{f'Round {status.study_round}' if status.study_round else 'The next round'} is waiting for a leader."
     approved = [study for study in _queued_studies(status) if not study.lacks]
     current = next((study for study in approved if study.state == "training"), approved[0] if approved else None)
+    if current is not None and current.is_analysis:
+        return _describe_sum(current)
     if current is None or current.model is None:
         study_suffix = f" of {current.name}" if current and len(status.studies) > 1 else ""
         return f"The initial model{study_suffix} is being prepared."
     return f"{current.name} is next." if current.state == "waiting" else _describe_round(status, current)
+
+
+def _describe_sum(study: StudyView) -> str:
+    states = {site.state for site in study.sites.values()}
+    if study.state != "training" or "missing" in states or "training" not in states:
+        return f"{study.name} {study.text}."
+    pending = [node for node, site in study.sites.items() if site.state != "finished"]
+    return f"Sum {study.sums + 1} of {study.name}: {format_training_progress(len(study.sites), pending, 'analyze')}."
 
 
 def _describe_round(status: Status, study: StudyView) -> str:

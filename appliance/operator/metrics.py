@@ -66,6 +66,8 @@ class _NodeCollector(Collector):
         yield _gauge("round", "Current round, or the next one if none is open", status.round)
         rounds = {study.name: study.study_round for study in status.studies if study.study_round}
         yield _labelled_gauge("study_round", "Open or next training round of each study, from 1", "study", rounds)
+        sums = {study.name: study.sums for study in status.studies if study.is_analysis and study.state != "finished"}
+        yield _labelled_gauge("study_sums", "Committed sums of each unfinished analysis", "study", sums)
         overdue_help = "Time for which a new global model has been overdue"
         yield _gauge("overdue_seconds", overdue_help, status.overdue_s)
         yield _study_problem_gauge(status.problems)

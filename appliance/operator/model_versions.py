@@ -17,10 +17,20 @@ def default_study(lineage: list[LineageEntry]) -> StudyName:
     return lineage[-1].study
 
 
+def require_training(study: StudyView) -> None:
+    """Raise OperatorError if a study is an analysis."""
+    if study.is_analysis:
+        raise OperatorError(
+            f"the study {study.name} is an analysis, which has no models or metrics; see p2pfl-node study result "
+            f"{study.name}"
+        )
+
+
 def resolve_alias(alias: str, study: StudyView) -> Version:
     """Return the version of a study's best or latest model. Raises OperatorError if it has none."""
     if alias not in VERSION_ALIASES:
         raise OperatorError(f"{alias!r} is not a version; use an integer, best or latest")
+    require_training(study)
     if study.model is None:
         raise OperatorError(f"the study {study.name} has no model yet: it {study.text}")
     if alias == "latest":

@@ -20,7 +20,8 @@ def study_problems(status: Status) -> Iterator[ProblemView]:
     """Yield the problems of all studies."""
     for study in status.studies:
         if study.state in ("training", "waiting") and not study.lacks:
-            problem = _cohort_problem(status, study) or _rejection_problem(status, study)
+            find_missing = _analysis_problem if study.is_analysis else _cohort_problem
+            problem = find_missing(status, study) or _rejection_problem(status, study)
             if study.slow_round is not None:
                 yield _deadline_problem(study, study.slow_round)
             if problem is None and study.stall is not None:
@@ -35,7 +36,7 @@ def study_problems(status: Status) -> Iterator[ProblemView]:
 
 
 def _endless_studies_ahead(status: Status, study: StudyView) -> list[StudyName]:
-    ahead = set(study.behind)
+    ahead = set() if study.is_analysis else set(study.behind)
     return [other.name for other in status.studies if other.name in ahead and other.is_endless]
 
 
@@ -62,6 +63,25 @@ def _deadline_problem(study: StudyView, times: SlowRoundView) -> ProblemView:
         f"p2pfl-node study stop {study.name}",
         study=study.name,
         on="any node",
+    )
+
+
+def _analysis_problem(status: Status, study: StudyView) -> ProblemView | None:
+    missing = missing_cohort_members(status, study, planned=False)
+    cause = "."
+    if not missing and study.stall is not None and study.stall.is_passed_over:
+        missing, cause = study.stall.waits_for, ", where its last attempt failed."
+    if not missing:
+        return None
+    names = format_names(missing)
+    return ProblemView(
+        "analysis-waiting",
+        f"The analysis {study.name} needs all of its sites, and waits for {names}{cause}",
+        f"It continues by itself; see the status and the trainer's log on {names}. Or stop it, and start one with "
+        "other privacy.sites. The difference between the two can reveal a site's numbers.",
+        f"p2pfl-node study stop {study.name}",
+        on="any node",
+        waits_for=missing,
     )
 
 
@@ -118,10 +138,11 @@ def _rejection_problem(status: Status, study: StudyView) -> ProblemView | None:
         )
     if not study.rejection:
         return None
+    origin = "" if study.is_analysis else " from its model"
     return ProblemView(
         "result-rejected",
         f"The next result of {study.name} is rejected repeatedly: {as_sentence(study.rejection)}",
-        "If a new leader does not help, stop the study, and start a new one from its model.",
+        f"If a new leader does not help, stop the study, and start a new one{origin}.",
         f"p2pfl-node study stop {study.name}",
         on="any node",
     )
@@ -136,12 +157,13 @@ def _stall_problem(status: Status, study: StudyView, stall: StallView) -> Proble
         cause, advice = f"It waits for {run_on}.", f"Find out what keeps {run_on} from finishing the round."
         if any(site.reason == STUDY_REFUSED_TEXT for site in study.sites.values()):
             advice += " A site that has refused the study can still approve it."
-    active = next((each.name for each in status.studies if each.state == "training" and each is not study), None)
+    active = next((each for each in status.studies if each.state == "training" and each is not study), None)
     if stall.is_passed_over and active is not None:
-        advice += f" Meanwhile {active} trains. To retry sooner, run p2pfl-node study pause {active}."
+        verb = "runs" if active.is_analysis else "trains"
+        advice += f" Meanwhile {active.name} {verb}. To retry sooner, run p2pfl-node study pause {active.name}."
     return ProblemView(
         "study-stalled",
-        f"The study {study.name} commits no model. {cause}",
+        f"The study {study.name} commits no {'sum' if study.is_analysis else 'model'}. {cause}",
         advice,
         command,
         since_s=stall.since_s,

@@ -27,23 +27,34 @@ _LORA_TRAINING = Training(learning_rate=0.002, epochs=1, batch_size=16)
 
 def draft_from_template(name: str, template: str, code_dir: Path, target: Target) -> Draft:
     """Draft a study together with its code, which belongs into ``code_dir``."""
-    resource = importlib.resources.files(__package__) / "templates" / f"{template}.py.txt"
-    source = string.Template(resource.read_text(encoding="utf-8")).substitute(name=name)
-    stem = re.sub(r"\W", "_", name if name[0].isalpha() else f"study_{name}")
     if template == "script":
-        file = code_dir / f"{stem}_train.py"
+        file, source = _render_code(name, template, code_dir, "train")
         task = pair("name", SCRIPT_TASK, "each site runs its own training program")
         task += _render_pin(name, _script_digest(source.encode()))
         task += comment("Remove the key code if the sites' scripts differ.")
         task += f"\n[task.options]\n{pair('script', file.name, 'the file that code pins, beside this one')}"
     else:
-        file = code_dir / f"{stem}_task.py"
-        task = pair("name", f"{file.stem}:make", "MODULE:FACTORY")
-        task += _render_pin(name, _module_digest(file.name, source.encode()))
+        file, source, task = render_plugin(name, template, code_dir)
         task += f"\n[task.options]\n{_render_options(template)}"
     training = _LORA_TRAINING if template == "lora" else _TRAINING
     report = [("code", f"{short_path(file)}: it trains on generated data until you replace read_data")]
     return Draft(render(name, task, training, "loss", target), report, code={file: source})
+
+
+def _render_code(name: str, template: str, code_dir: Path, suffix: str) -> tuple[Path, str]:
+    resource = importlib.resources.files(__package__) / "templates" / f"{template}.py.txt"
+    stem = re.sub(r"\W", "_", name if name[0].isalpha() else f"study_{name}")
+    return code_dir / f"{stem}_{suffix}.py", string.Template(resource.read_text(encoding="utf-8")).substitute(name=name)
+
+
+def render_plugin(name: str, template: str, code_dir: Path) -> tuple[Path, str, str]:
+    """Return a template's file, its source, and the keys of ``[task]`` that name and pin it."""
+    suffix, function, note = (
+        ("analysis", "analysis", "FUNCTION") if template == "analysis" else ("task", "make", "FACTORY")
+    )
+    file, source = _render_code(name, template, code_dir, suffix)
+    pin = _render_pin(name, _module_digest(file.name, source.encode()))
+    return file, source, pair("name", f"{file.stem}:{function}", f"MODULE:{note}") + pin
 
 
 def _render_options(template: str) -> str:

@@ -71,7 +71,9 @@ def draft_from_table(name: str, data: Data, choices: TableChoices, target: Targe
     columns = _fit_size_limit(columns, label)
     features = _select(columns, *FEATURE_KINDS)
     if not features:
-        reasons = "; ".join([*(f"{kind}: {_names(each)}" for kind, each in _left_out(columns)), *table.warnings])
+        reasons = "; ".join(
+            [*(f"{kind}: {format_columns(each)}" for kind, each in _left_out(columns)), *table.warnings]
+        )
         raise OperatorError(
             f"{data.path} has no usable column besides {label.name}{f' ({reasons})' if reasons else ''}"
         )
@@ -96,7 +98,7 @@ def _left_out(columns: Sequence[Column]) -> list[tuple[Kind, list[Column]]]:
     return [(kind, found) for kind in Kind if kind not in FEATURE_KINDS and (found := _select(columns, kind))]
 
 
-def _names(columns: Sequence[Column]) -> str:
+def format_columns(columns: Sequence[Column]) -> str:
     more = len(columns) - _MAX_PRINTED_NAMES
     return ", ".join(column.name for column in columns[:_MAX_PRINTED_NAMES]) + (f" and {more} more" if more > 0 else "")
 
@@ -161,7 +163,7 @@ def _find_leaks(whole: Table, features: Sequence[Column], label: Label) -> list[
     return [column for column in features if leaks_label(read(column)[labelled], target[labelled])]
 
 
-def _group_column(columns: Sequence[Column]) -> Column | None:
+def group_column(columns: Sequence[Column]) -> Column | None:
     """Return an identifier whose values repeat, such as a patient's in a table of visits."""
     repeated = [column for column in _select(columns, Kind.IDENTIFIER) if column.distinct < 0.95 * column.present]
     return max(repeated, key=lambda column: (is_person_key(column.name), column.distinct), default=None)
@@ -183,7 +185,7 @@ def _render_task(label: Label, columns: Sequence[Column], leaks: Sequence[Column
     parts.append(pair("hidden", [64, 32], "the sizes of the hidden layers"))
     # A site needs ten validation rows to report metrics.
     parts.append(pair("held_out", 0.3 if rows < _SMALL_TABLE_ROWS else 0.2, "the fraction of rows for validation"))
-    if (group := _group_column(columns)) and target.has_protocol_2:
+    if (group := group_column(columns)) and target.has_protocol_2:
         parts.append(pair("split", {"group": group.name}, "keeps a group's rows together", is_active=False))
     if leaks:
         parts.append(comment(f"Possible label leakage: {', '.join(column.name for column in leaks)}"))
@@ -210,23 +212,26 @@ def _report(label: Label, columns: Sequence[Column]) -> Iterator[tuple[str, str]
         ("hashed", [column for column in categories if not column.values]),
     ):
         if found:
-            yield heading, _names(found)
+            yield heading, format_columns(found)
     if partial := [column for column in categories if 0 < len(column.values) < column.distinct]:
-        yield "not listed", f"values of {_names(partial)} that are long or have fewer than {MIN_VALUE_ROWS} rows"
+        yield (
+            "not listed",
+            f"values of {format_columns(partial)} that are long or have fewer than {MIN_VALUE_ROWS} rows",
+        )
     for kind, left_out in _left_out(columns):
-        yield "left out", f"{_names(left_out)} ({kind})"
+        yield "left out", f"{format_columns(left_out)} ({kind})"
 
 
 def _warnings(label: Label, columns: Sequence[Column], leaks: Sequence[Column], target: Target) -> Iterator[str]:
     if unreadable := _select(columns, Kind.UNREADABLE):
-        yield f"the study does not use {_names(unreadable)}. Correct the table, and repeat this with --force."
+        yield f"the study does not use {format_columns(unreadable)}. Correct the table, and repeat this with --force."
     yield from label.warnings
     for column in leaks:
         yield (
             f"{column.name} alone predicts {label.name} almost perfectly. If it is known only after the outcome "
             "(label leakage), remove it from the file."
         )
-    if group := _group_column(columns):
+    if group := group_column(columns):
         remedy = "uncomment split in the file" if target.has_protocol_2 else "a split by group needs protocol 2"
         yield (
             f"values of {group.name} repeat. If its rows are in both the training and the validation set, the "

@@ -4,6 +4,7 @@ import textwrap
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from appliance.common.errors import OperatorError
 from appliance.common.settings import MIN_UPDATES, Training
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.template import Value, format_key, format_value
@@ -58,11 +59,7 @@ def render(name: str, task: str, training: Training, watch: str, target: Target)
     """Render a study file. ``task`` is the rest of its ``[task]`` section, with subtables."""
     return "".join(
         [
-            comment("A p2pfl-node study. All members receive its settings, but not its comments."),
-            pair("name", name),
-            pair("description", "", "for the operators who approve the study"),
-            "\n[task]\n",
-            pair("data", target.data, "each site's node.toml has this dataset"),
+            _render_head(name, target),
             task,
             "\n[training]\n",
             pair("epochs", training.epochs, "local epochs in each round"),
@@ -76,6 +73,38 @@ def render(name: str, task: str, training: Training, watch: str, target: Target)
             pair("deadline_s", 600.0, "how long a round waits for a slow site"),
             "\n[privacy]\n",
             _render_privacy(target),
+        ]
+    )
+
+
+def render_analysis(name: str, task: str, target: Target) -> str:
+    """Render the study file of an analysis, like ``render``. Raises OperatorError."""
+    if not target.has_protocol_2:
+        raise OperatorError("an analysis needs protocol 2; once all members are upgraded: p2pfl-node member finalize")
+    is_small = target.members < MIN_UPDATES
+    return "".join(
+        [
+            _render_head(name, target),
+            pair("kind", "analysis"),
+            task,
+            "\n",
+            comment("Every member's node sees every total, not only the result. study show lists them."),
+            "[privacy]\n",
+            pair("exchange", "sum", "secure aggregation: only the totals are revealed"),
+            pair("trusted_sites", True, "the totals reveal each site's own sums") if is_small else "",
+            comment("All members take part, and must approve. To use only some, list them in the key sites."),
+        ]
+    )
+
+
+def _render_head(name: str, target: Target) -> str:
+    return "".join(
+        [
+            comment("A p2pfl-node study. All members receive its settings, but not its comments."),
+            pair("name", name),
+            pair("description", "", "for the operators who approve the study"),
+            "\n[task]\n",
+            pair("data", target.data, "each site's node.toml has this dataset"),
         ]
     )
 

@@ -46,7 +46,10 @@ def _study_events(study: StudyState) -> Iterator[EventView]:
     for model in study.lineage.models:
         if model.rolled_back_to is not None:
             text = f"{name} rolled back to version {model.rolled_back_to}: {model.because}"
-            yield EventView(model.committed_at, text)
+            repeats = f"{name} repeats a sum: {model.because}"
+            yield EventView(model.committed_at, repeats if study.study.is_analysis else text)
+        elif model.question and model.question.is_final:
+            yield EventView(model.committed_at, f"{name} finished: {study.state_reason}")
 
 
 MAX_ELECTIONS = 1000

@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 from appliance.common.absence_reasons import format_participation
 from appliance.common.ids import Monotonic, NodeName, StudyName, Term
+from appliance.common.model_metadata import GlobalModel
 from appliance.node.monitoring.status import Component
 from appliance.operator.diagnostics import EXPIRY_KINDS
 from appliance.operator.views import ProblemView, Status
@@ -64,6 +65,9 @@ def log_committed_round(state: StudyState) -> None:
     if head is None:
         return
     fields = {"round": head.round}
+    if state.study.is_analysis:
+        log.log(*_describe_sum(state, head), extra=fields)
+        return
     if head.rolled_back_to is not None:
         text = f"study {head.study}: version {head.version} is a rollback to version {head.rolled_back_to}"
         if head.because == OPERATOR_ROLLBACK_REASON:
@@ -87,6 +91,18 @@ def log_committed_round(state: StudyState) -> None:
     _, study_round = next(state.study_rounds())
     name = f"round {study_round}" if study_round else "statistics round" if head.version else "initial model"
     log.info("study %s, %s: %s", head.study, name, "; ".join(parts), extra=fields)
+
+
+def _describe_sum(state: StudyState, head: GlobalModel) -> tuple[int, str]:
+    progress = state.progress.analysis
+    if head.rolled_back_to is not None:
+        return logging.WARNING, f"study {head.study}: sum {progress.sums + 1} is repeated: {head.because}"
+    if progress.has_result:
+        return logging.WARNING if progress.has_failed else logging.INFO, f"study {head.study}: {state.state_reason}"
+    if not head.version:
+        return logging.INFO, f"study {head.study}: the analysis begins"
+    details = f"by {head.leader}; {head.updates} site{'s' * (head.updates != 1)}, {head.duration_s:.1f} s"
+    return logging.INFO, f"study {head.study}, sum {progress.sums}: {details}"
 
 
 SLOW_WAIT_MARGIN_S = 5.0

@@ -43,7 +43,7 @@ class StallTimer:
 
     def observe(self, status: Status, rounds: Rounds, now: Monotonic) -> float:
         """Update the timer, and return the seconds by which it exceeds ``rounds.interval_s + rounds.deadline_s``."""
-        latest_model = status.study, status.model and status.model.version
+        latest_model = status.study, status.model and status.model.version, sum(each.sums for each in status.studies)
         elapsed_s, self._observed_at = now - self._observed_at, now
         if latest_model != self._latest_model or explain_idle(status) is not None:
             self._latest_model, self._trainable_s, self._transfer_s = latest_model, 0.0, 0.0

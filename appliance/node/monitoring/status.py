@@ -14,6 +14,7 @@ from appliance.common.legacy_wording import display_text
 from appliance.common.metrics import ACCURACY
 from appliance.common.model_metadata import GlobalModel, Metrics
 from appliance.node.core import NodeCore
+from appliance.node.monitoring.analysis_progress import analysis_site_views, describe_analysis, latest_training
 from appliance.node.monitoring.site_results import site_results, site_results_version
 from appliance.node.monitoring.study_findings import study_findings
 from appliance.node.monitoring.study_progress import (
@@ -126,7 +127,7 @@ def current_waits(core: NodeCore, peers: PeerLiveness, now: Monotonic) -> list[t
 
 def usual_waits_s(core: NodeCore) -> dict[Component, float]:
     """Return each component's usual wait on a healthy cluster: the round interval, or twice a recent round's time."""
-    interval_s = 0.0 if core.current_study is None else core.current_study.rounds.interval_s
+    interval_s = 0.0 if core.current_study is None else core.current_study.interval_s
     round_s = 2 * max((model.duration_s for model in core.lineage.models[-_RECENT_ROUNDS:]), default=0.0)
     return {
         "node": 0.0,
@@ -178,7 +179,9 @@ def build_status(
     Args:
         nodes: the latest information about each node's machine.
     """
-    head = core.lineage.head
+    trained = latest_training(core.studies)
+    lineage = Lineage() if trained is None else trained.lineage
+    head = lineage.head
     studies = study_views(core, peers, wall_now, nodes, stalls, slow_rounds=slow_rounds)
     status = Status(
         node=core.node,
@@ -188,7 +191,7 @@ def build_status(
         participant="active",
         aggregator="active" if core.is_leading else "inactive",
         round=current_round(core),
-        model=None if head is None else _model_view(head, core.lineage, wall_now),
+        model=None if head is None else _model_view(head, lineage, wall_now),
         peers=peers.states(),
         period_left_s=core.period_left_s(now),
         ready=core.leader is not None and core.is_member,
@@ -207,14 +210,14 @@ def build_status(
         at=wall_now.timestamp(),
         leader_since_s=now - core.leader_since,
         disk=disk,
-        judged=_evaluation_view(core.lineage.last_evaluated),
-        best=_evaluation_view(core.lineage.best),
-        here=_local_evaluation_view(core.lineage, evaluation),
-        watch=core.lineage.tracker.metric.name,
-        better=core.lineage.tracker.metric.better,
+        judged=_evaluation_view(lineage.last_evaluated),
+        best=_evaluation_view(lineage.best),
+        here=_local_evaluation_view(lineage, evaluation),
+        watch=lineage.tracker.metric.name,
+        better=lineage.tracker.metric.better,
         sites=_site_views(core, peers, nodes),
         studies=studies,
-        study=None if core.studies.current is None else core.studies.latest,
+        study=None if trained is None else trained.study.name,
         is_beginning=is_starting_first_study,
         cluster=cluster,
         engine=engine,
@@ -227,10 +230,13 @@ def build_status(
     return diagnose(status)
 
 
-def _current_state(core: NodeCore) -> StudyState | None:
-    """Return the study whose round is open, or else the one that trained most recently."""
-    announcement = core.participant.round_announcement
-    return core.studies.current if announcement is None else core.studies.by_name.get(announcement.study)
+def _current_state(core: NodeCore, peers: PeerLiveness) -> StudyState | None:
+    """Return the study whose round is open, an analysis between two sums, or else the one that trained last."""
+    if (announcement := core.participant.round_announcement) is not None:
+        return core.studies.by_name.get(announcement.study)
+    latest = core.studies.current
+    can_continue = latest and latest.state == "open" and {core.node, *peers.live}.issuperset(latest.fixed_sites)
+    return latest if can_continue else latest_training(core.studies)
 
 
 def study_views(
@@ -243,11 +249,15 @@ def study_views(
     slow_rounds: Mapping[StudyName, SlowRoundView | None] = MappingProxyType({}),
 ) -> list[StudyView]:
     """Return a view of each study, in the order in which they were started."""
-    current, sites = _current_state(core), _site_views(core, peers, nodes)
-    runnable = [each for each in core.studies.by_name.values() if each.state == "open"]
-    order = training_order([each for each in runnable if not core.missing_approvals(each)], current)
+    current, sites = _current_state(core, peers), _site_views(core, peers, nodes)
+    analysis = current if current and current.study.is_analysis and current.state == "open" else None
+    runnable = [each for each in core.studies.by_name.values() if each.state == "open" and not each.study.is_analysis]
+    first = latest_training(core.studies) if current and current.study.is_analysis else current
+    order = training_order([each for each in runnable if not core.missing_approvals(each)], first)
     return [
-        _study_view(
+        _analysis_view(core, study_state, current, sites, wall_now, stall=stalls.get(name))
+        if study_state.study.is_analysis
+        else _study_view(
             core,
             study_state,
             sites if study_state is current else None,
@@ -256,9 +266,69 @@ def study_views(
             ahead=studies_ahead(study_state, order) if study_state.state == "open" else [],
             stall=stalls.get(name),
             slow_round=slow_rounds.get(name),
+            yields_to=analysis,
         )
         for name, study_state in core.studies.by_name.items()
     ]
+
+
+def _analysis_view(
+    core: NodeCore,
+    state: StudyState,
+    current: StudyState | None,
+    round_sites: Mapping[NodeName, SiteView],
+    wall_now: datetime,
+    *,
+    stall: StallView | None,
+) -> StudyView:
+    voters, progress, is_open = core.aggregator.membership.members, state.progress.analysis, state.state == "open"
+    names, needed = state.analysis_sites(voters), core.required_sites(state)
+    lacks = core.missing_approvals(state) if is_open else 0
+    sites = analysis_site_views(names, round_sites if is_open else {}, is_current=state is current)
+    sites |= {} if progress.has_result else _unapproved_sites(state, names)
+    phase: StudyPhase = "waiting"
+    ahead: list[StudyState] = []
+    if state.state != "open":
+        phase, text = state.state, f"{state.state}: {state.state_reason}"
+    elif needed > len(names):
+        text = f"is waiting for more sites: it needs {needed}, but the cluster has {len(names)}"
+    elif lacks:
+        text = f"is waiting for approvals: it has {needed - lacks} of {needed}"
+    else:
+        phase = "training" if state is current else "waiting"
+        text, ahead = describe_analysis(state, sites, current, stall)
+    return StudyView(
+        name=state.study.name,
+        state=phase,
+        text=text,
+        round=None if state.lineage.head is None else state.lineage.head.round,
+        model=None,
+        metrics=None,
+        best=None,
+        sites=sites,
+        approvals="" if phase == "finished" else _approvals_text(sites),
+        needs=needed,
+        lacks=lacks,
+        age_s=max(0.0, wall_now.timestamp() - state.started_at),
+        cohort=list(names) if is_open else None,
+        stall=stall,
+        rejection=core.rejections.repeated_reason(state),
+        problems=study_findings(state, len(voters))[0],
+        behind=[other.study.name for other in ahead],
+        command=wait_command(state, ahead, names, lacks),
+        is_analysis=True,
+        sums=progress.sums,
+        has_result=progress.has_result,
+        has_failed=progress.has_failed,
+    )
+
+
+def _unapproved_sites(state: StudyState, members: Collection[NodeName]) -> dict[NodeName, SiteView]:
+    return {
+        name: SiteView("missing", STUDY_REFUSED_TEXT if name in state.approvals else ABSENCE_TEXTS["approval"])
+        for name in members
+        if not state.approvals.get(name)
+    }
 
 
 def _study_view(
@@ -271,6 +341,7 @@ def _study_view(
     ahead: Sequence[StudyState],
     stall: StallView | None,
     slow_round: SlowRoundView | None,
+    yields_to: StudyState | None,
 ) -> StudyView:
     """Build a study's view. ``round_sites``: the sites' states in the open round; None except for the current study."""
     members = sorted((core.node, *peers.states()))
@@ -278,12 +349,7 @@ def _study_view(
     missing_approvals = core.missing_approvals(study_state) if study_state.state == "open" else 0
     is_training = round_sites is not None and study_state.state == "open" and not missing_approvals and not ahead
     sites = {**dict.fromkeys(members, SiteView("waiting")), **(round_sites or {} if is_training else {})}
-    sites |= {
-        name: SiteView("missing", STUDY_REFUSED_TEXT) for name in members if study_state.approvals.get(name) is False
-    }
-    sites |= {
-        name: SiteView("missing", ABSENCE_TEXTS["approval"]) for name in members if name not in study_state.approvals
-    }
+    sites |= _unapproved_sites(study_state, members)
     state: StudyPhase = "waiting"
     text = describe_queue(ahead)
     if study_state.state != "open":
@@ -297,6 +363,8 @@ def _study_view(
         text = f"is waiting for approvals: it has {needed - missing_approvals} of {needed}"
     elif is_training:
         state, text = "training", _describe_training(study_state)
+    elif yields_to is not None and not ahead:
+        text = f"is waiting while the analysis {yields_to.study.name} runs"
     epsilon = None
     if (budget := study_state.study.privacy.epsilon) is not None:
         epsilon = 0.0 if lineage.last_entry is None else lineage.last_entry.epsilon
@@ -423,20 +491,23 @@ def _site_views(core: NodeCore, peers: PeerLiveness, nodes: Mapping[NodeName, No
 
     Between rounds, use the absences of the last round, updated with the members' later reports.
     """
-    announcement, current = core.participant.round_announcement, core.studies.current
+    announcement, current = core.participant.round_announcement, _current_state(core, peers)
     states = peers.states()
     absent: Mapping[NodeName, Absence] = {}
     if announcement is not None:
         absent = {**announcement.absent, **_unable_to_train(peers.live, nodes)}
-        current = core.studies.by_name.get(announcement.study)
     elif current is not None and current.state == "open" and current.lineage.head is not None:
-        absent = _current_absences(current.lineage.head.absent, {core.node, *peers.live}, nodes)
+        last_absent = {} if current.study.is_analysis else current.lineage.head.absent
+        absent = _current_absences(last_absent, {core.node, *peers.live}, nodes)
     training = announcement.training if announcement else ()
     views = dict.fromkeys((core.node, *states), SiteView("waiting" if announcement is None else "finished"))
     views |= {member: SiteView("training") for member in training if member in views}
     for member in absent.keys() & views.keys():
         has_refused = current is not None and current.approvals.get(member) is False
         views[member] = SiteView("missing", STUDY_REFUSED_TEXT if has_refused else ABSENCE_TEXTS[absent[member]])
+    if current is not None and current.study.is_analysis:
+        sites = current.analysis_sites(core.aggregator.membership.members)
+        views |= dict.fromkeys(views.keys() - sites, SiteView("waiting"))
     for member, state in states.items():
         if state == "down":
             views[member] = SiteView(
@@ -476,7 +547,8 @@ def lineage_view(
     """Return the latest ``limit`` models of a lineage in their operator API form; 0 returns all."""
     answers = {} if evaluation is None else evaluation.answers
     models = lineage.models[-limit:]
-    study_rounds = {} if study_state is None else dict(islice(study_state.study_rounds(), len(models)))
+    is_analysis = study_state is not None and study_state.study.is_analysis
+    study_rounds = {} if study_state is None or is_analysis else dict(islice(study_state.study_rounds(), len(models)))
     return [
         LineageEntry(
             study=model.study,
@@ -490,7 +562,7 @@ def lineage_view(
             updates=model.updates,
             samples=model.samples,
             metrics=lineage.get_metrics(model.version),
-            absent={member: ABSENCE_TEXTS[reason] for member, reason in model.absent.items()},
+            absent={} if is_analysis else {member: ABSENCE_TEXTS[reason] for member, reason in model.absent.items()},
             committed_at=model.committed_at,
             duration_s=model.duration_s,
             rolled_back_to=model.rolled_back_to,
@@ -525,9 +597,11 @@ def summary(core: NodeCore, peers: PeerLiveness) -> str:
     """Return one line, such as "leader of term 5, round 12, 4/4 peers up"."""
     if not core.is_member:
         return _non_member_text(core)
-    count, state = f"{len(peers.live)}/{len(peers.states())} peers up", _current_state(core)
+    count, state = f"{len(peers.live)}/{len(peers.states())} peers up", _current_state(core, peers)
     if state is not None and state.state == "open" and state.study_round:
         count = f"round {state.study_round}, {count}"
+    elif state is not None and state.state == "open" and state.study.is_analysis:
+        count = f"sum {state.progress.analysis.sums + 1}, {count}"
     if core.role is Role.LEADER:
         return f"leader of term {core.term}, {count}"
     if core.leader is not None:

@@ -24,6 +24,8 @@ DIVERGED_LOSS = MAX_LOSS / 1000
 
 def study_findings(state: StudyState, members: int) -> tuple[list[ProblemView], list[str]]:
     """Return a study's problems and notes. Once it has finished, nothing can be remedied, so all are notes."""
+    if state.study.is_analysis:
+        return [*_pause_problems(state)], []
     problems = [*_pause_problems(state), *_site_problems(state), *_metric_problems(state)]
     notes = [*_report_notes(state, members), *_setting_notes(state)]
     # A study may do without metrics on purpose, unless it relies on them to stop.
@@ -40,11 +42,14 @@ def _pause_problems(state: StudyState) -> Iterator[ProblemView]:
         return
     name = state.study.name
     reason = next((each.because for each in reversed(state.lineage.models) if each.because), "")
+    failures = "invalid sums" if state.study.is_analysis else "rollbacks"
     yield ProblemView(
         "study-paused",
-        f"The study {name} was paused after repeated rollbacks. The last one: {as_sentence(display_text(reason))}",
-        "Look for a site with faulty data or code, or too high a learning rate. Then resume the study, or stop it. "
-        "Once resumed, it keeps its best model, but may train on from a worse one.",
+        f"The study {name} was paused after repeated {failures}. The last one: {as_sentence(display_text(reason))}",
+        "Look for a faulty site in the nodes' logs. Then resume the study, or stop it."
+        if state.study.is_analysis
+        else "Look for a site with faulty data or code, or too high a learning rate. Then resume the study, or stop "
+        "it. Once resumed, it keeps its best model, but may train on from a worse one.",
         f"p2pfl-node study resume {name}",
         study=name,
         on="any node",

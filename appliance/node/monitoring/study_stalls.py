@@ -31,6 +31,7 @@ class _Wait:
         elapsed_s: the time in which it could have trained.
         transfer_s: the part of that in which sites were receiving data.
         training, finished: the sites that were seen in these states.
+        failed: in an analysis, the sites whose task failed in its last turn.
     """
 
     model: object
@@ -40,6 +41,7 @@ class _Wait:
     training: set[NodeName] = field(default_factory=set)
     finished: set[NodeName] = field(default_factory=set)
     waits_for: list[NodeName] = field(default_factory=list)
+    failed: list[NodeName] = field(default_factory=list)
 
 
 class StudyStallDetector:
@@ -61,14 +63,19 @@ class StudyStallDetector:
         due = next((study for study in runnable if study.state == "training"), runnable[0] if runnable else None)
         previous, self._waits, self.stalls = self._waits, {}, {}
         for study in runnable:
-            rounds, model = settings[study.name], study.model and (study.model.version, study.model.digest)
+            rounds = settings[study.name]
+            model = study.sums, study.model and (study.model.version, study.model.digest)
             wait = previous.get(study.name)
             if wait is None or wait.model != model:
                 wait = _Wait(model)
-            elif status.leader is not None and _is_within_hours(status, study):
+            elif status.leader is not None and _is_within_hours(status, study) and not _yields(study, due):
                 wait.elapsed_s += elapsed_s
                 wait.transfer_s += elapsed_s if study is due and is_transferring(status) else 0.0
             wait.is_passed_over = study is not due
+            if wait.is_passed_over and wait.failed:  # the other study's rounds do not show these failures
+                self._waits[study.name] = wait
+                self.stalls[study.name] = StallView(wait.elapsed_s, wait.failed, is_passed_over=True)
+                continue
             # The leader gives up on a study only after this time. A shorter turn was a transition between studies.
             if wait.is_passed_over and wait.elapsed_s < min(STALL_TIMEOUT_S, rounds.deadline_s) / 2:
                 continue
@@ -77,6 +84,11 @@ class StudyStallDetector:
             self._waits[study.name] = wait
             if wait.elapsed_s > stall_limit_s(rounds) + min(wait.transfer_s, max_transfer_s(status, rounds)):
                 self.stalls[study.name] = StallView(wait.elapsed_s, wait.waits_for, wait.is_passed_over)
+
+
+def _yields(study: StudyView, due: StudyView | None) -> bool:
+    """Return whether a training waits for an analysis, which comes first however long it takes."""
+    return due is not None and due.is_analysis and not study.is_analysis
 
 
 def _eligible_sites(status: Status, study: StudyView) -> set[NodeName]:
@@ -108,3 +120,5 @@ def _record_sites(wait: _Wait, status: Status, study: StudyView) -> None:
     unfinished = (wait.training - wait.finished) & states.keys()
     is_short = len(states) - len(missing | unfinished) < _sites_needed(study)
     wait.waits_for = sorted(missing | unfinished) if is_short else []
+    if study.is_analysis:
+        wait.failed = [node for node, site in study.sites.items() if site.reason == ABSENCE_TEXTS["task"]]
