@@ -18,6 +18,8 @@ from appliance.evidence.files import write_stream
 from appliance.operator.client import NodeApi
 from appliance.storage.files import read_if_exists
 
+_TOTALS_WARNING = "They can have counts of 1, which describe single people. Do not publish it."
+
 
 @click.command(short_help="Export a study's signed audit trail.")
 @config_option
@@ -34,6 +36,13 @@ from appliance.storage.files import read_if_exists
 @click.option("--allow-majority", is_flag=True, help="Accept majority quorums, for a cluster created by version 0.1.")
 @click.option("--trust", multiple=True, type=click.Path(path_type=Path), help="Another cluster file, or an old ca.pem.")
 @click.option("--merge", multiple=True, type=click.Path(path_type=Path), help="Another member's file, to verify gaps.")
+@click.option("--totals", is_flag=True, help="Include all totals of an analysis. They can have counts of 1.")
+@click.option("--recompute", is_flag=True, help="Without a node: verify the file STUDY, and recompute its result.")
+@click.option(
+    "--code",
+    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    help="With --recompute: the directory of the analysis's plug-in, which is then run.",
+)
 def evidence(
     *,
     file: Path,
@@ -45,21 +54,38 @@ def evidence(
     allow_majority: bool,
     trust: tuple[Path, ...],
     merge: tuple[Path, ...],
+    totals: bool,
+    recompute: bool,
+    code: Path | None,
 ) -> None:
     """Export an evidence file: who approved STUDY, and which members signed each model version.
 
     Anyone can verify the file offline, even years later, given the cluster file or, with a shared CA, the CA
     certificate and the founding members.
+
+    The evidence of an analysis includes its result. If it was exported with --totals, an auditor can recompute that:
+
+    \b
+      p2pfl-node evidence --recompute STUDY-evidence.json --trust cluster.json
     """
+    root = check.RootOfTrust([check.parse_names(value) for value in founders], revoked, allow_majority)
+    if recompute:
+        if out or force or totals:
+            raise click.UsageError("--recompute reads a file, so --out, --force and --totals have no effect")
+        _recompute(Path(study), list(trust), root, merge, code)
+        return
+    if code:
+        raise click.UsageError("--code needs --recompute")
     config = load(file)
     if not founders and (allow_majority or (revoked and config.cluster.file is None)):
         raise click.UsageError("--revoked and --allow-majority need --founders")
-    root = check.RootOfTrust([check.parse_names(value) for value in founders], revoked, allow_majority)
     path = out or Path(f"{study}-evidence.json")
     if path.exists() and not force:
         raise OperatorError(f"{path} already exists; use --force to overwrite it")
     with show_progress("collecting the signed entries"):
-        write_stream(path, NodeApi(config.state).evidence_chunks(study), 0o644)
+        write_stream(path, NodeApi(config.state).evidence_chunks(study, totals=totals), 0o600 if totals else 0o644)
+    if totals:
+        click.echo(f"warning: {path} has all totals of the analysis.\n{_TOTALS_WARNING}", err=True)
     cluster_files = [] if config.cluster.file is None else [config.cluster.file]
     try:
         shared_cas = _shared_cas(config, path) if founders or not cluster_files else []
@@ -72,6 +98,21 @@ def evidence(
             _verify(path, _shared_cas(config, path), root, merge)
     except check.VerificationError as error:
         raise OperatorError(f"{path} failed verification: {error}") from None
+
+
+def _recompute(
+    path: Path, trust: list[Path], root: check.RootOfTrust, merge: tuple[Path, ...], code: Path | None
+) -> None:
+    from appliance.cli.evidence_recompute import recompute_result  # noqa: PLC0415 - imports NumPy (slow)
+
+    try:
+        lines = check.check(path, None, [], root=root if any(root) else None, trust=trust, merge=merge)
+        fields = check.read_header(path)
+    except check.VerificationError as error:
+        remedy = "" if trust else "; give the cluster file or the shared CA with --trust"
+        raise OperatorError(f"{path} failed verification: {error}{remedy}") from None
+    click.echo("\n".join(lines))
+    recompute_result(fields, code)
 
 
 def _verify(path: Path, trust: list[Path], root: check.RootOfTrust, merge: tuple[Path, ...]) -> None:

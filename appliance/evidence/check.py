@@ -183,6 +183,11 @@ def hash_fields(fields: Iterable[bytes]) -> bytes:
     return sha256(b"".join(sha256(field).digest() for field in fields)).digest()
 
 
+def digest_of(content: bytes) -> str:
+    """Return the digest by which the log names a study, a version or a result."""
+    return "sha256:" + sha256(content).hexdigest()
+
+
 def fingerprint(fields: Iterable[bytes]) -> str:
     """Return a fingerprint as p2pfl-node prints it."""
     return hash_fields(fields)[:20].hex(" ", 2)
@@ -772,7 +777,7 @@ class Audit:
 
     def __init__(self, study: str, lineage: Lineage, unsigned_decisions: Json, *, is_anchored: bool) -> None:
         self.study = json.loads(study, object_pairs_hook=reject_duplicate_keys)
-        self.digest = "sha256:" + sha256(study.encode()).hexdigest()
+        self.digest = digest_of(study.encode())
         self.decisions: dict[str, bool] = {}
         self.first_index = self.last_index = self.entry_count = 0
         self.stale_signers: set[tuple[str, float]] = set()
@@ -784,6 +789,8 @@ class Audit:
         self._seen_requests: set[bytes] = set()
         self._ever_approved: set[str] = set()
         self._approved_in_round: set[str] = set()
+        self._sites: set[str] = set(self.study["privacy"].get("sites", ()))
+        self._sums, self._stop = 0, ""
 
     def add(self, step: Step) -> None:
         """Verify the next entry. Several files may supply the same one."""
@@ -815,6 +822,9 @@ class Audit:
         site, change = request["by"], request["change"]
         is_start = change["type"] == "StartStudy" and change["study"] == self.study
         is_decision = change["type"] == "Decide" and change["study"] == self.study["name"]
+        if change["type"] == "Steer" and change["study"] == self.study["name"] and change.get("differing"):
+            self._stop = f"{site} stopped it, because these sites differ: {', '.join(change['differing'])}"
+            return
         is_this_study = is_start or (is_decision and change["digest"] == self.digest)
         require(f"entry {index} belongs to another study", ok=is_this_study)
         if request["request"] in self._seen_requests:
@@ -831,6 +841,8 @@ class Audit:
         self.decisions[site] = is_start or change["approves"]  # starting a study implies approving it
         if self.decisions[site]:
             self._ever_approved.add(site)
+        elif self._sums and site in self._sites:
+            self._stop = self._stop or f"{site} has withdrawn"
         self.stale_signers.add((site, deadline))
 
     def _on_version(self, model: Json, voters: list[str]) -> None:
@@ -859,10 +871,30 @@ class Audit:
             )
             is_covered = model["updates"] <= len(self._ever_approved) or not self._is_anchored
             require(f"{name} has more updates than there are sites that approved the study", ok=is_covered)
+            if "question" in model:
+                sites = set(voters) - set(absent)
+                known = self._sites = self._sites or (sites if same_membership else set())
+                is_same = model["updates"] == len(known) and (sites == known or not same_membership)
+                require(f"{name} is a sum over other sites than those of the analysis", ok=is_same or not known)
+                self._sums += not model["question"].get("is_final")
         self._lineage.add(model)
         # With secure aggregation ("sum"), the first round only counts samples.
         self._is_trained |= bool(model["updates"]) and model["version"] > (self.study["privacy"]["exchange"] == "sum")
         self._approved_in_round.clear()
+
+    def analysis_lines(self, results: set[str], label: str) -> Iterator[str]:
+        """Verify the results in the files, and yield how the study has ended if it is an analysis."""
+        question = self._lineage.last.get("question", {})
+        signed = {question["digest"]} if question.get("is_final") else set()
+        is_intact = {digest_of(result.encode()) for result in results} == signed
+        require("the result is missing, or is not the one that was signed", ok=is_intact)
+        sums = f"{self._sums} sums over the sites {', '.join(sorted(self._sites)) or '(none)'}"
+        if signed:
+            yield f"{label}the result of {sums}: {question['digest']}"
+        if error := question.get("error") if signed else self._stop:
+            yield f"FAILED: {error}"
+        elif not signed and self.study["task"].get("kind") == "analysis":
+            yield f"UNFINISHED: no result after {sums}; it continues, was stopped, or has lost a site"
 
     def _verify_budget(self) -> None:
         """Verify that the reported epsilon fits the study's privacy budget, to expose models of a same-named study."""
@@ -959,10 +991,11 @@ def _report_lines(
     # What one file lacks signatures for, another one must supply.
     sites, unsigned = ({}, []) if others else (evidence["unsigned"]["sites"], evidence["unsigned"]["versions"])
     _require_signed(sites, unsigned, root)
-    digests = {}
+    totals = ((path, each["totals"]) for path, each in zip(paths, headers, strict=True) if "totals" in each)
+    digests = {f"the transcript of totals in {path}": digest_of(b64decode(content)) for path, content in totals}
     for model in models:
         with model.open("rb") as stream:
-            digests[model] = "sha256:" + file_digest(stream, "sha256").hexdigest()
+            digests[str(model)] = "sha256:" + file_digest(stream, "sha256").hexdigest()
     files = [EvidenceFile(path, header, keys) for path, header in zip(paths, headers, strict=True)]
     lineage = Lineage(unsigned, retained, set(digests.values()))
     audit = Audit(evidence["study"], lineage, sites, is_anchored=root is not None)
@@ -985,19 +1018,17 @@ def _report_lines(
         yield f"{label}{span}, the last committed {at:%Y-%m-%d %H:%M} UTC; epsilon spent: {last.get('epsilon', 0):g}"
         if first:
             yield f"MISSING: versions before {first}; release 0.2 kept only the latest ones, or they are withheld"
+    yield from audit.analysis_lines({header["result"] for header in headers if "result" in header}, label)
     yield from equivocations([pair for header in headers for pair in header["contradictions"]], keys, histories)
-    for model, digest in digests.items():
-        require(f"{model} is not a version of this study", ok=digest in lineage.found)
+    for name, digest in digests.items():
+        require(f"{name} is not a version of this study", ok=digest in lineage.found)
         version, is_signed = lineage.found[digest]
-        yield f"{label}{model} is version {version}{'' if is_signed else ', UNSIGNED'}"
+        yield f"{label}{name} is version {version}{'' if is_signed else ', UNSIGNED'}"
     if root:
         yield from (f"assumed: {each}" for each in assumptions(audit, root, histories))
     else:
-        remedy = (
-            "Give the cluster file"
-            if any(h.members for h in histories)
-            else "Name the founding members with --founders"
-        )
+        has_anchors = any(history.members for history in histories)
+        remedy = "Give the cluster file" if has_anchors else "Name the founding members with --founders"
         yield f"UNANCHORED: any single member could have forged all of this. {remedy}"
 
 

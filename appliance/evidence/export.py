@@ -1,18 +1,20 @@
 """Builds the evidence file for auditors: the signed history of one study's models. ``check.py`` verifies it."""
 
 import base64
-from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 import msgspec
 
-from appliance.common.ids import NodeName, RequestId
+from appliance.common.errors import OperatorError
+from appliance.common.ids import Digest, NodeName, RequestId
 from appliance.common.members import MemberRecord, member_fingerprint
 from appliance.common.model_metadata import GlobalModel
 from appliance.common.study import Study
+from appliance.common.transcript import Transcript
 from appliance.evidence.store import EvidenceStore, Start, StoredEvidence, decode_audited_entry
-from appliance.protocol.operator_requests import SetApproval, SiteRequest
+from appliance.protocol.operator_requests import SetApproval, SetStudyState, SiteRequest
 from appliance.raft.disaster_recovery import RECOVERY_TERM_STEP
 from appliance.raft.hard_state import VoterHistory
 from appliance.raft.hash_chain import hash_entry
@@ -21,6 +23,7 @@ from appliance.raft.messages import Entry, Hash, Index, LogPoint, QuorumCertific
 from appliance.raft.quorum_certificates import encode_vote
 from appliance.raft.ready import CertifiedEntries
 from appliance.rounds.study_state_machine import Studies
+from appliance.storage.checksummed import Absent
 
 FORMAT = "p2pfl-node evidence 1"
 CHUNK_BYTES = 2**18
@@ -37,6 +40,8 @@ class ExportRequest:
         sites: the sites that approved (True) or refused (False) the study.
         membership: see ``report_membership``.
         certificates: the node certificates of a shared CA that the node knows (DER).
+        read_version: reads the transcript of an analysis from the model store.
+        totals: whether to include all totals of an analysis, and not only its result.
     """
 
     cluster: str
@@ -46,6 +51,8 @@ class ExportRequest:
     sites: Mapping[NodeName, bool]
     membership: Json
     certificates: Sequence[bytes] = ()
+    read_version: Callable[[Digest], bytes | Absent] = Absent
+    totals: bool = False
 
 
 def report_membership(studies: Studies) -> Json:
@@ -69,7 +76,11 @@ def report_membership(studies: Studies) -> Json:
 
 
 def export_evidence(request: ExportRequest, store: EvidenceStore) -> Generator[bytes, None, None]:
-    """Yield the evidence file (JSON) in chunks. Entries of other studies are redacted to hashes. Raises StateError."""
+    """Yield the evidence file (JSON) in chunks. Entries of other studies are redacted to hashes.
+
+    Raises OperatorError or StateError.
+    """
+    analysis = _analysis_fields(request)
     study = msgspec.json.encode(request.study, order="sorted").decode()
     chunk = bytearray(msgspec.json.encode({"format": FORMAT, "cluster": request.cluster, "study": study})[:-1])
     chunk += b',"steps":['
@@ -80,7 +91,21 @@ def export_evidence(request: ExportRequest, store: EvidenceStore) -> Generator[b
             if len(chunk) >= CHUNK_BYTES:
                 yield bytes(chunk)
                 chunk.clear()
-    yield bytes(chunk) + b"\n]," + msgspec.json.encode(export.remaining_fields())[1:]
+    yield bytes(chunk) + b"\n]," + msgspec.json.encode(export.remaining_fields() | analysis)[1:]
+
+
+def _analysis_fields(request: ExportRequest) -> Json:
+    """Return an analysis's result if it has one, and its totals if they are requested."""
+    name, head = request.study.name, request.lineage[-1] if request.lineage else None
+    if request.totals and not request.study.is_analysis:
+        raise OperatorError(f"{name} is not an analysis, so it has no totals")
+    if head is None or not head.version or not (request.totals or (head.question and head.question.is_final)):
+        return {}
+    if isinstance(content := request.read_version(head.digest), Absent):
+        raise OperatorError(f"this node has not received version {head.version} of {name}; retry, or use another node")
+    result = Transcript.decode(content).result
+    fields = {} if result is None else {"result": result.decode(errors="replace")}
+    return fields | ({"totals": _base64(content)} if request.totals else {})
 
 
 class _Export:
@@ -143,6 +168,8 @@ class _Export:
         if isinstance(payload, GlobalModel):
             return self._add_version(payload)
         change = payload.change
+        if isinstance(change, SetStudyState):
+            return self._request.study.is_analysis
         if index == self._start or (isinstance(change, SetApproval) and change.digest == self._digest):
             self._decided[payload.by] = not isinstance(change, SetApproval) or change.approves
             return True

@@ -31,6 +31,7 @@ from appliance.protocol.operator_requests import (
     Promote,
     RemoveMember,
     SetApproval,
+    SetStudyState,
     SignedRequest,
     SiteRequest,
     StartStudy,
@@ -121,7 +122,7 @@ def decode_audited_entry(entry: Entry) -> AuditedEntry | None:
     match request.change:
         case StartStudy(study):
             return AuditedEntry(study.name, request, payload.at)
-        case SetApproval(name):
+        case SetApproval(name) | SetStudyState(name, differing=[_, *_]):
             return AuditedEntry(name, request, payload.at)
     return AuditedEntry(None, request, payload.at) if isinstance(request.change, _MEMBERSHIP_REQUESTS) else None
 

@@ -67,8 +67,9 @@ def admin_routes(backend: BackendSlot) -> list[web.RouteDef]:
 
     async def evidence(request: web.Request) -> web.Response:
         study = request.query.get("study", "")
-        async with _audited(request, f"reads the evidence of the study {study[:100]}"):
-            remaining = backend.node.evidence_chunks(study)
+        totals = _parse_query_value(request.query.get("totals", "false"), Literal["true", "false"]) == "true"
+        async with _audited(request, f"reads the evidence{' and the totals' * totals} of the study {study[:100]}"):
+            remaining = backend.node.evidence_chunks(study, totals=totals)
             first = await asyncio.to_thread(next, remaining, b"")  # so that an early error becomes the response
 
         async def chunks(chunk: bytes) -> AsyncIterator[bytes]:

@@ -55,7 +55,7 @@ def run_command(evidence: Path, name: NodeName, *options: str) -> Result:
     """Run ``p2pfl-node evidence`` with a node's configuration, as if the node had sent this file."""
     folder = evidence.parent
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(NodeApi, "evidence_chunks", lambda *_: [evidence.read_bytes()])
+        patch.setattr(NodeApi, "evidence_chunks", lambda *_, **__: [evidence.read_bytes()])
         files = ["--config", str(folder / "c" / name / "node.toml"), "--out", str(folder / "out"), "--force"]
         return CliRunner().invoke(evidence_command, ["toy", *files, *options], catch_exceptions=False)
 

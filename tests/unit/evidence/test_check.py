@@ -395,7 +395,7 @@ def test_incomplete_root_of_trust_options_fail_without_traceback(log: EvidenceBu
 def test_evidence_command_accepts_root_of_trust_options(log: EvidenceBuilder, monkeypatch: pytest.MonkeyPatch) -> None:
     config = create_cluster(log.folder / "c", ClusterPlan(nodes=4))[0]
     (config.parent / "tls/ca.pem").write_bytes((log.folder / "ca.pem").read_bytes())
-    monkeypatch.setattr(NodeApi, "evidence_chunks", lambda *_: [log.write().read_bytes()])
+    monkeypatch.setattr(NodeApi, "evidence_chunks", lambda *_, **__: [log.write().read_bytes()])
     log.ready()
 
     def call(*options: str) -> tuple[int, bool]:

@@ -24,7 +24,7 @@ def test_year_needs_no_more_memory_than_a_tenth_of_it(tmp_path_factory: pytest.T
 
 @pytest.mark.parametrize("chunks", [0, 2])
 async def test_failed_export_is_an_error_and_leaves_no_file(tmp_path: Path, chunks: int) -> None:
-    def fail(_: str) -> Iterator[bytes]:
+    def fail(_: str, **__: bool) -> Iterator[bytes]:
         yield from [b"{"] * chunks
         raise StateError("damaged")
 

@@ -91,7 +91,7 @@ def export(folder: Path, versions: int, _: int) -> dict[str, float]:
     """Download through the operator API, and return the longest delay of its event loop."""
     request = ExportRequest("c", STUDY, STARTED, [model(versions - 1)], dict.fromkeys(NAMES, True), {})
     node = FakeNode()
-    node.evidence_chunks = lambda _: export_evidence(request, EvidenceStore(folder / "evidence"))
+    node.evidence_chunks = lambda _, **__: export_evidence(request, EvidenceStore(folder / "evidence"))
 
     async def download() -> float:
         async with served(node, folder):

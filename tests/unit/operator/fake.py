@@ -162,7 +162,7 @@ class FakeNode:
                 return each.digest, self.bytes[each.digest]
         raise OperatorError(f"version {which} is not stored on this node")
 
-    def evidence_chunks(self, study: StudyName) -> Iterator[bytes]:
+    def evidence_chunks(self, study: StudyName, *, totals: bool = False) -> Iterator[bytes]:
         self._raise_if_refusing()
         return iter([msgspec.json.encode({"study": study})])
 

@@ -1,0 +1,63 @@
+"""Recomputes the result of an analysis from the totals in an evidence file, without a node or any data."""
+
+import base64
+from pathlib import Path
+from typing import Any
+
+import click
+import msgspec
+
+from appliance.analysis.result import decode_tables
+from appliance.analysis.run import recompute
+from appliance.cli.result_tables import print_tables
+from appliance.common.errors import OperatorError, RemoteError
+from appliance.common.settings import TaskSettings
+from appliance.common.text_sanitizing import escape_unprintable
+from appliance.common.transcript import Transcript
+from appliance.trainer import task_code
+from appliance.trainer.analysis_loader import load_analysis
+
+
+class _Study(msgspec.Struct):
+    """Only the part of a study that the result depends on, so that keys of other releases do no harm."""
+
+    task: TaskSettings
+
+
+def recompute_result(evidence: dict[str, Any], code_dir: Path | None) -> None:
+    """Print the result if it follows from the totals. Raises OperatorError otherwise.
+
+    Args:
+        evidence: the fields of a file that ``check`` has verified.
+        code_dir: the directory in which the auditor supplies a plug-in. No other plug-in is imported.
+    """
+    task = msgspec.json.decode(evidence["study"], type=_Study).task
+    if "result" not in evidence:
+        raise OperatorError("the file has no result of an analysis, so there is nothing to recompute")
+    if "totals" not in evidence:
+        raise OperatorError("the file has no totals; ask a member to export it with --totals")
+    if task.name != "statistics":
+        _require_supplied(task, code_dir)
+    analysis = load_analysis(task, code_dir)
+    try:
+        transcript = Transcript.decode(base64.b64decode(evidence["totals"]))
+        result = recompute(analysis, task.options, transcript)
+    except (OperatorError, RemoteError) as error:
+        raise OperatorError(f"the result can't be recomputed: {error}; use the release that the sites ran") from None
+    if result != evidence["result"].encode():
+        raise OperatorError("the totals give another result than the signed one; use the release that the sites ran")
+    click.echo("recomputed: the totals give exactly the signed result\n")
+    print_tables(decode_tables(result), ())
+
+
+def _require_supplied(task: TaskSettings, code_dir: Path | None) -> None:
+    """A matching ``task.code`` is not enough: a file could name any installed module, with its true hash."""
+    if code_dir is None:
+        raise OperatorError(
+            f"the analysis is the plug-in {escape_unprintable(task.name)}, and recomputing runs its code; "
+            "review that code, and give its directory with --code"
+        )
+    module = task_code.resolve_factory(task.name).partition(":")[0].partition(".")[0]
+    sources = code_dir / f"{module}.py", code_dir / module / "__init__.py"
+    if not (module.isidentifier() and any(source.is_file() for source in sources)):
+        raise OperatorError(f"--code: {code_dir} has no module {escape_unprintable(module)}")
