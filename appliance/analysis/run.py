@@ -28,6 +28,7 @@ from appliance.common.transcript import (
 
 MAX_RESULT_BYTES = MAX_QUESTION_BYTES // INTEGER_BYTES * exact_sums.RESULT_BYTES_PER_INTEGER
 _NO_TABLES = b"{}"
+_NO_STUDY = compute_digest(b"")
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,7 +142,7 @@ def recompute(analysis: Analysis, options: Mapping[str, Any], transcript: Transc
 
 
 def run_locally(
-    analysis: Analysis, options: Mapping[str, Any], sites: Mapping[str, Rows], study: Digest = compute_digest(b"")
+    analysis: Analysis, options: Mapping[str, Any], sites: Mapping[str, Rows], study: Digest = _NO_STUDY
 ) -> tuple[Transcript, str]:
     """Run an analysis in this process, with the arithmetic of a cluster. Return its transcript, and its error if any.
 

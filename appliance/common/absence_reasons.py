@@ -63,7 +63,7 @@ def format_training_progress(expected: int, training: Collection[NodeName], kind
 
     ``training`` holds the sites that have not finished yet. ``kind`` is a ``RoundKind``.
     """
-    done = "evaluated the model" if kind == "judge" else "finished training"
+    done = {"judge": "evaluated the model", "analyze": "computed their part"}.get(kind, "finished training")
     text = f"{expected - len(training)} of {expected} have {done}"
     return f"{text}, not yet {format_names(training)}" if training else text
 

@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from msgspec import UNSET
+from msgspec.structs import replace
 
 from appliance.aggregation.column_statistics import ColumnSums, columns_to_report
 from appliance.aggregation.counts import Counts
@@ -16,7 +17,8 @@ from appliance.common.ids import DataName, Digest, Round, Term, compute_digest
 from appliance.common.model_metadata import Encoding
 from appliance.common.random import RandomBytes
 from appliance.common.sizes import MODELS_PER_ROUND
-from appliance.common.study import InitialModel
+from appliance.common.study import InitialModel, Study
+from appliance.common.transcript import Contribution, Transcript
 from appliance.common.zero_copy import BytesLike, encode_parts, read_chunks
 from appliance.crypto.envelope.header import EnvelopeKind
 from appliance.crypto.envelope.keys import (
@@ -218,10 +220,14 @@ class ParticipantJobs:
             statistics = ColumnSums.zeros(order.columns).encode()  # its own sums only serve this site's data checks
         fields = order.study.name, order.round, order.base, samples, statistics, result.epsilon
         update = PendingUpdate(self._random(16), *fields)
+        if order.kind == "analyze":
+            contribution = Contribution.decode(self._updates.weights.require(result.digest, "the contribution"))
+            update = replace(update, question=contribution.question, epsilon=0.0)
         with self._update_lock:
             self._updates.save(update, result.digest)
-        self._record_evaluation(order, *filter(None, (result.counts, result.kept)))
-        self._record_statistics(order, result.counts)
+        if order.kind != "analyze":
+            self._record_evaluation(order, *filter(None, (result.counts, result.kept)))
+            self._record_statistics(order, result.counts)
         if order.kind == "train":
             self._finished = assignment, result.samples
         return summarize_update(update)
@@ -260,12 +266,21 @@ class ParticipantJobs:
         if result is None:
             raise OperatorError("this site's trainer is not running; start it, and try again")
         weights = self._updates.weights
+        if assignment.order.study.is_analysis:
+            weights.mark_for_deletion({result.digest})
+            weights.delete_marked()
+            return self.create_initial_transcript(assignment.order.study, result.task)
         content = weights.require_file(result.digest, "the initial model")
         digest = self._models.put_chunks(read_chunks(content), len(content))
         weights.mark_for_deletion({digest})
         weights.delete_marked()
         sizes = result.classes, columns_to_report(content), len(content)
         return InitialModel(digest, result.task, *sizes, result.metrics, True if result.is_multi_label else UNSET)
+
+    def create_initial_transcript(self, study: Study, fingerprint: str = "") -> InitialModel:
+        """Store the first version of an analysis, which has no totals. Raises StateError."""
+        content = Transcript(study.digest).encode()
+        return InitialModel(self._models.put(content), fingerprint, model_bytes=len(content))
 
     def discard_update(self, update_id: bytes, key_id: bytes) -> None:
         """Delete the pending update after its round is committed, unless a newer update has replaced it.
@@ -378,4 +393,5 @@ class ParticipantJobs:
 
 def summarize_update(update: PendingUpdate) -> FinishedUpdate:
     """Summarize a pending update for the participant's state machine."""
-    return FinishedUpdate(update.update_id, update.study, update.round, update.base, update.epsilon)
+    fields = update.update_id, update.study, update.round, update.base, update.epsilon
+    return FinishedUpdate(*fields, question=update.question or None)

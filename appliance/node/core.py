@@ -32,7 +32,13 @@ from appliance.rounds.participant_state import OutsideTrainingHours, TrainerStat
 from appliance.rounds.rejections import Rejections
 from appliance.rounds.round_plan import RoundPlan
 from appliance.rounds.state_size import describe_unmet_retention
-from appliance.rounds.study_scheduler import AutoApprover, ModelPrefetcher, StudyScheduler, describe_change
+from appliance.rounds.study_scheduler import (
+    AutoApprover,
+    DisagreementReporter,
+    ModelPrefetcher,
+    StudyScheduler,
+    describe_change,
+)
 from appliance.rounds.study_state import StudyState
 from appliance.rounds.study_state_machine import Studies
 from appliance.rounds.timing import TransferActivity
@@ -83,6 +89,7 @@ class NodeCore:
         self.studies = Studies()
         self._scheduler = StudyScheduler(members)
         self._auto_approver = AutoApprover(node) if auto_approve else None
+        self._disagreements = DisagreementReporter(node)
         self.transfer = transfer = TransferActivity(node)
         self._prefetcher = ModelPrefetcher(transfer)
         self.participant = Participant(
@@ -317,7 +324,11 @@ class NodeCore:
 
     def _next_plan(self, now: Monotonic) -> RoundPlan | None:
         """Return the plan of the next round that this node would run as the aggregator."""
-        return self._scheduler.next_plan(self.studies, self.aggregator.plan, now)
+        aggregator = self.aggregator
+        offline = aggregator.membership.offline_members()
+        return self._scheduler.next_plan(
+            self.studies, aggregator.plan, now, is_between_rounds=aggregator.is_between_rounds, offline=offline
+        )
 
     def _reschedule(self, now: Monotonic) -> list[Action]:
         """On the leader: switch to the study that the scheduler selects."""
@@ -325,6 +336,9 @@ class NodeCore:
             return []
         current_plan = self.aggregator.plan
         actions: list[Action] = []
+        state = None if current_plan is None else self.studies.by_name.get(current_plan.study.name)
+        if state is not None and state.state == "open" and (differing := self.aggregator.differing_sites):
+            return list(self._disagreements.poll(state, differing, now))
         if current_plan is not None and (reason := self.aggregator.stall_reason(now)):
             self._scheduler.defer(current_plan.study.name, now)
             text = f"study {current_plan.study.name} is blocked, switching to the next study: {reason}"
@@ -462,6 +476,8 @@ class NodeCore:
     def rollback_target(self, version: Version) -> GlobalModel:
         """Return the model of a version. Raises OperatorError if this leader can't roll back to it."""
         target, head = self.lineage.get(version), self.lineage.head
+        if (current := self.studies.current) is not None and current.study.is_analysis:
+            raise OperatorError(f"the latest study, {current.study.name}, is an analysis, which can't be rolled back")
         if target is None or head is None:
             raise OperatorError(f"version {version} is not in the lineage; see p2pfl-node model list")
         if target.digest == head.digest:
@@ -514,18 +530,20 @@ class NodeCore:
         return [*actions, *self._reschedule(now), *self.aggregator.tick(now), *self.participant.tick(now)]
 
     def _prefetch(self, now: Monotonic) -> list[Action]:
-        """Prefetch the initial models of upcoming studies.
+        """Prefetch the initial models of upcoming studies, and fetch missing results of analyses.
 
         The leader requests each from the site that started the study; followers request it from the leader.
         """
         is_reachable = self.participant.key_announcement is not None and self.is_member
         if not is_reachable or not self._prefetcher.is_due(self.studies.next_round, now):
             return []
+        result = self._prefetcher.select_result(self.studies, self._stored)
+        actions: list[Action] = [] if result is None else [FetchModel(result)]
         upcoming = self._prefetcher.select(self._scheduler.runnable(self.studies), self._stored, self._next_plan(now))
-        if upcoming is None:
-            return []
-        digest = upcoming.initial.digest
-        return [FetchModelFromPeer(digest, upcoming.started_by) if self.is_leading else FetchModel(digest)]
+        if upcoming is not None:
+            digest = upcoming.initial.digest
+            actions.append(FetchModelFromPeer(digest, upcoming.started_by) if self.is_leading else FetchModel(digest))
+        return actions
 
     # --- aggregator events -------------------------------------------------------------------------------------------
 

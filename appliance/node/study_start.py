@@ -241,6 +241,8 @@ class StudyStarter:
         return best.digest
 
     async def _create_initial_model(self, study: Study, base: Digest | None) -> InitialModel:
+        if not study.includes(self._core.node):  # this site need not have the data or the code
+            return await asyncio.to_thread(self._jobs.create_initial_transcript, study)
         future: asyncio.Future[InitialModel] = asyncio.get_running_loop().create_future()
         jobs = self._jobs
         jobs.pause()  # training in progress resumes afterwards

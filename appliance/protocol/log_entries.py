@@ -3,10 +3,12 @@
 import msgspec
 
 from appliance.common.errors import RemoteError
-from appliance.common.model_metadata import GlobalModel, MaskedSum
+from appliance.common.model_metadata import AnalysisSum, GlobalModel, MaskedSum
 from appliance.protocol.operator_requests import CommittedChange, LegacyEntryPart, ProtocolUpgrade, SignedRequest
 
-EntryPayload = GlobalModel | MaskedSum | SignedRequest | CommittedChange | LegacyEntryPart | ProtocolUpgrade
+EntryPayload = (
+    GlobalModel | MaskedSum | AnalysisSum | SignedRequest | CommittedChange | LegacyEntryPart | ProtocolUpgrade
+)
 
 _decoder: msgspec.msgpack.Decoder[EntryPayload] = msgspec.msgpack.Decoder(EntryPayload)
 _reassembled_decoder: msgspec.msgpack.Decoder[GlobalModel | MaskedSum | CommittedChange]

@@ -19,6 +19,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType, field
 from appliance.common.absence_reasons import Absence
 from appliance.common.ids import Digest, Identifier, NodeName, RequestId, Round, StudyName, Term, Version
 from appliance.common.model_metadata import Encoding, Epsilon, RoundKind, SampleCount, SiteReport, WallTime
+from appliance.common.transcript import Question
 from appliance.common.zero_copy import EMPTY_VIEW, BytesLike
 from appliance.protocol.base import ByteCount, Message, ReplySecret, decode_with
 from appliance.protocol.operator_requests import ProtocolNumber, Request, SignedRequest
@@ -189,12 +190,14 @@ class UpdateReady(Message, frozen=True, tag="Finished"):
     Attributes:
         epsilon: the privacy budget that the study has spent at this site, including this update; 0 without a budget.
         report: the site's summary statistics, if the study shares them.
+        question: in an analysis, what the update answers.
     """
 
     term: Term
     round: Round
     epsilon: Epsilon = 0.0
     report: SiteReport | UnsetType = UNSET
+    question: Question | UnsetType = UNSET
 
 
 class ShutdownNotice(Message, frozen=True, tag="Leaving"):

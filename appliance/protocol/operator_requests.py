@@ -3,7 +3,7 @@
 from typing import Annotated, Literal
 
 import msgspec
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
 
 from appliance.common.errors import RemoteError
 from appliance.common.ids import Digest, NodeName, RequestId, StudyName, Term, Version
@@ -39,10 +39,15 @@ class SetApproval(_Request, frozen=True, tag="Decide"):
 
 
 class SetStudyState(_Request, frozen=True, tag="Steer"):
-    """Pause, resume or stop a study, or delete it with its models. ``to`` selects the operation."""
+    """Pause, resume or stop a study, or delete it with its models. ``to`` selects the operation.
+
+    Attributes:
+        differing: set if a leader stops an analysis because these sites have computed another question or result.
+    """
 
     study: StudyName
     to: Literal["pause", "resume", "stop", "delete"]
+    differing: Annotated[tuple[NodeName, ...], Meta(min_length=1, max_length=1000)] | UnsetType = UNSET
 
 
 class RemoveMember(_Request, frozen=True, omit_defaults=True, tag="RemoveMember"):

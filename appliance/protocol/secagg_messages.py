@@ -11,7 +11,8 @@ import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
 from appliance.common.ids import Digest, NodeName, Round, StudyName, Term
-from appliance.common.model_metadata import EXACT_ENCODING, SiteReports
+from appliance.common.model_metadata import SiteReports
+from appliance.common.transcript import Question
 from appliance.protocol.base import ExchangeKey, Message, ReplySecret, decode_with
 
 CohortId = Annotated[bytes, Meta(min_length=32, max_length=32)]
@@ -34,7 +35,8 @@ class Cohort(Message, frozen=True, tag="Roster"):
         voters: the cluster's voting members, as known to the leader.
         members: the sites whose updates are summed.
         holders: the share holders, which can help to unmask the sum: ``members``, and all other live members.
-        encoding: ``EXACT_ENCODING`` from protocol 2; unset before.
+        encoding: ``EXACT_ENCODING`` from protocol 2; unset before. In an analysis it is the question, which defines
+            the vector. A further field would change the ids of protocol 1, as for ``MaskedSum``.
         reports: each member's report if the study shares site metrics. A member sends no seed share unless its own
             report is unchanged, and shares are bound to the cohort's id, so every share holder knows all to be genuine.
         owners: the node that sums each shard, from protocol 2: members, or the leader. Before, the members push their
@@ -52,13 +54,17 @@ class Cohort(Message, frozen=True, tag="Roster"):
     voters: NodeNames
     members: NodeNames
     holders: NodeNames
-    encoding: Literal[2] | UnsetType = UNSET
+    encoding: Literal[2] | Question | UnsetType = UNSET
     reports: SiteReports | UnsetType = UNSET
     owners: NodeNames | UnsetType = UNSET
 
     @property
     def is_exact(self) -> bool:
-        return self.encoding == EXACT_ENCODING
+        return self.encoding is not UNSET
+
+    @property
+    def question(self) -> Question | None:
+        return self.encoding if isinstance(self.encoding, Question) else None
 
     @property
     def committed_reports(self) -> SiteReports | UnsetType:

@@ -101,6 +101,21 @@ class Aggregator:
         )
 
     @property
+    def is_between_rounds(self) -> bool:
+        """Whether no site is training: the last round is ending or has ended, or the open one can't close."""
+        if current := self._round_in(AggregatorPhase.COLLECTING):
+            return bool(current.missed_deadlines) and self.membership.lacks_sites(current)
+        return self._phase in (AggregatorPhase.IDLE, AggregatorPhase.COMMITTING)
+
+    @property
+    def differing_sites(self) -> tuple[NodeName, ...]:
+        """The sites of the open sum of an analysis whose question is not that of the majority."""
+        current = self._round_in(AggregatorPhase.COLLECTING)
+        if current is None:
+            return ()
+        return current.differing_sites(current.plan.required_cohort(self.membership.members) or ())
+
+    @property
     def required_models(self) -> frozenset[Digest]:
         """The models that the current round or commit needs, even if their study has been deleted."""
         plan, current, rollbacks = self.plan, self._current, [self.rollback]
@@ -113,6 +128,10 @@ class Aggregator:
     def stall_reason(self, now: Monotonic) -> str:
         """Return the reason why the current study is stalled while another one might run; otherwise an empty string."""
         if current := self._round_in(AggregatorPhase.COLLECTING):
+            if current.plan.study.is_analysis:
+                sites = current.plan.required_cohort(self.membership.members) or ()
+                is_blocked = current.missed_deadlines or any(site in current.absent for site in sites)
+                return "it needs all of its sites" if is_blocked else ""
             if current.plan.first_cohort and current.missed_deadlines and self.membership.lacks_sites(current):
                 return "it needs the sites that were summed on its model before"
             lacks_willing_sites = self.membership.lacks_willing_sites(current, current.received_count, now)
@@ -182,12 +201,16 @@ class Aggregator:
         return self._advance(now)
 
     def _set_plan(self, plan: RoundPlan | None) -> None:
-        """Adopt a plan, and allow its round to open immediately."""
-        self.plan = plan
+        """Adopt a plan, and allow its round to open immediately, unless it has only yielded to an analysis."""
+        previous, self.plan = self.plan, plan
         self._current = self.rollback = None
-        self._pacer.start()
+        is_suspended = previous and previous.kind == "train" and plan and plan.study.is_analysis
+        self._pacer.switch(
+            suspends=previous.study.name if previous and is_suspended else None,
+            resumes=plan.study.name if plan and plan.kind == "train" and plan.head else None,
+        )
         if plan is not None:
-            self._pacer.interval_s = plan.study.rounds.interval_s
+            self._pacer.interval_s = plan.study.interval_s
             self.membership.study = plan.study
 
     def stop(self, now: Monotonic) -> list[actions.AggregatorAction]:

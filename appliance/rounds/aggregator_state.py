@@ -126,7 +126,7 @@ class RoundState(RoundParticipation):
     def progress(self) -> str:
         """The round's progress, for operators."""
         text = "" if self.collector is None else self.collector.describe_progress(self)
-        if self.absent:
+        if self.absent and not self.plan.study.is_analysis:
             text += f"; {format_names(self.absent)} can't train now"
         if self.missed_deadlines:
             text += f", below the quorum at {self.missed_deadlines} deadline{'s' if self.missed_deadlines > 1 else ''}"
@@ -134,6 +134,11 @@ class RoundState(RoundParticipation):
 
     def describe_missed_quorum(self, quorum: int) -> str:
         """Return the log message for a round that missed its quorum at the deadline."""
+        if self.plan.study.is_analysis:
+            return (
+                f"{self.plan.name} reached its deadline without all of its sites, and is reopened; see "
+                "p2pfl-node status"
+            )
         return (
             f"{self.plan.name} reached its deadline with {self.accepted_count} of the {quorum} updates that "
             "it needs, "
@@ -190,7 +195,7 @@ class RoundState(RoundParticipation):
             duration_s=now - self.opened_at,
             epsilon=self.epsilon,
             reports=cohort.committed_reports,
-        )
+        ).for_question(cohort.question)
 
     def build_global_model(self, term: Term, leader: NodeName, now: Monotonic, key_id: bytes = b"") -> GlobalModel:
         """Build the next entry of the study's lineage. The I/O adapter fills in its wall time."""
@@ -237,4 +242,5 @@ def _with_sum_metadata(model: GlobalModel, masked_sum: MaskedSum, samples: Sampl
         absent=masked_sum.absent,
         roster=masked_sum.roster,
         epsilon=max(masked_sum.epsilon, model.epsilon),
+        question=masked_sum.question or UNSET,
     )

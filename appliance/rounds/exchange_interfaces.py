@@ -13,6 +13,7 @@ from appliance.common.absence_reasons import Absence
 from appliance.common.ids import Digest, Monotonic, NodeName, Round, StudyName, Term
 from appliance.common.model_metadata import SampleTotal, SiteReport
 from appliance.common.study import Study
+from appliance.common.transcript import Question
 from appliance.protocol.messages import RoundAnnouncement, SealingParameters
 from appliance.protocol.secagg_messages import Cohort
 from appliance.rounds.actions import AggregatorAction, ParticipantAction
@@ -134,6 +135,7 @@ class FinishedUpdate:
         base: the digest of the global model that training started from.
         epsilon: the privacy budget that the study has spent at this site, including this update.
         report: this site's report on the update, once it is computed. Only if the study shares site metrics.
+        question: in an analysis, what the update answers.
     """
 
     update_id: bytes
@@ -142,6 +144,7 @@ class FinishedUpdate:
     base: Digest
     epsilon: float = 0.0
     report: SiteReport | None = None
+    question: Question | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -102,6 +102,10 @@ def _build_round_announcement(
     head = round_.plan.head
     assert head is not None  # noqa: S101 - a round that collects updates has a base model
     absent = membership.absent(round_, head.absent)
+    quorum = membership.updates_needed
+    if round_.plan.study.is_analysis:
+        sites = round_.plan.required_cohort(membership.members) or ()
+        absent, quorum = {site: reason for site, reason in absent.items() if site in sites}, len(sites)
     presumed_absent = (head.absent.keys() & absent.keys()) - round_.responded
     return RoundAnnouncement(
         cluster=announcement.cluster,
@@ -114,7 +118,7 @@ def _build_round_announcement(
         key_id=announcement.key_id,
         accepted=collector.accepted_count,
         expected=membership.expected_updates(round_, round_.received_count),
-        quorum=membership.updates_needed,
+        quorum=quorum,
         deadline_s=max(0.0, round_.deadline - now),
         sealed=collector.sealing_parameters,
         absent=absent,

@@ -1,5 +1,6 @@
 """The aggregator's view of the members: liveness, participation in the current round, and quorum sizes."""
 
+from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 
@@ -8,6 +9,7 @@ from appliance.common.ids import Monotonic, NodeName, Round
 from appliance.common.model_metadata import SiteReport
 from appliance.common.quorum import quorum
 from appliance.common.study import Study
+from appliance.common.transcript import Question
 from appliance.protocol.messages import Participation, UpdateReady
 from appliance.rounds.round_plan import RoundPlan
 
@@ -24,6 +26,7 @@ class RoundParticipation:
         finished: the nodes that have reported a finished update. This does not link any update to its sender.
         epsilon: the largest spent privacy budget that any site has reported.
         reports: the reports of the finished sites, if the study shares site metrics.
+        questions: in an analysis, what the update of each finished site answers.
     """
 
     plan: RoundPlan
@@ -35,11 +38,19 @@ class RoundParticipation:
     finished: set[NodeName] = field(default_factory=set)
     epsilon: float = 0.0
     reports: dict[NodeName, SiteReport] = field(default_factory=dict)
+    questions: dict[NodeName, Question] = field(default_factory=dict)
 
     @property
     def round(self) -> Round:
         """The round number."""
         return self.plan.round
+
+    def differing_sites(self, sites: Collection[NodeName]) -> tuple[NodeName, ...]:
+        """Return those whose question is not that of the majority, once all have reported one."""
+        if not self.questions or not self.questions.keys() >= set(sites):
+            return ()
+        counts = Counter(self.questions[site] for site in sites)
+        return tuple(site for site in sites if 2 * counts[self.questions[site]] <= len(sites))
 
     def record_status(self, member: NodeName, message: Participation | UpdateReady) -> None:
         """Record a member's status message."""
@@ -48,9 +59,12 @@ class RoundParticipation:
                 self.responded.add(member)
                 self.absent.pop(member, None)
                 self.absent |= {member: absence} if absence else {}
-            case UpdateReady(epsilon=epsilon, report=report):
+            case UpdateReady(epsilon=epsilon, report=report, question=question):
                 if isinstance(report, SiteReport) != self.plan.study.privacy.shares_site_metrics:
                     return
+                if isinstance(question, Question) != self.plan.study.is_analysis:
+                    return
+                self.questions |= {member: question} if isinstance(question, Question) else {}
                 self.reports |= {member: report} if isinstance(report, SiteReport) else {}
                 self.finished.add(member)
                 # No correct site exceeds the budget, and a committed sum has the epsilon of its cohort.
@@ -179,6 +193,8 @@ class RoundMembers:
         An evaluation-only study has a single round, so it also waits for sites that are restarting or yet to approve.
         """
         plan = round_.plan
+        if plan.study.is_analysis:
+            return frozenset(plan.required_cohort(self.members) or ())
         return self.members - plan.refused if plan.study.is_evaluation_only else self.available(round_)
 
     def _possible_updates(self, round_: RoundParticipation, received: int) -> int:

@@ -7,4 +7,6 @@ def format_round(kind: RoundKind, trained_rounds: int) -> str:
     """Name the round that follows ``trained_rounds`` training rounds, such as "round 3" or "the statistics round"."""
     if kind == "train":
         return f"round {trained_rounds + 1}"
+    if kind == "analyze":
+        return f"sum {trained_rounds + 1}"
     return "the statistics round" if kind == "describe" else "the final evaluation"

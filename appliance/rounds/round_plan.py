@@ -28,6 +28,7 @@ class RoundPlan:
         round: the round's number. Rounds are numbered across all studies.
         kind: the work that sites do. ``train``: evaluate the base model, then train it. ``describe``: report statistics
             of their data, before the first training. ``judge``: only evaluate the study's last model.
+            ``analyze``: contribute to a sum of an analysis.
         producer: the node to ask first for the base model if it is missing: the leader that committed ``head``, or the
             site that started the study.
         masked_sum: with secure aggregation, the round's sum of masked updates once it is committed. The round then only
@@ -37,7 +38,8 @@ class RoundPlan:
         known_metrics: for the final evaluation, the last model's metrics if they are already known, as after a rollback
             to an evaluated model. The sites then need not evaluate it again. None otherwise.
         first_cohort: with secure aggregation, the sites whose updates were summed in the first round that started from
-            this base model; see ``required_cohort``. None if there was none, or the sites trust each other.
+            this base model; see ``required_cohort``. None if there was none, or the sites trust each other. In an
+            analysis, the sites of its first sum, or before that ``privacy.sites``.
         protocol: the cluster's protocol version.
         vote: the sites' vote on the base model, once ``masked_sum`` is committed; None without one.
         recent_reports: the sites' reports of the latest rounds, oldest first. The norm limits depend on them.
@@ -91,7 +93,10 @@ class RoundPlan:
 
         Two sums on one base model over different sites could reveal a site's update. A site is released only once the
         log shows that it was removed or has refused the study. Its silence is not enough: a leader can fake that.
+        An analysis releases no site, because the difference between two of its totals would be that site's numbers.
         """
+        if self.study.is_analysis:
+            return self.first_cohort or tuple(sorted(voters))
         if self.first_cohort is None or not self.has_exact_rules:
             return self.first_cohort
         return tuple(site for site in self.first_cohort if site in voters and site not in self.refused)

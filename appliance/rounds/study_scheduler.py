@@ -48,23 +48,40 @@ class StudyScheduler:
 
     def sites_needed(self, state: StudyState) -> int:
         """Return the number of training sites that a study needs."""
+        if state.study.is_analysis:
+            return max(len(state.analysis_sites(self.members)), state.study.privacy.min_updates)
         return state.study.updates_needed(len(state.study.training_sites(self.members)))
 
     def missing_approvals(self, state: StudyState) -> int:
         """Return the number of further training sites that must approve a study before it can train."""
-        return max(0, self.sites_needed(state) - len(state.approvers(state.study.training_sites(self.members))))
+        study = state.study
+        sites = state.analysis_sites(self.members) if study.is_analysis else study.training_sites(self.members)
+        return max(0, self.sites_needed(state) - len(state.approvers(sites)))
 
-    def next_plan(self, studies: Studies, current: RoundPlan | None, now: Monotonic) -> RoundPlan | None:
+    def next_plan(
+        self,
+        studies: Studies,
+        current: RoundPlan | None,
+        now: Monotonic,
+        *,
+        is_between_rounds: bool = False,
+        offline: Collection[NodeName] = (),
+    ) -> RoundPlan | None:
         """Return the plan for the first study in the queue that enough sites have approved.
 
         ``current`` is the leader's current plan. Its study keeps priority until it is deferred, and also if all
-        studies are deferred. A trial study comes after all others, even in the middle of its round.
+        studies are deferred. A trial study comes after all others, even in the middle of its round. An analysis comes
+        first between two rounds, unless one of its sites is ``offline``.
         """
+        # A new leader has no plan yet, but sites may hold updates for the round that its predecessor opened.
+        in_round = None if is_between_rounds else studies.latest if current is None else current.study.name
 
-        def rank(state: StudyState) -> tuple[bool, bool, bool]:
-            name = state.study.name
-            is_deferred = self._deferred_until.get(name, now) > now
-            return is_deferred, state.study.is_trial, current is None or current.study.name != name
+        def rank(state: StudyState) -> tuple[bool, ...]:
+            study = state.study
+            is_deferred = self._deferred_until.get(study.name, now) > now
+            is_deferred |= study.is_analysis and any(site in offline for site in state.analysis_sites(self.members))
+            is_current = current is not None and current.study.name == study.name
+            return is_deferred, study.is_trial, study.name != in_round, not study.is_analysis, not is_current
 
         # No other sum can be committed until a committed one has ended its round, even if its study was paused.
         masked = studies.masked_sum
@@ -101,8 +118,22 @@ class AutoApprover:
         return []
 
 
+class DisagreementReporter:
+    """Stops an analysis whose sites ask different questions. Any member may stop a study, so this needs no proof."""
+
+    def __init__(self, node: NodeName) -> None:
+        self._node = node
+        self._retry = Backoff(initial_s=1.0, max_s=10.0)
+
+    def poll(self, state: StudyState, differing: tuple[NodeName, ...], now: Monotonic) -> list[SubmitRequest]:
+        """Return the request, if an attempt is due."""
+        request = hashlib.sha256(f"{self._node} {state.digest} {state.started_at} stop".encode()).digest()[:16]
+        change = SetStudyState(state.study.name, "stop", differing)
+        return [SubmitRequest(request, change)] if self._retry.try_attempt(request, now) else []
+
+
 class ModelPrefetcher:
-    """Selects initial models to fetch before their studies start training.
+    """Selects initial models to fetch before their studies start training, and results that this node has missed.
 
     At first, only the node that starts a study has its initial model. Without a replica, the study could not begin
     while that node is down.
@@ -115,6 +146,14 @@ class ModelPrefetcher:
     def is_due(self, round_: Round, now: Monotonic) -> bool:
         """Return whether a prefetch is due, and if so, count the attempt."""
         return self._retry.try_attempt(round_, now)
+
+    def select_result(self, studies: Studies, stored: Set[Digest]) -> Digest | None:
+        """Return the last version of a finished analysis, if one is missing on this node."""
+        heads = (state.lineage.head for state in studies.by_name.values() if state.progress.analysis.has_result)
+        missing = [head.digest for head in heads if head is not None and head.digest not in stored]
+        selected = min(missing, key=self._request_counts.__getitem__, default=None)
+        self._request_counts.update([selected] if selected else [])
+        return selected
 
     def select(
         self, runnable: Iterable[StudyState], stored: Set[Digest], current: RoundPlan | None

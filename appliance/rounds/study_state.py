@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from appliance.common.ids import Digest, NodeName, Version
 from appliance.common.model_metadata import GlobalModel, RoundKind, WallTime
 from appliance.common.study import InitialModel, Study
+from appliance.common.transcript import Question
 from appliance.rounds.best_model import MAX_FAILED_ROUNDS, EvaluatedModel
 from appliance.rounds.lineage import RETAINED_ENTRIES, Lineage, SavedLineage
 from appliance.rounds.rollback_reasons import TIMEOUT_REASONS
@@ -27,6 +28,21 @@ PAUSED_AFTER_FAILURES = (
 )
 PAUSED_FOR_STUDY = "this trial gave way to the study "
 """The start of the ``state_reason`` of a preempted trial study. The other study's name follows."""
+
+
+class AnalysisProgress(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """The state of an analysis.
+
+    Attributes:
+        sites: the sites of its first committed masked sum, and so of all; empty before it.
+        sums: the number of totals in its transcript.
+        has_result: whether the newest version has the result, in which tables may be missing if it has failed.
+    """
+
+    sites: tuple[NodeName, ...] = ()
+    sums: int = 0
+    has_result: bool = False
+    has_failed: bool = False
 
 
 class Progress(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -46,6 +62,7 @@ class Progress(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tr
     sites: SiteHistory = SiteHistory()
     predates_upgrade: bool = False
     is_resumed: bool = False
+    analysis: AnalysisProgress = AnalysisProgress()
 
 
 @dataclass(slots=True)
@@ -108,6 +125,38 @@ class StudyState:
         return frozenset(member for member in members if self.approvals.get(member))
 
     @property
+    def fixed_sites(self) -> tuple[NodeName, ...]:
+        """The sites of an analysis, sorted; empty while they are whoever is a member."""
+        return self.progress.analysis.sites or tuple(sorted(self.study.privacy.sites or ()))
+
+    def analysis_sites(self, members: Collection[NodeName]) -> tuple[NodeName, ...]:
+        """Return the sites that must all take part in this analysis."""
+        return self.fixed_sites or tuple(sorted(members))
+
+    def update_analysis(self, **changes: object) -> None:
+        self.progress = replace(self.progress, analysis=replace(self.progress.analysis, **changes))
+
+    def fail_analysis(self, reason: str) -> None:
+        """End this analysis without a complete result, unless it has ended."""
+        if self.state != "finished":
+            self.state, self.state_reason = "finished", f"it has failed: {reason}"
+            self.update_analysis(has_failed=True)
+
+    def record_sum(self, question: Question) -> None:
+        """Update an analysis after the lineage has accepted the result of a sum."""
+        sums = self.progress.analysis.sums
+        if not question.is_final:
+            self.update_analysis(sums=sums + 1)
+            return
+        # A final sum that was committed before the study was stopped still gives the result.
+        self.state = "open"
+        self.update_analysis(has_result=True, has_failed=False)
+        if question.error:
+            self.fail_analysis(question.error)
+        else:
+            self.state, self.state_reason = "finished", f"it has its result after {sums} sum{'s' * (sums != 1)}"
+
+    @property
     def is_preempted(self) -> bool:
         """Whether this trial study was paused because another study trained."""
         return self.state == "paused" and self.state_reason.startswith(PAUSED_FOR_STUDY)
@@ -123,7 +172,7 @@ class StudyState:
     @property
     def has_statistics_round(self) -> bool:
         """Whether the study begins with a statistics round, in which sites report column sums or row counts."""
-        if self.study.is_evaluation_only:
+        if self.study.is_evaluation_only or self.study.is_analysis:
             return False
         return bool(self.initial.columns) or self.study.privacy.exchange == "sum"
 
@@ -186,6 +235,8 @@ class StudyState:
     @property
     def next_round_kind(self) -> RoundKind:
         """The work that sites do in the study's next round."""
+        if self.study.is_analysis:
+            return "analyze"
         head = self.lineage.head
         if head is not None and self._needs_statistics(head):
             return "describe"
@@ -221,7 +272,7 @@ class StudyState:
                 sites = sites.with_untrained(reports)
             elif not sites.reference or (best is not None and best.digest == plan.base):
                 sites = sites.with_best(reports, is_new=best != previous_best)
-        self.progress = Progress(untrained, failures, sites, progress.predates_upgrade)
+        self.progress = replace(progress, untrained=untrained, failures=failures, sites=sites, is_resumed=False)
         recent = self.lineage.models[-MAX_FAILED_ROUNDS:]
         keeps_failing = all(each.rolled_back_to is not None and each.request is None for each in recent)
         if (

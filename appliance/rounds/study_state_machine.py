@@ -10,12 +10,12 @@ from collections.abc import Collection, Iterable, Mapping
 import msgspec
 from msgspec import UNSET, Struct, UnsetType
 
-from appliance.common.absence_reasons import ABSENCE_TEXTS, STUDY_REFUSED_TEXT
+from appliance.common.absence_reasons import ABSENCE_TEXTS, STUDY_REFUSED_TEXT, format_names
 from appliance.common.ids import Digest, NodeName, RequestId, Round, StudyName
 from appliance.common.members import Address, MemberRecord
-from appliance.common.model_metadata import GlobalModel, MaskedSum, WallTime
+from appliance.common.model_metadata import AnalysisSum, GlobalModel, MaskedSum, WallTime
 from appliance.common.settings import Models
-from appliance.common.study import Study, stored_study_error
+from appliance.common.study import Study, find_initial_model_error, stored_study_error
 from appliance.protocol.log_entries import decode_entry_payload, decode_reassembled
 from appliance.protocol.operator_requests import (
     AcceptAnchors,
@@ -72,7 +72,7 @@ class _Snapshot(Struct, frozen=True, forbid_unknown_fields=True):
     next_round: Round
     answers: dict[RequestId, str]
     parts: dict[RequestId, bytes]
-    locked: MaskedSum | None
+    locked: MaskedSum | AnalysisSum | None
     numbers: dict[RequestId, tuple[NodeName, int]] = {}
     forgotten: dict[NodeName, int] = {}
     removals: dict[NodeName, list[NodeName]] = {}
@@ -285,6 +285,7 @@ class Studies:
     ) -> None:
         """Drop the requests that a membership change has fulfilled, and record who made them."""
         self.authorized.on_membership(members, learners)
+        self._fail_analyses_without(members)
         if self.protocol >= SIGNED_CHANGES_VERSION:
             for node in sorted(self.removals.keys() - members.keys()):
                 if self.removals[node]:
@@ -294,9 +295,15 @@ class Studies:
             self.removals = {node: [by for by in sites if by in valid] for node, sites in self.removals.items()}
         self.removals = {node: sites for node, sites in self.removals.items() if node in members}
 
+    def _fail_analyses_without(self, members: Collection[NodeName]) -> None:
+        for state in self.by_name.values():
+            if removed := set(state.fixed_sites).difference(members):
+                state.fail_analysis(f"it needs {format_names(removed)}, which left the cluster")
+
     def on_recovery(self, node: NodeName, at: WallTime) -> None:
         """Drop the pending membership requests, because ``node`` forms a new cluster after a loss of quorum."""
         self.removals = {}
+        self._fail_analyses_without([node])
         self.on_members_changed({})
         if self.protocol >= SIGNED_CHANGES_VERSION:
             self.member_requests.requested_at = at
@@ -314,6 +321,8 @@ class Studies:
     def _start_study(self, entry: CommittedChange, change: StartStudy) -> str:
         study = change.study
         rejection = self.check_can_start(study.name) or stored_study_error(study)
+        if not rejection and study.is_analysis:
+            rejection = find_initial_model_error(study, change.first)
         if not rejection and not self._thin():
             rejection = "the studies fill a snapshot; delete one that nobody needs: p2pfl-node study delete NAME"
         if not rejection:
@@ -329,6 +338,8 @@ class Studies:
         if state.digest != change.digest:
             return f"the study {change.study} is another one than its operator saw: look at it again, and decide again"
         state.approvals[by] = change.approves
+        if not change.approves and by in state.progress.analysis.sites:
+            state.fail_analysis(f"{by} has withdrawn, and sums without it would reveal its numbers")
         return ""
 
     def _set_state(self, by: NodeName, change: SetStudyState) -> str:
@@ -345,6 +356,12 @@ class Studies:
         state, verb = _STATE_TRANSITIONS[change.to]
         if study.state in ("finished", state):
             return f"the study {name} is {study.state} already"
+        if change.differing and state == "finished" and study.study.is_analysis:
+            study.fail_analysis(
+                f"{by} reports that the sums or results of {format_names(change.differing)} differ; an analysis "
+                "must compute the same at every site, so compare their versions and run p2pfl-node check"
+            )
+            return ""
         study.state, study.state_reason = state, verb and f"an operator at {by} {verb} it"
         is_resumed = study.study.is_trial and state == "open"
         study.progress = msgspec.structs.replace(study.progress, failures=0, is_resumed=is_resumed)
@@ -362,9 +379,11 @@ class Studies:
         if state.study.privacy.exchange != "sum" or head is None or head.digest != masked_sum.base:
             return False
         required = self.build_plan(state).required_cohort({*masked_sum.members, *masked_sum.absent})
-        if required not in (None, masked_sum.members):
+        if required not in (None, masked_sum.members) or state.study.is_analysis != bool(masked_sum.question):
             return False
-        if not state.study.privacy.trusted_sites:
+        if state.study.is_analysis:
+            state.update_analysis(sites=masked_sum.members)
+        elif not state.study.privacy.trusted_sites:
             previous = state.cohorts.get(head.base or "")  # equal cohorts share their memory
             state.cohorts.setdefault(head.digest, previous if previous == masked_sum.members else masked_sum.members)
             if len(state.cohorts) > RETAINED_ENTRIES and not self.thins_lineages:
@@ -407,6 +426,8 @@ class Studies:
                 "finished",
                 _summarize_evaluation(state, model) if state.study.is_evaluation_only else stop_reason,
             )
+        if model.question is not UNSET:
+            state.record_sum(model.question)
         if model.is_tally or self.next_round % state_size.THINNING_INTERVAL_ROUNDS == 0:
             self._thin()
         return True
@@ -446,6 +467,8 @@ class Studies:
             self.masked_sum if self.masked_sum is not None and self.masked_sum.study == state.study.name else None
         )
         first_cohort = None if head is None else state.cohorts.get(head.digest)
+        if state.study.is_analysis:
+            first_cohort = state.fixed_sites or None
         # Any change of the plan reopens the round, so it omits the refusals that do not affect it.
         relevant = state.approvals if state.study.is_evaluation_only else first_cohort or ()
         vote = None
@@ -490,6 +513,8 @@ class Studies:
             return f"the study {name} was deleted"
         if state.state != "open":
             return f"the study {name} is {state.state}"
+        if state.study.is_analysis and node not in state.analysis_sites([node]):
+            return f"this site is not one of the sites of the analysis {name}"
         if node not in state.approvals:
             return f"this site has not approved the study {name}; review it with p2pfl-node study show {name}"
         return "" if state.approvals[node] else f"this site has refused the study {name}"

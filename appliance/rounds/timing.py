@@ -135,6 +135,7 @@ class RoundPacer:
     def __init__(self, interval_s: float) -> None:
         self.interval_s = interval_s
         self._opened_at = self._not_before = _NEVER
+        self._suspended: dict[str, Monotonic] = {}
         self.missed_deadlines = 0
         self._failures = Backoff(initial_s=FAILURE_RETRY_S[0], max_s=FAILURE_RETRY_S[1])
 
@@ -155,6 +156,13 @@ class RoundPacer:
     def start(self) -> None:
         """Allow a round to open immediately, at the start of a term or a study."""
         self._opened_at = self._not_before = _NEVER
+
+    def switch(self, *, suspends: str | None, resumes: str | None) -> None:
+        """Like ``start``, but a study that is suspended between two rounds keeps its interval when it resumes."""
+        if suspends is not None:
+            self._suspended = {suspends: self._opened_at}
+        self.start()
+        self._opened_at = self._suspended.pop(resumes or "", _NEVER)
 
     def stop(self) -> None:
         """Open no further rounds, because leadership is being transferred."""

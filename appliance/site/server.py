@@ -22,6 +22,7 @@ from appliance.common.ids import Digest, StudyName
 from appliance.common.metrics import without_internal_metrics
 from appliance.common.model_metadata import ClassCount, Gain, MetricNames, ModelLayout, Residuals, SampleCount
 from appliance.common.settings import NonNegative
+from appliance.common.transcript import MAX_QUESTION_BYTES, Contribution
 from appliance.common.zero_copy import Buffer
 from appliance.http.server import serve_routes, unix_listener
 from appliance.site.client import SOCKET, Ending, FailureKind
@@ -223,6 +224,9 @@ class _Handlers:
     ) -> Digest:
         """Validate the weights and store them durably. Raises RemoteError."""
         with cleanup:
+            if order.kind == "analyze":
+                Contribution.decode(incoming.buffer()[: MAX_QUESTION_BYTES + MAX_BODY_BYTES])
+                return incoming.commit()
             if order.kind != "first" and not order.is_validation_only and not result.samples:
                 raise RemoteError("samples is missing: give the number of training samples")
             content = incoming.buffer()

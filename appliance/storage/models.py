@@ -16,6 +16,7 @@ from appliance.common.clock import system_clock
 from appliance.common.errors import ApplianceError
 from appliance.common.ids import Digest, Identifier, Round, StudyName, compute_digest
 from appliance.common.model_metadata import Epsilon, SampleCount
+from appliance.common.transcript import Question
 from appliance.common.zero_copy import EMPTY_VIEW, BytesLike, encode_parts, hash_buffer
 from appliance.protocol.messages import UpdateId
 from appliance.storage.checksummed import CHECK_DISK, Absent, read_checksummed, read_or_default, write_checksummed
@@ -199,7 +200,8 @@ class PendingUpdate(Struct, frozen=True, forbid_unknown_fields=True):
         samples: the number of training samples.
         counts: the base model's evaluation statistics on the local validation set (``appliance.aggregation.counts``).
         epsilon: the privacy budget that the study has spent at this site.
-        weights: safetensors bytes.
+        weights: safetensors bytes or, in an analysis, a ``Contribution``.
+        question: that of the contribution.
     """
 
     update_id: UpdateId
@@ -210,6 +212,7 @@ class PendingUpdate(Struct, frozen=True, forbid_unknown_fields=True):
     counts: bytes
     epsilon: Epsilon = 0.0
     weights: memoryview = EMPTY_VIEW
+    question: Question | msgspec.UnsetType = msgspec.UNSET
 
 
 class _Record(Struct, frozen=True, forbid_unknown_fields=True):

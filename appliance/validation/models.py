@@ -61,7 +61,8 @@ def validate_masked_sum(entry: MaskedSum, context: Context) -> None:
         duration_s=entry.duration_s,
         epsilon=entry.epsilon,
         reports=cohort.committed_reports,
-    )
+    ).for_question(cohort.question)
+    require(entry.question == expected.question, "it has another question than its cohort")
     _require_equal(entry, expected)
     require(tuple(entry.reports or ()) == tuple(cohort.reports or ()), "its site reports are out of order")
     require(entry.absent.keys() == {*cohort.voters} - {*cohort.members}, "it lists the wrong sites as absent")
@@ -141,6 +142,7 @@ def _expect_unmasked(expected: GlobalModel, masked_sum: MaskedSum, plan: RoundPl
         roster=masked_sum.roster,
         epsilon=max(masked_sum.epsilon, expected.epsilon),
         is_better=_expect_vote(plan, result),
+        question=masked_sum.question or UNSET,
     )
 
 
@@ -178,6 +180,8 @@ def _expect_rollback(
     if target is None:
         raise InvalidEntryError("the rollback target is not in the lineage")
     expected = replace(expected, digest=target.digest, rolled_back_to=target.version)
+    is_repeat = entry.request is None and plan.masked_sum is not None and target is plan.head
+    require(is_repeat or not plan.study.is_analysis, "an analysis can't be rolled back")
     if entry.request is not None:
         require(entry.request not in context.studies.results, "its request was already answered")
         authorization = AuthorizeRollback(entry.request, study.digest, target.version)

@@ -70,6 +70,7 @@ Modules
 - ``ranges``: agreement on the total weight and on each tensor's range.
 - ``encoding``: a site's input vector: the header and the fixed-point weighted deltas.
 - ``decoding``: the checks of an unmasked sum, and the model and metrics that result from it.
+- ``analysis_sums``: the input and the result of a round of an analysis.
 - ``legacy_encoding``: the encoding and decoding of protocol 1.
 - ``share_store``: durable seeds and shares, and the record of which sum was unmasked.
 - ``unmasking``: reconstruction of seeds from shares.

@@ -195,7 +195,7 @@ class SecAggCollector:
             voters=tuple(sorted(membership.members)),
             members=members,
             holders=tuple(sorted(self._holders)),
-            encoding=EXACT_ENCODING if plan.has_exact_rules else UNSET,
+            encoding=round_.questions.get(members[0], EXACT_ENCODING) if plan.has_exact_rules else UNSET,
             reports=plan.with_min_limits(reports) or UNSET,
             owners=choose_owners(plan, context.node, candidates) if plan.is_sharded else UNSET,
         )
@@ -225,7 +225,7 @@ class SecAggCollector:
         members = tuple(sorted(ready)) if required is None else required
         has_updates = membership.count_training_sites(members) >= membership.updates_needed
         is_enough = has_updates and len(self._holders) >= self._min_holders
-        return members if is_enough and ready.issuperset(members) else None
+        return members if is_enough and ready.issuperset(members) and not round_.differing_sites(members) else None
 
     def _awaits_training(self, round_: RoundParticipation, now: Monotonic) -> bool:
         training = self._context.membership.still_training(round_) - self._excluded
@@ -269,9 +269,12 @@ class SecAggCollector:
         membership = self._context.membership
         expected = membership.expected_updates(round_, self.received_count)
         text = format_training_progress(expected, membership.still_training(round_), self._plan.kind)
-        text = f"{self._plan.name}: {text} (quorum {membership.updates_needed})"
+        is_analysis = self._plan.study.is_analysis
+        text = f"{self._plan.name}: {text}" + ("" if is_analysis else f" (quorum {membership.updates_needed})")
         if (available := len(self._holders)) < (needed := self._min_holders):
             text += f"; unmasking needs {needed} members, and {available} are up"
         if awaited := set(self._plan.required_cohort(membership.members) or ()) - membership.available(round_):
-            text += f"; it needs {format_names(awaited)}, as in the first sum on this model"
+            text += f"; it needs {format_names(awaited)}" + (
+                "" if is_analysis else ", as in the first sum on this model"
+            )
         return text

@@ -43,7 +43,7 @@ def cohort_errors(cohort: Cohort, view: LocalView) -> Iterator[str]:
         yield "its base is not the study's latest model"
     if plan.required_cohort(view.voters) not in (None, cohort.members):
         yield "a different set of sites was already summed on this base model"
-    if cohort.is_exact != plan.has_exact_rules:
+    if cohort.is_exact != plan.has_exact_rules or state.study.is_analysis != bool(cohort.question):
         yield "its encoding is not that of the cluster's protocol"
     if not _has_valid_owners(cohort, is_sharded=plan.is_sharded):
         yield "its shard owners are not distinct members or the leader, or not those of the cluster's protocol"
@@ -78,6 +78,8 @@ def _update_errors(cohort: Cohort, view: LocalView, *, shares_site_metrics: bool
     )
     if view.node in members and not has_update:
         yield "this node has no finished update for it"
+    if view.node in members and update is not None and update.question != cohort.question:
+        yield "it has another question than this site's update"
     reporting = None if cohort.reports is UNSET else tuple(cohort.reports)
     if reporting != (members if shares_site_metrics else None):
         yield "its site reports do not match its members or the study's settings"

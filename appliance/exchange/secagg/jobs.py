@@ -18,12 +18,13 @@ from appliance.common.errors import ApplianceError
 from appliance.common.ids import Digest, NodeName
 from appliance.common.model_metadata import MaskedSum, Metrics, SampleTotal, SiteReport
 from appliance.common.random import RandomBytes
+from appliance.common.transcript import Question
 from appliance.common.zero_copy import Buffer
 from appliance.crypto.envelope.header import EnvelopeKind
 from appliance.crypto.envelope.keys import Suite, load_recipient
 from appliance.crypto.envelope.padding import pad, padded_length
 from appliance.crypto.envelope.seal import seal_parts
-from appliance.exchange.secagg import legacy_encoding
+from appliance.exchange.secagg import analysis_sums, legacy_encoding
 from appliance.exchange.secagg.decoding import DecodedSum, InvalidSumError, decode_sum
 from appliance.exchange.secagg.encoding import InputEncoder, LocalResult, VectorLayout
 from appliance.exchange.secagg.masking import MaskAgreement, Masks, RingVector
@@ -106,7 +107,7 @@ class SecAggJobs:
         if isinstance(update, Absent):
             return update
         chunks = self.input_vector(update, plan, agreement, ranges)
-        shape = self.vector_shape(plan, is_exact=agreement.cohort.is_exact)
+        shape = self.vector_shape(plan, is_exact=agreement.cohort.is_exact, question=agreement.cohort.question)
         masks, file = agreement.create_masks(ranges), self._spool(shape.size)
         file.write(masks.apply(next(chunks), shape.header).tobytes())
         for chunk in chunks:
@@ -118,6 +119,8 @@ class SecAggJobs:
     ) -> Iterator[RingVector]:
         """Return an update's unmasked input: the header, then the rest chunk by chunk."""
         cohort, site = agreement.cohort, agreement.node
+        if cohort.question is not None:
+            return iter([analysis_sums.input_vector(update.weights.view(), cohort.question)])
         if not cohort.is_exact:
             record = msgspec.structs.replace(update.record, weights=update.weights.view())
             base = self._models.require(plan.base, "the base model")
@@ -169,8 +172,10 @@ class SecAggJobs:
         )
         return EnvelopeMessage(memoryview(envelope))
 
-    def vector_shape(self, plan: RoundPlan, *, is_exact: bool) -> VectorShape:
+    def vector_shape(self, plan: RoundPlan, *, is_exact: bool, question: Question | None = None) -> VectorShape:
         """Return the shape of a round's masked vectors. Raises ApplianceError if the base model is missing."""
+        if question is not None:
+            return analysis_sums.vector_shape(question)
         base = self._models.open_unverified(plan.base) if plan.kind == "train" else b""
         if not is_exact:
             return VectorShape(WORD_BYTES * legacy_encoding.vector_words(plan, base))
@@ -195,11 +200,15 @@ class SecAggJobs:
         """
         sites = len(masked_sum.members)
         content, layout = self._models.require_file(masked_sum.digest, "the masked sum"), self._layout(plan)
-        if len(content) != self.vector_shape(plan, is_exact=masked_sum.is_exact).size:
+        shape = self.vector_shape(plan, is_exact=masked_sum.is_exact, question=masked_sum.question)
+        if len(content) != shape.size:
             raise InvalidSumError("the sum has another length than its round's updates")
         read = _UnmaskingReader(content, Masks(subtracted=seeds)).read
         result: DecodedSum[Digest] | DecodedSum[bytes]
-        if masked_sum.is_exact:
+        if masked_sum.question is not None:
+            total = read(shape.size // WORD_BYTES, shape.header)
+            result = DecodedSum(analysis_sums.next_transcript(layout.base[:], masked_sum.question, total, sites), 0)
+        elif masked_sum.is_exact:
             store = functools.partial(self._models.put_chunks, size=len(layout.base))
             header = read(layout.header.size, layout.header)
             reports, validating = masked_sum.reports or {}, sites - len(plan.study.training_sites(masked_sum.members))

@@ -74,7 +74,9 @@ class SecAggSubmitter:
             return SubmissionResult(ParticipantPhase.FINISHED)
         if self._needs_report and pending.report is None:
             return SubmissionResult(ParticipantPhase.FINISHED, [PrepareReport(pending)])
-        ready = UpdateReady(announcement.term, announcement.round, pending.epsilon, pending.report or UNSET)
+        ready = UpdateReady(
+            announcement.term, announcement.round, pending.epsilon, pending.report or UNSET, pending.question or UNSET
+        )
         return SubmissionResult(ParticipantPhase.FINISHED, [SendToLeader(announcement.leader, ready)])
 
     def handle_event(self, event: SubmitterEvent, _: FinishedUpdate | None) -> list[ParticipantAction]:
