@@ -15,7 +15,8 @@ from appliance.operator.results import add_inference
 
 _COLUMN_GAP = 3
 _MIN_WIDTH = 40
-_MIN_LABEL_WIDTH = 24
+_HEADING_WIDTH, _MAX_WORD_WIDTH = 14, 24
+_MIN_LABEL_WIDTH = 17
 """The first column is wrapped to this width before a table is divided."""
 
 
@@ -25,8 +26,7 @@ def print_tables(tables: Mapping[str, ResultTable], sites: Sequence[str]) -> Non
     output.width = max(_MIN_WIDTH, shutil.get_terminal_size().columns)
     for index, (name, each) in enumerate(tables.items()):
         shown = display_table(name, add_inference(each), sites)
-        heading = f"{name}: {shown.title}" if shown.title else name
-        parts = [_text(heading, "bold"), _text(shown.facts)]
+        parts = [_text(shown.title, "bold"), *[_text(shown.facts)] * bool(shown.facts)]
         if shown.error:
             parts.append(_text(f"failed: {shown.error}", "red"))
         with output.capture() as capture:
@@ -45,7 +45,7 @@ def _blocks(shown: DisplayTable, width: int) -> Iterator[Table | Text]:
     if not shown.headings:
         return
     columns = [[escape_unprintable(cell) for cell in each] for each in zip(shown.headings, *shown.rows, strict=True)]
-    widths = [_column_width(column, width - _MIN_LABEL_WIDTH // 2 - 2 * _COLUMN_GAP) for column in columns]
+    widths = [_column_width(column, width - _MIN_LABEL_WIDTH - 2 * _COLUMN_GAP) for column in columns]
     label_width = max(map(cell_len, columns[0]))
     groups: list[list[int]] = [[]]
     for index in range(1, len(columns)):
@@ -67,5 +67,6 @@ def _blocks(shown: DisplayTable, width: int) -> Iterator[Table | Text]:
 
 def _column_width(column: list[str], limit: int) -> int:
     """Return the width at which no cell wraps, within the limit. A long heading may wrap."""
-    heading, *cells = map(cell_len, column)
-    return max(1, min(limit, max([min(heading, _MIN_LABEL_WIDTH), *cells])))
+    heading, *cells = column
+    words = [min(cell_len(word), _MAX_WORD_WIDTH) for word in heading.split()]
+    return min(limit, max([1, min(cell_len(heading), _HEADING_WIDTH), *words, *map(cell_len, cells)]))

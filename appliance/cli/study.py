@@ -21,6 +21,7 @@ from appliance.cli.site_results import print_site_results
 from appliance.cli.start_check import find_origin
 from appliance.cli.study_metrics import metrics
 from appliance.cli.study_new import new
+from appliance.cli.study_result import result
 from appliance.cli.study_wait import (
     await_automatic_approvals,
     explain_interrupt,
@@ -76,6 +77,7 @@ def study() -> None:
 
 study.add_command(metrics)
 study.add_command(new)
+study.add_command(result)
 
 
 @study.command()

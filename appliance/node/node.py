@@ -23,6 +23,7 @@ from appliance.exchange.job_dependencies import KeyPool
 from appliance.node.core import NodeCore
 from appliance.node.dispatcher import Dispatcher
 from appliance.node.handlers.operator_requests import members_view
+from appliance.node.monitoring.analysis_progress import latest_training
 from appliance.node.monitoring.history import ElectionHistory
 from appliance.node.monitoring.log_events import ProblemLogger, SlowWaitLogger
 from appliance.node.monitoring.membership import (
@@ -143,7 +144,7 @@ class RunningNode:
             reply_keys_ready=self._key_pool.available,
             progress=self._services.participant_jobs.progress,
             update=self._latest_update(),
-            evaluation=self._services.participant_jobs.evaluations.get(self._core.studies.latest or ""),
+            evaluation=self._services.participant_jobs.evaluations.get(self._default_study or ""),
             network=self._network(),
             faults=self._all_faults,
             disk=disk,
@@ -210,13 +211,18 @@ class RunningNode:
 
         Raises OperatorError if the study does not exist.
         """
-        evaluation = self._services.participant_jobs.evaluations.get(study or self._core.studies.latest or "")
-        state = self._core.studies.by_name.get(study or self._core.studies.latest or "")
+        evaluation = self._services.participant_jobs.evaluations.get(study or self._default_study or "")
+        state = self._core.studies.by_name.get(study or self._default_study or "")
         return lineage_view(self._get_lineage(study), self._core.stored, newest, evaluation, state)
 
+    @property
+    def _default_study(self) -> StudyName | None:
+        state = latest_training(self._core.studies)
+        return None if state is None else state.study.name
+
     def _get_lineage(self, study: StudyName | None) -> Lineage:
-        if study is None:
-            return self._core.lineage
+        if (study := self._default_study if study is None else study) is None:
+            return Lineage()
         state = self._core.studies.by_name.get(study)
         if state is None:
             raise OperatorError(f"there is no study {study[:100]}; see p2pfl-node study list")

@@ -13,7 +13,9 @@ from appliance.operator.console import console_routes
 from appliance.operator.curves import encode_curves, lineage_since
 from appliance.operator.metrics import render_metrics
 from appliance.operator.node_interface import BackendSlot, NodeBackend
+from appliance.operator.result_display import encode_display
 from appliance.operator.result_view import ResultView
+from appliance.operator.results import encode_result
 
 _COMPRESS_IN_THREAD_BYTES = 65_536
 _MAX_VERSION_DIGITS = 18
@@ -52,7 +54,10 @@ def read_routes(backend: BackendSlot, state: Path) -> list[web.RouteDef]:
         return json_response(msgspec.json.encode(selected))
 
     async def result(request: web.Request) -> web.Response:
-        return await _result_response(backend.node, request.match_info["study"], msgspec.json.encode)
+        return await _result_response(backend.node, request.match_info["study"], encode_result)
+
+    async def display(request: web.Request) -> web.Response:
+        return await _result_response(backend.node, request.query.get("study", ""), encode_display)
 
     async def history(_: web.Request) -> web.Response:
         return json_response(msgspec.json.encode(backend.node.history()))
@@ -75,6 +80,7 @@ def read_routes(backend: BackendSlot, state: Path) -> list[web.RouteDef]:
         web.get("/v1/curves", curves),
         web.get("/v1/studies", studies),
         web.get("/v1/studies/{study}/result", result),
+        web.get("/v1/tables", display),
         web.get("/v1/history", history),
         web.get("/v1/elections", elections),
         web.get("/v1/members", members),

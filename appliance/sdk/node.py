@@ -25,7 +25,7 @@ from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.config import DEFAULT_PATH, load
 from appliance.config.study_file import load_study, read_initial_model, study_from_mapping
 from appliance.operator.client import NodeApi
-from appliance.operator.model_versions import VersionAlias, describe_version
+from appliance.operator.model_versions import VersionAlias, describe_version, require_training
 from appliance.operator.views import LineageEntry, StudyDetails, StudyView
 from appliance.protocol.operator_requests import SetStudyState
 from appliance.sdk import approval
@@ -86,6 +86,10 @@ def study_row(found: StudyDetails) -> Row:
         "left_s": view.left_s,
         "behind": ", ".join(view.behind),
         "command": view.command,
+        "is_analysis": view.is_analysis,
+        "sums": view.sums,
+        "has_result": view.has_result,
+        "has_failed": view.has_failed,
     }
 
 
@@ -148,7 +152,9 @@ class Node:
         ]
 
     def models(self, study: str) -> list[Row]:
-        """Return one row per model version of a study, oldest first."""
+        """Return one row per model version of a study, oldest first. An analysis has none."""
+        if any(details.view.is_analysis for details in self._api.studies() if details.study.name == study):
+            return []
         return [model_row(entry) for entry in self._api.lineage(study)]
 
     def site_results(self, study: str, version: int | VersionAlias | None = None) -> list[Row]:
@@ -228,13 +234,14 @@ class Node:
         The first row is the first evaluated model. That is not version 0 if the study starts with a statistics round,
         which only collects statistics of the sites' data.
         A warning is logged when the study is waiting or the node is restarting.
+        An analysis has no models: the iteration only waits for its end, after which ``result`` can be called.
         """
         last_version, last_reason = -1, ""
         for view, lineage in self._poll(study):
             is_finished = view.state == "finished"
             # A model with a successor has been evaluated already, or never will be.
             done = lineage if is_finished or (lineage and lineage[-1].metrics) else lineage[:-1]
-            for entry in done:
+            for entry in [] if view.is_analysis else done:
                 if entry.version > last_version:
                     last_version = entry.version
                     if entry.version or entry.metrics:
@@ -269,8 +276,10 @@ class Node:
         ``version`` is a number, ``"best"`` or ``"latest"``. It defaults to the best evaluated model, or to the latest
         model if none has been evaluated. The version number is logged at level INFO.
         """
+        view = self._api.study(study).view
+        require_training(view)
         if version is None:
-            version = "latest" if self._api.study(study).view.best is None else "best"
+            version = "latest" if view.best is None else "best"
         entry = self._api.lineage_entry(version, study)
         log.info("loading %s", describe_version(version, entry))
         return network_in(self._api.model(entry))

@@ -22,6 +22,7 @@ from appliance.operator.views import (
     StudyView,
 )
 from tests.browser import scenes
+from tests.unit.operator import results
 from tests.unit.operator.entries import LOANS, entry
 from tests.unit.operator.fake import FakeNode
 
@@ -204,4 +205,21 @@ def large() -> StudiesNode:
     return node
 
 
-NODES: dict[str, Callable[[], StudiesNode]] = {"typical": typical, "extreme": extreme, "large": large}
+def analyses() -> StudiesNode:
+    """Two finished trainings, and after them analyses in each state."""
+    node = StudiesNode()
+    node.put(LOANS, history(5, binary))
+    node.put(replace(LOANS, name="loans-2"), history(6, binary))
+    results.add_analysis(node, "extreme", results.EXTREME)
+    results.add_analysis(node, "failed", {}, "there are fewer than 10 rows")
+    results.add_analysis(node, "breast", results.TYPICAL)
+    node.publish()
+    return node
+
+
+NODES: dict[str, Callable[[], StudiesNode]] = {
+    "typical": typical,
+    "extreme": extreme,
+    "large": large,
+    "analyses": analyses,
+}

@@ -120,11 +120,12 @@ function differenceCard(members) {
 }
 
 export function comparePage({ query }) {
-  const studies = store.status.studies.toReversed();
+  const studies = store.status.studies.filter(({ is_analysis }) => !is_analysis).reverse();
   // The default goes into the address, so that a new study does not change what is compared.
   if (!query.has("study") && studies.length) setQuery("study", studies.slice(0, DEFAULT_STUDIES).map(({ name }) => name));
   const requested = query.has("study") ? [...new Set(query.getAll("study"))].filter(Boolean) : studies.slice(0, DEFAULT_STUDIES).map(({ name }) => name);
   const unknown = requested.filter((name) => !studies.some((study) => study.name === name));
+  const analyses = unknown.filter((name) => store.status.studies.some((study) => study.name === name));
   const names = requested.filter((name) => !unknown.includes(name)).slice(0, MAX_STUDIES);
   const chosen = names.map((name) => studies.find((study) => study.name === name));
   const loading = chosen.flatMap((study) => [curvesOf(study), detailsOf(study)]).find(({ value }) => !value);
@@ -142,8 +143,9 @@ export function comparePage({ query }) {
       { id: "selection", class: "card", "aria-label": "Selection" },
       studies.length > 0 && h("div", { key: "studies" }, note("Studies"), studyChoice(studies, names)),
       metrics.length > 0 && h("div", { key: "metric" }, note("Metric"), metricChoice(metrics, wanted)),
-      unknown.length > 0 && note(`There is no study ${listed(unknown)}.`),
-      names.length < 2 && note(studies.length < 2 ? "A comparison needs at least two studies." : "Select at least two studies."),
+      unknown.length > analyses.length && note(`There is no study ${listed(unknown.filter((name) => !analyses.includes(name)))}.`),
+      analyses.length > 0 && note(`An analysis has no models to compare: ${listed(analyses)}.`),
+      names.length < 2 && note(studies.length < 2 ? "A comparison needs at least two studies that train or evaluate a model." : "Select at least two studies."),
       names.length === MAX_STUDIES && note(`At most ${MAX_STUDIES} studies can be compared at once.`),
       groups.length > 1 && note("These studies differ in their dataset, label or classes. Their metrics are not comparable, so they are shown separately."),
       loading && pending(loading),

@@ -1,5 +1,6 @@
 // The front page: what is being learned, all studies, and the cluster.
 
+import { analysisPreview } from "./analysis.js";
 import { demoRemedy, eventCard, healthCard, hostCard, membershipCard, operationCard, siteLanes } from "./cluster.js";
 import { mainCurve, noCurveReason, plottedMetrics } from "./curves.js";
 import { h } from "./elements.js";
@@ -16,13 +17,14 @@ const MAX_HEADLINE_METRICS = 3;
 
 function leadingStudy({ studies, study }) {
   const inState = (wanted) => studies.find(({ state }) => state === wanted);
-  return inState("training") ?? inState("waiting") ?? studies.find(({ name }) => name === study) ?? studies.at(-1);
+  const newest = studies.at(-1);
+  return inState("training") ?? inState("waiting") ?? (newest?.is_analysis ? newest : studies.find(({ name }) => name === study)) ?? newest;
 }
 
 function learningCard(status) {
   const study = leadingStudy(status);
   if (!study) return h("section", { id: "learning", class: "card empty" }, h("h1", {}, status.is_beginning ? "The first study is starting" : "No study yet"), note(withCommands(status.underway)));
-  const [curves, details] = [curvesOf(study), detailsOf(study).value];
+  const [curves, details] = [!study.is_analysis && curvesOf(study), detailsOf(study).value];
   const [metric] = curves.value && !study.only_judges ? plottedMetrics(study, curves.value) : [];
   return h(
     "section",
@@ -30,7 +32,7 @@ function learningCard(status) {
     h("div", { class: "name" }, h("h1", {}, linkTo(study.name)), stateBadge(study), h("a", { class: "button", href: studyLink(study.name) }, "Open study")),
     details?.study.description && h("p", { class: "description" }, details.study.description),
     h("div", { class: "state" }, progress(study), resultFigures(study, curves.value, details, MAX_HEADLINE_METRICS)),
-    (!curves.value || curves.error) && pending(curves),
+    study.is_analysis ? analysisPreview(study) : (!curves.value || curves.error) && pending(curves),
     curves.value && (metric ? mainCurve(study, curves.value, metric) : h("p", { class: "placeholder" }, noCurveReason(study))),
     study.notes.length > 0 && h("ul", { id: "notes" }, study.notes.map((text) => h("li", {}, text))),
   );
@@ -50,7 +52,7 @@ function studyRow(study) {
       study.approvals && note(`${capitalize(study.approvals)}.`),
       study.command && note(nextStep(study)),
     ),
-    h("div", { class: "best" }, result && [h("p", {}, `${metricLabel(result.metric)} `, h("b", {}, formatMetric(result.metric, result.value))), result.version !== null && note(`best: version ${result.version}`)]),
+    h("div", { class: "best" }, study.has_result && !study.has_failed && h("a", { href: studyLink(study.name), "aria-label": `Result of ${study.name}` }, "Result"), result && [h("p", {}, `${metricLabel(result.metric)} `, h("b", {}, formatMetric(result.metric, result.value))), result.version !== null && note(`best: version ${result.version}`)]),
   );
 }
 
@@ -61,7 +63,7 @@ function studyList({ studies }) {
   return card(
     "studies",
     "Studies",
-    studies.length > 1 && h("a", { href: "#/compare" }, "Compare studies"),
+    studies.filter(({ is_analysis }) => !is_analysis).length > 1 && h("a", { href: "#/compare" }, "Compare studies"),
     h("ul", {}, [...open, ...finished.slice(0, MAX_FINISHED)].map(studyRow)),
     earlier.length > 0 && h("details", {}, h("summary", {}, `${earlier.length} more finished`), h("ul", {}, earlier.map(studyRow))),
   );

@@ -1,5 +1,6 @@
 // The page of one study.
 
+import { analysisCards, analysisSites } from "./analysis.js";
 import { findVersion, mainCurve, noCurveReason, plottedMetrics, smallCurve, valueTable } from "./curves.js";
 import { h } from "./elements.js";
 import { count, number, percent, plural } from "./format.js";
@@ -67,7 +68,7 @@ function approvalCard(study, details) {
   return card(
     "approvals",
     "Approvals",
-    `${sites.length - open.length} of ${plural(sites.length, "site")}; a round needs ${study.needs}`,
+    `${sites.length - open.length} of ${plural(sites.length, "site")}; ${study.is_analysis ? "an analysis needs all" : `a round needs ${study.needs}`}`,
     table("Decision of each site", ["Site", "Decision"], rows, "words"),
     open.length > 0 && study.state !== "finished" && digest &&
       h(
@@ -104,19 +105,28 @@ export function studyPage({ name }) {
   const { status } = store;
   const study = status.studies.find((each) => each.name === name);
   if (!study) return unknownStudy(name);
-  const [curves, loaded, result] = [curvesOf(study), detailsOf(study), studyResult(study)];
+  const loaded = detailsOf(study);
   const details = loaded.value;
-  const here = status.study === name && status.quality?.here;
-  const problems = status.problems.filter((problem) => problem.study === name || problem.stops || (study.state === "training" && problem.kind.startsWith("site-")));
-  return [
+  const concernsSite = ({ kind, node }) => study.state === "training" && kind.startsWith("site-") && (!study.is_analysis || Object.hasOwn(study.sites, node));
+  const problems = status.problems.filter((problem) => problem.study === name || problem.stops || concernsSite(problem));
+  const heading = [
     h(
       "div",
       { id: "heading" },
-      h("div", { class: "name" }, h("h1", {}, name), stateBadge(study), status.studies.length > 1 && h("a", { class: "button", href: compareLink([name]) }, "Compare")),
+      h("div", { class: "name" }, h("h1", {}, name), stateBadge(study), !study.is_analysis && status.studies.length > 1 && h("a", { class: "button", href: compareLink([name]) }, "Compare")),
       details?.study.description && h("p", { class: "description" }, details.study.description),
-      details && note(`Task ${details.study.task.name} on ${details.study.task.data} · started by ${details.by}, `, relativeTime(details.at)),
+      details && note(`${study.is_analysis ? "Analysis" : "Task"} ${details.study.task.name} on ${details.study.task.data} · started by ${details.by}, `, relativeTime(details.at)),
     ),
     !store.disconnected && problemList(problems),
+  ];
+  if (study.is_analysis) {
+    const summary = h("section", { id: "summary", class: "card", "aria-label": "Progress" }, progress(study), analysisSites(study));
+    return [heading, summary, analysisCards(study), pair("setup", approvalCard(study, details), settingsCard(loaded))];
+  }
+  const [curves, result] = [curvesOf(study), studyResult(study)];
+  const here = status.study === name && status.quality?.here;
+  return [
+    heading,
     h(
       "section",
       { id: "summary", class: "card", "aria-label": "Progress and result" },

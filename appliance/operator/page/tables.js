@@ -26,13 +26,13 @@ function sortingHeading(label, text, column) {
 }
 
 /** A row has `cells`, of which the first is its heading, and attributes. Rows with `values` can be sorted by them. */
-export function table(label, headings, rows, kind = "numbers") {
+export function table(label, headings, rows, kind = "numbers", visibleRows = VISIBLE_ROWS) {
   const isSortable = rows.length > 2 && rows.every((row) => row.values);
   const row = ({ cells: [first, ...others], values, ...attributes }) => h("tr", attributes, h("th", { scope: "row" }, first), others.map((cell) => h("td", {}, cell)));
   return [
     h(
       "div",
-      { class: `scroll ${kind} ${rows.length > VISIBLE_ROWS ? "long" : ""}`, tabindex: 0, role: "group", "aria-label": label },
+      { class: `scroll ${kind} ${rows.length > visibleRows ? "long" : ""}`, tabindex: 0, role: "group", "aria-label": label },
       h(
         "table",
         {},
@@ -40,7 +40,7 @@ export function table(label, headings, rows, kind = "numbers") {
         h("tbody", {}, sorted(rows, isSortable && orders.get(label)).map(row)),
       ),
     ),
-    rows.length > VISIBLE_ROWS && h("p", { class: "note" }, `${rows.length} rows; scroll for more.${isSortable ? " Select a heading to sort." : ""}`),
+    rows.length > visibleRows && h("p", { class: "note" }, `${rows.length} rows; scroll for more.${isSortable ? " Select a heading to sort." : ""}`),
   ];
 }
 

@@ -29,7 +29,7 @@ export const figures = (items, attributes = {}) =>
 /** A horizontal bar beside a text that states the same value. */
 export const bar = (ratio) => h("svg", { class: "bar", "aria-hidden": "true" }, h("rect", { width: `${100 * Math.min(Math.max(ratio, 0), 1)}%`, height: "100%" }));
 
-/** The placeholder for data that `curvesOf` or `detailsOf` has not received. */
+/** The placeholder for data that `curvesOf`, `detailsOf` or `tablesOf` has not received. */
 export const pending = ({ error }) => note(error ? `Loading failed: ${error}. Retrying.` : store.disconnected ? "Not loaded: the node does not respond." : "Loading…");
 
 /** Radio buttons that set the address's `metric`. */
@@ -49,17 +49,20 @@ export function stateBadge(study) {
   const { leader, problems } = store.status;
   const isBlocked = !leader || study.stall || problems.some((problem) => problem.stops && [null, study.name].includes(problem.study));
   if (study.state === "training" && isBlocked) return h("span", { class: "badge blocked" }, "blocked");
-  const text = study.state === "training" && study.only_judges ? "evaluating" : study.state === "waiting" && study.behind.length && !study.lacks ? "queued" : study.state;
+  if (study.has_failed) return h("span", { class: "badge blocked" }, "failed");
+  const text = study.state === "training" && study.is_analysis ? "running" : study.state === "training" && study.only_judges ? "evaluating" : study.state === "waiting" && study.behind.length && !study.lacks ? "queued" : study.state;
   return h("span", { class: `badge ${study.state}` }, text);
 }
 
-export function roundsText({ state, only_judges, study_round, trained_rounds, max_rounds }) {
+export function roundsText({ state, only_judges, study_round, trained_rounds, max_rounds, is_analysis, sums }) {
+  if (is_analysis) return `Analysis: ${plural(sums, "sum")}${state === "finished" ? "" : " so far"}`;
   if (only_judges) return "Evaluation only";
   if (state === "training" && study_round) return `Round ${count(study_round)}${max_rounds ? ` of ${count(max_rounds)}` : ""}`;
   return max_rounds ? `${count(trained_rounds)} of ${plural(max_rounds, "round")}` : plural(trained_rounds, "round");
 }
 
-export function timeLeft({ left_s, max_rounds, patience, state }) {
+export function timeLeft({ left_s, max_rounds, patience, state, is_analysis }) {
+  if (is_analysis) return false;
   if (left_s !== null) return `${patience ? "at most" : "about"} ${duration(Math.max(1, left_s))} left`;
   return max_rounds === null && state === "training" && (patience ? "until it stops improving" : "no round limit");
 }
@@ -74,9 +77,9 @@ export function stateSentence({ text, behind, lacks }) {
 /** Mark the commands in a sentence from the node. */
 export const withCommands = (text) => text.split(/(p2pfl-node study \w+ \S*[^\s.,;)])/).map((part, index) => (index % 2 ? h("code", {}, part) : part));
 
-export function nextStep({ name, state, lacks, command: text }) {
+export function nextStep({ name, state, lacks, is_analysis, command: text }) {
   if (text.startsWith("p2pfl-node study approve ")) return ["To review and approve it, at each site: ", command(`p2pfl-node study show ${name}`)];
-  return [state === "paused" ? "To resume it: " : lacks ? "Too few sites can approve it: " : "To train it now: ", command(text)];
+  return [state === "paused" ? "To resume it: " : lacks ? "Too few sites can approve it: " : is_analysis ? "To end the wait: " : "To train it now: ", command(text)];
 }
 
 /** A study's rounds, its time left, and what it waits for. */
@@ -89,7 +92,7 @@ export function progress(study) {
     { class: `progress ${study.state}` },
     h("p", { class: "rounds" }, h("b", {}, roundsText(study)), left && h("span", {}, left)),
     study.max_rounds > 0 && bar(study.trained_rounds / study.max_rounds),
-    note(isTraining && !study.stall ? capitalize(status.underway.replace(/^Round [\w ]+: (?=all|\d)/, "")) : stateSentence(study)),
+    note(isTraining && !study.stall && !study.is_analysis ? capitalize(status.underway.replace(/^Round [\w ]+: (?=all|\d)/, "")) : stateSentence(study)),
     study.behind.length > 0 && study.lacks > 0 && note("Once approved, it is queued behind ", study.behind.map((name, index) => [index > 0 && ", ", linkTo(name)]), "."),
     study.command && note(nextStep(study)),
   );

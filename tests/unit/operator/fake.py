@@ -12,6 +12,8 @@ from appliance.common.ids import Digest, StudyName, Version, compute_digest
 from appliance.common.settings import Member, Operator
 from appliance.common.study import Study
 from appliance.operator.diagnostics import diagnose
+from appliance.operator.result_view import ResultView
+from appliance.operator.results import require_result
 from appliance.operator.server import operator_api
 from appliance.operator.views import (
     CertificateView,
@@ -88,6 +90,7 @@ class FakeNode:
         self.state = STATUS
         self.entries = [entry(0, 0.9), entry(1)]
         self.details: list[StudyDetails] = []
+        self.results: dict[StudyName, ResultView] = {}
         self.bytes: dict[Digest, bytes] = {}
         self.stored: tuple[Digest, bytes] | None = (DIGEST, WEIGHTS)
         self.resign_problem: str | None = None
@@ -162,6 +165,10 @@ class FakeNode:
                 return each.digest, self.bytes[each.digest]
         raise OperatorError(f"version {which} is not stored on this node")
 
+    async def result(self, study: StudyName) -> ResultView:
+        require_result(next(each.view for each in self.details if each.study.name == study))
+        return self.results[study]
+
     def evidence_chunks(self, study: StudyName, *, totals: bool = False) -> Iterator[bytes]:
         self._raise_if_refusing()
         return iter([msgspec.json.encode({"study": study})])
@@ -189,7 +196,7 @@ class FakeNode:
             raise OperatorError(self.refusal)
 
     def _require_study(self, study: StudyName | None) -> None:
-        if study not in {None, *(each.study for each in self.entries)}:
+        if study not in {None, *self.results, *(each.study for each in self.entries)}:
             raise OperatorError(f"there is no study {study}")
 
 
