@@ -114,6 +114,7 @@ def render_study(study: Study) -> str:
     task, task_options = msgspec.structs.replace(study.task, options={}), study.task.options
     parts = [render_pairs(top_level), render_section("task", task, always_show=("name", "data"))]
     parts += [render_nested_table("task.options", task_options)] if task_options else []
-    parts.append(render_section("rounds", study.rounds, always_show=("interval_s", "deadline_s")))
+    shown = ("deadline_s",) if study.is_analysis else ("interval_s", "deadline_s")
+    parts.append(render_section("rounds", study.rounds, always_show=shown, has_comment=not study.is_analysis))
     parts += [render_section(name, getattr(study, name)) for name in ("training", "aggregation", "delivery", "privacy")]
     return "".join(parts)

@@ -3,7 +3,7 @@
 - ``options``: the schema of ``task.options``.
 - ``analysis``: the generator, which runs all methods in the same sums.
 - ``cohort``: selects the rows, and counts them before any value is summed.
-- ``summary``, ``survival``, ``regression``: the methods.
+- ``summary`` with ``quartiles``, ``survival``, and ``regression`` with ``model_counts``: the methods.
 - ``likelihoods``, ``newton``: a site's share of a model's likelihood, and its maximization from the totals.
 - ``suppression``: hides small counts in a result.
 - ``disclosure``: tells an approver which totals all members see.

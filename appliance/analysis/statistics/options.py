@@ -8,7 +8,7 @@ from fractions import Fraction
 from typing import Annotated, Any, TypeVar
 
 import msgspec
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, field
 
 from appliance.common.config_errors import format_validation_error
 from appliance.common.errors import OperatorError
@@ -98,9 +98,9 @@ class Range(Struct, frozen=True):
 
 class _Content(Section, frozen=True):
     analyses: Annotated[list[Any], Meta(min_length=1, max_length=MAX_ANALYSES)]
-    numbers: Annotated[list[str], Meta(max_length=MAX_COLUMNS)] = []
-    categories: dict[str, Any] = {}
-    where: dict[str, Any] = {}
+    numbers: Annotated[list[str], Meta(max_length=MAX_COLUMNS)] = field(default_factory=list)
+    categories: dict[str, Any] = field(default_factory=dict)
+    where: dict[str, Any] = field(default_factory=dict)
 
 
 class Options(Struct, frozen=True):
@@ -219,6 +219,10 @@ def _errors(options: Options) -> Iterator[str]:
                 yield f"where.{column}: must list numbers, because the column is in numbers"
         elif isinstance(condition, Range) or any(value not in options.categories[column] for value in condition):
             yield f"where.{column}: must list values of categories.{column}"
+    yield from _table_errors(options)
+
+
+def _table_errors(options: Options) -> Iterator[str]:
     names, steps = set[str](), 0
     for index, analysis in enumerate(options.analyses):
         if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}", analysis.name) or analysis.name.lower() in names:
@@ -228,7 +232,7 @@ def _errors(options: Options) -> Iterator[str]:
         if isinstance(analysis, Survival):
             steps += analysis.steps * (len(options.levels(analysis.by)) if analysis.by else 1)
             if steps > MAX_STEPS:
-                yield f"analyses[{index}].step: the study's curves have more than {MAX_STEPS:,} steps; use a longer step"
+                yield f"analyses[{index}].step: all curves have more than {MAX_STEPS:,} steps; use a longer step"
 
 
 def _analysis_errors(analysis: Method, options: Options) -> Iterator[str]:

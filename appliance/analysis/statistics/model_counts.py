@@ -1,0 +1,114 @@
+"""The counts that come before a regression, and the reasons for which they refuse it."""
+
+import itertools
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+import numpy as np
+from numpy.typing import NDArray
+
+from appliance.analysis.interface import AnalysisError, Sums
+from appliance.analysis.statistics.cohort import Columns
+from appliance.analysis.statistics.options import (
+    MIN_COMBINATION_ROWS,
+    MIN_ROWS,
+    Cox,
+    Glm,
+    Linear,
+    Logistic,
+    Options,
+    Poisson,
+)
+from appliance.analysis.statistics.suppression import is_few
+
+_CHUNK_ROWS = 2**14
+
+
+@dataclass(frozen=True, slots=True)
+class _Value:
+    """A category's value, or the value 0 or 1 of a number, and its index in the table of pairs."""
+
+    column: str
+    label: str
+    index: int
+
+
+def count_model_rows(analysis: Glm | Cox, columns: Columns) -> Sums[tuple[int, int]]:
+    """Return the numbers of rows and of events. Raises AnalysisError unless the model's sums may be computed."""
+    options, outcome = columns.options, analysis.event if isinstance(analysis, Cox) else analysis.outcome
+    labels = [
+        (column, label, code)
+        for column in (outcome, *analysis.terms)
+        for code, label in enumerate(
+            options.labels(column) if column in options.categories else [f"{column}=0", f"{column}=1"]
+        )
+    ]
+    own = np.zeros((len(labels), len(labels)), np.int64)
+    for start in range(0, len(columns), _CHUNK_ROWS):
+        chunk = np.array(
+            [columns[column][start : start + _CHUNK_ROWS] == code for column, _, code in labels], np.float32
+        )
+        own += (chunk @ chunk.T).astype(np.int64)
+    rows, pairs = yield [np.array(len(columns)), own]
+    values = [_Value(column, label, index) for index, (column, label, _) in enumerate(labels)]
+    problems = itertools.chain(
+        _size_errors(analysis, options, values, int(rows), pairs.diagonal().tolist()),
+        _pair_errors(analysis, values, int(rows), pairs),
+    )
+    if problem := next(problems, ""):
+        raise AnalysisError(problem)
+    return int(rows), int(pairs[1, 1])
+
+
+def _size_errors(
+    analysis: Glm | Cox, options: Options, values: list[_Value], rows: int, counts: list[int]
+) -> Iterator[str]:
+    if rows < (needed := MIN_ROWS * len(options.coefficients(analysis.terms))):
+        yield (
+            f"too few complete rows: the terms {', '.join(analysis.terms)} need {needed}, which is {MIN_ROWS} for each "
+            "coefficient; use fewer terms, or select more rows"
+        )
+    if isinstance(analysis, Poisson) and rows - counts[0] < MIN_ROWS:
+        yield f"{analysis.outcome} is above 0 in fewer than {MIN_ROWS} complete rows; select more rows"
+    for value, count in zip(values, counts, strict=True):
+        is_outcome = value.column == values[0].column
+        remedy = "select more rows" if is_outcome else "remove the term"
+        if value.column in options.numbers:
+            if is_few(rows - count):
+                yield f"all but fewer than {MIN_ROWS} complete rows have {value.label}; {remedy}"
+        elif count < MIN_ROWS and not (isinstance(analysis, Cox) and value.index == 0):
+            remedy += "" if is_outcome else ", or exclude this value with where"
+            yield f"{value.label} has fewer than {MIN_ROWS} complete rows; {remedy}"
+
+
+def _pair_errors(analysis: Glm | Cox, values: list[_Value], rows: int, pairs: NDArray[np.int64]) -> Iterator[str]:
+    counts, outcome = pairs.diagonal().tolist(), values[0].column
+    # A number that has only the values 0 and 1 is a category in effect.
+    levels = [
+        value
+        for value in values
+        if 0
+        < counts[value.index]
+        < rows
+        == sum(counts[other.index] for other in values if other.column == value.column)
+    ]
+    for level in levels:
+        zeros = pairs[0, level.index]
+        is_separated = zeros == counts[level.index] or (isinstance(analysis, Logistic) and zeros == 0)
+        if level.column != outcome and is_separated and not isinstance(analysis, Linear):
+            yield (
+                f"separation: {outcome} is the same in all rows with {level.label}, so its estimate is infinite; "
+                "remove the term, or exclude this value with where"
+            )
+    for a, b in () if isinstance(analysis, Cox) else itertools.combinations(levels, 2):
+        both = int(pairs[a.index, b.index])
+        if is_few(counts[a.index] + counts[b.index] - 2 * both):
+            yield (
+                f"{a.label} and {b.label} differ in fewer than {MIN_ROWS} rows, which their sums would disclose; "
+                f"remove the term {b.column}"
+            )
+        if not isinstance(analysis, Linear) and a.column != outcome and 0 < both < MIN_COMBINATION_ROWS:
+            yield (
+                f"{a.label} and {b.label} occur together in so few rows that the sums would disclose them; remove one "
+                "of these terms, or exclude one of these values with where"
+            )
