@@ -475,9 +475,8 @@ class NodeCore:
 
     def rollback_target(self, version: Version) -> GlobalModel:
         """Return the model of a version. Raises OperatorError if this leader can't roll back to it."""
-        target, head = self.lineage.get(version), self.lineage.head
-        if (current := self.studies.current) is not None and current.study.is_analysis:
-            raise OperatorError(f"the latest study, {current.study.name}, is an analysis, which can't be rolled back")
+        lineage = _EMPTY_LINEAGE if (state := self.studies.latest_training) is None else state.lineage
+        target, head = lineage.get(version), lineage.head
         if target is None or head is None:
             raise OperatorError(f"version {version} is not in the lineage; see p2pfl-node model list")
         if target.digest == head.digest:

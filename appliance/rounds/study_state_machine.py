@@ -114,8 +114,17 @@ class Studies:
 
     @property
     def current(self) -> StudyState | None:
-        """The study that trained most recently."""
+        """The study that committed a round most recently."""
         return self.by_name.get(self.latest or "")
+
+    @property
+    def latest_training(self) -> StudyState | None:
+        """Like ``current``, but never an analysis."""
+        if self.current is None or not self.current.study.is_analysis:
+            return self.current
+        entries = [each.lineage.last_entry for each in self.by_name.values() if not each.study.is_analysis]
+        newest = max(filter(None, entries), key=lambda entry: entry.round, default=None)
+        return None if newest is None else self.by_name[newest.study]
 
     @property
     def has_history(self) -> bool:

@@ -296,8 +296,9 @@ class RequestHandler:
         studies = self._core.studies
         if isinstance(request, Finalize) and studies.protocol >= PROTOCOL_VERSION:
             return
-        if isinstance(request, RollBack) and studies.protocol >= SIGNED_CHANGES_VERSION and studies.current is not None:
-            authorization = AuthorizeRollback(request_id, studies.current.digest, request.version)
+        latest = studies.latest_training
+        if isinstance(request, RollBack) and studies.protocol >= SIGNED_CHANGES_VERSION and latest is not None:
+            authorization = AuthorizeRollback(request_id, latest.digest, request.version)
             await self._submit_with_retry(self._random(16), authorization)
         await self._submit_with_retry(request_id, request)
 
