@@ -6,7 +6,6 @@ import os
 import pwd
 import tempfile
 import tomllib
-import traceback
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
@@ -21,7 +20,8 @@ from appliance.cli.peer_check import check_peers
 from appliance.cli.progress import show_progress
 from appliance.cli.row_counts import no_metrics_warning, rounding_report, wrap_warning
 from appliance.cli.start_check import StartCheck
-from appliance.common.errors import ApplianceError, OperatorError, StateError
+from appliance.cli.task_errors import task_errors
+from appliance.common.errors import OperatorError, StateError
 from appliance.common.settings import SCRIPT_TASK
 from appliance.common.study import InitialModel, Study, find_study_error
 from appliance.config.config import Config, load
@@ -32,7 +32,6 @@ from appliance.node.preflight import run_preflight
 from appliance.operator.views import NetworkView
 from appliance.scaffold.from_code import script_digest
 from appliance.site.client import INSTALLED
-from appliance.trainer.import_errors import describe_import_error
 from appliance.trainer.privacy.restore_record import RECORD_NAME
 
 NODE_USER, TRAINER_USER = "p2pfl-node", "p2pfl-trainer"
@@ -57,8 +56,8 @@ _SHARED_CA_NOTE = (
 def check(file: Path, study_file: Path | None, peers: bool, wait_s: int | None) -> None:
     """Validate the node's configuration and files without starting the node.
 
-    With a STUDY file: load this site's data as the study specifies, train on one batch, and print a report. It
-    fails if starting the study would.
+    With a STUDY file: load this site's data as the study specifies, train on one batch or run the analysis, and
+    print a report. It fails if starting the study would.
     """
     if peers and study_file is not None:
         raise click.UsageError("--peers and STUDY are separate checks: run one after the other")
@@ -108,6 +107,8 @@ def _check_study(config: Config, study_file: Path, study: Study, start: StartChe
     """
     warning = trusted_sites_warning(study, len(config.cluster.members))
     suffix = f"\n{warning}" if warning else ""
+    if study.is_analysis:
+        return _check_analysis(config, study_file, study, start) + suffix
     initial, network = read_initial_model(study, study_file.parent), observed_network(config)
     if start is not None:
         initial, origin = start.base_model(study, initial)
@@ -130,6 +131,29 @@ def _check_study(config: Config, study_file: Path, study: Study, start: StartChe
         with show_progress("loading the data, and training on one batch"):
             return _dry_run(config, study, initial, network, start)
 
+    return _run_as_trainer(config, study_file, study, start, dry_run) + suffix
+
+
+def _check_analysis(config: Config, study_file: Path, study: Study, start: StartCheck | None) -> str:
+    if not study.includes(config.node) or importlib.util.find_spec("pyarrow") is None:
+        if start is not None:
+            start.validate_study(study)
+        reason = "PyArrow is not installed" if study.includes(config.node) else "this site is not in privacy.sites"
+        return f"{study_file}: the settings are valid; not run, because {reason}"
+
+    def dry_run() -> str:
+        from appliance.cli.analysis_check import dry_run_analysis  # noqa: PLC0415 - only analyses need it
+
+        with show_progress("loading the data, and running the analysis"):
+            report = dry_run_analysis(config, study)
+        return "\n".join(row for heading, lines in report.items() for row in _report_rows(heading, lines))
+
+    return _run_as_trainer(config, study_file, study, start, dry_run)
+
+
+def _run_as_trainer(
+    config: Config, study_file: Path, study: Study, start: StartCheck | None, dry_run: Callable[[], str]
+) -> str:
     try:
         report = _run_as_service(TRAINER_USER, config, dry_run)
     except OperatorError as error:
@@ -138,7 +162,7 @@ def _check_study(config: Config, study_file: Path, study: Study, start: StartChe
         raise OperatorError(f"{error}; {_repin_hint(study, study_file)}") from None
     if start is not None:  # last, so that a task can be debugged on a cluster that is too small for the study
         start.validate_study(study)
-    return f"{study_file}: this site can run the study {study.name}\n{report}{suffix}"
+    return f"{study_file}: this site can run the study {study.name}\n{report}"
 
 
 def _check_script_pin(study: Study, study_file: Path) -> None:
@@ -196,7 +220,10 @@ def _dry_run(
     from appliance.trainer.study_session import create_trainer  # noqa: PLC0415 - imports PyTorch (slow)
 
     code_dir = config.studies.code
-    with tempfile.TemporaryDirectory(prefix="p2pfl-node.check.") as cache:
+    with (
+        tempfile.TemporaryDirectory(prefix="p2pfl-node.check.") as cache,
+        task_errors(f"the task {study.task.name} fails with this site's data", code_dir),
+    ):
         try:
             _copy_privacy_ledger(config, study, Path(cache))
             trainer = create_trainer(study, config.data, config.trainer, Path(cache), code_dir, node=config.node)
@@ -215,13 +242,6 @@ def _dry_run(
             return "\n".join(filter(None, lines))
         except StateError as error:  # the operator must find the ledger, not its copy
             raise OperatorError(str(error).replace(f"{cache}/privacy", f"{trainer_dir(config)}/privacy")) from None
-        except ApplianceError:
-            raise
-        except ImportError as error:
-            raise OperatorError(describe_import_error(error)) from None
-        except (Exception, SystemExit) as error:  # a plug-in may raise anything
-            detail = f"{type(error).__name__}: {str(error).partition(chr(10))[0]}{_error_location(error, code_dir)}"
-            raise OperatorError(f"the task {study.task.name} fails with this site's data: {detail}") from None
 
 
 def _copy_privacy_ledger(config: Config, study: Study, directory: Path) -> None:
@@ -236,11 +256,3 @@ def _copy_privacy_ledger(config: Config, study: Study, directory: Path) -> None:
 
 def _report_rows(heading: str, lines: Iterable[str]) -> list[str]:
     return [f"  {'' if index else heading:12}{wrap_warning(text, ' ' * 14)}" for index, text in enumerate(lines)]
-
-
-def _error_location(error: BaseException, code_dir: Path | None) -> str:
-    """Return the file and line of the innermost frame in the site's own code, or "" if there is none."""
-    for frame in reversed(traceback.extract_tb(error.__traceback__)):
-        if code_dir and code_dir in Path(frame.filename).parents:
-            return f" ({Path(frame.filename).name}, line {frame.lineno})"
-    return ""

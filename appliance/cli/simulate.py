@@ -1,4 +1,4 @@
-"""``p2pfl-node simulate``: trains a study on simulated sites, without nodes or a network."""
+"""``p2pfl-node simulate``: runs a study on simulated sites, without nodes or a network."""
 
 import contextlib
 import tempfile
@@ -9,6 +9,7 @@ from typing import Literal, cast, get_args
 
 import click
 import msgspec
+from click.core import ParameterSource
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 from rich.table import Table
@@ -77,10 +78,19 @@ def simulate(
 
     The simulation uses the real task, training and aggregation code, but no nodes and no network. With
     secure aggregation, it also applies a cluster's encoding, norm limits and vote on the best model.
+
+    If STUDY is an analysis, it prints the result, and --plots writes the files of p2pfl-node study result.
     """
     if plots is not None and not is_available():
         raise OperatorError("--plots needs matplotlib: pip install matplotlib")
     study = load_study(study_file)
+    if study.is_analysis:
+        from appliance.cli.analysis_simulation import simulate_analysis  # noqa: PLC0415 - only analyses need it
+
+        _validate_analysis_flags(data, sites, {"--alpha": alpha, "--rounds": rounds, "--strategy": strategies})
+        files = dict(zip(_site_names(data), (path for _, path in data if path), strict=True))
+        simulate_analysis(study, files, sites, code, plots)
+        return
     if study.is_evaluation_only and not rounds:
         raise OperatorError("rounds.last is 0, so this study only evaluates: start it, or pass --rounds to train")
     rounds, sites = rounds or study.rounds.last or DEFAULT_ROUNDS, len(data) if len(data) > 1 else sites
@@ -113,6 +123,18 @@ def simulate(
                 click.echo(textwrap.fill(f"{site}: the global model predicts: {gain.why}", 80, subsequent_indent="  "))
     if plots is not None:
         _write_plots(study, sites, curves, plots, metric)
+
+
+def _validate_analysis_flags(data: Sequence[tuple[str, Path | None]], sites: int, unused: Mapping[str, object]) -> None:
+    for flag in filter(unused.get, unused):
+        raise OperatorError(f"{flag} has no effect on an analysis; remove it")
+    if any(source != "table" for source, _ in data):
+        raise OperatorError("an analysis needs tables; add --data table:FILE, once, or once for each site")
+    if len(set(data)) < len(data):
+        raise OperatorError("--data names the same table twice, so its rows would count twice")
+    is_given = click.get_current_context().get_parameter_source("sites") is not ParameterSource.DEFAULT
+    if is_given and len(data) not in {1, sites}:
+        raise OperatorError(f"--sites has no effect with {len(data)} tables, each of which is one site; remove it")
 
 
 def _describe_events(events: Events, site_names: Mapping[str, str]) -> Iterator[str]:

@@ -18,7 +18,7 @@ BUSY_TRAINER_TIMEOUT_S = 300.0
 """Time without contact after which a busy trainer is reported as missing. The Python client reports every few seconds,
 and other trainers between mini-batches."""
 OTHER_STUDY_TIMEOUT_S, OTHER_WORK_TIMEOUT_S = 60.0, 540.0
-"""How long an initial model waits for a trainer that polls for another study only, or that is busy with other work.
+"""How long an initial model or an analysis waits for a trainer that polls for another study only, or that is busy.
 No training runs meanwhile, and ``study start`` waits for ten minutes."""
 
 _NO_TRAINER_MESSAGE = (
@@ -106,7 +106,7 @@ class WorkQueue:
         if assignment is not None:
             assignment.fraction_done, assignment.problem = fraction_done, problem
             return ""
-        self._fail_unclaimed_initial_model(
+        self._fail_unclaimed_work(
             OTHER_WORK_TIMEOUT_S, "is still busy with earlier work: try again later, or start the study at another site"
         )
         for recent in (self._current, self._previous):
@@ -134,14 +134,18 @@ class WorkQueue:
         if order is not None:
             self._dispatched, self._unclaimed_since = self.current, None
         else:
-            self._fail_unclaimed_initial_model(
+            self._fail_unclaimed_work(
                 OTHER_STUDY_TIMEOUT_S, f"works only for the study {study}: run the new study's program too"
             )
         return order
 
-    def _fail_unclaimed_initial_model(self, timeout_s: float, reason: str) -> None:
+    def _fail_unclaimed_work(self, timeout_s: float, reason: str) -> None:
         current, since = self.current, self._unclaimed_since
-        if current and current.order.kind == "first" and since is not None and self._clock() > since + timeout_s:
+        if current is None or since is None or self._clock() <= since + timeout_s:
+            return
+        if current.order.study.is_analysis:
+            current.fail("this site's training program serves another study; an analysis needs p2pfl-node trainer")
+        elif current.order.kind == "first":
             current.fail(f"this site's training program {reason}")
 
     def _matching_order(self, study: StudyName | None) -> WorkOrder | None:

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from appliance.analysis.interface import Analysis
+from appliance.analysis.statistics.options import VERSION, parse_options
 from appliance.common.errors import OperatorError
 from appliance.common.settings import Data, TaskSettings
 from appliance.trainer import task_code
@@ -45,16 +46,17 @@ def load_rows(task: TaskSettings, data: Data) -> "TableRows":
 
     if task.name != task_code.STATISTICS:
         return TableRows(data)
-    from appliance.analysis.statistics.options import parse_options  # noqa: PLC0415 - TEMP
-
     options = parse_options(task.options)
-    return TableRows(data, [*options.numbers, *options.categories])
+    rows = TableRows(data, [*options.numbers, *options.categories])
+    for column in options.numbers:  # a bad value is an error before the first sum, while the file may still change
+        rows.numbers(column)
+    for column, values in options.categories.items():
+        rows.categories(column, values)
+    return rows
 
 
 def analysis_fingerprint(task: TaskSettings) -> str:
     """Return what must match at all sites besides the study: the version of a built-in analysis."""
     if task.name != task_code.STATISTICS:
         return f"{task.name} ({(task.code or '').removeprefix('sha256:')[:12]})"
-    from appliance.analysis.statistics.options import VERSION  # noqa: PLC0415 - TEMP
-
     return f"{task.name} {VERSION}"

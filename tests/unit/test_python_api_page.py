@@ -3,6 +3,7 @@
 import inspect
 import re
 from pathlib import Path
+from typing import Protocol
 
 import pytest
 
@@ -28,7 +29,7 @@ def _documented(page):
 def _signature(function):
     parameters = inspect.signature(function).parameters.values()
     plain = [each.replace(annotation=inspect.Parameter.empty) for each in parameters if each.name != "self"]
-    return str(inspect.Signature(plain))
+    return str(inspect.Signature(plain)).replace("<factory>", "{}")  # msgspec copies an empty default
 
 
 def _members(cls):
@@ -43,7 +44,8 @@ def _public_api():
     for name in p2pfl_node.__all__:
         value = getattr(p2pfl_node, name)
         is_error = inspect.isclass(value) and issubclass(value, Exception)
-        yield name + (_signature(value) if callable(value) and not is_error and name not in RESTRICTED_MEMBERS else "")
+        is_called = callable(value) and not is_error and Protocol not in getattr(value, "__bases__", ())
+        yield name + (_signature(value) if is_called and name not in RESTRICTED_MEMBERS else "")
         if inspect.isclass(value):
             yield from (f"{name}.{member}" for member in _members(value))
 

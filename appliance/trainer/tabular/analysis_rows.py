@@ -32,7 +32,6 @@ class TableRows:
 
     Attributes:
         column_digests: the SHA-256 of each array that was returned, by what was asked for.
-        missing: the number of missing values in each column that was returned.
     """
 
     def __init__(self, data: Data, columns: Collection[str] | None = None) -> None:
@@ -55,7 +54,7 @@ class TableRows:
 
     def _select(self, indices: NDArray[np.int64]) -> Self:
         self._indices = indices
-        self.column_digests, self.missing = dict[str, str](), dict[str, int]()
+        self.column_digests, self._missing = dict[str, str](), dict[str, int]()
         return self
 
     def split(self, shards: int, seed: int = 0) -> list[Self]:
@@ -83,17 +82,25 @@ class TableRows:
         main, *others = self._tables
         return [*main.warnings, *(f"{text} (in {table.file.path})" for table in others for text in table.warnings)]
 
+    @property
+    def report(self) -> list[str]:
+        """The warnings, then a line for each column that was read so far."""
+        return self.warnings + [
+            f"{escape_unprintable(column)}: {self.count - missing} values" + f", {missing} missing" * bool(missing)
+            for column, missing in self._missing.items()
+        ]
+
     def numbers(self, column: str) -> NDArray[np.float64]:
         """See ``Rows``. A date is a number of days since 1970."""
         array = self._read(repr(column), lambda table: table.numbers(column))
-        self.missing[column] = int(np.isnan(array).sum())
+        self._missing[column] = int(np.isnan(array).sum())
         return array
 
     def categories(self, column: str, values: Sequence[Category]) -> NDArray[np.int64]:
         """See ``Rows``."""
         listed = [*map(str, values)]
         array = self._read(f"{column!r} as {listed!r}", lambda table: table.categories(column, listed))
-        self.missing[column] = int((array == MISSING).sum())
+        self._missing[column] = int((array == MISSING).sum())
         return array
 
     def _read(self, key: str, read: Callable[["_ExactTable"], NDArray[Any]]) -> NDArray[Any]:
@@ -121,6 +128,11 @@ class _ExactTable(Table):
 
     def _select_rows(self, *, keep_empty: bool) -> None:  # noqa: ARG002 - an empty row is never a case
         super()._select_rows(keep_empty=False)
+        first = int(self.is_data.argmax())
+        cells = self.file.cells([first])[first]
+        if len(cells) > 1 and "-" in cells and set(cells) <= {"", "-"}:  # it would count as a case without values
+            self.is_data[first], self.num_rows = False, self.num_rows - 1
+            self.file.warn_left_out("as a row of units", [(self.file.positions([first])[0], cells)])
 
     @property
     def has_changed(self) -> bool:

@@ -10,11 +10,13 @@ from numpy.typing import NDArray
 from appliance.common.errors import OperatorError
 from appliance.common.settings import Data, TaskSettings
 from appliance.common.text_sanitizing import escape_unprintable
+from appliance.trainer.analysis_loader import load_rows
 from appliance.trainer.tabular.column_mapping import ColumnMapping, truncate_value, value_mapping_hint
 from appliance.trainer.tabular.feature_encoder import read_table
 from appliance.trainer.tabular.options import Options, parse_options
 from appliance.trainer.tabular.table import Table
 from appliance.trainer.tabular.value_matching import is_missing, normalize_value
+from appliance.trainer.task_code import STATISTICS
 
 _MAX_EXAMPLES = 3
 _MAX_LINES = 20
@@ -137,13 +139,15 @@ def _class_like_target_warning(table: Table, options: Options) -> list[str]:
 
 
 def match_report(task: TaskSettings, data: Data | None) -> list[str]:
-    """Check this site's table against a study, and return the report's lines; empty unless the task is tabular.
+    """Check this site's table against a study, and return the report's lines; empty for a plug-in.
 
     Reads the whole table.
     """
-    if task.name != "tabular" or data is None or data.path is None:
+    if task.name not in {"tabular", STATISTICS} or data is None or data.path is None:
         return []
     try:
+        if task.name == STATISTICS:
+            return load_rows(task, data).report
         options = parse_options(task.options)
         return format_report(read_table(data.path, options, ColumnMapping(data)), options)
     except OperatorError as error:

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from appliance.common.errors import OperatorError
 from appliance.common.metrics import without_internal_metrics
-from appliance.common.settings import Rounds
+from appliance.common.settings import Rounds, TaskSettings
 from appliance.common.study import Study
 from appliance.site import Site, connection, server, work_loop, work_queue
 from appliance.site.client import RoundOverError
@@ -19,6 +19,7 @@ from tests.process.waiting import until
 from tests.unit.site.server import Node
 
 METRICS = {"loss": 1.0, "dice": 0.5}
+ANALYSIS = Study("a", task=TaskSettings("statistics", kind="analysis"))
 
 
 class Clock:
@@ -227,6 +228,29 @@ def test_silent_trainer_is_not_missing_while_a_study_waits_for_it(node, site, cl
     work.progress(0.5)
     with pytest.raises(OperatorError, match="busy"):
         node.wait_for_result(first)
+
+
+@pytest.mark.parametrize("kind", ["first", "analyze"])
+@pytest.mark.parametrize("is_loop", [True, False])
+def test_program_fails_the_work_of_an_analysis_and_goes_on(node, site, loop, kind, is_loop):
+    analysis = node.assign(replace(order(node, kind), study=ANALYSIS))
+    with ThreadPoolExecutor(1) as pool:
+        work = pool.submit(next, loop if is_loop else site.work(first=weights(0)))
+        try:
+            with pytest.raises(OperatorError, match="built-in trainer"):
+                node.wait_for_result(analysis, 10)
+        finally:
+            node.assign(order(node))
+        assert work.result(10).kind == "train"
+
+
+def test_analysis_does_not_wait_for_a_program_of_another_study(node, site, clock):
+    analysis = node.assign(replace(order(node, "analyze"), study=ANALYSIS))
+    until(lambda: node.queue.current is analysis, "the work is queued")
+    clock.now += work_queue.OTHER_STUDY_TIMEOUT_S + 1
+    assert site.ask("GET", "/v1/work?study=digits") == b""
+    with pytest.raises(OperatorError, match="p2pfl-node trainer"):
+        node.wait_for_result(analysis, 10)
 
 
 def test_study_does_not_wait_for_a_program_of_another_study(node, site, clock):

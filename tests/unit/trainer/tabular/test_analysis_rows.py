@@ -52,7 +52,7 @@ def test_every_format_gives_the_same_float64_values(tmp_path, form):
 @pytest.mark.parametrize("asked", [None, ["x"], ["x", "y"]])
 def test_decimal_mark_and_rows_do_not_depend_on_the_columns_asked_for(read, asked):
     lines = "".join(f"p{n};{n},125;{n},5\n" for n in range(1, 9))
-    rows = read(f"id;x;y\n{lines};;\nq;;0\nTotal;37;40\n", asked)
+    rows = read(f"id;x;y\n;-;-\n{lines};;\nq;;0\nTotal;37;40\n", asked)
     np.testing.assert_array_equal(rows.numbers("x"), [*np.arange(1, 9) + 0.125, np.nan])
     assert any("totals" in text for text in rows.warnings)
 

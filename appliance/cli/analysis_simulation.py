@@ -1,0 +1,47 @@
+"""The part of ``p2pfl-node simulate`` that runs an analysis."""
+
+from collections.abc import Mapping
+from pathlib import Path
+
+import click
+
+from appliance.analysis.run import run_locally
+from appliance.cli.progress import show_progress
+from appliance.cli.result_files import write_result
+from appliance.cli.result_tables import print_tables
+from appliance.cli.row_counts import wrap_warning
+from appliance.cli.task_errors import task_errors
+from appliance.common.errors import OperatorError
+from appliance.common.settings import Data
+from appliance.common.study import Study
+from appliance.common.text_sanitizing import escape_unprintable
+from appliance.operator.results import build_result
+from appliance.trainer.analysis_loader import load_analysis, load_rows
+
+
+def simulate_analysis(
+    study: Study, files: Mapping[str, Path], shards: int, code: Path | None, folder: Path | None
+) -> None:
+    """Print the result, and write it to ``folder`` if given. Raises OperatorError, also if only one table has failed.
+
+    Args:
+        files: each site's table by its name, or one table to divide into ``shards``.
+    """
+    task, summary = study.task, f"the analysis {study.task.name} fails"
+    with task_errors(summary, code), show_progress("running the analysis"):
+        analysis = load_analysis(task, code)
+        sites = tables = {name: load_rows(task, Data("table", path)) for name, path in files.items()}
+        if len(tables) == 1:
+            sites = {f"site{number}": rows for number, rows in enumerate(next(iter(tables.values())).split(shards))}
+        transcript, error = run_locally(analysis, task.options, sites)
+    for name, rows in tables.items():
+        for text in rows.warnings:
+            click.echo(wrap_warning(escape_unprintable(text.replace(": ", f": {name}: ", 1))), err=True)
+    result = build_result(study.name, sites, len(transcript.sums), transcript.result or b"{}", error)
+    origin = "one for each table" if len(tables) > 1 else "random shards of one table"
+    click.echo(f"{study.name} on {len(sites)} simulated sites ({origin}), in {result.sums} sums\n")
+    print_tables(result.tables, result.sites)
+    if folder is not None:
+        write_result(result, folder)
+    if error:
+        raise OperatorError(f"{summary}: {error}")
