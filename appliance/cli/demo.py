@@ -28,10 +28,11 @@ LOG_LINES_ON_FAILURE = 8
 @click.command(short_help="Demonstrate leader failover on a local cluster.")
 @click.option(
     "--story",
-    type=click.Choice(["kill", "fraud"]),
+    type=click.Choice(["kill", "fraud", "survival"]),
     default="kill",
     show_default=True,
-    help="Scenario. kill: leader failover. fraud: five banks train a fraud detector together.",
+    help="Scenario. kill: leader failover. fraud: five banks train a fraud detector together. survival: five "
+    "hospitals fit a Cox model together.",
 )
 @click.option("--stay", is_flag=True, help="Interactive mode: kill the leader from a browser. Stop with Ctrl-C.")
 @click.option("--nodes", type=click.IntRange(min=MIN_NODES), default=5, show_default=True, help="Number of nodes.")
@@ -49,6 +50,10 @@ def demo(*, story: str, stay: bool, nodes: int, rounds: int, data: tuple[str, Pa
     if story == "fraud":
         with _working_directory(keep) as folder, exit_on_interrupt():
             _run_fraud_demo(console, folder)
+        return
+    if story == "survival":
+        with _working_directory(keep) as folder, exit_on_interrupt():
+            _run_survival_demo(console, folder, is_kept=keep is not None)
         return
     with _working_directory(keep) as folder, exit_on_interrupt():
         files = create_cluster(folder / "cluster", demo_plan(nodes, mnist_path, interactive=stay))
@@ -79,6 +84,29 @@ def _run_fraud_demo(console: Console, folder: Path) -> None:
     console.print(
         scenario.comparison_table(local_scores, 0.0 if final_metrics is None else final_metrics.f1 or 0.0, pooled_score)
     )
+
+
+def _run_survival_demo(console: Console, folder: Path, *, is_kept: bool) -> None:
+    from appliance.cli.result_files import write_result  # noqa: PLC0415 - the other stories need none of these
+    from appliance.cli.result_tables import print_tables  # noqa: PLC0415 - as above
+    from appliance.local.survival import patients, scenario  # noqa: PLC0415 - as above
+
+    echo = functools.partial(console.print, highlight=False, markup=False)
+    hospitals = [patients.generate_patients(number) for number in range(len(patients.HOSPITALS))]
+    sizes = ", ".join(str(hospital.patients) for hospital in patients.HOSPITALS)
+    echo(f"Five hospitals with invented cancer patients: {sizes}.")
+    echo("Each runs a node. No row leaves a hospital; members see only totals of all five.\n")
+    result = scenario.analyze_federated(folder, hospitals, echo)
+    cox, curves = result.tables["cox"], result.tables["survival"]
+    echo()
+    print_tables({"cox": cox}, result.sites)
+    echo("", *scenario.draw_curves(curves), sep="\n")
+    echo("\nOnly a demo can pool the rows. For comparison, a separate computation on them:\n")
+    echo(scenario.cox_comparison(cox, hospitals), "", scenario.survival_comparison(curves, hospitals))
+    if is_kept:
+        write_result(result, folder / "result")
+    else:
+        echo("To keep the tables and plots as files, add --keep FOLDER.")
 
 
 def _run_interactive(console: Console, cluster: LocalCluster) -> None:
