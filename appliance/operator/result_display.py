@@ -143,8 +143,9 @@ def _survival(shown: DisplayTable, table: ResultTable, rows: list[_Row]) -> Disp
 def _summary(shown: DisplayTable, table: ResultTable, rows: list[_Row]) -> DisplayTable:
     """Return a "Table 1": one column for each group."""
     groups = list(dict.fromkeys(row["group"] for row in rows))
-    if len({(row["variable"], row["level"], row["group"], row["missing"] is None) for row in rows}) < len(rows):
-        raise ValueError("several rows would share a cell")
+    keys = {(row["variable"], row["level"], row["missing"] is None, row["group"]) for row in rows}
+    if not len(rows) == len(keys) >= len(groups) * len({key[:2] for key in keys}):
+        raise ValueError("the rows do not fill each cell once")
     variables: dict[str, dict[tuple[str, bool], dict[object, str]]] = {}
     sizes = {}
     for row in rows:

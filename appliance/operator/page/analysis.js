@@ -44,7 +44,7 @@ function forestChart({ measure, is_log, low, high, ticks, terms }) {
     h(
       "li",
       {},
-      name,
+      h("span", {}, name),
       h(
         "svg",
         { "aria-hidden": "true" },
