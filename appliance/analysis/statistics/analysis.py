@@ -73,7 +73,7 @@ def _publish(table: ResultTable, analysis: Method, cohort: Cohort) -> ResultTabl
     shown: int | str = show_count(left_out) if left_out else 0
     if is_few(cohort.dropped) and left_out > cohort.dropped:
         shown = HIDDEN
-    if "events" in details and analysis.columns[1 if isinstance(analysis, Cox) else 0] in cohort.revealing:
+    if "events" in details and details.get("event", details.get("outcome")) in cohort.revealing:
         details["events"] = HIDDEN
     if cohort.dropped:
         details["note"] = (

@@ -8,7 +8,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from appliance.analysis.interface import MISSING, Rows, Sums
-from appliance.analysis.statistics.options import Cox, Glm, Logistic, Options, Poisson, Range, Summary, Survival
+from appliance.analysis.statistics.options import Cox, Options, Poisson, Range, Summary, Survival
 from appliance.analysis.statistics.suppression import is_few
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
@@ -83,7 +83,7 @@ class Cohort:
 def select_rows(rows: Rows, options: Options) -> Sums[Cohort]:
     """Apply ``where``. Drop the incomplete rows if they are few, and likewise those that lack a summary's group."""
     columns = _read_columns(rows, options)
-    grouping = sorted({each.by for each in options.analyses if isinstance(each, Summary) and each.by})
+    grouping = options.summary_groupings
     lacking = [(~columns.has_values([by])).sum() for by in grouping]
     (totals,) = yield [np.array([len(columns), columns.is_complete.sum(), *lacking])]
     selected, complete, *lacking = totals.tolist()
@@ -102,11 +102,7 @@ def settle_cohort(cohort: Cohort) -> Sums[Cohort]:
         return cohort
     options = cohort.columns.options
     incomplete = cohort.columns.subset(~cohort.columns.is_complete)
-    shared = shared_sums(options)
-    outcomes = sorted(
-        {each.event for each in options.analyses if isinstance(each, Cox)}
-        | {each.outcome for each in options.analyses if isinstance(each, Logistic)}
-    )
+    shared, outcomes = options.shared_sums, options.shared_outcomes
     if not shared and not outcomes:
         return cohort
     totals = yield [
@@ -118,20 +114,6 @@ def settle_cohort(cohort: Cohort) -> Sums[Cohort]:
         return cohort.only_complete()
     revealing = (outcome for outcome, few in zip(outcomes, has_few[len(shared) :], strict=True) if few)
     return replace(cohort, revealing=frozenset(revealing))
-
-
-def shared_sums(options: Options) -> list[tuple[str, str | None]]:
-    """Return each number that both a summary and a regression sum, with the grouping that they have in common."""
-    shared = {
-        (column, summary.by if summary.by in model.columns else None): None
-        for summary in options.analyses
-        if isinstance(summary, Summary)
-        for model in options.analyses
-        if isinstance(model, Glm)
-        for column in model.columns
-        if column in options.numbers
-    }
-    return list(shared)
 
 
 def _read_columns(rows: Rows, options: Options) -> Columns:

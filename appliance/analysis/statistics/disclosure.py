@@ -3,7 +3,6 @@
 from appliance.analysis.statistics.options import (
     MIN_COMBINATION_ROWS,
     MIN_ROWS,
-    Count,
     Cox,
     Glm,
     Linear,
@@ -33,53 +32,65 @@ def describe_where(options: Options) -> str:
 
 def describe_totals(options: Options) -> list[str]:
     """List the totals over all sites that every member sees: first by table, then what they can disclose."""
-    lines = ["Rows: the numbers of selected rows, of those that lack a group, and of the complete ones."]
-    lines += [f"{each.name}: {_describe_method(each, options)}" for each in options.analyses]
-    lines.append(
-        f"Members see all these counts exactly, also counts of 1. Only the result hides those below {MIN_ROWS}."
-    )
+    lines = [
+        _describe_cohort(options),
+        *(f"{each.name}: {_describe_method(each, options)}" for each in options.analyses),
+    ]
+    lines.append(f"Members see all counts exactly, also counts of 1. Only the result hides those below {MIN_ROWS}.")
     return [escape_unprintable(line) for line in (*lines, *_describe_risks(options))]
 
 
+def _describe_cohort(options: Options) -> str:
+    text = "Rows: the number of selected rows"
+    if grouping := options.summary_groupings:
+        text += f", and of those without a value in {' and in '.join(grouping)}"
+    if not options.model_columns:
+        return f"{text}."
+    text += f". The number of complete rows, which have {', '.join(options.model_columns)}; models use only these."
+    counts = [f"of rows that have {column}{f' for each {by}' if by else ''}" for column, by in options.shared_sums]
+    counts += [f"of each value of {outcome}" for outcome in options.shared_outcomes]
+    return f"{text} Among the incomplete rows, the counts {', '.join(counts)}." if counts else text
+
+
 def _describe_method(analysis: Method, options: Options) -> str:
-    by = getattr(analysis, "by", None)
-    groups = f" for each value of {by}" if by else ""
-    if isinstance(analysis, Count):
-        return f"the number of rows{groups}."
-    if isinstance(analysis, Survival):
-        return (
-            f"the number of rows{groups}, in all and among the complete rows. Then their numbers of events "
-            f"({analysis.event}) and of censored rows in each step of {analysis.step:g} in {analysis.time}, up to "
-            f"{analysis.until:g}, and the number of later rows."
-        )
     if isinstance(analysis, Glm | Cox):
         return _describe_regression(analysis)
-    parts = [f"the number of rows{groups}."]
-    if categories := [column for column in options.categories if column != by]:
-        parts.append(f"Among them, the counts of each value and of missing values of {', '.join(categories)}.")
-    if options.numbers:
+    by = getattr(analysis, "by", None)
+    parts = [f"the number of rows{f' for each value of {by}' if by else ''}."]
+    if isinstance(analysis, Survival):
         parts.append(
-            f"For {', '.join(options.numbers)}{', in all and in each group' if by else ''}: the counts of values (also "
-            "among incomplete rows), of zeros and of ones; the sum and the sum of squares; and the counts below 64 "
-            "limits around each quartile, at each of 7 ever finer scales."
+            f"Among them, the numbers of events ({analysis.event}) and of censored rows in each step of "
+            f"{analysis.step:.10g} in {analysis.time}, up to {analysis.until:.10g}."
+        )
+    if isinstance(analysis, Summary) and (categories := [column for column in options.categories if column != by]):
+        parts.append(f"Among them, the count of each value of {', '.join(categories)}.")
+    if isinstance(analysis, Summary) and options.numbers:
+        parts.append(
+            f"For {', '.join(options.numbers)}{', in all and in each group' if by else ''}: the counts of values, of "
+            "zeros and of ones; the sum and the sum of squares; and the counts below 63 limits around each quartile, "
+            "at each of 7 ever finer scales."
         )
     return " ".join(parts)
 
 
 def _describe_regression(analysis: Glm | Cox) -> str:
     outcome = analysis.event if isinstance(analysis, Cox) else analysis.outcome
-    text = (
-        f"for {', '.join([outcome, *analysis.terms])}: the counts of each category value (of 0 and 1, for a number), "
-    )
-    text += "alone and in pairs"
-    if isinstance(analysis, Cox | Logistic):
-        text += ", and the events among incomplete rows"
+    parts = [
+        f"for {', '.join([outcome, *analysis.terms])}: the count of each category value (for a number: of 0 and of "
+        "1), alone and in pairs."
+    ]
     if isinstance(analysis, Glm):
-        text += "; the sum of the outcome and the number of sites with rows" if analysis.by_site else "; each sum"
+        by_site = f"The sum of {outcome}, and the number of sites that have rows."
+        parts.append(by_site if analysis.by_site else "The sum of each column.")
     if isinstance(analysis, Linear):
-        return f"{text}. Then the sums of squares and of products of all pairs, and the residual sum of squares."
-    text += ". Then, in each iteration, the log-likelihood, its gradient and the information matrix."
-    return text + (f" Nothing is summed for a single value of {analysis.time}." if isinstance(analysis, Cox) else "")
+        parts.append("The sums of squares and of products of all pairs, also with the residuals.")
+    else:
+        parts.append("In each iteration, the log-likelihood, its gradient and the information matrix.")
+    if isinstance(analysis, Poisson):
+        parts.append(f"For large counts, also the sums of a regression of log({outcome}), weighted by {outcome}.")
+    if isinstance(analysis, Cox):
+        parts.append(f"Nothing is summed for a single value of {analysis.time}.")
+    return " ".join(parts)
 
 
 def _describe_risks(options: Options) -> list[str]:
@@ -110,8 +121,8 @@ def _describe_risks(options: Options) -> list[str]:
         ),
         (
             summaries + names(Glm, Cox),
-            f"no group of fewer than {MIN_ROWS} rows is summed. But groups of different columns can differ in fewer "
-            "rows, and so can their sums; this is checked only for pairs of values within one regression.",
+            f"groups of different columns can differ in fewer than {MIN_ROWS} rows, and the difference of their sums is "
+            "then a sum over these rows. This is checked only for pairs of category values within one regression.",
         ),
     ]
     return [f"Risk in {', '.join(tables)}: {risk}" for tables, risk in risks if tables]

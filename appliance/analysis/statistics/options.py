@@ -131,6 +131,32 @@ class Options(Struct, frozen=True):
             {name for each in self.analyses if isinstance(each, Glm | Cox | Survival) for name in each.columns}
         )
 
+    @property
+    def summary_groupings(self) -> list[str]:
+        return sorted({each.by for each in self.analyses if isinstance(each, Summary) and each.by})
+
+    @property
+    def shared_sums(self) -> list[tuple[str, str | None]]:
+        """Each number that both a summary and a regression sum, with the grouping that they have in common."""
+        summaries = [each for each in self.analyses if isinstance(each, Summary)]
+        shared = (
+            (column, summary.by if summary.by in model.columns else None)
+            for model in self.analyses
+            if isinstance(model, Glm)
+            for column in model.columns
+            if column in self.numbers
+            for summary in summaries
+        )
+        return list(dict.fromkeys(shared))
+
+    @property
+    def shared_outcomes(self) -> list[str]:
+        """The outcomes whose events a regression counts, if a count or a summary may count them too."""
+        if not any(isinstance(each, Count | Summary) for each in self.analyses):
+            return []
+        events = {each.event for each in self.analyses if isinstance(each, Cox)}
+        return sorted(events | {each.outcome for each in self.analyses if isinstance(each, Logistic)})
+
 
 def format_value(value: Value) -> str:
     """Format a value as in a study file, without quotes."""
