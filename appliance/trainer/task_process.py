@@ -28,7 +28,7 @@ from appliance.trainer.cpu_priority import set_background_priority
 from appliance.trainer.import_errors import describe_import_error
 from appliance.trainer.personalization.background_training import BackgroundTrainer
 from appliance.trainer.residuals import residual_bins
-from appliance.trainer.study_session import Session
+from appliance.trainer.study_session import REPORT_INTERVAL_S, Session
 from appliance.trainer.trainer import Trainer, TrainingResult
 
 _HEADER = struct.Struct("=Qqi")
@@ -89,7 +89,6 @@ class SharedStatus:
 
 _OOM_SCORE_ADJ = "1000"
 """Makes the task process the OOM killer's first choice (proc(5), oom_score_adj)."""
-ANALYSIS_REPORT_INTERVAL_S = 1.0
 
 SessionFactory = Callable[[Study], Session | AnalysisSession]
 
@@ -264,7 +263,7 @@ class _Worker:
 
         def report() -> None:
             with Site(self._socket) as site:
-                while not done.wait(ANALYSIS_REPORT_INTERVAL_S):
+                while not done.wait(REPORT_INTERVAL_S):
                     try:
                         ending = self._report_progress(Work(site, work.order), study, 0.0, "")
                     except OperatorError as error:
