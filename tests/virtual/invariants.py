@@ -165,6 +165,9 @@ class Invariants:
         if sites is not masked_sum.members and studies.protocol >= EXACT_ROUNDS_VERSION:
             voters = self._voters.get(max((each for each in self._voters if each < index), default=-1), sites)
             sites = tuple(site for site in sites if site in voters and state.approvals.get(site) is not False)
+        if state.study.is_analysis:
+            sites = self._sum_members.setdefault((state.started_by, state.started_at, ""), masked_sum.members)
+            assert sites == masked_sum.members, "an analysis has sums over different sites"
         trainers = state.study.training_sites(masked_sum.members)
         assert len(trainers) >= state.study.privacy.min_updates, f"invariant 13: only {trainers} train in a sum"
         assert sites == masked_sum.members or state.study.privacy.trusted_sites, f"two sums on {masked_sum.base}"
@@ -202,7 +205,7 @@ class Invariants:
             rounds, min_updates = state.study.rounds, state.study.aggregation.min_updates
             majority = self._majority_at_sum.get(model.roster, self._cluster.majority)
             majority -= (len(state.study.validation_sites) + 1) // 2
-            quorum = max(rounds.quorum or majority, min_updates)
+            quorum = len(state.fixed_sites) or max(rounds.quorum or majority, min_updates)
             assert model.updates >= quorum, f"round {model.round} closed with {model.updates} updates of {quorum}"
         else:
             assert model.digest == state.initial.digest, "the study starts with the wrong initial model"

@@ -9,9 +9,18 @@ from msgspec.structs import replace
 
 from appliance.common.ids import compute_digest
 from appliance.common.members import Anchor, MemberRecord
-from appliance.common.model_metadata import ClassResults, GlobalModel, MaskedSum, Metrics, RoundTimes, SiteReport
-from appliance.common.settings import Privacy, Rounds
+from appliance.common.model_metadata import (
+    AnalysisSum,
+    ClassResults,
+    GlobalModel,
+    MaskedSum,
+    Metrics,
+    RoundTimes,
+    SiteReport,
+)
+from appliance.common.settings import Privacy, Rounds, TaskSettings
 from appliance.common.study import InitialModel, Study
+from appliance.common.transcript import Question, Transcript
 from appliance.protocol.operator_requests import (
     AcceptAnchors,
     AcceptProtocol,
@@ -75,6 +84,7 @@ def apply(studies, value):
     apply_by_type = {
         CommittedChange: studies.apply_change,
         MaskedSum: studies.apply_masked_sum,
+        AnalysisSum: studies.apply_masked_sum,
         GlobalModel: studies.apply_model,
     }
     assert apply_by_type[type(decoded)](decoded)
@@ -172,7 +182,9 @@ def masked(sum_cohort, **changes):
         4,
         absent,
     )
-    return replace(MaskedSum(*fields, reports=sum_cohort.committed_reports), **changes)
+    return replace(
+        MaskedSum(*fields, reports=sum_cohort.committed_reports).for_question(sum_cohort.question), **changes
+    )
 
 
 def unmasked(round_, **changes):
@@ -235,6 +247,17 @@ VOTED_BACK = rollback(
 BOOTSTRAP = {"protocol": 1, "bootstrap_protocol": 2}
 
 
+ANALYSIS = Study("s", task=TaskSettings("statistics", kind="analysis"), privacy=Privacy("sum"))
+NO_TOTALS, QUESTION = Transcript(ANALYSIS.digest).digest, Question(DIGESTS[7], 3)
+ANALYSIS_STARTED = [signed("a", StartStudy(ANALYSIS, InitialModel(NO_TOTALS))), model(0, digest=NO_TOTALS)]
+ASKING = cohort(study_digest=ANALYSIS.digest, base=NO_TOTALS, members=ALL, encoding=QUESTION)
+ASKING_THREE = replace(ASKING, members=ALL[:3])
+TOTALS = model(1, base=NO_TOTALS, updates=4, roster=ASKING.id, question=QUESTION)
+ANSWERED = {"before": [*ANALYSIS_STARTED, masked(ASKING)], "unmasked": UnmaskResult(ASKING.id, DIGESTS[1], 0, None)}
+SUMMED = [*ANALYSIS_STARTED, masked(ASKING), TOTALS]
+ASKING_AGAIN = cohort(2, study_digest=ANALYSIS.digest, members=ALL[:3], encoding=QUESTION)
+
+
 def by_class(auroc):
     return replace(GOOD, by_class=ClassResults((5, 5), (5, 5), (4, 4), (auroc, auroc)))
 
@@ -264,6 +287,24 @@ MOVED = MemberRecord("other 1 2")
 
 
 CASES = {
+    "sum of an analysis": case(VALID, masked(ASKING), before=ANALYSIS_STARTED, cohort=ASKING),
+    "sum of an analysis without its question": case(
+        INVALID, replace(masked(replace(ASKING, encoding=2)), roster=ASKING.id), before=ANALYSIS_STARTED, cohort=ASKING
+    ),
+    "first sum of an analysis without a member": case(
+        INVALID, masked(ASKING_THREE), before=ANALYSIS_STARTED, cohort=ASKING_THREE
+    ),
+    "later sum of an analysis without a site": case(INVALID, masked(ASKING_AGAIN), before=SUMMED, cohort=ASKING_AGAIN),
+    "totals of an analysis": case(VALID, TOTALS, **ANSWERED),
+    "totals that end an analysis early": case(
+        INVALID, replace(TOTALS, question=replace(QUESTION, is_final=True)), **ANSWERED
+    ),
+    "rollback of an analysis": case(
+        INVALID,
+        replace(rollback(2, 0, request=REQUEST, because=OPERATOR_ROLLBACK_REASON), digest=NO_TOTALS),
+        before=[*SUMMED, signed("c", AuthorizeRollback(REQUEST, ANALYSIS.digest, 0))],
+        stored=[*DIGESTS, NO_TOTALS],
+    ),
     "first entry of a term": case(VALID, Entry(1, 1, "leads", b"a")),
     "first entry that names another leader": case(INVALID, Entry(1, 1, "leads", b"c")),
     "entry of an earlier term": case(INVALID, Entry(1, 0, "leads", b"a")),
