@@ -36,8 +36,11 @@ def resolve_factory(name: str) -> str:
         return _BUILT_IN_FUNCTIONS.get(name, name)
     for entry_point in importlib.metadata.entry_points(group=ENTRY_POINT_GROUP, name=name):
         return entry_point.value
-    available = sorted({*_BUILT_IN_FUNCTIONS, *importlib.metadata.entry_points(group=ENTRY_POINT_GROUP).names})
-    raise OperatorError(f"task.name: there is no task {name}; use one of {', '.join(available)}, or MODULE:FACTORY")
+    available = sorted({*BUILT_IN, *importlib.metadata.entry_points(group=ENTRY_POINT_GROUP).names})
+    raise OperatorError(
+        f"task.name: there is no task {name}; use one of {', '.join(available)}, or MODULE:FACTORY; the built-in "
+        f"analysis is {STATISTICS}"
+    )
 
 
 def code_digest(name: str, code_dir: Path | None) -> Digest | None:
