@@ -136,7 +136,7 @@ def recompute(analysis: Analysis, options: Mapping[str, Any], transcript: Transc
     """Return the result that follows from the totals, without any data. Raises OperatorError."""
     contribution = Run(analysis, EmptyRows(), options).contribute(transcript)
     result = exact_sums.extend_transcript(transcript, contribution.question, contribution.numbers, 1).result
-    if result is None:
+    if result is None or not contribution.question.is_final:
         raise OperatorError("the totals end before the analysis does")
     return result
 

@@ -1,7 +1,7 @@
 """The node's sans-I/O core: drives the studies, the aggregator and the participant from consensus events."""
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 import msgspec
 
@@ -113,6 +113,8 @@ class NodeCore:
         """When ``leader`` last changed: the start of its leadership, or of the time without a leader."""
         self._rejected_attempt: tuple[Term, Round] | None = None
         self.rejections = Rejections()
+        self.analysis_absences: dict[Digest, Mapping[NodeName, Absence]] = {}
+        """For each analysis, by its digest, the absent sites in the latest announcement of its open sum."""
         self.advanced_at = now
         """When this node applied the latest model or masked sum."""
         self._resigning = False
@@ -276,6 +278,10 @@ class NodeCore:
             return list(self.aggregator.on_sum_committed(self._next_plan(now), now))
         # A leader proposes one model at a time: once one is committed, its earlier proposals never will be.
         self._mark_decided(entry.term + 1 if is_own_proposal else entry.term, {model.digest})
+        if model.question is not msgspec.UNSET:
+            self.analysis_absences.pop(model.study_digest or "", None)
+            if model.question.is_final:
+                self.participant.exclude("")
         return [
             *self.aggregator.on_model_committed(model, self._next_plan(now), now),
             *self.participant.on_model_committed(model, now),
@@ -385,6 +391,8 @@ class NodeCore:
             return []  # the study is not committed here yet; the leader repeats the announcement every second
         if (announcement.sealed is None) != (state.study.privacy.exchange == "sum"):
             raise RemoteError(f"round: the announced exchange does not match that of study {announcement.study}")
+        if state.study.is_analysis:
+            self.analysis_absences[state.digest] = announcement.absent
         self.participant.set_study(state.study)
         self.participant.exclude(self.studies.exclusion_reason(announcement.study, self.node))
         trains = state.study.trains_at(self.node)

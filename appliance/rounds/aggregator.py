@@ -6,6 +6,7 @@ from collections.abc import Callable
 from collections.abc import Set as AbstractSet
 from dataclasses import replace
 
+from appliance.common.absence_reasons import ABSENCE_TEXTS, format_names
 from appliance.common.ids import Digest, Monotonic, NodeName, RequestId, Round, Term
 from appliance.common.model_metadata import GlobalModel, RoundTimes
 from appliance.protocol.secagg_messages import Cohort
@@ -130,8 +131,10 @@ class Aggregator:
         if current := self._round_in(AggregatorPhase.COLLECTING):
             if current.plan.study.is_analysis:
                 sites = current.plan.required_cohort(self.membership.members) or ()
-                is_blocked = current.missed_deadlines or any(site in current.absent for site in sites)
-                return "it needs all of its sites" if is_blocked else ""
+                absent = [f"{site} ({ABSENCE_TEXTS[why]})" for site, why in current.absent.items() if site in sites]
+                if absent:
+                    return f"it needs {format_names(absent)}"
+                return "its sum has missed the deadline" if current.missed_deadlines else ""
             if current.plan.first_cohort and current.missed_deadlines and self.membership.lacks_sites(current):
                 return "it needs the sites that were summed on its model before"
             lacks_willing_sites = self.membership.lacks_willing_sites(current, current.received_count, now)
@@ -193,6 +196,8 @@ class Aggregator:
         Call only while ``can_switch_study`` holds, or when the leader's proposal is void because its study was deleted.
         """
         abandons_round = self._current is not None
+        if self._current is not None and self._current.plan.study.is_analysis and self._current.absent:
+            self._rebroadcast_round(now)  # so that every member learns which sites the analysis waits for
         self._set_plan(plan)
         if abandons_round:
             self._rotate_key(now)  # participants that hold receipts under the old key would not resend

@@ -9,6 +9,7 @@ from appliance.common.members import Anchor, MemberRecord
 from appliance.common.model_metadata import GlobalModel, MaskedSum, Metrics, Norms, RoundTimes, SiteReport
 from appliance.common.settings import TaskSettings
 from appliance.common.study import InitialModel, Study
+from appliance.common.transcript import Question
 from appliance.protocol.base import wire_tag
 from appliance.protocol.messages import (
     DirectModelRequest,
@@ -86,6 +87,7 @@ ID = bytes(range(16))
 SECRET = bytes(range(32))
 NAMES = ("node0", "node1", "node2")
 
+QUESTION = Question(DIGEST, 3, is_final=True, error="too few rows")
 REPORTS = {
     "node0": SiteReport(100, Metrics(0.5, 1.0, 50, auroc=0.7), Norms(0.5, 2.0)),
     "node1": SiteReport(7, norms=Norms(0.25)),
@@ -154,6 +156,7 @@ MESSAGES: dict[str, list[Message]] = {
         SelfMaskSeeds(SECRET, b"sealed"),
         Revocations(b"list"),
         UpdateReady(term=3, round=7, report=REPORTS["node0"]),
+        UpdateReady(term=3, round=7, question=QUESTION),
         MaskedRanges(SECRET, b"numbers"),
         Ranges(SECRET, weight=108, levels=bytes([0, 37, 71])),
         ShardStatus(3, 7, SECRET, "node1", is_silent=True),
@@ -226,6 +229,8 @@ MESSAGES: dict[str, list[Message]] = {
         MaskedSum("loans", 7, 3, "node0", DIGEST, SECRET, DIGEST, NAMES, NAMES, 3, reports=REPORTS),
         GlobalModel("loans", 6, 7, 3, "node0", DIGEST, DIGEST, 5, 3, 300, 1.8e9, study_digest=DIGEST, is_better=False),
         GlobalModel("loans", 6, 7, 3, "node0", DIGEST, DIGEST, 5, 3, 300, 1.8e9, 4.0, times=RoundTimes(1.0, 2.5)),
+        GlobalModel("loans", 6, 7, 3, "node0", DIGEST, DIGEST, 5, 3, 0, 1.8e9, question=QUESTION),
+        MaskedSum("loans", 7, 3, "node0", DIGEST, SECRET, DIGEST, NAMES, NAMES, 3, reports={}).for_question(QUESTION),
     ],
 }
 

@@ -135,7 +135,7 @@ async def test_member_outside_the_sites_needs_no_data_and_gets_the_result(tmp_pa
 
 @on_virtual_time
 async def test_analysis_waits_for_every_site_while_training_goes_on(tmp_path):
-    async with with_tables(tmp_path, asks=["node3"], rounds=Rounds(interval_s=0.0, deadline_s=30.0)) as cluster:
+    async with with_tables(tmp_path, asks=["node3"], rounds=Rounds(interval_s=1.0, deadline_s=30.0)) as cluster:
         await start(cluster, "node1", analysis(rounds=SLOW))
         await cluster.run_rounds(3)
         assert not lineage(cluster, "stats")
@@ -151,8 +151,23 @@ async def test_analysis_waits_for_every_site_while_training_goes_on(tmp_path):
 
 
 @on_virtual_time
+async def test_changed_table_is_refused_and_every_member_learns_the_site(tmp_path):
+    async with with_tables(tmp_path, rounds=Rounds(interval_s=10.0)) as cluster:
+        study = analysis(rounds=SLOW)
+        await start(cluster, "node1", study)
+        await cluster.until(lambda: sums(cluster) == 1)
+        write_rows(cluster, "node2", ROWS["node2"][1:])
+        cluster["node2"]._services.trainer.restart()
+        await cluster.until(lambda: cluster.lineage[-1].study == "toy")
+        assert sums(cluster) == 1
+        assert all(node._core.analysis_absences[study.digest] == {"node2": "task"} for node in cluster.up.values())
+        write_rows(cluster, "node2", ROWS["node2"])
+        await assert_exact(cluster)
+
+
+@on_virtual_time
 async def test_analysis_runs_between_rounds_and_keeps_their_interval(tmp_path):
-    rounds = Rounds(interval_s=100.0, deadline_s=60.0)
+    rounds = Rounds(interval_s=30.0, deadline_s=60.0)
     async with with_tables(tmp_path, rounds=rounds, training_s=lambda *_: 4.0) as cluster:
         await cluster.until(lambda: cluster[cluster.leader]._core.participant.phase.name == "TRAINING")
         await start(cluster, min({*SITES} - {cluster.leader}), analysis())
@@ -161,7 +176,7 @@ async def test_analysis_runs_between_rounds_and_keeps_their_interval(tmp_path):
         studies = [model.study for model in cluster.lineage]
         assert studies == ["toy", "toy", *["stats"] * 5, "toy"]
         first, second = (model.committed_at - model.duration_s for model in lineage(cluster, "toy")[1:])
-        assert second - first > 99
+        assert second - first > 29
 
 
 @on_virtual_time

@@ -45,7 +45,8 @@ def test_every_message_type_has_golden_vector() -> None:
     kinds = {wire_tag(kind) for kind in base.Message.__subclasses__()} - {"Asked"}
     requests = {f"Asked {wire_tag(kind)}" for kind in (*get_args(Request), SignedRequest)}
     committed = {f"Committed {wire_tag(kind)}" for kind in (StartStudy, SetApproval, SetStudyState)}
-    assert listed == kinds | requests | committed | {"GlobalModel", "LockedSum", "Demanded", "Part", "ProtocolUpgrade"}
+    entries = {"GlobalModel", "LockedSum", "AnalysisSum", "Demanded", "Part", "ProtocolUpgrade"}
+    assert listed == kinds | requests | committed | entries
 
 
 def test_every_field_of_a_later_protocol_has_golden_vector() -> None:
