@@ -13,7 +13,7 @@ from appliance.common.text_sanitizing import escape_unprintable
 from appliance.operator.result_display import DisplayTable, display_table
 from appliance.operator.results import add_inference
 
-_COLUMN_GAP = 3
+_COLUMN_GAP = 2
 _MIN_WIDTH = 40
 _HEADING_WIDTH, _MAX_WORD_WIDTH = 14, 24
 _MIN_LABEL_WIDTH = 17
@@ -45,17 +45,18 @@ def _blocks(shown: DisplayTable, width: int) -> Iterator[Table | Text]:
     if not shown.headings:
         return
     columns = [[escape_unprintable(cell) for cell in each] for each in zip(shown.headings, *shown.rows, strict=True)]
-    widths = [_column_width(column, width - _MIN_LABEL_WIDTH - 2 * _COLUMN_GAP) for column in columns]
+    widths = [_column_width(column, width - _MIN_LABEL_WIDTH - _COLUMN_GAP) for column in columns]
     label_width = max(map(cell_len, columns[0]))
     groups: list[list[int]] = [[]]
     for index in range(1, len(columns)):
         needed = sum(widths[each] + _COLUMN_GAP for each in (*groups[-1], index))
-        if groups[-1] and needed + min(label_width, _MIN_LABEL_WIDTH) + _COLUMN_GAP > width:
+        if groups[-1] and needed + min(label_width, _MIN_LABEL_WIDTH) > width:
             groups.append([])
         groups[-1].append(index)
     for group in groups:
         block = table()
-        rest = width - _COLUMN_GAP - sum(widths[index] + _COLUMN_GAP for index in group)
+        block.padding, block.pad_edge = (0, _COLUMN_GAP - 1, 0, 0), False  # the divider is one more space
+        rest = width - sum(widths[index] + _COLUMN_GAP for index in group)
         block.add_column(Text(columns[0][0]), width=max(1, min(label_width, rest)), overflow="fold")
         for index in group:
             block.add_column(Text(columns[index][0]), width=widths[index], justify="right", overflow="fold")

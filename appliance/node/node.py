@@ -14,7 +14,7 @@ from appliance.common.members import member_fingerprint
 from appliance.common.settings import Rounds
 from appliance.common.study import Study
 from appliance.common.transcript import Transcript
-from appliance.common.zero_copy import Buffer, read_chunks
+from appliance.common.zero_copy import Buffer
 from appliance.config.cluster_file import ClusterFile, encode_file
 from appliance.config.config import Config
 from appliance.config.reload import merge_reloadable
@@ -312,12 +312,12 @@ class RunningNode:
         digest, error = head.digest, head.question.error if head.question else ""
 
         def read() -> ResultView:
-            content = self._services.models.open(digest)
+            content = self._services.models.get(digest)
             if isinstance(content, Absent):
                 raise OperatorError(
                     f"this node has not received the result of {study} yet; try again shortly, or use another node"
                 )
-            transcript = Transcript.decode(b"".join(read_chunks(content)))
+            transcript = Transcript.decode(content)
             return build_result(study, view.sites, len(transcript.sums), transcript.result or b"{}", error)
 
         return await asyncio.to_thread(read)

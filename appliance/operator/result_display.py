@@ -129,7 +129,7 @@ def _survival(shown: DisplayTable, table: ResultTable, rows: list[_Row]) -> Disp
             f"Median survival, {curve.group}: {median}{interval}" if curve.points else f"No curve: {curve.group}"
         )
     test = ""
-    if (p := details.get("log_rank_p")) is not None:
+    if isinstance(p := details.get("log_rank_p"), float):
         test = f"p {'' if format_p(p)[0] in '<>' else '= '}{format_p(p).replace('<', '< ').replace('>', '> ')}"
         statistic, df = format_cell(details["log_rank"]), format_cell(details["log_rank_df"])
         notes.append(f"Log-rank test: chi-squared {statistic}, {df} df, {test}")
@@ -147,13 +147,13 @@ def _summary(shown: DisplayTable, table: ResultTable, rows: list[_Row]) -> Displ
     if not len(rows) == len(keys) >= len(groups) * len({key[:2] for key in keys}):
         raise ValueError("the rows do not fill each cell once")
     variables: dict[str, dict[tuple[str, bool], dict[object, str]]] = {}
-    sizes = {}
+    sizes, first_sds = {}, {row["variable"]: row["sd"] for row in reversed(rows) if row["sd"]}
     for row in rows:
         if row["variable"] == "rows" and row["level"] is None and row["group"] not in sizes:
             sizes[row["group"]] = format_cell(row["count"])
             continue
         lines = variables.setdefault(format_cell(row["variable"]), {})
-        for label, text in _summary_cells(row).items():
+        for label, text in _summary_cells(row, first_sds.get(row["variable"], 0)).items():
             lines.setdefault((label, False), {})[row["group"]] = text
         lines.setdefault(("(missing)", True), {})[row["group"]] = format_cell(row["missing"])
     cells = [["rows", *(sizes.get(group, "") for group in groups)]] * bool(sizes)
@@ -166,13 +166,13 @@ def _summary(shown: DisplayTable, table: ResultTable, rows: list[_Row]) -> Displ
     return replace(shown, headings=["variable", *map(format_cell, groups)], rows=cells, notes=_notes(table, _SETTINGS))
 
 
-def _summary_cells(row: _Row) -> dict[str, str]:
+def _summary_cells(row: _Row, overall_sd: float) -> dict[str, str]:
     if row["level"] is not None:
         percent = "" if row["percent"] is None else f" ({format_percent(row['percent'] / 100)})"
         return {format_cell(row["level"]): format_cell(row["count"]) + percent}
     mean, sd, q1, median, q3 = (format_cell(row[key]) for key in ("mean", "sd", "q1", "median", "q3"))
     if row["mean"] is not None and row["sd"]:
-        mean, sd = format_spread(row["mean"], row["sd"])
+        mean, sd = format_spread(row["mean"], row["sd"], overall_sd)
     return {
         "mean (SD)": mean if row["mean"] is None else f"{mean} ({sd})",
         "median [Q1, Q3]": median if row["median"] is None else f"{median} [{q1}, {q3}]",

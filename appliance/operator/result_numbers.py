@@ -30,9 +30,9 @@ def format_p(p: float | None) -> str:
     return "<0.001" if p < 0.001 else ">0.99" if p > 0.99 else f"{p:.{3 if p < 0.1 else 2}f}"
 
 
-def format_spread(mean: float, sd: float) -> list[str]:
-    """Format a mean and its standard deviation with the same decimals, which give the latter three digits."""
-    return _format_alike([mean, sd], 2 - _exponent(sd))
+def format_spread(mean: float, sd: float, overall_sd: float) -> list[str]:
+    """Format a mean and its standard deviation with the decimals that give ``overall_sd`` three digits."""
+    return _format_alike([mean, sd], max(2 - _exponent(overall_sd), 1 - _exponent(sd)))
 
 
 def format_estimate(estimate: float, lower: float, upper: float, *, is_ratio: bool) -> tuple[str, str]:
