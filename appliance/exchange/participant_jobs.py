@@ -277,7 +277,7 @@ class ParticipantJobs:
         sizes = result.classes, columns_to_report(content), len(content)
         return InitialModel(digest, result.task, *sizes, result.metrics, True if result.is_multi_label else UNSET)
 
-    def create_initial_transcript(self, study: Study, fingerprint: str = "") -> InitialModel:
+    def create_initial_transcript(self, study: Study, fingerprint: str) -> InitialModel:
         """Store the first version of an analysis, which has no totals. Raises StateError."""
         content = Transcript(study.digest).encode()
         return InitialModel(self._models.put(content), fingerprint, model_bytes=len(content))

@@ -35,6 +35,7 @@ from appliance.protocol.versioning import EXACT_ROUNDS_VERSION, PULL_VERSION, SC
 from appliance.rounds.timing import Backoff
 from appliance.site.work_orders import Assignment, WorkOrder
 from appliance.storage.models import ModelStore
+from appliance.trainer.analysis_loader import analysis_fingerprint
 
 FOLLOWER_START_DELAY_S = 10.0
 """The leader starts the cluster's first study. If it has not done so after this delay, followers try."""
@@ -242,7 +243,9 @@ class StudyStarter:
 
     async def _create_initial_model(self, study: Study, base: Digest | None) -> InitialModel:
         if not study.includes(self._core.node):  # this site need not have the data or the code
-            return await asyncio.to_thread(self._jobs.create_initial_transcript, study)
+            return await asyncio.to_thread(
+                self._jobs.create_initial_transcript, study, analysis_fingerprint(study.task)
+            )
         future: asyncio.Future[InitialModel] = asyncio.get_running_loop().create_future()
         jobs = self._jobs
         jobs.pause()  # training in progress resumes afterwards

@@ -384,11 +384,11 @@ class Studies:
         state = self.by_name.get(masked_sum.study)
         if state is None or self.masked_sum is not None or masked_sum.round != self.next_round:
             return False
-        head = state.lineage.head
-        if state.study.privacy.exchange != "sum" or head is None or head.digest != masked_sum.base:
+        head, is_same_kind = state.lineage.head, state.study.is_analysis == bool(masked_sum.question)
+        if state.study.privacy.exchange != "sum" or not is_same_kind or head is None or head.digest != masked_sum.base:
             return False
         required = self.build_plan(state).required_cohort({*masked_sum.members, *masked_sum.absent})
-        if required not in (None, masked_sum.members) or state.study.is_analysis != bool(masked_sum.question):
+        if required not in (None, masked_sum.members):
             return False
         if state.study.is_analysis:
             state.update_analysis(sites=masked_sum.members)

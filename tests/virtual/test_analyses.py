@@ -239,7 +239,7 @@ async def test_invalid_sums_pause_the_analysis_and_add_no_totals(tmp_path):
 async def test_member_cannot_start_an_analysis_from_invented_totals(tmp_path):
     async with with_tables(tmp_path) as cluster:
         study, jobs = analysis(), cluster["node1"]._services.participant_jobs
-        forged = jobs.create_initial_transcript(replace(study, description="other"))
+        forged = jobs.create_initial_transcript(replace(study, description="other"), "")
         with pytest.raises(OperatorError, match="without totals"):
             await cluster["node1"]._dispatcher.handlers.requests.submit(StartStudy(study, forged))
 
