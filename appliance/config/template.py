@@ -64,13 +64,13 @@ def _member_fields(member: Member) -> dict[str, Value]:
     return fields
 
 
-def render_section(name: str, content: Struct, always_show: tuple[str, ...] = ()) -> str:
+def render_section(name: str, content: Struct, always_show: tuple[str, ...] = (), *, has_comment: bool = True) -> str:
     """Render a table with the non-default keys and those in ``always_show``. Return "" if there are none."""
     defaults = type(content)()
     fields = {
         key: value for key, value in _fields(content).items() if key in always_show or value != getattr(defaults, key)
     }
-    return _render_table(name, fields) if fields else ""
+    return _render_table(name, fields, has_comment=has_comment) if fields else ""
 
 
 def _cluster_options(config: Config) -> "dict[str, Value]":
@@ -78,8 +78,8 @@ def _cluster_options(config: Config) -> "dict[str, Value]":
     return options if config.cluster.protocol == 1 else {**options, "protocol": config.cluster.protocol}
 
 
-def _render_table(name: str, fields: Mapping[str, Value]) -> str:
-    comment = f"# {_SECTION_COMMENTS[name]}\n" if name in _SECTION_COMMENTS else ""
+def _render_table(name: str, fields: Mapping[str, Value], *, has_comment: bool = True) -> str:
+    comment = f"# {_SECTION_COMMENTS[name]}\n" if has_comment and name in _SECTION_COMMENTS else ""
     return f"\n{comment}[{name}]\n{render_pairs(fields)}"
 
 

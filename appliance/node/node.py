@@ -23,7 +23,6 @@ from appliance.exchange.job_dependencies import KeyPool
 from appliance.node.core import NodeCore
 from appliance.node.dispatcher import Dispatcher
 from appliance.node.handlers.operator_requests import members_view
-from appliance.node.monitoring.analysis_progress import latest_training
 from appliance.node.monitoring.history import ElectionHistory
 from appliance.node.monitoring.log_events import ProblemLogger, SlowWaitLogger
 from appliance.node.monitoring.membership import (
@@ -217,7 +216,7 @@ class RunningNode:
 
     @property
     def _default_study(self) -> StudyName | None:
-        state = latest_training(self._core.studies)
+        state = self._core.studies.latest_training
         return None if state is None else state.study.name
 
     def _get_lineage(self, study: StudyName | None) -> Lineage:

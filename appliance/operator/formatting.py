@@ -182,7 +182,7 @@ def describe_activity(status: Status) -> str:
 def _describe_sum(study: StudyView) -> str:
     states = {site.state for site in study.sites.values()}
     if study.state != "training" or "missing" in states or "training" not in states:
-        return f"{study.name} {study.text}."
+        return f"The analysis {study.name} {study.text}."
     pending = [node for node, site in study.sites.items() if site.state != "finished"]
     return f"Sum {study.sums + 1} of {study.name}: {format_training_progress(len(study.sites), pending, 'analyze')}."
 

@@ -68,15 +68,12 @@ def _deadline_problem(study: StudyView, times: SlowRoundView) -> ProblemView:
 
 def _analysis_problem(status: Status, study: StudyView) -> ProblemView | None:
     missing = missing_cohort_members(status, study, planned=False)
-    cause = "."
-    if not missing and study.stall is not None and study.stall.is_passed_over:
-        missing, cause = study.stall.waits_for, ", where its last attempt failed."
     if not missing:
         return None
     names = format_names(missing)
     return ProblemView(
         "analysis-waiting",
-        f"The analysis {study.name} needs all of its sites, and waits for {names}{cause}",
+        f"The analysis {study.name} needs all of its sites, and waits for {names}.",
         f"It continues by itself; see the status and the trainer's log on {names}. Or stop it, and start one with "
         "other privacy.sites. The difference between the two can reveal a site's numbers.",
         f"p2pfl-node study stop {study.name}",

@@ -2,6 +2,7 @@
 
 import dataclasses
 import math
+import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -23,7 +24,7 @@ from appliance.scaffold.columns import (
 from appliance.scaffold.draft import Draft, short_path
 from appliance.scaffold.from_code import render_plugin
 from appliance.scaffold.from_table import format_columns, group_column
-from appliance.scaffold.label import infer_label
+from appliance.scaffold.label import infer_label, order_event_values
 from appliance.scaffold.study_text import Target, comment, pair, render_analysis
 from appliance.trainer.tabular.column_mapping import ColumnMapping
 from appliance.trainer.tabular.table import Table
@@ -87,9 +88,14 @@ class _Columns:
         label = infer_label(self.table, file_name, name, choices.classes, is_regression=choices.is_regression)
         self.warnings += label.warnings
         if len(label.classes) == len(_BINARY):
-            text = f"{name} = {label.classes[1]}, rather than {label.classes[0]} (to reverse them, use --class twice)"
+            values = label.classes
+            if choices.time and not choices.classes:
+                values = order_event_values(name, values)
+                if re.search("cens|alive|surviv", name.casefold()):
+                    self.warnings.append(f"check that {name} = {values[1]} is the event; its name suggests otherwise.")
+            text = f"{name} = {values[1]} (to reverse it: --class {values[1]} --class {values[0]})"
             self.report.append(("event" if choices.time else "outcome", text))
-            return Column(name, Kind.CATEGORY, len(_BINARY), values=label.classes)
+            return Column(name, Kind.CATEGORY, len(_BINARY), values=values)
         if choices.time:
             raise OperatorError(f"the event {name} must have two values, such as 0 for censored and 1 for an event")
         if label.classes:

@@ -20,6 +20,8 @@ _POSITIVE = re.compile(r"y|yes|t|true|pos|positive|\+|ja|j|oui|si|sí|m|malignan
 _NEGATIVE = re.compile(
     r"n|no|false|neg|negative|nein|non|none|normal|healthy|control|benign|absent|(no|not|non)[ _-].*"
 )
+_EVENT = re.compile(r"y|yes|dead|died|death|deceased|event")
+_CENSORED = re.compile(r"n|no|alive|living|censored|(no|not)[ _-].*")
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,6 +99,21 @@ def _order_classes(counts: Counter[str]) -> list[str]:
         return bool(_POSITIVE.fullmatch(word)) - bool(_NEGATIVE.fullmatch(word)), -counts[value]
 
     return sorted(classes, key=positivity)
+
+
+def order_event_values(name: str, values: Sequence[str]) -> list[str]:
+    """Return the value for a censored row, and then that for an event. Raises OperatorError rather than guess."""
+
+    def rank(value: str) -> Decimal | int:
+        if isinstance(number := code_value(word := normalize_value(value)), Decimal):
+            return number
+        return bool(_EVENT.fullmatch(word)) - bool(_CENSORED.fullmatch(word))
+
+    if rank(values[0]) == rank(values[1]):
+        raise OperatorError(
+            f"{name} is {values[0]} or {values[1]}; say which is the event: --class CENSORED --class EVENT"
+        )
+    return sorted(values, key=rank)
 
 
 def _require_listed(name: str, counts: Counter[str], classes: Sequence[str]) -> None:

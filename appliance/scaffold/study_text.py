@@ -88,11 +88,11 @@ def render_analysis(name: str, task: str, target: Target) -> str:
             pair("kind", "analysis"),
             task,
             "\n",
-            comment("Every member's node sees every total, not only the result. study show lists them."),
+            comment("Every member's node sees every total, not only the result: see study show."),
             "[privacy]\n",
             pair("exchange", "sum", "secure aggregation: only the totals are revealed"),
             pair("trusted_sites", True, "the totals reveal each site's own sums") if is_small else "",
-            comment("All members take part, and must approve. To use only some, list them in the key sites."),
+            comment('All members take part, and must approve. For only some: sites = ["a", ...]'),
         ]
     )
 

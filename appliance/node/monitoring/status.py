@@ -8,20 +8,22 @@ from types import MappingProxyType
 from typing import Literal
 
 from appliance import __version__
-from appliance.common.absence_reasons import ABSENCE_TEXTS, OFFLINE_REASONS, STUDY_REFUSED_TEXT, Absence, format_names
+from appliance.common.absence_reasons import ABSENCE_TEXTS, OFFLINE_REASONS, STUDY_REFUSED_TEXT, Absence
 from appliance.common.ids import Digest, Monotonic, NodeName, StudyName
 from appliance.common.legacy_wording import display_text
 from appliance.common.metrics import ACCURACY
 from appliance.common.model_metadata import GlobalModel, Metrics
 from appliance.node.core import NodeCore
-from appliance.node.monitoring.analysis_progress import analysis_site_views, describe_analysis, latest_training
+from appliance.node.monitoring.analysis_progress import analysis_view
 from appliance.node.monitoring.site_results import site_results, site_results_version
 from appliance.node.monitoring.study_findings import study_findings
 from appliance.node.monitoring.study_progress import (
+    describe_approvals,
     describe_queue,
     estimate_left_s,
     studies_ahead,
     training_order,
+    unapproved_sites,
     wait_command,
 )
 from appliance.operator.cluster_health import QuorumCount
@@ -179,7 +181,7 @@ def build_status(
     Args:
         nodes: the latest information about each node's machine.
     """
-    trained = latest_training(core.studies)
+    trained = core.studies.latest_training
     lineage = Lineage() if trained is None else trained.lineage
     head = lineage.head
     studies = study_views(core, peers, wall_now, nodes, stalls, slow_rounds=slow_rounds)
@@ -236,7 +238,7 @@ def _current_state(core: NodeCore, peers: PeerLiveness) -> StudyState | None:
         return core.studies.by_name.get(announcement.study)
     latest = core.studies.current
     can_continue = latest and latest.state == "open" and {core.node, *peers.live}.issuperset(latest.fixed_sites)
-    return latest if can_continue else latest_training(core.studies)
+    return latest if can_continue else core.studies.latest_training
 
 
 def study_views(
@@ -252,10 +254,10 @@ def study_views(
     current, sites = _current_state(core, peers), _site_views(core, peers, nodes)
     analysis = current if current and current.study.is_analysis and current.state == "open" else None
     runnable = [each for each in core.studies.by_name.values() if each.state == "open" and not each.study.is_analysis]
-    first = latest_training(core.studies) if current and current.study.is_analysis else current
+    first = core.studies.latest_training if current and current.study.is_analysis else current
     order = training_order([each for each in runnable if not core.missing_approvals(each)], first)
     return [
-        _analysis_view(core, study_state, current, sites, wall_now, stall=stalls.get(name))
+        analysis_view(core, study_state, current, sites, wall_now, stall=stalls.get(name))
         if study_state.study.is_analysis
         else _study_view(
             core,
@@ -270,65 +272,6 @@ def study_views(
         )
         for name, study_state in core.studies.by_name.items()
     ]
-
-
-def _analysis_view(
-    core: NodeCore,
-    state: StudyState,
-    current: StudyState | None,
-    round_sites: Mapping[NodeName, SiteView],
-    wall_now: datetime,
-    *,
-    stall: StallView | None,
-) -> StudyView:
-    voters, progress, is_open = core.aggregator.membership.members, state.progress.analysis, state.state == "open"
-    names, needed = state.analysis_sites(voters), core.required_sites(state)
-    lacks = core.missing_approvals(state) if is_open else 0
-    sites = analysis_site_views(names, round_sites if is_open else {}, is_current=state is current)
-    sites |= {} if progress.has_result else _unapproved_sites(state, names)
-    phase: StudyPhase = "waiting"
-    ahead: list[StudyState] = []
-    if state.state != "open":
-        phase, text = state.state, f"{state.state}: {state.state_reason}"
-    elif needed > len(names):
-        text = f"is waiting for more sites: it needs {needed}, but the cluster has {len(names)}"
-    elif lacks:
-        text = f"is waiting for approvals: it has {needed - lacks} of {needed}"
-    else:
-        phase = "training" if state is current else "waiting"
-        text, ahead = describe_analysis(state, sites, current, stall)
-    return StudyView(
-        name=state.study.name,
-        state=phase,
-        text=text,
-        round=None if state.lineage.head is None else state.lineage.head.round,
-        model=None,
-        metrics=None,
-        best=None,
-        sites=sites,
-        approvals="" if phase == "finished" else _approvals_text(sites),
-        needs=needed,
-        lacks=lacks,
-        age_s=max(0.0, wall_now.timestamp() - state.started_at),
-        cohort=list(names) if is_open else None,
-        stall=stall,
-        rejection=core.rejections.repeated_reason(state),
-        problems=study_findings(state, len(voters))[0],
-        behind=[other.study.name for other in ahead],
-        command=wait_command(state, ahead, names, lacks),
-        is_analysis=True,
-        sums=progress.sums,
-        has_result=progress.has_result,
-        has_failed=progress.has_failed,
-    )
-
-
-def _unapproved_sites(state: StudyState, members: Collection[NodeName]) -> dict[NodeName, SiteView]:
-    return {
-        name: SiteView("missing", STUDY_REFUSED_TEXT if name in state.approvals else ABSENCE_TEXTS["approval"])
-        for name in members
-        if not state.approvals.get(name)
-    }
 
 
 def _study_view(
@@ -349,7 +292,7 @@ def _study_view(
     missing_approvals = core.missing_approvals(study_state) if study_state.state == "open" else 0
     is_training = round_sites is not None and study_state.state == "open" and not missing_approvals and not ahead
     sites = {**dict.fromkeys(members, SiteView("waiting")), **(round_sites or {} if is_training else {})}
-    sites |= _unapproved_sites(study_state, members)
+    sites |= unapproved_sites(study_state, members)
     state: StudyPhase = "waiting"
     text = describe_queue(ahead)
     if study_state.state != "open":
@@ -384,7 +327,7 @@ def _study_view(
         sites=sites,
         watch=lineage.tracker.metric.name,
         better=lineage.tracker.metric.better,
-        approvals="" if study_state.state == "finished" else _approvals_text(sites),
+        approvals="" if study_state.state == "finished" else describe_approvals(sites),
         needs=needed,
         lacks=missing_approvals,
         age_s=max(0.0, wall_now.timestamp() - study_state.started_at),
@@ -444,15 +387,6 @@ def _required_cohort(core: NodeCore, study_state: StudyState) -> list[NodeName] 
         return None
     cohort = plan.required_cohort(core.aggregator.membership.members)
     return None if cohort is None else list(cohort)
-
-
-def _approvals_text(sites: Mapping[NodeName, SiteView]) -> str:
-    """Return a text such as "not approved by node1 and node2; refused by node4"."""
-    decisions = {"not approved by": ABSENCE_TEXTS["approval"], "refused by": STUDY_REFUSED_TEXT}
-    nodes_by_decision = {
-        text: [node for node, site in sites.items() if site.reason == reason] for text, reason in decisions.items()
-    }
-    return "; ".join(f"{text} {format_names(nodes)}" for text, nodes in nodes_by_decision.items() if nodes)
 
 
 def _latest_metrics(lineage: Lineage) -> Metrics | None:

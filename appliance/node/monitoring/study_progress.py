@@ -1,12 +1,14 @@
-"""A study's place in the queue, the command that ends its wait, and the estimate of its remaining time."""
+"""A study's approvals and place in the queue, the command that ends its wait, and the estimate of its remaining time."""
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from itertools import islice
 from statistics import median
 
+from appliance.common.absence_reasons import ABSENCE_TEXTS, STUDY_REFUSED_TEXT, format_names
 from appliance.common.ids import NodeName
 from appliance.common.model_metadata import GlobalModel, WallTime
 from appliance.operator.formatting import MAX_NAMED_STUDIES, pause_command
+from appliance.operator.views import SiteView
 from appliance.rounds.study_state import StudyState
 
 RECENT_ROUNDS = 5
@@ -81,3 +83,20 @@ def wait_command(
         undecided = state.study.training_sites(voters).difference(state.approvals)
         return f"p2pfl-node study {'approve' if len(undecided) >= missing_approvals else 'stop'} {name}"
     return pause_command([other.study.name for other in ahead])
+
+
+def unapproved_sites(state: StudyState, members: Collection[NodeName]) -> dict[NodeName, SiteView]:
+    return {
+        name: SiteView("missing", STUDY_REFUSED_TEXT if name in state.approvals else ABSENCE_TEXTS["approval"])
+        for name in members
+        if not state.approvals.get(name)
+    }
+
+
+def describe_approvals(sites: Mapping[NodeName, SiteView]) -> str:
+    """Return a text such as "not approved by node1 and node2; refused by node4"."""
+    decisions = {"not approved by": ABSENCE_TEXTS["approval"], "refused by": STUDY_REFUSED_TEXT}
+    nodes_by_decision = {
+        text: [node for node, site in sites.items() if site.reason == reason] for text, reason in decisions.items()
+    }
+    return "; ".join(f"{text} {format_names(nodes)}" for text, nodes in nodes_by_decision.items() if nodes)

@@ -31,7 +31,6 @@ class _Wait:
         elapsed_s: the time in which it could have trained.
         transfer_s: the part of that in which sites were receiving data.
         training, finished: the sites that were seen in these states.
-        failed: in an analysis, the sites whose task failed in its last turn.
     """
 
     model: object
@@ -41,7 +40,6 @@ class _Wait:
     training: set[NodeName] = field(default_factory=set)
     finished: set[NodeName] = field(default_factory=set)
     waits_for: list[NodeName] = field(default_factory=list)
-    failed: list[NodeName] = field(default_factory=list)
 
 
 class StudyStallDetector:
@@ -72,10 +70,6 @@ class StudyStallDetector:
                 wait.elapsed_s += elapsed_s
                 wait.transfer_s += elapsed_s if study is due and is_transferring(status) else 0.0
             wait.is_passed_over = study is not due
-            if wait.is_passed_over and wait.failed:  # the other study's rounds do not show these failures
-                self._waits[study.name] = wait
-                self.stalls[study.name] = StallView(wait.elapsed_s, wait.failed, is_passed_over=True)
-                continue
             # The leader gives up on a study only after this time. A shorter turn was a transition between studies.
             if wait.is_passed_over and wait.elapsed_s < min(STALL_TIMEOUT_S, rounds.deadline_s) / 2:
                 continue
@@ -120,5 +114,3 @@ def _record_sites(wait: _Wait, status: Status, study: StudyView) -> None:
     unfinished = (wait.training - wait.finished) & states.keys()
     is_short = len(states) - len(missing | unfinished) < _sites_needed(study)
     wait.waits_for = sorted(missing | unfinished) if is_short else []
-    if study.is_analysis:
-        wait.failed = [node for node, site in study.sites.items() if site.reason == ABSENCE_TEXTS["task"]]

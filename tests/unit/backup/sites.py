@@ -9,8 +9,10 @@ from appliance.config.cluster_init import ClusterPlan, create_cluster
 from appliance.config.config import load
 from appliance.raft.hard_state import HardState
 from appliance.storage.wal import ConsensusLog
+from appliance.trainer.analysis_session import RECORDS_DIR
 
 KEPT = ("models/a.safetensors", "evidence", "judgements", "trainer/own/s.json", "trainer/local-layers/s/index")
+KEPT += (f"trainer/{RECORDS_DIR}/s.json",)
 LEFT_OUT = ("tokens.seed", "locks/locks", "update/update", "arriving/a", "trainer/checkpoint/a", "trainer/rows.csv")
 
 
