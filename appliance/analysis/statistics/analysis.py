@@ -8,10 +8,10 @@ from msgspec.structs import replace
 from appliance.analysis.interface import AnalysisError, Rows, Sums, together
 from appliance.analysis.result import Cell, ResultTable
 from appliance.analysis.statistics.cohort import Cohort, Columns, select_rows, settle_cohort
-from appliance.analysis.statistics.options import Count, Cox, Glm, Method, Summary, parse_options
+from appliance.analysis.statistics.options import MIN_ROWS, Count, Cox, Glm, Method, Summary, parse_options
 from appliance.analysis.statistics.regression import cox_table, glm_table
 from appliance.analysis.statistics.summary import count_table, summary_table
-from appliance.analysis.statistics.suppression import HIDDEN, SMALL, is_few, show_count
+from appliance.analysis.statistics.suppression import HIDDEN, is_few, show_count
 from appliance.analysis.statistics.survival import survival_table
 
 _TABLES: dict[str, Callable[[Any, Columns], Sums[ResultTable]]] = {
@@ -77,9 +77,9 @@ def _publish(table: ResultTable, analysis: Method, cohort: Cohort) -> ResultTabl
         details["events"] = HIDDEN
     if cohort.dropped:
         details["note"] = (
-            f"All tables leave out the rows that lack a value in {' or '.join(cohort.required)}. Otherwise two totals "
-            f"could differ by {SMALL} rows."
-        )
+            f"All tables leave out the rows that lack any of {', '.join(cohort.required)}, so that no two totals "
+            f"differ by fewer than {MIN_ROWS} rows. {details.get('note', '')}"
+        ).strip()
     return replace(
         table,
         columns={name: [_round(cell) for cell in column] for name, column in table.columns.items()},

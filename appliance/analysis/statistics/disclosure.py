@@ -85,7 +85,7 @@ def _describe_regression(analysis: Glm | Cox) -> str:
     if isinstance(analysis, Linear):
         parts.append("The sums of squares and of products of all pairs, also with the residuals.")
     else:
-        parts.append("In each iteration, the log-likelihood, its gradient and the information matrix.")
+        parts.append("For each trial estimate, the log-likelihood, its gradient and the information matrix.")
     if isinstance(analysis, Poisson):
         parts.append(f"For large counts, also the sums of a regression of log({outcome}), weighted by {outcome}.")
     if isinstance(analysis, Cox):
@@ -104,6 +104,7 @@ def _describe_risks(options: Options) -> list[str]:
             "the counts form a histogram. It shows the values next to each quartile to ten digits, and can show the "
             "range in which the minimum or the maximum lies.",
         ),
+        (summaries, "a published mean has ten digits, from which a reader may work out a hidden number of rows."),
         (names(Survival), "the published curve has a step for each event, so a reader can work out its small counts."),
         (
             names(Logistic, Poisson),
@@ -121,8 +122,8 @@ def _describe_risks(options: Options) -> list[str]:
         ),
         (
             summaries + names(Glm, Cox),
-            f"groups of different columns can differ in fewer than {MIN_ROWS} rows, and the difference of their sums is "
-            "then a sum over these rows. This is checked only for pairs of category values within one regression.",
+            f"groups of different columns can differ in fewer than {MIN_ROWS} rows, and the difference of their sums "
+            "is then a sum over these rows. This is checked only for pairs of category values within one regression.",
         ),
     ]
     return [f"Risk in {', '.join(tables)}: {risk}" for tables, risk in risks if tables]

@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -11,6 +11,8 @@ from appliance.analysis.interface import Sums, together
 
 Floats = NDArray[np.float64]
 MAX_ITERATIONS = 30
+_STEP_LENGTHS, _NEAR = (1, 2, 0.4), 0.01
+"""Until a step's mean square in the linear predictor is this small, one sum tries several multiples of it."""
 _MIN_PIVOT = 1e-9
 """With a smaller share of its variance unexplained, a term's standard error would have fewer than seven digits."""
 _MAX_INFLATION = 1e13
@@ -93,31 +95,28 @@ def least_squares(likelihood: Likelihood, size: int) -> Sums[Fit]:
 def maximize(
     likelihood: Likelihood, start: Floats, weight: float, approximation: Evaluation | None = None
 ) -> Sums[Fit]:
-    """Maximize a concave likelihood, with one sum for each evaluation. Raises SingularError and DivergenceError.
+    """Maximize a concave likelihood, with one sum for each iteration. Raises SingularError and DivergenceError.
 
     Args:
         weight: about the sum of the rows' weights in the information at ``start``.
         approximation: this site's share of a quadratic function, whose maximum is tried first.
     """
-    shares = [likelihood(start), *([approximation] if approximation else [])]
-    first: dict[int, Any] = yield from together(dict(enumerate(map(add_over_sites, shares))))
-    best: Evaluation = first[0]
+    best, *others = yield from _add_each([likelihood(start), *([approximation] if approximation else [])])
     estimates, spread, covariance = start, best.information / weight, invert(best.information)
     initial_variances, step = covariance.diagonal(), multiply(covariance, best.score)
-    if approximation and not _has_converged(step, best.score, spread):
-        proposal = multiply(invert(first[1].information), first[1].score) - start
-        step = proposal if dot(proposal, best.score) > 0 else step
+    proposals = [multiply(invert(each.information), each.score) - start for each in others]
     is_full_step, direction = True, step
     for _ in range(MAX_ITERATIONS):
-        if is_full_step and _has_converged(step, best.score, spread):
+        change = dot(step, multiply(spread, step))
+        if is_full_step and _has_converged(change, dot(step, best.score)):
             return Fit(estimates + step, covariance, best.likelihood)
-        if not dot(step, multiply(spread, step)) < 1e40:
+        if not change < 1e40:
             break
-        trial = yield from add_over_sites(likelihood(estimates + step))
-        loss = best.likelihood - trial.likelihood
-        if not (is_full_step := loss <= 1e-9 * (1 + abs(best.likelihood))):
-            slope = max(dot(step, best.score), 0)
-            step = step * max(slope / (2 * (slope + loss)), 0.2)
+        steps = [step * length for length in (_STEP_LENGTHS if change > _NEAR else (1,))] + proposals
+        trials = yield from _add_each([likelihood(estimates + each) for each in steps])
+        proposals, (step, trial) = [], max(zip(steps, trials, strict=True), key=lambda pair: pair[1].likelihood)
+        if not (is_full_step := trial.likelihood >= best.likelihood - 1e-9 * (1 + abs(best.likelihood))):
+            step = steps[0] / max(8, math.sqrt(change))
             continue
         estimates, best, direction = estimates + step, trial, step
         try:
@@ -130,10 +129,13 @@ def maximize(
     raise DivergenceError(np.abs(direction) * np.sqrt(spread.diagonal()))
 
 
-def _has_converged(step: Floats, score: Floats, spread: Floats) -> bool:
-    """Return whether the step is negligible, both in standard errors and in the linear predictor.
+def _add_each(shares: list[Evaluation]) -> Sums[list[Evaluation]]:
+    return list((yield from together(dict(enumerate(map(add_over_sites, shares))))).values())
 
-    Under separation, only the first becomes true. With very large counts, rounding errors allow only the second.
+
+def _has_converged(change: float, decrement: float) -> bool:
+    """Return whether a step's square is negligible, both in the linear predictor and in standard errors.
+
+    Under separation, only the second becomes true. With very large counts, rounding errors allow only the first.
     """
-    change = dot(step, multiply(spread, step))
-    return change < 1e-22 or (change < 1e-10 and dot(step, score) < 1e-15)
+    return change < 1e-22 or (change < 1e-10 and decrement < 1e-15)

@@ -55,8 +55,8 @@ def summary_table(analysis: Summary, columns: Columns) -> Sums[ResultTable]:
             for group, group_name in groups.items():
                 count = shown[index][group]
                 row: _Row = {"variable": name, "level": level, "group": group_name, "count": count}
-                if not is_number and all(isinstance(each, int) for each in (count, missing[group], shown[-1][group])):
-                    row["percent"] = 100 * int(count) / (int(shown[-1][group]) - int(missing[group]))
+                if not is_number and isinstance(count, int) and isinstance(size := shown[-1][group], int):
+                    row["percent"] = 100 * count / size
                 rows.append(row | {"missing": missing[group]} | described.get((name, group), {}))
     return ResultTable({key: [row.get(key) for row in rows] for key in _COLUMNS}, details={"by": by})
 

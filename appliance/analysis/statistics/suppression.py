@@ -1,6 +1,7 @@
 """Cell suppression in published counts: small cells, and further cells from which a margin would reveal them."""
 
 import heapq
+import itertools
 from collections.abc import Sequence
 
 from appliance.analysis.statistics.options import MIN_ROWS
@@ -8,7 +9,10 @@ from appliance.analysis.statistics.options import MIN_ROWS
 SMALL, HIDDEN = f"<{MIN_ROWS}", "hidden"
 Shown = int | str
 _Position = tuple[int, int]
-_COST_OF_HIDDEN, _COST_OF_VISIBLE, _COST_OF_SMALL = 1, 4, 20
+_Graph = list[dict[int, _Position]]
+"""The nodes are a table's rows and then its columns. Each edge is a cell."""
+_COST_OF_VISIBLE = 4
+_COSTS: dict[Shown, int] = {HIDDEN: 1, SMALL: 20}
 """Small cells are the last choice for protecting each other, because their known sum would be small too."""
 
 
@@ -52,41 +56,46 @@ def suppress_table(counts: list[list[int]]) -> list[list[Shown]]:
     if len(bottom) == 1:
         return [*([cell, cell] for cell in right), last]
     shown = [[*map(show_count, row), margin] for row, margin in zip(counts, right, strict=True)] + [last]
+    graphs = [_possible_changes(values, shown, change) for change in (1, -1)]
+    protected = set[_Position]()
     for cell in [(r, c) for r, row in enumerate(shown) for c, each in enumerate(row) if each == SMALL]:
-        if (cycle := _find_cycle(values, shown, cell, 1) or _find_cycle(values, shown, cell, -1)) is None:
+        if cell in protected:
+            continue
+        if not (cycle := _find_cycle(graphs[0], shown, cell) or _find_cycle(graphs[1], shown, cell)):
             return [*([*[HIDDEN] * len(bottom), margin] for margin in right), last]
+        protected.update(cycle)
         for r, c in cycle:
             shown[r][c] = HIDDEN if isinstance(shown[r][c], int) else shown[r][c]
     return shown
 
 
-def _find_cycle(
-    values: list[list[int]], shown: list[list[Shown]], cell: _Position, change: int
-) -> list[_Position] | None:
-    """Return the cheapest cells whose changes by 1 or -1 would balance a change of ``cell`` (Dijkstra's algorithm)."""
-    sizes = len(values), len(values[0])
-
-    def can_change(r: int, c: int, by: int) -> bool:
-        in_margin = r == sizes[0] - 1, c == sizes[1] - 1
+def _possible_changes(values: list[list[int]], shown: list[list[Shown]], change: int) -> _Graph:
+    """Link a row to a column if their cell can grow by ``change``, and back if it can shrink. Margins are inverted."""
+    height, width = len(values), len(values[0])
+    graph: _Graph = [{} for _ in range(height + width)]
+    for r, c in itertools.product(range(height), range(width)):
+        in_margin = r == height - 1, c == width - 1
         if any(in_margin) and isinstance(shown[r][c], int):
-            return False
-        changed = values[r][c] + (by if in_margin[0] == in_margin[1] else -by)
-        return changed >= 0 and (changed < MIN_ROWS) == (values[r][c] < MIN_ROWS)
-
-    if not can_change(*cell, change):
-        return None
-    queue: list[tuple[int, int, int, list[_Position]]] = [(0, 1, cell[1], [cell])]
-    visited = set()
-    while queue:
-        cost, axis, index, path = heapq.heappop(queue)
-        if (axis, index) == (0, cell[0]):
-            return path
-        if (axis, index) in visited:
             continue
-        visited.add((axis, index))
-        for other in range(sizes[1 - axis]):
-            r, c = (other, index) if axis else (index, other)
-            if (1 - axis, other) not in visited and (r, c) != cell and can_change(r, c, -change if axis else change):
-                step = {HIDDEN: _COST_OF_HIDDEN, SMALL: _COST_OF_SMALL}.get(str(shown[r][c]), _COST_OF_VISIBLE)
-                heapq.heappush(queue, (cost + step, 1 - axis, other, [*path, (r, c)]))
-    return None
+        for source, target, by in ((r, height + c, change), (height + c, r, -change)):
+            changed = values[r][c] + (by if in_margin[0] == in_margin[1] else -by)
+            if changed >= 0 and (changed < MIN_ROWS) == (values[r][c] < MIN_ROWS):
+                graph[source][target] = r, c
+    return graph
+
+
+def _find_cycle(graph: _Graph, shown: list[list[Shown]], cell: _Position) -> list[_Position]:
+    """Return the cheapest cycle through ``cell`` (Dijkstra's algorithm); empty if there is none."""
+    row, column = cell[0], len(shown) + cell[1]
+    queue = [(0, column, [cell])] if column in graph[row] else []
+    costs = {column: 0}
+    while queue:
+        cost, node, path = heapq.heappop(queue)
+        if node == row:
+            return path
+        for target, (r, c) in graph[node].items() if cost == costs[node] else ():
+            total = cost + _COSTS.get(shown[r][c], _COST_OF_VISIBLE)
+            if total < costs.get(target, total + 1) and (r, c) != cell:
+                costs[target] = total
+                heapq.heappush(queue, (total, target, [*path, (r, c)]))
+    return []

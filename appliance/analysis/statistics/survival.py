@@ -39,6 +39,8 @@ def survival_table(analysis: Survival, columns: Columns) -> Sums[ResultTable]:
         (name, *row) for name, *counts in zip(names, at_risk, totals, strict=True) for row in _curve(analysis, *counts)
     ]
     details: dict[str, Cell] = {key: getattr(analysis, key) for key in ("time", "event", "by", "step")}
+    if at_risk.min() < MIN_ROWS:
+        details["note"] = f"A curve ends where fewer than {MIN_ROWS} rows are at risk."
     if analysis.by:
         details["log_rank"], details["log_rank_df"] = _log_rank(at_risk, totals[:, :, 1])
     return ResultTable({key: [row[index] for row in rows] for index, key in enumerate(_COLUMNS)}, details=details)
