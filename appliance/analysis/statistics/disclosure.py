@@ -46,7 +46,8 @@ def _describe_cohort(options: Options) -> str:
         text += f", and of those without a value in {' and in '.join(grouping)}"
     if not options.model_columns:
         return f"{text}."
-    text += f". The number of complete rows, which have {', '.join(options.model_columns)}; models use only these."
+    text += f". The number of complete rows, which have {', '.join(options.model_columns)}."
+    text += " Regressions and curves use only these."
     counts = [f"of rows that have {column}{f' for each {by}' if by else ''}" for column, by in options.shared_sums]
     counts += [f"of each value of {outcome}" for outcome in options.shared_outcomes]
     return f"{text} Among the incomplete rows, the counts {', '.join(counts)}." if counts else text
