@@ -56,15 +56,13 @@ def _fit(analysis, categories, pooled):
 
 
 def _survival_differences(table, analysis, pooled):
-    """Compare on the analysis's time grid: times are rounded up to ``step``, and censored at the last step."""
+    """Compare on the analysis's time grid: times are rounded up to ``step``, and censored at ``until``."""
     import lifelines  # noqa: PLC0415 - a test that lacks it is skipped
 
     step, groups = analysis["step"], analysis["by"] + "=" + pooled[analysis["by"]].astype(str)
-    times, end = np.ceil(pooled[analysis["time"]] / step) * step, np.ceil(analysis["until"] / step) * step
-    events, times = (
-        (pooled[analysis["event"]] == 1) & (pooled[analysis["time"]] <= analysis["until"]),
-        times.clip(upper=end),
-    )
+    times, until = pooled[analysis["time"]], analysis["until"]
+    events = (pooled[analysis["event"]] == 1) & (times <= until)
+    times = (np.ceil(times / step) * step).clip(upper=until)
     fits = {
         name: lifelines.KaplanMeierFitter().fit(times[groups == name], events[groups == name]) for name in set(groups)
     }

@@ -72,6 +72,8 @@ def evidence(
     if recompute:
         if out or force or totals:
             raise click.UsageError("--recompute reads a file, so --out, --force and --totals have no effect")
+        if not trust:
+            raise click.UsageError("--recompute needs --trust with the cluster file, or with ca.pem and --founders")
         _recompute(Path(study), list(trust), root, merge, code)
         return
     if code:
@@ -109,8 +111,7 @@ def _recompute(
         lines = check.check(path, None, [], root=root if any(root) else None, trust=trust, merge=merge)
         fields = check.read_header(path)
     except check.VerificationError as error:
-        remedy = "" if trust else "; give the cluster file or the shared CA with --trust"
-        raise OperatorError(f"{path} failed verification: {error}{remedy}") from None
+        raise OperatorError(f"{path} failed verification: {error}") from None
     click.echo("\n".join(lines))
     recompute_result(fields, code)
 

@@ -888,7 +888,7 @@ class Audit:
         signed = {question["digest"]} if question.get("is_final") else set()
         is_intact = {digest_of(result.encode()) for result in results} == signed
         require("the result is missing, or is not the one that was signed", ok=is_intact)
-        sums = f"{self._sums} sums over the sites {', '.join(sorted(self._sites)) or '(none)'}"
+        sums = f"{self._sums} sum{'s' * (self._sums != 1)} over the sites {', '.join(sorted(self._sites)) or '(none)'}"
         if signed:
             yield f"{label}the result of {sums}: {question['digest']}"
         if error := question.get("error") if signed else self._stop:
