@@ -4,7 +4,7 @@ import os
 import shlex
 import sys
 import textwrap
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import click
@@ -137,7 +137,7 @@ def _validate_statistics_options(template: str | None, *, label: str | None, tim
         raise click.UsageError("an analysis lists the values of its categories; remove --hash-categories")
 
 
-def _validate_options(sources: list[object], *, label: str | None, task: str | None, has_data: bool) -> None:
+def _validate_options(sources: Sequence[object], *, label: str | None, task: str | None, has_data: bool) -> None:
     if sum(source is not None for source in sources) != 1:
         raise click.UsageError("give one of --label COLUMN (for a table), --template, --task and --from")
     if task == "tabular":

@@ -1,4 +1,4 @@
-"""A study's approvals and place in the queue, the command that ends its wait, and the estimate of its remaining time."""
+"""A study's approvals, its place in the queue, the command that ends its wait, and its remaining time."""
 
 from collections.abc import Collection, Mapping, Sequence
 from itertools import islice
