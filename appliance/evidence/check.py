@@ -789,7 +789,7 @@ class Audit:
         self._seen_requests: set[bytes] = set()
         self._ever_approved: set[str] = set()
         self._approved_in_round: set[str] = set()
-        self._sites: set[str] = set(self.study["privacy"].get("sites", ()))
+        self._sites: set[str] = set(self.study.get("privacy", {}).get("sites", ()))
         self._sums, self._stop = 0, ""
 
     def add(self, step: Step) -> None:
@@ -893,7 +893,7 @@ class Audit:
             yield f"{label}the result of {sums}: {question['digest']}"
         if error := question.get("error") if signed else self._stop:
             yield f"FAILED: {error}"
-        elif not signed and self.study["task"].get("kind") == "analysis":
+        elif not signed and self.study.get("task", {}).get("kind") == "analysis":
             yield f"UNFINISHED: no result after {sums}; it continues, was stopped, or has lost a site"
 
     def _verify_budget(self) -> None:
