@@ -96,6 +96,7 @@ class RoundAnnouncement(Message, frozen=True, tag="Opening"):
         deadline_s: the time left until the deadline when this message was sent.
         sealed: the parameters of the sealed exchange; None with secure aggregation.
         kind: ``train``, ``describe`` (the statistics round) or ``judge`` (the final evaluation).
+        is_analysis: set for a sum of an analysis, whose ``kind`` is ``describe``.
     """
 
     cluster: str
@@ -113,7 +114,12 @@ class RoundAnnouncement(Message, frozen=True, tag="Opening"):
     sealed: SealingParameters | None
     absent: dict[NodeName, Absence] = field(default_factory=dict)
     training: tuple[NodeName, ...] = ()
-    kind: RoundKind = "train"
+    kind: Literal["describe", "train", "judge"] = "train"
+    is_analysis: bool | UnsetType = UNSET
+
+    @property
+    def round_kind(self) -> RoundKind:
+        return "analyze" if self.is_analysis else self.kind
 
 
 class ModelProposal(Message, frozen=True, tag="Proposed"):

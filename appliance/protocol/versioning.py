@@ -50,6 +50,7 @@ FEATURE_VERSIONS: dict[str, int] = {
     "MaskedRanges": 2,
     "Offer": 2,
     "OfferStatus": 2,
+    "Opening.is_analysis": 2,
     "Promote": 2,
     "ProtocolUpgrade": 2,
     "Ranges": 2,

@@ -1,5 +1,7 @@
 """The leader's periodic broadcasts: its public key, the open round and the proposed model."""
 
+from msgspec import UNSET
+
 from appliance.common.ids import Monotonic, NodeName, Term
 from appliance.protocol.messages import LeaderKeyAnnouncement, RoundAnnouncement
 from appliance.rounds.actions import BroadcastStatement, GenerateLeaderKey
@@ -123,5 +125,6 @@ def _build_round_announcement(
         sealed=collector.sealing_parameters,
         absent=absent,
         training=tuple(sorted(membership.still_training(round_) - presumed_absent)),
-        kind=round_.plan.kind,
+        kind="describe" if round_.plan.kind == "analyze" else round_.plan.kind,
+        is_analysis=round_.plan.study.is_analysis or UNSET,
     )

@@ -187,7 +187,7 @@ class Participant:
                 self._study = announcement.study
                 self._training.retry.reset()  # earlier failures belong to another study's task
             self._round_announcement = announcement
-            self._round_name = format_round(announcement.kind, announcement.base_version - untrained_versions)
+            self._round_name = format_round(announcement.round_kind, announcement.base_version - untrained_versions)
             self._activity = "training" if trains and announcement.kind == "train" else "computing statistics"
             self._reported_absence = None  # reply to every announcement: the leader takes silence for a mesh failure
             self._deadline = Monotonic(now + announcement.deadline_s)

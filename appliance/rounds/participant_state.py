@@ -76,7 +76,7 @@ class ActiveTraining:
     def start(self, announcement: RoundAnnouncement) -> Train:
         """Start a job for the announced round, and return its action."""
         self.job, self._interruption = _job_key(announcement), None
-        return Train(announcement.round, announcement.base, announcement.study, announcement.kind)
+        return Train(announcement.round, announcement.base, announcement.study, announcement.round_kind)
 
     def end(self) -> None:
         """Record that the job has finished, failed or stopped."""

@@ -169,6 +169,7 @@ MESSAGES: dict[str, list[Message]] = {
     "shard": [ShardDigest(DIGEST, b"certificate", b"signature")],
     "statement": [
         LeaderKeyAnnouncement(cluster="c", leader="node0", term=3, key_id=bytes(32), public_key=KEY),
+        RoundAnnouncement("c", "node0", 3, 7, 6, DIGEST, "loans", ID, 0, 3, 3, 9.0, None, {}, (), "describe", True),
         RoundAnnouncement(
             cluster="c",
             leader="node0",

@@ -90,5 +90,5 @@ class SecAggSubmitter:
         announcement = round_.announcement
         if phase is ParticipantPhase.AWAITING_SUM:
             return f"{phase.value}: {announcement.accepted} of {announcement.expected} received", round_.deadline
-        text = format_training_progress(announcement.expected, announcement.training, announcement.kind)
+        text = format_training_progress(announcement.expected, announcement.training, announcement.round_kind)
         return f"{round_.name}: {text}", round_.deadline
