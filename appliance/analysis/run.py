@@ -1,5 +1,6 @@
 """Steps through an analysis with committed totals, and encodes what it asks next."""
 
+import functools
 import json
 import warnings
 from collections.abc import Generator, Mapping, Sequence
@@ -45,7 +46,7 @@ class _Stepper:
 
     def __init__(self, analysis: Analysis, rows: Rows, options: Mapping[str, Any]) -> None:
         # A copy with sorted keys, because the study's digest does not cover their order.
-        self._start = lambda: analysis(rows, json.loads(json.dumps(dict(options), sort_keys=True)))
+        self._start = functools.partial(analysis, rows, json.loads(json.dumps(dict(options), sort_keys=True)))
         self._generator: Generator[Any, Any, Any] | None = None
         self.step: _Step = []
 
@@ -56,7 +57,7 @@ class _Stepper:
                 self._generator = self._start()
                 if not isinstance(self._generator, Generator):
                     raise AnalysisError("it is not a generator: yield a list of arrays, and return the tables")
-            answer = None if totals is None or isinstance(self.step, _End) else _split(totals, self.step)
+            answer: Any = None if totals is None or isinstance(self.step, _End) else _split(totals, self.step)
             self.step = _to_arrays(self._generator.send(answer))
         except StopIteration as end:
             self.step = _to_end(end.value)

@@ -7,6 +7,7 @@ from typing import Any
 from msgspec import Struct
 
 from appliance.analysis.result import Cell
+from appliance.analysis.statistics.survival import tick_steps
 from appliance.operator.result_numbers import format_cell, format_estimate, format_p
 
 MAX_CURVES, MAX_TERMS = 32, 200
@@ -81,7 +82,7 @@ def build_survival(rows: list[dict[str, Any]], time: str, step: Cell) -> Surviva
     end = float(max(row["time"] for row in rows))
     unit = step if isinstance(step, int | float) and 0 < step <= end else 0
     # Ticks at multiples of the step are times of the table, so the numbers at risk are those of exactly that time.
-    spacing = unit * max(1, _round_step(end / unit / 6)) if unit else _round_step((end or 1) / 6)
+    spacing = unit * tick_steps(math.ceil(end / unit - 1e-9)) if unit else _round_step((end or 1) / 6)
     times = [float(f"{index * spacing:.10g}") for index in range(int(end / spacing + 1e-9) + 1)]
     curves = []
     for group in dict.fromkeys(format_cell(row["group"]) for row in rows):

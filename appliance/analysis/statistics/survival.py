@@ -1,5 +1,6 @@
 """Kaplan-Meier curves with Greenwood's standard errors, and the log-rank test."""
 
+import itertools
 import math
 from collections.abc import Iterator
 
@@ -35,8 +36,11 @@ def survival_table(analysis: Survival, columns: Columns) -> Sums[ResultTable]:
     (totals,) = yield [np.bincount(cells, minlength=len(names) * (steps + 1) * 2).reshape(len(names), steps + 1, 2)]
     exits = totals.sum(axis=2)
     at_risk = sizes[:, None] - exits.cumsum(axis=1) + exits
+    every = tick_steps(int((at_risk >= MIN_ROWS).any(axis=0).sum()) - 1)
     rows = [
-        (name, *row) for name, *counts in zip(names, at_risk, totals, strict=True) for row in _curve(analysis, *counts)
+        (name, *row)
+        for name, counts, exits in zip(names, at_risk, totals, strict=True)
+        for row in _curve(analysis, counts, exits, every)
     ]
     details: dict[str, Cell] = {key: getattr(analysis, key) for key in ("time", "event", "by", "step")}
     if at_risk.min() < MIN_ROWS:
@@ -46,7 +50,15 @@ def survival_table(analysis: Survival, columns: Columns) -> Sums[ResultTable]:
     return ResultTable({key: [row[index] for row in rows] for index, key in enumerate(_COLUMNS)}, details=details)
 
 
-def _curve(analysis: Survival, at_risk: NDArray[np.int64], exits: NDArray[np.int64]) -> Iterator[tuple[Cell, ...]]:
+def tick_steps(steps: int) -> int:
+    """Return the steps between two numbers at risk: 1, 2 or 5 times a power of ten, for at most six intervals."""
+    candidates = (factor * 10**power for power in itertools.count() for factor in (1, 2, 5))
+    return next(each for each in candidates if 6 * each >= steps)
+
+
+def _curve(
+    analysis: Survival, at_risk: NDArray[np.int64], exits: NDArray[np.int64], every: int
+) -> Iterator[tuple[Cell, ...]]:
     """Yield the rows of one curve. It ends before only a few rows are at risk, so it shows no maximum."""
     survival, greenwood, last_shown = 1.0, 0.0, math.inf
     for step, (count, (censored, events)) in enumerate(zip(at_risk.tolist(), exits.tolist(), strict=True)):
@@ -55,7 +67,7 @@ def _curve(analysis: Survival, at_risk: NDArray[np.int64], exits: NDArray[np.int
         survival *= (count - events) / count
         greenwood += events / (count * (count - events)) if events < count else 0
         # The difference of two numbers at risk is a count too.
-        is_shown = count <= last_shown - MIN_ROWS
+        is_shown = step % every == 0 and count <= last_shown - MIN_ROWS
         last_shown = count if is_shown else last_shown
         shown = [events, censored]
         if min(shown) < MIN_ROWS:

@@ -10,6 +10,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from lifelines.datasets import load_gbsg2
 
 from tests.ports import free_ports
 from tests.process.waiting import until
@@ -90,6 +91,17 @@ def test_five_commands_lead_from_three_tables_to_predictions(tmp_path: Path) -> 
         rows = list(csv.DictReader(file))
     assert len(rows) == 1500
     assert sum(row["repaid"] == row["repaid_predicted"] for row in rows) > 0.9 * len(rows)
+
+
+def test_analysis_page_leads_from_three_tables_to_a_cox_table(tmp_path: Path) -> None:
+    names = {"cens": "death", "time": "dtime", "horTh": "hormon", "pnodes": "nodes"}
+    patients = load_gbsg2().rename(columns=names)
+    for index, site in enumerate(("north", "south", "west")):
+        patients[index::3].to_csv(tmp_path / f"{site}.csv", index=False)
+    _run_page("analyses.md", tmp_path)
+    with (tmp_path / "paper" / "cox.csv").open() as file:
+        assert [row["term"] for row in csv.DictReader(file)] == ["hormon=yes", "age", "nodes"]
+    assert (tmp_path / "paper" / "survival.pdf").exists()
 
 
 @pytest.mark.timeout(400)

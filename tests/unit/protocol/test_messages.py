@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from appliance.common.absence_reasons import ABSENCE_TEXTS
 from appliance.common.errors import RemoteError
 from appliance.common.ids import Digest
-from appliance.common.model_metadata import Encoding, RoundKind
+from appliance.common.model_metadata import Encoding
 from appliance.common.settings import TaskSettings
 from appliance.common.study import InitialModel, Study
 from appliance.protocol import messages
@@ -144,7 +144,7 @@ statements = st.one_of(
         st.none() | st.builds(SealingParameters, public_keys, st.booleans(), encodings),
         st.dictionaries(names, absences, max_size=3),
         st.lists(names, max_size=3).map(tuple),
-        st.sampled_from(get_args(RoundKind)),
+        st.sampled_from(["describe", "train", "judge"]),
     ),
     st.builds(
         Cohort,
