@@ -18,7 +18,7 @@ from appliance.config.template import format_value
 from appliance.config.toml import read_config_text
 from appliance.scaffold.draft import Draft, short_path
 from appliance.scaffold.study_text import Target, comment, pair, render
-from appliance.trainer.task_code import code_digest
+from appliance.trainer.task_code import code_digest, is_statistics
 
 TEMPLATES = ("pytorch", "script", "lora")
 _TRAINING = Training(learning_rate=0.003, epochs=2, batch_size=32)
@@ -135,7 +135,7 @@ def _replace_string(text: str, old: str, new: str, is_wanted: Callable[[dict[str
 
 def _current_digest(task: TaskSettings, study_file: Path, code_dir: Path | None) -> Digest | None:
     if task.name != SCRIPT_TASK:
-        return code_digest(task.name, code_dir)
+        return None if is_statistics(task) else code_digest(task.name, code_dir)
     return task.code and script_digest(task, study_file)
 
 

@@ -16,13 +16,16 @@ from appliance.trainer.import_errors import describe_import_error
 if TYPE_CHECKING:
     from appliance.trainer.tabular.analysis_rows import TableRows
 
+_STATISTICS_FUNCTION = "appliance.analysis.statistics.analysis:statistics"
+
 log = logging.getLogger(__name__)
 
 
 def load_analysis(task: TaskSettings, code_dir: Path | None) -> Analysis:
     """Import an analysis, if this site has exactly the code that the study pins. Raises OperatorError."""
     task_code.verify_requirements(task, code_dir)
-    module, _, name = task_code.resolve_factory(task.name).partition(":")
+    factory = _STATISTICS_FUNCTION if task_code.is_statistics(task) else task_code.resolve_factory(task.name)
+    module, _, name = factory.partition(":")
     try:
         analysis: Analysis = getattr(importlib.import_module(module), name)
         signature = inspect.signature(analysis)

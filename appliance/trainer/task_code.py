@@ -22,8 +22,11 @@ BUILT_IN = {
     "tabular": "appliance.trainer.tabular.task:tabular",
 }
 STATISTICS = "statistics"
-"""The name of the built-in analysis."""
-_BUILT_IN_FUNCTIONS = {**BUILT_IN, STATISTICS: "appliance.analysis.statistics.analysis:statistics"}
+
+
+def is_statistics(task: TaskSettings) -> bool:
+    """Return whether a task is the built-in analysis. An installed training task may have the same name."""
+    return task.kind == "analysis" and task.name == STATISTICS
 
 
 def resolve_factory(name: str) -> str:
@@ -32,14 +35,14 @@ def resolve_factory(name: str) -> str:
         raise OperatorError(
             "task.name: this study needs your own training script; run it, and the node with --no-trainer"
         )
-    if name in _BUILT_IN_FUNCTIONS or ":" in name:
-        return _BUILT_IN_FUNCTIONS.get(name, name)
+    if name in BUILT_IN or ":" in name:
+        return BUILT_IN.get(name, name)
     for entry_point in importlib.metadata.entry_points(group=ENTRY_POINT_GROUP, name=name):
         return entry_point.value
     available = sorted({*BUILT_IN, *importlib.metadata.entry_points(group=ENTRY_POINT_GROUP).names})
     raise OperatorError(
         f"task.name: there is no task {name}; use one of {', '.join(available)}, or MODULE:FACTORY; the built-in "
-        f"analysis is {STATISTICS}"
+        f'analysis is {STATISTICS}, with kind = "analysis"'
     )
 
 
@@ -52,7 +55,7 @@ def code_digest(name: str, code_dir: Path | None) -> Digest | None:
     Raises:
         OperatorError: the module is not on this machine.
     """
-    if name in _BUILT_IN_FUNCTIONS:
+    if name in BUILT_IN:
         return None
     top_module = resolve_factory(name).partition(":")[0].partition(".")[0]
     root = _find_source(top_module, code_dir)
@@ -85,12 +88,10 @@ def find_mismatches(task: TaskSettings, code_dir: Path | None) -> list[str]:
     """Return one message for each of the study's requirements that this site does not meet."""
     if task.kind == "analysis" and task.name in {*BUILT_IN, SCRIPT_TASK}:
         return [f'task.name: {task.name} trains a model; remove task.kind, or use the analysis "{STATISTICS}"']
-    if task.kind != "analysis" and task.name == STATISTICS:
-        return [f'task.name: {STATISTICS} is an analysis; add to [task]: kind = "analysis"']
     if task.name == SCRIPT_TASK:  # only the script can verify its code
         return _resource_mismatches(task, code_dir)
     try:
-        actual = code_digest(task.name, code_dir)
+        actual = None if is_statistics(task) else code_digest(task.name, code_dir)
     except OperatorError as error:
         return [str(error)]
     mismatches = []

@@ -16,7 +16,7 @@ from appliance.trainer.tabular.feature_encoder import read_table
 from appliance.trainer.tabular.options import Options, parse_options
 from appliance.trainer.tabular.table import Table
 from appliance.trainer.tabular.value_matching import is_missing, normalize_value
-from appliance.trainer.task_code import STATISTICS
+from appliance.trainer.task_code import is_statistics
 
 _MAX_EXAMPLES = 3
 _MAX_LINES = 20
@@ -143,10 +143,10 @@ def match_report(task: TaskSettings, data: Data | None) -> list[str]:
 
     Reads the whole table.
     """
-    if task.name not in {"tabular", STATISTICS} or data is None or data.path is None:
+    if not (task.name == "tabular" or is_statistics(task)) or data is None or data.path is None:
         return []
     try:
-        if task.name == STATISTICS:
+        if is_statistics(task):
             return load_rows(task, data).report
         options = parse_options(task.options)
         return format_report(read_table(data.path, options, ColumnMapping(data)), options)
