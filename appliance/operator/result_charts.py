@@ -94,7 +94,8 @@ def build_survival(rows: list[dict[str, Any]], time: str, step: Cell) -> Surviva
         ]
         curves.append(Curve(group, changes, [_at_risk(groups[group], each) for each in times]))
     is_bound = any(text.startswith("≤") for curve in curves for text in curve.at_risk)
-    note = "≤ marks the last number at risk that is shown; the exact one is hidden." * is_bound
+    notes = [f"Times are rounded up to multiples of {format_cell(unit, digits=6)}."] * bool(unit)
+    note = " ".join(notes + ["≤ marks a hidden number at risk."] * is_bound)
     return Survival(time, end, [(each, format_cell(each, digits=6)) for each in times], curves, note)
 
 

@@ -122,7 +122,8 @@ def _survival(shown: DisplayTable, table: ResultTable, rows: list[_Row]) -> Disp
                 estimate, lower, upper = map(format_percent, point[1:])
                 cells.append([_INDENT + label, at_risk, estimate, f"{lower} to {upper}" if point[1] < 1 else ""])
         median, lower, upper = (curve.median(index) for index in (1, 2, 3))
-        interval = f" (95 % interval {lower} to {upper or 'not reached'})" if lower else ""
+        upper = upper or (f"over {format_cell(curve.points[-1][0], digits=6)}" if lower else "")
+        interval = f" (95 % interval {lower} to {upper})" if lower else ""
         if curve.points and not median:
             median = f"not reached by {format_cell(curve.points[-1][0], digits=6)}"
         notes.append(

@@ -3,7 +3,7 @@
 import dataclasses
 import math
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -26,8 +26,10 @@ from appliance.scaffold.from_code import render_plugin
 from appliance.scaffold.from_table import format_columns, group_column
 from appliance.scaffold.label import infer_label, order_event_values
 from appliance.scaffold.study_text import Target, comment, pair, render_analysis
+from appliance.trainer.tabular.analysis_rows import DOUBTFUL_MARKERS
 from appliance.trainer.tabular.column_mapping import ColumnMapping
 from appliance.trainer.tabular.table import Table
+from appliance.trainer.tabular.value_matching import normalize_value
 
 _MAX_COLUMNS = 40
 """The number of columns that are used if the user names none."""
@@ -61,6 +63,16 @@ class _Columns:
         if column.kind == Kind.NUMBER and np.isin(self.table.summary(file_name).values, (0, 1)).all():
             return dataclasses.replace(column, kind=Kind.CATEGORY, values=_BINARY, distinct=len(_BINARY))
         return column
+
+    def warn_of_doubtful_values(self, categories: Mapping[str, Sequence[str]]) -> None:
+        """Warn of values such as "None", which count as missing unless the study lists them."""
+        for name, listed in categories.items():
+            values, _ = self.table.categorical_column(name, listed)
+            for value in sorted(DOUBTFUL_MARKERS.intersection(values).difference(map(normalize_value, listed))):
+                self.warnings.append(
+                    f"{name} has the value {value!r}, which is read as missing. If it is a category, add it to the "
+                    f"values of {name} in the study."
+                )
 
     def term(self, name: str) -> Column:
         """Return a column that the user has named, whatever its name suggests. Raises OperatorError."""
@@ -149,6 +161,7 @@ def draft_statistics(name: str, data: Data, choices: AnalysisChoices, target: Ta
     analyses = [*_analyses(outcome, time, [each.name for each in terms], by, grid)]
     used = [column for column in (*terms, time, outcome) if column]
     categories = {column.name: column.values for column in used if column.kind == Kind.CATEGORY}
+    columns.warn_of_doubtful_values(categories)
     columns.report.append(
         ("analyses", ", ".join(str(each["method"]) for each, _ in analyses) + (f"; by {by}" * bool(by)))
     )

@@ -1,8 +1,8 @@
 """Descriptions, for an approver, of the rows that a study selects and of the totals that all members see."""
 
 from appliance.analysis.statistics.options import (
-    MIN_COMBINATION_ROWS,
     MIN_ROWS,
+    Count,
     Cox,
     Glm,
     Linear,
@@ -106,11 +106,15 @@ def _describe_risks(options: Options) -> list[str]:
             "range in which the minimum or the maximum lies.",
         ),
         (summaries, "a published mean has ten digits, from which a reader may work out a hidden number of rows."),
+        (
+            names(Glm, Cox, Survival) if names(Count, Summary) else [],
+            "a reader may work out a hidden count by comparing estimates or numbers at risk with other tables.",
+        ),
         (names(Survival), "the published curve has a step for each event, so a reader can work out its small counts."),
         (
-            names(Logistic, Poisson),
-            f"if two category values occur together in only {MIN_COMBINATION_ROWS} to {MIN_ROWS - 1} rows, the "
-            "information matrix has a weighted sum over these rows. With fewer, the regression is refused.",
+            names(Glm, Cox),
+            "if a category value occurs together with another one, or with nonzero values of a number, in only a few "
+            "rows, the information matrix has a sum over these rows. It can show the values of a single row.",
         ),
         (
             names(Logistic, Poisson, Cox),

@@ -10,7 +10,6 @@ from numpy.typing import NDArray
 from appliance.analysis.interface import AnalysisError, Sums
 from appliance.analysis.statistics.cohort import Columns
 from appliance.analysis.statistics.options import (
-    MIN_COMBINATION_ROWS,
     MIN_ROWS,
     Cox,
     Glm,
@@ -100,15 +99,11 @@ def _pair_errors(analysis: Glm | Cox, values: list[_Value], rows: int, pairs: ND
                 f"separation: {outcome} is the same in all rows with {level.label}, so its estimate is infinite; "
                 "remove the term, or exclude this value with where"
             )
-    for a, b in () if isinstance(analysis, Cox) else itertools.combinations(levels, 2):
+    summed = [level for level in levels if level.column != outcome or not isinstance(analysis, Cox)]
+    for a, b in itertools.combinations(summed, 2):
         both = int(pairs[a.index, b.index])
         if is_few(counts[a.index] + counts[b.index] - 2 * both):
             yield (
                 f"{a.label} and {b.label} differ in fewer than {MIN_ROWS} rows, which their sums would disclose; "
                 f"remove the term {b.column}"
-            )
-        if not isinstance(analysis, Linear) and a.column != outcome and 0 < both < MIN_COMBINATION_ROWS:
-            yield (
-                f"{a.label} and {b.label} occur together in so few rows that the sums would disclose them; remove one "
-                "of these terms, or exclude one of these values with where"
             )

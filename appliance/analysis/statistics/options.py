@@ -18,8 +18,6 @@ from appliance.common.text_sanitizing import escape_unprintable
 VERSION = 1
 """Part of the task's fingerprint. Raise it with every change of a sum or a result."""
 MIN_ROWS = 10
-MIN_COMBINATION_ROWS = 3
-"""For two category values that occur together in a logistic or Poisson regression."""
 MAX_COLUMNS, MAX_VALUES, MAX_ANALYSES, MAX_COEFFICIENTS, MAX_GROUPS, MAX_STEPS = 100, 100, 20, 100, 20, 40_000
 
 Value = str | int | float | bool
@@ -137,10 +135,13 @@ class Options(Struct, frozen=True):
 
     @property
     def shared_sums(self) -> list[tuple[str, str | None]]:
-        """Each number that both a summary and a regression sum, with the grouping that they have in common."""
+        """Each number that both a summary and a regression sum, with the summary's grouping.
+
+        The grouping matters even if it is no term, because all complete rows may be in one group.
+        """
         summaries = [each for each in self.analyses if isinstance(each, Summary)]
         shared = (
-            (column, summary.by if summary.by in model.columns else None)
+            (column, summary.by)
             for model in self.analyses
             if isinstance(model, Glm)
             for column in model.columns

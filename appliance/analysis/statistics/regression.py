@@ -19,7 +19,7 @@ from appliance.analysis.statistics.newton import (
     maximize,
     multiply,
 )
-from appliance.analysis.statistics.options import MIN_ROWS, Cox, Glm, Linear, Logistic
+from appliance.analysis.statistics.options import MIN_ROWS, Cox, Glm, Linear, Logistic, Options
 from appliance.analysis.statistics.suppression import HIDDEN
 
 _LOG_2 = 0.6931471805599453
@@ -33,6 +33,7 @@ def cox_table(analysis: Cox, columns: Columns) -> Sums[ResultTable]:
     fit = yield from _explain_errors(maximize(likelihood, np.zeros(len(names)), events), names, has_intercept=False)
     details: dict[str, Cell] = {"time": analysis.time, "event": analysis.event}
     details |= {"events": events if rows - events >= MIN_ROWS else HIDDEN, "log_likelihood": fit.likelihood}
+    details |= _coding(columns.options, analysis.event, analysis.terms)
     return _table(names, fit.estimates, fit.covariance.diagonal(), details)
 
 
@@ -65,6 +66,7 @@ def glm_table(analysis: Glm, columns: Columns) -> Sums[ResultTable]:
     else:
         details |= {"events": events} if isinstance(analysis, Logistic) else {}
         details["log_likelihood"] = fit.likelihood
+    details |= _coding(columns.options, analysis.outcome, analysis.terms)
     return _table(names if by_site else ["intercept", *names], estimates, variances, details)
 
 
@@ -79,6 +81,14 @@ def _fit_glm(analysis: Glm, design: Floats, outcome: Floats, rows: int, mean: fl
     start[0] = 0 if by_site else _approximate_log(mean)
     approximation = likelihoods.poisson_approximation(design, outcome, by_site) if mean > _LARGE_MEAN_COUNT else None
     return maximize(likelihoods.poisson(design, outcome, by_site), start, rows * mean, approximation)
+
+
+def _coding(options: Options, outcome: str, terms: list[str]) -> dict[str, Cell]:
+    """Return a note that names the event and the references, without which the estimates can't be read."""
+    sentences = [f"Event: {options.labels(outcome)[1]}."] if outcome in options.categories else []
+    if references := [options.labels(term)[0] for term in terms if term in options.categories]:
+        sentences.append(f"Reference: {', '.join(references)}.")
+    return {"note": " ".join(sentences)} if sentences else {}
 
 
 def _approximate_log(value: float) -> float:

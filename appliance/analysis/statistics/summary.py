@@ -58,7 +58,10 @@ def summary_table(analysis: Summary, columns: Columns) -> Sums[ResultTable]:
                 if not is_number and isinstance(count, int) and isinstance(size := shown[-1][group], int):
                     row["percent"] = 100 * count / size
                 rows.append(row | {"missing": missing[group]} | described.get((name, group), {}))
-    return ResultTable({key: [row.get(key) for row in rows] for key in _COLUMNS}, details={"by": by})
+    details: dict[str, Cell] = {"by": by}
+    if any(row["variable"] in options.numbers and "mean" not in row for row in rows[len(groups) :]):
+        details["note"] = f"A mean is withheld if it, or its difference from others, covers under {MIN_ROWS} rows."
+    return ResultTable({key: [row.get(key) for row in rows] for key in _COLUMNS}, details=details)
 
 
 def _group_names(options: Options, by: str | None, sizes: NDArray[np.int64]) -> dict[int, str]:

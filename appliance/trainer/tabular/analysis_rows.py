@@ -23,7 +23,7 @@ from appliance.trainer.tabular.parquet_reader import visible_files
 from appliance.trainer.tabular.table import Table
 from appliance.trainer.tabular.value_matching import is_missing, normalize_value
 
-_DOUBTFUL_MARKERS = frozenset(("none", "nil", "-"))
+DOUBTFUL_MARKERS = frozenset(("none", "nil", "-"))
 """Markers of missing values that may also be categories, such as no symptoms or a negative test."""
 
 
@@ -204,7 +204,7 @@ class _ExactTable(Table):
         result: NDArray[np.int64] = np.array([codes.get(value, MISSING) for value in values], np.int64)[rows]
         self._column_warnings[index] = [
             f"has {value!r}, which is read as missing. If it is a category, list it in the study, or map it"
-            for value in sorted(_DOUBTFUL_MARKERS.intersection(values) - codes.keys())
+            for value in sorted(DOUBTFUL_MARKERS.intersection(values) - codes.keys())
         ] + _warn_if_empty(result == MISSING)
         return result
 

@@ -88,11 +88,7 @@ REFUSALS = {
     "dead=1 has": (changed(PATIENTS.assign(dead=0), NINE, dead=1), ["logistic", "cox"]),
     "dead=0 has": (changed(PATIENTS.assign(dead=1), NINE, dead=0), ["logistic"]),
     "visits is": (changed(PATIENTS.assign(visits=0), NINE, visits=4), ["poisson"]),
-    "differ in": (PATIENTS.assign(z=PATIENTS.arm ^ (PATIENTS.index < 9)), ["linear", "logistic", "poisson"]),
-    "together": (
-        changed(PATIENTS.assign(z=(PATIENTS.y > 1) * (1 - PATIENTS.arm)), [0, 1], z=1, arm=1),
-        ["logistic", "poisson"],
-    ),
+    "differ in": (PATIENTS.assign(z=PATIENTS.arm ^ (PATIENTS.index < 9)), OUTCOMES),
 }
 
 
@@ -102,6 +98,21 @@ def test_regression_with_too_few_rows_is_refused_before_any_value_is_summed(caus
     outcome = analyze(frame, *map(model, methods), **DECLARED)
     assert all(cause in table.error for table in outcome.tables.values())
     assert not len(outcome.floats)
+
+
+def test_rare_combination_of_values_is_accepted():
+    """Most clinical models have one. The approver is told of its risk."""
+    frame = changed(PATIENTS.assign(z=(PATIENTS.y > 1) * (1 - PATIENTS.arm)), [0, 1], z=1, arm=1)
+    assert not any(table.error for table in analyze(frame, *map(model, OUTCOMES), **DECLARED).tables.values())
+
+
+def test_summary_group_and_regression_never_differ_by_a_row_if_the_group_is_no_term():
+    """All complete rows are in one group, as with a test that only men have."""
+    frame = PATIENTS.assign(z=PATIENTS.z.where(PATIENTS.arm == 1))
+    frame = changed(frame, frame.index[frame.arm == 1][:1], z=np.nan)
+    outcome = analyze(frame, BY_ARM, {"method": "logistic", "outcome": "dead", "terms": ["x", "z"]}, **DECLARED)
+    assert discloses_sum(outcome, frame.dropna().x)
+    assert not discloses_sum(outcome, frame.x[frame.arm == 1])
 
 
 def test_fewer_than_ten_rows_give_only_counts():
