@@ -45,7 +45,7 @@ class ResultTable(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
 def encode_tables(tables: object) -> bytes:
     """Encode what an analysis has returned: by name, a ``ResultTable`` or only its columns. Raises ValueError."""
     if not isinstance(tables, Mapping) or not all(isinstance(each, Mapping | ResultTable) for each in tables.values()):
-        raise ValueError('it must return tables by name, such as {"age": {"mean": [61.5]}}')
+        raise ValueError('it must return tables by name, such as {"age": {"mean": [61.5]}}; not a DataFrame')
     plain = {
         name: _to_builtins(msgspec.structs.asdict(table) if isinstance(table, ResultTable) else {"columns": table})
         for name, table in tables.items()
@@ -66,7 +66,9 @@ def _validate(plain: object) -> dict[str, ResultTable]:
     try:
         tables = msgspec.convert(plain, dict[str, ResultTable])
     except msgspec.ValidationError as error:
-        raise ValueError(f"each column must be a list of numbers or strings ({error})") from None
+        raise ValueError(
+            f"{error}; a column is a list or a NumPy array of numbers or strings, and rows is an integer"
+        ) from None
     if not all(map(_TABLE_NAME.fullmatch, tables)) or len({name.lower() for name in tables}) < len(tables):
         raise ValueError("the names of tables must differ, and consist of up to 64 letters, digits, - and _")
     return tables

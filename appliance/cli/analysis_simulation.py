@@ -39,7 +39,8 @@ def simulate_analysis(
             click.echo(wrap_warning(escape_unprintable(text.replace(": ", f": {name}: ", 1))), err=True)
     result = build_result(study.name, sites, len(transcript.sums), transcript.result or b"{}", error)
     origin = "one for each table" if len(tables) > 1 else "random shards of one table"
-    click.echo(f"{study.name} on {len(sites)} simulated sites ({origin}), in {result.sums} sums\n")
+    sums = f"{result.sums} sum{'s' * (result.sums != 1)}"
+    click.echo(f"{study.name} on {len(sites)} simulated sites ({origin}), in {sums}\n")
     print_tables(result.tables, result.sites)
     if folder is not None:
         write_result(result, folder)

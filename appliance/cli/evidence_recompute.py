@@ -34,6 +34,8 @@ def recompute_result(evidence: dict[str, Any], code_dir: Path | None) -> None:
     task = msgspec.json.decode(evidence["study"], type=_Study).task
     if "result" not in evidence:
         raise OperatorError("the file has no result of an analysis, so there is nothing to recompute")
+    if not decode_tables(evidence["result"].encode()):
+        raise OperatorError("the analysis has ended without a table, so there is nothing to recompute")
     if "totals" not in evidence:
         raise OperatorError("the file has no totals; ask a member to export it with --totals")
     if task.name != "statistics":

@@ -29,13 +29,13 @@ def result(file: Path, name: str, folder: Path | None, *, as_json: bool) -> None
         found = NodeApi(load(file).state).result(name)
     except OperatorError as error:
         raise OperatorError(with_config(str(error))) from None
+    if folder is not None:  # first, because printing may end the process with a closed pipe
+        write_result(found, folder)
     if as_json:
         click.echo(msgspec.json.encode(found))
     else:
         click.echo(click.wrap_text(f"{found.study}: the result of {format_names(found.sites)}") + "\n")
         print_tables(found.tables, found.sites)
-    if folder is not None:
-        write_result(found, folder)
     if failed := [name for name, table in found.tables.items() if table.error]:
         raise OperatorError(f"{len(failed)} of {len(found.tables)} tables failed: {', '.join(failed)}")
     if found.error:

@@ -1,6 +1,5 @@
 """Loads a study's analysis and the rows that it runs on. Does not import PyTorch."""
 
-import importlib
 import inspect
 import logging
 from pathlib import Path
@@ -11,12 +10,11 @@ from appliance.analysis.statistics.options import VERSION, parse_options
 from appliance.common.errors import OperatorError
 from appliance.common.settings import Data, TaskSettings
 from appliance.trainer import task_code
+from appliance.trainer.analysis_isolation import IsolatedPlugin
 from appliance.trainer.import_errors import describe_import_error
 
 if TYPE_CHECKING:
     from appliance.trainer.tabular.analysis_rows import TableRows
-
-_STATISTICS_FUNCTION = "appliance.analysis.statistics.analysis:statistics"
 
 log = logging.getLogger(__name__)
 
@@ -24,11 +22,15 @@ log = logging.getLogger(__name__)
 def load_analysis(task: TaskSettings, code_dir: Path | None) -> Analysis:
     """Import an analysis, if this site has exactly the code that the study pins. Raises OperatorError."""
     task_code.verify_requirements(task, code_dir)
-    factory = _STATISTICS_FUNCTION if task_code.is_statistics(task) else task_code.resolve_factory(task.name)
-    module, _, name = factory.partition(":")
+    if task_code.is_statistics(task):
+        from appliance.analysis.statistics.analysis import statistics  # noqa: PLC0415 - a node needs only its version
+
+        return statistics
+    analysis = IsolatedPlugin(task, code_dir)
     try:
-        analysis: Analysis = getattr(importlib.import_module(module), name)
-        signature = inspect.signature(analysis)
+        signature = inspect.signature(analysis.load())
+    except OperatorError:
+        raise
     except Exception as error:  # a plug-in may raise anything
         log.debug("the analysis %s can't be loaded", task.name, exc_info=error)
         reason = describe_import_error(error) if isinstance(error, ImportError) else f"{type(error).__name__}: {error}"

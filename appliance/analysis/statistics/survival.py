@@ -52,7 +52,7 @@ def survival_table(analysis: Survival, columns: Columns) -> Sums[ResultTable]:
 
 def tick_steps(steps: int) -> int:
     """Return the steps between two numbers at risk: 1, 2 or 5 times a power of ten, for at most six intervals."""
-    candidates = (factor * 10**power for power in itertools.count() for factor in (1, 2, 5))
+    candidates: Iterator[int] = (factor * 10**power for power in itertools.count() for factor in (1, 2, 5))
     return next(each for each in candidates if 6 * each >= steps)
 
 
