@@ -74,7 +74,9 @@ class StudyScheduler:
         first between two rounds, unless one of its sites is ``offline``.
         """
         # A new leader has no plan yet, but sites may hold updates for the round that its predecessor opened.
-        in_round = None if is_between_rounds else studies.latest if current is None else current.study.name
+        latest = studies.current if studies.current and studies.current.state == "open" else studies.latest_training
+        running = current or latest
+        in_round = None if is_between_rounds or running is None else running.study.name
 
         def rank(state: StudyState) -> tuple[bool, ...]:
             study = state.study

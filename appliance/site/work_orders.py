@@ -41,6 +41,7 @@ class WorkOrder(Struct, frozen=True):
         study_round: the number of the study's training round, from 1; 0 outside the training rounds.
         schedule_round: the round number for learning rate schedules and random seeds; 0 selects ``round``.
         is_validation_only: whether this site only evaluates the study's models (``rounds.validation_only``).
+        started_at: the leader's wall time when the study was started. It tells apart two starts of the same file.
     """
 
     kind: WorkKind
@@ -56,6 +57,7 @@ class WorkOrder(Struct, frozen=True):
     study_round: int = 0
     schedule_round: int = 0
     is_validation_only: bool = False
+    started_at: float = 0.0
 
 
 class WorkResult(Struct, frozen=True):

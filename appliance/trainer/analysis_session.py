@@ -1,5 +1,6 @@
 """Executes the node's work orders for an analysis, on rows that must stay the same from its first sum to its last."""
 
+import contextlib
 import logging
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -10,7 +11,7 @@ from msgspec import Struct
 
 from appliance.aggregation.serialization import serialize
 from appliance.analysis.run import Run
-from appliance.common.errors import OperatorError, PrivacyError
+from appliance.common.errors import OperatorError
 from appliance.common.ids import DataName, NodeName
 from appliance.common.settings import Data
 from appliance.common.study import Study
@@ -30,17 +31,22 @@ log = logging.getLogger(__name__)
 
 
 class _RowsRecord(Struct, frozen=True, forbid_unknown_fields=True):
-    """The digests of the files and columns that an analysis has used at this site (``TableRows``)."""
+    """The digests of the files and columns that an analysis has used at this site (``TableRows``).
 
+    ``started_at`` is that of the work orders: a restored record may be from an earlier start of the same study.
+    """
+
+    started_at: float
     files: str
     columns: dict[str, str]
 
 
 def find_analysis_data(study: Study, datasets: Mapping[DataName, Data]) -> Data:
-    """Return the data of an analysis. Raises OperatorError if this site has none, or PrivacyError if it is barred."""
+    """Return the data of an analysis. Raises OperatorError if this site has none, or it is barred."""
     data = find_data(study, datasets)
     if data.epsilon is not None:
-        raise PrivacyError(
+        # Not a PrivacyError, which tells the other members that a budget is spent.
+        raise OperatorError(
             f"the data {study.task.data} has a privacy budget ([data.{study.task.data}] epsilon in node.toml), and "
             f"the exact sums of an analysis fit no budget; refuse the study {study.name}, or remove that key"
         )
@@ -57,7 +63,7 @@ class AnalysisSession:
     def __init__(
         self, study: Study, datasets: Mapping[DataName, Data], directory: Path, code_dir: Path | None, node: NodeName
     ) -> None:
-        """``directory`` is the trainer's state directory. Raises OperatorError or PrivacyError."""
+        """``directory`` is the trainer's state directory. Raises OperatorError."""
         if not study.includes(node):
             raise OperatorError(f"this site is not in privacy.sites of the study {study.name}, so it takes no part")
         self._study, self._data = study, find_analysis_data(study, datasets)
@@ -82,7 +88,7 @@ class AnalysisSession:
             rows = state[0]
         # Without sums, this may be a study that was deleted and started again.
         run = state[1] if state and transcript.sums else Run(self._analysis, rows, self._study.task.options)
-        record = self._load_record() if transcript.sums else None
+        record = self._load_record(order) if transcript.sums else None
         try:
             contribution = run.contribute(transcript)
         finally:
@@ -92,7 +98,7 @@ class AnalysisSession:
         if order.kind == "first" and contribution.question.error:
             raise OperatorError(f"the analysis {self._study.task.name} fails: {contribution.question.error}")
         if order.kind == "analyze":
-            self._save_record(record, rows)
+            self._save_record(order, record, rows)
         self._state = rows, run
         return serialize({}, ()) if order.kind == "first" else contribution.encode()
 
@@ -111,19 +117,22 @@ class AnalysisSession:
         return transcript
 
     def _log_warnings(self, rows: "TableRows") -> None:
-        for text in rows.warnings:
+        changed = ["the file has changed, but the analysis continues with its earlier rows"] * rows.has_changed
+        for text in (*rows.warnings, *changed):
             if text not in self._logged:
                 self._logged.add(text)
                 log.warning("data %s: %s", self._study.task.data, text.removeprefix("WARNING: "))
 
-    def _load_record(self) -> _RowsRecord:
-        try:
-            return msgspec.json.decode(read_if_exists(self._record_path) or b"", type=_RowsRecord)
-        except (msgspec.MsgspecError, UnicodeDecodeError):
-            raise OperatorError(
-                f"this site can't tell which rows the earlier sums of {self._study.name} used, because "
-                f"{self._record_path} is missing or damaged; restore that file, or {_START_AGAIN}"
-            ) from None
+    def _load_record(self, order: WorkOrder) -> _RowsRecord:
+        with contextlib.suppress(msgspec.MsgspecError, UnicodeDecodeError):
+            record = msgspec.json.decode(read_if_exists(self._record_path) or b"", type=_RowsRecord)
+            if record.started_at == order.started_at:
+                return record
+        raise OperatorError(
+            f"this site can't tell which rows the earlier sums of {self._study.name} used, because "
+            f"{self._record_path} is missing, damaged or too old; put it back (after a restore, it is in a folder "
+            f"before-restore-*), or {_START_AGAIN}"
+        )
 
     def _require_same_rows(self, record: _RowsRecord, rows: "TableRows") -> None:
         """Raise OperatorError if the rows have changed: two totals would differ by exactly the changed ones."""
@@ -140,8 +149,9 @@ class AnalysisSession:
                 f"reveal the change; restore {what}{' or held_out' * bool(self._data.held_out)}, or {_START_AGAIN}"
             )
 
-    def _save_record(self, record: _RowsRecord | None, rows: "TableRows") -> None:
+    def _save_record(self, order: WorkOrder, record: _RowsRecord | None, rows: "TableRows") -> None:
         if record is None or rows.column_digests.keys() - record.columns.keys():
             columns = (record.columns if record else {}) | rows.column_digests
             prepare_directory(self._record_path.parent)
-            write_atomically(self._record_path, msgspec.json.encode(_RowsRecord(rows.file_digest, columns)))
+            content = msgspec.json.encode(_RowsRecord(order.started_at, rows.file_digest, columns))
+            write_atomically(self._record_path, content)

@@ -127,6 +127,7 @@ class ParticipantHandler:
             study_round=state.trained_rounds + 1 if is_training_round else 0,
             schedule_round=studies.schedule_round(state) if is_training_round else 0,
             is_validation_only=not trains,
+            started_at=state.started_at,
         )
         assignment = self._jobs.assign(order)
         name, fields = format_round(action.kind, state.trained_rounds), {"round": action.round}

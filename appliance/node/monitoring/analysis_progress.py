@@ -123,12 +123,13 @@ def _retry_problem(
     state: StudyState, current: StudyState, sites: Collection[NodeName], failed: Collection[NodeName]
 ) -> ProblemView:
     name = state.study.name
-    cause = f"the task of {format_names(failed)} failed" if failed else "probably a site could not compute its part"
+    cause = f"the task of {format_names(failed)} failed" if failed else "a sum failed or missed rounds.deadline_s"
+    slower = "" if failed else " If it shows no error, start the study with a longer deadline."
     return ProblemView(
         "analysis-interrupted",
         f"The analysis {name} was interrupted, and is retried later: {cause}.",
-        f"The trainer's log on {format_names(failed or sites, 'or')} shows why. Correct it there, or stop {name}. To "
-        f"retry now, pause {current.study.name}.",
+        f"The trainer's log on {format_names(failed or sites, 'or')} shows why. Correct it there, or stop {name}."
+        f"{slower} To retry now, pause {current.study.name}.",
         pause_command([current.study.name]),
         study=name,
         on="any node",

@@ -7,7 +7,7 @@ import pytest
 
 from appliance.aggregation import exact_sums
 from appliance.analysis.result import decode_tables
-from appliance.common.errors import OperatorError, PrivacyError
+from appliance.common.errors import OperatorError
 from appliance.common.settings import Data, Privacy, TaskSettings
 from appliance.common.study import Study
 from appliance.common.transcript import Contribution, Transcript
@@ -53,8 +53,10 @@ class Site:
         datasets = {"t": Data("table", self.file, **data)}
         self.session = AnalysisSession(self.study, datasets, self.folder / "trainer", self.folder, "north")
 
-    def execute(self, kind="analyze", task=""):
-        return self.session.execute(WorkOrder(kind, 1, None, self.study, task), self.transcript.encode)
+    def execute(self, kind="analyze", task="", started_at=0.0):
+        return self.session.execute(
+            WorkOrder(kind, 1, None, self.study, task, started_at=started_at), self.transcript.encode
+        )
 
     def add(self):
         each = Contribution.decode(self.execute())
@@ -131,6 +133,13 @@ def test_missing_record_is_refused_after_the_first_sum(site):
         site.execute()
 
 
+def test_restored_record_of_an_earlier_start_is_refused(site):
+    site.add()
+    site.restart()
+    with pytest.raises(OperatorError, match="can't tell which rows"):
+        site.execute(started_at=1.0)
+
+
 def test_run_that_raised_is_discarded(site):
     site.add()
     (site.folder / "fail").touch()
@@ -152,7 +161,7 @@ def test_other_fingerprint_kind_or_transcript_is_refused(site):
 
 
 def test_data_with_a_privacy_budget_is_refused(site):
-    with pytest.raises(PrivacyError):
+    with pytest.raises(OperatorError, match="privacy budget"):
         site.restart(epsilon=8.0)
 
 
