@@ -41,7 +41,7 @@ def render(shown: DisplayTable, suffixes: Iterable[str]) -> tuple[dict[str, byte
             _draw_survival(figure, shown.survival)
         elif shown.forest:
             _draw_forest(figure, shown.forest)
-        title = f"{_label(shown.title, 70)}\n{_label(shown.facts, 70)}"
+        title = "\n".join(_label(line, 70) for line in (shown.title, shown.facts, shown.caption) if line)
         figure.axes[0].set_title(title, loc="left", fontsize=9, pad=8 if shown.survival else 24)
         for suffix in suffixes:
             content = io.BytesIO()

@@ -36,6 +36,7 @@ class DisplayTable(Struct, frozen=True):
         facts: its numbers of sites, rows and events.
         rows: a first cell that begins with spaces belongs to the row above.
         notes: lines below the table.
+        caption: the one among them that a plot needs too.
     """
 
     name: str
@@ -47,6 +48,7 @@ class DisplayTable(Struct, frozen=True):
     error: str = ""
     survival: Survival | None = None
     forest: Forest | None = None
+    caption: str = ""
 
 
 def encode_display(result: ResultView) -> bytes:
@@ -56,7 +58,13 @@ def encode_display(result: ResultView) -> bytes:
 
 def display_table(name: str, table: ResultTable, sites: Sequence[str]) -> DisplayTable:
     """Format a table that has its intervals and p-values."""
-    shown = DisplayTable(name, _title(name, table), _facts(table, sites), error=table.error)
+    shown = DisplayTable(
+        name,
+        _title(name, table),
+        _facts(table, sites),
+        error=table.error,
+        caption=format_cell(table.details.get("note") or ""),
+    )
     if table.error:
         return shown
     rows = [dict(zip(table.columns, cells, strict=True)) for cells in zip(*table.columns.values(), strict=True)]

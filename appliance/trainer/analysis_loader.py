@@ -28,7 +28,7 @@ def load_analysis(task: TaskSettings, code_dir: Path | None) -> Analysis:
         return statistics
     analysis = IsolatedPlugin(task, code_dir)
     try:
-        signature = inspect.signature(analysis.load())
+        signature = inspect.signature(analysis.load({}))
     except OperatorError:
         raise
     except Exception as error:  # a plug-in may raise anything

@@ -12,7 +12,7 @@ from appliance.analysis.result import Cell, ResultTable
 from appliance.analysis.statistics.cohort import Columns
 from appliance.analysis.statistics.newton import SingularError, dot, invert, multiply
 from appliance.analysis.statistics.options import MIN_ROWS, Survival
-from appliance.analysis.statistics.suppression import HIDDEN, SMALL
+from appliance.analysis.statistics.suppression import HIDDEN, SMALL, show_count
 
 _COLUMNS = ("group", "time", "at_risk", "events", "censored", "survival", "std_error")
 _TOLERANCE = 1e-12
@@ -43,8 +43,8 @@ def survival_table(analysis: Survival, columns: Columns) -> Sums[ResultTable]:
         for row in _curve(analysis, counts, exits, every)
     ]
     details: dict[str, Cell] = {key: getattr(analysis, key) for key in ("time", "event", "by", "step")}
-    if at_risk.min() < MIN_ROWS:
-        details["note"] = f"A curve ends where fewer than {MIN_ROWS} rows are at risk."
+    ending = f" A curve ends where fewer than {MIN_ROWS} rows are at risk." * bool(at_risk.min() < MIN_ROWS)
+    details["note"] = f"Event: {columns.options.labels(analysis.event)[1]}.{ending}"
     if analysis.by:
         details["log_rank"], details["log_rank_df"] = _log_rank(at_risk, totals[:, :, 1])
     return ResultTable({key: [row[index] for row in rows] for index, key in enumerate(_COLUMNS)}, details=details)
@@ -66,14 +66,16 @@ def _curve(
             return
         survival *= (count - events) / count
         greenwood += events / (count * (count - events)) if events < count else 0
+        # With the rows that leave in this step, the number would be that of the step's start, not of its time.
+        remaining = count - (events + censored) * (step > 0)
         # The difference of two numbers at risk is a count too.
-        is_shown = step % every == 0 and count <= last_shown - MIN_ROWS
-        last_shown = count if is_shown else last_shown
+        is_shown = step % every == 0 and remaining <= last_shown - MIN_ROWS
+        last_shown = remaining if is_shown else last_shown
         shown = [events, censored]
         if min(shown) < MIN_ROWS:
             shown = [SMALL if each < MIN_ROWS else HIDDEN for each in shown]
         time = min(step * analysis.step, analysis.until)
-        yield time, count if is_shown else HIDDEN, *shown, survival, survival * math.sqrt(greenwood)
+        yield time, show_count(remaining) if is_shown else HIDDEN, *shown, survival, survival * math.sqrt(greenwood)
 
 
 def _log_rank(at_risk: NDArray[np.int64], events: NDArray[np.int64]) -> tuple[float | None, int | None]:

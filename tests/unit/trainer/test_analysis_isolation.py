@@ -56,3 +56,23 @@ def test_helper_runs_only_if_it_is_pinned(run, first, later):
     with pytest.raises(OperatorError, match=r"task\.files"):
         run(source)
     assert run(source, files={"isolation_helper.py": compute_digest(HELPER.encode())}) == [2]
+
+
+def test_lazily_imported_helper_keeps_the_state_of_its_own_run(run):
+    source = """
+def analysis(rows, options):
+    import isolation_helper
+    isolation_helper.rows = len(rows.numbers("x"))
+    yield [1]
+    import isolation_helper
+    (total,) = yield [isolation_helper.rows]
+    return {"t": {"total": [total]}}
+"""
+    assert run(source, files={"isolation_helper.py": compute_digest(HELPER.encode())}) == [4]
+
+
+def test_package_that_shadows_a_pinned_helper_is_rejected(run, tmp_path):
+    (tmp_path / "isolation_helper").mkdir()
+    (tmp_path / "isolation_helper" / "__init__.py").write_text(HELPER)
+    with pytest.raises(OperatorError, match="does not cover"):
+        run(IMPORT, files={"isolation_helper.py": compute_digest(HELPER.encode())})

@@ -114,8 +114,8 @@ def test_curves_and_log_rank_equal_lifelines(name, step, until):
         fit = KaplanMeierFitter().fit(times[rows], events[rows], timeline=curve.time)
         assert_allclose(curve.survival, fit.survival_function_.iloc[:, 0], rtol=1e-9)
         assert_allclose(curve[["lower", "upper"]], fit.confidence_interval_, rtol=1e-7)
-        shown = curve[curve.at_risk != "hidden"]
-        assert list(shown.at_risk) == [(times[rows] >= each).sum() for each in shown.time]
+        shown = curve[~curve.at_risk.isin(["hidden", "<10"])]
+        assert list(shown.at_risk) == [(frame[time][rows] > (each or -1)).sum() for each in shown.time]
     test, details = (
         multivariate_logrank_test(times, frame[by], events),
         with_inference(outcome.tables["survival"]).details,
