@@ -35,9 +35,14 @@ _TRUSTED_SITES_HINT = (
 MAX_OPTIONS_DEPTH = 8
 """The nesting limit for tables and lists in ``task.options``."""
 
-_ANALYSIS_KEYS = frozenset(
-    ("rounds.deadline_s", "rounds.interval_s", "privacy.exchange", "privacy.trusted_sites", "privacy.colluding")
-) | {"privacy.sites"}
+_ANALYSIS_KEYS = {
+    "rounds.deadline_s",
+    "rounds.interval_s",
+    "privacy.exchange",
+    "privacy.trusted_sites",
+    "privacy.colluding",
+    "privacy.sites",
+}
 """The keys outside ``task`` that affect an analysis."""
 
 T = TypeVar("T")

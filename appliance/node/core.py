@@ -342,9 +342,6 @@ class NodeCore:
             return []
         current_plan = self.aggregator.plan
         actions: list[Action] = []
-        state = None if current_plan is None else self.studies.by_name.get(current_plan.study.name)
-        if state is not None and state.state == "open" and (differing := self.aggregator.differing_sites):
-            return list(self._disagreements.poll(state, differing, now))
         if current_plan is not None and (reason := self.aggregator.stall_reason(now)):
             self._scheduler.defer(current_plan.study.name, now)
             text = f"study {current_plan.study.name} is blocked, switching to the next study: {reason}"
@@ -536,6 +533,8 @@ class NodeCore:
         deadlines = (state.study.rounds.deadline_s for state in self.studies.by_name.values() if state.state == "open")
         self.transfer.max_delay_s = max(deadlines, default=0.0) / 2
         actions += self._prefetch(now)
+        if (plan := self.aggregator.plan) and (differing := self.aggregator.differing_sites):
+            actions += self._disagreements.poll(plan, differing, now)
         return [*actions, *self._reschedule(now), *self.aggregator.tick(now), *self.participant.tick(now)]
 
     def _prefetch(self, now: Monotonic) -> list[Action]:

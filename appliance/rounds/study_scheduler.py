@@ -127,10 +127,10 @@ class DisagreementReporter:
         self._node = node
         self._retry = Backoff(initial_s=1.0, max_s=10.0)
 
-    def poll(self, state: StudyState, differing: tuple[NodeName, ...], now: Monotonic) -> list[SubmitRequest]:
+    def poll(self, plan: RoundPlan, differing: tuple[NodeName, ...], now: Monotonic) -> list[SubmitRequest]:
         """Return the request, if an attempt is due."""
-        request = hashlib.sha256(f"{self._node} {state.digest} {state.started_at} stop".encode()).digest()[:16]
-        change = SetStudyState(state.study.name, "stop", differing)
+        request = hashlib.sha256(f"{self._node} {plan.base} {plan.round} stop".encode()).digest()[:16]
+        change = SetStudyState(plan.study.name, "stop", differing)
         return [SubmitRequest(request, change)] if self._retry.try_attempt(request, now) else []
 
 

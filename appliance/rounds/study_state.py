@@ -149,12 +149,9 @@ class StudyState:
             self.update_analysis(sums=sums + 1)
             return
         # A final sum that was committed before the study was stopped still gives the result.
-        self.state = "open"
-        self.update_analysis(has_result=True, has_failed=False)
-        if question.error:
-            self.fail_analysis(question.error)
-        else:
-            self.state, self.state_reason = "finished", f"it has its result after {sums} sum{'s' * (sums != 1)}"
+        success = f"it has its result after {sums} sum{'s' * (sums != 1)}"
+        self.state, self.state_reason = "finished", f"it has failed: {question.error}" if question.error else success
+        self.update_analysis(has_result=True, has_failed=bool(question.error))
 
     @property
     def is_preempted(self) -> bool:

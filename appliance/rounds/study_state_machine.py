@@ -522,7 +522,7 @@ class Studies:
             return f"the study {name} was deleted"
         if state.state != "open":
             return f"the study {name} is {state.state}"
-        if state.study.is_analysis and node not in state.analysis_sites([node]):
+        if state.fixed_sites and node not in state.fixed_sites:
             return f"this site is not one of the sites of the analysis {name}"
         if node not in state.approvals:
             return f"this site has not approved the study {name}; review it with p2pfl-node study show {name}"

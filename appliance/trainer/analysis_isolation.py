@@ -25,7 +25,7 @@ class UnpinnedImportError(OperatorError, ImportError):
 
 
 class IsolatedPlugin:
-    """An ``Analysis`` that imports the plug-in anew for each call, so that no two tables share its state."""
+    """An ``Analysis`` that reimports the plug-in for each call, so that no two tables share its state."""
 
     def __init__(self, task: TaskSettings, code_dir: Path | None) -> None:
         self._task, self._code_dir = task, code_dir

@@ -215,6 +215,17 @@ async def test_site_whose_result_differs_is_named(tmp_path):
 
 
 @on_virtual_time
+async def test_training_continues_if_the_stop_of_a_disagreement_is_never_committed(tmp_path):
+    rows = {**ROWS, "node2": np.array([1.0, 2e3])}
+    async with with_tables(tmp_path, rows=rows, rounds=Rounds(interval_s=5.0)) as cluster:
+        for node in cluster.up.values():
+            node._core._disagreements.poll = lambda *_: []
+        await start(cluster, "node1", analysis("own_rows", rounds=Rounds(deadline_s=8.0)))
+        await cluster.until(lambda: sums(cluster) == 1)
+        await cluster.until(lambda: cluster.lineage[-1].study == "toy", within_s=30)
+
+
+@on_virtual_time
 async def test_error_of_the_analysis_ends_the_study(tmp_path):
     async with with_tables(tmp_path) as cluster:
         await start(cluster, "node1", analysis(options={"min_rows": 1000}))

@@ -94,7 +94,7 @@ def _wait_for_progress(nodes: Sequence[NodeProcess], sums: float) -> StudyView:
         return next((study for study in studies if study.sums > sums or study.state == "finished"), None)
 
     study = wait_until(find, "the next sum", interval_s=0.1)
-    if study.has_failed:
+    if study.has_failed or (study.state == "finished" and not study.has_result):
         raise OperatorError(f"the analysis {study.text}")
     return study
 
