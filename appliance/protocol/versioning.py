@@ -13,7 +13,7 @@ from appliance.common.study import Study
 from appliance.protocol.base import wire_tag
 from appliance.protocol.operator_requests import Change, Request, StartStudy
 
-PROTOCOL_VERSION = 2
+PROTOCOL_VERSION = 3
 """The protocol version of this release. Each release has its own."""
 
 SIGNED_CHANGES_VERSION = 2
