@@ -1,34 +1,42 @@
-"""Makes torchvision importable for plug-ins. Transformers and peft import it, too."""
+"""Makes a torchvision for CUDA importable with a CPU-only PyTorch. Transformers, peft and Lightning import it, too."""
 
-import contextlib
-import importlib.util
-from pathlib import Path
+import sys
+from importlib.abc import MetaPathFinder
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from types import ModuleType
 
 import torch
 
-_OPERATORS = {
-    "nms": "nms(Tensor dets, Tensor scores, float iou_threshold) -> Tensor",
-    "qnms": "qnms(Tensor dets, Tensor scores, float iou_threshold) -> Tensor",
-}
-_declared: list[torch.library.Library] = []
-"""Kept alive for the life of the process, because operators are unregistered when their library object is freed."""
+_OPERATORS = ("torchvision::nms", "torchvision::qnms")
+_SCHEMA = "(Tensor dets, Tensor scores, float iou_threshold) -> Tensor"
 
 
 def declare_operators() -> None:
-    """Prepare PyTorch so that torchvision can be imported. It is not imported here.
+    """Let a later import of torchvision succeed even if its C++ extension does not load.
 
-    The PyPI wheel is built for CUDA, so its C++ extension does not load with a CPU-only torch. The import then fails
-    on two missing operators that few programs call, and declaring them beforehand is enough. If the extension does
-    load, it must be the one to declare them.
+    The PyPI wheel is built for CUDA, so with a CPU-only torch the import fails on two missing operators that few
+    programs call. They are declared only after that failure: an extension that loads aborts the process if they exist.
+    torchvision is not imported here, because that costs seconds and memory, and most tasks don't use it.
     """
-    spec = importlib.util.find_spec("torchvision")
-    if spec is not None and spec.origin is not None:
-        with contextlib.suppress(OSError):
-            # Untyped in PyTorch.
-            torch.ops.load_library(Path(spec.origin).with_name("_C.so"))  # type: ignore[no-untyped-call]
-    for name, schema in _OPERATORS.items():
-        if not hasattr(torch.ops.torchvision, name):
-            # Untyped in PyTorch.
-            library = torch.library.Library("torchvision", "FRAGMENT")  # type: ignore[no-untyped-call]
-            library.define(schema)  # type: ignore[no-untyped-call]  # untyped in PyTorch
-            _declared.append(library)
+    if not any(isinstance(finder, _Finder) for finder in sys.meta_path):
+        sys.meta_path.insert(sys.meta_path.index(PathFinder), _Finder())
+
+
+class _Finder(MetaPathFinder):
+    def find_spec(self, fullname: str, *_: object, **__: object) -> ModuleSpec | None:
+        spec = PathFinder.find_spec(fullname) if fullname == "torchvision" else None
+        if spec is not None and isinstance(spec.loader, SourceFileLoader):
+            spec.loader = _RetryingLoader(fullname, spec.loader.path)
+        return spec
+
+
+class _RetryingLoader(SourceFileLoader):
+    def exec_module(self, module: ModuleType) -> None:
+        try:
+            super().exec_module(module)
+        except RuntimeError as error:
+            if "torchvision::nms does not exist" not in str(error):
+                raise
+            for name in _OPERATORS:
+                torch.library.define(name, _SCHEMA)
+            super().exec_module(module)
