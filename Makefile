@@ -2,17 +2,24 @@
 # make test   ruff, mypy --strict, and the tests of the code
 # make test-stories   end-to-end tests of the docs, the examples and the demos, on real clusters
 # make test-lowest   the tests that need no PyTorch, on the newest Python 3.11 with the lowest allowed libraries; needs micromamba
-# make test-newest   the same tests on the newest Python 3.14
+# make test-newest   the same tests on the newest Python 3.14 with the newest libraries
+# make test-wheels   checks that make demo and make test need no compiler on any supported Python and processor
 # make test-system-smoke   one pass through the guests: build, install, provision, kill the leader; as root
 # make test-system   the packages in five guests with systemd, dnf and firewalld; as root, a quarter of an hour or more
 # make nightly   long randomized simulations, fuzzing and mutation tests; about five hours on 2 cores
 # make rpm    the packages for RHEL 8 and 9, in dist/, and rpmlint on them; needs rpmbuild (packaging/rpm/README.md)
 # make repo KEY=...   a dnf repository of them in dist/repo, signed with that key of gpg
 
-PYTHON ?= $(shell command -v python3.11 || command -v python3.12 || command -v python3.13 || command -v python3.14)
+VERSIONS := 3.11 3.12 3.13 3.14
+IS_SUPPORTED := import sys; sys.exit("%d.%d" % sys.version_info[:2] not in "$(VERSIONS)".split())
+# Each candidate is run, because pyenv puts commands on the PATH that fail.
+PYTHON ?= $(shell for each in $(VERSIONS:%=python%) python3; do $$each -c '$(IS_SUPPORTED)' 2>/dev/null && command -v $$each && break; done)
 VENV := .venv
 BIN := $(VENV)/bin
+INSTALL := $(BIN)/python -m pip install --quiet --prefer-binary --constraint constraints.txt
+RUNTIME := $(VENV)/.runtime
 READY := $(VENV)/.ready
+FUZZER := $(VENV)/.fuzzer
 UPSTREAM := $(VENV)/upstream
 STORIES := tests/process/stories
 KEY ?= $(P2PFL_SIGNING_KEY)
@@ -23,28 +30,50 @@ WITHOUT_TORCH := --ignore-glob '*_page.py' tests/process/test_numpy_sites.py \
 	tests/unit/cli/test_commands.py::test_every_command_and_option_has_help \
 	$(addprefix tests/unit/,common config crypto http mesh node operator pki protocol sdk site systemd) \
 	tests/unit/trainer/tabular/test_table.py tests/unit/trainer/tabular/test_boosting.py
+# These have no wheels, but are pure Python.
+SOURCE_ONLY := autograd-gamma sdnotify
 CPU_INDEX := https://download.pytorch.org/whl/cpu
 
 .DEFAULT_GOAL := help
 .PHONY: help setup setup-pythons setup-system demo test test-stories test-lowest test-newest test-system-smoke test-system
-.PHONY: nightly lint lock rpm repo clean
+.PHONY: setup-fuzz test-wheels nightly lint lock rpm repo clean
 
 help:
 	@sed -n '1,/^$$/s/^# //p' Makefile
 
 setup: $(READY)
 
-# PyTorch is installed first, so that no other package pulls in a different build of it.
-$(READY): pyproject.toml constraints.txt
-	@test -n "$(PYTHON)" || { echo "make: Python 3.11 to 3.14 is needed; name it with PYTHON=/path/to/python" >&2; exit 1; }
-	@echo "setting up $(VENV) with $$($(PYTHON) --version). PyTorch for GPUs is a download of 3 GB, and takes 6 GB on the disk."
-	@echo "For the CPU alone it is 0.2 GB:  PIP_EXTRA_INDEX_URL=$(CPU_INDEX) make $(MAKECMDGOALS)"
-	$(PYTHON) -m venv --clear $(VENV)
-	$(BIN)/python -m pip install --quiet --constraint constraints.txt torch
-	$(BIN)/python -m pip install --quiet --constraint constraints.txt --editable ".[test,reports]"
-	@touch $(READY)
+setup-fuzz: $(FUZZER)
 
-demo: $(READY)
+# PyTorch is installed first, so that no other package pulls in a different build of it.
+$(RUNTIME): pyproject.toml constraints.txt
+	@test "$$(uname)" = Linux || { echo "make: p2pfl-node needs Linux; use a Linux virtual machine or container" >&2; exit 1; }
+	@$(or $(PYTHON),false) -c '$(IS_SUPPORTED)' 2>/dev/null \
+		|| { echo "make: Python 3.11 to 3.14 is needed; name it with PYTHON=/path/to/python" >&2; exit 1; }
+	@$(PYTHON) -c 'import ensurepip, venv' 2>/dev/null \
+		|| { echo "make: Python's venv is missing; on Debian or Ubuntu, install $(notdir $(PYTHON))-venv" >&2; exit 1; }
+	@echo "Setting up $(VENV) with $$($(PYTHON) --version)."
+	@echo "PyTorch for GPUs is a download of 3 GB, and takes 6 GB on the disk."
+	@echo "For the CPU alone it is 0.2 GB:"
+	@echo "  PIP_EXTRA_INDEX_URL=$(CPU_INDEX) make $(MAKECMDGOALS)"
+	$(PYTHON) -m venv --clear $(VENV)
+	$(INSTALL) torch
+	$(INSTALL) --editable .
+	@touch $@
+
+$(READY): $(RUNTIME)
+	$(INSTALL) --editable ".[test,reports]"
+	@touch $@
+
+$(FUZZER): $(READY)
+	$(INSTALL) --editable ".[fuzz]"
+	@touch $@
+
+$(BIN)/uv: $(RUNTIME)
+	$(INSTALL) uv
+	@touch $@
+
+demo: $(RUNTIME)
 	@$(BIN)/p2pfl-node demo
 
 lint: $(READY)
@@ -88,7 +117,7 @@ setup-pythons: $(PYTHONS)/lowest/.ready $(PYTHONS)/newest/.ready
 $(PYTHONS)/lowest/.ready: pyproject.toml constraints.txt .ci/requirements.py
 	$(call environment,3.11,--lowest)
 
-$(PYTHONS)/newest/.ready: pyproject.toml constraints.txt .ci/requirements.py
+$(PYTHONS)/newest/.ready: pyproject.toml .ci/requirements.py
 	$(call environment,3.14)
 
 test-lowest: $(PYTHONS)/lowest/.ready
@@ -97,8 +126,16 @@ test-lowest: $(PYTHONS)/lowest/.ready
 test-newest: $(PYTHONS)/newest/.ready
 	$(test_without_torch)
 
+# Resolves from the wheels' metadata, for RHEL 8's glibc.
+test-wheels: $(BIN)/uv
+	@for machine in x86_64 aarch64; do for version in $(VERSIONS); do \
+		echo "Python $$version on $$machine"; \
+		$(BIN)/uv pip compile --quiet pyproject.toml --extra test --extra reports --constraint constraints.txt \
+			--python $(BIN)/python --python-version $$version --python-platform $$machine-manylinux_2_28 \
+			--only-binary :all: $(SOURCE_ONLY:%=--no-binary %) >/dev/null || exit 1; done; done
+
 # Each of these commands also runs alone, and each has --help.
-nightly: $(READY)
+nightly: $(FUZZER)
 	tests/models/check.sh
 	tests/models/check.sh large
 	$(BIN)/python -m tests.simulation.raft.chaos --seeds 100000 --processes 2
@@ -125,7 +162,7 @@ setup-system: $(READY)
 	@$(BIN)/python -m tests.system --setup-only
 
 # Writes the installed versions to constraints.txt, and then the lock files of the RPMs.
-lock: $(READY)
+lock: $(FUZZER) $(BIN)/uv
 	@{ sed -n '/^#/p' constraints.txt; $(BIN)/pip freeze --exclude-editable | sed 's/+cpu$$//'; } > constraints.new
 	@mv constraints.new constraints.txt
 	$(BIN)/python packaging/rpm/lock.py

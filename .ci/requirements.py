@@ -1,7 +1,7 @@
 """Print the requirements of a test environment without PyTorch, from pyproject.toml and constraints.txt.
 
 With ``--lowest``, each of the product's libraries has exactly its lower bound. A resolver's "lowest" mode would
-silently take a later version where a bound can't be installed. Otherwise the versions are those of constraints.txt.
+silently take a later version where a bound can't be installed. Otherwise nothing is pinned, as in a user's install.
 """
 
 import re
@@ -28,11 +28,11 @@ def main() -> None:
     extras = project["optional-dependencies"]
     wanted = [*project["dependencies"], *extras["reports"], *extras["trees"]]
     libraries = [each for each in wanted if re.split(r"[^\w.-]", each)[0] not in PYTORCH]
-    pinned = {line.partition("==")[0]: line for line in (ROOT / "constraints.txt").read_text().splitlines()}
     if sys.argv[1:] == ["--lowest"]:
+        pinned = {line.partition("==")[0]: line for line in (ROOT / "constraints.txt").read_text().splitlines()}
         lines = [*map(lower_bound, libraries), *(pinned[tool] for tool in TOOLS)]
     else:
-        lines = [f"--constraint {ROOT / 'constraints.txt'}", *libraries, *TOOLS]
+        lines = [*libraries, *TOOLS]
     sys.stdout.write("".join(f"{line}\n" for line in lines))
 
 

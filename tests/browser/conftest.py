@@ -1,7 +1,7 @@
 """A shared browser, and fake nodes served by the real operator API."""
 
 import contextlib
-import os
+import shutil
 import tempfile
 from collections.abc import AsyncIterator, Iterable
 from pathlib import Path
@@ -17,14 +17,13 @@ from appliance.operator.views import LineageEntry, Status
 from tests.browser import scenes
 from tests.unit.operator.fake import FakeNode, served
 
-CHROMIUM = Path("/usr/bin/chromium")
+CHROMIUM = shutil.which("chromium")
 
 
 @pytest_asyncio.fixture(scope="session", loop_scope="session")
 async def browser() -> AsyncIterator[Browser]:
-    """Debian's Chromium."""
-    if not os.access(CHROMIUM, os.X_OK):
-        pytest.skip(f"there is no browser: {CHROMIUM} is missing (Debian's package chromium)")
+    if CHROMIUM is None:
+        pytest.skip("needs chromium on the PATH")
     async with async_playwright() as playwright:
         browser = await playwright.chromium.launch(executable_path=CHROMIUM, args=["--no-sandbox"])
         yield browser

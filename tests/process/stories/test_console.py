@@ -1,7 +1,6 @@
 """The console of a real cluster shows the new leader promptly after the old one is killed."""
 
 import json
-import os
 
 import pytest
 from playwright.sync_api import Page, sync_playwright
@@ -21,7 +20,7 @@ RECORD_LEADERS = """
 """
 
 
-@pytest.mark.skipif(not os.access(CHROMIUM, os.X_OK), reason=f"there is no browser: {CHROMIUM} is missing")
+@pytest.mark.skipif(CHROMIUM is None, reason="needs chromium on the PATH")
 @pytest.mark.alone
 def test_console_shows_new_leader_within_one_second_of_election(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(plan(3, exchange="sum"))

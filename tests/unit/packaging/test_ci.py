@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[3]
-STEPS = ["test", "test-stories", "test-lowest", "test-newest", "test-system-smoke"]
+TESTS = ["test", "test-stories", "test-lowest", "test-newest", "test-wheels", "test-system-smoke"]
+STEPS = ["setup-fuzz", *TESTS]
 
 
 @pytest.fixture
@@ -39,7 +40,7 @@ def _targets(checkout: Path) -> list[str]:
 
 def test_ci_runs_every_step_as_make_target(checkout: Path) -> None:
     assert _run(checkout).returncode == 0
-    assert [target for target in _targets(checkout) if target.startswith("test")] == STEPS
+    assert [target for target in _targets(checkout) if target.startswith("test")] == TESTS
     makefile = (ROOT / "Makefile").read_text()
     assert [target for target in _targets(checkout) if f"\n{target}:" not in makefile] == []
 
@@ -57,6 +58,13 @@ def test_ci_fails_without_browser(checkout: Path) -> None:
     result = _run(checkout)
     assert result.returncode == 1
     assert "ci: chromium is missing" in result.stdout
+
+
+def test_newest_requirements_pin_nothing() -> None:
+    requirements = subprocess.check_output([sys.executable, ROOT / ".ci/requirements.py"], text=True)
+    assert "numpy>=" in requirements
+    assert "==" not in requirements
+    assert "--constraint" not in requirements
 
 
 def test_lowest_requirements_pin_declared_lower_bounds() -> None:
