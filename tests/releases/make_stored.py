@@ -24,11 +24,12 @@ import safetensors.numpy
 from numpy.typing import NDArray
 
 from appliance.common.ids import StudyName
+from appliance.evidence import check
 from appliance.http.unix_sockets import UnixConnection
 from tests.process.waiting import until
 from tests.releases.stored import NODES, PORT, Cluster
 
-TIMEOUT_S = 180.0
+TIMEOUT_S = 600.0
 LINEAGE_KEYS = ("version", "round", "digest", "base", "updates", "samples", "metrics", "rolled_back_to")
 ENTRIES = 4400
 """More log entries than it takes to trigger compaction into a snapshot."""
@@ -189,8 +190,11 @@ class Recorder:
         ):
             file = exported / f"{study}-{version}.{suffix}"
             self.cluster.call("model", "export", version, "--study", study, "--out", file, *options)
-        table = self.folder / "node1/loans.csv"
-        self.cluster.call("model", "predict", "2", table, "--study", "loans", "--out", exported / "loans-2.csv")
+        predict = "model", "predict", "2", self.folder / "node1/loans.csv", "--study", "loans"
+        self.cluster.call(*predict, "--common", "--out", exported / "loans-2.csv")
+        for study in ("digits", "loans", "small"):
+            self.cluster.call("evidence", study, "--out", exported / f"{study}-evidence.json")
+        shutil.copy(check.__file__, exported)
 
     def _revoke(self) -> None:
         authority = self.folder / "ca"
@@ -243,7 +247,9 @@ class Recorder:
         (self.home / f"{name}.json").write_text(json.dumps({"studies": studies}, indent=1))
 
     def _copy(self, name: str) -> None:
-        shutil.copytree(self.folder, self.home / name, symlinks=True, ignore=shutil.ignore_patterns("*.sock"))
+        shutil.copytree(
+            self.folder, self.home / name, symlinks=True, ignore=shutil.ignore_patterns("*.sock", "__pycache__")
+        )
 
     def _pack(self) -> None:
         """Write the archive. Files of the same name are adjacent, so that duplicate models compress away."""
@@ -256,7 +262,7 @@ class Recorder:
             tarfile.open(fileobj=out, mode="w") as tar,
         ):
             for path in (*members, self.home / "clean.json", self.home / "killed.json"):
-                tar.add(path, str(path.relative_to(self.home)), filter=_strip_owner)
+                tar.add(path, str(path.relative_to(self.home)), filter=strip_owner)
 
     def _until(self, description: str, condition: Callable[[], bool]) -> None:
         until(condition, description, within_s=TIMEOUT_S, every_s=0.3)
@@ -292,7 +298,7 @@ def _descendants(parent: int) -> list[int]:
     return [each for pid in map(int, children.stdout.split()) for each in (pid, *_descendants(pid))]
 
 
-def _strip_owner(entry: tarfile.TarInfo) -> tarfile.TarInfo:
+def strip_owner(entry: tarfile.TarInfo) -> tarfile.TarInfo:
     entry.uid = entry.gid = 0
     entry.uname = entry.gname = ""
     return entry

@@ -1,21 +1,26 @@
-"""The on-disk state of released versions: one archive per release, recorded by ``make_stored.py``."""
+"""The on-disk state of released versions, recorded by ``make_stored.py`` and ``make_consortium.py``."""
 
+import contextlib
 import json
 import os
 import re
 import subprocess
 import sys
 import tarfile
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 from appliance.common.ids import NodeName, StudyName
+from appliance.operator.client import NodeApi
 
 HERE = Path(__file__).parent
 RELEASES = tuple(sorted(path.name.removesuffix(".tar.xz") for path in HERE.glob("*.tar.xz")))
+CONSORTIA = tuple(sorted(HERE.glob("consortia/*.tar.xz")))
 UNSIGNED = {"b76272b"}
 """Releases that did not sign log entries, and so wrote no evidence."""
 NODES: tuple[NodeName, ...] = ("node0", "node1", "node2")
+MEMBERS = (*NODES, "node3")
 PORT = 25_000
 """The base port of the recorded clusters."""
 PORTS = 40
@@ -65,6 +70,45 @@ class Cluster:
     def lineage(self, study: StudyName) -> list[dict[str, Any]]:
         entries: list[dict[str, Any]] = json.loads(self.call("model", "list", "--json", "--study", study))
         return entries
+
+
+class Consortium(Cluster):
+    """A recorded cluster whose members have their own trust anchors. Their mesh ports are committed, and can't move."""
+
+    @property
+    def file(self) -> Path:
+        return self.folder / "kept.cluster.json"
+
+    @contextlib.contextmanager
+    def running(self, log: Path) -> "Iterator[list[subprocess.Popen[bytes]]]":
+        with log.open("ab") as out, contextlib.ExitStack() as stack:
+            processes = []
+            for node in MEMBERS:
+                command = _command("run", "--config", self.folder / node / "node.toml")
+                processes.append(stack.enter_context(subprocess.Popen(command, stdout=out, stderr=out)))
+                stack.callback(processes[-1].terminate)
+            yield processes
+
+    def lineage(self, study: StudyName) -> list[dict[str, Any]]:
+        """Unlike ``model list``, also return the versions of an analysis."""
+        return json.loads(NodeApi(self.folder / "node1/state").get(f"/v1/lineage?study={study}"))
+
+    def contents(self) -> dict[StudyName, Any]:
+        """Return what a later release must read of each study."""
+        return {
+            name: {"digest": each["digest"], "state": each["view"]["state"], "lineage": self.lineage(name)}
+            for name, each in self.studies().items()
+        }
+
+    def export(self, out: Path) -> None:
+        out.mkdir()
+        self.call("model", "export", "2", "--study", "risk", "--out", out / "risk.safetensors")
+        predict = "model", "predict", "2", self.folder / "node1/visits.csv", "--study", "risk"
+        self.call(*predict, "--common", "--out", out / "risk.csv")
+        self.call(*predict, "--out", out / "risk.own.csv")
+        self.call("study", "result", "paper", "--out", out / "paper")
+        self.call("evidence", "paper", "--totals", "--out", out / "paper-evidence.json")
+        self.call("evidence", "risk", "--out", out / "risk-evidence.json")
 
 
 def _command(*args: str | Path) -> list[str]:

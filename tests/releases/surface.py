@@ -29,6 +29,11 @@ INPUTS = {
     "node.toml": "appliance.config.config:Config",
     "study file": "appliance.common.study:Study",
     "options of tabular": "appliance.trainer.tabular.options:Options",
+    "options of statistics": "appliance.analysis.statistics.options:_Content",
+    **{
+        f"options of statistics: {name.lower()}": f"appliance.analysis.statistics.options:{name}"
+        for name in ("Count", "Summary", "Survival", "Cox", "Linear", "Logistic", "Poisson")
+    },
     "POST /v1/requests": "appliance.protocol.operator_requests:Request",
     "query of GET /v1/work": "appliance.site.server:_WorkQuery",
     "POST /v1/work/*/progress": "appliance.site.server:_ProgressReport",
@@ -41,6 +46,7 @@ INPUTS = {
 RESPONSES = {
     "GET /v1/status": "appliance.operator.views:Status",
     "GET /v1/studies []": "appliance.operator.views:StudyDetails",
+    "GET /v1/studies/*/result": "appliance.operator.result_view:ResultView",
     "GET /v1/lineage []": "appliance.operator.views:LineageEntry",
     "GET /v1/members": "appliance.operator.views:MembersView",
     "GET /v1/elections []": "appliance.node.monitoring.history:RoleChange",
@@ -49,6 +55,7 @@ RESPONSES = {
     "GET /v1/work": "appliance.site.work_orders:WorkOrder",
     "GET /v1/spare-time": "appliance.site.work_orders:IdlePolicy",
     "POST /v1/work/*/progress": "appliance.site.server:ProgressResponse",
+    "PUT /v1/work/*/metrics": "appliance.site.server:MetricsResponse",
 }
 ROWS = {
     "Node.models": ("appliance.sdk.node:model_row", "GET /v1/lineage []"),
@@ -81,6 +88,19 @@ FORMATS = {
     "trainer/checkpoint": "appliance.trainer.checkpoint:CheckpointHeader",
     "trainer/own": "appliance.trainer.personalization.store:LocalModelRecord",
     "trainer/privacy": "appliance.trainer.privacy.ledger:LedgerEntry",
+    "trainer/privacy: restore": "appliance.trainer.privacy.restore_record:RestoreRecord",
+    "trainer/own: checks": "appliance.trainer.personalization.store:_Checks",
+    "trainer: local layers": "appliance.trainer.local_layer_store:_Index",
+    "trainer: rows of an analysis": "appliance.trainer.analysis_session:_RowsRecord",
+    "site statistics": "appliance.storage.site_statistics:SiteStatistics",
+    "model schema": "appliance.aggregation.model_schema:Schema",
+    "transcript": "appliance.common.transcript:Transcript",
+    "mesh: blob request": "appliance.protocol.transfer_messages:BlobRequest",
+    "shard digest": "appliance.protocol.secagg_messages:ShardDigest",
+    "entry: protocol upgrade": "appliance.protocol.operator_requests:ProtocolUpgrade",
+    "member file": "appliance.config.cluster_file:MemberFile",
+    "cluster file": "appliance.config.cluster_file:ClusterFile",
+    "backup manifest": "appliance.backup.archive:Manifest",
 }
 """Wire and on-disk formats."""
 PYTHON = {
@@ -346,7 +366,9 @@ def files() -> dict[str, list[str]]:
         "built-in tasks": sorted(_resolve("appliance.trainer.task_code:BUILT_IN")),
         "entry points": [_resolve("appliance.trainer.task_code:ENTRY_POINT_GROUP")],
         "evidence formats": lines(r'"(p2pfl-node evidence \d+)"', "appliance/evidence/check.py"),
-        "problems": lines(r'ProblemView\(\s*f?"([a-z-]+)', "appliance/operator/*.py"),
+        "problems": lines(r'ProblemView\(\s*f?"([a-z-]+)', "appliance/**/*.py"),
+        "problems: path-": lines(r'\bCause\(\s*"([a-z-]+)', "appliance/common/connection_failures.py"),
+        "problems: site-": sorted(_resolve("appliance.common.absence_reasons:ABSENCE_TEXTS")),
     }
 
 

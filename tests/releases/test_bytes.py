@@ -4,6 +4,7 @@ This keeps digests, approvals and privacy ledgers valid.
 """
 
 import json
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -166,8 +167,12 @@ def test_study_digests_are_unchanged(stored: Path) -> None:
         assert decoded == {each["name"]: each["digest"] for each in recorded}
 
 
-def test_task_fingerprints_and_code_digests_are_unchanged(stored: Path, tmp_path: Path) -> None:
+def test_task_fingerprints_and_code_digests_are_unchanged(
+    stored: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A lineage can only continue with the task that it started with."""
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    sys.modules.pop("small_task", None)  # each release has its own
     node = load(stored / "clean/node0/node.toml")
     for state in studies(stored, "clean").values():
         task = task_loader.load(state.study.task, node.data[state.study.task.data], tmp_path, node.studies.code)

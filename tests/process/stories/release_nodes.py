@@ -155,7 +155,7 @@ def prepare_site(node: Node, rng: random.Random, limit: str) -> None:
     )
 
 
-def start_study(file: Path, nodes: Sequence[Node]) -> None:
+def start_study(file: Path, nodes: Sequence[Node], name: str = "loans") -> None:
     """Start the study on the first node, and approve it on the others."""
 
     def is_started() -> bool:
@@ -169,4 +169,4 @@ def start_study(file: Path, nodes: Sequence[Node]) -> None:
         return True
 
     until(is_started, "the trainer runs", within_s=WITHIN_S)
-    in_parallel(nodes[1:], lambda node: node.check_output("study", "approve", "loans"))
+    in_parallel(nodes[1:], lambda node: node.check_output("study", "approve", name))

@@ -1,7 +1,4 @@
-"""Nodes of release 0.2 and of this checkout train together, and are upgraded one by one without losing a round.
-
-The study uses secure aggregation: with 0.2's encoding until ``member finalize``, then with the exact one.
-"""
+"""Nodes of release 0.3 and of this checkout train together, and are upgraded one by one without losing a round."""
 
 import random
 from collections.abc import Callable, Iterator
@@ -27,19 +24,30 @@ from tests.process.stories.release_nodes import (
 from tests.process.waiting import until
 from tests.releases.released import ROOT, has_code, unpack_code
 
-RELEASE = "b8d34436"
-OLD, NEW = "0.2.0", __version__
+RELEASE = "3bb6e68d"
+OLD, NEW = "0.3.0", __version__
 SIZE = 4
 FINALIZE = "member finalize"
 # Avoid rollbacks caused by random variation, and elections caused by load.
-SETTINGS = 'privacy = { exchange = "sum" }\naggregation = { most_drop = 1.0 }'
+SETTINGS = 'privacy = { exchange = "sum", site_metrics = "shared" }\naggregation = { most_drop = 1.0 }'
 TIMEOUTS = "[consensus]\nheartbeat_interval_s = 0.5\nelection_timeout_s = 3.0\n"
+PRIVATE_STUDY = STUDY.replace("PRIVACY", SETTINGS.replace('"sum"', '"sum", epsilon = 8.0')).replace(
+    "last = 200", f"last = 2, quorum = {SIZE}"
+)
+ANALYSIS = """name = "loans"
+privacy = { exchange = "sum" }
+[task]
+kind = "analysis"
+name = "statistics"
+data = "loans"
+options = { numbers = ["income"], analyses = [{ method = "summary" }] }
+"""
 
 T = TypeVar("T")
 
 
 class MixedCluster:
-    """Four nodes created by ``init`` of release 0.2. Each runs a trainer of its own version."""
+    """Four nodes created by ``init`` of release 0.3. Each runs a trainer of its own version."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -133,24 +141,28 @@ def asks_to_finalize(node: Node) -> bool:
     return FINALIZE in " ".join(node.run("status").stdout.split())
 
 
-def start_with_site_metrics(node: Node, study: Path) -> str:
-    """Try to start a copy of a study that needs protocol 2, and return the error."""
-    file = study.with_name("shared.toml")
-    text = study.read_text().replace('name = "loans"', 'name = "shared"')
-    file.write_text(text.replace('exchange = "sum"', 'exchange = "sum", site_metrics = "shared"'))
-    result = node.run("study", "start", file)
-    assert result.returncode == 1
-    return result.stderr
+def run_to_end(cluster: MixedCluster, name: str, text: str, starter: Node) -> None:
+    file = cluster.folder / f"{name}.toml"
+    file.write_text(text.replace('name = "loans"', f'name = "{name}"'))
+    start_study(file, [starter, *(node for node in cluster.nodes if node is not starter)], name)
+
+    def outcome(node: Node) -> tuple[str, int]:
+        [view] = (each["view"] for each in node.get("/v1/studies") if each["study"]["name"] == name)
+        return view["state"], max((each["updates"] for each in node.get(f"/v1/lineage?study={name}")), default=0)
+
+    cluster.wait(lambda: {*map(outcome, cluster.nodes)} == {("finished", SIZE)}, f"all sites finish {name}")
 
 
+@pytest.mark.timeout(600)
 @pytest.mark.skipif(not has_code(RELEASE), reason=f"needs the repository's history back to {RELEASE}")
-def test_rolling_upgrade_from_0_2_loses_no_round_and_is_reversible_until_finalized(cluster: MixedCluster) -> None:
+def test_rolling_upgrade_from_0_3_loses_no_round_and_is_reversible_until_finalized(cluster: MixedCluster) -> None:
     node0, node1, node2, node3 = cluster.nodes
     in_parallel(cluster.nodes, lambda node: node.start(OLD if node in (node0, node1) else NEW, with_trainer=True))
     cluster.wait(cluster.leader, "old and new nodes agree on a leader")
+    run_to_end(cluster, "private", PRIVATE_STUDY, node3)
+    run_to_end(cluster, "summary", ANALYSIS, node0)
     start_study(cluster.study, [node3, node2, node1, node0])
     cluster.rotate_leadership()
-    assert "privacy.site_metrics" in start_with_site_metrics(node3, cluster.study)
 
     cluster.restart(node0, NEW)
     refused = node3.run(*FINALIZE.split())
@@ -159,19 +171,18 @@ def test_rolling_upgrade_from_0_2_loses_no_round_and_is_reversible_until_finaliz
     cluster.restart(node1, NEW)
     cluster.wait(lambda: asks_to_finalize(node2), "status asks for the finalization")
 
-    # Neither the failed attempt nor a cluster of only new nodes has stored anything that 0.2 can't read.
+    # Neither the failed attempt nor a cluster of only new nodes has stored anything that 0.3 can't read.
     cluster.restart(node3, OLD)
     cluster.restart(node3, NEW)
-    assert cluster.protocols() == {1}
-    assert FINALIZE in start_with_site_metrics(node2, cluster.study)
+    assert cluster.protocols() == {2}
 
     before = cluster.train()
     node2.check_output(*FINALIZE.split())
-    cluster.wait(lambda: cluster.protocols() == {2}, "all nodes apply the new rules")
+    cluster.wait(lambda: cluster.protocols() == {3}, "all nodes apply the new rules")
     assert not asks_to_finalize(node2)
     node0.check_output(*FINALIZE.split())  # a second call succeeds too
     cluster.train()
-    assert cluster.train()["samples"] == before["samples"], "the weights stay rounded without site_metrics"
+    assert cluster.train()["samples"] == before["samples"]
 
     # A node that was down may lack signatures, so one complete file is enough.
     reports = (node.run("evidence", "loans", "--out", node.folder / "evidence.json") for node in (node2, node1, node0))

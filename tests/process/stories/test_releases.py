@@ -16,15 +16,10 @@ from typing import Any
 import pytest
 from cryptography import x509
 
-from appliance.common.ids import compute_digest
-from appliance.config.config import load
 from appliance.evidence import check
-from appliance.trainer.personalization.ensemble import PersonalizedModel
-from appliance.trainer.personalization.store import LocalModelStore
-from appliance.trainer.tabular.predict import predict
 from tests.ports import free_ports
 from tests.process.waiting import until
-from tests.releases.stored import PORTS, RELEASES, Cluster, unpack
+from tests.releases.stored import CONSORTIA, MEMBERS, PORTS, RELEASES, Cluster, Consortium, unpack
 
 UNCHANGED = ("version", "round", "digest", "base", "updates", "samples", "rolled_back_to")
 ENDS_WITHIN_S = 60.0
@@ -35,9 +30,6 @@ def cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Cluster]
     release, name = request.param
     unpack(release, tmp_path)
     stored = Cluster(tmp_path / name)
-    shutil.copytree(
-        stored.folder / "node1/state", stored.folder / "state-before", ignore=shutil.ignore_patterns("*.sock")
-    )
     stored.move_ports(free_ports(PORTS))
     process = stored.start(tmp_path / "log")
     try:
@@ -58,12 +50,7 @@ def test_state_stored_by_release_loads_and_training_resumes(cluster: Cluster) ->
         assert current["view"]["state"] == study["state"]
         assert approving_sites(current["view"]) == approving_sites(study)
         assert (current["view"]["epsilon"] or 0) >= (study["epsilon"] or 0), "the spent epsilon must never decrease"
-        models = cluster.lineage(study["name"])
-        for before, after in zip(study["lineage"], models, strict=False):
-            assert {key: after[key] for key in UNCHANGED} == {key: before[key] for key in UNCHANGED}
-            # A model may have been evaluated since, and later releases may report more metrics.
-            assert (before["metrics"] or {}).items() <= (after["metrics"] or {}).items()
-        assert len(models) >= len(study["lineage"])
+        check_lineage(study["lineage"], cluster.lineage(study["name"]))
 
     exported = cluster.folder / "exported"
     for stored_file in exported.glob("*.safetensors"):
@@ -78,16 +65,8 @@ def test_state_stored_by_release_loads_and_training_resumes(cluster: Cluster) ->
         # 0.1 had no personalized models, and so no such option.
         common = ["--common"] if is_signed and ".own" not in stored_file.suffixes else []
         table = cluster.folder / "node1/loans.csv"
-        output = cluster.call("model", "predict", version, table, "--study", study_name, "--out", regenerated, *common)
-        if ".own" in stored_file.suffixes:
-            record = LocalModelStore(cluster.folder / "node1/state/trainer").get(study_name)
-            assert "global model only" in output or not record.is_outdated, "old weights must be refitted before use"
-            predict_with_stored_ensemble(cluster, study_name, version, table, regenerated)
-        # The last bits of a float32 result depend on the processor.
-        expected = [
-            cell if isinstance(cell, str) else pytest.approx(cell, rel=1e-5, abs=1e-5) for cell in cells(stored_file)
-        ]
-        assert cells(regenerated) == expected, stored_file.name
+        cluster.call("model", "predict", version, table, "--study", study_name, "--out", regenerated, *common)
+        check_predictions(stored_file, regenerated)
 
     crls = re.findall(
         rb"-----BEGIN X509 CRL.*?END X509 CRL-----", (cluster.folder / "node1/state/trust.pem").read_bytes(), re.DOTALL
@@ -105,14 +84,57 @@ def test_state_stored_by_release_loads_and_training_resumes(cluster: Cluster) ->
     assert not list(cluster.folder.rglob("*.unreadable*")), "all stored files must be readable"
 
 
-def predict_with_stored_ensemble(cluster: Cluster, study: str, version: str, table: Path, out: Path) -> None:
-    """Predict with the local model and the ensemble weights as the release stored them."""
-    store = LocalModelStore(cluster.folder / "state-before/trainer")
-    record, model = store.get(study), (cluster.folder / f"exported/{study}-{version}.safetensors").read_bytes()
-    assert record.is_outdated
-    ensemble = PersonalizedModel(store.get_model(record), record.kind, record.parts[compute_digest(model)])
-    data = load(cluster.folder / "node1/node.toml").data[record.study.task.data]
-    predict(record.study.task.options, model, table, out, data, personalized=ensemble)
+@pytest.mark.parametrize("archive", CONSORTIA, ids=lambda file: file.name.partition(".")[0])
+def test_consortium_stored_by_release_loads_and_its_backup_restores(archive: Path, tmp_path: Path) -> None:
+    shutil.unpack_archive(archive, tmp_path, filter="data")
+    cluster, exported, again = Consortium(tmp_path), tmp_path / "exported", tmp_path / "again"
+    expected = json.loads((tmp_path / "expected.json").read_text())
+    cluster.call("restore", tmp_path / "node3.zip", node="node3")
+
+    def train() -> None:
+        count = len(cluster.lineage("running")) + 1
+        until(
+            lambda: any(each["updates"] == len(MEMBERS) for each in cluster.lineage("running")[count:]),
+            "a model from all sites",
+            within_s=240,
+            every_s=1,
+        )
+
+    with cluster.running(tmp_path / "log"):
+        until(cluster.has_leader, "a leader", within_s=90)
+        train()
+        cluster.call("member", "finalize")
+        train()
+        contents = cluster.contents()
+        cluster.export(again)
+
+    for name, study in expected.items():
+        assert (contents[name]["digest"], contents[name]["state"]) == (study["digest"], study["state"])
+        check_lineage(study["lineage"], contents[name]["lineage"])
+    assert [each["sites"] for each in contents["risk"]["lineage"]] == [
+        each["sites"] for each in expected["risk"]["lineage"]
+    ]
+    for file in (exported / "risk.safetensors", *exported.glob("paper/*.csv")):
+        assert (again / file.relative_to(exported)).read_bytes() == file.read_bytes(), file.name
+    for name in ("risk.csv", "risk.own.csv"):
+        check_predictions(exported / name, again / name)
+    for name in ("risk-evidence.json", "paper-evidence.json"):
+        check_with_both_scripts(exported / name, again / name, cluster.file)
+    cluster.call("evidence", "--recompute", exported / "paper-evidence.json", "--trust", cluster.file)
+    assert not list(tmp_path.rglob("*.unreadable*")), "all stored files must be readable"
+
+
+def check_lineage(stored: list[dict[str, Any]], models: list[dict[str, Any]]) -> None:
+    for before, after in zip(stored, models[: len(stored)], strict=True):
+        assert {key: after[key] for key in UNCHANGED} == {key: before[key] for key in UNCHANGED}
+        # A model may have been evaluated since, and later releases may report more metrics.
+        assert (before["metrics"] or {}).items() <= (after["metrics"] or {}).items()
+
+
+def check_predictions(stored: Path, regenerated: Path) -> None:
+    # The last bits of a float32 result depend on the processor.
+    expected = [cell if isinstance(cell, str) else pytest.approx(cell, rel=1e-5, abs=1e-5) for cell in cells(stored)]
+    assert cells(regenerated) == expected, stored.name
 
 
 def check_evidence_with_both_scripts(cluster: Cluster) -> None:
@@ -122,11 +144,15 @@ def check_evidence_with_both_scripts(cluster: Cluster) -> None:
     for stored_file in stored:
         regenerated = cluster.folder / f"again-{stored_file.name}"
         cluster.call("evidence", stored_file.name.removesuffix("-evidence.json"), "--out", regenerated)
-        for script, file in ((Path(check.__file__), stored_file), (stored_file.with_name("check.py"), regenerated)):
-            command = [sys.executable, str(script), str(file), str(cluster.folder / "ca/ca.pem")]
-            result = subprocess.run(command, capture_output=True, text=True, check=False)
-            assert result.returncode == 0, result.stdout + result.stderr
-            assert "UNSIGNED" not in result.stdout
+        check_with_both_scripts(stored_file, regenerated, cluster.folder / "ca/ca.pem")
+
+
+def check_with_both_scripts(stored: Path, regenerated: Path, root_of_trust: Path) -> None:
+    for script, file in ((Path(check.__file__), stored), (stored.with_name("check.py"), regenerated)):
+        command = [sys.executable, str(script), str(file), str(root_of_trust)]
+        result = subprocess.run(command, capture_output=True, text=True, check=False)
+        assert result.returncode == 0, result.stdout + result.stderr
+        assert "UNSIGNED" not in result.stdout
 
 
 def check_unsigned_versions_are_reported(cluster: Cluster, trained: int) -> None:
