@@ -89,7 +89,9 @@ def _convert(
         if difference := find_schema_difference(schema or Schema(), task.model_schema()):
             raise OperatorError(f"this site's task no longer matches the model: {difference}")
         layers = LocalLayerStore(trainer_dir(config), study_config) if own and task.local_layers else None
-        personalized = load_personalized(trainer_dir(config), entry.study, entry.digest) if own and not layers else None
+        personalized = (
+            load_personalized(trainer_dir(config), entry.study, entry.digest, task) if own and not layers else None
+        )
         content = export_program(
             task,
             content,

@@ -1,17 +1,22 @@
 """The ensemble of a site's local model and a global model."""
 
+import inspect
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
 import torch
+from msgspec.structs import replace
 from torch import Tensor, nn
 
 from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest, StudyName
+from appliance.common.study import Study
 from appliance.trainer.personalization.ensemble_weights import EnsembleWeights
 from appliance.trainer.personalization.store import LocalModelStore, ModelKind
+from appliance.trainer.tabular.options import parse_options
 from appliance.trainer.tabular.tree_model import load_trees
+from appliance.trainer.task import Task
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,10 +34,13 @@ class PersonalizedModel:
     weights: EnsembleWeights
 
 
-def load_personalized(directory: Path, study: StudyName, global_digest: Digest) -> PersonalizedModel:
+def load_personalized(
+    directory: Path, study: StudyName, global_digest: Digest, task: Task | None = None
+) -> PersonalizedModel:
     """Return this site's personalization of a study's global model, from the trainer's state directory.
 
-    Raises OperatorError with the reason if there is none, or if it must not be used.
+    ``task`` is the study's task, which a tabular study can omit. Raises OperatorError with the reason if there is no
+    personalization, or if it must not be used.
     """
     store = LocalModelStore(directory)
     record = store.get(study)
@@ -40,8 +48,13 @@ def load_personalized(directory: Path, study: StudyName, global_digest: Digest) 
         raise OperatorError("this site has not trained a local model")
     if record.why:
         raise OperatorError(record.why)
-    if record.is_outdated:
-        raise OperatorError("an earlier release trained this site's local model, which has not been retrained yet")
+    if global_digest in record.waiting and (old := store.replaced.get(study)) and old.study == record.study:
+        store, record = store.replaced, replace(old, waiting=record.waiting)
+    if record.is_outdated and not _has_default_loss_and_schedule(record.study, task):
+        raise OperatorError(
+            "an earlier release trained this site's local model without the study's loss or schedule; "
+            "it is retrained when no study is training"
+        )
     if global_digest in record.rejected:
         raise OperatorError(record.rejected[global_digest])
     weights, content = record.parts.get(global_digest), store.get_model(record)
@@ -53,6 +66,14 @@ def load_personalized(directory: Path, study: StudyName, global_digest: Digest) 
     if weights is None or content is None:
         raise OperatorError("this site has not compared this version with its local model")
     return PersonalizedModel(content, record.kind, weights)
+
+
+def _has_default_loss_and_schedule(study: Study, task: Task | None) -> bool:
+    if study.task.name == "tabular":
+        return len(set(parse_options(study.task.options).class_weights or ())) <= 1
+    return task is not None and all(
+        inspect.getattr_static(task, hook) is getattr(Task, hook) for hook in ("loss", "schedule")
+    )
 
 
 def load_local_network(

@@ -180,6 +180,7 @@ class LocalModel:
         if trained is None:
             return self._disable(record, DID_NOT_TRAIN)
         kind, content, logits = trained
+        self._store.retain_outdated(record)
         model, logits_digest = self._store.put_model(name, content), None
         if logits:
             logits_digest = self._store.put_logits(name, logits)

@@ -7,6 +7,7 @@ own/STUDY.logits         its cross-fitted validation logits
 own/STUDY.trying         exists during local-only training, and counts the attempts that crashed the process
 own/learning/            the unfinished local-only training of a small model
 own/STUDY.learning/      that of a large model, which must survive the studies that interrupt it
+own/replaced/            the files of release 0.2, until the retrained model has been compared with all versions
 """
 
 import shutil
@@ -50,7 +51,7 @@ class LocalModelRecord(Struct, frozen=True, forbid_unknown_fields=True, omit_def
         rejected: the reason why a global model is used without the local model, by that model's digest.
         logits: the digest of the local model's cross-fitted validation logits; None if the task has no ensemble.
         is_outdated: whether release 0.2 or earlier wrote ``model`` and ``parts``. It ignored the study's loss and
-            schedule, so neither may be used.
+            schedule, so both are replaced.
     """
 
     study: Study
@@ -86,9 +87,24 @@ class _Checks(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tru
 class LocalModelStore:
     """The local models and records of all studies. Methods raise StateError."""
 
-    def __init__(self, trainer_dir: Path) -> None:
+    def __init__(self, trainer_dir: Path, name: str = LOCAL_MODELS_DIR) -> None:
         """Nothing is created in ``trainer_dir`` until the first write."""
-        self._directory = trainer_dir / LOCAL_MODELS_DIR
+        self._directory = trainer_dir / name
+
+    @property
+    def replaced(self) -> "LocalModelStore":
+        """The outdated local models that still predict for the versions that their replacements have queued."""
+        return LocalModelStore(self._directory, "replaced")
+
+    def retain_outdated(self, record: LocalModelRecord) -> None:
+        """Copy an outdated local model to ``replaced``, before it is overwritten."""
+        if record.is_outdated and (content := self.get_model(record)) is not None:
+            self.replaced.put_model(record.study.name, content)
+            self.replaced.put(record)
+
+    def _remove_replaced(self, study: StudyName) -> None:
+        if self.replaced._path(study, "safetensors").exists():
+            self.replaced.remove(study)
 
     def get(self, study: StudyName) -> LocalModelRecord | None:
         """Return a study's record, or None. A corrupt file is quarantined.
@@ -112,6 +128,8 @@ class LocalModelStore:
             write_atomically(path, content)
         released_fields = replace(record, rejected={}, logits=None, is_outdated=False)
         write_atomically(self._path(record.study.name, "json"), msgspec.json.encode(released_fields))
+        if not record.waiting:
+            self._remove_replaced(record.study.name)
 
     def _read(self, study: StudyName, suffix: str, struct: type[_T]) -> _T | None:
         path = self._path(study, suffix)
@@ -158,6 +176,7 @@ class LocalModelStore:
 
     def remove(self, study: StudyName) -> None:
         """Remove all files of a study."""
+        self._remove_replaced(study)
         shutil.rmtree(self.training_dir(study, is_large=True), ignore_errors=True)
         for suffix in ("safetensors", "logits", "checks", "trying", "json"):
             remove_durably(self._path(study, suffix))

@@ -5,6 +5,7 @@ import itertools
 from collections.abc import Callable
 from pathlib import Path
 from threading import Event
+from unittest.mock import patch
 
 import msgspec
 import pytest
@@ -15,13 +16,14 @@ from appliance.common.clock import system_clock
 from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest, compute_digest
 from appliance.common.model_metadata import Gain
-from appliance.common.settings import Rounds, Training
+from appliance.common.settings import Rounds, TaskSettings, Training
 from appliance.common.study import Study
 from appliance.trainer.personalization.ensemble import load_personalized
 from appliance.trainer.personalization.ensemble_weights import EnsembleWeights
 from appliance.trainer.personalization.local_model import LocalModel
 from appliance.trainer.personalization.local_training import LARGE_MODEL_BYTES, LocalTraining
 from appliance.trainer.personalization.store import LocalModelRecord, LocalModelStore
+from appliance.trainer.personalization.study_loss import Interrupted
 from appliance.trainer.task import Samples, Task
 from appliance.trainer.trainer import Trainer
 
@@ -309,21 +311,48 @@ def test_global_model_deleted_from_node_is_skipped(tmp_path: Path) -> None:
     assert (record.waiting, {*record.parts}) == ((), {kept})
 
 
-def test_weights_of_earlier_release_are_kept_but_unused_until_refitted(tmp_path: Path) -> None:
+def test_weights_of_earlier_release_predict_until_refitted(tmp_path: Path) -> None:
     other = Site(tmp_path / "other")
     digest = other.add_global_model()
     store_as_earlier_release(tmp_path, digest)
     site = Site(tmp_path)
     site.models = other.models
+    task = Sums(samples(120), samples(40, 1))
+    old = load_personalized(tmp_path, STUDY.name, digest, task)
+    assert old.weights == OLD_WEIGHTS
     for _ in range(2):  # before and after this release has rewritten the record
-        with pytest.raises(OperatorError, match="earlier release"):
-            load_personalized(tmp_path, STUDY.name, digest)
-        assert site.store.get(STUDY.name).parts == {digest: OLD_WEIGHTS}
+        assert load_personalized(tmp_path, STUDY.name, digest, task) == old
         site.add_global_model(seed=2)
+    with patch.object(LocalModel, "_compare_next", side_effect=Interrupted):
+        assert not site.run().is_outdated
+    assert load_personalized(tmp_path, STUDY.name, digest, task) == old
     site.run()
+    assert not list(tmp_path.glob("own/replaced/*"))
     other.run()
     assert load_personalized(tmp_path, STUDY.name, digest) == load_personalized(tmp_path / "other", STUDY.name, digest)
     assert not list(tmp_path.rglob("*.unreadable"))
+
+
+@pytest.mark.parametrize("hook", ["loss", "schedule"])
+def test_local_model_of_earlier_release_is_unused_if_it_ignored_a_hook(tmp_path: Path, hook: str) -> None:
+    store_as_earlier_release(tmp_path, digest := compute_digest(b"global"))
+    task = type("Custom", (Sums,), {hook: lambda *_: 0.5})(samples(120), samples(40, 1))
+    with pytest.raises(OperatorError, match="earlier release"):
+        load_personalized(tmp_path, STUDY.name, digest, task)
+
+
+def test_local_model_of_earlier_release_is_unused_if_it_ignored_class_weights(tmp_path: Path) -> None:
+    store_as_earlier_release(tmp_path, digest := compute_digest(b"global"))
+    store = LocalModelStore(tmp_path)
+
+    def load_with(**options):
+        task = TaskSettings("tabular", options={"label": "y", "classes": ["a", "b"], "numbers": ["x"], **options})
+        store.put(msgspec.structs.replace(store.get(STUDY.name), study=Study(STUDY.name, task=task)))
+        return load_personalized(tmp_path, STUDY.name, digest)
+
+    assert load_with().weights == load_with(class_weights=[2, 2]).weights == OLD_WEIGHTS
+    with pytest.raises(OperatorError, match="earlier release"):
+        load_with(class_weights=[1, 9])
 
 
 def test_record_has_only_fields_that_previous_release_reads(tmp_path: Path) -> None:
