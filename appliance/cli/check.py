@@ -57,7 +57,7 @@ def check(file: Path, study_file: Path | None, peers: bool, wait_s: int | None) 
     """Validate the node's configuration and files without starting the node.
 
     With a STUDY file: load this site's data as the study specifies, train on one batch or run the analysis, and
-    print a report. It fails if starting the study would.
+    print a report. It fails if starting the study would, but a single node only warns that the cluster is too small.
     """
     if peers and study_file is not None:
         raise click.UsageError("--peers and STUDY are separate checks: run one after the other")
@@ -71,6 +71,8 @@ def check(file: Path, study_file: Path | None, peers: bool, wait_s: int | None) 
         study, notice = load_study_with_warning(study_file, len(config.cluster.members))
         start = StartCheck.observe(config)
         click.echo(_check_study(config, study_file, study, None if start.has_started(study) else start))
+        if warning := start.size_warning(study):
+            click.echo(format_warning(warning))
         if notice:
             click.echo(notice)
         return

@@ -57,11 +57,23 @@ class StartCheck:
             )
         if len(self.studies or ()) >= MAX_STUDIES:
             raise OperatorError(f"there are {MAX_STUDIES} studies; delete one: p2pfl-node study delete NAME")
-        if problem := find_unknown_site_error(study, self.members) or find_study_error(study, len(self.members)):
+        if problem := find_study_error(study) if self._is_trial_node else self._membership_error(study):
             raise OperatorError(problem)
         for feature, needed in required_features(study).items():
             require_protocol(feature, needed, self.protocol)
         require_protocol_for_options(study, self.protocol)
+
+    def size_warning(self, study: Study) -> str:
+        """Return why a single node, on which studies for larger clusters are tried, could not start this one."""
+        problem = self._is_trial_node and self._membership_error(study)
+        return f"this single node can't start the study: {problem}" if problem else ""
+
+    @property
+    def _is_trial_node(self) -> bool:
+        return len(self.members) == 1
+
+    def _membership_error(self, study: Study) -> str:
+        return find_unknown_site_error(study, self.members) or find_study_error(study, len(self.members))
 
     def base_model(self, study: Study, from_file: bytes | None) -> tuple[bytes | None, Study | None]:
         """Return the model that a study starts from, if it is available, and the study that produced it, if known."""

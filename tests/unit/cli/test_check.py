@@ -60,13 +60,22 @@ def check(config, study):
     ("changes", "key"),
     [
         ({"privacy": Privacy()}, "privacy"),
-        ({"rounds": Rounds(quorum=2)}, "rounds.quorum"),
-        ({"rounds": Rounds(watch="R2")}, "rounds.watch"),
+        ({"rounds": Rounds(quorum=3)}, "rounds.quorum"),
+        ({"privacy": Privacy("sum"), "rounds": Rounds(validation_only=("clinic",))}, "rounds.validation_only"),
     ],
 )
-def test_study_that_the_cluster_cannot_start_is_refused(config, changes, key):
+def test_study_for_a_larger_cluster_is_refused_except_on_a_single_node(config, tmp_path, changes, key):
     result = check(config, replace(STUDY, **changes))
+    assert result.exit_code == 0
+    assert f"{key}:" in result.stdout
+    plan = ClusterPlan(nodes=2, base_port=free_ports(20), data=Data("table", tmp_path / "t.csv"))
+    result = check(create_cluster(tmp_path / "two", plan)[0], replace(STUDY, **changes))
     assert (result.exit_code, result.stderr.split(": ")[1]) == (1, key)
+
+
+def test_study_that_no_cluster_can_start_is_refused_on_a_single_node(config):
+    result = check(config, replace(STUDY, rounds=Rounds(quorum=3, watch="R2")))
+    assert (result.exit_code, result.stderr.split(": ")[1]) == (1, "rounds.watch")
 
 
 @pytest.mark.parametrize(
