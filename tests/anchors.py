@@ -12,6 +12,7 @@ from appliance.config.config import consensus_key_path, member_identity
 from appliance.pki.anchors import build_anchor, encode_consensus_key
 from appliance.pki.authority import Authority, certificate_pem, generate_key, key_pem
 from appliance.pki.trust_store import TrustStore
+from appliance.protocol.versioning import PROTOCOL_VERSION
 from appliance.storage.files import write_atomically
 
 
@@ -33,4 +34,5 @@ def create_member(
 
 
 def found(name: str, members: Iterable[MemberFile]) -> ClusterFile:
-    return ClusterFile(name=name, founders={member.name: member.record for member in members})
+    founders = {member.name: member.record for member in members}
+    return ClusterFile(name=name, founders=founders, protocol=PROTOCOL_VERSION)

@@ -30,6 +30,7 @@ from appliance.config.template import Value
 from appliance.node.identities import verify_cluster_file
 from appliance.node.proxy_settings import load_proxy
 from appliance.operator.client import NodeApi
+from appliance.protocol.versioning import PROTOCOL_VERSION
 from appliance.raft.membership import Membership, check_size
 from appliance.storage.files import write_atomically
 
@@ -62,7 +63,7 @@ def found(cluster: str, files: tuple[Path, ...], out: Path | None) -> None:
             raise OperatorError(f"{paths[member.name]} and {path} are both for {member.name}; names must be unique")
         records[member.name] = msgspec.structs.replace(member.record, accepts_shared_ca=False)
         paths[member.name] = path
-    file = ClusterFile(name=cluster, founders=records)
+    file = ClusterFile(name=cluster, founders=records, protocol=PROTOCOL_VERSION)
     verify_cluster_file(file)
     check_size(file.latest)
     if problem := find_address_error({name: parse_address(record.address) for name, record in records.items()}):

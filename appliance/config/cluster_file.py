@@ -5,13 +5,14 @@ from pathlib import Path
 from typing import Annotated, Literal, TypeVar
 
 import msgspec
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
 
 from appliance.common.errors import ConfigurationError, OperatorError, RemoteError
 from appliance.common.ids import NodeName, Term
 from appliance.common.members import MemberRecord, format_fingerprint, hash_fields, member_fingerprint, parse_address
 from appliance.common.settings import ClusterName
 from appliance.common.text_sanitizing import escape_unprintable
+from appliance.protocol.versioning import PROTOCOL_VERSION
 from appliance.raft.disaster_recovery import RECOVERY_TERM_STEP
 from appliance.raft.hard_state import VoterHistory
 from appliance.raft.membership import Membership, check_size, decode_membership
@@ -41,6 +42,7 @@ class ClusterFile(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True)
         changes: each later change of the voters, as an encoded ``CertifiedConfigChange``.
         is_export: a running cluster wrote the file.
         recovery: the number of the disaster recovery that began this history, which tells two by one member apart.
+        protocol: the protocol version with which the founders start; 2 if unset. A running cluster's is in its log.
     """
 
     format: Literal["p2pfl-node cluster 1"] = "p2pfl-node cluster 1"
@@ -49,6 +51,7 @@ class ClusterFile(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True)
     changes: tuple[bytes, ...] = ()
     is_export: bool = False
     recovery: Annotated[int, Meta(ge=0, lt=2**62)] = 0
+    protocol: Annotated[int, Meta(ge=2, le=PROTOCOL_VERSION)] | UnsetType = UNSET
 
     @classmethod
     def from_history(cls, name: str, history: VoterHistory, term: Term = 0) -> "ClusterFile":

@@ -132,7 +132,7 @@ def _add_cluster_file(content: dict[str, Any], base_dir: Path, path: Path) -> No
         raise ConfigurationError(f"{path}: cluster.name: differs from the name in {file_path}, which is {file.name}")
     latest = file.latest
     if file.is_export or "members" not in cluster:
-        cluster.update(join=node not in latest.voters, protocol=2)
+        cluster.update(join=node not in latest.voters, protocol=file.protocol or 2)
     records = {name: record for name, record in latest.anchored_records.items() if name in latest.voters}
     members = {name: parse_address(record.address) for name, record in {**records, node: own.record}.items()}
     if isinstance(configured := cluster.get("members", {}), dict):

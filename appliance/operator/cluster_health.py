@@ -13,7 +13,7 @@ from appliance.common.quorum import quorum
 from appliance.operator.formatting import describe_transfer, explain_idle, format_expiry
 from appliance.operator.host_diagnostics import CERTIFICATE_WARNING_DAYS, cluster_name_mismatches
 from appliance.operator.views import NodeView, ProblemView, Status, StudyView
-from appliance.protocol.versioning import PROTOCOL_VERSION
+from appliance.protocol.versioning import PROTOCOL_VERSION, SIGNED_CHANGES_VERSION
 
 
 class QuorumCount(NamedTuple):
@@ -60,6 +60,7 @@ _ANALYSIS_STATE_TEXTS = {
     "training": "is computing its part of the sum",
     "finished": "has computed its part of the sum",
 }
+_FINALIZE_TEXT = "Once all members run this version, run: p2pfl-node member finalize"
 _BFT_DISABLED_TEXT = "Byzantine fault tolerance is off. To enable it, run: p2pfl-node member guard"
 
 
@@ -253,16 +254,18 @@ def _activity_noun(status: Status) -> str:
 
 
 def _describe_bft(status: Status) -> Iterator[str]:
-    """Yield sentences about the cluster's Byzantine fault tolerance."""
+    """Yield sentences about the cluster's protocol version and Byzantine fault tolerance."""
     count = len(status.voters)
+    if status.is_member and SIGNED_CHANGES_VERSION <= status.protocol < PROTOCOL_VERSION:
+        yield f"The upgrade is not finalized. {_FINALIZE_TEXT}"
     if not status.is_member or count == 1 or (status.leader is None and status.term == 0):
         return  # a new cluster has no protocol version until its first leader commits one
     if status.engine != "p2pfl":
         yield f"No Byzantine fault tolerance: the {status.engine} engine does not support it."
-    elif status.protocol < PROTOCOL_VERSION:
+    elif status.protocol < SIGNED_CHANGES_VERSION:
         yield (
-            "The upgrade is not finalized, so a leader can add nodes and roll back without a signed request. Once all "
-            "members run this version, run: p2pfl-node member finalize"
+            "The upgrade is not finalized, so a leader can add nodes and roll back without a signed request. "
+            + _FINALIZE_TEXT
         )
         if not status.liars and count >= MIN_BFT_MEMBERS:
             yield _BFT_DISABLED_TEXT

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from appliance import __version__
 from tests.system.control import PLAYBOOKS, TOOLS
 
 FILES = {
@@ -26,9 +27,9 @@ TASKS = [
 ]
 
 
-def play(folder: Path, machines: str, limit: str, *, has_ca: bool = True, is_old: bool = False) -> str:
+def play(folder: Path, machines: str, limit: str, *, has_ca: bool = True, release: str = __version__) -> str:
     """Return the protocol in each file that is written, with ``-`` for none; or the output if the playbook fails."""
-    programs = {"ssh": "exit 255", "p2pfl-node": "echo No such command >&2; exit 2" if is_old else "exit 0"}
+    programs = {"ssh": "exit 255", "p2pfl-node": f"echo p2pfl-node, version {release}"}
     for name, script in programs.items():
         (folder / name).write_text(f"#!/bin/sh\n{script}\n")
         (folder / name).chmod(0o755)
@@ -74,7 +75,7 @@ def play(folder: Path, machines: str, limit: str, *, has_ca: bool = True, is_old
 @pytest.mark.parametrize(
     ("machines", "limit", "expected"),
     [
-        ("empty empty empty", "all", "2 2 2"),
+        ("empty empty empty", "all", "3 3 3"),
         ("founded founded empty", "all", "2 2 2"),
         ("upgraded upgraded empty", "all", "- - -"),
         ("down founded empty", "c", "2"),
@@ -90,7 +91,7 @@ def test_protocol_key_reflects_how_cluster_was_created(
 
 
 def test_cluster_is_created_while_one_initial_member_is_down(tmp_path: Path) -> None:
-    assert play(tmp_path, "down empty empty", "b,c", has_ca=False) == "2 2"
+    assert play(tmp_path, "down empty empty", "b,c", has_ca=False) == "3 3"
 
 
 def test_new_machine_does_not_treat_unreachable_cluster_as_new(tmp_path: Path) -> None:
@@ -98,5 +99,6 @@ def test_new_machine_does_not_treat_unreachable_cluster_as_new(tmp_path: Path) -
     assert not list(tmp_path.glob("*/written.toml"))
 
 
-def test_cluster_created_with_0_2_gets_no_protocol_key(tmp_path: Path) -> None:
-    assert play(tmp_path, "empty empty empty", "all", is_old=True) == "- - -"
+@pytest.mark.parametrize(("release", "expected"), [("0.2.0", "- - -"), ("0.3.0", "2 2 2")])
+def test_cluster_created_with_earlier_release_gets_its_protocol(tmp_path: Path, release: str, expected: str) -> None:
+    assert play(tmp_path, "empty empty empty", "all", release=release) == expected

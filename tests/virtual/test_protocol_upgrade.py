@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from appliance.common.errors import OperatorError
 from appliance.common.settings import Privacy, Rounds
 from appliance.protocol.operator_requests import Finalize, RollBack
+from appliance.protocol.versioning import PROTOCOL_VERSION
 from tests.virtual.cluster import running
 from tests.virtual.loop import on_virtual_time
 from tests.virtual.operators import start, submit_request, toy_study
@@ -22,43 +23,44 @@ def asks_to_finalize(cluster):
 
 
 @on_virtual_time
-async def test_new_cluster_uses_protocol_2_while_one_founder_is_down(tmp_path):
+async def test_new_cluster_uses_latest_protocol_while_one_founder_is_down(tmp_path):
     async with running(tmp_path, nodes=4, start=False) as cluster:
         cluster.start("node0", "node1", "node2")
         await cluster.wait_for_round(1)
-        assert (protocols(cluster), asks_to_finalize(cluster)) == ({2}, {False})
+        assert (protocols(cluster), asks_to_finalize(cluster)) == ({PROTOCOL_VERSION}, {False})
         cluster.start()
         await cluster.run_rounds(1)
-        assert protocols(cluster) == {2}
+        assert protocols(cluster) == {PROTOCOL_VERSION}
 
 
+@pytest.mark.parametrize("protocol", [1, 2])
 @on_virtual_time
-async def test_finalize_needs_every_member_and_survives_snapshots_and_restarts(tmp_path):
-    async with running(tmp_path, nodes=4, protocol=1, compact_after=6) as cluster:
+async def test_finalize_needs_every_member_and_survives_snapshots_and_restarts(tmp_path, protocol):
+    async with running(tmp_path, nodes=4, protocol=protocol, compact_after=6) as cluster:
         await cluster.wait_for_round(2)
-        assert (protocols(cluster), asks_to_finalize(cluster)) == ({1}, {True})
+        assert (protocols(cluster), asks_to_finalize(cluster)) == ({protocol}, {True})
         leader = await cluster.wait_for_leader()
         down, requester, _ = sorted(cluster.configs.keys() - {leader})
         cluster.kill(down)
         with pytest.raises(OperatorError, match=down):
             await submit_request(cluster, requester, Finalize())
-        assert protocols(cluster) == {1}
+        assert protocols(cluster) == {protocol}
         cluster.start()
         await cluster.run_rounds(1)
         await submit_request(cluster, requester, Finalize())
-        assert cluster[requester].status().protocol == 2
+        assert cluster[requester].status().protocol == PROTOCOL_VERSION
         await submit_request(cluster, requester, Finalize())
         await cluster.run_rounds(7)
         for name in cluster.configs:
             cluster.kill(name)
         cluster.start()
         await cluster.run_rounds(1)
-        assert (protocols(cluster), asks_to_finalize(cluster)) == ({2}, {False})
+        assert (protocols(cluster), asks_to_finalize(cluster)) == ({PROTOCOL_VERSION}, {False})
 
 
-@pytest.mark.parametrize("protocol", [1, 2])
+@pytest.mark.parametrize("protocol", [1, 2, PROTOCOL_VERSION])
 @on_virtual_time
-async def test_join_and_rollback_work_in_both_protocols(tmp_path, protocol):
+async def test_join_and_rollback_work_in_all_protocols(tmp_path, protocol):
     async with running(tmp_path, nodes=5, protocol=protocol, start=False) as cluster:
         request = configure_as_joining(cluster, "node4")
         cluster.start()
@@ -70,7 +72,7 @@ async def test_join_and_rollback_work_in_both_protocols(tmp_path, protocol):
         assert [each.rolled_back_to for each in cluster.lineage if each.request] == [1]
         assert protocols(cluster) == {protocol}
         snapshot = msgspec.msgpack.decode(cluster["node0"]._core.snapshot())
-        assert ("authorized" in snapshot) == (protocol == 2), "version 0.2 can't read that key"
+        assert ("authorized" in snapshot) == (protocol > 1), "version 0.2 can't read that key"
 
 
 @on_virtual_time

@@ -54,7 +54,8 @@ class ProtocolUpgradeHandler:
         self._cluster = cluster
         self._is_signed = is_signed
         self._signatures: dict[NodeName, SignedRequest] = {}
-        self._proposed_in_term: Term | None = None
+        self._proposed: tuple[Term, int] | None = None
+        """The term and the protocol version of this node's latest proposal."""
 
     @property
     def is_bootstrapping(self) -> bool:
@@ -63,8 +64,9 @@ class ProtocolUpgradeHandler:
 
     def maybe_bootstrap(self) -> None:
         """Propose the initial protocol version if this node leads a new cluster."""
-        if self.is_bootstrapping and self._core.is_leading and self._proposed_in_term != self._core.term:
-            self._proposed_in_term = self._core.term
+        proposal = self._core.term, self._cluster.founding_protocol
+        if self.is_bootstrapping and self._core.is_leading and self._proposed != proposal:
+            self._proposed = proposal
             self._executor.spawn(self._bootstrap())
 
     async def _bootstrap(self) -> None:
@@ -81,10 +83,10 @@ class ProtocolUpgradeHandler:
         self._signatures = {self._core.node: self._sign(term)}
         while self._core.term == term and self._core.is_leading:
             members = self._consensus.status().membership.names
-            if self._proposed_in_term == term:
+            if self._proposed == (term, PROTOCOL_VERSION):
                 return True
             if not (missing := members - self._signatures.keys()):
-                self._proposed_in_term = term
+                self._proposed = term, PROTOCOL_VERSION
                 return await self._propose(
                     ProtocolUpgrade(PROTOCOL_VERSION, {n: self._signatures[n] for n in sorted(members)})
                 )
@@ -103,7 +105,7 @@ class ProtocolUpgradeHandler:
             position = await self._consensus.propose(msgspec.msgpack.encode(upgrade))
         finally:
             if position is None:
-                self._proposed_in_term = None
+                self._proposed = None
         return position is not None
 
     def on_message(self, peer: NodeName, message: UpgradeRequest | UpgradeReply) -> None:

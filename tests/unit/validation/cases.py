@@ -451,7 +451,7 @@ CASES = {
     # Protocol upgrade
     "upgrade": case(VALID, upgrade(), AUTHORIZED, protocol=1),
     "second upgrade": case(INVALID, upgrade()),
-    "upgrade to an unknown protocol": case(INVALID, upgrade(protocol=3)),
+    "upgrade to an unknown protocol": case(INVALID, upgrade(protocol=99)),
     "upgrade without a voter": case(INVALID, upgrade("abc"), protocol=1),
     "upgrade without a learner": case(INVALID, upgrade(), protocol=1, members=WITH_LEARNER),
     "upgrade with signatures of another term": case(INVALID, upgrade(term=0), protocol=1),

@@ -10,4 +10,9 @@
 
     - name: Have all members sign the protocol upgrade
       ansible.builtin.command: p2pfl-node member finalize
-      changed_when: (p2pfl_node_status.stdout | from_json).protocol | default(1) == 1
+      changed_when: false
+
+    - name: Compare the protocol versions
+      ansible.builtin.command: p2pfl-node status --json
+      register: p2pfl_node_finalized
+      changed_when: (p2pfl_node_finalized.stdout | from_json).protocol != (p2pfl_node_status.stdout | from_json).protocol

@@ -22,11 +22,10 @@
   changed_when: false
   register: p2pfl_node_asked_protocols
 
-- name: Check whether the installed version supports cluster.protocol (0.2 does not)
-  ansible.builtin.command: p2pfl-node member finalize --help
+- name: Get the installed release
+  ansible.builtin.command: p2pfl-node --version
   check_mode: false
   changed_when: false
-  failed_when: p2pfl_node_installed.rc != 0 and 'No such command' not in p2pfl_node_installed.stderr
   register: p2pfl_node_installed
 
 - name: Choose the protocol version
@@ -35,8 +34,11 @@
     p2pfl_node_silent: "{{ groups.p2pfl_node | difference(p2pfl_node_found | map(attribute='item')) }}"
     p2pfl_node_configured: "{{ p2pfl_node_found | selectattr('stdout', 'match', '[0-9]') }}"
     p2pfl_node_is_new: "{{ p2pfl_node_found | rejectattr('stdout', 'equalto', 'new') | length == 0 }}"
-    p2pfl_node_too_old: >-
-      {{ ansible_play_hosts | map('extract', hostvars, ['p2pfl_node_installed', 'rc']) | select | length > 0 }}
+    p2pfl_node_releases: >-
+      {{ ansible_play_hosts | map('extract', hostvars, ['p2pfl_node_installed', 'stdout'])
+         | map('regex_search', '[0-9]+[.][0-9]+') | list }}
+    p2pfl_node_supported: >-
+      {{ 1 if p2pfl_node_releases | intersect(['0.1', '0.2']) else 2 if '0.3' in p2pfl_node_releases else 3 }}
   block:
     # If the CA did not exist yet, no node can have run.
     - name: Check that no unreachable machine may hold an existing cluster
@@ -47,8 +49,8 @@
           Can't tell whether this cluster is new: no reachable machine has a node, and {{ p2pfl_node_silent | join(', ') }}
           can't be reached. Run the playbook again when they are reachable
 
-    - name: Use this node's version, else the other nodes', else the latest for a new cluster
+    - name: Use this node's version, else the other nodes', else the latest that all founders support
       ansible.builtin.set_fact:
         p2pfl_node_protocol: >-
           {{ (p2pfl_node_configured | selectattr('item', 'equalto', inventory_hostname) | list + p2pfl_node_configured)
-             | map(attribute='stdout') | first | default(2 if p2pfl_node_is_new and not p2pfl_node_too_old else 1) }}
+             | map(attribute='stdout') | first | default(p2pfl_node_supported if p2pfl_node_is_new else 1) }}
