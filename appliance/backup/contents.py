@@ -43,6 +43,7 @@ def configuration_files(config: Config, directory: Path) -> list[Path]:
     paths = [*_paths_in(config), *_paths_in(config.own_identity), *sorted((directory / APPROVALS_DIR).glob("[!.]*"))]
     if (file := config.cluster.file) is not None:
         paths += [member_file_path(file.parent, config.node), consensus_key_path(file.parent)]
+        paths += sorted(file.parent.glob(f"{file.name}.former*"))  # evidence from before a recovery needs them
     excluded = {config.state, *site_owned_paths(config)}
     return [path for path in dict.fromkeys(paths) if path not in excluded]
 

@@ -1,6 +1,7 @@
 """``p2pfl-node evidence``: exports a study's signed audit trail."""
 
 import base64
+import contextlib
 import shlex
 import ssl
 from collections.abc import Sequence
@@ -12,6 +13,7 @@ from appliance.cli.options import config_option
 from appliance.cli.progress import show_progress
 from appliance.common.errors import OperatorError
 from appliance.common.ids import StudyName
+from appliance.config.cluster_file import read_cluster_file
 from appliance.config.config import Config, load
 from appliance.evidence import check
 from appliance.evidence.files import write_stream
@@ -61,7 +63,7 @@ def evidence(
     """Export an evidence file: who approved STUDY, and which members signed each model version.
 
     Anyone can verify the file offline, even years later, given the cluster file or, with a shared CA, the CA
-    certificate and the founding members.
+    certificate and the founding members. A study that spans a recovery needs the cluster files from before and after.
 
     The evidence of an analysis includes its result. If it was exported with --totals, an auditor can recompute that:
 
@@ -88,7 +90,7 @@ def evidence(
         write_stream(path, NodeApi(config.state).evidence_chunks(study, totals=totals), 0o600 if totals else 0o644)
     if totals:
         click.echo(f"warning: {path} has all totals of the analysis.\n{_TOTALS_WARNING}", err=True)
-    cluster_files = [] if config.cluster.file is None else [config.cluster.file]
+    cluster_files = [] if config.cluster.file is None else [config.cluster.file, *_earlier_files(config.cluster.file)]
     try:
         shared_cas = _shared_cas(config, path) if founders or not cluster_files else []
         try:
@@ -132,6 +134,17 @@ def _verify(path: Path, trust: list[Path], root: check.RootOfTrust, merge: tuple
     click.echo(f"{path} can be verified offline: {shlex.join(command + ['--allow-majority'] * root.allow_majority)}")
     for line in lines:
         click.echo(line)
+
+
+def _earlier_files(cluster_file: Path) -> list[Path]:
+    """Return the cluster files from before recoveries, which ``member recover`` and ``member join`` keep."""
+    current, paths = read_cluster_file(cluster_file), []
+    for path in sorted(cluster_file.parent.glob(f"{cluster_file.name}.former*")):
+        with contextlib.suppress(OperatorError):  # if the study needs it, the verification names it
+            former = read_cluster_file(path)
+            if former.name == current.name and former.recovery < current.recovery:
+                paths.append(path)
+    return paths
 
 
 def _shared_cas(config: Config, path: Path) -> list[Path]:

@@ -35,7 +35,9 @@ _DONE_TEXT = """\
 
 """
 _NEXT_SHARED_TEXT = """\
-Start {me}. Then add the other surviving nodes, as docs/operate.md describes for a permanent loss of quorum."""
+Start {me}. Then add the other surviving nodes, as docs/operate.md describes for a permanent loss of quorum.
+
+Tell your auditors: to verify later evidence, they must add --founders {me}."""
 _NEXT_ANCHORED_TEXT = """\
 Its fingerprint, to confirm with the other survivors and with auditors:
 
@@ -46,7 +48,10 @@ starts it. Then admit them one at a time, each with a majority of those admitted
 
   p2pfl-node member export
   p2pfl-node member join EXPORT
-  p2pfl-node member add NAME.member.json"""
+  p2pfl-node member add NAME.member.json
+
+Give the export to your auditors too: later evidence does not verify without it. Earlier evidence still needs the
+previous cluster file, so keep {previous}."""
 
 
 @click.command(short_help="Form a new cluster after a permanent loss of quorum.")
@@ -83,10 +88,10 @@ def recover(file: Path, yes: bool) -> None:
     cluster = ClusterFile(
         name=config.cluster.name, founders=founders, is_export=True, recovery=new_term // RECOVERY_TERM_STEP
     )
-    keep_copy(config.cluster.file)
+    previous = keep_copy(config.cluster.file)
     write_atomically(config.cluster.file, encode_file(cluster), PUBLIC_MODE)
     text = _DONE_TEXT + _NEXT_ANCHORED_TEXT
-    _echo_paragraphs(text.format(me=node_name, former=backup_dir, fingerprint=cluster.fingerprint))
+    _echo_paragraphs(text.format(me=node_name, former=backup_dir, fingerprint=cluster.fingerprint, previous=previous))
 
 
 def _echo_paragraphs(text: str) -> None:

@@ -1,7 +1,9 @@
 """Verifies an evidence file from "p2pfl-node evidence" offline. Needs only Python 3.11 and the cryptography package.
 
-The root of trust is the cluster file or, with a shared CA, its certificate plus --founders. Do not obtain it from the
-member that gave you the evidence. Exit status 0 means that everything reported as verified chains back to that root.
+The root of trust is the cluster file or, with a shared CA, its certificate plus --founders. Each disaster recovery
+begins a new one: add its cluster file with --trust. Do not obtain these from the member that gave you the evidence.
+
+Exit status 0 means that everything reported as verified chains back to that root.
 Without a root of trust, 0 only means that the file is internally consistent: any single member can forge such a file.
 """
 
@@ -193,6 +195,12 @@ def fingerprint(fields: Iterable[bytes]) -> str:
     return hash_fields(fields)[:20].hex(" ", 2)
 
 
+def cluster_fingerprint(name: str, founders: dict[str, bytes], recovery: int) -> str:
+    """Return the fingerprint of a cluster file, given the digest of each founder's record."""
+    fields = (field for founder, digest in sorted(founders.items()) for field in (founder.encode(), digest))
+    return fingerprint((name.encode(), *fields, *([str(recovery).encode()] if recovery else [])))
+
+
 class Member(NamedTuple):
     """The record of a member that has its own trust anchor. ``authorities`` are its CAs (DER), the root first."""
 
@@ -268,6 +276,7 @@ class Segment:
     Attributes:
         disclosed: the index and decoded payload of each entry that is not redacted.
         voters_hash: the hash of the voter set that the commit certificate names as its eligible signers.
+        recovery: the number of disaster recoveries before it, according to the signed term.
     """
 
     def __init__(self, raw: Json, *kinds: str) -> None:
@@ -286,11 +295,12 @@ class Segment:
                 well_formed &= entry_index == index
                 payload = unpack(data)[0]
                 self.disclosed.append((index, Membership(index, payload) if entry_kind == "members" else payload))
-        phase, self.voters_hash, (self.term, *signed), *_ = unpack(b64decode(raw["claim"]))[0]
+        phase, self.voters_hash, (term, *signed), *_ = unpack(b64decode(raw["claim"]))[0]
         # "sure" is the wire name of the commit phase.
         is_intact = well_formed and [phase, *signed] == ["sure", index, chain]
         require(f"entry {index} or an earlier one was modified", ok=is_intact)
         self.last_index: int = index
+        self.recovery: int = term // RECOVERY_TERM_STEP
 
 
 class ClusterFile:
@@ -301,14 +311,12 @@ class ClusterFile:
             raw = json.loads(content, object_pairs_hook=reject_duplicate_keys)
             is_supported = raw["format"] == "p2pfl-node cluster 1"
             self.name: str = raw["name"]
-            self.founders = {name: Member.parse(each).digest for name, each in sorted(raw["founders"].items())}
+            founders = {name: Member.parse(each).digest for name, each in raw["founders"].items()}
+            self.fingerprint = cluster_fingerprint(self.name, founders, raw.get("recovery", 0))
             self.changes = [Segment(self._convert(b64decode(each)), "members") for each in raw.get("changes", ())]
         except (ValueError, LookupError, TypeError, AttributeError, struct.error, VerificationError):
             is_supported = False
         require(f"{path} is neither an intact cluster file nor a CA certificate (PEM)", ok=is_supported)
-        founders = (field for name, digest in self.founders.items() for field in (name.encode(), digest))
-        recovery = [str(raw["recovery"]).encode()] if raw.get("recovery") else []
-        self.fingerprint = fingerprint((self.name.encode(), *founders, *recovery))
 
     @staticmethod
     def _convert(change: bytes) -> Json:
@@ -325,12 +333,11 @@ class ClusterFile:
             "signatures": {name: b64encode(each) for name, each in unpack(change, claim_end)[0].items()},
         }
 
-    def matches(self, first: Membership, changes: list[Segment]) -> bool:
-        """Return whether a history starts with the founders, and has the same changes as far as both go."""
+    def agrees_with(self, changes: list[Segment]) -> bool:
+        """Return whether a history has the same changes, as far as both go."""
         pairs = zip(self.changes, changes, strict=False)
         ours_and_theirs = ((a.disclosed[0][1], b.disclosed[0][1]) for a, b in pairs)
-        is_founded = self.founders == {name: each.digest for name, each in first.records.items() if name in first.names}
-        return is_founded and all((a.since, a.key) == (b.since, b.key) for a, b in ours_and_theirs)
+        return all((a.since, a.key) == (b.since, b.key) for a, b in ours_and_theirs)
 
 
 # --- keys and voters --------------------------------------------------------------------------------------------------
@@ -359,7 +366,7 @@ class KeyRing:
     """
 
     def __init__(self, cluster: str, paths: Iterable[Path], root: RootOfTrust | None) -> None:
-        self._cluster = cluster
+        self.cluster = cluster
         self.shared_cas: list[x509.Certificate] = []
         self.cluster_files: list[ClusterFile] = []
         for path in paths:
@@ -418,7 +425,7 @@ class KeyRing:
 
     def _is_valid(self, key: Any, label: str, content: bytes, signature: bytes) -> bool:
         with suppress(InvalidSignature, TypeError):
-            key.verify(signature, f"p2pfl-node/{label}/1\0{self._cluster}\0".encode() + content, ECDSA(SHA256()))
+            key.verify(signature, f"p2pfl-node/{label}/1\0{self.cluster}\0".encode() + content, ECDSA(SHA256()))
             return True
         return False
 
@@ -478,26 +485,23 @@ def describe_request(site: str, change: Json) -> str:
 class VoterHistory:
     """The voters at each log index: a chain of valid membership changes, each signed by a quorum of the prior set.
 
+    It covers the time between two disaster recoveries, and must begin in the root of trust: no quorum signs a recovery.
+
     Attributes:
         chain: the voter sets that the root of trust covers.
         file: the auditor's cluster file in which the history begins, if any.
-        is_rooted: whether the root of trust names a voter set of the history. Otherwise it is a recovery, or forged.
         requests: the signed membership requests by log index.
-        votes: the node, its consensus key and the number of recoveries so far, for all votes that were verified.
         last_shared: the last index that a quorum has signed under a shared CA.
     """
 
-    def __init__(self, keys: KeyRing, raw: Json) -> None:
+    def __init__(self, keys: KeyRing, raw: Json, recovery: int) -> None:
         self._keys, root = keys, keys.root
-        changes = [Segment(change, "members") for change in raw["changes"]]
+        # If the only voter recovers, ``raw`` has the segments from both before and after that.
+        changes = [change for each in raw["changes"] if (change := Segment(each, "members")).recovery == recovery]
         sets = [Membership(0, unpack(b64decode(raw["first"]))[0])]
         for ((_, membership),) in (change.disclosed for change in changes):
             sets.append(membership)
         start = next((position for position, each in enumerate(sets) if each.records), len(changes))
-        files = (each for each in keys.cluster_files if each.matches(sets[start], changes[start:]))
-        self.file = max(files, key=lambda each: len(each.changes), default=None)
-        if self.file:  # so that a file can't revive retired keys by omitting the changes that the auditor knows
-            changes += self.file.changes[len(changes) - start :]
         self.first = sets[0]
         is_named = root is None or set(self.first.names) in map(set, root.founders)
         self._trusts_shared_ca = bool(keys.shared_cas) and is_named and not self.first.records
@@ -510,8 +514,11 @@ class VoterHistory:
                 "the study began before the members moved to their own trust anchors, so it needs the old root of "
                 "trust as well: --trust ca.pem --founders A,B,C, with the first members under the shared CA"
             )
-        self.is_rooted = root is None or self._trusts_shared_ca or self.file is not None
-        self.votes: set[tuple[str, bytes, int]] = set()
+        if recovery:
+            self._needs_old_root += f". Repeat --founders with the member that began recovery {recovery}"
+        self.file = self._find_file(sets[start], changes[start:], recovery) if sets[start].records else None
+        if self.file:  # so that a file can't revive retired keys by omitting the changes that the auditor knows
+            changes += self.file.changes[len(changes) - start :]
         self.last_shared = 0
         start = 0 if self._trusts_shared_ca else start
         self.chain = [sets[start]]
@@ -521,7 +528,27 @@ class VoterHistory:
         self.requests: dict[int, str] = {}
         self._memberships = list(self.chain)
         for each in raw.get("requests", ()):
-            self._add_requests(Segment(each, "data", "members"))
+            if (segment := Segment(each, "data", "members")).recovery == recovery:
+                self._add_requests(segment)
+
+    def _find_file(self, founders: Membership, changes: list[Segment], recovery: int) -> ClusterFile | None:
+        """Return the auditor's latest cluster file of this history. Raises UnanchoredError if it has no other root."""
+        records = {name: founders.records[name] for name in founders.names}
+        event = f"recovery {recovery}" if recovery else "the founding"
+        if any(each.accepts_shared_ca for each in records.values()):
+            event, recovery = "the migration", 0  # its file does not count the recoveries under the shared CA
+        expected = cluster_fingerprint(self._keys.cluster, {n: each.digest for n, each in records.items()}, recovery)
+        named = [each for each in self._keys.cluster_files if each.fingerprint == expected]
+        files = [each for each in named if each.agrees_with(changes)]
+        if self._keys.root is not None and not self._trusts_shared_ca:
+            subject = f"the cluster file of {event} by {', '.join(records)}"
+            message = (
+                f"{subject} is missing; the evidence claims the fingerprint {expected}. Obtain that file "
+                "independently, and add it with --trust. If the members do not know it, the evidence is forged"
+            )
+            require(message, ok=named, error=UnanchoredError)
+            require(f"{subject} has other membership changes than the evidence", ok=files, error=UnanchoredError)
+        return max(files, key=lambda each: len(each.changes), default=None)
 
     def _add_change(self, change: Segment) -> None:
         old, ((index, new),) = self.chain[-1], change.disclosed
@@ -580,9 +607,7 @@ class VoterHistory:
         message = f"{entry}: only {len(signers)} of {len(voters)} signatures are valid"
         message += "" if records else " under this CA (if it was replaced, add the other one with --trust)"
         require(message, ok=len(signers) > (len(voters) + max_faulty * bft) // 2)
-        if records:
-            self.votes |= {(n, records[n].consensus_key, segment.term // RECOVERY_TERM_STEP) for n in signers}
-        else:
+        if not records:
             self.last_shared = max(self.last_shared, segment.last_index)
         if root is None or records:
             return math.inf, ""
@@ -614,19 +639,6 @@ class VoterHistory:
         """The records of all members at any time."""
         return {record for each in self._memberships for record in each.records.values()}
 
-    def survivors(self, earlier: "VoterHistory") -> list[str]:
-        """Return the last voters of the history before a recovery that have signed in this one, with the same keys.
-
-        A vote of an earlier term proves nothing, nor does that of a member that this history first gave another key:
-        a forger could replay genuine votes after either.
-        """
-        recoveries, last = max((count for _, _, count in earlier.votes), default=0), earlier.chain[-1]
-        first_keys = {n: each.records[n].consensus_key for each in self.chain[::-1] for n in each.names if each.records}
-        signed = {name for name, key, count in self.votes if count > recoveries and key == first_keys[name]}
-        return [
-            n for n in last.names if n in signed and last.records and last.records[n].consensus_key == first_keys[n]
-        ]
-
     def __str__(self) -> str:
         """Describe the initial voters and each membership change."""
         changes = (f"{new.changes_from(old)[0]} at entry {new.since}" for old, new in pairwise(self.chain))
@@ -644,60 +656,45 @@ class Step(NamedTuple):
 
 
 class EvidenceFile:
-    """One member's file. ``histories`` has those that its steps need: the founders of others need not be trusted."""
+    """One member's file.
+
+    Attributes:
+        histories: those that its steps need, by position and recovery. The founders of others need not be trusted.
+    """
 
     def __init__(self, path: Path, header: Json, keys: KeyRing) -> None:
         self._path, self._header, self._keys = path, header, keys
-        self.histories: dict[int, VoterHistory] = {}
+        self.histories: dict[tuple[int, int], VoterHistory] = {}
         for each in header["certificates"]:
             keys.add(b64decode(each))
 
-    def _history(self, number: int) -> VoterHistory:
-        if number not in self.histories:
-            require("a step names no voter history", ok=number >= 0)
-            history = self.histories[number] = VoterHistory(self._keys, self._header["histories"][number])
-            if not history.is_rooted:
-                message = (
-                    f"a voter history starts with {', '.join(history.chain[0].names)}, whose trust anchors are not "
-                    "those of the founders in a cluster file that you gave. It is another cluster, or there was a "
-                    "recovery: add the cluster file from before or after it with --trust"
-                )
-                require(message, ok=number > 0 and len(history.first.names) == 1, error=UnanchoredError)
-                self._history(number - 1)
-        return self.histories[number]
+    def _history(self, number: int, recovery: int) -> VoterHistory:
+        if (number, recovery) not in self.histories:
+            history = VoterHistory(self._keys, self._header["histories"][number], recovery)
+            had_anchors = any(each.chain[-1].records for each in self.histories.values())
+            require("a shared CA follows the members' own trust anchors", ok=history.first.records or not had_anchors)
+            self.histories[number, recovery] = history
+        return self.histories[number, recovery]
 
     def steps(self) -> Iterator[Step]:
         """Verify and yield the study's entries in log order."""
-        last_index = last_history = 0
+        last_index = number = recovery = 0
         for raw in read_steps(self._path, {}):
             segment = Segment(raw, "data")
-            is_ordered = last_index <= segment.prev_index and last_history <= raw["history"]
+            is_ordered = last_index <= segment.prev_index and number <= raw["history"] and recovery <= segment.recovery
             require(f"entry {segment.last_index} is out of order", ok=is_ordered)
-            last_index, last_history, history = segment.last_index, raw["history"], self._history(raw["history"])
+            last_index, number, recovery = segment.last_index, raw["history"], segment.recovery
+            history = self._history(number, recovery)
             expiry = history.verify(segment)
             time = min((e.get("at", e.get("committed_at", 0)) for _, e in segment.disclosed), default=math.inf)
             for index, entry in segment.disclosed or [(last_index, None)]:
                 yield Step(index, entry, history, time, expiry)
 
-    def verify_recoveries(self) -> list[str]:
-        """Verify and describe each break in the chain of quorums. Call it after ``steps``."""
-        lines = []
-        for number, history in sorted(self.histories.items()):
-            earlier, founders = self.histories.get(number - 1), ", ".join(history.first.names)
-            had_anchors = any(each.chain[-1].records for other, each in self.histories.items() if other < number)
-            require("a shared CA follows the members' own trust anchors", ok=history.first.records or not had_anchors)
-            line = f"RECOVERY by {founders} alone, a break in the chain of quorums"
-            if earlier is not None and earlier.chain[-1].records:
-                survivors, voters = history.survivors(earlier), len(earlier.chain[-1].names)
-                line += f"; {len(survivors)} of the {voters} earlier voters signed after it: {', '.join(survivors)}"
-                is_endorsed = history.is_rooted or 2 * len(survivors) > voters
-            else:
-                is_endorsed = history.is_rooted
-            remedy = "Any one member could forge that: add the cluster file exported after the recovery with --trust"
-            require(f"{line}. {remedy}", ok=is_endorsed, error=UnanchoredError)
-            if len(history.first.names) == 1 and (number > 0 or any(count for _, _, count in history.votes)):
-                lines.append(line)
-        return lines
+    def describe_recoveries(self) -> Iterator[str]:
+        """Yield a line for each break in the chain of quorums. Call it after ``steps``."""
+        for (number, recovery), history in self.histories.items():
+            if len(founders := history.chain[0].names) == 1 and (number or recovery):
+                yield f"RECOVERY by {founders[0]} alone, a break in the chain of quorums (recovery {recovery})"
 
 
 # --- the study --------------------------------------------------------------------------------------------------------
@@ -975,7 +972,7 @@ def _membership_lines(files: list[EvidenceFile], keys: KeyRing) -> Iterator[str]
     yield from (
         f"{label}voters {h}" if label else f"founding members, to be confirmed independently: {h}" for h in histories
     )
-    yield from (line for file in files for line in file.verify_recoveries())
+    yield from (line for file in files for line in file.describe_recoveries())
     requests = {index: text for history in histories for index, text in history.requests.items()}
     yield from (f"{label}entry {index}: {text}" for index, text in sorted(requests.items()))
 

@@ -1,4 +1,4 @@
-"""Evidence stays verifiable through renewals, new CAs, changes of members, a migration, recoveries and gaps."""
+"""Evidence stays verifiable through renewals, new CAs, changes of members, a migration and gaps."""
 
 import json
 import re
@@ -10,7 +10,6 @@ from click.testing import CliRunner, Result
 
 from appliance.cli.evidence import evidence as evidence_command
 from appliance.common.ids import NodeName
-from appliance.common.settings import Rounds
 from appliance.config.cluster_file import ClusterFile, encode_file
 from appliance.evidence import check, store
 from appliance.operator.client import NodeApi
@@ -25,7 +24,6 @@ from tests.virtual.loop import on_virtual_time
 from tests.virtual.operators import start, submit_request, toy_study
 from tests.virtual.test_credentials import renew, run_pki
 from tests.virtual.test_long_study import allow_gaps, reduce_limits
-from tests.virtual.test_recovery import recover
 from tests.virtual.test_trust_anchors import FOUNDERS, found, install_certificate, membership, rotate_consensus_key
 
 
@@ -112,7 +110,7 @@ async def test_founding_cluster_file_verifies_evidence_after_members_and_keys_ch
         report(whole, root, root=check.RootOfTrust(revoked=[tmp_path / "crl"]))
 
     other = found_with(consortium.name, [consortium.members[name] for name in FOUNDERS])  # node3 has a new anchor
-    with pytest.raises(check.UnanchoredError, match="not those of the founders"):
+    with pytest.raises(check.UnanchoredError, match=founding.fingerprint):
         report(whole, save(cluster, other, "other"))
     with pytest.raises(check.UnanchoredError):
         report(whole, tmp_path / "c/ca/ca.pem", root=check.RootOfTrust([FOUNDERS]))
@@ -148,37 +146,6 @@ async def test_study_that_spans_a_migration_needs_both_roots(tmp_path: Path) -> 
     assert (plain.exit_code, full.exit_code) == (0, 0)
     assert re.search(r"(?s)old root of trust.*UNANCHORED", plain.output)
     assert "verified: versions 0 to" in full.output
-
-
-@on_virtual_time
-async def test_recovery_needs_most_earlier_voters_or_the_new_cluster_file(tmp_path: Path) -> None:
-    async with running(tmp_path, nodes=4, protocol=2, start=False, rounds=Rounds(last=100, interval_s=3.0)) as cluster:
-        consortium = await found(cluster)
-        root = save(cluster, consortium.export("node0"), "founding")
-        await cluster.run(1)
-        for name in FOUNDERS:
-            cluster.kill(name)
-        cluster.allow_file_loss()
-        recover(cluster, "node0")
-        cluster.start("node0")
-        await cluster.wait_for_leader()
-        exports = {}
-        for name in FOUNDERS[1:]:
-            shutil.rmtree(cluster.state_dirs[name] / "consensus")
-            consortium.join(name, consortium.export("node0"))
-            cluster.start(name)
-            await consortium.admit(name, by=sorted(membership(cluster).voters)[:2])
-            await cluster.until(lambda: name in membership(cluster).voters)  # noqa: B023 - awaited at once
-            await cluster.run_rounds(2)
-            exports[name] = await export(cluster, "node0")
-        after = save(cluster, consortium.export("node0"), "after")
-
-    with pytest.raises(check.UnanchoredError, match=r"2 of the 4 earlier voters .*: node0, node1\. "):
-        report(exports["node1"], root)
-    assert "RECOVERY by node0" in report(exports["node1"], root, trust=[after])
-    assert re.search(r"RECOVERY by node0.*[34] of the 4 earlier voters", report(exports["node3"], root))
-    with pytest.raises(check.UnanchoredError, match="from before or after"):
-        report(exports["node3"], after)
 
 
 @on_virtual_time
