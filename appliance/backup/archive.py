@@ -20,6 +20,7 @@ from typing import IO, Annotated, Literal
 import msgspec
 from msgspec import Meta, Struct
 
+from appliance.backup.spool import spool
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
 from appliance.common.model_metadata import WallTime
@@ -119,28 +120,28 @@ class ArchiveWriter:
 class Archive:
     """A backup whose names and checksums have been verified. Create it with ``open_archive``."""
 
-    def __init__(self, path: Path, archive: zipfile.ZipFile, size: int) -> None:
-        self._path, self._archive = path, archive
+    def __init__(self, origin: str, archive: zipfile.ZipFile, size: int) -> None:
+        self._origin, self._archive = origin, archive
         if any(info.compress_type != zipfile.ZIP_STORED for info in archive.infolist()):
-            raise _invalid(path, "it has compressed files")
+            raise _invalid(origin, "it has compressed files")
         self.manifest = self._read_manifest()
         items = self.manifest.items
         files = [name for name, item in items.items() if item.sha256 is not None]
         if sorted(archive.namelist()) != sorted([*files, MANIFEST]) or self.manifest.size > size:
-            raise _invalid(path, "its files differ from its manifest")
+            raise _invalid(origin, "its files differ from its manifest")
         if not {CONFIG_NAME, "state/consensus/log"} <= {*files} or not {"config", "state"} <= items.keys():
-            raise _invalid(path, "it lacks node.toml or the consensus log")
+            raise _invalid(origin, "it lacks node.toml or the consensus log")
         for name in items:
             if not self._is_safe(name):
-                raise _invalid(path, f"it has the forbidden name {name[:100]!r}")
+                raise _invalid(origin, f"it has the forbidden name {name[:100]!r}")
         for name in files:
             self.copy(name, len)
 
     def _read_manifest(self) -> Manifest:
-        with _translate_zip_errors(self._path), self._archive.open(MANIFEST) as file:
+        with _translate_zip_errors(self._origin), self._archive.open(MANIFEST) as file:
             content = file.read(_MAX_MANIFEST_BYTES)
             if msgspec.json.decode(content, type=_Header).format != FORMAT:
-                raise _invalid(self._path, "it has another format, perhaps of a newer release of p2pfl-node")
+                raise _invalid(self._origin, "it has another format, perhaps of a newer release of p2pfl-node")
             return msgspec.json.decode(content, type=Manifest)
 
     def _is_safe(self, name: str) -> bool:
@@ -161,17 +162,17 @@ class Archive:
             digest.update(chunk)
             write(chunk)
         if (size, digest.hexdigest()) != (item.size, item.sha256):
-            raise _invalid(self._path, f"{name} does not match its checksum")
+            raise _invalid(self._origin, f"{name} does not match its checksum")
 
     def _chunks(self, name: str) -> Iterator[bytes]:
-        with _translate_zip_errors(self._path), self._archive.open(name) as file:
+        with _translate_zip_errors(self._origin), self._archive.open(name) as file:
             while chunk := file.read(_CHUNK_BYTES):
                 yield chunk
 
     def read(self, name: str) -> bytes:
         """Return a small file's content. Raises OperatorError."""
         if self.manifest.items[name].size > _MAX_MANIFEST_BYTES:
-            raise _invalid(self._path, f"{name} is too large")
+            raise _invalid(self._origin, f"{name} is too large")
         chunks: list[bytes] = []
         self.copy(name, chunks.append)
         return b"".join(chunks)
@@ -183,29 +184,36 @@ def is_allowed_name(name: str) -> bool:
 
 
 @contextlib.contextmanager
-def open_archive(path: Path) -> Iterator[Archive]:
-    """Open a backup, and verify all of it. Raises OperatorError."""
-    with contextlib.ExitStack() as stack:
-        try:
-            if not stat.S_ISREG(path.stat().st_mode):
-                raise _invalid(path, "it is not a regular file")
-            file: IO[bytes] = stack.enter_context(path.open("rb"))
-        except OSError as error:
-            raise OperatorError(f"{path} can't be read: {error.strerror}") from None
-        with _translate_zip_errors(path):
-            archive = stack.enter_context(zipfile.ZipFile(file))
-        yield Archive(path, archive, os.fstat(file.fileno()).st_size)
+def open_archive(source: Path | IO[bytes]) -> Iterator[Archive]:
+    """Open a backup in a file or a stream, and verify all of it. Raises OperatorError."""
+    origin = str(source) if isinstance(source, Path) else "the input"
+    with _open_file(source) if isinstance(source, Path) else spool(source) as file:
+        if not (size := file.seek(0, os.SEEK_END)):
+            raise _invalid(origin, "it is empty")
+        with _translate_zip_errors(origin):
+            archive = zipfile.ZipFile(file)
+        with archive:
+            yield Archive(origin, archive, size)
+
+
+def _open_file(path: Path) -> IO[bytes]:
+    try:
+        if not stat.S_ISREG(path.stat().st_mode):
+            raise OperatorError(f"{path} is not a regular file; to read from a pipe, use restore -")
+        return path.open("rb")
+    except OSError as error:
+        raise OperatorError(f"{path} can't be read: {error.strerror}") from None
 
 
 @contextlib.contextmanager
-def _translate_zip_errors(path: Path) -> Iterator[None]:
+def _translate_zip_errors(origin: str) -> Iterator[None]:
     try:
         yield
     except OperatorError:
         raise
     except (*_ZIP_ERRORS, msgspec.MsgspecError, OSError):
-        raise _invalid(path, "it is truncated, damaged, or another kind of file") from None
+        raise _invalid(origin, "it is truncated, damaged, encrypted, or another kind of file") from None
 
 
-def _invalid(path: Path, reason: str) -> OperatorError:
-    return OperatorError(f"{path} is not a usable backup: {reason}; use another copy")
+def _invalid(origin: str, reason: str) -> OperatorError:
+    return OperatorError(f"{origin} is not a usable backup: {reason}; use another copy")

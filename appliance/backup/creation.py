@@ -11,7 +11,7 @@ import tempfile
 import zipfile
 from collections.abc import Iterator, Sequence
 from pathlib import Path, PurePosixPath
-from typing import Literal
+from typing import IO, Literal
 
 import msgspec
 
@@ -41,9 +41,15 @@ class _StateHeader(msgspec.Struct):
 
 
 def create_backup(
-    config: Config, file: Path, trainer: Path, target: Path, *, now: float, trainer_place: Literal["service", "custom"]
+    config: Config,
+    file: Path,
+    trainer: Path,
+    target: Path | IO[bytes],
+    *,
+    now: float,
+    trainer_place: Literal["service", "custom"],
 ) -> tuple[Manifest, list[str]]:
-    """Write a backup atomically, with mode 0600. Return its manifest, and warnings. Raises OperatorError.
+    """Write a backup to a file or a stream. Return its manifest, and warnings. Raises OperatorError.
 
     Args:
         file: the path of node.toml.
@@ -51,38 +57,51 @@ def create_backup(
     """
     if config.consensus.engine == "raftos":
         raise OperatorError("the raftos engine does not support backups")
-    if not target.parent.is_dir() or target.is_dir():
-        raise OperatorError(f"{target} can't be written: name a file in an existing directory")
-    if any(target.parent.resolve().is_relative_to(directory.resolve()) for directory in (config.state, trainer)):
-        raise OperatorError(f"{target} is inside the state that it would hold; choose another directory")
     try:
-        with tempfile.TemporaryDirectory(prefix=".backup.", dir=target.parent) as scratch:
-            temporary = Path(scratch, "archive")
-            with open(os.open(temporary, os.O_RDWR | os.O_CREAT, 0o600), "wb") as output:
-                with zipfile.ZipFile(output, "w") as archive:
-                    writer = ArchiveWriter(archive)
-                    collector = _Collector(writer, [file.parent, trainer, *site_owned_paths(config)])
-                    protocol = max(collector.add_state(config.state, Path(scratch)), config.cluster.founding_protocol)
-                    collector.add_trainer(trainer)
-                    collector.add_configuration(config, file)
-                    place: Literal["state", "service", "custom"] = trainer_place
-                    if trainer == config.state / "trainer":
-                        place = "state"
-                    origin = FORMAT, __version__, config.node, config.cluster.name, now, protocol
-                    manifest = Manifest(
-                        *origin, authority_digests(config), place, writer.items, collector.is_only_voter
-                    )
-                    writer.finish(manifest)
-                output.flush()
-                os.fsync(output.fileno())
-            temporary.replace(target)
-        fsync_directory(target.parent)
+        with (
+            _open_target(target, [config.state, trainer]) as (output, scratch),
+            zipfile.ZipFile(output, "w") as archive,
+        ):
+            writer = ArchiveWriter(archive)
+            collector = _Collector(writer, [file.parent, trainer, *site_owned_paths(config)])
+            protocol = max(collector.add_state(config.state, scratch), config.cluster.founding_protocol)
+            collector.add_trainer(trainer)
+            collector.add_configuration(config, file)
+            place: Literal["state", "service", "custom"] = trainer_place
+            if trainer == config.state / "trainer":
+                place = "state"
+            origin = FORMAT, __version__, config.node, config.cluster.name, now, protocol
+            manifest = Manifest(*origin, authority_digests(config), place, writer.items, collector.is_only_voter)
+            writer.finish(manifest)  # last, so that a stream that ends early is not a valid backup
     except OperatorError:
         raise
     except OSError as error:
         remedy = "; run it with sudo" if isinstance(error, PermissionError) else ""
-        raise OperatorError(f"no backup was written: {error.filename or target}: {error.strerror}{remedy}") from None
+        path = error.filename or (target if isinstance(target, Path) else "the temporary directory (TMPDIR)")
+        raise OperatorError(f"no backup was written: {path}: {error.strerror}{remedy}") from None
     return manifest, collector.warnings
+
+
+@contextlib.contextmanager
+def _open_target(target: Path | IO[bytes], sources: Sequence[Path]) -> Iterator[tuple[IO[bytes], Path]]:
+    """Yield the output and a temporary directory. A file is written atomically, with mode 0600."""
+    if not isinstance(target, Path):
+        with tempfile.TemporaryDirectory(prefix=".backup.") as scratch:
+            yield target, Path(scratch)
+        target.flush()
+        return
+    if not target.parent.is_dir() or target.is_dir():
+        raise OperatorError(f"{target} can't be written: name a file in an existing directory")
+    if any(target.parent.resolve().is_relative_to(directory.resolve()) for directory in sources):
+        raise OperatorError(f"{target} is inside the state that it would hold; choose another directory")
+    with tempfile.TemporaryDirectory(prefix=".backup.", dir=target.parent) as scratch:
+        temporary = Path(scratch, "archive")
+        with open(os.open(temporary, os.O_RDWR | os.O_CREAT, 0o600), "wb") as output:
+            yield output, Path(scratch)
+            output.flush()
+            os.fsync(output.fileno())
+        temporary.replace(target)
+    fsync_directory(target.parent)
 
 
 class _Collector:

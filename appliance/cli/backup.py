@@ -1,10 +1,12 @@
 """``p2pfl-node backup`` and ``restore``: one site's configuration and state in one file."""
 
 import os
+import sys
 import textwrap
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import IO, TextIO
 
 import click
 
@@ -15,6 +17,7 @@ from appliance.backup.creation import create_backup
 from appliance.backup.restoration import Outcome, Restoration
 from appliance.cli.model_options import TRAINER_SERVICE_DIR, check_overwrite, trainer_dir
 from appliance.cli.options import config_option
+from appliance.cli.stdout_errors import BrokenPipeExit
 from appliance.common.clock import wall_clock
 from appliance.common.errors import OperatorError
 from appliance.common.sizes import format_size
@@ -28,6 +31,7 @@ from appliance.storage.secret_files import read_secret
 from appliance.trainer.privacy.restore_record import RECONCILE_COMMAND, read_record, write_record
 
 _PATH = click.Path(path_type=Path)
+_FILE_OR_PIPE = click.Path(allow_dash=True)  # a string, because Path turns ./- into -
 _trainer_option = click.option(
     "--trainer-folder", metavar="DIR", type=_PATH, help="The trainer's directory, if it runs with its own --folder."
 )
@@ -44,29 +48,39 @@ _PROTOCOL_1 = (
 
 @click.command(short_help="Back up this site's node while it runs.")
 @config_option
-@click.argument("target", metavar="FILE", type=_PATH)
+@click.argument("target", metavar="FILE", type=_FILE_OR_PIPE)
 @click.option("--force", is_flag=True, help="Overwrite FILE.")
 @_trainer_option
-def backup(file: Path, target: Path, trainer_folder: Path | None, *, force: bool) -> None:
+def backup(file: Path, target: str, trainer_folder: Path | None, *, force: bool) -> None:
     """Write the configuration, keys, node state and trainer state to FILE.
 
     The node may be running. FILE holds private keys, and is not encrypted. It holds neither the data nor task code.
+    With - as FILE, the backup goes to standard output, so that you can encrypt it:
+
+    \b
+      p2pfl-node backup - | gpg --encrypt --recipient KEY > node.zip.gpg
     """
     config = load(file)
-    check_overwrite(target, force=force)
+    is_piped = target == "-"
+    if not is_piped:
+        check_overwrite(Path(target), force=force)
     if trainer_folder is not None and not trainer_folder.is_dir():
         raise OperatorError(f"--trainer-folder: {trainer_folder} is not a directory")
-    manifest, warnings = create_backup(
-        config,
-        file,
-        trainer_folder or trainer_dir(config),
-        target,
-        now=wall_clock().timestamp(),
-        trainer_place="custom" if trainer_folder else "service",
-    )
-    _say(f"Backed up {config.node} to {target} ({format_size(manifest.size)}). It holds private keys: keep it secret.")
+    try:
+        manifest, warnings = create_backup(
+            config,
+            file,
+            trainer_folder or trainer_dir(config),
+            _binary_stream(sys.stdout, "output") if is_piped else Path(target),
+            now=wall_clock().timestamp(),
+            trainer_place="custom" if trainer_folder else "service",
+        )
+    except BrokenPipeExit:
+        raise OperatorError("the backup is incomplete: its reader closed the pipe; correct that command") from None
+    written = f"{'standard output' if is_piped else target} ({format_size(manifest.size)})"
+    _say(f"Backed up {config.node} to {written}. It holds private keys: keep it secret.", err=is_piped)
     if paths := site_owned_paths(config):
-        _say(f"Data and task code are not included: {', '.join(map(str, paths))}")
+        _say(f"Data and task code are not included: {', '.join(map(str, paths))}", err=is_piped)
     if manifest.protocol < SIGNED_CHANGES_VERSION:
         warnings.append("under protocol 1, a restored node can't rejoin by itself; see p2pfl-node member finalize")
     for warning in warnings:
@@ -75,31 +89,40 @@ def backup(file: Path, target: Path, trainer_folder: Path | None, *, force: bool
 
 @click.command(short_help="Restore a backup on a stopped node or a new machine.")
 @config_option
-@click.argument("source", metavar="[FILE]", type=_PATH, required=False)
+@click.argument("source", metavar="[FILE]", type=_FILE_OR_PIPE, required=False)
 @click.option("--state", metavar="DIR", type=_PATH, help="Confirm an unusual state directory that the backup names.")
 @_trainer_option
 @click.option("--reconcile", is_flag=True, help="Update the restored privacy ledgers, once the node has rejoined.")
 @click.option("--yes", is_flag=True, help="With --reconcile: do not ask for confirmation.")
 def restore(
-    file: Path, source: Path | None, state: Path | None, trainer_folder: Path | None, *, reconcile: bool, yes: bool
+    file: Path, source: str | None, state: Path | None, trainer_folder: Path | None, *, reconcile: bool, yes: bool
 ) -> None:
     """Restore the backup FILE. Stop the node and its trainer first.
 
     Replaced files are moved aside. The node then rejoins by itself. It takes part in no study with privacy.epsilon
-    until you have run restore --reconcile.
+    until you have run restore --reconcile. With - as FILE, the backup comes from standard input:
+
+    \b
+      gpg --decrypt node.zip.gpg | p2pfl-node restore -
     """
     if reconcile == (source is not None):
         raise click.UsageError("give either FILE or --reconcile")
     if source is None:
         _reconcile(file, trainer_folder, is_confirmed=yes)
         return
-    with open_archive(source) as archive:
+    with open_archive(_binary_stream(sys.stdin, "input") if source == "-" else Path(source)) as archive:
         restoration = Restoration(
             archive, file, state=state, trainer=trainer_folder, service_trainer=TRAINER_SERVICE_DIR
         )
         outcome = restoration.run(wall_clock().timestamp())
     for line in _describe(archive.manifest, outcome, file):
         _say(line)
+
+
+def _binary_stream(stream: TextIO | None, name: str) -> IO[bytes]:
+    if stream is None or stream.isatty():
+        raise OperatorError(f"standard {name} is {'a terminal' if stream else 'closed'}; use a pipe, or name a file")
+    return stream.buffer
 
 
 def _describe(manifest: Manifest, outcome: Outcome, file: Path) -> Iterator[str]:

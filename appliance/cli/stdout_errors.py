@@ -9,6 +9,10 @@ from typing import Any
 import click
 
 
+class BrokenPipeExit(SystemExit):
+    """The reader of standard output has closed the pipe."""
+
+
 class _CheckedStdout(io.RawIOBase):
     """Raw standard output. A failed write aborts the command, and all later writes are discarded."""
 
@@ -33,7 +37,7 @@ class _CheckedStdout(io.RawIOBase):
         except BrokenPipeError:
             self._failed = True
             # Exit silently, like other Unix tools, when a reader such as ``head`` closes the pipe.
-            raise SystemExit(128 + signal.SIGPIPE) from None
+            raise BrokenPipeExit(128 + signal.SIGPIPE) from None
         except OSError as error:
             self._failed = True
             raise click.ClickException(f"cannot write to standard output ({error.strerror})") from None
