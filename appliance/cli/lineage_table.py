@@ -9,7 +9,7 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from appliance.common.absence_reasons import format_names
-from appliance.common.ids import Version
+from appliance.common.ids import Version, short_digest
 from appliance.common.metrics import ACCURACY, LOSS, MetricSpec
 from appliance.common.model_metadata import Metrics
 from appliance.common.text_sanitizing import escape_unprintable
@@ -35,7 +35,7 @@ def format_lineage(lineage: Sequence[LineageEntry], watched: MetricSpec, best: V
     first, *others = _metric_columns(lineage, watched, best)
     local = _Column("local", [_format_value(watched, entry.answer) for entry in lineage])
     time = _Column("time (UTC)", _format_times(lineage))
-    digest = _Column("digest", [entry.digest.removeprefix("sha256:")[:8] for entry in lineage])
+    digest = _Column("digest", [short_digest(entry.digest) for entry in lineage])
     columns = [
         _Column("version", [str(entry.version) for entry in lineage]),
         _Column("round", [str(entry.study_round or "-") for entry in lineage]),

@@ -25,12 +25,17 @@ config_option = click.option(
 )
 
 
-def with_config(text: str) -> str:
-    """Add the current command's ``--config``, if it has one, to the commands in a text that control a study."""
+def config_argument() -> str:
+    """Return the current command's ``--config`` after a space, or an empty string if it has none."""
     context = click.get_current_context(silent=True)
     if context is None or context.get_parameter_source("file") is not ParameterSource.COMMANDLINE:
-        return text
-    option = f" --config {shlex.quote(str(context.params['file']))}"
+        return ""
+    return f" --config {shlex.quote(str(context.params['file']))}"
+
+
+def with_config(text: str) -> str:
+    """Add the current command's ``--config``, if it has one, to the commands in a text that control a study."""
+    option = config_argument()
     return re.sub(
         rf"{PROGRAM} (study (pause|resume|stop|wait)|model list --study) [\w.-]+", lambda found: found[0] + option, text
     )

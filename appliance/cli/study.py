@@ -15,7 +15,7 @@ from rich.text import Text
 from appliance.cli import disclosure
 from appliance.cli.analysis_disclosure import disclosure_sections
 from appliance.cli.disclosure import format_warning
-from appliance.cli.options import config_option, with_config
+from appliance.cli.options import config_argument, config_option, with_config
 from appliance.cli.rendering import console, table
 from appliance.cli.site_results import print_site_results
 from appliance.cli.start_check import find_origin
@@ -188,6 +188,11 @@ def show(file: Path, name: str) -> None:
     for line in _describe_wait(view):
         click.echo(line)
     console().print("", grid, "", sep="\n")
+    here = view.sites.get(config.node)
+    if view.state != "finished" and here is not None and here.reason in disclosure.NOT_APPROVED:
+        # Outside the table, whose cells wrap, so that the command can be copied.
+        click.echo(f"to approve:\n  p2pfl-node study approve {name}{config_argument()} \\")
+        click.echo(f"    --digest {short_digest(details.study.digest)}\n")
     if view.site_results and view.site_results_version is not None:
         print_site_results({view.site_results_version: view.site_results}, MetricSpec(view.watch, view.better))
         click.echo()
@@ -248,12 +253,6 @@ def _review_rows(details: StudyDetails, config: Config, studies: list[StudyDetai
         state_texts = _TRAINING_STATE_TEXTS if trains else _EVALUATION_STATE_TEXTS
         state_texts = _ANALYSIS_STATE_TEXTS if details.study.is_analysis else state_texts
         yield "" if index else "sites", f"{site}: {site_view.reason or state_texts[site_view.state]}"
-    here = details.view.sites.get(config.node)
-    if details.view.state != "finished" and here is not None and here.reason in disclosure.NOT_APPROVED:
-        yield (
-            "to approve",
-            f"p2pfl-node study approve {details.study.name} --digest {short_digest(details.study.digest)}",
-        )
 
 
 def _training_rows(details: StudyDetails, site: NodeName, studies: list[StudyDetails]) -> Iterator[tuple[str, str]]:
@@ -296,6 +295,8 @@ def _column_report(task: TaskSettings, data_config: Data | None) -> list[str]:
 @click.option("--digest", default="", help="Approve only if the study has this digest, as printed by study show.")
 def approve(file: Path, name: str, digest: str) -> None:
     """Allow a study to use this site's data. Review it first: p2pfl-node study show NAME."""
+    if warning := approval.short_prefix_warning(digest):
+        click.echo(format_warning(warning), err=True)
     approval.set_approval(file, name, approves=True, digest=digest)
     config = load(file)
     api = NodeApi(config.state)

@@ -29,6 +29,9 @@ RequestId = Annotated[bytes, Meta(min_length=16, max_length=16)]
 Monotonic = NewType("Monotonic", float)
 """Seconds on the monotonic clock of one process; never comparable to wall time."""
 
+SHORT_DIGEST_DIGITS = 40
+"""160 bits. An author can find two studies with the same n-bit prefix in about 2 ** (n / 2) attempts."""
+
 
 def compute_digest(content: bytes | bytearray | memoryview) -> Digest:
     """Return the SHA-256 digest of a serialized model."""
@@ -36,5 +39,5 @@ def compute_digest(content: bytes | bytearray | memoryview) -> Digest:
 
 
 def short_digest(digest: Digest) -> str:
-    """Return the first 12 hex digits of a digest, for display."""
-    return digest.removeprefix("sha256:")[:12]
+    """Return the prefix of a digest that is displayed."""
+    return digest.removeprefix("sha256:")[:SHORT_DIGEST_DIGITS]

@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from appliance.common.errors import OperatorError
-from appliance.common.ids import StudyName, short_digest
+from appliance.common.ids import SHORT_DIGEST_DIGITS, StudyName, short_digest
 from appliance.common.study import Study
 from appliance.config.config import load
 from appliance.operator.client import NodeApi
@@ -22,6 +22,17 @@ def approve_and_start(file: Path, study: Study, initial: bytes | None) -> None:
     # Keep the approval if the start fails: it covers only this exact study, which may be running already or be retried.
     Approvals(file.parent, config.studies.accept).add(study, current_user())
     NodeApi(config.state).start_study(study, initial)
+
+
+def short_prefix_warning(digest: str) -> str:
+    """Return a warning if a digest's prefix is too short to identify one study; otherwise an empty string."""
+    digits = len(digest.removeprefix("sha256:"))
+    if not digest or digits >= SHORT_DIGEST_DIGITS:
+        return ""
+    return (
+        f"a digest prefix of length {digits} is unsafe: the study's author can make another study with the same "
+        f"prefix. Give at least the {SHORT_DIGEST_DIGITS} digits that study show prints."
+    )
 
 
 def set_approval(file: Path, name: StudyName, *, approves: bool, digest: str = "") -> None:

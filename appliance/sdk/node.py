@@ -10,6 +10,7 @@ weights = node.weights("mortgages")
 import logging
 import os
 import time
+import warnings
 from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime
 from pathlib import Path
@@ -206,7 +207,10 @@ class Node:
         """Allow a study to use this site's data. Review its ``settings`` first.
 
         If ``digest`` (from ``studies``) is given, the study is approved only if it still has this digest.
+        A prefix of fewer than 40 digits is unsafe, and causes a ``UserWarning``.
         """
+        if warning := approval.short_prefix_warning(digest):
+            warnings.warn(warning, stacklevel=2)
         approval.set_approval(self._file, study, approves=True, digest=digest)
 
     def refuse(self, study: str) -> None:

@@ -17,7 +17,7 @@ const DECISIONS = new Map([
   ["it has not approved the study", "not approved"],
   ["it has refused the study", "refused"],
 ]);
-const SHORT_DIGEST_LENGTH = 12;
+const SHORT_DIGEST_LENGTH = 40; // as SHORT_DIGEST_DIGITS in common/ids.py
 const MAX_HEADLINE_METRICS = 5;
 
 /** The metrics of the study's best model, and its privacy budget. */

@@ -150,7 +150,8 @@ async def test_show_lists_missing_requirements_and_approve_command(folder: Path,
         "validation set if this site misses a round, the others can estimate its sample count, also per class",
         f"missing here task.code: the study needs {task.code}, but the code of ours:make here is sha256:",
         "task.packages: the study needs torch 1.0, but here it is 2.",
-        f"to approve p2pfl-node study approve ours --digest {short_digest(study_details.study.digest)}",
+        "to approve: p2pfl-node study approve ours",
+        f"--digest {short_digest(study_details.study.digest)}",
     ):
         assert "".join(line.split()) in output
 
