@@ -1,4 +1,4 @@
-"""Read-only routes, open to every local user: node and cluster state, but no model weights."""
+"""Read-only routes, open to every local user: cluster state, metrics and results of analyses, but no model weights."""
 
 import asyncio
 from collections.abc import Callable

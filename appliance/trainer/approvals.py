@@ -3,7 +3,7 @@
     approved/<64 hex digits>      named by the study's digest; contains its name, the approver and the time
 
 The directory is next to the node's configuration, which is read-only for the services. A node therefore can't approve a
-study on the operator's behalf.
+study on the operator's behalf. It can repeat an approved one, even after its deletion, for as long as the file exists.
 """
 
 import contextlib

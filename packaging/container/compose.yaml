@@ -7,7 +7,8 @@ x-hardened: &hardened
   security_opt: [no-new-privileges, "label=level:s0:c700,c701"]
 
 services:
-  # Has the keys and the network. It can't read the data or modify the operator's approvals.
+  # Has the keys and the network. It can't open the data files or modify the operator's approvals, but it sees
+  # this site's unmasked results.
   node:
     <<: *hardened
     image: localhost/p2pfl-node
