@@ -16,6 +16,7 @@ from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.config import Config, load
 from appliance.operator.model_versions import describe_version
 from appliance.operator.views import LineageEntry
+from appliance.trainer.tabular.read_mode import read_mode
 
 if TYPE_CHECKING:  # imports PyTorch (slow)
     from appliance.trainer.personalization.ensemble import PersonalizedModel
@@ -67,7 +68,8 @@ def predict(
         api = model_api(config, study)
         entry = api.lineage_entry(version, study)
         progress.update(f"reading {describe_version(version, entry)}", 1, 3)
-        task = api.study(entry.study).study.task
+        settings = api.study(entry.study).study
+        task = settings.task
         if task.name != "tabular":
             raise OperatorError(f"the study {entry.study} does not use tabular data; export its model instead")
         personalized, model_description = (
@@ -81,6 +83,7 @@ def predict(
             table,
             out,
             config.data.get(task.data),
+            mode=read_mode(settings, strict=True),
             personalized=personalized,
             threshold=threshold,
             report=lines.append,

@@ -63,6 +63,8 @@ _Curve = dict[int, Metrics]
 )
 @click.option("--plots", type=click.Path(path_type=Path), help="Write learning curves (PNG, SVG) to this directory.")
 @click.option("--code", type=click.Path(path_type=Path), help="Directory that contains the task's module.")
+@click.option("--decimal", type=click.Choice([".", ","]), help="The tables' decimal mark, as in node.toml.")
+@click.option("--date-format", metavar="FORMAT", help="The tables' date_format, as in node.toml.")
 def simulate(
     *,
     study_file: Path,
@@ -73,6 +75,8 @@ def simulate(
     strategies: tuple[StrategyName, ...],
     plots: Path | None,
     code: Path | None,
+    decimal: str | None,
+    date_format: str | None,
 ) -> None:
     """Train STUDY on simulated sites on this machine, and print the validation metric per round.
 
@@ -87,7 +91,8 @@ def simulate(
     if study.is_analysis:
         from appliance.cli.analysis_simulation import simulate_analysis  # noqa: PLC0415 - only analyses need it
 
-        _validate_analysis_flags(data, sites, {"--alpha": alpha, "--rounds": rounds, "--strategy": strategies})
+        unused = {"--alpha": alpha, "--rounds": rounds, "--strategy": strategies}
+        _validate_analysis_flags(data, sites, unused | {"--decimal": decimal, "--date-format": date_format})
         files = dict(zip(_site_names(data), (path for _, path in data if path), strict=True))
         simulate_analysis(study, files, sites, code, plots)
         return
@@ -98,7 +103,9 @@ def simulate(
     aggregations = {
         name: _aggregation_settings(study, name, sites) for name in strategies or (study.aggregation.strategy,)
     }
-    with _open_simulation(study, _partition_data(data, sites, alpha), code) as (simulation, progress):
+    formats = {"decimal": decimal or msgspec.UNSET, "date_format": date_format or msgspec.UNSET}
+    shards = [msgspec.structs.replace(shard, **formats) for shard in _partition_data(data, sites, alpha)]
+    with _open_simulation(study, shards, code) as (simulation, progress):
         curves, events = dict[StrategyName, _Curve](), dict[StrategyName, Events]()
         for name, aggregation in aggregations.items():
             results = list(progress.track(simulation.run(rounds, aggregation), rounds + 1, description=name))
@@ -167,7 +174,14 @@ def _open_simulation(study: Study, shards: Sequence[Data], code: Path | None) ->
         Progress(*columns, console=stderr_console, transient=True, disable=not stderr_console.is_terminal) as progress,
     ):
         loading = progress.add_task("loading data", total=None)
-        simulation = Simulation(study, shards, Path(cache), code)
+        try:
+            simulation = Simulation(study, shards, Path(cache), code)
+        except OperatorError as error:
+            if "decimal =" in str(error) or "date_format =" in str(error):
+                raise OperatorError(
+                    f"{error}. A simulation has no node.toml: pass --decimal or --date-format"
+                ) from None
+            raise
         progress.remove_task(loading)
         yield simulation, progress
 

@@ -319,7 +319,8 @@ class Data(Section, frozen=True):
         epsilon: the dataset's total privacy budget across all studies; None is unlimited.
         columns: for ``table``, maps a study's column to its name in the file, or to false if the site lacks it.
         values: for ``table``, maps the file's codes in a column to the study's values.
-        decimal: for ``table``, the decimal mark in columns whose values allow either, such as 38.000.
+        decimal: for ``table``, the decimal mark in columns whose values allow either, such as 38.000. In a study with
+            differential privacy, it is that of all columns.
         date_format: for ``table``, the ``strptime`` format of dates that are ambiguous or look like numbers.
     """
 

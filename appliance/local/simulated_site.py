@@ -18,6 +18,7 @@ from appliance.trainer.evaluation import MIN_VALIDATION_SAMPLES
 from appliance.trainer.local_layer_store import LocalLayerStore
 from appliance.trainer.personalization.local_model import LocalModel
 from appliance.trainer.privacy.study_setup import open_account
+from appliance.trainer.tabular.read_mode import read_mode
 from appliance.trainer.task import Task
 from appliance.trainer.trainer import Trainer
 
@@ -108,7 +109,8 @@ def _trainer(site: SimulatedSite) -> Trainer:
 
 @functools.cache
 def _task(site: SimulatedSite) -> Task:
-    return task_loader.load(_study(site).task, site.data, site.cache, site.code)
+    study = _study(site)
+    return task_loader.load(study.task, site.data, site.cache, site.code, read_mode(study, strict=True))
 
 
 def _study(site: SimulatedSite) -> Study:

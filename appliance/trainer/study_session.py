@@ -21,6 +21,7 @@ from appliance.trainer.datasets import describe, find_data
 from appliance.trainer.local_layer_store import LocalLayerStore
 from appliance.trainer.personalization.local_model import LocalModel
 from appliance.trainer.privacy.study_setup import open_account
+from appliance.trainer.tabular.read_mode import read_mode
 from appliance.trainer.trainer import Trainer, TrainingResult
 
 REPORT_INTERVAL_S = 0.25
@@ -40,6 +41,7 @@ def create_trainer(
     code_dir: Path | None,
     *,
     node: NodeName | None = None,
+    strict: bool = False,
 ) -> Trainer:
     """Load this site's data and create a study's trainer. The caller must have checked that the study is approved.
 
@@ -48,6 +50,7 @@ def create_trainer(
         directory: the trainer's state directory, for cached data, privacy ledgers and local layers.
         code_dir: the directory of task modules that are not installed.
         node: this site's name, which the study may list as one that only validates.
+        strict: whether to reject the invalid rows of a table that private training tolerates.
 
     Raises:
         OperatorError: the task, the data or the device is unusable.
@@ -59,7 +62,7 @@ def create_trainer(
             f"the study {study.name} has no privacy budget, but this site requires one for the data {name} "
             f"([data.{name}] epsilon in node.toml): add privacy.epsilon to the study"
         )
-    task = task_loader.load(study.task, datasets[name], directory / "data", code_dir)
+    task = task_loader.load(study.task, datasets[name], directory / "data", code_dir, read_mode(study, strict=strict))
     log.info("study %s (%s) uses the data %s: %s", study.name, study.digest, name, describe(datasets[name]))
     may_train = node not in study.validation_sites
     if not may_train:

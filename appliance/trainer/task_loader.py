@@ -11,13 +11,16 @@ from appliance.common.text_sanitizing import escape_unprintable
 from appliance.trainer import task_code
 from appliance.trainer.import_errors import describe_import_error
 from appliance.trainer.seeding import seeded
+from appliance.trainer.tabular.read_mode import ReadMode
 from appliance.trainer.task import Task
 from appliance.trainer.vision import declare_operators
 
 log = logging.getLogger(__name__)
 
 
-def load(settings: TaskSettings, data: Data, cache: Path, code_dir: Path | None = None) -> Task:
+def load(
+    settings: TaskSettings, data: Data, cache: Path, code_dir: Path | None = None, mode: ReadMode = ReadMode.INFERRED
+) -> Task:
     """Import the task's module and create the task with this site's data.
 
     The task's factory is called with this site's ``Data``, the study's ``task.options``, and the cache directory.
@@ -25,6 +28,7 @@ def load(settings: TaskSettings, data: Data, cache: Path, code_dir: Path | None 
     Args:
         cache: a directory for preprocessed data.
         code_dir: the directory of modules that are not installed.
+        mode: how the task ``tabular`` reads its table.
 
     Raises:
         OperatorError: the local code differs from the study's, or the task can't be created.
@@ -38,7 +42,8 @@ def load(settings: TaskSettings, data: Data, cache: Path, code_dir: Path | None 
             create = getattr(importlib.import_module(module), factory)
             if inspect.isgeneratorfunction(create):
                 raise OperatorError(f'task.name: {settings.name} is an analysis; add to [task]: kind = "analysis"')
-            task = create(data, settings.options, cache)
+            is_tabular = f"{module}:{factory}" == task_code.BUILT_IN["tabular"]
+            task = create(data, settings.options, cache, *([mode] if is_tabular else []))
     except OperatorError:
         raise
     except Exception as error:
@@ -56,5 +61,6 @@ def load(settings: TaskSettings, data: Data, cache: Path, code_dir: Path | None 
             raise OperatorError(f"the task {task.name} has {task.classes} classes, but its class_names are: {names}")
         log.info("classes of the task %s at this site: %s", task.name, names)
     for note in task.notes:
-        log.info("data %s: %s", settings.data, note)
+        is_warning = mode is ReadMode.PRIVATE and "WARNING" in note  # it may stand for an error
+        log.log(logging.WARNING if is_warning else logging.INFO, "data %s: %s", settings.data, note)
     return task

@@ -29,7 +29,7 @@ def validate_quotes(stream: ByteStream, encoding: TextEncoding, separator: str) 
             )
         width = width or len(values)
         for value in values:
-            if _contains_rows(value, separator, width):
+            if contains_rows(value, separator, width):
                 raise OperatorError(f"{path}: line {line}: {_unclosed_quote_message(value)}")
     # A quote after a space is literal unless the reader skips spaces, so the two interpretations may differ.
     record_pairs = zip(
@@ -66,7 +66,7 @@ def _unclosed_quote_message(value: str) -> str:
     )
 
 
-def _contains_rows(value: str, separator: str, width: int) -> bool:
+def contains_rows(value: str, separator: str, width: int) -> bool:
     """Return whether a field seems to contain whole rows, as after an unclosed quote.
 
     Multi-line prose does not qualify, because its commas are followed by spaces.

@@ -19,14 +19,14 @@ from appliance.trainer.tabular.table_file import Record, TableFile, quote_cells
 from appliance.trainer.tabular.text_encoding import detect_encoding, open_text
 from appliance.trainer.tabular.value_matching import MISSING_MARKERS
 
-_SEPARATORS = "\t|;,"
+SEPARATORS = "\t|;,"
 """In tie-breaking order: text fields often contain commas, but rarely tabs."""
-_SEPARATOR_DIRECTIVE = re.compile(r"sep=([,;\t|])\s*", re.IGNORECASE)
+SEPARATOR_DIRECTIVE = re.compile(r"sep=([,;\t|])\s*", re.IGNORECASE)
 """Excel's optional first line, which declares the separator."""
 _DECIMAL_MARK = re.compile(r"\d([.,])(\d\d?|\d{4,})[^\d.,]*$")
 _PSQL_RULE = re.compile(r"-{2,}[-+]*\s*")
 _SAMPLE_CHARS = 64 * 1024
-_BLOCK_BYTES = 2**20
+BLOCK_BYTES = 2**20
 
 
 class CsvFile(TableFile):
@@ -47,7 +47,7 @@ class CsvFile(TableFile):
         with open_text(stream, self.encoding) as file:
             sample = file.read(_SAMPLE_CHARS)
         self.separator = _detect_separator(sample)
-        self.declares_separator = _SEPARATOR_DIRECTIVE.match(sample) is not None
+        self.declares_separator = SEPARATOR_DIRECTIVE.match(sample) is not None
         line_end = re.search(r"\r\n?|\n", re.sub(r'"[^"]*"', "", sample))
         self.line_end = line_end[0] if line_end else "\n"
         if self.encoding.has_quotes:
@@ -61,7 +61,7 @@ class CsvFile(TableFile):
         self.likely_numeric = numeric_positions([values[: len(self.names)] for _, values in leading[header + 1 :]])
         self.default_decimal = "." if self.separator == "," else ""
         self.decimal_mark = self._guess_decimal_mark([values for _, values in leading[header + 1 :]])
-        self._block_bytes, self._skips_lines = _BLOCK_BYTES, False
+        self._block_bytes, self._skips_lines = BLOCK_BYTES, False
 
     def _guess_decimal_mark(self, rows: Sequence[Sequence[str]]) -> str:
         """Return the last mark in most of these rows' numbers. Spreadsheets write semicolons if it is the comma."""
@@ -149,7 +149,7 @@ class CsvFile(TableFile):
                     raise self._ragged_row_error(*footer[0])
             elif line == self._header_line + 1 and len(values) == 1 and _PSQL_RULE.fullmatch(values[0]):
                 self.warn_left_out("as part of a header", [(line, values)])
-            elif is_note(values[0]) and (len(values) == 1 or _is_prose(values)):
+            elif is_footer(values):
                 footer.append((line, values))
             else:
                 raise self._ragged_row_error(line, values)
@@ -181,13 +181,18 @@ class CsvFile(TableFile):
             reader = csv.reader(file, delimiter=self.separator)
             line = 1
             for values in reader:
-                if values and not (line == 1 and _SEPARATOR_DIRECTIVE.fullmatch(self.separator.join(values))):
+                if values and not (line == 1 and SEPARATOR_DIRECTIVE.fullmatch(self.separator.join(values))):
                     yield line, values
                 line = reader.line_num + 1
 
 
 def _is_blank(values: Sequence[str]) -> bool:
     return len(values) == 1 and not values[0].strip()
+
+
+def is_footer(values: Sequence[str]) -> bool:
+    """Return whether a line with another number of fields than the header reads like a note."""
+    return is_note(values[0]) and (len(values) == 1 or _is_prose(values))
 
 
 def _is_prose(values: Sequence[str]) -> bool:
@@ -197,9 +202,9 @@ def _is_prose(values: Sequence[str]) -> bool:
 
 def _detect_separator(sample: str) -> str:
     """Return the declared separator, or else the one that gives the most consistent field counts."""
-    if directive := _SEPARATOR_DIRECTIVE.match(sample):
+    if directive := SEPARATOR_DIRECTIVE.match(sample):
         return directive[1]
-    return max(_SEPARATORS, key=lambda separator: _consistency(sample, separator))
+    return max(SEPARATORS, key=lambda separator: _consistency(sample, separator))
 
 
 def _consistency(sample: str, separator: str) -> float:

@@ -13,6 +13,7 @@ from appliance.trainer.tabular import holdout_split
 from appliance.trainer.tabular.column_mapping import ColumnMapping, value_mapping_hint
 from appliance.trainer.tabular.feature_encoder import feature_matrix, read_table
 from appliance.trainer.tabular.options import MAX_TARGET, Options, Split
+from appliance.trainer.tabular.read_mode import ReadMode
 from appliance.trainer.tabular.schema_check import format_report
 from appliance.trainer.tabular.table import Table
 from appliance.trainer.tabular.value_matching import is_missing, normalize_value
@@ -40,11 +41,11 @@ class Dataset:
     times: NDArray[np.float64] | None
 
 
-def read_dataset(path: Path, options: Options, mapping: ColumnMapping) -> Dataset:
+def read_dataset(path: Path, options: Options, mapping: ColumnMapping, mode: ReadMode = ReadMode.INFERRED) -> Dataset:
     """Read a file's rows, except those without a label, group or time. Raises OperatorError."""
     split = options.split or Split()
     group, time = split.group or "", split.time or ""
-    table = read_table(path, options, mapping, identifiers=[group] if group else [], times=[time] if time else [])
+    table = read_table(path, options, mapping, mode, identifiers=[group] if group else [], times=[time] if time else [])
     labels, keep = (_class_labels if options.classes else _regression_targets)(table, options)
     if not keep.any():
         raise OperatorError(f"{path}: no row has a value of {escape_unprintable(options.label)}")
@@ -73,7 +74,9 @@ def read_dataset(path: Path, options: Options, mapping: ColumnMapping) -> Datase
     return Dataset(path, features[rows], labels, notes, names, groups, times)
 
 
-def validation_mask(dataset: Dataset, options: Options, seed: int) -> NDArray[np.bool_]:
+def validation_mask(
+    dataset: Dataset, options: Options, seed: int, mode: ReadMode = ReadMode.INFERRED
+) -> NDArray[np.bool_]:
     """Return a mask of the rows that belong to the validation set."""
     groups, times = dataset.groups, dataset.times
     if times is not None:
@@ -83,7 +86,9 @@ def validation_mask(dataset: Dataset, options: Options, seed: int) -> NDArray[np
     if groups is not None:
         return holdout_split.group_mask(dataset.group_names, groups, options.held_out, seed)
     label_bits = dataset.labels if options.classes else dataset.labels.view(np.uint32)
-    return holdout_split.validation_mask(dataset.features, label_bits, options.held_out, seed)
+    return holdout_split.validation_mask(
+        dataset.features, label_bits, options.held_out, seed, fill_empty=mode is ReadMode.INFERRED
+    )
 
 
 def overlap_warnings(training: Dataset, validation: Dataset, options: Options) -> list[str]:
@@ -144,16 +149,14 @@ def _class_labels(table: Table, options: Options) -> tuple[Labels, NDArray[np.bo
     """Return the class indices, and a mask of the rows that have a label."""
     values, indices = table.categorical_column(options.label, options.classes)
     classes = {normalize_value(name): class_index for class_index, name in enumerate(options.classes)}
-    for index, value in enumerate(values):
-        if value not in classes and not is_missing(value):
-            location, listed = (
-                table.location(int(np.argmax(indices == index))),
-                escape_unprintable(", ".join(options.classes))[:300],
-            )
-            raise OperatorError(
-                f"{location}: {escape_unprintable(options.label)} is {value[:40]!r}, "
-                f"but the study lists only {listed}. "
-                f"{value_mapping_hint(options.label, value, options.classes)}"
-            )
+    is_unknown = np.array([value not in classes and not is_missing(value) for value in values])[indices]
+    if is_unknown.any():
+        row = int(is_unknown.argmax())
+        value, listed = values[indices[row]], escape_unprintable(", ".join(options.classes))[:300]
+        table.report_invalid(
+            int(is_unknown.sum()),
+            f"{table.location(row)}: {escape_unprintable(options.label)} is {value[:40]!r}, "
+            f"but the study lists only {listed}. {value_mapping_hint(options.label, value, options.classes)}",
+        )
     class_indices = np.array([classes.get(value, -1) for value in values], np.int16)[indices]
     return class_indices.astype(np.uint8), class_indices >= 0

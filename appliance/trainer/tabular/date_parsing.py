@@ -2,6 +2,7 @@
 
 import contextlib
 import datetime
+import functools
 import re
 from collections.abc import Callable
 
@@ -40,6 +41,7 @@ _DURATIONS = [
     )
 ]
 _LIKE_A_DATE = re.compile(r"\d{1,4}([-/.])\w{1,9}\1\d{2,4}([ T].*)?|\d\d?[A-Za-z]{3}\d\d|\d\d?:\d\d( ?[APap][Mm])?")
+_ZERO_DATE = r"^0[0./-]*( 00:00:00)?$"
 _SAMPLE_VALUES = 100
 _SETTING = "in node.toml, under this data"
 
@@ -47,6 +49,11 @@ _SETTING = "in node.toml, under this data"
 def looks_like_date(text: str) -> bool:
     """Return whether a text has the form of a date, a timestamp or a duration."""
     return any(pattern.fullmatch(text) for pattern in (*_DATES, *_DURATIONS, _LIKE_A_DATE))
+
+
+def is_numeric_format(date_format: str) -> bool:
+    """Return whether the dates of a format are valid numbers."""
+    return re.fullmatch(r"(%\w)+(\.(%\w)+)?", date_format) is not None
 
 
 def has_format(text: str, date_format: str) -> bool:
@@ -65,7 +72,7 @@ def column_has_format(text: pa.ChunkedArray, date_format: str) -> bool:
 
 def _without_zeros(text: pa.ChunkedArray) -> pa.ChunkedArray:
     """Replace 0 and 0000-00-00, which databases write for a missing date, with null."""
-    return pc.if_else(pc.match_substring_regex(text, r"^0[0./-]*( 00:00:00)?$"), None, text)
+    return pc.if_else(pc.match_substring_regex(text, _ZERO_DATE), None, text)
 
 
 def parse_days(text: pa.ChunkedArray, date_format: str) -> pa.ChunkedArray:
@@ -87,23 +94,52 @@ def parse_days(text: pa.ChunkedArray, date_format: str) -> pa.ChunkedArray:
     complete = [days for days in readings if None not in days]
     if not complete:
         value = values[max(days.index(None) for days in readings)]
-        reason = (
-            f"is not a date in a known format: {value[:40]!r}; correct it, or set the format {_SETTING}, such as "
-            'date_format = "%d/%m/%y"'
-        )
-        if is_formatted:
-            reason = (
-                f'does not match date_format: {value[:40]!r}; correct it, or if it is a placeholder, map it to "" in '
-                f"values {_SETTING}"
-            )
-        raise NotANumberError(pc.index(text, value).as_py(), reason)
+        raise NotANumberError(pc.index(text, value).as_py(), _invalid_date(value, is_formatted=is_formatted))
     for value, one, other in zip(values, complete[0], complete[-1], strict=True):
         if one != other:
-            mark = "/" if "/" in value else "-"
-            day_first, month_first = (f'"{mark.join(order)}{mark}%Y"' for order in (("%d", "%m"), ("%m", "%d")))
-            reason = f"has {value[:40]}, where day or month may be first; {_SETTING}, set date_format = "
-            raise NotANumberError(pc.index(text, value).as_py(), f"{reason}{day_first} or {month_first}")
+            raise NotANumberError(pc.index(text, value).as_py(), _ambiguous_date(value))
     return pa.chunked_array([complete[0]], pa.float64()).take(pc.index_in(text, distinct))
+
+
+def parse_day(text: str, date_format: str) -> float | None:
+    """Return one date or duration as days; None if it is missing. Raises ValueError with the reason and a remedy."""
+    if date_format:
+        if (days := _try(lambda value: _parse_with_format(value, date_format), text)) is not None:
+            return days
+        if re.match(_ZERO_DATE, text):
+            return None
+        # 03/25/2024 contradicts %d/%m/%Y, whereas 2024-03-25 is only another notation.
+        if _notation(text) == _notation(_EPOCH.strftime(date_format)):
+            raise ValueError(_invalid_date(text, is_formatted=True))
+    orders = (True, False) if _DATES[-1].fullmatch(text) else (True,)
+    readings = {_try(functools.partial(_parse_date, day_first=order), text) for order in orders} - {None}
+    if len(readings) > 1:
+        raise ValueError(_ambiguous_date(text))
+    if (days := readings.pop() if readings else _try(_parse_duration, text)) is None:
+        raise ValueError(_invalid_date(text, is_formatted=False))
+    return days
+
+
+def _notation(date: str) -> str:
+    return re.sub(r"\d\d?", "0", date.partition(" ")[0])
+
+
+def _invalid_date(value: str, *, is_formatted: bool) -> str:
+    if is_formatted:
+        return (
+            f'does not match date_format: {value[:40]!r}; correct it, or if it is a placeholder, map it to "" in '
+            f"values {_SETTING}"
+        )
+    return (
+        f"is not a date in a known format: {value[:40]!r}; correct it, or set the format {_SETTING}, such as "
+        'date_format = "%d/%m/%y"'
+    )
+
+
+def _ambiguous_date(value: str) -> str:
+    mark = "/" if "/" in value else "-"
+    formats = " or ".join(f'"{mark.join(order)}{mark}%Y"' for order in (("%d", "%m"), ("%m", "%d")))
+    return f"has {value[:40]}, where day or month may be first; {_SETTING}, set date_format = {formats}"
 
 
 def _try(parser: Callable[[str], float], text: str) -> float | None:

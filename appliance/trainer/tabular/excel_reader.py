@@ -9,7 +9,7 @@ import pyarrow as pa
 
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.trainer.tabular.header_detection import SAMPLE_RECORDS, find_header, numeric_positions
+from appliance.trainer.tabular.header_detection import SAMPLE_RECORDS, count_names, find_header, numeric_positions
 from appliance.trainer.tabular.table_file import TableFile
 
 
@@ -20,11 +20,16 @@ class ExcelFile(TableFile):
         rows: the cells below the header, each with its own type.
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, expected: Collection[str] | None = None) -> None:
+        """See ``open_table``. With ``expected``, ``read`` gives only text: a column's type depends on all its cells."""
         super().__init__(path)
+        self._infers_types = expected is None
         first_row, rows = self._load_sheet()
         texts = [[*map(_cell_text, row)] for row in rows[:SAMPLE_RECORDS]]
-        header = find_header(texts)
+        if expected is None:
+            header = find_header(texts)
+        else:
+            header = max(range(len(texts)), key=lambda index: count_names(texts[index], expected))
         self.set_header([*enumerate(texts, start=first_row)], header)
         self.likely_numeric = numeric_positions(texts[header + 1 :])
         self.rows = rows[header + 1 :]
@@ -59,7 +64,15 @@ class ExcelFile(TableFile):
 
     def read(self, columns: Collection[int], plain_numbers: Collection[int] = ()) -> dict[int, pa.ChunkedArray]:  # noqa: ARG002
         """See ``TableFile.read``. A column with cells of several types is text."""
-        return {index: self._column(index, _unambiguous_text) for index in columns}
+        if self._infers_types:
+            return {index: self._column(index, _unambiguous_text) for index in columns}
+        return {
+            index: pa.chunked_array([[_cell_text(row[index]) for row in self.rows]], pa.string()) for index in columns
+        }
+
+    def typed_rows(self, column: int) -> list[int]:
+        """See ``TableFile.typed_rows``."""
+        return [index for index, row in enumerate(self.rows) if not isinstance(row[column], str)]
 
     def batches(self) -> Iterator[pa.Table]:
         """See ``TableFile.batches``."""

@@ -12,6 +12,8 @@ from torch import Tensor, nn
 from appliance.common.errors import OperatorError
 from appliance.trainer.tabular.column_mapping import ColumnMapping
 from appliance.trainer.tabular.options import Options
+from appliance.trainer.tabular.private_table import PrivateTable
+from appliance.trainer.tabular.read_mode import ReadMode
 from appliance.trainer.tabular.table import NumericColumnError, Table
 from appliance.trainer.tabular.value_matching import is_missing, normalize_value
 
@@ -72,6 +74,7 @@ def read_table(
     path: Path,
     options: Options,
     mapping: ColumnMapping | None,
+    mode: ReadMode = ReadMode.INFERRED,
     *,
     identifiers: Sequence[str] = (),
     times: Sequence[str] = (),
@@ -80,8 +83,14 @@ def read_table(
     """Read a study's feature columns and label column, and any further columns. Raises OperatorError."""
     numbers, texts = [*options.numbers], [*options.categories, *identifiers]
     (texts if options.classes else numbers).append(options.label)
+    optional = "" if needs_label else options.label
+    if mode is not ReadMode.INFERRED:
+        strict = mode is ReadMode.PRIVATE_STRICT
+        return PrivateTable(
+            path, numbers, texts, mapping, times=times, optional=optional, options=options, strict=strict
+        )
     try:
-        return Table(path, numbers, texts, mapping, times=times, optional="" if needs_label else options.label)
+        return Table(path, numbers, texts, mapping, times=times, optional=optional)
     except NumericColumnError as error:
         if error.name != options.label:
             raise

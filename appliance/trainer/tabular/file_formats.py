@@ -5,7 +5,7 @@ import lzma
 import re
 import zipfile
 import zlib
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from pathlib import Path
 
 import pyarrow as pa
@@ -16,6 +16,7 @@ from appliance.trainer.tabular.byte_stream import ByteStream
 from appliance.trainer.tabular.csv_reader import CsvFile
 from appliance.trainer.tabular.excel_reader import ExcelFile
 from appliance.trainer.tabular.parquet_reader import ParquetFile, ParquetFolder
+from appliance.trainer.tabular.private_csv import PrivateCsvFile
 from appliance.trainer.tabular.table_file import TableFile
 
 _TEXT_START = rb"(\xef\xbb\xbf)?\s*"
@@ -54,19 +55,24 @@ _OTHER_ZIP_FORMATS = {
 }
 
 
-def open_table(path: Path) -> TableFile:
-    """Open a table. Raises OperatorError, and the errors that ``read_errors`` converts."""
+def open_table(path: Path, expected: Collection[str] | None = None) -> TableFile:
+    """Open a table. Raises OperatorError, and the errors that ``read_errors`` converts.
+
+    Args:
+        expected: column names that identify the header. If given, the format is not inferred from the rows below it.
+    """
+    int96_unit = "" if expected is None else "us"
     if path.is_dir():
-        return ParquetFolder(path)
+        return ParquetFolder(path, int96_unit)
     with path.open("rb") as file:
         magic = file.read(4)
     if magic == b"PAR1":
-        return ParquetFile(path)
+        return ParquetFile(path, int96_unit)
     if magic == b"PK\x03\x04":
         with zipfile.ZipFile(path) as archive:
             members = set(archive.namelist())
         if "xl/workbook.xml" in members:
-            return ExcelFile(path)
+            return ExcelFile(path, expected)
         for member in members & _OTHER_ZIP_FORMATS.keys():
             raise _unsupported(path, _OTHER_ZIP_FORMATS[member])
     stream = ByteStream(path)
@@ -74,7 +80,7 @@ def open_table(path: Path) -> TableFile:
     for pattern, name in _OTHER_FORMATS.items():
         if re.match(pattern, head, re.DOTALL):
             raise _unsupported(path, name)
-    return CsvFile(stream)
+    return CsvFile(stream) if expected is None else PrivateCsvFile(stream, expected)
 
 
 def _unsupported(path: Path, name: str) -> OperatorError:

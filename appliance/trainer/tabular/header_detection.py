@@ -2,7 +2,7 @@
 
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 from appliance.trainer.tabular.value_matching import MISSING_MARKERS, is_missing, normalize_value
 
@@ -29,6 +29,11 @@ def find_header(records: Sequence[Sequence[str]]) -> int:
         if len(values) > 2 and len(values) == width - 1 == filled[index]:  # a header that lacks one name
             return 0
     return 0
+
+
+def count_names(values: Sequence[str], expected: Collection[str]) -> int:
+    """Return how many of the expected column names a record has."""
+    return len({*map(normalize_value, values)} & {*map(normalize_value, expected)})
 
 
 def _is_header(records: Sequence[Sequence[str]], index: int) -> bool:

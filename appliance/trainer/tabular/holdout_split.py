@@ -11,7 +11,12 @@ _MIX_MULTIPLIER_1, _MIX_MULTIPLIER_2 = np.uint64(0xBF58476D1CE4E5B9), np.uint64(
 
 
 def validation_mask(
-    rows: NDArray[np.float32], labels: NDArray[np.unsignedinteger], fraction: float, seed: int
+    rows: NDArray[np.float32],
+    labels: NDArray[np.unsignedinteger],
+    fraction: float,
+    seed: int,
+    *,
+    fill_empty: bool = True,
 ) -> NDArray[np.bool_]:
     """Return a mask of the rows that belong to the validation set.
 
@@ -19,11 +24,12 @@ def validation_mask(
     differential privacy guarantee relies on this. Duplicates are numbered, and the number is hashed too; otherwise all
     copies of a frequent row would end up in the same set.
 
-    If one of the sets would be empty, as can happen with very few rows, the row with the nearest hash is moved to it.
+    If one of the sets would be empty, as can happen with very few rows, ``fill_empty`` moves the row with the nearest
+    hash to it. That depends on the other rows.
     """
     scores = _row_scores(rows, labels, seed)
     mask = scores < fraction
-    if len(mask) > 1:
+    if fill_empty and len(mask) > 1:
         mask[scores.argmin()] = True
         mask[scores.argmax()] = False
     return mask

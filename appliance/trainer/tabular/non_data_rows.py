@@ -37,7 +37,7 @@ def find_data_rows(
     is_empty = _empty_rows(file, np.logical_and.reduce([*blank.values()]))
     is_data = ~is_empty
     if is_text(probe[0].type) and (first := as_text(probe[0])):
-        _leave_out_headers(file, first, is_data)
+        leave_out_headers(file, first, is_data)
         _leave_out_notes(file, first, [mask for index, mask in blank.items() if index], is_data)
     if is_data.sum() > 2:
         totals, doubtful = find_totals(file, probe, is_data, mapping)
@@ -73,13 +73,13 @@ def _leave_out(file: TableFile, reason: str, rows: list[int], cells: Mapping[int
     file.warn_left_out(reason, _records(file, rows, cells), len(rows))
 
 
-def _leave_out_headers(file: TableFile, first: pa.ChunkedArray, is_data: Mask) -> None:
+def leave_out_headers(file: TableFile, first: pa.ChunkedArray, is_data: Mask, limit: int | None = _MAX_HEADERS) -> None:
     """Leave out the headers of concatenated files, and the dashes that SQL clients print below a header."""
     if len(file.names) < 2:
         return
     is_name = pc.equal(pc.utf8_trim(first, " \ufeff"), file.names[0]).fill_null(False).to_numpy()
     is_name = is_name & (not file.names[0].isdigit())  # pandas names columns 0, 1, 2, which may be values too
-    cells = file.cells(np.flatnonzero((is_name | matches(first, _RULE)) & is_data)[:_MAX_HEADERS].tolist())
+    cells = file.cells(np.flatnonzero((is_name | matches(first, _RULE)) & is_data)[:limit].tolist())
     rows = [
         row
         for row, values in cells.items()

@@ -99,6 +99,18 @@ def is_formatted_number(text: str) -> bool:
     return _split_number(text) is not None
 
 
+def number_readings(text: str) -> tuple[dict[str, str], str]:
+    """Return a number as a float literal for each decimal mark that fits it, and its unit."""
+    digits, unit = _split_number(text) or ("", "")
+    readings = {}
+    for mark, pattern in _WITH_DECIMAL_MARK.items():
+        if re.match(pattern, digits, re.ASCII):
+            number = digits.replace("," if mark == "." else ".", "").replace(",", ".")
+            mantissa, _, exponent = number.partition("e")
+            readings[mark] = f"{mantissa}e{int(exponent or 0) - 2}" if unit == "%" else number
+    return readings, unit
+
+
 def scan_numbers(column: pa.ChunkedArray) -> NumberText:
     """Remove the formatting from a string column, and find its decimal mark. Raises NotANumberError."""
     digits, unit = strip_and_nullify(column), ""

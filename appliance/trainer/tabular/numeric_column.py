@@ -19,7 +19,7 @@ from appliance.trainer.tabular.value_matching import code_value
 
 EXACT_INTEGERS = 2**24
 """float32 holds all integers up to this one."""
-_THOUSANDS = re.compile(r"[+-]?[1-9]\d{0,2}\.\d{3}")
+THOUSANDS = re.compile(r"[+-]?[1-9]\d{0,2}\.\d{3}")
 _SORTED_FORMATS = ("%Y", "%Y%m", "%Y%m%d", "%Y%m%d%H%M", "%Y%m%d%H%M%S")
 _DIGIT_FORMATS: tuple[str, ...] = (
     *_SORTED_FORMATS,
@@ -58,7 +58,7 @@ class NumericColumn:
         self._values = column = decoded(column)
         dtype = column.type
         if is_text(dtype):
-            self._read_text(self._unmapped(_require_text(column)))
+            self._read_text(self._unmapped(require_text(column)))
         elif pa.types.is_temporal(dtype) and not pa.types.is_interval(dtype):
             self._values, self.is_days = as_days(self._unmapped(column)), True
         elif not (is_number(dtype) or pa.types.is_boolean(dtype) or pa.types.is_null(dtype)):
@@ -70,12 +70,12 @@ class NumericColumn:
         """Set aside the cells that node.toml maps to other values, and return the column without them."""
         if not self._mapping.value_map(self._name) or pa.types.is_null(column.type):
             return column
-        text = _require_text(column).fill_null("")
+        text = require_text(column).fill_null("")
         distinct = pc.unique(text)
         cells, codes = distinct.to_pylist(), self._mapping.value_map(self._name)
         # 9.000 is the code 9 only if the point turns out to be decimal, so ``to_numpy`` maps it.
         translated = [
-            None if value is not None and _THOUSANDS.fullmatch(cell.strip()) and cell.strip() not in codes else value
+            None if value is not None and THOUSANDS.fullmatch(cell.strip()) and cell.strip() not in codes else value
             for cell, value in zip(cells, self._mapping.translate(self._name, cells), strict=True)
         ]
         self._mapped = pa.chunked_array([translated], pa.string()).take(pc.index_in(text, distinct))
@@ -85,10 +85,10 @@ class NumericColumn:
         self._values = column
         date_format = self._mapping.date_format if is_number(column.type) else ""
         if date_format and column_has_format(_first_nonzero(column), date_format):
-            self._read_text(_require_text(column))
+            self._read_text(require_text(column))
         elif self._mapped is not None and is_number(column.type):
             # Through text, which rounds to float32 differently in rare cases: validation splits depend on the bits.
-            self._text = NumberText(strip_and_nullify(_require_text(column)))
+            self._text = NumberText(strip_and_nullify(require_text(column)))
 
     def _read_text(self, text: pa.ChunkedArray) -> None:
         date_format = self._mapping.date_format
@@ -101,15 +101,18 @@ class NumericColumn:
         if self._text is None:
             self._values, self.is_days = parse_days(strip_and_nullify(text), date_format), True
             if has_dates and "%y" in date_format:
-                self.warnings.append(
-                    "has two-digit years: 69 to 99 are read as 1969 to 1999, and 00 to 68 as 2000 to 2068. If it has "
-                    "earlier dates, such as dates of birth, export it with four-digit years"
-                )
+                self._warn_of_two_digit_years()
         elif self._text.unclear_dash is not None:
             self.warnings.append(
                 f"has dashes, which are read as missing. To say what they mean, {_SETTING}, set "
                 f'values."{escape_unprintable(self._name)}" = {{ "-" = 0 }} or {{ "-" = "" }}'
             )
+
+    def _warn_of_two_digit_years(self) -> None:
+        self.warnings.append(
+            "has two-digit years: 69 to 99 are read as 1969 to 1999, and 00 to 68 as 2000 to 2068. If it has "
+            "earlier dates, such as dates of birth, export it with four-digit years"
+        )
 
     @property
     def decimal(self) -> str:
@@ -233,7 +236,8 @@ def has_large_values(values: NDArray[np.float32]) -> bool:
     return bool((np.abs(values) >= EXACT_INTEGERS).any())
 
 
-def _require_text(column: pa.ChunkedArray) -> pa.ChunkedArray:
+def require_text(column: pa.ChunkedArray) -> pa.ChunkedArray:
+    """Return a column as strings. Raises UnsupportedTypeError."""
     text = as_text(column)
     if text is None:
         raise UnsupportedTypeError
@@ -242,7 +246,7 @@ def _require_text(column: pa.ChunkedArray) -> pa.ChunkedArray:
 
 def _first_nonzero(column: pa.ChunkedArray) -> pa.ChunkedArray:
     """Return the first numbers of a column other than zero, as text."""
-    return _require_text(column.filter(pc.not_equal(column.cast(pa.float64(), safe=False), 0))[:100])
+    return require_text(column.filter(pc.not_equal(column.cast(pa.float64(), safe=False), 0))[:100])
 
 
 def _first_value(text: pa.ChunkedArray) -> str:

@@ -63,9 +63,9 @@ class ParquetFile(TableFile):
 class ParquetFolder(TableFile):
     """The Parquet files in a folder, as Spark and Hive write them. Subfolders named ``key=value`` add columns."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, int96_unit: str = "") -> None:
         super().__init__(path)
-        self._parts = [*map(ParquetFile, _find_parts(path))]
+        self._parts = [ParquetFile(part, int96_unit) for part in _find_parts(path)]
         if any(part.int96_unit == "us" for part in self._parts):
             self._parts = [ParquetFile(part.path, "us") for part in self._parts]
         self._partitions = [_partition_values(part.path.relative_to(path)) for part in self._parts]

@@ -21,6 +21,7 @@ from appliance.trainer.tabular.column_mapping import ColumnMapping
 from appliance.trainer.tabular.feature_encoder import Encoder, feature_matrix, read_table
 from appliance.trainer.tabular.file_formats import read_errors
 from appliance.trainer.tabular.options import Options, parse_options
+from appliance.trainer.tabular.read_mode import ReadMode
 from appliance.trainer.tabular.regression import to_predictions
 from appliance.trainer.tabular.schema_check import prediction_warnings
 from appliance.trainer.tabular.table import Table
@@ -42,6 +43,7 @@ def predict(
     target: Path,
     data: Data | None = None,
     *,
+    mode: ReadMode = ReadMode.INFERRED,
     personalized: PersonalizedModel | None = None,
     threshold: float | None = None,
     report: Callable[[str], None] = lambda _: None,
@@ -69,7 +71,7 @@ def predict(
         kind = f"has {len(settings.classes)}" if settings.classes else "is a regression"
         raise OperatorError(f"--threshold needs a study with two classes, and this one {kind}")
     mapping = ColumnMapping(data) if data is not None and data.source == "table" else None
-    table = read_table(source, settings, mapping, needs_label=False)
+    table = read_table(source, settings, mapping, mode, needs_label=False)
     rows = torch.from_numpy(feature_matrix(table, settings))
     network = _load_network(settings, model)
     if personalized is not None:

@@ -14,6 +14,7 @@ from appliance.trainer.analysis_loader import load_rows
 from appliance.trainer.tabular.column_mapping import ColumnMapping, truncate_value, value_mapping_hint
 from appliance.trainer.tabular.feature_encoder import read_table
 from appliance.trainer.tabular.options import Options, parse_options
+from appliance.trainer.tabular.read_mode import ReadMode
 from appliance.trainer.tabular.table import Table
 from appliance.trainer.tabular.value_matching import is_missing, normalize_value
 from appliance.trainer.task_code import is_statistics
@@ -138,7 +139,7 @@ def _class_like_target_warning(table: Table, options: Options) -> list[str]:
     ]
 
 
-def match_report(task: TaskSettings, data: Data | None) -> list[str]:
+def match_report(task: TaskSettings, data: Data | None, mode: ReadMode = ReadMode.INFERRED) -> list[str]:
     """Check this site's table against a study, and return the report's lines; empty for a plug-in.
 
     Reads the whole table.
@@ -149,7 +150,7 @@ def match_report(task: TaskSettings, data: Data | None) -> list[str]:
         if is_statistics(task):
             return load_rows(task, data).report
         options = parse_options(task.options)
-        return format_report(read_table(data.path, options, ColumnMapping(data)), options)
+        return format_report(read_table(data.path, options, ColumnMapping(data), mode), options)
     except OperatorError as error:
         return [str(error)]
 

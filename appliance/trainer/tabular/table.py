@@ -3,7 +3,7 @@
 import difflib
 import re
 from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from decimal import Decimal
 from pathlib import Path
 
@@ -18,17 +18,17 @@ from appliance.trainer.tabular.column_mapping import ColumnMapping
 from appliance.trainer.tabular.column_names import deduplicate_names, group_indices
 from appliance.trainer.tabular.column_summary import ColumnSummary
 from appliance.trainer.tabular.column_types import as_text, filter_rows
+from appliance.trainer.tabular.date_parsing import is_numeric_format
 from appliance.trainer.tabular.file_formats import open_table, read_errors
 from appliance.trainer.tabular.non_data_rows import find_data_rows, probe_columns
 from appliance.trainer.tabular.number_parsing import NotANumberError
 from appliance.trainer.tabular.numeric_column import NumericColumn, UnsupportedTypeError, has_large_values
+from appliance.trainer.tabular.table_file import TableFile
 from appliance.trainer.tabular.text_encoding import encoding_error
 from appliance.trainer.tabular.value_matching import CodeList, code_value, is_missing, normalize_value
 
 _MAX_LISTED_COLUMNS = 20
 """The maximum number of columns listed in an error message."""
-_LIKE_A_NUMBER = re.compile(r"(%\w)+(\.(%\w)+)?")
-"""Date formats whose dates are valid numbers."""
 _ZERO = re.compile(r"\.0+|0e-\d+")
 """Zero as SPSS and decimal types write it, in columns whose other values normalize to 1, 2, ..."""
 
@@ -82,7 +82,7 @@ class Table:
         self._column_warnings = dict[int, list[str]]()
         self._shown: set[str] | None = None
         with read_errors(path):
-            self.file = open_table(path)
+            self.file = self._open()
             self._unique_names = deduplicate_names(self.file.names)
             self._index_by_unique_name = {name: index for index, name in enumerate(self._unique_names)}
             self._indices_by_name = group_indices(self.file.names)
@@ -103,6 +103,9 @@ class Table:
             self._parse_numeric(numeric, timed)
             self._columns = {index: self._columns[index] for index in exact}
 
+    def _open(self) -> TableFile:
+        return open_table(self._path)
+
     def _indices(self, names: Collection[str]) -> dict[str, int]:
         return {name: index for name in names if (index := self._column_index(name)) is not None}
 
@@ -117,7 +120,7 @@ class Table:
 
     def _plain_columns(self, numeric: Mapping[str, int]) -> set[int]:
         """Return the columns that a reader may parse itself, which is faster: no setting applies to them."""
-        if self._mapping.decimal == "," or _LIKE_A_NUMBER.fullmatch(self._mapping.date_format):
+        if self._mapping.decimal == "," or is_numeric_format(self._mapping.date_format):
             return set()
         mapped = {index for name, index in numeric.items() if self._mapping.value_map(name)}
         return set(numeric.values()) - mapped
@@ -157,11 +160,14 @@ class Table:
 
     def _scan(self, name: str, index: int, column: pa.ChunkedArray) -> NumericColumn:
         try:
-            return NumericColumn(name, column, self._mapping)
+            return self._convert(name, index, column)
         except UnsupportedTypeError:
             raise NumericColumnError(name, self._type_message(index, "numbers")) from None
         except NotANumberError as error:
             raise self._number_error(name, index, error) from None
+
+    def _convert(self, name: str, index: int, column: pa.ChunkedArray) -> NumericColumn:  # noqa: ARG002
+        return NumericColumn(name, column, self._mapping)
 
     def _try_scan(self, index: int, column: pa.ChunkedArray) -> NumericColumn | NotANumberError | None:
         """Return a column that need not be numeric, or else the reason why it is not, if it is text."""
@@ -288,13 +294,23 @@ class Table:
         if index is None:
             return [""], np.zeros(self.num_rows, np.int64)
         cells, translated, indices = self._encode(name, index)
-        expected, values = CodeList(map(normalize_value, listed)), list[str]()
-        for cell, value in zip(cells, translated, strict=True):
+        expected, values, unlisted = CodeList(map(normalize_value, listed)), list[str](), list[int]()
+        for value in translated:
             found = expected.find(value)
-            if found is None and self.file.encoding.is_ambiguous(cell):
-                raise encoding_error(self.location(int(np.argmax(indices == len(values)))))
+            if found is None:
+                unlisted.append(len(values))
             values.append(found if found is not None else "0" if _ZERO.fullmatch(value) else value)
+        self._validate_encoding(cells, unlisted, indices)
         return values, indices
+
+    def _validate_encoding(self, cells: Sequence[str], unlisted: Sequence[int], indices: NDArray[np.int64]) -> None:
+        for each in unlisted:
+            if self.file.encoding.is_ambiguous(cells[each]):
+                raise encoding_error(self.location(int(np.argmax(indices == each))))
+
+    def report_invalid(self, count: int, message: str) -> None:  # noqa: ARG002
+        """Raise OperatorError for ``count`` invalid rows. ``message`` describes the first."""
+        raise OperatorError(message)
 
     def identifier_column(self, name: str) -> tuple[list[str], NDArray[np.int64]]:
         """Return a column of identifiers like ``categorical_column``, each once and with "" for a missing one."""

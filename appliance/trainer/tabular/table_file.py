@@ -1,6 +1,7 @@
 """The interface of the readers for each file format."""
 
 from abc import ABC, abstractmethod
+from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 
@@ -32,6 +33,8 @@ class TableFile(ABC):
         decimal_mark: the decimal mark that the file appears to use.
         unit: what ``positions`` counts.
         warnings: what was left out or assumed so far.
+        invalid_lines: the malformed lines that were left out, by reason, if each row is read on its own.
+        legacy_rows: the rows that were decoded as Windows-1252, if each row is read on its own.
     """
 
     unit = "row"
@@ -45,6 +48,8 @@ class TableFile(ABC):
         self.names: list[str] = []
         self.likely_numeric: set[int] = set()
         self.warnings: list[str] = []
+        self.invalid_lines = defaultdict[str, list[int]](list)
+        self.legacy_rows: list[int] = []
         self._first_rows: Sequence[Record] = ()
 
     @abstractmethod
@@ -54,6 +59,10 @@ class TableFile(ABC):
     @abstractmethod
     def batches(self) -> Iterator[pa.Table]:
         """Yield all columns, some rows at a time. Call ``read`` first, which validates the file."""
+
+    def typed_rows(self, column: int) -> list[int]:  # noqa: ARG002
+        """Return the rows of a text column whose cells the file stores as numbers or dates."""
+        return []
 
     def batches_with(self, extra: pa.Table) -> Iterator[pa.Table]:
         """Yield ``batches`` with further columns, which have a value for each row."""

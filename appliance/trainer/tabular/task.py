@@ -21,7 +21,8 @@ from appliance.trainer.tabular import regression
 from appliance.trainer.tabular.column_mapping import ColumnMapping
 from appliance.trainer.tabular.dataset import Labels, overlap_warnings, read_dataset, validation_mask
 from appliance.trainer.tabular.feature_encoder import Encoder
-from appliance.trainer.tabular.options import Options, parse_options
+from appliance.trainer.tabular.options import Options, find_privacy_conflict, parse_options
+from appliance.trainer.tabular.read_mode import ReadMode
 from appliance.trainer.task import Samples, Task
 
 _DECILES = np.arange(1, 10) / 10
@@ -114,20 +115,22 @@ def build_network(options: Options) -> nn.Module:
     return regression.RegressionNetwork(encoder, nn.Sequential(*layers[:-1]), *options.bounds)
 
 
-def tabular(data: Data, options: Mapping[str, object], cache: Path) -> Task:  # noqa: ARG001 - tables are not cached
+def tabular(data: Data, options: Mapping[str, object], cache: Path, mode: ReadMode = ReadMode.INFERRED) -> Task:  # noqa: ARG001 - tables are not cached
     """Create the task from the file at ``data.path``, or from this site's shard of it. Raises OperatorError."""
     settings = parse_options(options)
+    if mode is not ReadMode.INFERRED and (conflict := find_privacy_conflict(settings)):
+        raise OperatorError(conflict)
     if data.path is None:
         raise OperatorError("data: path is missing; the task tabular needs a CSV or Parquet file")
-    dataset = validation_file = read_dataset(data.path, settings, ColumnMapping(data))
+    dataset = validation_file = read_dataset(data.path, settings, ColumnMapping(data), mode)
     features, labels, notes = dataset.features, dataset.labels, dataset.notes
     if data.held_out is not None:
-        validation_file = read_dataset(data.held_out, settings, ColumnMapping(data))
+        validation_file = read_dataset(data.held_out, settings, ColumnMapping(data), mode)
         warnings = [*validation_file.notes, *overlap_warnings(dataset, validation_file, settings)]
         notes += [f"{data.held_out}: {note}" for note in warnings if note.startswith("WARNING")]
         training, validation = np.arange(len(labels)), np.arange(len(validation_file.labels))
     else:
-        is_held_out = validation_mask(dataset, settings, data.seed)
+        is_held_out = validation_mask(dataset, settings, data.seed, mode)
         training, validation = np.flatnonzero(~is_held_out), np.flatnonzero(is_held_out)
     if settings.split and not (len(training) and len(validation)):
         raise OperatorError(
@@ -140,6 +143,8 @@ def tabular(data: Data, options: Mapping[str, object], cache: Path) -> Task:  # 
         raise OperatorError(
             f"{data.path} has {len(labels)} rows, too few for each shard's training and validation sets"
         )
+    if mode is ReadMode.PRIVATE and data.shards > 1:
+        notes.append("WARNING: one row can move others between shards, so privacy.epsilon does not hold for this data")
     # With ``alpha``, simulated sites are non-IID by class, or for regression by decile of the target.
     strata = labels if settings.classes else np.searchsorted(np.quantile(labels, _DECILES), labels).astype(np.uint8)
     shard_indices = training[partition(strata[training], data.shards, data.alpha, data.seed)[data.shard]]

@@ -44,7 +44,12 @@ class TextEncoding(NamedTuple):
 
     def is_ambiguous(self, text: str) -> bool:
         """Return whether a string from the file might have been written in another code page."""
-        return self.ambiguous_line is not None and _AMBIGUOUS_BYTES.search(text.encode(self.name)) is not None
+        return self.ambiguous_line is not None and is_ambiguous_in_cp1252(text)
+
+
+def is_ambiguous_in_cp1252(text: str) -> bool:
+    """Return whether a string that was decoded as Windows-1252 might have been written in another code page."""
+    return "\ufffd" in text or _AMBIGUOUS_BYTES.search(text.encode("cp1252", "replace")) is not None
 
 
 def encoding_error(where: str) -> OperatorError:
@@ -62,7 +67,7 @@ def open_text(stream: ByteStream, encoding: TextEncoding) -> io.TextIOWrapper:
 def detect_encoding(stream: ByteStream) -> TextEncoding:
     """Return a file's encoding: UTF-8, UTF-16 or Windows-1252. Raises OperatorError if the file has another one."""
     head = stream.head()
-    name, has_quotes, line = _unicode_encoding(head), False, 1
+    name, has_quotes, line = unicode_encoding(head), False, 1
     decoder = codecs.getincrementaldecoder(name)()
     with stream.open() as file:
         try:
@@ -87,7 +92,7 @@ def detect_encoding(stream: ByteStream) -> TextEncoding:
     return TextEncoding(name, has_quotes, has_bom=head.startswith("\ufeff".encode(name)))
 
 
-def _unicode_encoding(head: bytes) -> str:
+def unicode_encoding(head: bytes) -> str:
     """Recognize UTF-16 by its byte order mark, or by the zero byte in each of its digits and separators."""
     for name, bom, high, low in (
         ("utf-16-le", codecs.BOM_UTF16_LE, head[1::2], head[::2]),
