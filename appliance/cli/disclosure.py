@@ -9,8 +9,7 @@ from appliance.common.absence_reasons import ABSENCE_TEXTS, STUDY_REFUSED_TEXT, 
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
 from appliance.common.settings import MIN_UPDATES, Aggregation
-from appliance.common.study import Study
-from appliance.config.study_file import STUDY_REF_PREFIX
+from appliance.common.study import STUDY_REF_PREFIX, Study
 from appliance.operator.client import NodeApi
 from appliance.operator.views import StudyDetails
 

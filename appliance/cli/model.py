@@ -1,5 +1,6 @@
 """``p2pfl-node model``: lists, exports, applies, compares and rolls back committed global models."""
 
+import textwrap
 import time
 from collections.abc import Mapping
 from pathlib import Path
@@ -38,6 +39,7 @@ POLL_INTERVAL_S = 0.2
 _VOTE_NOTE = """\
   The sites' vote decides: a model is better only if most sites find so on their
   own rows, whatever its pooled value. See model list --sites."""
+_NOISE_NOTE = "  Among models whose margins overlap, the newest is the best."
 _BETTER_VALUE_NOTE = """\
   A better value does not count if it was measured on other validation rows, or
   was discarded by an operator's rollback."""
@@ -89,7 +91,16 @@ def list_(file: Path, study: StudyName | None, *, as_json: bool, by_site: bool, 
         summary = f"{mark}Version {best} is the best by {metric_label(metric.name)}, in the study {lineage[-1].study}."
         click.echo(escape_unprintable(summary))
         if not by_site and has_better_value(lineage, metric, best):
-            click.echo(_VOTE_NOTE if any(entry.sites for entry in lineage) else _BETTER_VALUE_NOTE)
+            click.echo(_explain_best(lineage))
+    if view is not None and view.guarantee is not None:
+        click.echo(textwrap.fill(escape_unprintable(f"Privacy of these models: {view.guarantee}."), 80))
+
+
+def _explain_best(lineage: list[LineageEntry]) -> str:
+    """Return why the best model does not have the best value."""
+    if any(entry.margins for entry in lineage):
+        return _NOISE_NOTE
+    return _VOTE_NOTE if any(entry.sites for entry in lineage) else _BETTER_VALUE_NOTE
 
 
 def _print_classes(api: NodeApi, lineage: list[LineageEntry], best: Version | None) -> None:
@@ -132,7 +143,8 @@ def diff(file: Path, first: Version | str, second: Version | str, study: StudyNa
         click.echo(f"{name:{width}}  {_format_distance(distance)}")
     click.echo(f"cosine similarity of A and B: {result.cosine:.6f}")
     for requested, entry in zip((first, second), entries, strict=True):
-        click.echo(f"{describe_version(requested, entry)}: {entry.metrics or 'not evaluated yet'}")
+        result_text = entry.metrics.format(entry.margins) if entry.metrics else "not evaluated yet"
+        click.echo(f"{describe_version(requested, entry)}: {result_text}")
 
 
 def _network_tensors(content: bytes) -> Mapping[str, NDArray[Any]]:

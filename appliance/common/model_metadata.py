@@ -118,10 +118,14 @@ class Metrics(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tru
         return self.usual is not None or self.accuracy > 0
 
     def __str__(self) -> str:
-        """Format the accuracy, the loss and the custom metrics."""
-        accuracy = f"accuracy {self.accuracy:.4f}, " if self.has_accuracy else ""
+        return self.format({})
+
+    def format(self, margins: dict[MetricName, float]) -> str:
+        """Format the accuracy and the loss with any margins, and the custom metrics."""
+        suffixes = {name: f" ± {margin:.4f}" for name, margin in margins.items()}
+        accuracy = f"accuracy {self.accuracy:.4f}{suffixes.get('accuracy', '')}, " if self.has_accuracy else ""
         custom = "".join(f", {name} {value:g}" for name, value in self.own.items())
-        return f"{accuracy}loss {self.loss:.4f}{custom}"
+        return f"{accuracy}loss {self.loss:.4f}{suffixes.get('loss', '')}{custom}"
 
 
 MAX_NORM = 1e50
@@ -203,6 +207,8 @@ class GlobalModel(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
         is_better: the sites' vote on whether the base model is better than the best so far; unset without a vote.
         times: the parts of ``duration_s``, from protocol 2. Unset without updates, or if the leader changed in between.
         question: in an analysis, what the sites added. The entry's digest is then that of a ``Transcript``.
+        is_unaccounted: true, and otherwise unset, once a site has trained without reporting an epsilon, or has reported
+            more than the budget. ``epsilon`` does not cover its rows. From protocol 3.
     """
 
     study: StudyName
@@ -232,6 +238,7 @@ class GlobalModel(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
     is_better: bool | UnsetType = UNSET
     times: RoundTimes | UnsetType = UNSET
     question: Question | UnsetType = UNSET
+    is_unaccounted: bool | UnsetType = UNSET
 
     @property
     def waiting_s(self) -> float | None:

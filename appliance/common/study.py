@@ -26,6 +26,8 @@ from appliance.common.settings import (
 )
 from appliance.common.transcript import Transcript
 
+STUDY_REF_PREFIX = "study:"
+"""Prefix of ``Study.initial`` when it refers to another study instead of a file."""
 MAX_STUDY_BYTES = 16 * 1024
 """The size limit of an encoded study, which is stored in the consensus log and sent to each new member."""
 _TRUSTED_SITES_HINT = (
@@ -140,6 +142,7 @@ class InitialModel(Struct, frozen=True, forbid_unknown_fields=True):
         model_bytes: the size of the study's serialized models.
         metrics: the names of the task's custom metrics.
         multi_label: true, and otherwise unset, if a sample may belong to any number of the classes.
+        source: with ``initial = "study:NAME"``, the model of that study from which it was made. From protocol 3.
     """
 
     digest: Digest
@@ -149,6 +152,7 @@ class InitialModel(Struct, frozen=True, forbid_unknown_fields=True):
     model_bytes: Annotated[int, Meta(ge=0, lt=2**50)] = 0
     metrics: MetricNames = ()
     multi_label: bool | UnsetType = UNSET
+    source: Digest | UnsetType = UNSET
 
     @property
     def is_multi_label(self) -> bool:

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from appliance.common.guarantee import UNTRAINED
 from appliance.common.ids import NodeName, compute_digest
 from appliance.common.model_metadata import GlobalModel, MaskedSum, Metrics, SiteReport
 from appliance.common.settings import Models
@@ -15,7 +16,7 @@ from appliance.common.study import InitialModel, Study
 from appliance.protocol.versioning import PROTOCOL_VERSION
 from appliance.rounds.best_model import EvaluatedModel
 from appliance.rounds.round_plan import RoundPlan
-from appliance.rounds.study_state import StudyState
+from appliance.rounds.study_state import Origin, Progress, StudyState
 from appliance.rounds.study_state_machine import Studies
 
 _COHORT_ID = bytes(32)
@@ -34,7 +35,8 @@ class SimulatedLog:
         self._models = {initial.digest: model}
         self._studies = Studies()
         self._studies.protocol = PROTOCOL_VERSION
-        self.state = self._studies.by_name[study.name] = StudyState(study, initial, self._sites[0], 0.0)
+        self.state = StudyState(study, initial, self._sites[0], 0.0, progress=Progress(origin=Origin(UNTRAINED)))
+        self._studies.by_name[study.name] = self.state
         self._commit(self._entry(self.plan))
 
     @property

@@ -137,7 +137,8 @@ class Simulation:
     def _start(self, rounds: int, aggregation: Aggregation) -> SimulatedLog:
         study, model, counts = self._study, self._new_model, self._empty_counts
         # A robust strategy compares single updates, so it needs the sealed exchange.
-        privacy = Privacy(epsilon=study.privacy.epsilon) if aggregation.tolerated_attackers else study.privacy
+        sealed = Privacy(epsilon=study.privacy.epsilon, delta=study.privacy.delta)
+        privacy = sealed if aggregation.tolerated_attackers else study.privacy
         limits = replace(study.rounds, last=rounds, patience=None)
         study = replace(study, rounds=limits, aggregation=aggregation, privacy=privacy)
         columns, metrics = columns_to_report(model), tuple(counts.own)

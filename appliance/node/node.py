@@ -75,6 +75,7 @@ from appliance.operator.views import (
 from appliance.protocol.messages import NodeReport, ResignRequest, ShutdownNotice
 from appliance.protocol.operator_requests import RemoveMember, Request
 from appliance.rounds.lineage import Lineage
+from appliance.rounds.provenance import find_origins
 from appliance.site.work_orders import IdlePolicy
 from appliance.storage.checksummed import Absent
 from appliance.systemd.notify import Notifier
@@ -212,7 +213,8 @@ class RunningNode:
         """
         evaluation = self._services.participant_jobs.evaluations.get(study or self._default_study or "")
         state = self._core.studies.by_name.get(study or self._default_study or "")
-        return lineage_view(self._get_lineage(study), self._core.stored, newest, evaluation, state)
+        origin = None if state is None else find_origins(self._core.studies.by_name)[state.study.name]
+        return lineage_view(self._get_lineage(study), self._core.stored, newest, evaluation, state, origin=origin)
 
     @property
     def _default_study(self) -> StudyName | None:

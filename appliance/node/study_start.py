@@ -16,6 +16,7 @@ from appliance.common.ids import Digest, Monotonic
 from appliance.common.metrics import without_internal_metrics
 from appliance.common.sizes import format_size
 from appliance.common.study import (
+    STUDY_REF_PREFIX,
     InitialModel,
     Study,
     find_initial_model_error,
@@ -24,14 +25,20 @@ from appliance.common.study import (
 )
 from appliance.config.initial_schema import validate_initial_schema
 from appliance.config.start_rules import require_protocol_for_model, require_protocol_for_options
-from appliance.config.study_file import STUDY_REF_PREFIX, load_study, read_initial_model
+from appliance.config.study_file import load_study, read_initial_model
 from appliance.exchange.participant_jobs import ParticipantJobs
 from appliance.node.core import NodeCore
 from appliance.node.dispatcher import Dispatcher
 from appliance.node.executor import Executor
 from appliance.node.service_interfaces import Mesh, Worker
 from appliance.protocol.operator_requests import StartStudy
-from appliance.protocol.versioning import EXACT_ROUNDS_VERSION, PULL_VERSION, SCHEMA_VERSION, downgrade_to
+from appliance.protocol.versioning import (
+    EXACT_ROUNDS_VERSION,
+    PROVENANCE_VERSION,
+    PULL_VERSION,
+    SCHEMA_VERSION,
+    downgrade_to,
+)
 from appliance.rounds.timing import Backoff
 from appliance.site.work_orders import Assignment, WorkOrder
 from appliance.storage.models import ModelStore
@@ -182,6 +189,8 @@ class StudyStarter:
             self._core.pin_model(initial_model.digest)
             self._dispatcher.on_model_stored(initial_model.digest)
             self._check_size(study, initial_model.model_bytes)
+            if initial is None and base is not None and self._core.studies.protocol >= PROVENANCE_VERSION:
+                initial_model = replace(initial_model, source=base)
             initial_model = downgrade_to(initial_model, self._mesh.protocol_version, "StartStudy.first")
             await self._dispatcher.handlers.requests.submit(StartStudy(study, initial_model))
         finally:

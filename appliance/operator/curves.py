@@ -33,6 +33,7 @@ class CurvePoint(Struct, frozen=True, omit_defaults=True):
     absent: dict[NodeName, str] = {}
     rolled_back_to: Version | None = None
     because: str = ""
+    margins: dict[MetricName, float] = {}
 
 
 def lineage_since(node: NodeBackend, study: StudyName | None, since: Version) -> list[LineageEntry]:
@@ -65,6 +66,7 @@ def _point(entry: LineageEntry, *, is_recent: bool) -> CurvePoint:
         absent=entry.absent if is_recent else {},
         rolled_back_to=entry.rolled_back_to,
         because=entry.because,
+        margins={name: _rounded(margin) for name, margin in entry.margins.items()},
     )
 
 

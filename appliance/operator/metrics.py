@@ -60,8 +60,12 @@ class _NodeCollector(Collector):
         yield _labelled_gauge("studies", "Number of studies in each state", "state", counts)
         epsilons = {study.name: study.epsilon for study in status.studies if study.epsilon is not None}
         yield _labelled_gauge(
-            "study_epsilon", "Largest differential privacy budget spent by any site", "study", epsilons
+            "study_epsilon", "Largest part of the study's own privacy budget spent by any site", "study", epsilons
         )
+        guarantees = {study.name: study.guarantee.epsilon for study in status.studies if study.guarantee}
+        bounds = {name: float("inf") if epsilon is None else epsilon for name, epsilon in guarantees.items()}
+        bound_help = "Epsilon of the study's models, including earlier studies; +Inf if there is none or it is unknown"
+        yield _labelled_gauge("model_epsilon", bound_help, "study", bounds)
         yield _labelled_gauge("study_info", "Study that the model and evaluation metrics refer to", "study", study_info)
         yield _gauge("round", "Current round, or the next one if none is open", status.round)
         rounds = {study.name: study.study_round for study in status.studies if study.study_round}
@@ -96,6 +100,7 @@ class _NodeCollector(Collector):
             accuracy = evaluation.accuracy if evaluation.has_accuracy else None
             yield _gauge("judged_accuracy_ratio", "Validation accuracy", accuracy)
             yield _gauge("judged_loss", "Mean validation loss per sample", evaluation.loss)
+            yield _labelled_gauge("evaluation_margin", "99 % margin of the DP noise", "metric", status.judged.margins)
             yield _gauge("judged_f1_ratio", "F1 score", evaluation.f1)
             yield _gauge("judged_auroc_ratio", "Area under the ROC curve", evaluation.auroc)
             yield _gauge("judged_average_precision_ratio", "Average precision", evaluation.average_precision)

@@ -6,8 +6,10 @@ from typing import Literal
 
 from msgspec import Struct
 
+from appliance.common.guarantee import Guarantee
 from appliance.common.ids import Digest, NodeName, Round, StudyName, Term, Version
 from appliance.common.members import MemberRecord
+from appliance.common.metric_noise import Margins
 from appliance.common.metrics import MetricDirection
 from appliance.common.model_metadata import Gain, MetricName, Metrics, ResidualBin, WallTime
 from appliance.common.settings import Member
@@ -39,6 +41,7 @@ class EvaluationView(Struct, frozen=True):
 
     version: Version
     metrics: Metrics
+    margins: Margins = {}
 
 
 class LocalEvaluationView(Struct, frozen=True):
@@ -51,6 +54,7 @@ class LocalEvaluationView(Struct, frozen=True):
     version: Version
     metrics: Metrics
     gain: Gain | None = None
+    margins: Margins = {}
 
 
 class QualityView(Struct, frozen=True):
@@ -173,6 +177,7 @@ class SiteResultView(Struct, frozen=True):
     metrics: Metrics | None
     norm: float
     limited: bool
+    margins: Margins = {}
 
 
 class LineageEntry(Struct, frozen=True):
@@ -186,7 +191,11 @@ class LineageEntry(Struct, frozen=True):
         rolled_back_to, because: the restored version and the reason, if this model is a rollback.
         task: the fingerprint of the study's task.
         here: whether this node stores the model file.
-        epsilon: the largest privacy budget spent by any site up to this model; None without differential privacy.
+        epsilon: the epsilon of ``guarantee``; None if it has none, or the model is untrained.
+        guarantee: covers this study up to this model, and the studies before it. None if the study has no privacy
+            budget and the model no epsilon.
+        epsilon_spent: the largest part of this study's own budget that any site had spent.
+        margins, answer_margins: those of ``metrics`` and ``answer``.
         answer: the metrics of this site's predictions with this model, on its own validation set.
         sites: each site's result for this model; empty if site metrics are not shared, or no longer retained.
         training_s, transfer_s, waiting_s: the parts of ``duration_s`` (``RoundTimes``); None if they were not recorded.
@@ -219,6 +228,10 @@ class LineageEntry(Struct, frozen=True):
     transfer_s: float | None = None
     waiting_s: float | None = None
     study_round: int | None = None
+    guarantee: Guarantee | None = None
+    epsilon_spent: float | None = None
+    margins: Margins = {}
+    answer_margins: Margins = {}
 
     @property
     def accuracy(self) -> float:
@@ -274,7 +287,9 @@ class StudyView(Struct, frozen=True):
         age_s: seconds since it was started, by this machine's clock.
         is_ending: whether training is over and the sites are evaluating the final model.
         only_judges: whether it is an evaluation-only study.
-        epsilon: the largest privacy budget spent by any site so far; None without differential privacy.
+        epsilon: the largest part of its own privacy budget that any site has spent; None without a budget.
+        guarantee: that of all its models so far, including the studies before it; see ``LineageEntry``.
+        margins: those of ``metrics``.
         site_results, site_results_version: each site's result for the best model if it has reports with metrics,
             otherwise for the latest reported version. Empty and None unless site metrics are shared.
         cohort: the sites that its next round must sum, because they were summed on this model before; None if any may.
@@ -338,6 +353,8 @@ class StudyView(Struct, frozen=True):
     sums: int = 0
     has_result: bool = False
     has_failed: bool = False
+    guarantee: Guarantee | None = None
+    margins: Margins = {}
 
     @property
     def is_endless(self) -> bool:

@@ -28,6 +28,9 @@ PULL_VERSION = 2
 SCHEMA_VERSION = 2
 """The first protocol version with schemas in models, multi-label tasks, and splits by group or time."""
 
+PROVENANCE_VERSION = 3
+"""The first protocol version that records a study's origin, and selects models with regard to DP noise."""
+
 FEATURE_VERSIONS: dict[str, int] = {
     "AcceptAnchors": 2,
     "AcceptProtocol": 2,
@@ -39,6 +42,7 @@ FEATURE_VERSIONS: dict[str, int] = {
     "Finished.question": 2,
     "Finished.report": 2,
     "GlobalModel.is_better": 2,
+    "GlobalModel.is_unaccounted": 3,
     "GlobalModel.judged.by_class": 2,
     "GlobalModel.judged.roc": 2,
     "GlobalModel.judged.sensitivity": 2,
@@ -61,6 +65,7 @@ FEATURE_VERSIONS: dict[str, int] = {
     "ShardEvidence": 2,
     "ShardStatus": 2,
     "StartStudy.first.multi_label": 2,
+    "StartStudy.first.source": 3,
     "Steer.differing": 2,
     "TransferReport": 2,
     "UpdateMember": 2,

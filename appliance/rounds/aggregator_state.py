@@ -15,6 +15,7 @@ from appliance.protocol.messages import ModelProposal, ModelStoredAck, Participa
 from appliance.rounds.best_model import EvaluatedModel
 from appliance.rounds.exchange_interfaces import UpdateCollector
 from appliance.rounds.participation import RoundParticipation
+from appliance.rounds.provenance import committed_epsilon, unaccounted_flag
 
 MemberMessage = ModelStoredAck | Participation | UpdateReady
 """The round messages that a member sends under its own name. None of them links an update to its sender."""
@@ -201,7 +202,6 @@ class RoundState(RoundParticipation):
         """Build the next entry of the study's lineage. The I/O adapter fills in its wall time."""
         plan, rollback = self.plan, self.rollback
         masked_sum = None if rollback else plan.masked_sum
-        head_epsilon = 0.0 if plan.head is None else plan.head.epsilon  # a rollback refunds no privacy budget
         model = GlobalModel(
             study=plan.study.name,
             version=self.version,
@@ -224,7 +224,8 @@ class RoundState(RoundParticipation):
             request=None if rollback is None else rollback.request,
             key_id=key_id if self.accepted_count and not rollback else b"",
             is_tally=self.is_final_evaluation,
-            epsilon=max(self.epsilon, head_epsilon),
+            epsilon=max(self.epsilon, committed_epsilon(plan)),
+            is_unaccounted=unaccounted_flag(plan, is_reported=self.is_unaccounted),
             is_better=UNSET if plan.vote is None or self.base_metrics is None else plan.vote.is_better,
             times=UNSET if rollback else self.times(now) or UNSET,
         )

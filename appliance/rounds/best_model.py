@@ -7,6 +7,9 @@ Models are compared:
 - only on nearly the same validation set, which changes when a site is absent;
 - only if they are trained: a newly initialized network is never the best model.
 
+With differential privacy, the model with the best value may only have had the luckiest noise. The best model is then
+the newest one that is not worse than that value by more than both margins.
+
 If the study shares site metrics, the sites' vote decides instead (``appliance.rounds.site_metrics``).
 
 An operator who rolls back to a model has information that the metrics lack. From then on, only that model and the ones
@@ -18,9 +21,10 @@ from collections import Counter, deque
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field, replace
 
-from msgspec import UNSET, Struct, structs
+from msgspec import UNSET, Struct, UnsetType, structs
 
 from appliance.common.ids import Digest, NodeName, Version
+from appliance.common.metric_noise import Interval, MetricNoise
 from appliance.common.metrics import LOSS, MetricSpec, margin_of_error
 from appliance.common.model_metadata import Metrics
 
@@ -48,6 +52,9 @@ class EvaluatedModel(Struct, frozen=True):
     absent: frozenset[NodeName] | None = None
     members: int = 1
     is_better: bool | None = None
+
+    def interval(self, metric: MetricSpec, noise: MetricNoise) -> Interval:
+        return noise.interval(metric, self.metrics, self.members - len(self.absent or ()))
 
     def is_comparable_to(self, other: "EvaluatedModel") -> bool:
         """Return whether both models were evaluated on nearly the same validation set."""
@@ -83,6 +90,7 @@ class _SavedGroup(Struct, frozen=True, forbid_unknown_fields=True):
     by_loss: _SavedRanking
     beats_baseline: bool
     initial_metrics: Metrics | None
+    peaks: tuple[Interval | None, Interval | None] | UnsetType = UNSET
 
 
 class SavedTracker(Struct, frozen=True, forbid_unknown_fields=True):
@@ -106,14 +114,16 @@ class _Ranking:
     Attributes:
         since_best: the number of evaluations since the best one.
         varies: whether any two models had different values.
+        peak: with noisy metrics, the best value so far.
     """
 
     metric: MetricSpec
     best: EvaluatedModel | None = None
     since_best: int = 0
     varies: bool = False
+    peak: Interval | None = None
 
-    def record(self, evaluated: EvaluatedModel) -> None:
+    def record(self, evaluated: EvaluatedModel, noise: MetricNoise | None) -> None:
         value = self.metric.get_value(evaluated.metrics)
         if value is None and evaluated.is_better is None:
             return
@@ -122,6 +132,12 @@ class _Ranking:
             self.varies = self.varies or value != best
         self.since_best += 1
         is_better = evaluated.is_better
+        if noise is not None and value is not None:
+            interval = evaluated.interval(self.metric, noise)
+            if self.peak is None or self.metric.improvement(value, self.peak.value) > 0:
+                self.peak = interval
+            if is_better is None:
+                is_better = not interval.is_worse_than(self.peak, self.metric)
         if is_better is None:
             is_better = best is None or value is None or self.metric.improvement(value, best) > 0
         if is_better or self.best is None:
@@ -145,9 +161,9 @@ class _EvaluationGroup:
     beats_baseline: bool = False
     initial_metrics: Metrics | None = None
 
-    def record(self, evaluated: EvaluatedModel) -> None:
-        self.by_monitored.record(evaluated)
-        self.by_loss.record(evaluated)
+    def record(self, evaluated: EvaluatedModel, noise: MetricNoise | None) -> None:
+        self.by_monitored.record(evaluated, noise)
+        self.by_loss.record(evaluated, noise)
         self.beats_baseline = self.beats_baseline or beats_baseline(evaluated.metrics)
 
     @property
@@ -164,8 +180,8 @@ class _EvaluationGroup:
 class BestModelTracker:
     """Tracks a study's best model. Evaluations must be recorded in commit order."""
 
-    def __init__(self, monitored: MetricSpec) -> None:
-        self._monitored = monitored
+    def __init__(self, monitored: MetricSpec, noise: MetricNoise | None = None) -> None:
+        self._monitored, self._noise = monitored, noise
         self._reset()
 
     def _reset(self) -> None:
@@ -213,7 +229,12 @@ class BestModelTracker:
 
         groups = [
             _SavedGroup(
-                save(g.representative), ranking(g.by_monitored), ranking(g.by_loss), g.beats_baseline, g.initial_metrics
+                save(g.representative),
+                ranking(g.by_monitored),
+                ranking(g.by_loss),
+                g.beats_baseline,
+                g.initial_metrics,
+                UNSET if self._noise is None else (g.by_monitored.peak, g.by_loss.peak),
             )
             for g in self._groups
         ]
@@ -229,14 +250,14 @@ class BestModelTracker:
             absent = None if each.absent is None else frozenset(each.absent)
             return EvaluatedModel(each.version, *result, absent, each.members, each.is_better)
 
-        def ranking(metric: MetricSpec, each: _SavedRanking) -> _Ranking:
-            return _Ranking(metric, None if each[0] is None else load(each[0]), each[1], each[2])
+        def ranking(metric: MetricSpec, each: _SavedRanking, peak: Interval | None) -> _Ranking:
+            return _Ranking(metric, None if each[0] is None else load(each[0]), each[1], each[2], peak)
 
         self._groups = [
             _EvaluationGroup(
                 load(group.representative),
-                ranking(self._monitored, group.by_monitored),
-                ranking(LOSS, group.by_loss),
+                ranking(self._monitored, group.by_monitored, group.peaks[0] if group.peaks else None),
+                ranking(LOSS, group.by_loss, group.peaks[1] if group.peaks else None),
                 group.beats_baseline,
                 group.initial_metrics,
             )
@@ -292,7 +313,7 @@ class BestModelTracker:
             group.by_monitored.since_best += 1  # evaluating the same model again is not an improvement
             group.by_loss.since_best += 1
         elif is_trained:
-            group.record(evaluated)
+            group.record(evaluated, self._noise)
         else:
             group.initial_metrics = group.initial_metrics or evaluated.metrics
         self._evaluations.setdefault(evaluated.digest, (evaluated, is_trained))
@@ -346,7 +367,8 @@ class BestModelTracker:
             return ""
         metric = group.ranking.metric
         best_value, head_value = metric.get_value(best.metrics), metric.get_value(head.metrics)
-        if not is_much_worse(metric, head.metrics, best.metrics, group.initial_metrics, max_drop):
+        margin = 0.0 if self._noise is None else sum(each.interval(metric, self._noise).margin for each in (head, best))
+        if not is_much_worse(metric, head.metrics, best.metrics, group.initial_metrics, max_drop, margin=margin):
             return ""
         text = (
             f"{metric.name} went from {best_value:.4g} (version {best.version}) to {head_value:.4g} (version "
@@ -363,20 +385,25 @@ def beats_baseline(metrics: Metrics) -> bool:
     return usual is not None and metrics.accuracy > usual + margin_of_error(usual, metrics.samples)
 
 
-def is_much_worse(metric: MetricSpec, head: Metrics, best: Metrics, initial: Metrics | None, max_drop: float) -> bool:
+def is_much_worse(
+    metric: MetricSpec, head: Metrics, best: Metrics, initial: Metrics | None, max_drop: float, *, margin: float = 0.0
+) -> bool:
     """Return whether the drop from ``best`` to ``head`` justifies a rollback.
 
     A proportion, such as the accuracy, must drop by more than ``max_drop`` and the sampling error while the loss rises.
-    Any other metric must be no better than that of the untrained model, ``initial``.
+    Any other metric must be no better than that of the untrained model, ``initial``. The drop must also exceed
+    ``margin``, which allows for DP noise.
     """
     best_value, head_value = metric.get_value(best), metric.get_value(head)
     if best_value is None or head_value is None or max_drop >= 1:
+        return False
+    if metric.improvement(best_value, head_value) <= margin:
         return False
     if not metric.is_proportion:
         start = None if initial is None else metric.get_value(initial)
         return start is not None and metric.improvement(head_value, start) <= 0 < metric.improvement(best_value, start)
     noise = 2**0.5 * margin_of_error(best_value, _effective_sample_size(best))
-    return best_value - head_value > max_drop + noise and head.loss > best.loss
+    return best_value - head_value > max_drop + noise + margin and head.loss > best.loss
 
 
 def _effective_sample_size(metrics: Metrics) -> float:

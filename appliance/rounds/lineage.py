@@ -10,6 +10,7 @@ from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
 from appliance.common.ids import Digest, Version
+from appliance.common.metric_noise import MetricNoise
 from appliance.common.metrics import ACCURACY, MetricSpec
 from appliance.common.model_metadata import GlobalModel, Metrics
 from appliance.common.settings import Models
@@ -60,6 +61,7 @@ class Lineage:
         *,
         untrained_versions: int = 1,
         saved: SavedLineage | None = None,
+        noise: MetricNoise | None = None,
     ) -> None:
         """Restore a lineage from the ``entries`` of another one.
 
@@ -68,11 +70,12 @@ class Lineage:
             untrained_versions: the number of versions at the start of the study that are untrained, and so can't be
                 the best model.
             saved: the result of the other lineage's ``save``.
+            noise: the noise that model selection allows for.
         """
         entries = list(models)
         self._final_evaluation = entries.pop() if entries and entries[-1].is_tally else None
         self._models = entries
-        self._metric = metric
+        self._metric, self._noise = metric, noise
         self._untrained_versions = untrained_versions
         self._retained_cache: tuple[Models, frozenset[Digest]] | None = None
         self._thinned_at: Version | None = None
@@ -84,7 +87,7 @@ class Lineage:
             self._restore(saved)
 
     def _rebuild_tracker(self, entries: Sequence[GlobalModel]) -> None:
-        self.tracker = BestModelTracker(self._metric)
+        self.tracker = BestModelTracker(self._metric, self._noise)
         """Tracks the best model, and the number of evaluations since."""
         self._last_evaluated: tuple[Version, Metrics] | None = None
         self._untrained: set[Digest] = set()
@@ -175,8 +178,16 @@ class Lineage:
         """Return the metrics of a retained version, which the entry after it carried; None if it has none."""
         if (metrics := self._metrics_before_gaps.get(version)) is not None:
             return metrics
-        successor = self._final_evaluation if version == self.next_version - 1 else self.get(version + 1)
+        successor = self._get_successor(version)
         return None if successor is None else successor.judged
+
+    def evaluating_sites(self, model: GlobalModel) -> int:
+        """Return an upper bound on the number of sites that evaluated a model."""
+        successor = self._get_successor(model.version)
+        return model.members if successor is None else successor.updates or successor.members or model.members
+
+    def _get_successor(self, version: Version) -> GlobalModel | None:
+        return self._final_evaluation if version == self.next_version - 1 else self.get(version + 1)
 
     def retained_models(self, policy: Models) -> frozenset[Digest]:
         """Return the models to retain on disk: the best one, and those that the policy selects."""

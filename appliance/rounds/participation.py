@@ -13,6 +13,9 @@ from appliance.common.transcript import Question
 from appliance.protocol.messages import Participation, UpdateReady
 from appliance.rounds.round_plan import RoundPlan
 
+_BUDGET_TOLERANCE = 1.001
+"""An accountant's discretization can put a fully spent budget slightly above its limit."""
+
 
 @dataclass(slots=True)
 class RoundParticipation:
@@ -25,6 +28,7 @@ class RoundParticipation:
         absent: the nodes that can't take part, with their reasons.
         finished: the nodes that have reported a finished update. This does not link any update to its sender.
         epsilon: the largest spent privacy budget that any site has reported.
+        is_unaccounted: whether a site has trained without reporting an epsilon, or has exceeded the budget.
         reports: the reports of the finished sites, if the study shares site metrics.
         questions: in an analysis, what the update of each finished site answers.
     """
@@ -37,6 +41,7 @@ class RoundParticipation:
     absent: dict[NodeName, Absence] = field(default_factory=dict)
     finished: set[NodeName] = field(default_factory=set)
     epsilon: float = 0.0
+    is_unaccounted: bool = False
     reports: dict[NodeName, SiteReport] = field(default_factory=dict)
     questions: dict[NodeName, Question] = field(default_factory=dict)
 
@@ -70,6 +75,9 @@ class RoundParticipation:
                 # No correct site exceeds the budget, and a committed sum has the epsilon of its cohort.
                 if self.plan.masked_sum is None:
                     self.epsilon = max(self.epsilon, min(epsilon, self.plan.study.privacy.epsilon or 0.0))
+                if (budget := self.plan.study.privacy.epsilon) is not None:
+                    has_trained = self.plan.kind == "train" and self.plan.study.trains_at(member)
+                    self.is_unaccounted |= epsilon > budget * _BUDGET_TOLERANCE or (has_trained and not epsilon)
 
 
 STALL_TIMEOUT_S = 15.0

@@ -11,6 +11,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from appliance.common.ids import NodeName, Version
+from appliance.common.metric_noise import MetricNoise
 from appliance.common.metrics import ACCURACY, LOSS, MetricSpec
 from appliance.common.model_metadata import MAX_LOSS, Metrics, SiteReport
 from appliance.common.quorum import max_byzantine
@@ -46,11 +47,13 @@ class SiteHistory(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
         reports: the reports of recent rounds and of the best model, by the version that the round started from.
         reference: the metrics of the best model, at the sites that have evaluated it.
         untrained: each site's metrics of the untrained initial model.
+        peaks: with noisy metrics, each site's best ``reference`` so far.
     """
 
     reports: dict[Version, dict[NodeName, SiteReport]] = {}
     reference: dict[NodeName, Metrics] = {}
     untrained: dict[NodeName, Metrics] = {}
+    peaks: dict[NodeName, Metrics] = {}
 
     @property
     def recent(self) -> tuple[dict[NodeName, SiteReport], ...]:
@@ -71,17 +74,34 @@ class SiteHistory(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
         """Record an evaluation of a new best model, or another one of the same, as after a rollback."""
         return replace(self, reference=({} if is_new else self.reference) | _site_metrics(reports))
 
+    def with_peaks(self, monitored: MetricSpec) -> "SiteHistory":
+        """Record the references that are their site's best so far, so that a slow decline can't hide in the margins."""
+        peaks = dict(self.peaks)
+        for site, current in self.reference.items():
+            peak = peaks.get(site, current)
+            if _gain(_informative_metric(monitored, current, peak), current, peak) >= 0:
+                peaks[site] = current
+        return replace(self, peaks=peaks)
+
     def after_operator_rollback(self) -> "SiteHistory":
         """Forget the best model's metrics. The restored model is evaluated next, and provides new ones."""
-        return replace(self, reference={})
+        return replace(self, reference={}, peaks={})
 
     def vote(
-        self, reports: dict[NodeName, SiteReport], study: Study, members: int, *, is_constant: bool = False
+        self,
+        reports: dict[NodeName, SiteReport],
+        study: Study,
+        members: int,
+        *,
+        is_constant: bool = False,
+        noise: MetricNoise | None = None,
     ) -> Vote | None:
         """Return the vote on the model that the reports evaluate; None if too few sites have reported metrics.
 
         ``is_constant``: whether the monitored metric was the same for all trained models so far. The loss then decides
         even if every site is tied, as it does without a vote.
+
+        With ``noise``, a site prefers the newer model unless that is worse beyond the margins.
         """
         metrics = _site_metrics(reports)
         if len(metrics) < MIN_VOTING_SITES:
@@ -92,7 +112,11 @@ class SiteHistory(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
         for site, best in references.items():
             current = metrics[site]
             metric = _informative_metric(study.rounds.monitored_metric, current, best)
-            gain = metric.improvement(metric.get_value(current) or 0.0, metric.get_value(best) or 0.0)
+            gain, margin = _gain(metric, current, best), 0.0
+            if noise is not None:
+                interval, peak = noise.interval(metric, current), noise.interval(metric, self.peaks.get(site, best))
+                gain = -1.0 if interval.is_worse_than(peak, metric) else 1.0
+                margin = interval.margin + noise.interval(metric, best).margin
             defects, best_defects = (_defects(each, study.rounds.watch) for each in (current, best))
             if defects > best_defects:
                 gain = -1.0
@@ -102,7 +126,9 @@ class SiteHistory(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
             # Ties are common on a small validation set.
             better += gain > 0 or (gain == 0 and current.loss < best.loss)
             if site in self.reference:
-                worse += is_much_worse(metric, current, best, self.untrained.get(site), study.aggregation.most_drop)
+                worse += is_much_worse(
+                    metric, current, best, self.untrained.get(site), study.aggregation.most_drop, margin=margin
+                )
         # With at most f reports, a majority is still safer than pooled metrics, which one site could forge.
         needed = max(len(references) // 2, max_faulty if len(metrics) > max_faulty else 0) + 1
         return Vote(better >= needed and (improved > 0 or is_constant), worse >= needed, len(references), worse)
@@ -128,6 +154,10 @@ class SiteHistory(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
 
 def _site_metrics(reports: dict[NodeName, SiteReport]) -> dict[NodeName, Metrics]:
     return {site: report.metrics for site, report in reports.items() if report.metrics is not None}
+
+
+def _gain(metric: MetricSpec, current: Metrics, previous: Metrics) -> float:
+    return metric.improvement(metric.get_value(current) or 0.0, metric.get_value(previous) or 0.0)
 
 
 def _defects(metrics: Metrics, watch: str) -> tuple[bool, bool]:

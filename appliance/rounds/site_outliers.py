@@ -8,7 +8,10 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from statistics import median
 
+from msgspec.structs import replace
+
 from appliance.common.ids import NodeName
+from appliance.common.metric_noise import MetricNoise, metric_noise, with_margins
 from appliance.common.metrics import margin_of_error
 from appliance.common.model_metadata import Metrics, SiteReport
 from appliance.common.norm_limits import site_weights
@@ -49,7 +52,7 @@ def find_outliers(history: SiteHistory, study: Study) -> dict[NodeName, str]:
 
 def _round_outliers(reports: Mapping[NodeName, SiteReport], study: Study) -> Iterator[tuple[NodeName, str]]:
     metrics = {
-        site: report.metrics
+        site: with_margins(study, report.metrics)[0]
         for site, report in reports.items()
         if report.metrics is not None and report.metrics.samples >= MIN_SAMPLES
     }
@@ -59,18 +62,34 @@ def _round_outliers(reports: Mapping[NodeName, SiteReport], study: Study) -> Ite
     total = sum(weights.values())
     # Faulty sites that agree must not hide each other, as long as they are a minority.
     accomplices = min(study.aggregation.attackers, (len(metrics) - 1) // 2) - 1
-    for site, own in metrics.items():
-        others = [each for name, each in metrics.items() if name != site]
+
+    def find_reason(site: NodeName, own: Metrics, others: Sequence[Metrics]) -> str:
         weight = weights.get(site, 0)
         is_heavy = weight * (len(weights) - 1) > MAX_RELATIVE_WEIGHT * (total - weight)
-        reason = (
+        return (
             _inverted_auroc(own, others, accomplices)
             or _accuracy_gap(own, others, accomplices, is_heavy=is_heavy)
             or _loss_gap(own, others, accomplices)
             or _dominant_claim(own, others, weight / total)
         )
-        if reason:
+
+    noise = metric_noise(study)
+    for site, own in metrics.items():
+        others = [each for name, each in metrics.items() if name != site]
+        if noise is not None:
+            closest = _move_towards(own, others, noise)
+            if not find_reason(site, closest, [_move_towards(each, [closest], noise) for each in others]):
+                continue
+        if reason := find_reason(site, own, others):
             yield site, reason
+
+
+def _move_towards(metrics: Metrics, others: Sequence[Metrics], noise: MetricNoise) -> Metrics:
+    """Return the values within the margins that are closest to the median of ``others``."""
+    for name, margin in noise.margins(metrics).items():
+        value, target = getattr(metrics, name), median(getattr(each, name) for each in others)
+        metrics = replace(metrics, **{name: min(max(target, value - margin), value + margin)})
+    return metrics
 
 
 def _inverted_auroc(own: Metrics, others: Sequence[Metrics], accomplices: int) -> str:

@@ -10,7 +10,9 @@ from typing import Literal
 from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
-from appliance.common.ids import Digest, NodeName, Version
+from appliance.common.guarantee import Guarantee
+from appliance.common.ids import Digest, NodeName, StudyName, Version
+from appliance.common.metric_noise import MetricNoise, metric_noise
 from appliance.common.model_metadata import GlobalModel, RoundKind, WallTime
 from appliance.common.study import InitialModel, Study
 from appliance.common.transcript import Question
@@ -45,8 +47,22 @@ class AnalysisProgress(Struct, frozen=True, forbid_unknown_fields=True, omit_def
     has_failed: bool = False
 
 
+class Origin(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """Where a study's initial model came from; see ``appliance.rounds.provenance``.
+
+    Attributes:
+        guarantee: that of the initial model, over all earlier studies.
+        study, study_digest, version: the study that had the model, and its version there; None if there is none.
+    """
+
+    guarantee: Guarantee
+    study: StudyName | None = None
+    study_digest: Digest | None = None
+    version: Version | None = None
+
+
 class Progress(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """The part of a study's state that protocol 2 adds.
+    """The part of a study's state that protocols 2 and 3 add.
 
     Attributes:
         untrained: the number of versions that do not count towards ``rounds.last``: rollbacks, and repeats of the
@@ -55,6 +71,7 @@ class Progress(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tr
         sites: the sites' reports, if the study shares site metrics.
         predates_upgrade: whether the study committed a model under protocol 1.
         is_resumed: whether an operator resumed this trial study, and it has not committed a model since.
+        origin: recorded if the study starts under protocol 3, and has ``initial`` or a privacy budget.
     """
 
     untrained: int = 0
@@ -63,6 +80,7 @@ class Progress(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tr
     predates_upgrade: bool = False
     is_resumed: bool = False
     analysis: AnalysisProgress = AnalysisProgress()
+    origin: Origin | None = None
 
 
 @dataclass(slots=True)
@@ -98,8 +116,13 @@ class StudyState:
     def __post_init__(self, models: Iterable[GlobalModel], saved: SavedLineage | None) -> None:
         untrained_versions = 0 if self.study.initial else 1 + self.has_statistics_round
         metric = self.study.rounds.monitored_metric
-        self.lineage = Lineage(models, metric, untrained_versions=untrained_versions, saved=saved)
+        self.lineage = Lineage(models, metric, untrained_versions=untrained_versions, saved=saved, noise=self.noise)
         self.digest = self.study.digest
+
+    @property
+    def noise(self) -> MetricNoise | None:
+        """The noise that model selection allows for. A study that started before protocol 3 keeps its rules."""
+        return None if self.progress.origin is None else metric_noise(self.study)
 
     def thin(self) -> None:
         """Drop the versions beyond the retention limit. Changes no object that a copy of this state shares."""
@@ -269,6 +292,7 @@ class StudyState:
                 sites = sites.with_untrained(reports)
             elif not sites.reference or (best is not None and best.digest == plan.base):
                 sites = sites.with_best(reports, is_new=best != previous_best)
+                sites = sites if self.noise is None else sites.with_peaks(self.study.rounds.monitored_metric)
         self.progress = replace(progress, untrained=untrained, failures=failures, sites=sites, is_resumed=False)
         recent = self.lineage.models[-MAX_FAILED_ROUNDS:]
         keeps_failing = all(each.rolled_back_to is not None and each.request is None for each in recent)

@@ -36,14 +36,15 @@ from appliance.protocol.operator_requests import (
     UpdateMember,
     decode_site_request,
 )
-from appliance.protocol.versioning import EXACT_ROUNDS_VERSION, SIGNED_CHANGES_VERSION
+from appliance.protocol.versioning import EXACT_ROUNDS_VERSION, PROVENANCE_VERSION, SIGNED_CHANGES_VERSION
 from appliance.rounds import state_size
 from appliance.rounds.authorized_requests import AuthorizedRequests
 from appliance.rounds.lineage import RETAINED_ENTRIES
 from appliance.rounds.membership_requests import MembershipRequests
+from appliance.rounds.provenance import find_origins
 from appliance.rounds.round_plan import RoundPlan
 from appliance.rounds.study_snapshot import StudySnapshot
-from appliance.rounds.study_state import State, StudyState
+from appliance.rounds.study_state import Progress, State, StudyState
 
 MAX_RESULTS = 1000
 """The number of recent requests whose results are retained, for deduplication."""
@@ -336,6 +337,9 @@ class Studies:
             rejection = "the studies fill a snapshot; delete one that nobody needs: p2pfl-node study delete NAME"
         if not rejection:
             state = StudyState(study, change.first, entry.by, entry.at)
+            if self.protocol >= PROVENANCE_VERSION and (study.initial or study.privacy.epsilon):
+                origin = find_origins({**self.by_name, study.name: state})[study.name]
+                state = StudyState(study, change.first, entry.by, entry.at, progress=Progress(origin=origin))
             state.approvals[entry.by] = True  # starting a study implies approving it
             self.by_name[study.name] = state
         return rejection
@@ -484,7 +488,9 @@ class Studies:
         if masked_sum is not None and masked_sum.reports:
             reports = state.study.of_training_sites(masked_sum.reports)
             is_constant = state.lineage.tracker.is_constant
-            vote = state.progress.sites.vote(reports, state.study, masked_sum.voters, is_constant=is_constant)
+            vote = state.progress.sites.vote(
+                reports, state.study, masked_sum.voters, is_constant=is_constant, noise=state.noise
+            )
         return RoundPlan(
             state.study,
             state.initial,

@@ -4,12 +4,22 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from appliance.common.ids import NodeName
+from appliance.common.metric_noise import Margins, margin_columns
 from appliance.common.metrics import BUILTIN_METRICS, MetricSpec
 from appliance.common.model_metadata import Metrics
 from appliance.operator.views import LineageEntry
 
 KEY_COLUMNS = ("study", "version", "round", "site", "best", "rolled_back_to", "committed_at")
-_ROUND_VALUES = ("updates", "samples", "epsilon", "duration_s", "training_s", "transfer_s", "waiting_s")
+_ROUND_VALUES = (
+    "updates",
+    "samples",
+    "epsilon",
+    "epsilon_spent",
+    "duration_s",
+    "training_s",
+    "transfer_s",
+    "waiting_s",
+)
 _SITE_VALUES = ("samples", "share", "norm")
 _RATES = ("sensitivity", "specificity", "calibration_error")
 _RESERVED = {*KEY_COLUMNS, *_ROUND_VALUES, *_SITE_VALUES, "validation_samples"}
@@ -37,12 +47,14 @@ def study_results(lineage: Iterable[LineageEntry], *, by_site: bool) -> Iterator
         is_start = not has_begun and entry.metrics is not None and entry.rolled_back_to is None
         round_ = entry.study_round or (0 if is_start else None)
         has_begun = has_begun or round_ is not None
-        yield Result(entry, round_, None, _metric_values(entry.metrics) | _numbers(entry, _ROUND_VALUES))
+        yield Result(entry, round_, None, _metric_values(entry.metrics, entry.margins) | _numbers(entry, _ROUND_VALUES))
         for site, result in sorted(entry.sites.items()) if by_site else ():
-            yield Result(entry, round_, site, _metric_values(result.metrics) | _numbers(result, _SITE_VALUES))
+            yield Result(
+                entry, round_, site, _metric_values(result.metrics, result.margins) | _numbers(result, _SITE_VALUES)
+            )
 
 
-def _metric_values(metrics: Metrics | None) -> dict[str, float]:
+def _metric_values(metrics: Metrics | None, margins: Margins) -> dict[str, float]:
     if metrics is None:
         return {}
     built_in = {name: MetricSpec(name, better).get_value(metrics) for name, better in BUILTIN_METRICS.items()}
@@ -50,7 +62,7 @@ def _metric_values(metrics: Metrics | None) -> dict[str, float]:
     for name, value in metrics.own.items():
         is_taken = name in _RESERVED or values.get(name, value) != value
         values[f"own.{name}" if is_taken else name] = value
-    return values | {"validation_samples": metrics.samples}
+    return values | margin_columns(margins) | {"validation_samples": metrics.samples}
 
 
 def _numbers(source: object, names: Iterable[str]) -> dict[str, float]:

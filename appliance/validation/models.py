@@ -15,6 +15,7 @@ from appliance.common.quorum import blocking_set
 from appliance.protocol.operator_requests import AuthorizeRollback
 from appliance.protocol.versioning import SIGNED_CHANGES_VERSION, downgrade_to
 from appliance.rounds.best_model import EvaluatedModel
+from appliance.rounds.provenance import committed_epsilon, unaccounted_flag
 from appliance.rounds.rollback_reasons import OPERATOR_ROLLBACK_REASON
 from appliance.rounds.round_plan import RoundPlan
 from appliance.rounds.study_state import StudyState
@@ -95,7 +96,8 @@ def validate_model(entry: GlobalModel, context: Context) -> None:
         classes=plan.initial.classes,
         judged=plan.known_metrics,
         is_tally=is_final,
-        epsilon=0.0 if head is None else head.epsilon,
+        epsilon=committed_epsilon(plan),
+        is_unaccounted=unaccounted_flag(plan, is_reported=entry.is_unaccounted is True),
         study_digest=study.digest,
         times=entry.times if entry.updates else UNSET,
     )

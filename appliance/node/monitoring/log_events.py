@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 from appliance.common.absence_reasons import format_participation
 from appliance.common.ids import Monotonic, NodeName, StudyName, Term
+from appliance.common.metric_noise import with_margins
 from appliance.common.model_metadata import GlobalModel
 from appliance.node.monitoring.status import Component
 from appliance.operator.diagnostics import EXPIRY_KINDS
@@ -87,7 +88,8 @@ def log_committed_round(state: StudyState) -> None:
             f"waiting {head.waiting_s:.1f})"
         )
     if head.judged is not None:
-        parts.append(f"version {head.version - 1} has {head.judged}")
+        metrics, margins = with_margins(state.study, head.judged, head.updates)
+        parts.append(f"version {head.version - 1} has {metrics.format(margins)}")
     _, study_round = next(state.study_rounds())
     name = f"round {study_round}" if study_round else "statistics round" if head.version else "initial model"
     log.info("study %s, %s: %s", head.study, name, "; ".join(parts), extra=fields)

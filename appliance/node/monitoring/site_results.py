@@ -1,6 +1,7 @@
 """Builds the views of the results that sites share (``privacy.site_metrics``)."""
 
 from appliance.common.ids import NodeName, Version
+from appliance.common.metric_noise import with_margins
 from appliance.common.norm_limits import limited_sites, site_weights
 from appliance.operator.views import SiteResultView
 from appliance.rounds.study_state import StudyState
@@ -14,12 +15,13 @@ def site_results(state: StudyState, version: Version | None) -> dict[NodeName, S
     training, settings = state.study.of_training_sites(reports), state.study.aggregation
     weights, limited = site_weights(training, settings), limited_sites(training, settings)
     total = sum(weights.values())
-    return {
-        site: SiteResultView(each.samples, weights[site] / total, each.metrics, each.norms.parameters, site in limited)
-        if site in training
-        else SiteResultView(0, 0.0, each.metrics, 0.0, limited=False)
-        for site, each in sorted(reports.items())
-    }
+    views = {}
+    for site, each in sorted(reports.items()):
+        metrics, margins = (None, {}) if each.metrics is None else with_margins(state.study, each.metrics)
+        samples, norm = (each.samples, each.norms.parameters) if site in training else (0, 0.0)
+        share = weights[site] / total if site in training else 0.0
+        views[site] = SiteResultView(samples, share, metrics, norm, site in limited, margins)
+    return views
 
 
 def site_results_version(state: StudyState) -> Version | None:

@@ -1,6 +1,5 @@
 """Builds the status views for operators. Every wait is shown with its reason, its start and any deadline."""
 
-import math
 from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime
 from itertools import islice
@@ -15,6 +14,13 @@ from appliance.common.metrics import ACCURACY
 from appliance.common.model_metadata import GlobalModel, Metrics
 from appliance.node.core import NodeCore
 from appliance.node.monitoring.analysis_progress import analysis_view
+from appliance.node.monitoring.privacy_views import (
+    describe_privacy,
+    guarantee_view,
+    local_metrics,
+    pooled_metrics,
+    spent_epsilon,
+)
 from appliance.node.monitoring.site_results import site_results, site_results_version
 from appliance.node.monitoring.study_findings import study_findings
 from appliance.node.monitoring.study_progress import (
@@ -53,8 +59,9 @@ from appliance.rounds.actions import WaitReason
 from appliance.rounds.aggregator_state import AggregatorPhase
 from appliance.rounds.lineage import Lineage
 from appliance.rounds.participant_state import ParticipantPhase
+from appliance.rounds.provenance import find_origins
 from appliance.rounds.round_names import format_round
-from appliance.rounds.study_state import StudyState
+from appliance.rounds.study_state import Origin, StudyState
 from appliance.storage.evaluations import LocalEvaluation
 
 _RECENT_ROUNDS = 3
@@ -193,7 +200,7 @@ def build_status(
         participant="active",
         aggregator="active" if core.is_leading else "inactive",
         round=current_round(core),
-        model=None if head is None else _model_view(head, lineage, wall_now),
+        model=None if head is None or trained is None else _model_view(head, trained, wall_now),
         peers=peers.states(),
         period_left_s=core.period_left_s(now),
         ready=core.leader is not None and core.is_member,
@@ -212,9 +219,9 @@ def build_status(
         at=wall_now.timestamp(),
         leader_since_s=now - core.leader_since,
         disk=disk,
-        judged=_evaluation_view(lineage.last_evaluated),
-        best=_evaluation_view(lineage.best),
-        here=_local_evaluation_view(lineage, evaluation),
+        judged=_evaluation_view(trained, lineage.last_evaluated),
+        best=_evaluation_view(trained, lineage.best),
+        here=_local_evaluation_view(trained, evaluation),
         watch=lineage.tracker.metric.name,
         better=lineage.tracker.metric.better,
         sites=_site_views(core, peers, nodes),
@@ -256,6 +263,7 @@ def study_views(
     runnable = [each for each in core.studies.by_name.values() if each.state == "open" and not each.study.is_analysis]
     first = core.studies.latest_training if current and current.study.is_analysis else current
     order = training_order([each for each in runnable if not core.missing_approvals(each)], first)
+    origins = find_origins(core.studies.by_name)
     return [
         analysis_view(core, study_state, current, sites, wall_now, stall=stalls.get(name))
         if study_state.study.is_analysis
@@ -269,6 +277,7 @@ def study_views(
             stall=stalls.get(name),
             slow_round=slow_rounds.get(name),
             yields_to=analysis,
+            origin=origins[name],
         )
         for name, study_state in core.studies.by_name.items()
     ]
@@ -285,6 +294,7 @@ def _study_view(
     stall: StallView | None,
     slow_round: SlowRoundView | None,
     yields_to: StudyState | None,
+    origin: Origin,
 ) -> StudyView:
     """Build a study's view. ``round_sites``: the sites' states in the open round; None except for the current study."""
     members = sorted((core.node, *peers.states()))
@@ -308,10 +318,9 @@ def _study_view(
         state, text = "training", _describe_training(study_state)
     elif yields_to is not None and not ahead:
         text = f"is waiting while the analysis {yields_to.study.name} runs"
-    epsilon = None
-    if (budget := study_state.study.privacy.epsilon) is not None:
-        epsilon = 0.0 if lineage.last_entry is None else lineage.last_entry.epsilon
-        text += f"; privacy: epsilon {math.ceil(100 * epsilon) / 100:g} of {budget:g}"
+    if guarantee := guarantee_view(study_state, origin, lineage.last_entry):
+        text += f"; privacy: {describe_privacy(study_state, guarantee)}"
+    latest = _latest_evaluation(study_state)
     problems, notes = study_findings(study_state, len(voters))
     notes += filter(None, [core.retention_note(study_state)])
     results_version = site_results_version(study_state)
@@ -321,9 +330,10 @@ def _study_view(
         state=state,
         text=text,
         round=None if lineage.head is None else lineage.head.round,
-        model=None if lineage.head is None else _model_view(lineage.head, lineage, wall_now),
-        metrics=_latest_metrics(lineage),
-        best=_evaluation_view(lineage.best),
+        model=None if lineage.head is None else _model_view(lineage.head, study_state, wall_now),
+        metrics=None if latest is None else latest.metrics,
+        margins={} if latest is None else latest.margins,
+        best=_evaluation_view(study_state, lineage.best),
         sites=sites,
         watch=lineage.tracker.metric.name,
         better=lineage.tracker.metric.better,
@@ -333,7 +343,8 @@ def _study_view(
         age_s=max(0.0, wall_now.timestamp() - study_state.started_at),
         is_ending=bool(study_state.stop_reason),
         only_judges=study_state.study.is_evaluation_only,
-        epsilon=epsilon,
+        epsilon=spent_epsilon(study_state),
+        guarantee=guarantee,
         site_results=site_results(study_state, results_version),
         site_results_version=results_version,
         cohort=_required_cohort(core, study_state),
@@ -389,35 +400,38 @@ def _required_cohort(core: NodeCore, study_state: StudyState) -> list[NodeName] 
     return None if cohort is None else list(cohort)
 
 
-def _latest_metrics(lineage: Lineage) -> Metrics | None:
+def _latest_evaluation(state: StudyState) -> EvaluationView | None:
     """Return the most recent metrics. After a rollback they are the restored model's, not a discarded one's."""
-    head = lineage.last_entry
+    head = state.lineage.last_entry
     if head is not None and head.rolled_back_to is not None and head.digest != head.base:
-        return lineage.tracker.get_metrics(head.digest)
-    return None if lineage.last_evaluated is None else lineage.last_evaluated[1]
+        metrics = state.lineage.tracker.get_metrics(head.digest)
+        return _evaluation_view(state, None if metrics is None else (head, metrics))
+    return _evaluation_view(state, state.lineage.last_evaluated)
 
 
-def _model_view(head: GlobalModel, lineage: Lineage, wall_now: datetime) -> ModelView:
-    metrics = lineage.tracker.get_metrics(head.digest)
+def _model_view(head: GlobalModel, state: StudyState, wall_now: datetime) -> ModelView:
+    if (metrics := state.lineage.tracker.get_metrics(head.digest)) is not None:
+        metrics, _ = pooled_metrics(state, head, metrics)
     accuracy, loss = (None, None) if metrics is None else (ACCURACY.get_value(metrics), metrics.loss)
     age_s = max(0.0, wall_now.timestamp() - head.committed_at)
     return ModelView(head.version, head.digest, accuracy, loss, age_s, head.rolled_back_to, head.because)
 
 
-def _evaluation_view(evaluated: tuple[GlobalModel, Metrics] | None) -> EvaluationView | None:
-    return None if evaluated is None else EvaluationView(evaluated[0].version, evaluated[1])
+def _evaluation_view(state: StudyState | None, evaluated: tuple[GlobalModel, Metrics] | None) -> EvaluationView | None:
+    return None if evaluated is None else EvaluationView(evaluated[0].version, *pooled_metrics(state, *evaluated))
 
 
-def _local_evaluation_view(lineage: Lineage, evaluation: LocalEvaluation | None) -> LocalEvaluationView | None:
-    if evaluation is None:
+def _local_evaluation_view(state: StudyState | None, evaluation: LocalEvaluation | None) -> LocalEvaluationView | None:
+    if state is None or evaluation is None:
         return None
-    versions = {model.digest: model.version for model in lineage.models}
+    versions = {model.digest: model.version for model in state.lineage.models}
     if evaluation.gain is not None and evaluation.gain.model in versions:
         return LocalEvaluationView(versions[evaluation.gain.model], evaluation.gain.together, evaluation.gain)
     version = versions.get(evaluation.model)
     if version is None:
         return None  # the evaluation is from a deleted study of the same name
-    return LocalEvaluationView(version, evaluation.metrics)
+    metrics, margins = local_metrics(state, evaluation.metrics)
+    return LocalEvaluationView(version, metrics, margins=margins)
 
 
 def _site_views(core: NodeCore, peers: PeerLiveness, nodes: Mapping[NodeName, NodeView]) -> dict[NodeName, SiteView]:
@@ -477,14 +491,21 @@ def lineage_view(
     limit: int,
     evaluation: LocalEvaluation | None = None,
     study_state: StudyState | None = None,
+    *,
+    origin: Origin | None = None,
 ) -> list[LineageEntry]:
     """Return the latest ``limit`` models of a lineage in their operator API form; 0 returns all."""
     answers = {} if evaluation is None else evaluation.answers
     models = lineage.models[-limit:]
     is_analysis = study_state is not None and study_state.study.is_analysis
     study_rounds = {} if study_state is None or is_analysis else dict(islice(study_state.study_rounds(), len(models)))
-    return [
-        LineageEntry(
+
+    def entry(model: GlobalModel) -> LineageEntry:
+        metrics, answer = lineage.get_metrics(model.version), answers.get(model.digest)
+        metrics, margins = (None, {}) if metrics is None else pooled_metrics(study_state, model, metrics)
+        answer, answer_margins = (None, {}) if answer is None else local_metrics(study_state, answer)
+        guarantee = guarantee_view(study_state, origin, model) if study_state and origin else None
+        return LineageEntry(
             study=model.study,
             version=model.version,
             round=model.round,
@@ -495,7 +516,8 @@ def lineage_view(
             members=model.members,
             updates=model.updates,
             samples=model.samples,
-            metrics=lineage.get_metrics(model.version),
+            metrics=metrics,
+            margins=margins,
             absent={} if is_analysis else {member: ABSENCE_TEXTS[reason] for member, reason in model.absent.items()},
             committed_at=model.committed_at,
             duration_s=model.duration_s,
@@ -503,16 +525,19 @@ def lineage_view(
             because=model.because,
             task=model.task,
             here=model.digest in stored,
-            epsilon=model.epsilon or None,
-            answer=answers.get(model.digest),
+            epsilon=None if guarantee is None else guarantee.epsilon or None,
+            guarantee=guarantee,
+            epsilon_spent=model.epsilon or None,
+            answer=answer,
+            answer_margins=answer_margins,
             sites={} if study_state is None else site_results(study_state, model.version),
             training_s=model.times.training_s if model.times else None,
             transfer_s=model.times.transfer_s if model.times else None,
             waiting_s=model.waiting_s,
             study_round=study_rounds.get(model.version),
         )
-        for model in models
-    ]
+
+    return [entry(model) for model in models]
 
 
 def _certificate_view(wall_now: datetime, expires_at: datetime, ca_expires_at: datetime) -> CertificateView:

@@ -28,6 +28,8 @@ def study_findings(state: StudyState, members: int) -> tuple[list[ProblemView], 
         return [*_pause_problems(state)], []
     problems = [*_pause_problems(state), *_site_problems(state), *_metric_problems(state)]
     notes = [*_report_notes(state, members), *_setting_notes(state)]
+    if state.study.privacy.epsilon and state.noise is None and state.trained_rounds > 1:
+        notes.append(f"{state.study.name} started before protocol 3, so DP noise can decide which model is its best.")
     # A study may do without metrics on purpose, unless it relies on them to stop.
     harmless = [
         problem

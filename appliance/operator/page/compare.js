@@ -35,7 +35,7 @@ function plot(members, metric) {
     const best = findVersion(points, study.best?.version);
     const value = metricValue(best?.metrics, metric);
     const pairs = series(points, metric);
-    return { name: study.name, color, pairs, byRound: new Map(pairs), best: value === null ? null : [best.round, value] };
+    return { name: study.name, color, pairs, byRound: new Map(points.filter((point) => metricValue(point.metrics, metric) !== null).map((point) => [point.round, point])), best: value === null ? null : [best.round, value] };
   });
   const [first, last] = extent(lines.flatMap(({ pairs }) => [pairs[0][0], pairs.at(-1)[0]]));
   const x = roundScale(first, last, { parts: 8 });
@@ -48,7 +48,10 @@ function overlay(key, members, metric) {
   const dependencies = [metric, ...members.flatMap(({ study, points, color }) => [points, color, study.best?.version])];
   const { x, y, first, last, lines, marks, hasOutliers } = memo(`overlay ${key}`, dependencies, () => plot(members, metric));
   const round = store.cursor !== null && store.cursor >= first && store.cursor <= last ? store.cursor : null;
-  const valueOf = ({ pairs, byRound }) => formatMetric(metric, round === null ? pairs.at(-1)[1] : (byRound.get(round) ?? null), 1);
+  const valueOf = ({ pairs, byRound }) => {
+    const point = byRound.get(round ?? pairs.at(-1)[0]);
+    return formatMetric(metric, metricValue(point?.metrics, metric), 1, point?.margins);
+  };
   const moment = round === null ? "Latest values" : `Round ${count(round)}`;
   const text = `${moment}: ${lines.map((each) => `${each.name} ${valueOf(each)}`).join(", ")}`;
   const attributes = {
@@ -70,7 +73,7 @@ function resultTable(members, first) {
   const rows = members.map(({ study, color }, index) => {
     const result = results[index];
     const model = !result ? "none" : result.version === null ? "latest" : study.only_judges ? "evaluated" : `version ${result.version}, by ${metricLabel(watchedMetric(study))}`;
-    const values = metrics.map((metric) => formatMetric(metric, metricValue(result?.metrics, metric)));
+    const values = metrics.map((metric) => formatMetric(metric, metricValue(result?.metrics, metric), 0, result?.margins));
     const name = [h("span", { class: `swatch series ${color}` }), linkTo(study.name), study.epsilon !== null && h("small", {}, " with DP noise")];
     return { key: study.name, cells: [name, ...values, model, result ? count(result.metrics.samples) : "–", roundsText(study)] };
   });

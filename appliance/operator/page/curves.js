@@ -1,6 +1,6 @@
 // A study's learning curves by round. All charts of a page share one selected version.
 
-import { chart, dot, isOffScale, legend, line, pointing, rule, slider } from "./charts.js";
+import { chart, dot, isOffScale, legend, line, pointing, rule, shape, slider } from "./charts.js";
 import { h, memo } from "./elements.js";
 import { count, number, plural } from "./format.js";
 import { availableMetrics, formatMetric, isProportion, metricLabel, metricValue, watchedMetric } from "./metrics.js";
@@ -49,7 +49,7 @@ function origin(point) {
 function describe(study, point, metric) {
   const absent = Object.entries(point.absent ?? {}).map(([node, reason]) => `${node} (${reason})`);
   return [
-    point.metrics ? `${metricLabel(metric)}: ${formatMetric(metric, metricValue(point.metrics, metric), 1)}` : "not evaluated",
+    point.metrics ? `${metricLabel(metric)}: ${formatMetric(metric, metricValue(point.metrics, metric), 1, point.margins)}` : "not evaluated",
     origin(point),
     point.version === study.best?.version && "best model",
     point.because,
@@ -58,17 +58,30 @@ function describe(study, point, metric) {
   ].filter(Boolean);
 }
 
+/** The lower and the upper edge of the margins of DP noise, as series; none without noise. */
+function marginEdges(points, metric) {
+  const noisy = points.filter((point) => Object.hasOwn(point.margins ?? {}, metric));
+  const edge = (sign) =>
+    noisy.map(({ round, metrics, margins }) => {
+      const [lowest, highest] = [metrics[metric] < 0 ? -Infinity : 0, isProportion(metric) ? 1 : Infinity];
+      return [round, Math.min(Math.max(metrics[metric] + sign * margins[metric], lowest), highest)];
+    });
+  return noisy.length ? [edge(-1), edge(1)] : [];
+}
+
 function plot(study, points, metric, isMain) {
   const best = findVersion(points, study.best?.version);
   return memo(`plot ${study.name} ${isMain} ${metric}`, [points, best], () => {
     const pairs = series(points, metric);
     const bestValue = metricValue(best?.metrics, metric);
     const x = roundScale(points[0].round, points.at(-1).round, { parts: isMain ? 8 : 4 });
-    const y = metricScale(metric, [pairs], bestValue === null ? [] : [bestValue], isMain ? 5 : 3);
+    const edges = marginEdges(points, metric);
+    const y = metricScale(metric, [pairs, ...edges], bestValue === null ? [] : [bestValue], isMain ? 5 : 3);
     const rollbacks = new Map(points.filter((point) => point.rolled_back_to !== undefined).map(({ round }) => [Math.round(200 * x.at(round)), round]));
-    const marks = h("g", {}, [...rollbacks.values()].map((round) => rule(x, round, "rollback")), line(x, y, pairs), bestValue !== null && dot(x, y, [best.round, bestValue], "best", isMain ? 6 : 4.5));
+    const band = edges.length > 0 && shape("polygon", x, y, [...edges[0], ...edges[1].reverse()], "area");
+    const marks = h("g", {}, band, [...rollbacks.values()].map((round) => rule(x, round, "rollback")), line(x, y, pairs), bestValue !== null && dot(x, y, [best.round, bestValue], "best", isMain ? 6 : 4.5));
     const isSurpassed = pairs.some(([, value]) => (study.better === "higher" ? value > bestValue : value < bestValue));
-    return { x, y, marks, isSurpassed, hasBest: bestValue !== null, hasRollbacks: rollbacks.size > 0, offScale: pairs.filter(([, value]) => isOffScale(y, value)).length };
+    return { x, y, marks, isSurpassed, hasMargins: edges.length > 0, hasBest: bestValue !== null, hasRollbacks: rollbacks.size > 0, offScale: pairs.filter(([, value]) => isOffScale(y, value)).length };
   });
 }
 
@@ -85,7 +98,7 @@ export function mainCurve(study, points, metric) {
   const range = { label: `${metricLabel(metric)} by version`, min: points[0].version, max: points.at(-1).version, now: point.version, text: `Version ${point.version} · ${parts}` };
   const attributes = { id: "curve", ...pointing(drawn.x, (round) => selectRound(points, round)), ...slider(range, setCursor) };
   const isVoted = drawn.isSurpassed && metric === watchedMetric(study) && Object.keys(study.site_results).length > 1;
-  const best = isVoted ? "best model by the sites' vote, not by the pooled value" : "best model";
+  const best = drawn.hasMargins && drawn.isSurpassed ? "best model: the newest within the margins" : isVoted ? "best model by the sites' vote, not by the pooled value" : "best model";
   const hints = [metric === watchedMetric(study) && `${study.better} is better`, drawn.y.isLog && "log scale"].filter(Boolean);
   return h(
     "div",
@@ -94,7 +107,7 @@ export function mainCurve(study, points, metric) {
       "div",
       { class: "chart-title" },
       h("p", {}, h("b", {}, metricLabel(metric)), hints.length > 0 && ` ${hints.join(", ")}`),
-      legend([drawn.hasBest && ["best", best], drawn.hasRollbacks && ["rollback", "rollback"], drawn.offScale > 0 && ["beyond", `${plural(drawn.offScale, "value")} off the scale`]]),
+      legend([drawn.hasBest && ["best", best], drawn.hasMargins && ["whisker", "99 % margin of DP noise"], drawn.hasRollbacks && ["rollback", "rollback"], drawn.offScale > 0 && ["beyond", `${plural(drawn.offScale, "value")} off the scale`]]),
     ),
     chart({ ...drawn, xTitle: "Round", kind: "large", attributes }, drawn.marks, cursorMarks(drawn, point, metric)),
     h("p", { id: "reading", class: "note" }, h("b", {}, `Version ${point.version}`), ` · ${parts} · `, relativeTime(point.committed_at)),
@@ -109,7 +122,7 @@ export function smallCurve(study, points, metric) {
   return h(
     "div",
     { key: metric },
-    h("div", { class: "chart-title" }, h("p", {}, h("b", {}, metricLabel(metric)), drawn.y.isLog && " log scale", drawn.offScale > 0 && ` ${count(drawn.offScale)} off the scale`), h("p", {}, formatMetric(metric, metricValue(point.metrics, metric), 1))),
+    h("div", { class: "chart-title" }, h("p", {}, h("b", {}, metricLabel(metric)), drawn.y.isLog && " log scale", drawn.offScale > 0 && ` ${count(drawn.offScale)} off the scale`), h("p", {}, formatMetric(metric, metricValue(point.metrics, metric), 1, point.margins))),
     chart({ ...drawn, kind: "small", attributes }, drawn.marks, cursorMarks(drawn, point, metric)),
   );
 }
@@ -118,7 +131,7 @@ export function smallCurve(study, points, metric) {
 export const valueTable = (study, points, metrics) =>
   memo(`values ${study.name}`, [points, metrics, study.best?.version], () => {
     const rows = points.slice(-MAX_TABLE_ROWS).reverse().map((point) => {
-      const values = metrics.map((metric) => metricValue(point.metrics, metric)).map((value) => (value === null ? "–" : number(value, 6, true)));
+      const values = metrics.map((metric) => metricValue(point.metrics, metric)).map((value, index) => (value === null || point.margins ? formatMetric(metrics[index], value, 0, point.margins) : number(value, 6, true)));
       return { key: point.version, cells: [`${point.version}${point.version === study.best?.version ? " (best)" : ""}`, point.study_round ?? origin(point), ...values] };
     });
     return h(

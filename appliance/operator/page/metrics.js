@@ -22,8 +22,14 @@ export const metricLabel = (metric) => LABELS.get(metric) ?? metric;
 export const isProportion = (metric) => LABELS.has(metric) && metric !== "loss";
 export const watchedMetric = ({ watch }) => (NEVER_WATCHED.includes(watch) ? customName(watch) : watch);
 
-export function formatMetric(metric, value, extraDigits = 0) {
+/** `margins` are those of DP noise, by metric. They limit the digits. */
+export function formatMetric(metric, value, extraDigits = 0, margins = {}) {
   if (value === null) return "–";
+  if (Object.hasOwn(margins, metric)) {
+    const [scale, unit] = isProportion(metric) ? [100, " %"] : [1, ""];
+    const decimals = Math.min(Math.max(1 - Math.floor(Math.log10(scale * margins[metric])), 1), 6);
+    return `${(scale * value).toFixed(decimals)} ± ${(scale * margins[metric]).toFixed(decimals)}${unit}`;
+  }
   return isProportion(metric) ? percent(value, 1 + extraDigits) : number(value, 4 + extraDigits, true);
 }
 
@@ -46,7 +52,7 @@ export function availableMetrics(results, first) {
 
 /** The model that stands for a study: its best one, or else the latest evaluated one, whose `version` is null. */
 export function studyResult(study) {
-  const result = study.best ?? (study.metrics && { version: null, metrics: study.metrics });
+  const result = study.best ?? (study.metrics && { version: null, metrics: study.metrics, margins: study.margins });
   if (!result) return null;
   const names = availableMetrics([result.metrics], watchedMetric(study));
   return names.length ? { ...result, names, metric: names[0], value: metricValue(result.metrics, names[0]) } : null;

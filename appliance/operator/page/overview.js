@@ -52,7 +52,7 @@ function studyRow(study) {
       study.approvals && note(`${capitalize(study.approvals)}.`),
       study.command && note(nextStep(study)),
     ),
-    h("div", { class: "best" }, study.has_result && !study.has_failed && h("a", { href: studyLink(study.name), "aria-label": `Result of ${study.name}` }, "Result"), result && [h("p", {}, `${metricLabel(result.metric)} `, h("b", {}, formatMetric(result.metric, result.value))), result.version !== null && note(`best: version ${result.version}`)]),
+    h("div", { class: "best" }, study.has_result && !study.has_failed && h("a", { href: studyLink(study.name), "aria-label": `Result of ${study.name}` }, "Result"), result && [h("p", {}, `${metricLabel(result.metric)} `, h("b", {}, formatMetric(result.metric, result.value, 0, result.margins))), result.version !== null && note(`best: version ${result.version}`)]),
   );
 }
 

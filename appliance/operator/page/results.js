@@ -43,7 +43,7 @@ export function siteCard(study, details) {
       values: [site, ...values, result.metrics?.samples, result.samples, result.share, result.norm],
       cells: [
         [site, site === store.status.node && h("small", {}, " this site"), warning(site, result) && h("small", { class: "warning" }, warning(site, result))],
-        ...values.map((value, index) => [index === 0 && value !== null && isProportion(metrics[0]) && bar(value), formatMetric(metrics[index], value)]),
+        ...values.map((value, index) => [index === 0 && value !== null && isProportion(metrics[0]) && bar(value), formatMetric(metrics[index], value, 0, result.margins)]),
         result.metrics ? count(result.metrics.samples) : "–",
         ...(trains ? [count(result.samples), percent(result.share), result.norm ? number(result.norm, 2) : "–"] : ["–", "–", "–"]),
       ],

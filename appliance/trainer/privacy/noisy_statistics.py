@@ -12,19 +12,13 @@ from numpy.typing import NDArray
 
 from appliance.aggregation.column_statistics import MIN_ROWS, ColumnSums
 from appliance.aggregation.counts import Counts
+from appliance.common.metric_noise import ACCURACY_FRACTION, COLUMNS_FRACTION, LOSS_BOUND, MAX_RELATIVE_NOISE
 from appliance.trainer.evaluation import Evaluator, Scored
 from appliance.trainer.nested_tensors import Nested, select, tensors_in
-from appliance.trainer.privacy.accounting import COLUMNS_FRACTION, PrivacyPlan
+from appliance.trainer.privacy.accounting import PrivacyPlan
 from appliance.trainer.privacy.secure_random import SecureRandom
 from appliance.trainer.task import Task
 
-_MAX_LOSS = 5.0
-"""Clipping bound for a sample's absolute loss. For reference, guessing among ten classes gives a loss of 2.3."""
-_ACCURACY_FRACTION = 0.8
-"""Fraction of an evaluation's budget for the number of correct predictions, by which models are compared. The loss gets
-the remainder."""
-_MAX_RELATIVE_NOISE = 0.05
-"""Limit on sigma relative to the size of the validation set. Above it, the site reports no evaluation statistics."""
 _FIXED_POINT_SCALE = 1_000_000
 _TAIL_PROBABILITY = 0.05
 _QUANTILE_RANGE_STDS = 3.29
@@ -60,13 +54,13 @@ class PerSampleEvaluator(Evaluator):
                 losses.append(loss)
         if not losses:
             return Scored(self.empty)
-        mean = np.nan_to_num(losses, nan=_MAX_LOSS).clip(-_MAX_LOSS, _MAX_LOSS).mean()
+        mean = np.nan_to_num(losses, nan=LOSS_BOUND).clip(-LOSS_BOUND, LOSS_BOUND).mean()
         return Scored(Counts.of(len(losses), correct, float(mean)), bool(np.isfinite(losses).all()))
 
 
 def can_report_evaluation(plan: PrivacyPlan) -> bool:
     """Return whether the validation set is large enough for a noisy evaluation to be meaningful."""
-    return plan.sigma_for(_ACCURACY_FRACTION * plan.evaluation_fraction) <= _MAX_RELATIVE_NOISE * plan.cases
+    return plan.sigma_for(ACCURACY_FRACTION * plan.evaluation_fraction) <= MAX_RELATIVE_NOISE * plan.cases
 
 
 def privatize_counts(counts: Counts, plan: PrivacyPlan, rng: SecureRandom, *, has_accuracy: bool = True) -> Counts:
@@ -75,12 +69,13 @@ def privatize_counts(counts: Counts, plan: PrivacyPlan, rng: SecureRandom, *, ha
     If ``has_accuracy`` is false, as in regression, the correct count stays 0, so noise is not mistaken for accuracy.
     """
     fractions = (
-        (_ACCURACY_FRACTION, 1 - _ACCURACY_FRACTION) if has_accuracy else (1.0, 1.0)
+        (ACCURACY_FRACTION, 1 - ACCURACY_FRACTION) if has_accuracy else (1.0, 1.0)
     )  # without accuracy, only the loss is released
     correct, loss = rng.normal(2) * [plan.sigma_for(fraction * plan.evaluation_fraction) for fraction in fractions]
-    noisy_correct = min(max(counts.right + round(correct), 0), plan.cases) if has_accuracy else 0
-    max_total = round(_MAX_LOSS * _FIXED_POINT_SCALE * plan.cases)
-    total = min(max(counts.loss + round(loss * _MAX_LOSS * _FIXED_POINT_SCALE), -max_total), max_total)
+    # A count of 0 would mean that the task has no accuracy, and so a smaller margin for the loss.
+    noisy_correct = min(max(counts.right + round(correct), 1), plan.cases) if has_accuracy else 0
+    max_total = round(LOSS_BOUND * _FIXED_POINT_SCALE * plan.cases)
+    total = min(max(counts.loss + round(loss * LOSS_BOUND * _FIXED_POINT_SCALE), -max_total), max_total)
     return Counts.of(plan.cases, noisy_correct, total / _FIXED_POINT_SCALE / plan.cases)
 
 

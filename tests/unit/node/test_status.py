@@ -219,7 +219,7 @@ def test_study_view_reports_spent_privacy_budget() -> None:
     core.on_entries_committed([commit(model(0)), commit(model(1, epsilon=2.2941))], START)
     [study] = _status(core, _liveness("node1", "node2")).studies
     assert (study.text, study.epsilon) == ("is training: round 2 of 9; privacy: epsilon 2.3 of 8", 2.2941)
-    assert [entry.epsilon for entry in lineage_view(core.lineage, (), 0)] == [None, 2.2941]
+    assert [entry.epsilon_spent for entry in lineage_view(core.lineage, (), 0)] == [None, 2.2941]
 
 
 def test_study_view_names_sites_without_approval() -> None:

@@ -1,0 +1,46 @@
+"""The differential privacy guarantee of a model, over all the studies that trained it."""
+
+import math
+from typing import Literal
+
+from msgspec import Struct
+
+
+class Guarantee(Struct, frozen=True, forbid_unknown_fields=True):
+    """A model's differential privacy guarantee per row.
+
+    Attributes:
+        kind: ``private``: ``epsilon`` and ``delta`` hold; they are None otherwise. ``none``: it was trained without
+            differential privacy. ``unknown``: the cluster can't tell.
+        reason: why there is no epsilon. The text enters the replicated state.
+    """
+
+    kind: Literal["private", "none", "unknown"]
+    epsilon: float | None = None
+    delta: float | None = None
+    reason: str = ""
+
+    def compose(self, later: "Guarantee") -> "Guarantee":
+        """Return the guarantee after further training, by basic composition. Any row may have been used in both."""
+        if later.kind == "none":
+            return later
+        if self.epsilon is None or self.delta is None:
+            return self
+        if later.epsilon is None or later.delta is None:
+            return later
+        if self.delta + later.delta >= 1:
+            return Guarantee("none", reason="the deltas of its studies add up to 1 or more")
+        return Guarantee("private", self.epsilon + later.epsilon, self.delta + later.delta)
+
+    def __str__(self) -> str:
+        if self.epsilon is None:
+            return f"{'no guarantee' if self.kind == 'none' else 'guarantee unknown'}, because {self.reason}"
+        return f"epsilon {format_epsilon(self.epsilon)} at delta {self.delta:g}"
+
+
+UNTRAINED = Guarantee("private", 0.0, 0.0)
+
+
+def format_epsilon(epsilon: float) -> str:
+    """Format an epsilon, rounded up to two decimals."""
+    return f"{math.ceil(100 * epsilon) / 100:g}"
