@@ -6,6 +6,7 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName, compute_digest
 from appliance.common.sizes import format_size
 from appliance.common.study import (
+    STUDY_REF_PREFIX,
     InitialModel,
     Study,
     find_initial_model_error,
@@ -15,7 +16,6 @@ from appliance.common.study import (
 from appliance.config.config import Config
 from appliance.config.initial_schema import validate_initial_schema
 from appliance.config.start_rules import require_protocol, require_protocol_for_model, require_protocol_for_options
-from appliance.config.study_file import STUDY_REF_PREFIX
 from appliance.operator.client import NodeApi
 from appliance.operator.views import StudyDetails
 from appliance.protocol.versioning import PROTOCOL_VERSION, PULL_VERSION, required_features
