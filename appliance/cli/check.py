@@ -228,7 +228,9 @@ def _dry_run(
     ):
         try:
             _copy_privacy_ledger(config, study, Path(cache))
-            trainer = create_trainer(study, config.data, config.trainer, Path(cache), code_dir, node=config.node)
+            trainer = create_trainer(
+                study, config.data, config.trainer, Path(cache), code_dir, node=config.node, strict=True
+            )
             model = trainer.initial_model(initial)
             if start is not None:
                 is_known = initial is not None or study.initial is None  # otherwise a new model stands in for it

@@ -17,6 +17,7 @@ from appliance.config.initial_schema import model_schema
 from appliance.operator.model_versions import describe_version
 from appliance.operator.views import LineageEntry
 from appliance.storage.files import write_atomically
+from appliance.trainer.tabular.read_mode import read_mode
 
 METADATA_FILE = "p2pfl-node.json"
 """Name of the metadata file inside an exported .pt2 archive. Every export also writes the metadata to FILE.json."""
@@ -85,7 +86,9 @@ def _convert(
         metadata = _export_metadata(entry, config.cluster.name, form, **described, **extra)
         if settings.data not in config.data:
             raise OperatorError(f"this site has no dataset {settings.data}, which is needed to test the program")
-        task = task_loader.load(settings, config.data[settings.data], config.state / "data", config.studies.code)
+        task = task_loader.load(
+            settings, config.data[settings.data], config.state / "data", config.studies.code, read_mode(study_config)
+        )
         if difference := find_schema_difference(schema or Schema(), task.model_schema()):
             raise OperatorError(f"this site's task no longer matches the model: {difference}")
         layers = LocalLayerStore(trainer_dir(config), study_config) if own and task.local_layers else None
