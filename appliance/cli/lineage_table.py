@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from appliance.common.absence_reasons import format_names
 from appliance.common.ids import Version, short_digest
+from appliance.common.metric_noise import MARGIN_NOTE, Margins, format_interval
 from appliance.common.metrics import ACCURACY, LOSS, MetricSpec
 from appliance.common.model_metadata import Metrics
 from appliance.common.text_sanitizing import escape_unprintable
@@ -33,7 +34,7 @@ class _Column(NamedTuple):
 def format_lineage(lineage: Sequence[LineageEntry], watched: MetricSpec, best: Version | None) -> Iterator[str]:
     """Yield the table's lines. The first metric is the watched one, and the best version's value is marked."""
     first, *others = _metric_columns(lineage, watched, best)
-    local = _Column("local", [_format_value(watched, entry.answer) for entry in lineage])
+    local = _Column("local", [_format_value(watched, entry.answer, entry.answer_margins) for entry in lineage])
     time = _Column("time (UTC)", _format_times(lineage))
     digest = _Column("digest", [short_digest(entry.digest) for entry in lineage])
     columns = [
@@ -61,6 +62,8 @@ def format_lineage(lineage: Sequence[LineageEntry], watched: MetricSpec, best: V
         yield from (escape_unprintable(_NOTE_INDENT + note) for note in _notes(entry))
     if note := describe_gaps(lineage):
         yield from textwrap.wrap(note, 80)
+    if any(entry.margins for entry in lineage):
+        yield MARGIN_NOTE
     if omitted:
         yield f"A wider terminal also shows: {', '.join(column.heading for column in omitted)}."
 
@@ -102,16 +105,19 @@ def _metric_columns(lineage: Sequence[LineageEntry], watched: MetricSpec, best: 
     ]
     for name, metric in {metric.name: metric for metric in (watched, LOSS, *defined)}.items():
         cells = [
-            (BEST_MARK if entry.version == best and name == watched.name else "") + _format_value(metric, entry.metrics)
+            (BEST_MARK if entry.version == best and name == watched.name else "")
+            + _format_value(metric, entry.metrics, entry.margins)
             for entry in lineage
         ]
         yield _Column(escape_unprintable(metric_label(name)), cells)
 
 
-def _format_value(metric: MetricSpec, metrics: Metrics | None) -> str:
+def _format_value(metric: MetricSpec, metrics: Metrics | None, margins: Margins) -> str:
     value = None if metrics is None else metric.get_value(metrics)
     if value is None:
         return "-"
+    if margin := margins.get(metric.name):
+        return format_interval(value, margin)
     if value and not metric.is_proportion and not 1e-3 <= abs(value) < 1e9:
         return f"{value:.2e}"
     return f"{value:.4f}" if abs(value) < 100 else f"{value:.1f}"

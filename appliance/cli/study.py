@@ -34,7 +34,7 @@ from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName, short_digest
 from appliance.common.metrics import MetricSpec
-from appliance.common.settings import MIN_UPDATES, Data, TaskSettings
+from appliance.common.settings import MIN_UPDATES, Data
 from appliance.common.study import Study
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.config import Config, load
@@ -51,6 +51,7 @@ from appliance.operator.formatting import (
 from appliance.operator.views import StudyDetails, StudyView
 from appliance.protocol.operator_requests import SetStudyState
 from appliance.sdk import approval
+from appliance.trainer.tabular.read_mode import read_mode
 from appliance.trainer.task_code import find_mismatches
 
 name_argument = click.argument("name")
@@ -239,7 +240,7 @@ def _review_rows(details: StudyDetails, config: Config, studies: list[StudyDetai
         "data",
         f"{task.data}{'' if data_config is None else f', at this site: {data_config.path or data_config.source}'}",
     )
-    for index, line in enumerate(_column_report(task, data_config)):
+    for index, line in enumerate(_column_report(details.study, data_config)):
         yield "" if index else "columns", line
     yield "task", f"{task.name}, {'built in' if task.code is None else f'code {short_digest(task.code)}'}"
     yield from (_analysis_rows if details.study.is_analysis else _training_rows)(details, config.node, studies)
@@ -279,13 +280,13 @@ def _training_rows(details: StudyDetails, site: NodeName, studies: list[StudyDet
         yield "warning", repetition
 
 
-def _column_report(task: TaskSettings, data_config: Data | None) -> list[str]:
+def _column_report(settings: Study, data_config: Data | None) -> list[str]:
     """Report how this site's columns match the task's schema; empty if no trainer is installed to read the table."""
     try:
         schema_check = importlib.import_module("appliance.trainer.tabular.schema_check")
     except ModuleNotFoundError:
         return []
-    report: list[str] = schema_check.match_report(task, data_config)
+    report: list[str] = schema_check.match_report(settings.task, data_config, read_mode(settings, strict=True))
     return report
 
 

@@ -335,9 +335,8 @@ class ClusterFile:
 
     def agrees_with(self, changes: list[Segment]) -> bool:
         """Return whether a history has the same changes, as far as both go."""
-        pairs = zip(self.changes, changes, strict=False)
-        ours_and_theirs = ((a.disclosed[0][1], b.disclosed[0][1]) for a, b in pairs)
-        return all((a.since, a.key) == (b.since, b.key) for a, b in ours_and_theirs)
+        pairs = ((a.disclosed[0][1], b.disclosed[0][1]) for a, b in zip(self.changes, changes, strict=False))
+        return all((a.since, a.key) == (b.since, b.key) for a, b in pairs)
 
 
 # --- keys and voters --------------------------------------------------------------------------------------------------
@@ -656,15 +655,11 @@ class Step(NamedTuple):
 
 
 class EvidenceFile:
-    """One member's file.
-
-    Attributes:
-        histories: those that its steps need, by position and recovery. The founders of others need not be trusted.
-    """
+    """One member's file. ``histories`` has those that its steps need: the founders of others need not be trusted."""
 
     def __init__(self, path: Path, header: Json, keys: KeyRing) -> None:
         self._path, self._header, self._keys = path, header, keys
-        self.histories: dict[tuple[int, int], VoterHistory] = {}
+        self.histories: dict[tuple[int, int], VoterHistory] = {}  # by position and recovery
         for each in header["certificates"]:
             keys.add(b64decode(each))
 
@@ -862,7 +857,8 @@ class Audit:
             approved = self._unsigned_decisions | self.decisions | dict.fromkeys(self._approved_in_round, True)
             absent = model.get("absent", {})
             unapproved = [each for each in voters if each not in absent and not approved.get(each)]
-            same_membership = len(voters) == model["members"]  # otherwise the membership changed during the round
+            # A demoted member is absent, but no voter. Any other count means that the membership changed in the round.
+            same_membership = model["members"] in (len(voters), len({*voters, *absent}))
             require(
                 f"{name}: the approval of {', '.join(unapproved)} is missing", ok=not (unapproved and same_membership)
             )
@@ -892,6 +888,15 @@ class Audit:
             yield f"FAILED: {error}"
         elif not signed and self.study.get("task", {}).get("kind") == "analysis":
             yield f"UNFINISHED: no result after {sums}; it continues, was stopped, or has lost a site"
+
+    def privacy_lines(self, last: Json) -> Iterator[str]:
+        """Yield the reasons why the epsilon that the study has spent is not the guarantee of its models."""
+        if self.study["privacy"]["epsilon"] is None:
+            yield "privacy: this study does not use differential privacy, so an epsilon of 0 is no guarantee"
+        elif initial := self.study.get("initial"):
+            yield f"privacy: the epsilon omits the initial model ({initial}), whose guarantee is unknown from this file"
+        if last.get("is_unaccounted"):
+            yield "privacy: the guarantee is unknown, because a site reported no epsilon within the budget"
 
     def _verify_budget(self) -> None:
         """Verify that the reported epsilon fits the study's privacy budget, to expose models of a same-named study."""
@@ -1013,6 +1018,7 @@ def _report_lines(
         first, at = lineage.first["version"], datetime.fromtimestamp(last["committed_at"], UTC)
         span = f"versions {first} to {last['version']}"
         yield f"{label}{span}, the last committed {at:%Y-%m-%d %H:%M} UTC; epsilon spent: {last.get('epsilon', 0):g}"
+        yield from audit.privacy_lines(last)
         if first:
             yield f"MISSING: versions before {first}; release 0.2 kept only the latest ones, or they are withheld"
     yield from audit.analysis_lines({header["result"] for header in headers if "result" in header}, label)

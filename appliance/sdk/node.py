@@ -20,6 +20,8 @@ import msgspec
 from msgspec import UNSET
 
 from appliance.common.errors import NodeGoneError, OperatorError
+from appliance.common.guarantee import Guarantee
+from appliance.common.metric_noise import margin_columns
 from appliance.common.metrics import BUILTIN_METRICS, MetricSpec
 from appliance.common.model_metadata import Metrics
 from appliance.common.text_sanitizing import escape_unprintable
@@ -39,12 +41,14 @@ Row = dict[str, Any]
 def model_row(entry: LineageEntry) -> Row:
     """Convert a lineage entry to a row."""
     fields = msgspec.structs.asdict(entry)
-    del fields["metrics"], fields["sites"]
+    del fields["metrics"], fields["sites"], fields["guarantee"], fields["margins"], fields["answer_margins"]
     return {
         "study": fields.pop("study"),
         "version": fields.pop("version"),
         **_metric_columns(entry.metrics),
+        **margin_columns(entry.margins),
         **fields,
+        **_guarantee_columns(entry.guarantee),
         "absent": "; ".join(f"{node}: {reason}" for node, reason in entry.absent.items()),
         "committed_at": datetime.fromtimestamp(entry.committed_at, UTC),
     }
@@ -58,6 +62,7 @@ def site_rows(entry: LineageEntry) -> list[Row]:
             "version": entry.version,
             "site": site,
             **_metric_columns(result.metrics),
+            **margin_columns(result.margins),
             "samples": result.samples,
             "share": result.share,
             "norm": result.norm,
@@ -76,7 +81,9 @@ def study_row(found: StudyDetails) -> Row:
         "newest": None if view.model is None else view.model.version,
         "best": None if best is None else best.version,
         **_metric_columns(None if best is None else best.metrics),
+        **margin_columns({} if best is None else best.margins),
         "epsilon": view.epsilon,
+        **_guarantee_columns(view.guarantee),
         "text": "; ".join(filter(None, (view.text, view.approvals))),
         "description": found.study.description,
         "started_by": found.by,
@@ -92,6 +99,12 @@ def study_row(found: StudyDetails) -> Row:
         "has_result": view.has_result,
         "has_failed": view.has_failed,
     }
+
+
+def _guarantee_columns(guarantee: Guarantee | None) -> Row:
+    if guarantee is None:
+        return dict.fromkeys(("guarantee", "model_epsilon", "model_delta"))
+    return {"guarantee": guarantee.kind, "model_epsilon": guarantee.epsilon, "model_delta": guarantee.delta}
 
 
 def _metric_columns(metrics: Metrics | None) -> Row:

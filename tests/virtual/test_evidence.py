@@ -128,7 +128,7 @@ async def test_checker_detects_tampered_evidence(tmp_path: Path) -> None:
 
     file, authority = tmp_path / "evidence.json", tmp_path / "c/node0/tls/ca.pem"
     file.write_bytes(content)
-    study, first, asked, *_, approved, versions, equivocators, model, unanchored = check.check(
+    study, first, asked, *_, approved, versions, _privacy, equivocators, model, unanchored = check.check(
         file, authority, [newest]
     )
     assert re.fullmatch(r"entry \d+: node3 asked to remove node3", asked)

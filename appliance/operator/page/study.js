@@ -3,7 +3,7 @@
 import { analysisCards, analysisSites } from "./analysis.js";
 import { findVersion, mainCurve, noCurveReason, plottedMetrics, smallCurve, valueTable } from "./curves.js";
 import { h } from "./elements.js";
-import { count, number, percent, plural } from "./format.js";
+import { capitalize, count, number, percent, plural } from "./format.js";
 import { formatMetric, metricLabel, metricValue, studyResult } from "./metrics.js";
 import { classCard, residualCard, rocCard, siteCard } from "./results.js";
 import { compareLink } from "./routes.js";
@@ -20,21 +20,30 @@ const DECISIONS = new Map([
 const SHORT_DIGEST_LENGTH = 40; // as SHORT_DIGEST_DIGITS in common/ids.py
 const MAX_HEADLINE_METRICS = 5;
 
-/** The metrics of the study's best model, and its privacy budget. */
+const formatEpsilon = (epsilon) => number(Math.ceil(100 * epsilon) / 100);
+
+function guaranteeFigure({ kind, epsilon, delta }, initial) {
+  if (kind !== "private") return ["Privacy guarantee", capitalize(kind), "for this model"];
+  return ["Model's epsilon", formatEpsilon(epsilon), `delta ${number(delta)}${initial ? ", with earlier studies" : ""}`];
+}
+
+/** The metrics of the study's best model, its privacy guarantee, and the study's own budget. */
 export function resultFigures(study, points, details, limit) {
   const result = studyResult(study);
   const budget = details?.study.privacy.epsilon;
-  const epsilon = study.epsilon !== null && ["Epsilon spent", number(Math.ceil(100 * study.epsilon) / 100), budget && `of ${number(budget)}`];
-  if (!result) return epsilon && h("div", { id: "result" }, figures([epsilon]));
+  const epsilon = study.epsilon !== null && ["Epsilon spent", formatEpsilon(study.epsilon), budget && `of ${number(budget)}, by this study alone`];
+  const guarantee = study.guarantee && guaranteeFigure(study.guarantee, details?.study.initial);
+  if (!result) return (guarantee || epsilon) && h("div", { id: "result" }, figures([guarantee, epsilon]));
   const round = findVersion(points, result.version)?.study_round;
   const model = study.only_judges ? "Evaluated model" : result.version === null ? "Latest evaluated model" : `Best model: version ${result.version}${round ? `, round ${count(round)}` : ""}`;
   const baseline = (metric) => metric === "accuracy" && result.metrics.usual !== undefined && `majority class: ${percent(result.metrics.usual)}`;
   return h(
     "div",
     { id: "result" },
-    note(h("b", {}, model), `, on ${plural(result.metrics.samples, "validation row")}${study.epsilon === null ? "" : ", with DP noise"}`),
+    note(h("b", {}, model), `, on ${plural(result.metrics.samples, "validation row")}${study.epsilon === null ? "" : ", with DP noise and its 99 % margin"}`),
     figures([
-      ...result.names.slice(0, limit).map((metric) => [metricLabel(metric), formatMetric(metric, metricValue(result.metrics, metric)), baseline(metric)]),
+      ...result.names.slice(0, limit).map((metric) => [metricLabel(metric), formatMetric(metric, metricValue(result.metrics, metric), 0, result.margins), baseline(metric)]),
+      guarantee,
       epsilon,
     ]),
   );
