@@ -17,10 +17,12 @@ from appliance.common.ids import NodeName
 from appliance.common.model_metadata import Encoding
 from appliance.common.settings import Aggregation, Consensus, Delivery, Privacy, Rounds
 from appliance.common.study import Study
+from tests.virtual.analyses import add_tables, analysis
 from tests.virtual.cluster import EVERY_OTHER_MINUTE, Cluster
-from tests.virtual.faults import FAULTS, REPAIRS, clear_all_faults
+from tests.virtual.faults import FAULTS, NOTHING, REPAIRS, clear_all_faults
 from tests.virtual.histories import HistoryResult, main, play
 from tests.virtual.operators import require_approval
+from tests.virtual.restores import can_restore, is_restoring, restore
 from tests.virtual.study_actions import STUDY_ACTIONS, draw_studies, finish_all_studies, with_validation_site
 
 MODULE = "tests.virtual.chaos"
@@ -92,6 +94,10 @@ class History:
         faults = random.sample(sorted(FAULTS.keys() - REPAIRS), random.randint(2, 5))
         kinds, rate = [*faults, *faults, *sorted(REPAIRS), *STUDY_ACTIONS, *STUDY_ACTIONS], random.choice((1.0, 3.0))
         events = [Event(random.expovariate(rate), random.choice(kinds), random.getrandbits(30)) for _ in range(25)]
+        for action in ("back up", "restore", "restore"):
+            events.insert(
+                random.randrange(len(events)), Event(random.expovariate(rate), action, random.getrandbits(30))
+            )
         history = cls(
             seed,
             settings,
@@ -102,7 +108,8 @@ class History:
             events=tuple(events),
         )
         second, third = history.studies
-        return dataclasses.replace(history, studies=(second, with_validation_site(third, f"node{seed % nodes}")))
+        studies = second, with_validation_site(third, f"node{seed % nodes}"), analysis(rounds=Rounds(deadline_s=8.0))
+        return dataclasses.replace(history, studies=studies)
 
     def __str__(self) -> str:
         settings = [f"{key} = {value}" for key, value in self.settings.items() if not callable(value)]
@@ -115,21 +122,39 @@ def _uneven_training_s(random: Random, _: str) -> float:
     return random.uniform(0.2, 2.0) * (8.0 if random.random() < 1 / 8 else 1.0)
 
 
-async def _run_history(history: History, cluster: Cluster) -> None:
+async def _run_history(history: History, cluster: Cluster) -> str:
     if history.has_hours:
         cluster.configure_trainer("node1", hours=EVERY_OTHER_MINUTE)
         cluster.skew["node1"] = timedelta(seconds=50)
     require_approval(cluster, *history.asking)
     cluster.observer.failure_rate, cluster.planned_studies = history.failing, history.studies
+    add_tables(cluster)
     cluster.start()
     await cluster.until(lambda: cluster.leader)
+    backups, restored = {}, set()
+
+    async def back_up(*_: object) -> str:
+        backups.update({name: cluster.copy(name) for name in cluster.up})
+        return "the running nodes are backed up"
+
+    async def restore_one(_: Cluster, random: Random) -> str:
+        name = random.choice(sorted(backups))
+        if not can_restore(cluster, name):
+            return NOTHING
+        await restore(cluster, name, backups[name], learner_s=random.choice((0.0, 5.0, 12.0)))
+        restored.add(name)
+        return f"{name} is restored"
+
+    await back_up()
     for event in history.events:
         await cluster.run(event.after_s)
-        action = {**FAULTS, **STUDY_ACTIONS}[event.action]
+        action = {**FAULTS, **STUDY_ACTIONS, "back up": back_up, "restore": restore_one}[event.action]
         cluster.note(f"=== {await action(cluster, Random(event.seed))}")
     cluster.note("=== all faults cleared")
     await clear_all_faults(cluster)
+    await cluster.until(lambda: not any(is_restoring(cluster, name) for name in restored))
     await _recover(cluster, Random(history.seed))
+    return "passed with a restore" if restored else "passed"
 
 
 async def _recover(cluster: Cluster, random: Random) -> None:

@@ -11,7 +11,7 @@ from appliance.common.model_metadata import GlobalModel, MaskedSum, WallTime
 from appliance.node.node import RunningNode
 from appliance.protocol.operator_requests import CommittedChange
 from appliance.protocol.versioning import EXACT_ROUNDS_VERSION
-from appliance.raft.membership import decode_membership
+from appliance.raft.membership import Membership, decode_membership
 from appliance.raft.messages import Entry, Index
 from appliance.raft.ready import Role
 from appliance.rounds.actions import Action
@@ -38,6 +38,7 @@ class Invariants:
         effects: the outcome of each operator request.
         leaders: the leader of each term.
         disks_are_intact: False once a test has damaged files on purpose; see ``Cluster.allow_file_loss``.
+        lost_models: the models that each node had before a restore.
     """
 
     def __init__(self, cluster: "Cluster") -> None:
@@ -47,12 +48,12 @@ class Invariants:
         self.lineages: dict[StudyKey, list[GlobalModel]] = {}
         self.effects = RequestEffects()
         self.disks_are_intact = True
+        self.lost_models: set[tuple[NodeName, Digest]] = set()
         self._majorities: dict[StudyKey, int] = {}
         self._majority_at_sum: dict[bytes, int] = {}
         """By cohort id: members may join before a masked sum is unmasked, and its quorum is not checked again."""
         self._sum_members: dict[tuple[NodeName, WallTime, Digest], tuple[NodeName, ...]] = {}
-        self._voters: dict[Index, frozenset[NodeName]] = {}
-        """The voters of each committed membership entry."""
+        self._memberships: dict[Index, Membership] = {}
         self._isolated_since: dict[NodeName, float] = {}
         self._states: dict[Index, tuple[bytes, bytes]] = {}
         """By log index: the hashes of the committed entry and of the state of all studies after it."""
@@ -106,7 +107,7 @@ class Invariants:
             return actions
 
         def watched_entries(entries: Sequence[Entry], now: Monotonic) -> list[Action]:
-            self._voters |= {e.index: frozenset(decode_membership(e).voters) for e in entries if e.kind == "members"}
+            self._memberships |= {e.index: decode_membership(e) for e in entries if e.kind == "members"}
             actions = all_committed(entries, now)
             if entries[-1].kind == "members":  # a membership change clears removal requests
                 self._state_hashes.add(_hash(core.studies.encode()))
@@ -155,22 +156,32 @@ class Invariants:
         lineages = {(s.study.name, s.started_by, s.started_at): self._check_study(s) for s in studies.by_name.values()}
         self.lineages = lineages
 
+    def _sites_at(self, index: Index) -> set[NodeName]:
+        """Return the nodes that have become voters before an entry, and have not been removed since."""
+        sites: set[NodeName] = set()
+        for at, membership in sorted(self._memberships.items()):
+            if at < index:
+                sites = sites & membership.names | membership.voters.keys()
+        return sites
+
     def _check_sum(self, masked_sum: MaskedSum, studies: Studies, index: Index) -> None:
         """Check that all sums on a base model have the same sites: their difference would reveal one site's data.
 
         From protocol 2, a later sum lacks exactly the sites that the log shows to be removed, or to refuse the study.
         """
-        state = studies.by_name[masked_sum.study]
+        state, members = studies.by_name[masked_sum.study], self._sites_at(index)
         sites = self._sum_members.setdefault((state.started_by, state.started_at, masked_sum.base), masked_sum.members)
         if sites is not masked_sum.members and studies.protocol >= EXACT_ROUNDS_VERSION:
-            voters = self._voters.get(max((each for each in self._voters if each < index), default=-1), sites)
-            sites = tuple(site for site in sites if site in voters and state.approvals.get(site) is not False)
+            sites = tuple(site for site in sites if site in members and state.approvals.get(site) is not False)
         if state.study.is_analysis:
-            sites = self._sum_members.setdefault((state.started_by, state.started_at, ""), masked_sum.members)
-            assert sites == masked_sum.members, "an analysis has sums over different sites"
+            first = tuple(sorted(state.study.privacy.sites or members))
+            sites = self._sum_members.setdefault((state.started_by, state.started_at, ""), first)
+            assert sites == masked_sum.members, f"an analysis of {sites} has a sum over {masked_sum.members}"
         trainers = state.study.training_sites(masked_sum.members)
         assert len(trainers) >= state.study.privacy.min_updates, f"invariant 13: only {trainers} train in a sum"
         assert sites == masked_sum.members or state.study.privacy.trusted_sites, f"two sums on {masked_sum.base}"
+        unlisted = members - {*masked_sum.members, *masked_sum.absent}
+        assert not unlisted or studies.protocol < 3, f"{unlisted} are neither in a sum nor absent"
 
     def _check_study(self, state: StudyState) -> list[GlobalModel]:
         key = state.study.name, state.started_by, state.started_at
@@ -224,6 +235,7 @@ class Invariants:
             return
         model = self.lineages[key][-1]
         holders = [name for name in self._cluster.configs if self._cluster.has_model(name, model)]
+        holders += [name for name, digest in self.lost_models if digest == model.digest and name not in holders]
         # A node that joined later only gets the latest model with the next round.
         needed = min(self._majorities[key], self._cluster.majority)
         assert len(holders) >= needed, f"invariant 3: only {holders} hold version {model.version} of {key[0]}"

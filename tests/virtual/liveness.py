@@ -1,12 +1,14 @@
 """Liveness testing: every study ends, or every running member shows why it can't, with a remedy that works.
 
 In each history, sites leave permanently, are removed, refuse the study, roll it back, repeat a model, claim 1 to 10^6
-rows, or send garbage. ``python -m tests.virtual.liveness --histories N --seed S`` runs N histories from seed S.
+rows, or send garbage. One is restored from a backup, while a repeated round or an analysis may wait for it.
+``python -m tests.virtual.liveness --histories N --seed S`` runs N histories from seed S.
 """
 
 import contextlib
 import functools
 from dataclasses import dataclass
+from pathlib import Path
 from random import Random
 from typing import Any
 from unittest import mock
@@ -20,22 +22,49 @@ from appliance.common.quorum import max_byzantine, quorum
 from appliance.common.settings import Consensus, Delivery, Privacy, Rounds, Training
 from appliance.protocol.operator_requests import RollBack
 from tests.virtual import site_faults
+from tests.virtual.analyses import add_tables, analysis
 from tests.virtual.cluster import Cluster
 from tests.virtual.histories import HistoryResult, main, play
-from tests.virtual.operators import remove_member, set_approval, submit_request
-from tests.virtual.remedies import STUDY, finish_study, study_state, voters
+from tests.virtual.operators import remove_member, set_approval, start, submit_request
+from tests.virtual.remedies import STUDY, finish_analysis, finish_study, study_state, voters
+from tests.virtual.restores import can_restore, is_demoted, is_restoring, restore
 
 MODULE = "tests.virtual.liveness"
 DEADLINE_S = 4.0
 TICK_S = 0.5
 """The interval of the nodes' ticks and of the invariant checks. Most of a history's time is spent waiting."""
 MIN_VOTERS = 3
+ANALYSIS = analysis(rounds=Rounds(deadline_s=DEADLINE_S))
+
+
+def _is_spare(cluster: Cluster, site: NodeName) -> bool:
+    members = voters(cluster)
+    return len(members & cluster.up.keys() - {site}) >= quorum(len(members), max_byzantine(len(members)))
+
+
+async def _restore(cluster: Cluster, site: NodeName, random: Random, backup: Path) -> None:
+    """Restore a site after an outage in which the others go on. It may leave permanently before its promotion."""
+    if not _is_spare(cluster, site) or not can_restore(cluster, site):
+        return
+    cluster.kill(site)
+    other = await cluster.wait_for_leader()
+    with contextlib.suppress(OperatorError):
+        if random.random() < 0.5:
+            await _roll_back(cluster, other, random)
+    with contextlib.suppress(OperatorError):
+        if random.random() < 0.5:
+            await start(cluster, other, ANALYSIS)
+    await restore(cluster, site, backup, learner_s=random.uniform(2, 8))
+    await cluster.until(lambda: is_demoted(cluster, site) or not is_restoring(cluster, site))
+    if random.random() < 0.3:
+        cluster.kill(site)
+    else:
+        await cluster.until(lambda: not is_restoring(cluster, site))
 
 
 async def _leave(cluster: Cluster, site: NodeName, _: Random) -> None:
     """Kill a site permanently, unless consensus needs it."""
-    members = voters(cluster)
-    if len(members & cluster.up.keys() - {site}) >= quorum(len(members), max_byzantine(len(members))):
+    if _is_spare(cluster, site):
         cluster.kill(site)
 
 
@@ -130,6 +159,8 @@ class History:
         }
         rows = {f"node{number}": _draw_rows(random) for number in range(nodes) if random.random() < 0.4}
         actions = random.choices([*ACTIONS, "leaves", "rolls back", "sends garbage"], k=random.randint(2, 4))
+        # After a site has left, the others may be too few for a restore.
+        actions.insert(random.randint(0, [*actions, "leaves"].index("leaves")), "is restored")
         rounds = sorted(random.randint(0, last - 1) for _ in actions)
         events = (
             Event(round_, random.uniform(0, 1), action, random.getrandbits(30))
@@ -143,17 +174,23 @@ class History:
 
 
 async def _run_history(history: History, cluster: Cluster) -> str:
+    add_tables(cluster)
+    cluster.start()
     await cluster.until(lambda: len(cluster.up) == len(cluster.configs))
     for site, rows in history.rows.items():
         site_faults.claim_rows(cluster, site, rows)
     await cluster.wait_for_round(0)
+    backups = {name: cluster.copy(name) for name in cluster.configs}
     for event in history.events:
-        await _play_event(cluster, event)
+        await _play_event(cluster, event, backups)
     remedies = await finish_study(cluster)
-    return f"ended after: {', '.join(sorted(set(remedies)))}" if remedies else "ended without a remedy"
+    if any(ANALYSIS.name in node._core.studies.by_name for node in cluster.up.values()):
+        await finish_analysis(cluster, ANALYSIS.name)
+    outcome = f"ended after: {', '.join(sorted(set(remedies)))}" if remedies else "ended without a remedy"
+    return outcome if cluster.invariants.lost_models else f"{outcome} (no restore)"
 
 
-async def _play_event(cluster: Cluster, event: Event) -> None:
+async def _play_event(cluster: Cluster, event: Event, backups: dict[NodeName, Path]) -> None:
     """Wait for the event's round, or for one deadline if the study is blocked, and run the action."""
     end = cluster.loop.time() + DEADLINE_S
     await cluster.until(lambda: len(cluster.lineage) > event.round or cluster.loop.time() > end)
@@ -162,15 +199,16 @@ async def _play_event(cluster: Cluster, event: Event) -> None:
     random = Random(event.seed)
     site = random.choice(sorted(voters(cluster) & cluster.up.keys()))
     cluster.note(f"=== {site} {event.action}")
+    actions = {**ACTIONS, "is restored": functools.partial(_restore, backup=backups[site])}
     with contextlib.suppress(OperatorError):  # such as a rollback of a finished study
-        await ACTIONS[event.action](cluster, site, random)
+        await actions[event.action](cluster, site, random)
 
 
 def run_history(seed: int) -> HistoryResult:
     history = History.from_seed(seed)
     result = HistoryResult(MODULE, seed, str(history))
     with mock.patch.multiple("tests.virtual.cluster", TICK_S=TICK_S, CHECK_INTERVAL_S=TICK_S / 2):
-        return play(result, functools.partial(_run_history, history), **history.settings)
+        return play(result, functools.partial(_run_history, history), start=False, **history.settings)
 
 
 if __name__ == "__main__":

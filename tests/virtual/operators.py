@@ -59,7 +59,8 @@ async def remove_member(cluster: Cluster, name: NodeName, *requesters: NodeName)
     for other in (*requesters, *sorted(cluster.configs.keys() - {name, *requesters})):
         if other in cluster.up and cluster[other]._core.is_member:
             await submit_request(cluster, other, RemoveMember(name))
-        if not any(name in node.members().voters for node in cluster.up.values() if node._core.is_member):
+        views = [node.members() for node in cluster.up.values() if node._core.is_member]
+        if not any(name in view.voters or name in view.learners for view in views):
             return
     raise OperatorError(f"{name} is still a member")
 

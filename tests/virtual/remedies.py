@@ -34,6 +34,10 @@ def voters(cluster: Cluster) -> frozenset[NodeName]:
     return _leader_core(cluster).aggregator.membership.members
 
 
+def sites(cluster: Cluster) -> frozenset[NodeName]:
+    return voters(cluster).union(_leader_core(cluster).studies.member_requests.demoted)
+
+
 def _members(cluster: Cluster) -> list[NodeName]:
     return sorted(voters(cluster) & cluster.up.keys())
 
@@ -53,6 +57,20 @@ async def finish_study(cluster: Cluster) -> list[str]:
             remedies.append("stop")
         await cluster.run(STATUS_INTERVAL_S)
     return remedies
+
+
+async def finish_analysis(cluster: Cluster, name: str) -> None:
+    """Wait until each running member shows an analysis as ended, or shows the command that ends its wait."""
+
+    def is_explained(status: Status) -> bool:
+        view = next(study for study in status.studies if study.name == name)
+        problems = [each for each in status.problems if each.study == name]
+        return view.state == "finished" or any(each.command for each in (view, *problems))
+
+    end = cluster.loop.time() + EXPLAINED_WITHIN_S
+    while silent := [node for node in _members(cluster) if not is_explained(cluster[node].status())]:
+        assert cluster.loop.time() < end, f"{name} does not end, and {silent} show no remedy"
+        await cluster.run(STATUS_INTERVAL_S)
 
 
 async def _wait_for_end_or_problem(cluster: Cluster) -> ProblemView | None:
@@ -77,7 +95,7 @@ async def _wait_for_end_or_problem(cluster: Cluster) -> ProblemView | None:
 
 def _awaited_sites(cluster: Cluster) -> set[NodeName]:
     """Return the sites that have left, and whose return would let the study continue."""
-    state, members = study_state(cluster), voters(cluster)
+    state, members = study_state(cluster), sites(cluster)
     required = _leader_core(cluster).studies.build_plan(state).required_cohort(members)
     possible = state.approvers(members) if required is None else set(required)
     needed = state.study.updates_needed(len(members))
@@ -101,9 +119,9 @@ async def _follow_remedy(cluster: Cluster, problem: ProblemView, earlier: list[s
     at, state = cluster.random.choice(_members(cluster)), study_state(cluster)
     if problem.kind == "study-stalled":  # the awaited sites are gone or faulty, so the operators remove them
         # Sealed updates are anonymous. The leader's log refers to the sites' logs, which show whose was rejected.
-        sites = problem.waits_for or sorted({line.node for line in cluster.find_logs("rejected our update")})
-        assert sites, f"no cause is known: {problem}"
-        for site in sorted(voters(cluster).intersection(sites)):
+        awaited = problem.waits_for or sorted({line.node for line in cluster.find_logs("rejected our update")})
+        assert awaited, f"no cause is known: {problem}"
+        for site in sorted(sites(cluster).intersection(awaited)):
             await remove_member(cluster, site)
         return "remove"
     if "study approve" in problem.command:

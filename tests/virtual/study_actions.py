@@ -16,8 +16,8 @@ from tests.virtual.operators import set_approval, start, submit_in_background, s
 FINISH_TIMEOUT_S = 300.0
 """The virtual time in which all runnable studies must end. A failing study takes 15 s, again after each minute."""
 
-NAMES = "second", "third"
-"""The studies in addition to the cluster's initial study, ``toy``."""
+NAMES = "second", "third", "stats"
+"""The studies in addition to the cluster's initial study, ``toy``. The last is an analysis."""
 
 
 def draw_studies(random: Random, nodes: int) -> tuple[Study, ...]:
@@ -32,7 +32,7 @@ def draw_studies(random: Random, nodes: int) -> tuple[Study, ...]:
             initial=random.choice(initials),
             exchange=random.choice(("sealed", "sum")),
         )
-        for name in NAMES
+        for name in NAMES[:2]
     )
 
 
@@ -97,7 +97,8 @@ async def finish_all_studies(cluster: Cluster, random: Random) -> None:
             await submit_request(cluster, random.choice(sorted(cluster.up)), SetStudyState(name, "resume"))
         cluster.note(f"{name} is {state.state}, and approved by {sorted(_approvers(cluster, state))}")
     await cluster.until(lambda: _all_decided(cluster))  # including the sites that accept all studies
-    for name in [state.study.name for state in _runnable_studies(cluster) if state.study.rounds.last is None]:
+    runnable = [state.study for state in _runnable_studies(cluster)]
+    for name in [study.name for study in runnable if study.rounds.last is None and not study.is_analysis]:
         await _wait_for_progress(cluster, name)
         await submit_request(cluster, random.choice(sorted(cluster.up)), SetStudyState(name, "stop"))
     await cluster.until(lambda: not _runnable_studies(cluster), FINISH_TIMEOUT_S)
@@ -160,4 +161,4 @@ def _runnable_studies(cluster: Cluster) -> list[StudyState]:
 
 
 def _approvers(cluster: Cluster, state: StudyState) -> frozenset[NodeName]:
-    return state.approvers(state.study.training_sites(cluster.configs))
+    return state.approvers(state.fixed_sites or state.study.training_sites(cluster.configs))

@@ -3,7 +3,6 @@
 import contextlib
 import contextvars
 import math
-from pathlib import Path
 
 import numpy as np
 import pytest
@@ -11,11 +10,10 @@ from msgspec.structs import replace
 
 from appliance.analysis.result import decode_tables
 from appliance.common.errors import OperatorError
-from appliance.common.settings import Data, Privacy, Rounds, TaskSettings
-from appliance.common.study import Study
+from appliance.common.settings import Rounds
 from appliance.common.transcript import Transcript
 from appliance.protocol.operator_requests import RollBack, SetStudyState, StartStudy
-from appliance.trainer.task_code import code_digest
+from tests.virtual.analyses import add_tables, analysis, write_rows
 from tests.virtual.cluster import running
 from tests.virtual.loop import on_virtual_time
 from tests.virtual.operators import remove_member, require_approval, set_approval, start, submit_request
@@ -27,24 +25,10 @@ ROWS = {site: np.random.default_rng(n).normal(n - 2, 10.0**-n, 5 + 9 * n) for n,
 SLOW = Rounds(interval_s=5.0)
 
 
-def analysis(function="moments", *, rounds=Rounds(), options=None, **privacy):  # noqa: B008 - frozen
-    name = f"toy_analysis:{function}"
-    task = TaskSettings(name, "table", code_digest(name, Path(__file__).parent), options=options or {}, kind="analysis")
-    return Study("stats", task=task, rounds=rounds, privacy=Privacy("sum", **privacy))
-
-
-def write_rows(cluster, site, rows):
-    path = cluster.folder / f"{site}.csv"
-    path.write_text("id,x\n" + "".join(f"{number},{x!r}\n" for number, x in enumerate(rows.tolist())))
-    return path
-
-
 @contextlib.asynccontextmanager
 async def with_tables(folder, *, asks=(), rows=ROWS, rounds=SHORT, **settings):
     async with running(folder, nodes=4, start=False, rounds=rounds, **settings) as cluster:
-        for site in SITES:
-            table = Data("table", write_rows(cluster, site, rows[site]))
-            cluster.configure([site], data={**cluster.configs[site].data, "table": table})
+        add_tables(cluster, rows)
         require_approval(cluster, *asks)
         cluster.start()
         await cluster.wait_for_round(0)
