@@ -40,6 +40,8 @@ ABSENCE_TEXTS: dict[Absence, str] = {
 }
 STUDY_REFUSED_TEXT = "it has refused the study"
 """Shown instead of the text for "approval" once the site's operator has refused the study."""
+RESTORING_TEXT = "it is catching up after a restore"
+"""Shown instead of the text for "down" while a demoted member is reachable."""
 
 
 def format_participation(members: int, updates: int, absent: Mapping[NodeName, Absence]) -> str:

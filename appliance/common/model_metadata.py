@@ -261,7 +261,7 @@ class MaskedSum(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=T
         digest: the digest of the masked values.
         members: the sites whose updates are in the sum, sorted.
         holders: the nodes that hold shares of their self-mask seeds, sorted.
-        voters: the cluster size.
+        voters: the number of voters, on which the threshold for unmasking depends.
         absent: the members whose updates are not in the sum, with their reasons.
         duration_s: the time from the start of the round to this sum.
         epsilon: the privacy budget that the study has spent so far; 0 without differential privacy.
@@ -283,6 +283,11 @@ class MaskedSum(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=T
     epsilon: Epsilon = 0.0
     # With one more field, msgspec writes a longer map header, which would change the snapshots of protocol 1.
     reports: SiteReports | UnsetType = UNSET
+
+    @property
+    def site_count(self) -> int:
+        """The cluster size, including demoted members."""
+        return max(self.voters, len(self.members) + len(self.absent))
 
     @property
     def is_exact(self) -> bool:

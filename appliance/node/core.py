@@ -200,14 +200,27 @@ class NodeCore:
             is_member: False if this node has been removed or has not joined yet.
             max_faulty: the number of Byzantine nodes that the cluster tolerates.
         """
-        self._scheduler.members = voters
-        actions: list[Action] = list(self.aggregator.on_members_changed(voters, now, max_faulty))
+        actions = self._set_sites(voters, max_faulty, now)
         if is_member is not self.is_member:
             self.is_member, self.member_since = is_member, now
             self.is_joining = False
             # A removed node receives no more messages, so it must stop waiting on the leader's last announcement.
             actions += self.participant.on_leader_changed(now)
         return actions
+
+    def _set_sites(self, voters: frozenset[NodeName], max_faulty: int, now: Monotonic) -> list[Action]:
+        requests = self.studies.member_requests
+        # Consensus reports a demotion before its entry is applied. Until then, the studies hold only the request.
+        demoted = (*requests.demoted, *self.aggregator.membership.sites.intersection(requests.demotions))
+        self._scheduler.members = voters.union(demoted)
+        return list(self.aggregator.on_members_changed(voters, now, max_faulty, demoted))
+
+    def _refresh_sites(self, now: Monotonic) -> list[Action]:
+        """Follow the demoted members of the applied state."""
+        membership = self.aggregator.membership
+        if membership.sites == membership.members.union(self.studies.member_requests.demoted):
+            return []
+        return self._set_sites(membership.members, membership.byzantine, now)
 
     def snapshot(self) -> bytes:
         """Serialize the state that results from all committed entries."""
@@ -227,7 +240,7 @@ class NodeCore:
         actions = [action for model in same_round for action in self.participant.on_model_committed(model, now)]
         # Finish the latest round explicitly: if its study was deleted, no lineage has a model for it.
         actions += self.participant.on_round_finished(self.studies.next_round - 1, b"", now)
-        return [*actions, self._prune_models()]
+        return [*actions, *self._refresh_sites(now), self._prune_models()]
 
     def on_entries_committed(self, entries: Sequence[Entry], now: Monotonic) -> list[Action]:
         """Apply committed entries in log order."""
@@ -239,6 +252,7 @@ class NodeCore:
             elif entry.kind == "members":
                 membership = decode_membership(entry)
                 self.studies.on_members_changed(membership.entries, membership.learners)
+                actions += self._refresh_sites(now)
             elif entry.kind == "leads" and self.role is Role.LEADER and entry.term == self.term:
                 actions += self.aggregator.start(self.term, self._next_plan(now), now)
                 if self._resigning:
@@ -403,7 +417,7 @@ class NodeCore:
             return ""
         if cohort.is_exact and self.studies.protocol < EXACT_ROUNDS_VERSION:
             return ""
-        voters, max_faulty = frozenset(self._scheduler.members), self.aggregator.membership.byzantine
+        voters, max_faulty = self.aggregator.membership.members, self.aggregator.membership.byzantine
         local_view = LocalView(self.node, voters, self.studies, self.participant.pending_update, max_faulty)
         return next(cohort_errors(cohort, local_view), None)
 

@@ -184,7 +184,7 @@ class Dispatcher:
         self._services.credentials.set_membership(membership)
         self._services.mesh.set_members(members)
         self._services.verifier.set_members(members)
-        # Learners do not count in rounds: they may not even be running.
+        # Learners take no part in rounds: they may not even be running.
         voters = frozenset(membership.voters) & members.keys()
         was_member, is_member = self._core.is_member, is_cluster_member(self._core.node, members, membership)
         self._dispatch(

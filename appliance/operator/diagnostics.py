@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from appliance.common.absence_reasons import ABSENCE_TEXTS, Absence, format_any_of, format_names
+from appliance.common.absence_reasons import ABSENCE_TEXTS, RESTORING_TEXT, Absence, format_any_of, format_names
 from appliance.common.ids import Monotonic, NodeName, StudyName
 from appliance.operator.cluster_health import (
     ELECTION_GRACE_S,
@@ -288,7 +288,10 @@ def _site_problems(status: Status) -> Iterator[ProblemView]:
         absence = _ABSENCE_BY_TEXT.get(reason_text)
         remedy = UNKNOWN_ABSENCE_REMEDY if absence is None else ABSENCE_REMEDIES[absence]
         description, cause = f"{node} is missing: {reason_text}.", ""
-        if absence == "down":
+        if reason_text == RESTORING_TEXT:
+            advice = "It takes part again by itself. If this lasts, see its status, or remove it."
+            remedy = Remedy(advice, STATUS_COMMAND)
+        elif absence == "down":
             description, route = f"{node} is down.", status.network.ways.get(node, "")
             if node not in down_peers(status):
                 if status.leader in (None, status.node):

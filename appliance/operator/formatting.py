@@ -121,7 +121,7 @@ def explain_idle(status: Status) -> tuple[str, str] | None:
     ]
     if queue and all(study.lacks for study in queue):
         waiting_text = f"{format_names([study.name for study in queue])} {'is' if len(queue) == 1 else 'are'} waiting"
-        too_few_sites = all(study.needs > len(study.training_sites(status.voters)) for study in queue)
+        too_few_sites = all(study.needs > len(study.training_sites(status.site_names)) for study in queue)
         headline = "Not running yet." if all(study.is_analysis for study in queue) else "Not training yet."
         return headline, f"{waiting_text} for {'more sites' if too_few_sites else 'approvals'}."
     if queue or (not status.studies and status.is_beginning):
@@ -143,7 +143,7 @@ def approval_problems(status: Status) -> Iterator[ProblemView]:
             continue
         undecided = [node for node, site in study.sites.items() if site.reason == ABSENCE_TEXTS["approval"]]
         undecided = sorted(study.training_sites(undecided))
-        if study.needs > len(study.training_sites(status.voters)):  # members have been removed
+        if study.needs > len(study.training_sites(status.site_names)):  # members have been removed
             advice, command = (
                 "Add nodes to the cluster, or stop the study, and start one that needs fewer sites.",
                 "stop",

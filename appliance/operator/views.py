@@ -529,6 +529,7 @@ class Status(Struct, frozen=True):
         disk: the space on the state directory's file system; None if the operating system does not report it.
         cluster: the cluster name in this node's configuration.
         voters: the voting members. A learner becomes a voter once it has caught up.
+        demoted: the members that are learners because of a restore. Studies still count them as sites.
         liars: the number of Byzantine voters tolerated (f).
         protocol: the protocol version that the cluster has committed.
         engine: the consensus implementation in use (configuration key ``consensus.engine``).
@@ -605,6 +606,11 @@ class Status(Struct, frozen=True):
     member_requests: list[MemberRequestView] = []
     member_changes: list[MemberChangeView] = []
     trust_notice: str = ""
+    demoted: list[NodeName] = []
+
+    @property
+    def site_names(self) -> set[NodeName]:
+        return {*self.voters, *self.demoted}
 
 
 class EventView(Struct, frozen=True):

@@ -25,6 +25,9 @@ EXACT_ROUNDS_VERSION = 2
 PULL_VERSION = 2
 """The first protocol version in which model-sized data is pulled by its receiver, and the masked sum is sharded."""
 
+RESTORE_RULES_VERSION = 3
+"""The first protocol version whose log entries list a demoted member as absent, and that limits demotions."""
+
 SCHEMA_VERSION = 2
 """The first protocol version with schemas in models, multi-label tasks, and splits by group or time."""
 

@@ -115,7 +115,7 @@ class Aggregator:
         current = self._round_in(AggregatorPhase.COLLECTING)
         if current is None:
             return ()
-        return current.differing_sites(current.plan.required_cohort(self.membership.members) or ())
+        return current.differing_sites(current.plan.required_cohort(self.membership.sites) or ())
 
     @property
     def required_models(self) -> frozenset[Digest]:
@@ -131,7 +131,7 @@ class Aggregator:
         """Return the reason why the current study is stalled while another one might run; otherwise an empty string."""
         if current := self._round_in(AggregatorPhase.COLLECTING):
             if current.plan.study.is_analysis:
-                sites = current.plan.required_cohort(self.membership.members) or ()
+                sites = current.plan.required_cohort(self.membership.sites) or ()
                 absent = [f"{site} ({ABSENCE_TEXTS[why]})" for site, why in current.absent.items() if site in sites]
                 if absent:
                     return f"it needs {format_names(absent)}"
@@ -258,13 +258,13 @@ class Aggregator:
         return self._advance(now)
 
     def on_members_changed(
-        self, members: frozenset[NodeName], now: Monotonic, byzantine: int = 0
+        self, members: frozenset[NodeName], now: Monotonic, byzantine: int = 0, demoted: tuple[NodeName, ...] = ()
     ) -> list[actions.AggregatorAction]:
         """Handle a change of the voting members. Removed members are neither counted nor waited for.
 
         ``byzantine`` is the number of Byzantine members that consensus tolerates.
         """
-        self.membership.set_members(members, byzantine)
+        self.membership.set_members(members, byzantine, demoted)
         if self._current is not None:
             self._current.absent = {node: absence for node, absence in self._current.absent.items() if node in members}
             self._current.stored_by &= members
@@ -484,7 +484,11 @@ class Aggregator:
     def _new_round(self, plan: RoundPlan, now: Monotonic) -> RoundState:
         deadline = Monotonic(now + plan.study.rounds.deadline_s)
         return RoundState(
-            plan, now, deadline, missed_deadlines=self._pacer.missed_deadlines, members=len(self.membership.members)
+            plan,
+            now,
+            deadline,
+            missed_deadlines=self._pacer.missed_deadlines,
+            members=len(self.membership.recorded_sites(plan)),
         )
 
     def _maybe_roll_back(self, now: Monotonic) -> None:
@@ -501,7 +505,7 @@ class Aggregator:
         self, plan: RoundPlan, digest: Digest, now: Monotonic, rollback: RollbackTarget | None = None
     ) -> None:
         """Start committing an existing model in place of a round."""
-        members = len(self.membership.members)
+        members = len(self.membership.recorded_sites(plan))
         self._current = RoundState(plan, now, now, rollback=rollback, members=members, base_metrics=plan.known_metrics)
         self._actions.append(actions.RestoreModel(self._term, plan.round, digest))
         self._enter(AggregatorPhase.AGGREGATING, now)
@@ -532,7 +536,7 @@ class Aggregator:
             current.delivery_at = now
             self._rebroadcast_round(now)
         if result.outcome is CollectionOutcome.ENOUGH:
-            current.members = len(self.membership.members)
+            current.members = len(self.membership.recorded_sites(current.plan))
             current.missing = current.collector.missing_members(current)
             self._actions.append(actions.Aggregate(self._term, current.round))
             self._enter(AggregatorPhase.AGGREGATING, now)

@@ -120,7 +120,9 @@ class RoundState(RoundParticipation):
         head, masked_sum = self.plan.head, self.plan.masked_sum
         if head is None or self.base_metrics is None:
             return None
-        absent, members = (self.missing, self.members) if masked_sum is None else (masked_sum.absent, masked_sum.voters)
+        absent, members = (
+            (self.missing, self.members) if masked_sum is None else (masked_sum.absent, masked_sum.site_count)
+        )
         return EvaluatedModel(head.version, head.digest, self.base_metrics, frozenset(absent), members)
 
     @property
@@ -236,7 +238,7 @@ def _with_sum_metadata(model: GlobalModel, masked_sum: MaskedSum, samples: Sampl
     """Complete an entry with the data of the committed masked sum, which an earlier leader may have collected."""
     return msgspec.structs.replace(
         model,
-        members=masked_sum.voters,
+        members=masked_sum.site_count,
         updates=len(masked_sum.members),
         samples=samples,
         duration_s=masked_sum.duration_s + model.duration_s,

@@ -106,7 +106,7 @@ def _build_round_announcement(
     absent = membership.absent(round_, head.absent)
     quorum = membership.updates_needed
     if round_.plan.study.is_analysis:
-        sites = round_.plan.required_cohort(membership.members) or ()
+        sites = round_.plan.required_cohort(membership.sites) or ()
         absent, quorum = {site: reason for site, reason in absent.items() if site in sites}, len(sites)
     presumed_absent = (head.absent.keys() & absent.keys()) - round_.responded
     return RoundAnnouncement(

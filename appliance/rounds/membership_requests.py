@@ -3,17 +3,20 @@
 from collections.abc import Collection, Iterable, Mapping
 from typing import Literal
 
-from msgspec import Struct, structs
+from msgspec import UNSET, Struct, UnsetType, structs
 
 from appliance.common.ids import NodeName
 from appliance.common.members import Address, MemberRecord, member_fingerprint
 from appliance.common.model_metadata import WallTime
 from appliance.protocol.operator_requests import AcceptAnchors, AdmitMember, Demote, UpdateMember
+from appliance.protocol.versioning import RESTORE_RULES_VERSION
 
 MAX_ADMISSIONS = 8
 """The limit on one member's pending requests to admit a node or to replace an anchor."""
 MAX_UPDATES = 100
 """The limit on a member's changes to its own record, because every node keeps each of them for good."""
+MAX_DEMOTIONS = MAX_UPDATES // 2
+"""The limit on a member's restores, for the same reason. Each changes the voters twice."""
 MAX_EVENTS = 1000
 
 EventKind = Literal["added", "removed", "replaced", "updated", "demoted", "migrated", "recovered"]
@@ -41,7 +44,8 @@ class MembershipRequests(Struct, forbid_unknown_fields=True):
 
     Attributes:
         acceptances: the ``Membership.key`` to which each member agrees to migrate from the shared CA.
-        demoted: the learners that were voters before a restore. They keep their say in membership changes.
+        demoted: the learners that were voters before a restore. They remain sites, and their requests count.
+        demotion_counts: each member's demotions under protocol 3, since the others last admitted it.
         added_by: with a shared CA, the member that asked for each pending addition.
         requested_at: the leader's time of the latest membership request.
     """
@@ -55,6 +59,7 @@ class MembershipRequests(Struct, forbid_unknown_fields=True):
     requested_at: WallTime = 0.0
     events: tuple[MembershipEvent, ...] = ()
     demoted: tuple[NodeName, ...] = ()
+    demotion_counts: dict[NodeName, int] | UnsetType = UNSET
 
     def copy(self) -> "MembershipRequests":
         return structs.replace(
@@ -65,6 +70,9 @@ class MembershipRequests(Struct, forbid_unknown_fields=True):
             acceptances=dict(self.acceptances),
             added_by=dict(self.added_by),
         )
+
+    def may_demote(self, node: NodeName) -> bool:
+        return (self.demotion_counts or {}).get(node, 0) < MAX_DEMOTIONS
 
     def admission_requesters(self) -> dict[AdmitMember, list[NodeName]]:
         """Return each pending admission or replacement with the members that asked for exactly that record."""
@@ -94,7 +102,7 @@ class MembershipRequests(Struct, forbid_unknown_fields=True):
         self.events = (*self.events[1 - MAX_EVENTS :], event)
 
     def on_membership(
-        self, members: Mapping[NodeName, Address | MemberRecord], learners: Collection[NodeName]
+        self, members: Mapping[NodeName, Address | MemberRecord], learners: Collection[NodeName], protocol: int
     ) -> set[NodeName]:
         """Record the requests that a new membership fulfils, and drop those that it makes obsolete.
 
@@ -112,9 +120,11 @@ class MembershipRequests(Struct, forbid_unknown_fields=True):
                 admitted.add(request.node)
         for node in sorted(self.added_by.keys() & members.keys()):
             self.record("added", node, [self.added_by.pop(node)])
+        counts = dict(self.demotion_counts or {})
         for node in self.demotions:
             if node in learners:
                 self.record("demoted", node, [node])
+                counts[node] = counts.get(node, 0) + 1
         self.demoted = tuple(sorted(node for node in {*self.demoted, *self.demotions} if node in learners))
         valid = members.keys() - admitted
         if self.acceptances and any(isinstance(each, MemberRecord) and each.anchor for each in members.values()):
@@ -128,6 +138,8 @@ class MembershipRequests(Struct, forbid_unknown_fields=True):
         self.admissions = {by: tuple(filter(is_pending, each)) for by, each in self.admissions.items() if by in valid}
         self.updates = {by: record for by, record in self.updates.items() if by in valid}
         self.update_counts = {by: count for by, count in self.update_counts.items() if by in valid}
+        if protocol >= RESTORE_RULES_VERSION:
+            self.demotion_counts = {by: count for by, count in counts.items() if by in valid} or UNSET
         self.demotions = tuple(by for by in self.demotions if by in valid and by not in learners)
         self.acceptances = {by: key for by, key in self.acceptances.items() if by in valid}
         return valid

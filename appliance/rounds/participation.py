@@ -88,9 +88,11 @@ It is long enough for a failed training to be retried first.
 
 
 class RoundMembers:
-    """The voting members and their liveness, as seen by the leader.
+    """The sites and their liveness, as seen by the leader.
 
     Attributes:
+        members: the voters. Only they take part in a round, hold shares, and count as replicas.
+        sites: the voters, and the members that a restore has demoted. The latter count as down until their promotion.
         byzantine: the number of Byzantine members that consensus tolerates.
         shutdown_reasons: the reasons that offline members gave when they shut down.
         study: the study of the current or next round.
@@ -103,7 +105,7 @@ class RoundMembers:
 
     def __init__(self, node: NodeName, members: frozenset[NodeName]) -> None:
         self._node = node
-        self.members = members
+        self.members = self.sites = members
         self.byzantine = 0
         self.live_peers: frozenset[NodeName] = frozenset()
         self.shutdown_reasons: dict[NodeName, Absence] = {}
@@ -112,10 +114,13 @@ class RoundMembers:
         self.equivocators: set[NodeName] = set()
         self._unresponsive: dict[NodeName, RoundPlan] = {}
 
-    def set_members(self, members: frozenset[NodeName], byzantine: int) -> None:
-        """Replace the set of voting members."""
-        self.members, self.byzantine = members, byzantine
+    def set_members(self, members: frozenset[NodeName], byzantine: int, demoted: Collection[NodeName] = ()) -> None:
+        """Replace the voters and the demoted members."""
+        self.members, self.sites, self.byzantine = members, members.union(demoted), byzantine
         self.live_peers &= members
+
+    def recorded_sites(self, plan: RoundPlan) -> frozenset[NodeName]:
+        return plan.recorded_sites(self.sites, self.members)
 
     def set_live(self, live: frozenset[NodeName]) -> None:
         """Replace the set of live peers, and clear the shutdown reasons of those that have returned."""
@@ -147,7 +152,7 @@ class RoundMembers:
     @property
     def updates_needed(self) -> int:
         """The number of updates from training sites that a round needs."""
-        return self.quorum if self.study is None else self.study.updates_needed(self.count_training_sites(self.members))
+        return self.quorum if self.study is None else self.study.updates_needed(self.count_training_sites(self.sites))
 
     def count_training_sites(self, sites: Collection[NodeName]) -> int:
         """Count the sites whose updates count towards ``updates_needed``: all but the validation-only ones."""
@@ -186,7 +191,7 @@ class RoundMembers:
     def lacks_sites(self, round_: RoundParticipation) -> bool:
         """Return whether the round can't close even once all sites have finished, inside their training hours."""
         resting = {member for member, absence in round_.absent.items() if absence == "hours"}
-        possible, required = self.available(round_) | resting, round_.plan.required_cohort(self.members)
+        possible, required = self.available(round_) | resting, round_.plan.required_cohort(self.sites)
         if required is None:
             return self.count_training_sites(possible) < self.updates_needed
         return self.count_training_sites(required) < self.updates_needed or not possible.issuperset(required)
@@ -202,8 +207,8 @@ class RoundMembers:
         """
         plan = round_.plan
         if plan.study.is_analysis:
-            return frozenset(plan.required_cohort(self.members) or ())
-        return self.members - plan.refused if plan.study.is_evaluation_only else self.available(round_)
+            return frozenset(plan.required_cohort(self.sites) or ())
+        return self.sites - plan.refused if plan.study.is_evaluation_only else self.available(round_)
 
     def _possible_updates(self, round_: RoundParticipation, received: int) -> int:
         """Return the number of possible updates: one per live node that can train, including the leader."""
@@ -237,8 +242,7 @@ class RoundMembers:
     def offline_members(self) -> dict[NodeName, Absence]:
         """Return the offline members, with their reasons."""
         return {
-            member: self.shutdown_reasons.get(member, "down")
-            for member in self.members - self.live_peers - {self._node}
+            member: self.shutdown_reasons.get(member, "down") for member in self.sites - self.live_peers - {self._node}
         }
 
     def available(self, round_: RoundParticipation) -> frozenset[NodeName]:

@@ -9,7 +9,7 @@ from appliance.common.ids import Digest, NodeName, Round
 from appliance.common.model_metadata import GlobalModel, MaskedSum, Metrics, Norms, RoundKind, SiteReport
 from appliance.common.norm_limits import with_min_limits
 from appliance.common.study import InitialModel, Study
-from appliance.protocol.versioning import EXACT_ROUNDS_VERSION, PULL_VERSION
+from appliance.protocol.versioning import EXACT_ROUNDS_VERSION, PULL_VERSION, RESTORE_RULES_VERSION
 from appliance.rounds.round_names import format_round
 from appliance.rounds.site_metrics import Vote
 
@@ -88,18 +88,22 @@ class RoundPlan:
         """Whether the study may end without this round, its final evaluation, if sites are missing at the deadline."""
         return self.has_exact_rules and self.kind == "judge" and not self.study.is_evaluation_only
 
-    def required_cohort(self, voters: Collection[NodeName]) -> tuple[NodeName, ...] | None:
-        """Return the sites that this round must sum; None if any may be.
+    def recorded_sites(self, sites: Collection[NodeName], voters: Collection[NodeName]) -> frozenset[NodeName]:
+        """Return the sites that this round's log entries count and list. Release 0.3 accepts only voters there."""
+        return frozenset(sites if self.protocol >= RESTORE_RULES_VERSION else voters)
+
+    def required_cohort(self, sites: Collection[NodeName]) -> tuple[NodeName, ...] | None:
+        """Return the sites that this round must sum; None if any may be. ``sites`` includes demoted members.
 
         Two sums on one base model over different sites could reveal a site's update. A site is released only once the
         log shows that it was removed or has refused the study. Its silence is not enough: a leader can fake that.
         An analysis releases no site, because the difference between two of its totals would be that site's numbers.
         """
         if self.study.is_analysis:
-            return self.first_cohort or tuple(sorted(voters))
+            return self.first_cohort or tuple(sorted(sites))
         if self.first_cohort is None or not self.has_exact_rules:
             return self.first_cohort
-        return tuple(site for site in self.first_cohort if site in voters and site not in self.refused)
+        return tuple(site for site in self.first_cohort if site in sites and site not in self.refused)
 
     def with_min_limits(self, reports: Mapping[NodeName, SiteReport]) -> dict[NodeName, SiteReport]:
         """Fill in the norm limits that each training site retains from the recent rounds."""

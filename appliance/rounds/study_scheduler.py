@@ -39,7 +39,7 @@ class StudyScheduler:
     """Chooses the study to train. The choice is local to the leader and is not committed.
 
     Attributes:
-        members: the voting members.
+        members: the voters and the demoted members.
     """
 
     def __init__(self, members: Collection[NodeName]) -> None:

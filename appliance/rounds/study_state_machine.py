@@ -231,6 +231,11 @@ class Studies:
             del self._parts[next(iter(self._parts))]
         return None
 
+    def result_of(self, request: RequestId, by: NodeName) -> str | None:
+        """Return the result of a site's signed request; None if there is none. Another site may have used the id."""
+        signer, _ = self._sequence_numbers.get(request, (None, 0))
+        return self.results.get(request) if signer == by else None
+
     def next_sequence_number(self, node: NodeName) -> int:
         """Return the sequence number for a site's next request."""
         numbers = (number for site, number in self._sequence_numbers.values() if site == node)
@@ -300,7 +305,7 @@ class Studies:
             for node in sorted(self.removals.keys() - members.keys()):
                 if self.removals[node]:
                     self.member_requests.record("removed", node, self.removals[node])
-            valid = self.member_requests.on_membership(members, learners)
+            valid = self.member_requests.on_membership(members, learners, self.protocol)
             self.authorized.retain_signers(valid)
             self.removals = {node: [by for by in sites if by in valid] for node, sites in self.removals.items()}
         self.removals = {node: sites for node, sites in self.removals.items() if node in members}
@@ -489,7 +494,7 @@ class Studies:
             reports = state.study.of_training_sites(masked_sum.reports)
             is_constant = state.lineage.tracker.is_constant
             vote = state.progress.sites.vote(
-                reports, state.study, masked_sum.voters, is_constant=is_constant, noise=state.noise
+                reports, state.study, masked_sum.site_count, is_constant=is_constant, noise=state.noise
             )
         return RoundPlan(
             state.study,

@@ -17,7 +17,7 @@ from appliance.protocol.operator_requests import (
 )
 from appliance.protocol.versioning import SIGNED_CHANGES_VERSION
 from appliance.raft.membership import Membership, check_size
-from appliance.rounds.membership_requests import MAX_ADMISSIONS, MAX_UPDATES, MembershipRequests
+from appliance.rounds.membership_requests import MAX_ADMISSIONS, MAX_DEMOTIONS, MAX_UPDATES, MembershipRequests
 from appliance.validation.context import Context
 from appliance.validation.verdicts import InvalidEntryError, require, wait_for
 
@@ -143,8 +143,22 @@ def validate_membership_request(by: NodeName, change: Change, context: Context) 
             _validate_new_record(by, record, context)
         case Demote():
             require(set(old.voters) != {by}, f"{by} is the last voter")
+            problem = find_demotion_error(by, old, requests)
+            require(not problem, problem)
         case AcceptAnchors():
             require(not old.is_anchored, "the members already have their own trust anchors")
+
+
+def find_demotion_error(node: NodeName, membership: Membership, requests: MembershipRequests) -> str:
+    """Return the remedy if a voter has used up its demotions. A promotion needs no limit: each follows a demotion."""
+    if node not in membership.voters or requests.may_demote(node):
+        return ""
+    remedy = (
+        "a majority of the members must replace its trust anchor: p2pfl-node member create --replace"
+        if membership.is_anchored
+        else "the others must remove it, and add it again: p2pfl-node member remove NODE"
+    )
+    return f"{node} has reached the limit of {MAX_DEMOTIONS} restores, and can't vote; {remedy}"
 
 
 def _validate_new_record(node: NodeName, record: MemberRecord, context: Context) -> None:

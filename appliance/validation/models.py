@@ -43,9 +43,9 @@ def validate_masked_sum(entry: MaskedSum, context: Context) -> None:
     # Only share holders can verify the seeds that unmask the sum, so every quorum must contain a correct one.
     required = blocking_set(len(context.membership.voters), context.membership.max_faulty)
     require(len(context.membership.voters.keys() & cohort.holders) >= required, "it has too few share holders")
-    required_cohort = plan.required_cohort(context.membership.voters)
+    required_cohort = plan.required_cohort(context.sites)
     require(required_cohort in (None, cohort.members), "other sites were already summed on its base model")
-    needed = plan.study.updates_needed(len(plan.study.training_sites(cohort.voters)))
+    needed = plan.study.updates_needed(len(plan.study.training_sites(context.sites)))
     require(len(plan.study.training_sites(cohort.members)) >= needed, "it has too few training sites")
     expected = MaskedSum(
         study=cohort.study,
@@ -66,7 +66,8 @@ def validate_masked_sum(entry: MaskedSum, context: Context) -> None:
     require(entry.question == expected.question, "it has another question than its cohort")
     _require_equal(entry, expected)
     require(tuple(entry.reports or ()) == tuple(cohort.reports or ()), "its site reports are out of order")
-    require(entry.absent.keys() == {*cohort.voters} - {*cohort.members}, "it lists the wrong sites as absent")
+    absent = plan.recorded_sites(context.sites, cohort.voters).difference(cohort.members)
+    require(entry.absent.keys() == absent, "it lists the wrong sites as absent")
     update = local.update if local.node in cohort.members else None
     _validate_epsilon(entry.epsilon, 0.0 if update is None else min(update.epsilon, _epsilon_budget(plan)), plan)
     wait_for(entry.digest in local.stored, "the masked sum is not on this node")
@@ -87,7 +88,7 @@ def validate_model(entry: GlobalModel, context: Context) -> None:
         leader=context.leader,
         digest=plan.base,
         base=None if head is None else head.digest,
-        members=len(context.membership.voters),
+        members=len(plan.recorded_sites(context.sites, context.membership.voters)),
         updates=0,
         samples=0,
         committed_at=entry.committed_at,
@@ -136,7 +137,7 @@ def _expect_unmasked(expected: GlobalModel, masked_sum: MaskedSum, plan: RoundPl
     return replace(
         expected,
         digest=result.digest,
-        members=masked_sum.voters,
+        members=masked_sum.site_count,
         updates=len(masked_sum.members),
         samples=result.samples,
         judged=result.metrics,
@@ -157,11 +158,12 @@ def _expect_sealed(entry: GlobalModel, expected: GlobalModel, plan: RoundPlan, c
 
     Followers never see sealed updates, so they can't recompute the values derived from them.
     """
+    sites = plan.recorded_sites(context.sites, context.membership.voters)
     required = plan.study.updates_needed(expected.members)
     # A site that refuses the study during a round may have sent its update before.
-    max_updates = len(context.membership.voters.keys() & context.studies.by_name[entry.study].approvals.keys())
+    max_updates = len(sites & context.studies.by_name[entry.study].approvals.keys())
     require(required <= entry.updates <= max_updates, f"the round must have {required} to {max_updates} updates")
-    require(entry.absent.keys() <= context.membership.voters.keys(), "it lists a non-voter as absent")
+    require(entry.absent.keys() <= sites, "it lists a node as absent that is not a site")
     _validate_epsilon(entry.epsilon, expected.epsilon, plan)
     return replace(
         expected,
@@ -219,7 +221,7 @@ def _expect_rollback_to_best(
             expected = replace(expected, members=0)
     reason = ""
     if entry.judged is not None and plan.kind != "judge":
-        absent, members = (None, 1) if masked_sum is None else (frozenset(masked_sum.absent), masked_sum.voters)
+        absent, members = (None, 1) if masked_sum is None else (frozenset(masked_sum.absent), masked_sum.site_count)
         head = EvaluatedModel(expected.version - 1, plan.base, entry.judged, absent, members)
         reason = study.rollback_reason(head, plan.vote)
     is_best = tracker.best is not None and tracker.best.version == entry.rolled_back_to

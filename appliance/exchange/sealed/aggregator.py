@@ -146,9 +146,10 @@ class SealedCollector:
         inferred. Groups of candidates are added, most certain first, while they do not outnumber the missing updates.
         """
         membership = self._context.membership
-        missing_count = len(membership.members) - self.received_count
-        unfinished = membership.members - round_.finished
-        unreachable = membership.offline_members()
+        sites = membership.recorded_sites(self._plan)
+        missing_count = len(sites) - self.received_count
+        unfinished = sites - round_.finished
+        unreachable = {site: reason for site, reason in membership.offline_members().items() if site in sites}
         absent: dict[NodeName, Absence] = {}
         groups: tuple[dict[NodeName, Absence], ...] = (
             dict(round_.absent),

@@ -221,7 +221,7 @@ class SecAggCollector:
         """Return the members of a valid cohort of the sites that have finished; None if there is none."""
         membership = self._context.membership
         ready = membership.available(round_) & round_.finished & self._holders
-        required = self._plan.required_cohort(membership.members)
+        required = self._plan.required_cohort(membership.sites)
         members = tuple(sorted(ready)) if required is None else required
         has_updates = membership.count_training_sites(members) >= membership.updates_needed
         is_enough = has_updates and len(self._holders) >= self._min_holders
@@ -250,7 +250,8 @@ class SecAggCollector:
     def missing_members(self, round_: RoundParticipation) -> dict[NodeName, Absence]:
         """Return the members outside the cohort, with a reason for each."""
         attempt = self._attempt
-        absent = self._context.membership.members - set(() if attempt is None else attempt.cohort.members)
+        sites = self._context.membership.recorded_sites(self._plan)
+        absent = sites - set(() if attempt is None else attempt.cohort.members)
         reasons = ({} if attempt is None else attempt.absent) | self._absence_reasons(round_)
         default_reason: Absence = "late" if self._plan.first_cohort is None else "repeated"
         return {member: reasons.get(member, default_reason) for member in absent}
@@ -273,7 +274,7 @@ class SecAggCollector:
         text = f"{self._plan.name}: {text}" + ("" if is_analysis else f" (quorum {membership.updates_needed})")
         if (available := len(self._holders)) < (needed := self._min_holders):
             text += f"; unmasking needs {needed} members, and {available} are up"
-        if awaited := set(self._plan.required_cohort(membership.members) or ()) - membership.available(round_):
+        if awaited := set(self._plan.required_cohort(membership.sites) or ()) - membership.available(round_):
             text += f"; it needs {format_names(awaited)}" + (
                 "" if is_analysis else ", as in the first sum on this model"
             )

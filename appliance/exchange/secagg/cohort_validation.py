@@ -34,6 +34,7 @@ def cohort_errors(cohort: Cohort, view: LocalView) -> Iterator[str]:
     """Yield each reason to reject a cohort. Its study must be known to this node."""
     state = view.studies.by_name[cohort.study]
     plan, head, privacy = view.studies.build_plan(state), state.lineage.head, state.study.privacy
+    sites = view.voters.union(view.studies.member_requests.demoted)
     members, holders = set(cohort.members), set(cohort.holders)
     if privacy.exchange != "sum" or cohort.round != view.studies.next_round or view.studies.masked_sum is not None:
         yield "its round is not the next secure aggregation round"
@@ -41,7 +42,7 @@ def cohort_errors(cohort: Cohort, view: LocalView) -> Iterator[str]:
         yield "its study definition differs from this node's"
     if head is None or head.digest != cohort.base:
         yield "its base is not the study's latest model"
-    if plan.required_cohort(view.voters) not in (None, cohort.members):
+    if plan.required_cohort(sites) not in (None, cohort.members):
         yield "a different set of sites was already summed on this base model"
     if cohort.is_exact != plan.has_exact_rules or state.study.is_analysis != bool(cohort.question):
         yield "its encoding is not that of the cluster's protocol"
@@ -55,7 +56,7 @@ def cohort_errors(cohort: Cohort, view: LocalView) -> Iterator[str]:
         yield "its node names are not sorted and unique"
     # The updates of validation-only sites are zero, so they hide no other site's.
     trainers = len(state.study.training_sites(members))
-    needed = state.study.updates_needed(len(state.study.training_sites(view.voters)))
+    needed = state.study.updates_needed(len(state.study.training_sites(sites)))
     if trainers < needed or len(holders) < privacy.threshold(len(view.voters), view.max_faulty):
         yield f"{trainers} training members and {len(holders)} share holders are too few"
     yield from _update_errors(cohort, view, shares_site_metrics=privacy.shares_site_metrics)

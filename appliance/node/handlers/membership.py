@@ -22,7 +22,7 @@ from appliance.protocol.operator_requests import AcceptAnchors, Change, Demote, 
 from appliance.protocol.versioning import SIGNED_CHANGES_VERSION
 from appliance.raft.membership import Membership
 from appliance.storage.files import fsync_directory, state_error
-from appliance.validation.membership import requested_changes
+from appliance.validation.membership import find_demotion_error, requested_changes
 
 RETRY_INTERVAL_S = 2.0
 REPORT_DELAY_S = 10.0
@@ -83,7 +83,7 @@ class MembershipHandler:
         if self._core.studies.protocol < SIGNED_CHANGES_VERSION:
             return
         request = self._next_request(membership)
-        if request is not None and self._throttle.allows(type(request), self._clock()):
+        if request is not None and self._core.leader and self._throttle.allows(type(request), self._clock()):
             self._send(self._demotion or self._random(16), request)
         if not self._core.is_leading:
             self._rejection = None
@@ -99,6 +99,9 @@ class MembershipHandler:
         node, studies = self._core.node, self._core.studies
         requests, record = studies.member_requests, membership.anchored_records.get(node)
         if self._demotion is not None:
+            if not self._core.is_member or find_demotion_error(node, membership, requests):
+                self._demotion = self._random(16)  # the leader remembers that it has rejected the last id
+                return None
             if self._demotion in studies.results and node in membership.voters and node not in requests.demotions:
                 self._demotion = self._random(16)  # a delayed promotion or the migration has cancelled it
             return None if self._demotion in studies.results else Demote()
@@ -150,7 +153,8 @@ class MembershipHandler:
         """What keeps this node from taking part, or a requested change from taking effect, for ``status``."""
         membership, faults = self._consensus.status().membership, {}
         if self._demotion is not None:
-            faults["restore"] = _RESTORED_FAULT
+            requests = self._core.studies.member_requests
+            faults["restore"] = find_demotion_error(self._core.node, membership, requests) or _RESTORED_FAULT
         if self._rejection is not None and self._clock() > self._rejection[0] + REPORT_DELAY_S:
             faults["membership"] = f"a requested membership change can't take effect: {self._rejection[1]}"
         if problem := self._credentials.find_record_error(membership):

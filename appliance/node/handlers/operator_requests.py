@@ -12,7 +12,7 @@ import msgspec
 
 from appliance.common.clock import Clock, WallClock
 from appliance.common.errors import OperatorError, StateError
-from appliance.common.ids import NodeName, RequestId, Version
+from appliance.common.ids import Digest, NodeName, RequestId, Version
 from appliance.common.legacy_wording import display_text
 from appliance.common.model_metadata import MAX_WALL_TIME
 from appliance.common.random import RandomBytes
@@ -74,10 +74,13 @@ def check_addition(node: NodeName, member: Member, current: MembersView) -> None
             raise OperatorError(f"{node} can't use {member.host}, mesh port {member.mesh_port}: {name} already does")
 
 
-def check_removal(node: NodeName, current: MembersView, studies: Iterable[Study]) -> None:
+def check_removal(
+    node: NodeName, current: MembersView, studies: Iterable[Study], demoted: Collection[NodeName] = ()
+) -> None:
     """Raise OperatorError if the removal leaves fewer nodes than a training or waiting study needs."""
-    for study in studies if node in current.voters else ():
-        remaining = len(study.training_sites(current.voters.keys() - {node}))
+    sites = {*current.voters, *demoted}
+    for study in studies if node in sites else ():
+        remaining = len(study.training_sites(sites - {node}))
         needed, noun = study.updates_needed(remaining), "training sites" if study.validation_sites else "nodes"
         if remaining < needed and study.trains_at(node):
             raise OperatorError(
@@ -224,7 +227,9 @@ class RequestProcessor:
         if node not in membership.names:
             raise OperatorError(f"{node} is not a member of the cluster")
         waiting = (state.study for state in self._core.studies.queue())
-        check_removal(node, members_view(membership, self._cluster), waiting)
+        check_removal(
+            node, members_view(membership, self._cluster), waiting, self._core.studies.member_requests.demoted
+        )
 
     async def _remove(self, node: NodeName) -> str | None:
         """Remove a member if enough sites have requested it."""
@@ -286,7 +291,7 @@ class RequestHandler:
         self._reply_cache: dict[RequestId, str] = {}
 
     async def submit(self, request: Request, id_: RequestId | None = None) -> None:
-        """Submit a request to the leader and wait for the result.
+        """Submit a request to the leader and wait until this node has applied it.
 
         Raises:
             OperatorError: the request was rejected, or its outcome is unknown.
@@ -300,43 +305,66 @@ class RequestHandler:
         if isinstance(request, RollBack) and studies.protocol >= SIGNED_CHANGES_VERSION and latest is not None:
             authorization = AuthorizeRollback(request_id, latest.digest, request.version)
             await self._submit_with_retry(self._random(16), authorization)
-        await self._submit_with_retry(request_id, request)
+        await self._submit_with_retry(request_id, request, latest.digest if latest else None)
 
-    async def _submit_with_retry(self, request_id: RequestId, request: Request | Change) -> None:
+    async def _submit_with_retry(
+        self, request_id: RequestId, request: Request | Change, study: Digest | None = None
+    ) -> None:
         reply = self._pending_replies[request_id] = asyncio.get_running_loop().create_future()
         deadline, was_sent = self._clock() + REPLY_TIMEOUT_S, False
         try:
             while self._clock() < deadline:
-                was_sent |= self.send(request_id, request)
-                await asyncio.wait([reply], timeout=RETRY_INTERVAL_S)
-                if request == RemoveMember(self._core.node) and not self._core.is_member:
+                if reply.done():
+                    await asyncio.sleep(POLL_INTERVAL_S)
+                else:
+                    was_sent |= self.send(request_id, request)
+                    await asyncio.wait([reply], timeout=RETRY_INTERVAL_S)
+                if request == RemoveMember(self._core.node) and not self._core.is_member and not self._core.is_joining:
                     return  # the leader sends no reply to a removed node
                 if reply.done():
-                    if reply.result():
-                        raise OperatorError(reply.result())
-                    await self._wait_until_applied(request_id, request, deadline)
-                    return
+                    result = reply.result() or self._applied_result(request_id, request, study)
+                    if result:
+                        raise OperatorError(result)
+                    if result is not None:
+                        return
         finally:
             del self._pending_replies[request_id]
         if not was_sent:
             raise OperatorError("there is no leader, so the request was not executed; see p2pfl-node status")
+        cause = "reported success, but this node's log did not confirm it" if reply.done() else "did not reply"
         raise OperatorError(
-            f"the leader did not reply within {REPLY_TIMEOUT_S:g} s; the request may still take effect, so check "
-            "before retrying"
+            f"the leader {cause} within {REPLY_TIMEOUT_S:g} s; the request may still take effect, so check "
+            "p2pfl-node status before retrying"
         )
 
-    async def _wait_until_applied(self, id_: RequestId, request: Request | Change, deadline: float) -> None:
-        """Wait until this node has applied the result, so that an operator's next query sees it (read-your-writes)."""
-        while (
-            self._needs_signature(request) or isinstance(request, EnableBft | Finalize)
-        ) and self._clock() < deadline:
-            if isinstance(request, Finalize) and self._core.studies.protocol >= PROTOCOL_VERSION:
-                return
-            is_bft_enabled = isinstance(request, EnableBft) and self._consensus.status().membership.guarded
-            is_added = isinstance(request, AddMember) and request.node in self._consensus.status().membership.names
-            if is_bft_enabled or is_added or id_ in self._core.studies.results:
-                return
-            await asyncio.sleep(POLL_INTERVAL_S)
+    def _applied_result(self, id_: RequestId, request: Request | Change, study: Digest | None) -> str | None:
+        """Return a request's result in this node's committed state: a rejection, "" for success, or None if unknown.
+
+        ``study`` is the digest of the study that a rollback is meant for.
+        """
+        studies, membership = self._core.studies, self._consensus.status().membership
+        result = studies.result_of(id_, self._core.node)
+        match request:
+            case Finalize():
+                is_done = studies.protocol >= PROTOCOL_VERSION
+            case EnableBft():
+                is_done = membership.guarded
+            case RollBack(version):
+                lineages = (state.lineage for state in studies.by_name.values() if study in (None, state.digest))
+                models = (model for lineage in lineages for model in lineage.models)
+                is_done = any((model.request, model.rolled_back_to) == (id_, version) for model in models)
+            case AddMember(node):
+                is_done = node in membership.names and (
+                    membership.address(node) == request.member.address
+                    or resolve_members(membership, self._cluster)[node] == request.member
+                )
+            case RemoveMember(node, wanted) if wanted and node in membership.names:
+                # Once enough members have asked, the leader must also have committed the removal.
+                is_due = may_remove(node, studies.removals.get(node, ()), membership, studies.member_requests.demoted)
+                is_done = result == "" and not is_due
+            case _:
+                return result and display_text(result)
+        return "" if is_done else None
 
     def _needs_signature(self, request: Request | Change) -> bool:
         if isinstance(request, AddMember):

@@ -4,7 +4,7 @@ from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime
 from typing import NamedTuple
 
-from appliance.common.absence_reasons import ABSENCE_TEXTS, Absence, format_names
+from appliance.common.absence_reasons import ABSENCE_TEXTS, RESTORING_TEXT, Absence, format_names
 from appliance.common.ids import NodeName
 from appliance.node.core import NodeCore
 from appliance.node.monitoring.study_findings import study_findings
@@ -15,7 +15,7 @@ from appliance.rounds.study_state import StudyState
 
 _SITE_WIDE_REASONS = frozenset(
     ABSENCE_TEXTS[reason] for reason in ("down", "stopped", "unreachable", "disk", "storage", "trainer", "hours")
-)
+) | {RESTORING_TEXT}
 """The absences from one study's round that apply to every other study too."""
 
 
@@ -37,14 +37,14 @@ def analysis_view(
     stall: StallView | None,
 ) -> StudyView:
     """Build the view of an analysis. ``current`` is the study whose turn it is, and ``round_sites`` are its sites."""
-    voters, progress, is_open = core.aggregator.membership.members, state.progress.analysis, state.state == "open"
-    names, needed = state.analysis_sites(voters), core.required_sites(state)
+    members, progress, is_open = core.aggregator.membership.sites, state.progress.analysis, state.state == "open"
+    names, needed = state.analysis_sites(members), core.required_sites(state)
     lacks = core.missing_approvals(state) if is_open else 0
     sites = _site_views(names, round_sites if is_open else {}, is_current=state is current)
     sites |= {} if progress.has_result else unapproved_sites(state, names)
     phase: StudyPhase = "waiting"
     ahead: Sequence[StudyState] = ()
-    problems: Sequence[ProblemView] = study_findings(state, len(voters))[0]
+    problems: Sequence[ProblemView] = study_findings(state, len(members))[0]
     if state.state != "open":
         phase, text = state.state, f"{state.state}: {state.state_reason}"
     elif needed > len(names):

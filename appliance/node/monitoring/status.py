@@ -7,7 +7,7 @@ from types import MappingProxyType
 from typing import Literal
 
 from appliance import __version__
-from appliance.common.absence_reasons import ABSENCE_TEXTS, OFFLINE_REASONS, STUDY_REFUSED_TEXT, Absence
+from appliance.common.absence_reasons import ABSENCE_TEXTS, OFFLINE_REASONS, RESTORING_TEXT, STUDY_REFUSED_TEXT, Absence
 from appliance.common.ids import Digest, Monotonic, NodeName, StudyName
 from appliance.common.legacy_wording import display_text
 from appliance.common.metrics import ACCURACY
@@ -231,6 +231,7 @@ def build_status(
         cluster=cluster,
         engine=engine,
         voters=sorted(core.aggregator.membership.members),
+        demoted=sorted(core.studies.member_requests.demoted),
         liars=core.aggregator.membership.byzantine,
         protocol=core.studies.protocol,
         nodes=dict(nodes),
@@ -298,7 +299,7 @@ def _study_view(
 ) -> StudyView:
     """Build a study's view. ``round_sites``: the sites' states in the open round; None except for the current study."""
     members = sorted((core.node, *peers.states()))
-    lineage, needed, voters = study_state.lineage, core.required_sites(study_state), core.aggregator.membership.members
+    lineage, needed, names = study_state.lineage, core.required_sites(study_state), core.aggregator.membership.sites
     missing_approvals = core.missing_approvals(study_state) if study_state.state == "open" else 0
     is_training = round_sites is not None and study_state.state == "open" and not missing_approvals and not ahead
     sites = {**dict.fromkeys(members, SiteView("waiting")), **(round_sites or {} if is_training else {})}
@@ -309,9 +310,9 @@ def _study_view(
         state, text = study_state.state, f"{study_state.state}: {display_text(study_state.state_reason)}"
         text += ", by the sites' vote" if _was_stopped_by_vote(study_state) else ""
         text += _NO_METRICS_TEXT if _ended_without_metrics(study_state) else ""
-    elif needed > (trainers := len(study_state.study.training_sites(voters))):
+    elif needed > (trainers := len(study_state.study.training_sites(names))):
         text = f"is waiting for more sites: a round needs {needed}, but the cluster has {trainers}"
-        text += " that train" if trainers < len(voters) else ""
+        text += " that train" if trainers < len(names) else ""
     elif missing_approvals:
         text = f"is waiting for approvals: it has {needed - missing_approvals} of {needed}"
     elif is_training:
@@ -321,7 +322,7 @@ def _study_view(
     if guarantee := guarantee_view(study_state, origin, lineage.last_entry):
         text += f"; privacy: {describe_privacy(study_state, guarantee)}"
     latest = _latest_evaluation(study_state)
-    problems, notes = study_findings(study_state, len(voters))
+    problems, notes = study_findings(study_state, len(names))
     notes += filter(None, [core.retention_note(study_state)])
     results_version = site_results_version(study_state)
     is_advancing = state == "training" and stall is None and core.leader is not None
@@ -360,7 +361,7 @@ def _study_view(
         max_rounds=study_state.study.rounds.last,
         left_s=estimate_left_s(study_state, wall_now.timestamp()) if is_advancing else None,
         behind=[other.study.name for other in ahead],
-        command=wait_command(study_state, ahead, voters, missing_approvals),
+        command=wait_command(study_state, ahead, names, missing_approvals),
         patience=study_state.study.rounds.patience,
         is_preempted=study_state.is_preempted,
     )
@@ -396,7 +397,7 @@ def _required_cohort(core: NodeCore, study_state: StudyState) -> list[NodeName] 
     plan = core.studies.build_plan(study_state)
     if plan.masked_sum is not None or plan.known_metrics is not None or plan.may_skip_evaluation:
         return None
-    cohort = plan.required_cohort(core.aggregator.membership.members)
+    cohort = plan.required_cohort(core.aggregator.membership.sites)
     return None if cohort is None else list(cohort)
 
 
@@ -454,8 +455,9 @@ def _site_views(core: NodeCore, peers: PeerLiveness, nodes: Mapping[NodeName, No
         has_refused = current is not None and current.approvals.get(member) is False
         views[member] = SiteView("missing", STUDY_REFUSED_TEXT if has_refused else ABSENCE_TEXTS[absent[member]])
     if current is not None and current.study.is_analysis:
-        sites = current.analysis_sites(core.aggregator.membership.members)
+        sites = current.analysis_sites(core.aggregator.membership.sites)
         views |= dict.fromkeys(views.keys() - sites, SiteView("waiting"))
+    views |= dict.fromkeys(views.keys() & core.studies.member_requests.demoted, SiteView("missing", RESTORING_TEXT))
     for member, state in states.items():
         if state == "down":
             views[member] = SiteView(

@@ -89,7 +89,7 @@ def _eligible_sites(status: Status, study: StudyView) -> set[NodeName]:
     if study.cohort is not None:
         return set(study.cohort)
     refused = {node for node, site in study.sites.items() if site.reason == STUDY_REFUSED_TEXT}
-    return study.training_sites(status.voters) - refused
+    return study.training_sites(status.site_names) - refused
 
 
 def _sites_needed(study: StudyView) -> int:

@@ -17,7 +17,7 @@ from appliance.protocol.operator_requests import (
     UpdateMember,
 )
 from appliance.raft.membership import make_membership
-from appliance.rounds.membership_requests import MAX_ADMISSIONS, MAX_UPDATES
+from appliance.rounds.membership_requests import MAX_ADMISSIONS, MAX_DEMOTIONS, MAX_UPDATES
 from appliance.rounds.study_state_machine import Studies
 from appliance.validation.membership import requested_changes
 from tests.unit.validation.anchored_log import AnchoredLog, anchored, record, signed_under
@@ -158,6 +158,24 @@ def test_updates_are_limited_until_majority_replaces_record():
     assert not log.ask("a", UpdateMember(record("a")))
     execute(log, "bc", AdmitMember("a", record("a"), replaces=True))
     assert log.ask("a", UpdateMember(record("a", host="other")))
+
+
+@pytest.mark.parametrize("protocol", [2, 3])
+def test_demotions_are_limited_from_protocol_3_until_majority_replaces_record(protocol):
+    log = AnchoredLog(anchored("abc"))
+    log.studies.protocol = protocol
+    for _ in range(MAX_DEMOTIONS):
+        demote(log, "a")
+        assert log.ask("a", Demote())  # as after a restart during the restore
+        assert log.ask("a", Promote())
+        assert log.append(log.membership.with_promoted("a"))
+    assert (b"demotion_counts" in log.studies.encode()) == (protocol == 3)
+    log.studies = log.studies.decode(log.studies.encode())
+    assert log.ask("a", UpdateMember(new := record("a", host="other")))
+    assert log.append(log.membership.with_record("a", new))
+    assert log.ask("a", Demote()) == (protocol == 2)
+    execute(log, "bc", AdmitMember("a", record("a"), replaces=True))
+    demote(log, "a")
 
 
 def test_shared_ca_has_no_say_after_migration():
