@@ -6,6 +6,7 @@ from rich.text import Text
 
 from appliance.cli.rendering import console, table
 from appliance.common.ids import NodeName, Version
+from appliance.common.metric_noise import MARGIN_NOTE
 from appliance.common.metrics import ACCURACY, LOSS, MetricSpec
 from appliance.common.model_metadata import Metrics
 from appliance.operator.formatting import format_metric_value, format_percent, metric_label
@@ -33,13 +34,15 @@ def print_site_results(results: Mapping[Version, Mapping[NodeName, SiteResultVie
             str(result.samples),
             format_percent(result.share),
             *(
-                "-" if value is None else format_metric_value(metric, value)
+                "-" if value is None else format_metric_value(metric, value, result.margins)
                 for metric, value in zip(metrics, values, strict=True)
             ),
             "-" if result.metrics is None else str(result.metrics.samples),
             f"{result.norm:.3g}" if result.norm else "-",
         )
     console().print(listing)
+    if any(result.margins for _, _, result in sites):
+        console().print(MARGIN_NOTE)
     if any(result.limited for _, _, result in sites):
         console().print(_LIMITED_NOTE)
 

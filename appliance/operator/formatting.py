@@ -11,6 +11,7 @@ from appliance.common.absence_reasons import (
     format_training_progress,
 )
 from appliance.common.ids import StudyName
+from appliance.common.metric_noise import Margins, format_interval
 from appliance.common.metrics import ACCURACY, LOSS, MetricSpec, margin_of_error
 from appliance.common.model_metadata import Gain, MetricName, Metrics
 from appliance.common.sizes import format_rate, format_size
@@ -230,12 +231,13 @@ def _compare_with_best(status: Status) -> str:
     if best_value is None or latest_value is None:
         return f"Version {best.version} is the best so far."
     sampling_error = 2**0.5 * margin_of_error(best_value, best.metrics.samples) if metric.is_proportion else 0.0
-    if metric.improvement(best_value, latest_value) <= sampling_error:
+    noise = best.margins.get(metric.name, 0.0) + evaluated.margins.get(metric.name, 0.0)
+    if metric.improvement(best_value, latest_value) <= sampling_error + noise:
         return f"Version {evaluated.version} is on par with the best, version {best.version}."
     name = f"{metric_display_name(metric.name)} " if metric.name != "accuracy" else ""
     return (
         f"Version {best.version} was better: "
-        f"{name}{format_metric_value(metric, best_value)}{'' if name else ' accuracy'}."
+        f"{name}{format_metric_value(metric, best_value, best.margins)}{'' if name else ' accuracy'}."
     )
 
 
@@ -255,7 +257,7 @@ def build_quality_view(status: Status) -> QualityView | None:
     detail = f"{extra}version {status.judged.version}, on {metrics.samples:,} pooled samples{noise_note}"
     return QualityView(
         metric_display_name(metric.name),
-        _format_metric(metric, metrics),
+        _format_metric(metric, metrics, status.judged.margins),
         detail,
         _describe_local_quality(status, noise_note),
     )
@@ -268,7 +270,8 @@ def _describe_local_quality(status: Status, noise_note: str) -> str:
     metric = select_metric(metrics, watched)  # some metrics are undefined at a site that lacks a class
     prefix = "" if metric == select_metric(status.judged.metrics, watched) else f"{metric_display_name(metric.name)}: "
     version = "" if status.here.version == status.judged.version else f", version {status.here.version}"
-    text = f"{prefix}{_format_metric(metric, metrics)} on this site's {metrics.samples:,} samples{version}"
+    value = _format_metric(metric, metrics, status.here.margins)
+    text = f"{prefix}{value} on this site's {metrics.samples:,} samples{version}"
     # The comparison with the local model is computed without DP noise.
     return text + (noise_note if status.here.gain is None else _describe_gain(status.here.gain, metric))
 
@@ -302,8 +305,12 @@ def metric_label(metric: MetricName) -> str:
     return name.lower() if metric in _METRIC_NAMES and not name.isupper() else name
 
 
-def format_metric_value(metric: MetricSpec, value: float) -> str:
-    """Format a metric value, e.g. "95.9 %" for a ratio or "0.3104" for a loss."""
+def format_metric_value(metric: MetricSpec, value: float, margins: Margins | None = None) -> str:
+    """Format a metric value, e.g. "95.9 %" for a ratio, "0.3104" for a loss, or "95.9 ± 2.1 %" with DP noise."""
+    if margins and (margin := margins.get(metric.name)):
+        if metric.is_proportion:
+            return f"{100 * value:.1f} ± {format_percent(max(margin, 0.001))}"
+        return format_interval(value, margin)
     if metric.is_proportion:
         return format_percent(value)
     return f"{value:,.0f}" if 1000 <= abs(value) < 1e15 else f"{value:.4g}"
@@ -314,12 +321,12 @@ def format_study_metric(study: StudyView) -> str:
     if study.best is None:
         return ""
     metric = select_metric(study.best.metrics, MetricSpec(study.watch, study.better))
-    return f"{metric_display_name(metric.name)}: {_format_metric(metric, study.best.metrics)}"
+    return f"{metric_display_name(metric.name)}: {_format_metric(metric, study.best.metrics, study.best.margins)}"
 
 
-def _format_metric(metric: MetricSpec, metrics: Metrics) -> str:
+def _format_metric(metric: MetricSpec, metrics: Metrics, margins: Margins | None = None) -> str:
     value = metric.get_value(metrics)
-    return "" if value is None else format_metric_value(metric, value)
+    return "" if value is None else format_metric_value(metric, value, margins)
 
 
 def format_percent(ratio: float) -> str:
