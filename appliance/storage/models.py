@@ -266,6 +266,13 @@ class UpdateStore:
         remove_durably(self._path)
         self._remove_weights()
 
+    def discard_weights(self, digest: Digest) -> None:
+        """Delete weights that the trainer has written, unless the pending update has the same, as empty ones do."""
+        record = read_checksummed(self._path, self._MAGIC, _record_decoder.decode)
+        if not isinstance(record, _Record) or record.weights != digest:
+            self.weights.mark_for_deletion({digest})
+            self.weights.delete_marked()
+
     def _remove_weights(self, keep: Digest = "") -> None:
         self.weights.mark_for_deletion(self.weights.digests() - {keep})
         self.weights.delete_marked()

@@ -110,13 +110,17 @@ def _awaited_sites(cluster: Cluster) -> set[NodeName]:
 
 def _explanation(status: Status, awaited: set[NodeName]) -> ProblemView | None:
     """Return the problem that says why the study is blocked. It must name the awaited sites."""
+    ahead = next((each for each in status.problems if each.kind == "analysis-waiting" and each.stops), None)
     problems = (each for each in status.problems if each.study == STUDY and (each.stops or each.kind == "approvals"))
-    return next((problem for problem in problems if awaited <= set(problem.waits_for)), None)
+    return next((problem for problem in problems if awaited <= set(problem.waits_for)), ahead)
 
 
 async def _follow_remedy(cluster: Cluster, problem: ProblemView, earlier: list[str]) -> str:
     """Run a problem's command, and return its name. A site that has left can't be brought back."""
     at, state = cluster.random.choice(_members(cluster)), study_state(cluster)
+    if problem.kind == "analysis-waiting":
+        await submit_request(cluster, at, SetStudyState(problem.study, "stop"))
+        return "stop the analysis"
     if problem.kind == "study-stalled":  # the awaited sites are gone or faulty, so the operators remove them
         # Sealed updates are anonymous. The leader's log refers to the sites' logs, which show whose was rejected.
         awaited = problem.waits_for or sorted({line.node for line in cluster.find_logs("rejected our update")})
