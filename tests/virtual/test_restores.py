@@ -41,12 +41,14 @@ def assert_waits_for(cluster, site, kind, command):
 
 
 def ignore_demoted_members(cluster, name):
-    """Make a node lead as release 0.3 does, and sign whatever it proposes."""
+    """Make a node lead as release 0.3 does, and sign any sum that it proposes."""
     core = cluster[name]._core
     membership = core.aggregator.membership
     membership.set_members = lambda voters, byzantine, _: RoundMembers.set_members(membership, voters, byzantine)
     core.validate_cohort = lambda _: None
-    cluster[name]._services.consensus._raft._validate = lambda _: None
+    raft = cluster[name]._services.consensus._raft
+    validate = raft._validate
+    raft._validate = lambda proposal: validate(proposal) if any(e.kind == "members" for e in proposal.entries) else None
 
 
 @pytest.mark.parametrize(("protocol", "returns"), [(2, True), (3, True), (3, False)])
