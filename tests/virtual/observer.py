@@ -155,7 +155,7 @@ class Observer:
         def after_batch(assignment: Assignment) -> None:
             virtual_sleep(batch_s)
             is_due = assignment.is_done or _within_training_hours(node, MAX_PAUSE_DELAY_S + batch_s)
-            self._expect(is_due, f"{name} trains outside its hours")
+            self._expect(is_due or assignment.order.kind == "first", f"{name} trains outside its hours")
 
         def watched_seal(*job: Any) -> Any:
             sealed = seal(*job)

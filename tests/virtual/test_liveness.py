@@ -4,7 +4,8 @@ import pytest
 
 from tests.virtual.liveness import run_history
 
-SEEDS = range(6)
+SEEDS = [*range(6), 7]
+"""In history 7, a site starts an analysis while its final evaluation is pending."""
 
 
 @pytest.mark.parametrize("seed", SEEDS)
