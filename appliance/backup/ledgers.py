@@ -7,10 +7,11 @@ from pathlib import Path
 from appliance.common.absence_reasons import ABSENCE_TEXTS
 from appliance.common.errors import StateError
 from appliance.common.ids import DataName, Digest, NodeName, StudyName
+from appliance.common.privacy_limit import LIMIT_DELTA
 from appliance.operator.views import StudyDetails
 from appliance.storage.files import write_atomically
 from appliance.trainer.privacy.ledger import LedgerEntry, encode_entries, read_entries
-from appliance.trainer.privacy.restore_record import RestoreRecord, read_record, write_record
+from appliance.trainer.privacy.restore_record import UNBOUNDED_EPSILON, RestoreRecord, read_record, write_record
 
 MAX_CLOCK_SKEW_S = 600.0
 """A study that started this long after the restore, by its leader's clock, can't have spent anything before it."""
@@ -65,7 +66,8 @@ def reconcile(
         predates_restore = details.at <= (record.restored_at or 0.0) + MAX_CLOCK_SKEW_S
         may_have_spent = predates_restore and study.privacy.epsilon is not None and _has_decided(node, details)
         if may_have_spent and record.is_outdated(study.task.data):
-            exhausted.setdefault(study.task.data, {})[details.digest] = study.privacy.epsilon
+            epsilon = study.privacy.epsilon if study.privacy.delta <= LIMIT_DELTA else UNBOUNDED_EPSILON
+            exhausted.setdefault(study.task.data, {})[details.digest] = epsilon
             charged[study.task.data, details.digest] = view.name
     for path in sorted(directory.glob("*.json")):
         entries: _Entries = read_entries(path) if record.is_outdated(path.stem) else {}

@@ -15,7 +15,9 @@ from appliance.aggregation.counts import Counts
 from appliance.common.errors import OperatorError, RemoteError, StateError
 from appliance.common.ids import DataName, Digest, Round, Term, compute_digest
 from appliance.common.model_metadata import Encoding
+from appliance.common.privacy_limit import find_budget_conflict
 from appliance.common.random import RandomBytes
+from appliance.common.settings import Data
 from appliance.common.sizes import MODELS_PER_ROUND
 from appliance.common.study import InitialModel, Study
 from appliance.common.transcript import Contribution, Transcript
@@ -48,7 +50,7 @@ from appliance.protocol.messages import (
     encode,
 )
 from appliance.rounds.exchange_interfaces import FinishedUpdate, SubmitterEvent
-from appliance.site.work_orders import Assignment, WorkOrder
+from appliance.site.work_orders import Assignment, WorkOrder, WorkResult
 from appliance.storage.checksummed import Absent
 from appliance.storage.evaluations import EvaluationStore
 from appliance.storage.models import ModelStore, PendingUpdate, UpdateStore
@@ -130,8 +132,10 @@ class ParticipantJobs:
         wallet: TokenClient,
         suite: Suite = "rsa",
         column_sums: ColumnSumsStore | None = None,
+        datasets: Mapping[DataName, Data] | None = None,
     ) -> None:
         self._trainer = trainer
+        self._datasets = datasets or {}
         self._models = models
         self._updates = updates
         self.evaluations = evaluations
@@ -155,6 +159,8 @@ class ParticipantJobs:
     def assign(self, order: WorkOrder) -> Assignment:
         """Create the trainer's next assignment. ``stop`` and ``pause`` do not affect creating an initial model."""
         assignment = Assignment(order)
+        if conflict := find_budget_conflict(order.study, self._datasets):  # a script does not read node.toml
+            assignment.fail(conflict, "task" if order.study.is_analysis else "privacy")
         self._outstanding = [*(earlier for earlier in self._outstanding if not earlier.is_done), assignment]
         if order.kind != "first":
             self.assignment = assignment
@@ -209,7 +215,7 @@ class ParticipantJobs:
         if order.kind == "train":
             self._require_space_for_round(order.base)
         try:
-            result = self._trainer.run(assignment)
+            result = self._run(assignment)
         except OperatorError:
             self._models.get(order.base)  # deletes the base model if it is corrupt, so that it is fetched again
             raise
@@ -231,6 +237,9 @@ class ParticipantJobs:
         if order.kind == "train":
             self._finished = assignment, result.samples
         return summarize_update(update)
+
+    def _run(self, assignment: Assignment) -> WorkResult | None:
+        return assignment.wait() if assignment.is_done else self._trainer.run(assignment)
 
     def _require_space_for_round(self, base: Digest) -> None:
         """Raise DiskFullError before training, rather than after it."""
@@ -262,7 +271,7 @@ class ParticipantJobs:
         Raises:
             ApplianceError: this site cannot create it at the moment.
         """
-        result = self._trainer.run(assignment)
+        result = self._run(assignment)
         if result is None:
             raise OperatorError("this site's trainer is not running; start it, and try again")
         weights = self._updates.weights

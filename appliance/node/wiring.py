@@ -238,6 +238,7 @@ async def running_node(
             evaluations=evaluations,
             encoder=UpdateEncoder(models, ResidualStore(config.state / "update")),
             column_sums=ColumnSumsStore(config.state / "column-sums"),
+            datasets=config.data,
             wallet=TokenClient(load_or_create_seed(config.state / "tokens.seed")),
             suite=suite,
         )

@@ -13,6 +13,7 @@ from appliance.aggregation.serialization import serialize
 from appliance.analysis.run import Run
 from appliance.common.errors import OperatorError
 from appliance.common.ids import DataName, NodeName
+from appliance.common.privacy_limit import find_budget_conflict
 from appliance.common.settings import Data
 from appliance.common.study import Study
 from appliance.common.transcript import Transcript
@@ -44,12 +45,9 @@ class _RowsRecord(Struct, frozen=True, forbid_unknown_fields=True):
 def find_analysis_data(study: Study, datasets: Mapping[DataName, Data]) -> Data:
     """Return the data of an analysis. Raises OperatorError if this site has none, or it is barred."""
     data = find_data(study, datasets)
-    if data.epsilon is not None:
+    if conflict := find_budget_conflict(study, datasets):
         # Not a PrivacyError, which tells the other members that a budget is spent.
-        raise OperatorError(
-            f"the data {study.task.data} has a privacy budget ([data.{study.task.data}] epsilon in node.toml), and "
-            f"the exact sums of an analysis fit no budget; refuse the study {study.name}, or remove that key"
-        )
+        raise OperatorError(conflict)
     return data
 
 

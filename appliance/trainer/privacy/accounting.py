@@ -123,17 +123,20 @@ def calibrate_plan(study: Study, sigma: float, train_size: int, validation_size:
 
 
 @functools.lru_cache(maxsize=64)
-def compute_epsilon(all_spent: tuple[PrivacySpent, ...], legacy: tuple[PrivacySpent, ...] = ()) -> float:
-    """Return the composed epsilon of these studies at the smallest of their deltas, for adding or removing a sample.
+def compute_epsilon(
+    all_spent: tuple[PrivacySpent, ...], legacy: tuple[PrivacySpent, ...] = (), delta: float | None = None
+) -> float:
+    """Return the composed epsilon of these studies, for adding or removing a sample.
 
     Args:
         legacy: budget spent by version 0.1, where adding or removing a sample could move others between the training
             and validation sets (``LedgerEntry.stable_spent``). It is accounted under replace-one adjacency, which costs
             up to twice as much.
+        delta: None for the smallest of the studies' deltas.
     """
     from dp_accounting import NeighboringRelation  # noqa: PLC0415 - as above
 
-    delta = min(spent.plan.delta for spent in (*all_spent, *legacy))
+    delta = delta or min(spent.plan.delta for spent in (*all_spent, *legacy))
     if all_spent and legacy:
         delta /= 2
     return _compose(all_spent, NeighboringRelation.ADD_OR_REMOVE_ONE, delta) + _compose(

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from appliance.common.errors import PrivacyError, StateError
 from appliance.common.ids import DataName, Digest, StudyName
+from appliance.common.privacy_limit import LIMIT_DELTA
 from appliance.common.study import Study
 from appliance.storage.files import prepare_directory, read_if_exists, write_atomically
 from appliance.trainer.privacy.accounting import (
@@ -26,7 +27,7 @@ from appliance.trainer.privacy.accounting import (
     compute_epsilon,
     full_budget_sigma,
 )
-from appliance.trainer.privacy.restore_record import RECONCILE_COMMAND, read_record
+from appliance.trainer.privacy.restore_record import RECONCILE_COMMAND, RECORD_NAME, UNBOUNDED_EPSILON, read_record
 from appliance.trainer.privacy.secure_random import SecureRandom
 
 _MIN_FRACTION = 1e-12
@@ -123,12 +124,19 @@ class Ledger:
         )
         # The plans of these studies are lost, so their budgets add up (basic composition).
         unplanned = sum(budget or 0.0 for digest, budget in exhausted.items() if digest not in self._entries)
-        epsilon = _total_epsilon(*others, entry) + unplanned
+        if unplanned >= UNBOUNDED_EPSILON:
+            return (
+                f"the privacy budget of the data {self._data} counts as spent: a restore lost the account of a study "
+                f"with a delta above {LIMIT_DELTA:g}; in {self._path.with_name(RECORD_NAME)}, replace 1e300 with the "
+                "most that it can have spent, such as the dataset's budget at that time"
+            )
+        epsilon = _total_epsilon(*others, entry, delta=LIMIT_DELTA) + unplanned
         if epsilon <= self._limit:
             return ""
         return (
             f"the privacy budget of the data {self._data} is spent: continuing the study {entry.study} would "
-            f"bring it to epsilon {epsilon:.3g}, but node.toml allows {self._limit:g} ([data.{self._data}] epsilon)"
+            f"bring it to epsilon {epsilon:.3g} at delta {LIMIT_DELTA:g}, but node.toml allows {self._limit:g} "
+            f"([data.{self._data}] epsilon)"
         )
 
     def require_current(self, study: Study) -> None:
@@ -159,10 +167,10 @@ def encode_entries(entries: dict[Digest, LedgerEntry]) -> bytes:
     return msgspec.json.format(msgspec.json.encode(entries))
 
 
-def _total_epsilon(*entries: LedgerEntry) -> float:
+def _total_epsilon(*entries: LedgerEntry, delta: float | None = None) -> float:
     stable = [entry.stable_spent for entry in entries]
     legacy = [entry.spent.since(stable_part) for entry, stable_part in zip(entries, stable, strict=True)]
-    return compute_epsilon(tuple(filter(_is_nonzero, stable)), tuple(filter(_is_nonzero, legacy)))
+    return compute_epsilon(tuple(filter(_is_nonzero, stable)), tuple(filter(_is_nonzero, legacy)), delta)
 
 
 def _is_nonzero(spent: PrivacySpent) -> bool:
@@ -196,7 +204,9 @@ class PrivacyAccount:
         entry = ledger.get(study.digest)
         if entry is None:
             sigma = full_budget_sigma(study)
-            noise = rng.normal(2) * (sigma / SIZES_FRACTION**0.5)
+            # A site that only validates counts its training samples in both sizes.
+            sensitivity = 2**0.5 if study.validation_sites else 1.0
+            noise = rng.normal(2) * (sensitivity * sigma / SIZES_FRACTION**0.5)
             noisy_sizes = [
                 max(1, count + round(error)) for count, error in zip((train_size, validation_size), noise, strict=True)
             ]

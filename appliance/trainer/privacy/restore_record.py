@@ -15,6 +15,8 @@ from appliance.storage.files import read_if_exists, write_atomically
 
 RECORD_NAME = "restore.record"
 RECONCILE_COMMAND = "p2pfl-node restore --reconcile"
+UNBOUNDED_EPSILON = 1e300
+"""For a lost study whose delta is too large to bound its cost. JSON has no infinity."""
 
 
 class RestoreRecord(Struct, frozen=True, forbid_unknown_fields=True):

@@ -40,12 +40,12 @@ class Site:
     def allows_new_study(self, limit):
         return not Ledger(self.ledgers, "digits", limit).limit_violation(NEW.digest, LedgerEntry.new("new", PLAN))
 
-    def reconcile(self):
+    def reconcile(self, lost=LOST):
         def details(study, at, reason=""):
             view = SimpleNamespace(name=study.name, sites={"node0": SiteView("missing", reason)})
             return SimpleNamespace(study=study, digest=study.digest, at=at, view=view)
 
-        studies = details(LOST, 0), details(UNAPPROVED, 0, ABSENCE_TEXTS["approval"]), details(NEW, time.time() + 3600)
+        studies = details(lost, 0), details(UNAPPROVED, 0, ABSENCE_TEXTS["approval"]), details(NEW, time.time() + 3600)
         record, charged = reconcile(self.ledgers, "node0", studies)
         write_record(self.ledgers, record)
         return [name for _, name in charged]
@@ -77,6 +77,12 @@ def test_limit_of_dataset_counts_entire_budgets_after_a_restore(site):
     site.reconcile()
     assert not site.allows_new_study(2.0)
     assert site.allows_new_study(2.5)
+
+
+def test_lost_study_with_large_delta_spends_the_whole_limit(site):
+    run("restore", site.file, site.archive)
+    site.reconcile(Study("lost", rounds=Rounds(last=10), privacy=Privacy(epsilon=1.0, delta=0.9)))
+    assert not site.allows_new_study(40.0)
 
 
 def test_newer_ledger_on_the_machine_stays_in_use(site):
