@@ -1,5 +1,7 @@
 """The report of ``p2pfl-node check`` about a task."""
 
+import textwrap
+
 import torch
 
 from appliance.aggregation.serialization import data_size
@@ -9,11 +11,12 @@ from appliance.trainer.shared_tensors import Network
 from appliance.trainer.task import Task
 
 
-def format_report(task: Task, network: Network, fingerprint: str, searched: int, batch: str) -> str:
+def format_report(task: Task, network: Network, fingerprint: str, searched: int, batch: str, *, warning: str) -> str:
     """
     Args:
         searched: the number of training samples that were searched for bad data.
         batch: the result of training one batch.
+        warning: a problem of that training, or empty.
     """
     kind = f"{task.classes} {'labels' if task.multi_label else 'classes'}" if task.classes else "no classification"
     trainable, total = (
@@ -38,7 +41,10 @@ def format_report(task: Task, network: Network, fingerprint: str, searched: int,
         parameters = sum(tensor.numel() for name, tensor in tensors.items() if name in named)
         buffers = sum(tensor.numel() for tensor in tensors.values()) - parameters
         rows.append(("local", f"{parameters} parameters and {buffers} buffer values stay at this site"))
-    return "\n".join(f"  {heading:12}{text}" for heading, text in (*rows, ("one batch", batch)))
+    rows.append(("one batch", batch))
+    if warning:
+        rows += [("", line) for line in textwrap.wrap(f"WARNING: {warning}", 66, break_long_words=False)]
+    return "\n".join(f"  {heading:12}{text}" for heading, text in rows)
 
 
 def _looks_multi_label(task: Task) -> bool:

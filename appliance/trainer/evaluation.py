@@ -24,7 +24,8 @@ from appliance.trainer.classification import IGNORE_INDEX, binary_labels, class_
 from appliance.trainer.forward_pass import compute_loss, ignores_all_targets, run_network
 from appliance.trainer.nested_tensors import Nested, batch_length, map_tensors, tensors_in, to_device
 from appliance.trainer.sample_checks import SampleChecker
-from appliance.trainer.sample_datasets import Batch, UnevenSamplesError, split_indices
+from appliance.trainer.sample_datasets import Batch, Samples, UnevenSamplesError, split_indices
+from appliance.trainer.sample_isolation import OUT_OF_MEMORY, ModuleSnapshot, read_batches
 from appliance.trainer.seeding import secret_seed, seed_each
 from appliance.trainer.task import Task
 
@@ -39,6 +40,8 @@ activations are kept for a backward pass."""
 
 _MAX_THREADS = 4
 """Limit on evaluation threads, each of which needs memory for the activations of its batch."""
+
+_OMISSION_WARNING = "the evaluation omits bad samples of the validation set; p2pfl-node check names them"
 
 HeartbeatCallback = Callable[[], object]
 """Called periodically during long operations to signal liveness."""
@@ -107,6 +110,8 @@ class Evaluator:
         self._task = task
         self._device = device
         self.batch_size = min(_BATCH_SIZE_FACTOR * batch_size, _MAX_BATCH_SIZE)
+        if omit_bad_samples and type(task.held_out) is not Samples:
+            self.batch_size = 1  # an unreadable sample must not take others with it
         # Evaluate serially if PyTorch is already multithreaded or runs on a GPU. Threads share the network, and only
         # the built-in ones are known to keep no state between calls.
         is_serial = threads > 1 or device.type != "cpu" or not type(task).__module__.startswith("appliance.trainer.")
@@ -118,6 +123,7 @@ class Evaluator:
         stop: Event | None = None,
         heartbeat: HeartbeatCallback | None = None,
         indices: Tensor | None = None,
+        snapshot: ModuleSnapshot | None = None,
     ) -> Counts:
         """Return the statistics of the validation set. The result does not depend on the number of threads.
 
@@ -126,12 +132,16 @@ class Evaluator:
             stop: when set, evaluation ends early with incomplete statistics.
             heartbeat: called between batches, each of which may take a minute with a large network.
             indices: the samples to evaluate; None for all.
+            snapshot: if given, each sample runs alone, and what it writes to the network is undone.
 
         Raises BadSampleError, or OperatorError if the task's outputs, targets or metrics are invalid.
         """
         network.train(mode=False)
         if indices is None:
             indices = torch.arange(min(len(self._task.held_out), MAX_EVALUATED_SAMPLES))
+        if snapshot is not None:
+            snapshot.save()
+            return self._total(self._evaluate_batches(network, stop, heartbeat, indices, 1, snapshot=snapshot))
         try:
             return self._total(self._evaluate_batches(network, stop, heartbeat, indices, self.batch_size))
         except UnevenSamplesError:
@@ -155,31 +165,45 @@ class Evaluator:
         return indices[torch.tensor([result.counts.cases > 0 for result in results])]
 
     def _evaluate_batches(
-        self, network: nn.Module, stop: Event | None, heartbeat: HeartbeatCallback | None, indices: Tensor, size: int
+        self,
+        network: nn.Module,
+        stop: Event | None,
+        heartbeat: HeartbeatCallback | None,
+        indices: Tensor,
+        size: int,
+        *,
+        snapshot: ModuleSnapshot | None = None,
     ) -> Iterator[Scored]:
-        checker = SampleChecker(self._task, self._device, network, is_training=False)
+        checker = SampleChecker(self._task, self._device, network, is_training=False, is_private=self._omit_bad_samples)
         places = _mixed_batches(indices, size)
         seed = secret_seed() if self._omit_bad_samples else 0
-        batches = zip(seed_each(self._task.held_out.batches(places, seed), seed, self._device), places, strict=True)
+        dataset = self._task.held_out
+        loaded = read_batches(dataset, places, seed) if self._omit_bad_samples else dataset.batches(places, seed)
+        batches = zip(seed_each(loaded, seed, self._device), places, strict=True)
         evaluate_batch = functools.partial(self._evaluate_batch, network, stop)
-        for index, result in enumerate(_map_batches(evaluate_batch, batches, self._threads)):
+        for index, result in enumerate(_map_batches(evaluate_batch, batches, 1 if snapshot else self._threads)):
+            if snapshot is not None:
+                snapshot.restore()
             if index and heartbeat is not None:
                 heartbeat()
             yield Scored(self._resolve(result, network, checker)) if isinstance(result, _Failure) else result
 
     def _evaluate_batch(
-        self, network: nn.Module, stop: Event | None, batch: Batch, indices: Tensor
+        self, network: nn.Module, stop: Event | None, batch: Batch | None, indices: Tensor
     ) -> Scored | _Failure:
         if stop is not None and stop.is_set():
+            return Scored(self.empty)
+        if batch is None:
+            self._warn_once(_OMISSION_WARNING)
             return Scored(self.empty)
         features, targets = (to_device(part, self._device) for part in batch)
         try:
             # Not inference_mode: a network may cache a tensor from this pass and use it in training later.
             with torch.no_grad():  # thread-local
                 scored = self._score_outputs(run_network(self._task, network, features), targets, len(indices))
-        except OperatorError:
-            raise
         except Exception as error:  # a plug-in may raise anything
+            if isinstance(error, OperatorError) and not self._omit_bad_samples:
+                raise
             return _Failure((features, targets), indices, error)
         return scored if scored.is_finite else _Failure((features, targets), indices, scored.counts)
 
@@ -203,8 +227,10 @@ class Evaluator:
                 Scored(self._resolve(each, network, checker)) if isinstance(each, _Failure) else each
                 for each in results
             )
-        elif checker.find_defect(batch):
-            self._warn_once("the evaluation omits bad samples of the validation set; p2pfl-node check names them")
+        elif isinstance(result, OUT_OF_MEMORY):
+            raise result
+        elif isinstance(result, Exception) or checker.is_bad(batch):
+            self._warn_once(_OMISSION_WARNING)
             return self.empty
         if isinstance(result, Exception):
             raise result
@@ -315,7 +341,9 @@ def _mixed_batches(indices: Tensor, size: int) -> list[Tensor]:
 
 
 def _map_batches(
-    evaluate_batch: Callable[[Batch, Tensor], Scored | _Failure], batches: Iterable[tuple[Batch, Tensor]], threads: int
+    evaluate_batch: Callable[[Batch | None, Tensor], Scored | _Failure],
+    batches: Iterable[tuple[Batch | None, Tensor]],
+    threads: int,
 ) -> Iterator[Scored | _Failure]:
     """Yield the result of each batch in order, prefetching about one batch per thread."""
     if threads == 1:  # inline: PyTorch starts a new thread pool for every calling thread

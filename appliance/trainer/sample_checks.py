@@ -16,6 +16,7 @@ from appliance.aggregation.column_statistics import POOLED_BUFFER
 from appliance.common.clock import Clock, system_clock
 from appliance.common.errors import OperatorError
 from appliance.common.model_metadata import MAX_LOSS
+from appliance.trainer.backward_pass import compute_gradients
 from appliance.trainer.classification import IGNORE_INDEX, binary_labels, class_indices, main_output, require_logits
 from appliance.trainer.forward_pass import ignores_all_targets, run_network
 from appliance.trainer.nested_tensors import (
@@ -28,6 +29,7 @@ from appliance.trainer.nested_tensors import (
     to_device,
 )
 from appliance.trainer.sample_datasets import Batch, UnevenSamplesError, split_indices
+from appliance.trainer.sample_isolation import ModuleSnapshot
 from appliance.trainer.shared_tensors import Network
 from appliance.trainer.task import Task
 
@@ -55,7 +57,14 @@ class SampleChecker:
     """Examines the samples of a task's training set or validation set."""
 
     def __init__(
-        self, task: Task, device: torch.device, network: nn.Module, *, is_training: bool, is_untrained: bool = False
+        self,
+        task: Task,
+        device: torch.device,
+        network: nn.Module,
+        *,
+        is_training: bool,
+        is_untrained: bool = False,
+        is_private: bool = False,
     ) -> None:
         """``network`` is the one in use. Unless it ``is_untrained``, a second one is built when it is needed."""
         self._task = task
@@ -63,17 +72,31 @@ class SampleChecker:
         self._network = network
         self._is_training = is_training
         self._is_untrained = is_untrained
+        self._is_private = is_private
         self._dataset = task.training if is_training else task.held_out
 
     @functools.cached_property
     def _reference(self) -> nn.Module:
         if self._is_untrained:
             return self._network
-        reference, buffers = Network(self._task, 0, self._device).module, dict(self._network.named_buffers())
+        reference = Network(self._task, 0, self._device, is_private=self._is_private).module
+        buffers = dict(self._network.named_buffers())
         for name, buffer in reference.named_buffers():
             if name.rpartition(".")[2] == POOLED_BUFFER and name in buffers and buffers[name].isfinite().all():
                 buffer.copy_(buffers[name])
         return reference
+
+    @functools.cached_property
+    def _snapshot(self) -> ModuleSnapshot:
+        return ModuleSnapshot(self._task, self._reference)
+
+    def is_bad(self, sample: Batch) -> bool:
+        """Return whether a batch of one sample has a defect, regardless of the samples examined before."""
+        snapshot = self._snapshot
+        try:
+            return bool(self.find_defect(sample))
+        finally:
+            snapshot.restore()
 
     def check_batch(self, batch: Batch, indices: Tensor) -> None:
         """Raise BadSampleError if a batch has a bad sample."""
@@ -333,5 +356,5 @@ def _describe_gaps(value: Nested) -> str:
 
 def _has_finite_gradients(loss: Tensor, network: nn.Module) -> bool:
     parameters = [parameter for parameter in network.parameters() if parameter.requires_grad]
-    gradients = torch.autograd.grad(loss, parameters, allow_unused=True)
+    gradients = compute_gradients(loss, parameters)
     return all(gradient.to_dense().isfinite().all() for gradient in gradients if gradient is not None)

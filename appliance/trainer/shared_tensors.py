@@ -1,5 +1,6 @@
 """A task's network and its shared tensors: the trainable parameters and float buffers that sites exchange."""
 
+import functools
 from collections.abc import Iterable, Mapping
 
 import torch
@@ -12,7 +13,8 @@ from appliance.common.model_metadata import ModelLayout, TensorLayout
 from appliance.site.float32_conversion import to_float32
 from appliance.trainer.forward_pass import run_network
 from appliance.trainer.local_layers import find_local_tensors
-from appliance.trainer.nested_tensors import to_device
+from appliance.trainer.nested_tensors import map_tensors, to_device
+from appliance.trainer.sample_isolation import ModuleSnapshot
 from appliance.trainer.seeding import seed_all, seeded
 from appliance.trainer.task import Task
 
@@ -33,14 +35,17 @@ class Network:
         total_bytes: the size of all parameters and buffers, including frozen ones.
     """
 
-    def __init__(self, task: Task, seed: int, device: torch.device | None = None) -> None:
+    def __init__(self, task: Task, seed: int, device: torch.device | None = None, *, is_private: bool = False) -> None:
         """Build the network. ``seed`` makes its random initialization identical at every site.
+
+        If it ``is_private``, lazy modules see only the shape of a sample, because they could keep its values.
 
         Raises OperatorError if no parameter is trainable, or a tensor can't be shared.
         """
+        self._task = task
         with seeded(seed):
             self.module = task.network().to(device)
-            _initialize_lazy_modules(task, self.module, seed, device)
+            _initialize_lazy_modules(task, self.module, seed, device, is_private=is_private)
         self.parameters = [parameter for parameter in self.module.parameters() if parameter.requires_grad]
         if not self.parameters:
             raise OperatorError(f"the task {task.name}: its network has no trainable parameter (requires_grad)")
@@ -62,6 +67,11 @@ class Network:
         self.total_bytes = sum(
             tensor.numel() * tensor.element_size() for tensor in (*self.module.parameters(), *self.module.buffers())
         )
+
+    @functools.cached_property
+    def snapshot(self) -> ModuleSnapshot:
+        """The one snapshot of the module, taken on first use. It needs as much memory as the module."""
+        return ModuleSnapshot(self._task, self.module)
 
     def load(self, model: bytes) -> nn.Module:
         """Load a model's weights and return the module. Ignores any aggregation strategy state in the bytes.
@@ -158,7 +168,9 @@ def is_finite(tensor: Tensor) -> bool:
     return not tensor.numel() or bool(torch.stack(torch.aminmax(tensor)).isfinite().all())
 
 
-def _initialize_lazy_modules(task: Task, module: nn.Module, seed: int, device: torch.device | None) -> None:
+def _initialize_lazy_modules(
+    task: Task, module: nn.Module, seed: int, device: torch.device | None, *, is_private: bool
+) -> None:
     """Run one sample through a network with lazy modules, which take their shapes from it."""
 
     def uninitialized() -> str:
@@ -169,6 +181,8 @@ def _initialize_lazy_modules(task: Task, module: nn.Module, seed: int, device: t
         return
     dataset = task.training if len(task.training) else task.held_out
     features, _ = next(iter(dataset.batches([torch.zeros(1, dtype=torch.int64)])))
+    if is_private:
+        features = map_tensors(torch.ones_like, features)
     seed_all(seed + 1)  # loading may have drawn numbers, depending on the site's data
     with torch.no_grad():
         run_network(task, module.train(mode=False), to_device(features, device or torch.device("cpu")))

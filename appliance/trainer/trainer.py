@@ -1,6 +1,8 @@
 """Training and evaluation of a study's task on one site's data."""
 
 import functools
+import logging
+import secrets
 from collections.abc import Callable
 from threading import Event
 
@@ -32,7 +34,7 @@ from appliance.trainer.evaluation import MIN_VALIDATION_SAMPLES, Evaluator, Hear
 from appliance.trainer.local_layer_state import LocalLayerState
 from appliance.trainer.local_layer_store import LocalLayerStore
 from appliance.trainer.privacy.accounting import COLUMNS_FRACTION
-from appliance.trainer.privacy.dp_sgd import DpSgdLoop
+from appliance.trainer.privacy.dp_sgd import DpSgdLoop, PerSampleClipper
 from appliance.trainer.privacy.ledger import PrivacyAccount
 from appliance.trainer.privacy.noisy_statistics import (
     PerSampleEvaluator,
@@ -42,15 +44,22 @@ from appliance.trainer.privacy.noisy_statistics import (
 )
 from appliance.trainer.privacy.study_setup import reject_batch_norm
 from appliance.trainer.sample_checks import SampleChecker
+from appliance.trainer.sample_datasets import split_indices
+from appliance.trainer.sample_isolation import is_builtin_mlp, read_batches
 from appliance.trainer.seeding import derive_seed, seed_all
 from appliance.trainer.shared_evaluation import SharedEvaluation
 from appliance.trainer.shared_tensors import Network
 from appliance.trainer.shared_tensors import is_finite as is_finite_tensor
 from appliance.trainer.task import Task, fingerprint
-from appliance.trainer.training_loop import TrainingLoop, flush_denormals
+from appliance.trainer.training_loop import TrainingLoop, describe_missing_gradients, flush_denormals
 
 ProgressCallback = Callable[[int, float], None]
 """Called on the training thread after each mini-batch, with the zero-based epoch and its completed fraction."""
+
+_USABILITY_SAMPLES = 100
+"""The number of samples that must all fail on an untrained network before a private round fails."""
+
+log = logging.getLogger(__name__)
 
 
 class TrainingResult(Struct, frozen=True):
@@ -123,7 +132,9 @@ class Trainer:
         self._evaluation = SharedEvaluation(
             self.evaluator, len(task.held_out), min_validation_samples, share_subset=self._share_subset
         )
-        self.network = Network(task, settings.seed, self.device)
+        self.network = self._new_network(self.device)
+        self._snapshot = None if account is None or is_builtin_mlp(task) else self.network.snapshot
+        self._has_warned = False
         self.local_layers = LocalLayerState(self.network, layer_store)
         if account is not None:
             reject_batch_norm(task, self.network.module)
@@ -178,6 +189,15 @@ class Trainer:
         """A digest of the task and the training set. Cached, because the data may be large and never changes."""
         return samples_digest(self.task, self.fingerprint)
 
+    def _new_network(self, device: torch.device | None = None) -> Network:
+        return Network(self.task, self._settings.seed, device, is_private=self.has_privacy_budget)
+
+    def _load_for_release(self, model: bytes) -> torch.nn.Module:
+        """Load a model. With a privacy budget, first undo what local training and evaluation left in the network."""
+        if self._snapshot is not None:
+            self._snapshot.restore()
+        return self.network.load(model)
+
     def initial_model(self, given: bytes | None = None) -> bytes:
         """Return a study's initial model as safetensors bytes: the given one after validation, or a new one.
 
@@ -189,7 +209,7 @@ class Trainer:
         schema = self.task.model_schema()
         if given is None:
             # Avoid building a second network, which may take a minute and doubles the memory use.
-            network = self.network if self.network.is_fresh else Network(self.task, self._settings.seed)
+            network = self.network if self.network.is_fresh else self._new_network()
             return network.to_bytes(schema.to_metadata())
         try:
             if difference := find_schema_difference(read_schema(given) or Schema(), schema):
@@ -241,7 +261,7 @@ class Trainer:
             raise OperatorError("this site is named in the study's rounds.validation_only, so it does not train")
         if self._account is not None and resume is None:
             self._account.check_round_budget()
-        network, query_key = self.network.load(base), self._query_key(base)
+        network, query_key = self._load_for_release(base), self._query_key(base)
         self.local_layers.assign(base, is_first_round=(study_round or round) == 1)
         del base  # the weights are loaded, so free their serialized copy
         counts = self._shared_counts(query_key, stop, heartbeat)
@@ -256,7 +276,7 @@ class Trainer:
             loop = self._create_loop(round)
             if resume is not None and progress is not None:
                 progress(resume.epoch, resume.batches / loop.num_batches)
-            steps = loop.run(resume)
+            steps, is_whole_round = loop.run(resume), resume is None
             del resume  # the loop frees it once it is restored
             for epoch, fraction in steps:
                 if progress is not None:
@@ -265,17 +285,42 @@ class Trainer:
                     checkpoint(loop.view)
                 if stop.is_set():
                     return None
+            self._check_gradients(loop, is_whole_round=is_whole_round)
             del loop, steps  # free the optimizer's state before the weights are serialized
-        self._check_finite(f"training of round {study_round or round}", heartbeat)
-        self.local_layers.save()
-        weights = self.network.to_bytes()
-        if self._account is not None:
-            self._account.charge_round(compute_digest(weights))
+        weights = self._release_weights(f"training of round {study_round or round}", heartbeat)
         return TrainingResult(weights, self.samples, counts.encode(), withheld_counts)
 
-    def _create_loop(self, round_: int) -> TrainingLoop:
+    def _release_weights(self, stage: str, heartbeat: HeartbeatCallback | None) -> bytes:
+        try:
+            self._check_finite(stage, heartbeat)
+            self.local_layers.save()
+            weights = self.network.to_bytes()
+        except OperatorError:
+            if self._account is not None:  # the other sites see the failure, which depends on the noisy weights
+                self._account.charge_round(compute_digest(secrets.token_bytes()))
+            raise
+        if self._account is not None:
+            self._account.charge_round(compute_digest(weights))
+        return weights
+
+    def _check_gradients(self, loop: TrainingLoop, *, is_whole_round: bool) -> None:
+        """Warn once of parameters without a gradient. Raises OperatorError if DP-SGD can only ever add noise."""
+        if self._account is not None and not loop.with_gradient:
+            # Decided on an untrained network: a base model can be crafted to fail on all samples but one.
+            network, dataset = self._new_network(self.device), self.task.training
+            network.module.train()
+            clipper = PerSampleClipper(self.task, network)
+            places = split_indices(torch.arange(min(len(dataset), _USABILITY_SAMPLES)), 1)
+            if not any(len(clipper.clip_and_sum_samples([each])[1]) for each in read_batches(dataset, places, 0)):
+                raise _no_usable_sample(self.task, "training")
+        warning = describe_missing_gradients(self.network, loop.with_gradient)
+        if warning and is_whole_round and loop.with_gradient and not self._has_warned:
+            self._has_warned = True
+            log.warning("%s", warning)
+
+    def _create_loop(self, round_: int, *, is_dry_run: bool = False) -> TrainingLoop:
         args = self.task, self.network, self._settings, round_
-        return DpSgdLoop(*args, self._account) if self._account else TrainingLoop(*args)
+        return DpSgdLoop(*args, self._account, is_dry_run=is_dry_run) if self._account else TrainingLoop(*args)
 
     def run_custom_loop(
         self,
@@ -315,24 +360,28 @@ class Trainer:
         if columns_to_report(model) and len(self._table):  # in a cluster, these statistics come from all sites
             model = with_statistics(model, ColumnSums.from_table(self._table).pooled_statistics())
         self.network.load(model)
-        searched, batch_summary = len(task.training), "not run (this site only validates)"
+        searched, batch_summary, warning = len(task.training), "not run (this site only validates)", ""
         if self._account is not None:  # its evaluator omits bad samples
-            SampleChecker(task, self.device, module, is_training=False).scan(settings.batch_size)
+            Evaluator(task, self.device, self._machine.threads, settings.batch_size).evaluate(module)
         if self.may_train:
             checker = SampleChecker(task, self.device, module, is_training=True, is_untrained=is_untrained)
             is_batched = settings.batch_size > 1 and not task.has_own_loop
             searched = checker.scan(-(-settings.batch_size // task.parts), needs_one_shape=is_batched)
             batch_summary = "not run (custom training loop)"
         if self.may_train and not task.has_own_loop:
+            if self._snapshot is not None:
+                self._load_for_release(model)
             module.train()
-            loop = self._create_loop(1)
+            loop = self._create_loop(1, is_dry_run=True)
             next(loop.run())
             batch_summary = f"{min(settings.batch_size, len(task.training))} rows, loss {loop.loss:.4f}"
             if loop.num_batches > 1 and self._account is None:
                 next(loop.skip_to_last_batch())
             self._check_finite("a mini-batch")
+            self._check_gradients(loop, is_whole_round=False)
+            warning = describe_missing_gradients(self.network, loop.with_gradient)
         self.evaluate_loaded()
-        return format_report(task, self.network, self.fingerprint, searched, batch_summary)
+        return format_report(task, self.network, self.fingerprint, searched, batch_summary, warning=warning)
 
     def column_sums(self) -> ColumnSums:
         """Return the column sums to share with other sites. Raises OperatorError if the task has no table."""
@@ -364,7 +413,7 @@ class Trainer:
         Raises RemoteError if the model doesn't have this layout, and OperatorError if the task's outputs can't be
         evaluated.
         """
-        self.network.load(model)
+        self._load_for_release(model)
         self.local_layers.assign(model)
         return self._shared_counts(self._query_key(model), stop, heartbeat)
 
@@ -400,9 +449,15 @@ class Trainer:
             return self._evaluation.shared(self.network.module, stop, heartbeat)
 
         def noisy_evaluation() -> bytes:
-            counts = self._private_evaluator.evaluate(self.network.module, stop, heartbeat)
+            counts = self._private_evaluator.evaluate(self.network.module, stop, heartbeat, snapshot=self._snapshot)
             if stop is not None and stop.is_set():
                 raise _Stopped  # the account must not cache incomplete statistics
+            if not counts.cases:  # as in ``_check_gradients``
+                untrained = self._new_network(self.device)
+                if not self._private_evaluator.evaluate(
+                    untrained.module, None, heartbeat, snapshot=untrained.snapshot
+                ).cases:
+                    raise _no_usable_sample(self.task, "validation")
             return privatize_counts(
                 counts, account.plan, account.rng, has_accuracy=self._private_evaluator.has_accuracy
             ).encode()
@@ -420,13 +475,20 @@ class Trainer:
         self._scan_training_set(heartbeat)  # a bad sample may spoil the weights although its loss is finite
         remedy = f"lower training.learning_rate, which is {self._settings.learning_rate:g}"
         if any(parameter.dtype == torch.float16 for parameter in self.network.parameters):
-            remedy = "float16 weights have too small a range; use bfloat16, or float32 weights with torch.autocast"
+            remedy = "float16 weights have too small a range; use bfloat16 or float32"
         raise OperatorError(f"{stage} diverged (a weight is not finite); {remedy}")
 
     def _scan_training_set(self, heartbeat: HeartbeatCallback | None) -> None:
         if self._account is None:  # DP-SGD omits bad samples, so none can be the cause
             checker = SampleChecker(self.task, self.device, self.network.module, is_training=True)
             checker.scan(-(-self._settings.batch_size // self.task.parts), heartbeat)
+
+
+def _no_usable_sample(task: Task, name: str) -> OperatorError:
+    return OperatorError(
+        f"the task {task.name} fails on every {name} sample that was tried; with privacy.epsilon, its network and "
+        "loss must work on a batch of one sample. See this site's log, and run p2pfl-node check"
+    )
 
 
 def _require_samples(task: Task, *, may_train: bool) -> None:

@@ -1,6 +1,6 @@
 """The local training loop of one round, with a reproducible batch order."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from contextlib import contextmanager
 
 import numpy as np
@@ -10,6 +10,7 @@ from torch import Tensor
 from appliance.common.errors import OperatorError
 from appliance.common.model_metadata import MAX_LOSS
 from appliance.common.settings import Training
+from appliance.trainer.backward_pass import compute_gradients
 from appliance.trainer.checkpoint import StateView, TrainingState, restore_state, view_state
 from appliance.trainer.forward_pass import compute_loss, ignores_all_targets, run_network
 from appliance.trainer.nested_tensors import Nested, is_stacked, select, to_device
@@ -22,6 +23,7 @@ from appliance.trainer.task import Task
 
 _SINGLE_VALUE_ERROR = "Expected more than 1 value per channel"
 """BatchNorm's message for a batch of one sample."""
+_MAX_NAMES = 12
 
 
 class TrainingLoop:
@@ -29,6 +31,7 @@ class TrainingLoop:
 
     Attributes:
         num_batches: the number of mini-batches per epoch.
+        with_gradient: the indices of the parameters that have had a gradient so far.
     """
 
     def __init__(self, task: Task, network: Network, settings: Training, round_: int) -> None:
@@ -50,6 +53,7 @@ class TrainingLoop:
         self._indices = torch.arange(0)
         self._checker = SampleChecker(task, self._device, network.module, is_training=True)
         self._has_diverged = False
+        self.with_gradient = set[int]()
 
     def run(self, resume: TrainingState | None = None) -> Iterator[tuple[int, float]]:
         """Train all epochs. After each mini-batch, yield the zero-based epoch and its completed fraction.
@@ -165,14 +169,29 @@ class TrainingLoop:
             del outputs
             if len(sizes) > 1:
                 loss = loss * (size / sum(sizes))
-            # Not backward(): accumulating into ``.grad`` would cost an extra pass over memory.
-            gradients: Gradients = torch.autograd.grad(loss, parameters, allow_unused=True)
+            if not loss.requires_grad:
+                raise OperatorError(f"the task {task.name}: {describe_missing_gradients(self._network, ())}")
+            gradients = compute_gradients(loss, parameters)
+            self.with_gradient.update(index for index, gradient in enumerate(gradients) if gradient is not None)
             if is_ignored:
                 gradients = [None if gradient is None else torch.zeros_like(gradient) for gradient in gradients]
             else:
                 self._losses.append(loss.detach())
             accumulated = [_add_optional(*pair) for pair in zip(accumulated, gradients, strict=True)]
         return [_match_layout(*pair) for pair in zip(accumulated, parameters, strict=True)]
+
+
+def describe_missing_gradients(network: Network, with_gradient: Container[int]) -> str:
+    """Name the trainable parameters whose indices are not in ``with_gradient``; empty if there are none."""
+    missing = {id(each) for index, each in enumerate(network.parameters) if index not in with_gradient}
+    names = [name for name, each in network.module.named_parameters() if id(each) in missing]
+    if not names:
+        return ""
+    rest = f" and {len(names) - _MAX_NAMES} more" if len(names) > _MAX_NAMES else ""
+    return (
+        f"no gradient reached {', '.join(names[:_MAX_NAMES])}{rest}. Freeze parameters that are never used; with "
+        "gradient checkpointing, pass use_reentrant=False"
+    )
 
 
 def _mini_batches(indices: Tensor, size: int) -> list[Tensor]:

@@ -8,6 +8,7 @@ from threading import Event
 import torch
 from torch import Tensor
 
+from appliance.trainer.backward_pass import compute_gradients
 from appliance.trainer.task import Task
 
 _JACKKNIFE_GROUPS = 50
@@ -46,10 +47,10 @@ class StudyLoss:
         variable = logits.clone().requires_grad_()
         try:
             with torch.enable_grad():
-                (gradient,) = torch.autograd.grad(self._evaluate(variable, targets), variable)
+                (gradient,) = compute_gradients(self._evaluate(variable, targets), [variable])
         except RuntimeError:  # a task with a custom training loop needs its loss only for evaluation
-            return torch.zeros_like(logits)
-        return gradient.nan_to_num(0.0, 0.0, 0.0)
+            gradient = None
+        return torch.zeros_like(logits) if gradient is None else gradient.nan_to_num(0.0, 0.0, 0.0)
 
     @functools.cached_property
     def class_weights(self) -> Tensor:

@@ -111,20 +111,14 @@ class Sequences(nn.Module):
 
 
 @pytest.mark.parametrize(
-    ("module", "ghost_clipping"),
-    [
-        (nn.Sequential(nn.Linear(4, 8), nn.ReLU(inplace=True), nn.Linear(8, 2)), True),
-        (ReusedLayer(), False),
-        (Mixing(4, 2), False),
-        (Sequences(), False),
-    ],
+    "module",
+    [nn.Sequential(nn.Linear(4, 8), nn.ReLU(inplace=True), nn.Linear(8, 2)), ReusedLayer(), Mixing(4, 2), Sequences()],
 )
-def test_clipper_matches_naive_per_sample_clipping(module: nn.Module, ghost_clipping: bool) -> None:
+def test_clipper_matches_naive_per_sample_clipping(module: nn.Module) -> None:
     features = points(12) * torch.logspace(-2, 3, 12).unsqueeze(1)
     task = Points(features, module)
     clipper = PerSampleClipper(task, Network(task, 0))
     total, losses = clipper.clip_and_sum(features, task.training.targets)  # type: ignore[attr-defined]
-    assert clipper._use_ghost_clipping is ghost_clipping
     expected = [torch.zeros_like(parameter) for parameter in module.parameters()]
     for row, target in zip(features, task.training.targets, strict=True):  # type: ignore[attr-defined]
         loss = nn.functional.cross_entropy(module(row.unsqueeze(0)), target.unsqueeze(0))

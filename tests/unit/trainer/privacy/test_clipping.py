@@ -1,0 +1,215 @@
+"""Properties of the clipped sum, over random architectures."""
+
+import copy
+import random
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.checkpoint import checkpoint
+
+from appliance.trainer.image_tasks import AnnTask
+from appliance.trainer.privacy.dp_sgd import MAX_GRAD_NORM, PerSampleClipper
+from appliance.trainer.sample_isolation import is_builtin_mlp
+from appliance.trainer.shards import Examples, Shard
+from appliance.trainer.shared_tensors import Network
+from appliance.trainer.tabular.options import parse_options
+from appliance.trainer.tabular.task import RegressionTask, TabularTask
+from appliance.trainer.task import Samples
+from tests.unit.trainer.privacy.points import Points
+
+pytestmark = pytest.mark.filterwarnings("ignore")  # from Opacus, and from checkpoints
+ROWS = 8
+
+
+class Call(nn.Module):
+    def __init__(self, layer, function):
+        super().__init__()
+        self.layer, self.function = layer, function
+
+    def forward(self, rows):
+        return self.function(self.layer, rows)
+
+
+class Remembering(nn.Linear):
+    """Shifts its input by an earlier one, which it keeps in the given way."""
+
+    WAYS = ("buffer", "new buffer", "attribute", "list", "array", "frozen", "parameter", "replaced", "first")
+
+    def __init__(self, way):
+        super().__init__(4, 4)
+        self.way, self.last, self.history, self.array = way, 0.0, [], torch.zeros(4).numpy()
+        self.mean = nn.Buffer(torch.zeros(4))
+        self.expanded = nn.Buffer(torch.zeros(1).expand(4), persistent=False)
+        self.frozen = nn.Parameter(torch.zeros(4), requires_grad=False)
+
+    def forward(self, rows):
+        shift = self.mean + self.last + sum(self.history) + torch.tensor(self.array) + self.frozen
+        value = rows.detach().mean(0)
+        match self.way:
+            case "buffer":
+                self.mean.copy_(value)
+            case "new buffer":
+                self.mean = value
+            case "attribute":
+                self.last = value
+            case "list":
+                self.history.append(value)
+            case "array":
+                self.array += value.float().numpy()
+            case "frozen":
+                self.frozen.data.add_(value)
+            case "parameter":
+                self.bias.data.add_(value)
+            case "replaced":
+                self.bias.data = self.bias.data + value
+            case "first" if not hasattr(self, "is_initialized"):
+                self.is_initialized = True
+                self.bias.data.copy_(value)
+        return super().forward(rows + shift.to(rows.dtype))
+
+
+def linear():
+    return nn.Linear(4, 4)
+
+
+def zeroed():
+    layer = linear()
+    nn.init.zeros_(layer.weight)
+    return layer
+
+
+def tied():
+    first, second = linear(), linear()
+    second.weight = first.weight
+    return nn.Sequential(first, nn.Tanh(), second)
+
+
+def embedding(**options):
+    return Call(nn.Embedding(2, 4, **options), lambda layer, rows: rows + layer((rows[:, 0] > 0.5).long()))
+
+
+def reentrant(layer, rows):
+    return checkpoint(layer, rows if rows.requires_grad else rows.detach().requires_grad_(), use_reentrant=True)
+
+
+OPACUS_LAYERS = [
+    linear,
+    zeroed,
+    tied,
+    nn.Tanh,
+    lambda: nn.LayerNorm(4),
+    lambda: linear().requires_grad_(requires_grad=False),
+    lambda: Call(linear(), lambda layer, rows: layer(layer(rows).tanh())),
+    lambda: Call(nn.Linear(2, 2), lambda layer, rows: layer(rows.unflatten(1, (2, 2))).flatten(1)),
+    lambda: Call(nn.Conv1d(1, 1, 3, padding=1), lambda layer, rows: layer(rows[:, None])[:, 0]),
+    lambda: embedding(sparse=True),
+    lambda: Call(linear(), reentrant),
+]
+ALL_LAYERS = [
+    *OPACUS_LAYERS,
+    lambda: embedding(padding_idx=0),
+    lambda: embedding(max_norm=0.1),
+    lambda: Call(linear(), lambda layer, rows: layer(rows + rows.sum(0))),
+    lambda: Call(linear(), lambda layer, rows: layer(rows) @ layer.weight),
+    lambda: Call(linear(), lambda _, rows: rows),
+    lambda: Call(linear(), lambda layer, rows: checkpoint(layer, rows, use_reentrant=False)),
+    lambda: nn.utils.parametrizations.spectral_norm(linear()),
+    lambda: torch.jit.script(linear()),
+    *(lambda way=way: Remembering(way) for way in Remembering.WAYS),
+]
+
+
+def random_task(seed, layers, dtype=torch.float32):
+    torch.manual_seed(seed)
+    rng = random.Random(seed)
+    chosen = [layers[seed % len(layers)], *rng.choices(layers, k=rng.randrange(4)), rng.choice([linear, zeroed])]
+    features = torch.randn(ROWS, 4) * torch.logspace(1, -1, ROWS)[:, None]
+    return Points(features.to(dtype), nn.Sequential(*(make() for make in chosen)).to(dtype))
+
+
+def builtin_task(seed):
+    torch.manual_seed(seed)
+    rng, labels = random.Random(seed), torch.arange(ROWS) % 2
+    if not seed:
+        examples = Examples(torch.randint(256, (ROWS, 28, 28), dtype=torch.uint8).numpy(), labels.byte().numpy())
+        return AnnTask(Shard(0, examples, examples))
+    options = {"label": "y", "numbers": ["a", "b"], "hidden": rng.choices([3, 8], k=rng.randrange(4))}
+    data = Samples(torch.randn(ROWS, 2), labels if seed % 2 else 10 * torch.randn(ROWS))
+    if seed % 2:
+        return TabularTask(parse_options(options | {"classes": ["0", "1"]}), data, data, 0)
+    return RegressionTask(parse_options(options), data, data, 0)
+
+
+def flat(tensors):
+    return torch.cat([each.detach().flatten() for each in tensors]).double()
+
+
+def descend(network, totals):
+    for parameter, total in zip(network.parameters, totals, strict=True):
+        parameter.data.sub_(0.3 * total)
+
+
+def assert_bounded(task, network):
+    """The first row adds exactly its own clipped gradient, also after zero-initialized layers have moved."""
+    clipper, data = PerSampleClipper(task, network, raise_errors=True), task.training
+    for _ in range(3):
+        before = network.to_bytes()
+        others, whole, alone = (
+            clipper.clip_and_sum(data.features[rows], data.targets[rows])[0]
+            for rows in (slice(1, None), slice(None), slice(1))
+        )
+        assert (flat(whole) - flat(others)).norm() <= MAX_GRAD_NORM + 1e-4
+        assert (flat(whole) - flat(others) - flat(alone)).norm() < 1e-3
+        assert network.to_bytes() == before
+        descend(network, whole)
+
+
+def assert_equals_opacus(task):
+    opacus = pytest.importorskip("opacus")
+    network, data = Network(task, 0), task.training
+    clipper = PerSampleClipper(task, network)
+    for _ in range(2):
+        module = copy.deepcopy(network.module)
+        for each in module.modules():  # the same function, in a form that Opacus supports
+            if getattr(each, "function", None) is reentrant:
+                each.function = lambda layer, rows: layer(rows)
+        parameters = [each for each in module.parameters() if each.requires_grad]
+        optimizer = opacus.optimizers.DPOptimizer(
+            torch.optim.SGD(parameters), noise_multiplier=0, max_grad_norm=MAX_GRAD_NORM, expected_batch_size=ROWS
+        )
+        task.loss(opacus.GradSampleModule(module, strict=False)(task.inputs(data.features)), data.targets).backward()
+        optimizer.clip_and_accumulate()
+        totals, _ = clipper.clip_and_sum(data.features, data.targets)
+        torch.testing.assert_close(flat(totals), flat(each.summed_grad for each in parameters), rtol=1e-3, atol=1e-4)
+        descend(network, totals)
+
+
+@pytest.mark.parametrize("seed", range(3 * len(ALL_LAYERS)))
+def test_one_row_changes_the_sum_by_at_most_the_bound(seed):
+    task = random_task(seed, ALL_LAYERS, (torch.float32, torch.bfloat16, torch.float64)[seed // len(ALL_LAYERS)])
+    assert_bounded(task, Network(task, 0))
+
+
+@pytest.mark.parametrize("seed", range(3 * len(OPACUS_LAYERS)))
+def test_sum_equals_that_of_opacus(seed):
+    assert_equals_opacus(random_task(seed, OPACUS_LAYERS))
+
+
+@pytest.mark.parametrize("seed", range(9))
+def test_ghost_clipping_is_bounded_and_equals_opacus(seed, monkeypatch):
+    monkeypatch.delattr(PerSampleClipper, "clip_and_sum_samples")
+    task = builtin_task(seed)
+    assert_equals_opacus(task)
+    for first, last in ((1, 1), (1, 0), (1e20, 1e-20), (1e-24, 1e24), (1e30, 1e30)):
+        network = Network(task, seed)
+        network.parameters[0].data.mul_(first)
+        network.parameters[-2].data.mul_(last)
+        assert_bounded(task, network)
+
+
+def test_modified_builtin_task_runs_per_sample():
+    subclassed, patched = builtin_task(1), builtin_task(1)
+    subclassed.__class__ = type("Mine", (TabularTask,), {})
+    patched.inputs = lambda rows: rows - rows.mean(0)
+    assert not any(map(is_builtin_mlp, (subclassed, patched)))

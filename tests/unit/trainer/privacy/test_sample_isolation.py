@@ -1,0 +1,101 @@
+"""A sample reaches a private round's result only through its own clipped gradient and score."""
+
+from threading import Event
+from types import SimpleNamespace
+
+import pytest
+import torch
+from torch import nn
+
+from appliance.common.errors import OperatorError
+from appliance.trainer.privacy.accounting import PrivacyPlan
+from appliance.trainer.privacy.secure_random import SecureRandom
+from appliance.trainer.task import Samples, Stored
+from appliance.trainer.trainer import Trainer
+from tests.unit.trainer.privacy.points import TRAINING, points
+from tests.unit.trainer.privacy.test_clipping import Call, Remembering, embedding, linear
+from tests.unit.trainer.test_any_model import CustomTask
+
+FEATURES, LABELS = points(12), torch.arange(12) % 4
+DATA = Samples(FEATURES, LABELS)
+
+
+def noiseless(network, training=DATA, held_out=DATA, charge=lambda _: None, **hooks):
+    """Return a private trainer with full batches and no noise, whose results can be compared."""
+    account = SimpleNamespace(
+        plan=PrivacyPlan(1e-5, 1e-12, 12, 12, 3, 2, 1.0, 0.0),
+        rng=SecureRandom(),
+        check_round_budget=lambda: None,
+        charge_round=charge,
+        query=lambda _key, _fraction, compute: compute(),
+    )
+    return Trainer(TRAINING, CustomTask(network, training, held_out=held_out, classes=4, **hooks), account=account)
+
+
+def train(trainer):
+    return trainer.train(trainer.initial_model(), round=1, stop=Event())
+
+
+STATEFUL = {
+    **{way: lambda way=way: Remembering(way) for way in Remembering.WAYS},
+    "max_norm": lambda: embedding(max_norm=0.1),
+    "mixing": lambda: Call(linear(), lambda layer, rows: layer(rows.cumsum(0))),
+}
+
+
+@pytest.mark.parametrize("name", STATEFUL)
+def test_evaluation_leaves_no_trace_in_the_update_or_in_other_scores(name):
+    expected = train(noiseless(STATEFUL[name]))
+    assert train(noiseless(STATEFUL[name], held_out=Samples(FEATURES - 9, LABELS))).weights == expected.weights
+    reordered = noiseless(STATEFUL[name], held_out=Samples(FEATURES.flip(0), LABELS.flip(0)))
+    reordered.evaluate(reordered.initial_model())  # exact, for this site only
+    assert train(reordered) == expected
+
+
+def picky():
+    def forward(layer, rows):
+        assert rows.max() < 50
+        return layer(rows)
+
+    return Call(linear(), forward)
+
+
+class Files(list):
+    def __getitem__(self, index):
+        return tuple(super().__getitem__(index))
+
+
+@pytest.mark.parametrize("index", [0, 5])
+@pytest.mark.parametrize(
+    "sample",
+    [None, (torch.ones(5), 0), (torch.ones(4).double(), 0), (torch.ones(4), 0.5), (torch.full([4], 99.0), 0)],
+    ids=["unreadable", "shape", "dtype", "label", "assertion"],
+)
+def test_failing_sample_counts_as_absent_and_fails_only_the_check(sample, index):
+    good = list(zip(FEATURES, LABELS.tolist(), strict=True))
+    data = Stored(Files([*good[:index], sample, *good[index:]]))
+    trainer = noiseless(picky, data, data)
+    assert train(trainer) == train(noiseless(picky))
+    assert trainer.evaluate_loaded().samples == len(good)
+    with pytest.raises((OperatorError, AssertionError, RuntimeError)):
+        trainer.dry_run(trainer.initial_model())
+
+
+@pytest.mark.parametrize(("part", "name"), [("training", "training"), ("held_out", "validation")])
+def test_task_that_fails_on_all_samples_fails_the_round(part, name):
+    with pytest.raises(OperatorError, match=name):
+        train(noiseless(picky, **{part: Samples(FEATURES + 99, LABELS)}))
+
+
+def test_initial_model_of_lazy_network_has_no_values_of_a_sample():
+    def network():
+        return nn.Sequential(Remembering("first"), nn.LazyLinear(4))
+
+    assert noiseless(network).initial_model() == noiseless(network, Samples(-FEATURES, LABELS)).initial_model()
+
+
+def test_diverged_round_is_charged():
+    charged = []
+    with pytest.raises(OperatorError, match="diverged"):
+        train(noiseless(linear, charge=charged.append, schedule=lambda *_: torch.inf))
+    assert len(charged) == 1
