@@ -891,7 +891,7 @@ class Audit:
 
     def privacy_lines(self, last: Json) -> Iterator[str]:
         """Yield the reasons why the epsilon that the study has spent is not the guarantee of its models."""
-        if self.study["privacy"]["epsilon"] is None:
+        if self.study.get("privacy", {}).get("epsilon") is None:
             yield "privacy: this study does not use differential privacy, so an epsilon of 0 is no guarantee"
         elif initial := self.study.get("initial"):
             yield f"privacy: the epsilon omits the initial model ({initial}), whose guarantee is unknown from this file"
@@ -1018,9 +1018,9 @@ def _report_lines(
         first, at = lineage.first["version"], datetime.fromtimestamp(last["committed_at"], UTC)
         span = f"versions {first} to {last['version']}"
         yield f"{label}{span}, the last committed {at:%Y-%m-%d %H:%M} UTC; epsilon spent: {last.get('epsilon', 0):g}"
-        yield from audit.privacy_lines(last)
         if first:
             yield f"MISSING: versions before {first}; release 0.2 kept only the latest ones, or they are withheld"
+        yield from audit.privacy_lines(last)
     yield from audit.analysis_lines({header["result"] for header in headers if "result" in header}, label)
     yield from equivocations([pair for header in headers for pair in header["contradictions"]], keys, histories)
     for name, digest in digests.items():
