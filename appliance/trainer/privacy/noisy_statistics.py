@@ -17,7 +17,7 @@ from appliance.trainer.evaluation import Evaluator, Scored
 from appliance.trainer.nested_tensors import Nested, select, tensors_in
 from appliance.trainer.privacy.accounting import PrivacyPlan
 from appliance.trainer.privacy.secure_random import SecureRandom
-from appliance.trainer.task import Task
+from appliance.trainer.task import Samples, Task
 
 _FIXED_POINT_SCALE = 1_000_000
 _TAIL_PROBABILITY = 0.05
@@ -41,8 +41,12 @@ class PerSampleEvaluator(Evaluator):
     def __init__(self, task: Task, device: torch.device, threads: int, batch_size: int) -> None:
         super().__init__(task, device, threads, batch_size, omit_bad_samples=True)
         self.empty = Counts.none(0)
-        _, targets = next(iter(task.held_out.batches([torch.zeros(1, dtype=torch.int64)])))
-        has_labels = task.classes > 0 or not any(tensor.is_floating_point() for tensor in tensors_in(targets))
+        # From declarations only: the samples of a lazily loaded dataset may differ in their dtype.
+        has_labels = task.classes > 0 or (
+            not any(tensor.is_floating_point() for tensor in tensors_in(task.held_out.targets))
+            if isinstance(task.held_out, Samples)
+            else type(task).loss is Task.loss
+        )
         self.has_accuracy = type(task).right is not Task.right or has_labels
 
     def _score(self, outputs: Nested, targets: Nested, count: int) -> Scored:
