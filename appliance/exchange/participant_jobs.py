@@ -274,15 +274,12 @@ class ParticipantJobs:
         result = self._run(assignment)
         if result is None:
             raise OperatorError("this site's trainer is not running; start it, and try again")
-        weights = self._updates.weights
         if assignment.order.study.is_analysis:
-            weights.mark_for_deletion({result.digest})
-            weights.delete_marked()
+            self._updates.discard_weights(result.digest)
             return self.create_initial_transcript(assignment.order.study, result.task)
-        content = weights.require_file(result.digest, "the initial model")
+        content = self._updates.weights.require_file(result.digest, "the initial model")
         digest = self._models.put_chunks(read_chunks(content), len(content))
-        weights.mark_for_deletion({digest})
-        weights.delete_marked()
+        self._updates.discard_weights(digest)
         sizes = result.classes, columns_to_report(content), len(content)
         return InitialModel(digest, result.task, *sizes, result.metrics, True if result.is_multi_label else UNSET)
 
