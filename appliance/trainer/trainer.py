@@ -25,6 +25,7 @@ from appliance.aggregation.serialization import data_size, parse_model, serializ
 from appliance.aggregation.update_validation import is_finite
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.common.ids import Digest, compute_digest
+from appliance.common.metric_noise import COLUMNS_FRACTION
 from appliance.common.model_metadata import Metrics, SampleCount
 from appliance.common.settings import Machine, Training
 from appliance.trainer.checkpoint import CheckpointCallback, TrainingState, config_digest, samples_digest
@@ -33,7 +34,6 @@ from appliance.trainer.dry_run import format_report
 from appliance.trainer.evaluation import MIN_VALIDATION_SAMPLES, Evaluator, HeartbeatCallback
 from appliance.trainer.local_layer_state import LocalLayerState
 from appliance.trainer.local_layer_store import LocalLayerStore
-from appliance.trainer.privacy.accounting import COLUMNS_FRACTION
 from appliance.trainer.privacy.dp_sgd import DpSgdLoop, PerSampleClipper
 from appliance.trainer.privacy.ledger import PrivacyAccount
 from appliance.trainer.privacy.noisy_statistics import (

@@ -12,11 +12,9 @@ from typing import Any
 
 from msgspec import Struct
 
+from appliance.common.metric_noise import COLUMNS_FRACTION, EVALUATION_FRACTION, SIZES_FRACTION, evaluation_fraction
 from appliance.common.study import Study
 
-SIZES_FRACTION, COLUMNS_FRACTION, EVALUATION_FRACTION = 0.01, 0.04, 0.1
-"""Budget fractions, in terms of 1 / sigma^2, for dataset sizes, column statistics and evaluation. Training gets the
-remainder."""
 _QUERIES_FRACTION = SIZES_FRACTION + COLUMNS_FRACTION + EVALUATION_FRACTION
 _MIN_NOISE_MULTIPLIER = 0.3
 """With a smaller noise multiplier, epsilon is too large to offer any protection."""
@@ -49,11 +47,8 @@ class PrivacyPlan(Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def evaluation_fraction(self) -> float:
-        """The budget fraction for one evaluation. Each round's base model and the final model are evaluated.
-
-        A study without training spends nearly the entire budget on its one evaluation.
-        """
-        return EVALUATION_FRACTION / (self.rounds + 1) if self.rounds else 1 - SIZES_FRACTION - COLUMNS_FRACTION
+        """The budget fraction for one evaluation."""
+        return evaluation_fraction(self.rounds)
 
     def sigma_for(self, fraction: float) -> float:
         """Return the sigma at which a query of sensitivity 1 spends this fraction of the budget."""
