@@ -72,6 +72,8 @@ def remaining_risks(study: Study) -> Iterator[str]:
         yield f"a false row count weighs as claimed, up to {cap} rows"
     else:
         yield "a false row count weighs as claimed: aggregation.most_samples is not set"
+    update = "update" if study.privacy.epsilon is None else "noisy update"
+    yield f"a Byzantine leader can compute this site's {update}, unless rounds.quorum is all training sites"
     yield "after a site's removal or refusal, a second sum on the same model can reveal its last update"
 
 
