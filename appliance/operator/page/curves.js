@@ -98,7 +98,7 @@ export function mainCurve(study, points, metric) {
   const range = { label: `${metricLabel(metric)} by version`, min: points[0].version, max: points.at(-1).version, now: point.version, text: `Version ${point.version} · ${parts}` };
   const attributes = { id: "curve", ...pointing(drawn.x, (round) => selectRound(points, round)), ...slider(range, setCursor) };
   const isVoted = drawn.isSurpassed && metric === watchedMetric(study) && Object.keys(study.site_results).length > 1;
-  const best = drawn.hasMargins && drawn.isSurpassed ? "best model: the newest within the margins" : isVoted ? "best model by the sites' vote, not by the pooled value" : "best model";
+  const best = isVoted && !drawn.hasMargins ? "best model by the sites' vote, not by the pooled value" : "best model";
   const hints = [metric === watchedMetric(study) && `${study.better} is better`, drawn.y.isLog && "log scale"].filter(Boolean);
   return h(
     "div",
