@@ -14,8 +14,12 @@ def can_restore(cluster: Cluster, site: NodeName) -> bool:
     """Return whether a site is a voter, no restore is in progress, and others have the latest models."""
     views = [node.members() for node in cluster.up.values() if node._core.is_member]
     heads = [lineage[-1] for lineage in cluster.invariants.lineages.values() if lineage]
+    states = (state for node in cluster.up.values() for state in node._core.studies.by_name.values())
+    heads += [state.initial for state in states if state.lineage.head is None and state.started_by == site]
+    is_starting_study = site in cluster.up and any(cluster[site]._core.pinned.values())
     return (
         bool(views)
+        and not is_starting_study
         and all(site in view.voters and not view.learners for view in views)
         and not any((state / RESTORED_MARKER).exists() for state in cluster.state_dirs.values())
         and all(any(cluster.has_model(other, head) for other in views[0].voters.keys() - {site}) for head in heads)
