@@ -10,8 +10,10 @@ import grp
 import hashlib
 import os
 import pwd
+import shutil
 import stat
 import struct
+import tempfile
 import zipfile
 from collections.abc import Callable, Iterator
 from pathlib import Path, PurePosixPath
@@ -20,7 +22,6 @@ from typing import IO, Annotated, Literal
 import msgspec
 from msgspec import Meta, Struct
 
-from appliance.backup.spool import spool
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
 from appliance.common.model_metadata import WallTime
@@ -32,6 +33,7 @@ _AREAS = ("config", "state", "trainer", "outside")
 _MAX_MANIFEST_BYTES = 64 * 2**20
 _MAX_NAME_BYTES = 255
 _CHUNK_BYTES = 2**20
+_SPOOL_DIR = "/var/tmp"  # noqa: S108 - only for an unnamed file; /tmp is often in memory
 _ZIP_ERRORS = (zipfile.BadZipFile, KeyError, ValueError, EOFError, RuntimeError, OverflowError, struct.error)
 
 _Id = Annotated[int, Meta(ge=0, lt=2**32 - 1)]
@@ -187,13 +189,28 @@ def is_allowed_name(name: str) -> bool:
 def open_archive(source: Path | IO[bytes]) -> Iterator[Archive]:
     """Open a backup in a file or a stream, and verify all of it. Raises OperatorError."""
     origin = str(source) if isinstance(source, Path) else "the input"
-    with _open_file(source) if isinstance(source, Path) else spool(source) as file:
+    with _open_file(source) if isinstance(source, Path) else _spool(source) as file:
         if not (size := file.seek(0, os.SEEK_END)):
             raise _invalid(origin, "it is empty")
         with _translate_zip_errors(origin):
             archive = zipfile.ZipFile(file)
         with archive:
             yield Archive(origin, archive, size)
+
+
+def _spool(stream: IO[bytes]) -> IO[bytes]:
+    """Copy a stream to an unnamed file with mode 0600: a ZIP archive is read from its end, and may exceed memory."""
+    directory = os.environ.get("TMPDIR") or (_SPOOL_DIR if os.access(_SPOOL_DIR, os.W_OK) else None)
+    try:
+        with tempfile.TemporaryFile(dir=directory) as file:
+            shutil.copyfileobj(stream, file)
+            file.flush()
+            return open(os.dup(file.fileno()), "rb")
+    except OSError as error:
+        raise OperatorError(
+            f"nothing was restored: the input can't be copied to {directory or 'a temporary file'}: {error.strerror}; "
+            "set TMPDIR to a directory with room for the backup"
+        ) from None
 
 
 def _open_file(path: Path) -> IO[bytes]:

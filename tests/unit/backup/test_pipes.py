@@ -4,16 +4,14 @@ import io
 import os
 import subprocess
 import sys
-import tempfile
 import tracemalloc
-from random import Random
 
 import pytest
 from click.testing import CliRunner
 
 from appliance.backup.archive import open_archive
-from appliance.backup.spool import spool
 from appliance.cli.main import main
+from appliance.common.errors import OperatorError
 from appliance.config.config import load
 from tests.unit.backup.sites import KEPT, create_sites, run, tree
 
@@ -68,14 +66,10 @@ def test_terminal_is_rejected(site, command, stream):
     assert (result.returncode, b"terminal" in result.stderr) == (1, True)
 
 
-def test_spool_is_seekable_and_has_no_clear_text_on_disk(tmp_path, monkeypatch):
-    monkeypatch.setattr(tempfile, "TemporaryFile", lambda **_: (tmp_path / "spool").open("w+b", buffering=0))
-    content, random = b"PRIVATE KEY" * 300_000, Random(0)
-    with spool(io.BytesIO(content)) as file:
-        for start in random.sample(range(len(content)), 50):
-            file.seek(start)
-            assert file.read(20_000) == content[start : start + 20_000]
-    assert b"PRIVATE" not in (tmp_path / "spool").read_bytes()
+def test_missing_tmpdir_is_an_error_and_no_other_disk_is_used(tmp_path, monkeypatch):
+    monkeypatch.setenv("TMPDIR", str(tmp_path / "missing"))
+    with pytest.raises(OperatorError, match="TMPDIR"), open_archive(io.BytesIO(b"x")):
+        pass
 
 
 def test_input_is_not_held_in_memory(site, tmp_path):
