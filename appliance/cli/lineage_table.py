@@ -9,7 +9,7 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from appliance.common.absence_reasons import format_names
-from appliance.common.ids import Version, short_digest
+from appliance.common.ids import Version
 from appliance.common.metric_noise import MARGIN_NOTE, Margins, format_interval
 from appliance.common.metrics import ACCURACY, LOSS, MetricSpec
 from appliance.common.model_metadata import Metrics
@@ -36,7 +36,7 @@ def format_lineage(lineage: Sequence[LineageEntry], watched: MetricSpec, best: V
     first, *others = _metric_columns(lineage, watched, best)
     local = _Column("local", [_format_value(watched, entry.answer, entry.answer_margins) for entry in lineage])
     time = _Column("time (UTC)", _format_times(lineage))
-    digest = _Column("digest", [short_digest(entry.digest) for entry in lineage])
+    digest = _Column("digest", [entry.digest.removeprefix("sha256:")[:8] for entry in lineage])
     columns = [
         _Column("version", [str(entry.version) for entry in lineage]),
         _Column("round", [str(entry.study_round or "-") for entry in lineage]),

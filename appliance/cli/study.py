@@ -34,6 +34,7 @@ from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName, short_digest
 from appliance.common.metrics import MetricSpec
+from appliance.common.privacy_limit import find_budget_conflict
 from appliance.common.settings import MIN_UPDATES, Data
 from appliance.common.study import Study
 from appliance.common.text_sanitizing import escape_unprintable
@@ -245,6 +246,8 @@ def _review_rows(details: StudyDetails, config: Config, studies: list[StudyDetai
     yield "task", f"{task.name}, {'built in' if task.code is None else f'code {short_digest(task.code)}'}"
     yield from (_analysis_rows if details.study.is_analysis else _training_rows)(details, config.node, studies)
     unmet = find_mismatches(task, config.studies.code)
+    if conflict := find_budget_conflict(details.study, config.data):
+        unmet.append(conflict)
     if data_config is None:
         unmet.append(f"the dataset {task.data}: configure it in node.toml under [data.{task.data}]")
     for index, text in enumerate(unmet if unmet and details.view.includes(config.node) else ["nothing"]):

@@ -133,6 +133,15 @@ async def test_terminal_control_characters_from_other_sites_are_escaped(folder: 
     )
 
 
+async def test_show_names_dataset_budget_that_excludes_the_study(folder: Path, fake: FakeNode) -> None:
+    with (folder / "node.toml").open("a") as config:
+        config.write('\n[data.limited]\nsource = "digits"\nepsilon = 1.0\n')
+    fake.details = [details(Study("ours", task=TaskSettings("ann", "limited")))]
+    output = (await _invoke(folder, fake, "study", "show", "ours")).stdout
+    assert "at this site" in output
+    assert "[data.limited]" in output
+
+
 async def test_show_lists_missing_requirements_and_approve_command(folder: Path, fake: FakeNode) -> None:
     (folder.parents[1] / "ours.py").write_text("raise AssertionError('study show must not run task code')")
     task = TaskSettings("ours:make", "digits", code=compute_digest(b"other code"), packages={"torch": "1.0"})
