@@ -1,6 +1,7 @@
 """``member create``, ``found`` and ``join``, and ``pki`` with own trust anchors, without a running node."""
 
 import base64
+import json
 import os
 import shutil
 import tomllib
@@ -23,6 +24,7 @@ from appliance.operator.client import NodeApi
 from appliance.operator.views import MembersView
 from appliance.pki.authority import generate_key
 from appliance.pki.identity import read_certificate
+from appliance.protocol.versioning import PROTOCOL_VERSION
 from tests.corporate_ca import CorporateCA, pem
 
 PACKAGED = Path(__file__).parents[3] / "packaging/rpm/node.toml"
@@ -93,6 +95,16 @@ def test_root_gives_the_keys_to_the_owner_of_the_pki_directory_but_not_the_ca() 
     run("a", f"member join {FILE}")
     assert {path.stat().st_uid for path in Path("a/pki").rglob("*")} == {4711}
     assert (Path("a/a-ca/ca.key").stat().st_uid, Path("a/cluster.json").stat().st_mode & 0o777) == (0, 0o644)
+
+
+def test_founders_start_with_the_protocol_of_the_cluster_file() -> None:
+    found("a", "b")
+    run("a", f"member join {FILE}")
+    content = json.loads(Path(FILE).read_text())
+    del content["protocol"]  # as release 0.3 writes it
+    Path(FILE).write_text(json.dumps(content))
+    run("b", f"member join {FILE}")
+    assert [load(Path(name, "node.toml")).cluster.founding_protocol for name in "ab"] == [PROTOCOL_VERSION, 2]
 
 
 def test_join_needs_a_confirmation_or_the_whole_fingerprint() -> None:
