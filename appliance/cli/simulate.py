@@ -18,6 +18,7 @@ from rich.text import Text
 from appliance.cli.init import DataSource, RepeatableOption
 from appliance.cli.rendering import console, table
 from appliance.common.errors import OperatorError
+from appliance.common.metric_noise import MARGIN_NOTE, Margins, format_interval, with_margins
 from appliance.common.metrics import MetricSpec
 from appliance.common.model_metadata import Gain, Metrics
 from appliance.common.settings import Aggregation, Data, StrategyName
@@ -30,7 +31,7 @@ from appliance.operator.formatting import select_metric
 
 DEFAULT_ROUNDS = 10
 
-_Curve = dict[int, Metrics]
+_Curve = dict[int, tuple[Metrics, Margins]]
 """The metrics of the model after each training round; at 0, those of the initial model."""
 
 
@@ -111,13 +112,14 @@ def simulate(
             results = list(progress.track(simulation.run(rounds, aggregation), rounds + 1, description=name))
             curves[name], events[name] = {}, simulation.events
             for round_, metrics in zip(simulation.trained_rounds, results, strict=True):
-                curves[name].setdefault(round_, metrics)  # a repeat after a rollback evaluates an earlier round's model
+                # A repeat after a rollback evaluates an earlier round's model.
+                curves[name].setdefault(round_, with_margins(study, metrics, sites))
         # Shards of one source are validated on samples from all of it, so per-site gains would not reflect real sites.
         gains = simulation.gains() if len(data) > 1 else ()
-    metric = select_metric([*next(iter(curves.values())).values()][-1], study.rounds.monitored_metric)
+    metric = select_metric([*next(iter(curves.values())).values()][-1][0], study.rounds.monitored_metric)
     metric_name = metric.name.replace("_", " ")
     click.echo(f"{study.name} on {sites} sites: {metric_name} on all validation samples")
-    console().print(_metrics_table(curves, metric))
+    _print_curves(curves, metric)
     site_names = dict(zip(simulation.names, _site_names(data) if len(data) > 1 else simulation.names, strict=True))
     for name, strategy_events in events.items():
         for text in _describe_events(strategy_events, site_names):
@@ -186,14 +188,16 @@ def _open_simulation(study: Study, shards: Sequence[Data], code: Path | None) ->
         yield simulation, progress
 
 
-def _metrics_table(curves: Mapping[StrategyName, _Curve], metric: MetricSpec) -> Table:
+def _print_curves(curves: Mapping[StrategyName, _Curve], metric: MetricSpec) -> None:
     result = table("after round", *curves, right=("after round", *curves))
     for round_number in sorted(set[int]().union(*curves.values())):
         values = (
-            _format_metric(metric, each[round_number]) if round_number in each else "" for each in curves.values()
+            _format_metric(metric, *each[round_number]) if round_number in each else "" for each in curves.values()
         )
         result.add_row(str(round_number), *values)
-    return result
+    console().print(result)
+    if any(margins for curve in curves.values() for _, margins in curve.values()):
+        click.echo(f"{MARGIN_NOTE}\nA site reports no metrics if it has too few validation samples for this noise.")
 
 
 def _partition_data(data: Sequence[tuple[str, Path | None]], sites: int, alpha: float | None) -> list[Data]:
@@ -224,8 +228,10 @@ def _gains_table(names: Sequence[str], gains: Sequence[tuple[Gain, int]], metric
     return result
 
 
-def _format_metric(metric: MetricSpec, metrics: Metrics) -> str:
-    value = metric.get_value(metrics)
+def _format_metric(metric: MetricSpec, metrics: Metrics, margins: Margins | None = None) -> str:
+    value = metric.get_value(metrics) if metrics.samples else None
+    if value is not None and margins and metric.name in margins:
+        return format_interval(value, margins[metric.name])
     return "-" if value is None else f"{value:.4f}"
 
 
@@ -233,8 +239,8 @@ def _chart_series(name: str, curve: _Curve, metric: MetricSpec) -> Line:
     """Return a strategy's chart series, skipping rounds that lack this metric."""
     values = {
         round_number: value
-        for round_number, metrics in curve.items()
-        if (value := metric.get_value(metrics)) is not None
+        for round_number, (metrics, _) in curve.items()
+        if metrics.samples and (value := metric.get_value(metrics)) is not None
     }
     return Line(name, list(values), list(values.values()))
 
@@ -244,6 +250,9 @@ def _write_plots(
 ) -> None:
     lines = [_chart_series(name, curve, metric) for name, curve in curves.items()]
     title = f"{study.name} on {sites} simulated sites"
+    results = (result for curve in curves.values() for result in curve.values())
+    if margin := max((margins.get(metric.name, 0.0) for metrics, margins in results if metrics.samples), default=0.0):
+        title += f", with DP noise of up to ± {margin:.2g}"
     chart = Chart(name=study.name, title=title, x_label="round", y_label=metric.name.replace("_", " "), lines=lines)
     folder.mkdir(parents=True, exist_ok=True)
     for file in draw_all([chart], folder):
