@@ -10,6 +10,7 @@ from appliance.aggregation.serialization import serialize
 from appliance.common.clock import Clock
 from appliance.common.errors import OperatorError, PrivacyError, RemoteError, StateError
 from appliance.common.ids import DataName, NodeName
+from appliance.common.privacy_limit import find_budget_conflict
 from appliance.common.settings import Data, Machine
 from appliance.common.study import Study
 from appliance.site.client import Ending
@@ -57,11 +58,8 @@ def create_trainer(
         PrivacyError: the dataset requires a privacy budget, but the study has none.
     """
     name, limit = study.task.data, find_data(study, datasets).epsilon
-    if limit is not None and study.privacy.epsilon is None:
-        raise PrivacyError(
-            f"the study {study.name} has no privacy budget, but this site requires one for the data {name} "
-            f"([data.{name}] epsilon in node.toml): add privacy.epsilon to the study"
-        )
+    if conflict := find_budget_conflict(study, datasets):
+        raise PrivacyError(conflict)
     task = task_loader.load(study.task, datasets[name], directory / "data", code_dir, read_mode(study, strict=strict))
     log.info("study %s (%s) uses the data %s: %s", study.name, study.digest, name, describe(datasets[name]))
     may_train = node not in study.validation_sites
