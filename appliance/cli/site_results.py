@@ -34,7 +34,7 @@ def print_site_results(results: Mapping[Version, Mapping[NodeName, SiteResultVie
             str(result.samples),
             format_percent(result.share),
             *(
-                "-" if value is None else format_metric_value(metric, value, result.margins)
+                "-" if value is None else format_metric_value(metric, value, result.margins).replace(" ± ", "±")
                 for metric, value in zip(metrics, values, strict=True)
             ),
             "-" if result.metrics is None else str(result.metrics.samples),

@@ -90,7 +90,8 @@ def metric_noise(study: Study) -> MetricNoise | None:
         return None
     sigma = _gaussian_sigma(study.privacy.epsilon, study.privacy.delta)
     fraction = evaluation_fraction(study.rounds.last or 0)
-    return MetricNoise(sigma / math.sqrt(fraction), sigma / math.sqrt(SIZES_FRACTION))
+    sizes_per_row = 2 if study.validation_sites else 1  # a validation-only site counts a row in both of its sizes
+    return MetricNoise(sigma / math.sqrt(fraction), sigma * math.sqrt(sizes_per_row / SIZES_FRACTION))
 
 
 def with_margins(study: Study, metrics: Metrics, sites: int = 1) -> tuple[Metrics, Margins]:

@@ -23,6 +23,7 @@ from appliance.rounds.exchange_interfaces import CollectionOutcome, CollectorEve
 from appliance.rounds.leader_broadcasts import Announcer
 from appliance.rounds.model_fetch import ModelFetcher
 from appliance.rounds.participation import STALL_TIMEOUT_S, RoundMembers
+from appliance.rounds.provenance import committed_epsilon
 from appliance.rounds.rollback_reasons import NOT_UNMASKED_REASON, NOT_VERIFIED_REASON, OPERATOR_ROLLBACK_REASON
 from appliance.rounds.round_plan import RoundPlan
 from appliance.rounds.timing import RoundPacer, TransferActivity
@@ -502,11 +503,19 @@ class Aggregator:
             self._restore_model(plan, target.model.digest, now, target)
 
     def _restore_model(
-        self, plan: RoundPlan, digest: Digest, now: Monotonic, rollback: RollbackTarget | None = None
+        self,
+        plan: RoundPlan,
+        digest: Digest,
+        now: Monotonic,
+        rollback: RollbackTarget | None = None,
+        *,
+        epsilon: float = 0.0,
     ) -> None:
         """Start committing an existing model in place of a round."""
         members = len(self.membership.recorded_sites(plan))
-        self._current = RoundState(plan, now, now, rollback=rollback, members=members, base_metrics=plan.known_metrics)
+        self._current = RoundState(
+            plan, now, now, rollback=rollback, members=members, base_metrics=plan.known_metrics, epsilon=epsilon
+        )
         self._actions.append(actions.RestoreModel(self._term, plan.round, digest))
         self._enter(AggregatorPhase.AGGREGATING, now)
 
@@ -520,7 +529,7 @@ class Aggregator:
             self._actions.append(actions.LogMessage("warning", f"the study's final model can't be evaluated: {reason}"))
         elif plan.head is not None:
             rollback = RollbackTarget(plan.head, reason)
-        self._restore_model(plan, plan.base, now, rollback)
+        self._restore_model(plan, plan.base, now, rollback, epsilon=committed_epsilon(current.plan))
 
     def _rotate_key(self, now: Monotonic) -> None:
         """Request a new leader key. No round opens until it is ready."""

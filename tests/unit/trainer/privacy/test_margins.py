@@ -66,7 +66,8 @@ def run(privacy, watch, curve, seed=0):
     """Run a study whose trained models have these true accuracies and losses; return its state and rollbacks."""
     study = Study("s", rounds=Rounds(last=len(curve), patience=2, watch=watch), privacy=privacy)
     random, log = np.random.default_rng(seed), SimulatedLog(study, InitialModel(compute_digest(b"")), b"", SITES)
-    sites = {name: Site(study, full_budget_sigma(study), 2000, random) for name in SITES}
+    sigma = full_budget_sigma(study)
+    sites = {name: Site(study, sigma, 2000, random) for name in SITES}
     if log.plan.kind == "describe":
         log.commit_sum({})
         log.commit_result(b"described", None)
