@@ -4,6 +4,8 @@ import os
 import shutil
 import signal
 import socket
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -95,6 +97,23 @@ def test_cli_exits_with_error_if_cpu_is_too_old_for_numpy(
     result = CliRunner().invoke(main, ["--version"])
     assert result.exit_code == int(is_refused)
     assert ("x86-64-v2, and this one lacks popcnt, sse4_1, sse4_2, ssse3" in result.output) == is_refused
+
+
+@pytest.mark.parametrize(("platform", "command"), [("darwin", "demo"), ("win32", "pki")])
+def test_cli_exits_with_one_line_on_other_systems_but_client_imports(platform: str, command: str) -> None:
+    script = (
+        f"import sys; sys.platform = {platform!r}; sys.modules.update(fcntl=None, grp=None, pwd=None); "
+        "import p2pfl_node; print('imported'); import p2pfl_node.__main__"
+    )
+    result = subprocess.run([sys.executable, "-c", script, command], capture_output=True, text=True, check=False)
+    (message,) = result.stderr.splitlines()
+    assert (result.returncode, result.stdout) == (1, "imported\n")
+    assert "Linux" in message
+
+
+def test_cli_allows_pki_on_another_unix() -> None:
+    script = "import sys; sys.platform = 'darwin'; import appliance.cli"
+    subprocess.run([sys.executable, "-c", script, "pki"], check=True)
 
 
 def test_run_fails_if_mesh_port_is_in_use(file: Path, config: Config) -> None:
