@@ -113,7 +113,12 @@ class Stored:
         batches: Any = _SeededBatches(self._dataset, self.collate_fn)
         sampler = [(batch_seed, indices.tolist()) for batch_seed, indices in enumerate(places, start=seed)]
         workers = self._workers if len(sampler) > 1 else 0
-        for batch in DataLoader(batches, sampler=sampler, batch_size=None, num_workers=workers):
+        # Python 3.14's default, forkserver, would pickle the dataset and import PyTorch again in every worker.
+        start = "fork" if workers else None
+        loader = DataLoader(
+            batches, sampler=sampler, batch_size=None, num_workers=workers, multiprocessing_context=start
+        )
+        for batch in loader:
             if isinstance(batch, OperatorError):
                 raise batch
             features, targets = batch

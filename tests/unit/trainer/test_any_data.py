@@ -1,5 +1,6 @@
 """Lazily loaded and augmented datasets train reproducibly, also when training is resumed."""
 
+import multiprocessing
 import random
 from collections.abc import Callable
 
@@ -34,6 +35,16 @@ def test_lazy_dataset_trains_same_model_as_in_memory_data(workers: int) -> None:
     files = LazyDataset()
     assert equal(trained(CustomTask(Tied, Stored(files, workers))), trained(CustomTask(Tied)))
     assert workers or sorted(files.read) == sorted([*range(ROWS)] * 2)
+
+
+def test_workers_load_unpicklable_dataset_with_start_method_of_python_3_14() -> None:
+    before = multiprocessing.get_start_method(allow_none=True)
+    multiprocessing.set_start_method("forkserver", force=True)
+    try:
+        batches = list(Stored(LazyDataset(lambda: 0.0), workers=1).batches(torch.arange(4).split(2)))
+    finally:
+        multiprocessing.set_start_method(before, force=True)
+    assert torch.equal(torch.cat([features for features, _ in batches]), rows().features[:4])
 
 
 def test_evaluation_prefetches_bounded_number_of_samples() -> None:
