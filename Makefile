@@ -161,12 +161,13 @@ test-system-smoke: $(READY)
 setup-system: $(READY)
 	@$(BIN)/python -m tests.system --setup-only
 
-# Writes the installed versions to constraints.txt, and then the lock files of the RPMs.
+# Writes the installed versions to constraints.txt, then the lock files of the RPMs, and checks that they have wheels.
 lock: $(FUZZER) $(BIN)/uv
 	@{ sed -n '/^#/p' constraints.txt; $(BIN)/pip freeze --exclude-editable | sed 's/+cpu$$//'; } > constraints.new
 	@mv constraints.new constraints.txt
 	$(BIN)/python packaging/rpm/lock.py
 	$(BIN)/python packaging/rpm/lock.py --python 3.12
+	$(MAKE) test-wheels
 
 # The bundled wheels are downloaded once, and verified against the lock file's checksums on every build.
 rpm:

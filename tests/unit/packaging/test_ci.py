@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[3]
-TESTS = ["test", "test-stories", "test-lowest", "test-newest", "test-wheels", "test-system-smoke"]
+TESTS = ["test", "test-stories", "test-lowest", "test-newest", "test-system-smoke"]
 STEPS = ["setup-fuzz", *TESTS]
 
 
