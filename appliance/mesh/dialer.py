@@ -9,8 +9,8 @@ import ipaddress
 import socket
 import ssl
 import sys
-from asyncio.sslproto import SSLProtocol
-from typing import Protocol
+from asyncio.sslproto import SSLProtocol, _SSLProtocolTransport
+from typing import Any, Protocol
 
 from appliance.common.connection_failures import (
     CERTIFICATE_HINT,
@@ -30,11 +30,24 @@ HANDSHAKE_TIMEOUT_S = 5.0
 _INNER_HANDSHAKE_TIMEOUT_S = 10.0
 """Includes the time in which the other side dials the relay node, possibly through a proxy."""
 
-_FORCE_CLOSE_IS_BROKEN = sys.version_info < (3, 12, 2) and "exc" not in inspect.signature(SSLProtocol._abort).parameters
+_ABORT_IS_BROKEN = sys.version_info < (3, 12, 2) and "exc" not in inspect.signature(SSLProtocol._abort).parameters
 """Before Python 3.11.8 and 3.12.2, asyncio fails to abort TLS inside TLS (cpython gh-113214).
 
-Detected by signature, because distributions backport fixes and the workaround recurses on a fixed asyncio.
+Python 3.11.2, which Debian 12 has, also fails to abort any TLS transport that was closed twice.
+Detected by signature, because distributions backport fixes and the workaround fails on a fixed asyncio.
 """
+
+
+def _abort_tls_transport(transport: Any, _error: BaseException | None = None) -> None:
+    transport._closed = True
+    if transport._ssl_protocol is not None:
+        transport._ssl_protocol._abort()
+
+
+if _ABORT_IS_BROKEN:
+    # On the class, because asyncio and aiohttp abort transports too.
+    for _method in ("abort", "_force_close"):
+        setattr(_SSLProtocolTransport, _method, _abort_tls_transport)
 
 
 class Dialer(Protocol):
@@ -114,8 +127,6 @@ class TlsDialer:
         self, outer: asyncio.Transport, protocol: asyncio.Protocol, alpn: str, peer: NodeName | None
     ) -> asyncio.Transport:
         """Perform a TLS handshake inside another TLS connection."""
-        if _FORCE_CLOSE_IS_BROKEN:
-            outer._force_close = lambda _: outer.abort()  # type: ignore[attr-defined]  # private in asyncio
         tls = self._server_context if peer is None else self.get_context(peer, alpn)
         async with asyncio.timeout(_INNER_HANDSHAKE_TIMEOUT_S):
             inner = await asyncio.get_running_loop().start_tls(outer, protocol, tls, server_side=peer is None)

@@ -64,6 +64,17 @@ async def test_relayed_connection_can_be_aborted(cluster: LoopbackCluster) -> No
         await until(lambda: seen_by_peer not in nodes["node2"].streams._peers["node1"].streams)
 
 
+async def test_connection_that_was_closed_twice_can_be_aborted(cluster: LoopbackCluster) -> None:
+    """This happens when a relay stops during the inner handshake. Python 3.11.2 needs a workaround."""
+    async with meshes(cluster) as nodes:
+        await until(lambda: count_streams(nodes["node1"], "node0") == 2)
+        transport = await nodes["node1"].streams.relay._dial("node0", bytes(relay.TICKET_BYTES), "node2")
+        transport.close()
+        transport.close()
+        transport.abort()
+        assert transport.is_closing()
+
+
 async def test_two_outbound_only_sites_connect_through_relay(
     cluster: LoopbackCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
