@@ -16,7 +16,8 @@ IS_SUPPORTED := import sys; sys.exit("%d.%d" % sys.version_info[:2] not in "$(VE
 PYTHON ?= $(shell for each in $(VERSIONS:%=python%) python3; do $$each -c '$(IS_SUPPORTED)' 2>/dev/null && command -v $$each && break; done)
 VENV := .venv
 BIN := $(VENV)/bin
-INSTALL := $(BIN)/python -m pip install --quiet --prefer-binary --constraint constraints.txt
+# Without PEP 517, pip 23.0 prints a deprecation warning for each package that has no wheel.
+INSTALL := PIP_USE_PEP517=1 $(BIN)/python -m pip install --quiet --prefer-binary --constraint constraints.txt
 RUNTIME := $(VENV)/.runtime
 READY := $(VENV)/.ready
 FUZZER := $(VENV)/.fuzzer

@@ -6,6 +6,8 @@ import subprocess
 import tarfile
 from pathlib import Path
 
+from tests.archives import DATA_FILTER
+
 ROOT = Path(__file__).parents[2]
 
 
@@ -23,4 +25,4 @@ def unpack_code(release: str, folder: Path) -> None:
     """Extract a release's ``appliance`` package into a directory."""
     packed = subprocess.run(["git", "archive", release, "appliance"], cwd=ROOT, capture_output=True, check=True)
     with tarfile.open(fileobj=io.BytesIO(packed.stdout)) as archive:
-        archive.extractall(folder, filter="data")
+        archive.extractall(folder, **DATA_FILTER)
