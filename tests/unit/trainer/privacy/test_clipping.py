@@ -200,7 +200,9 @@ def test_sum_equals_that_of_opacus(seed):
 def test_ghost_clipping_is_bounded_and_equals_opacus(seed, monkeypatch):
     monkeypatch.delattr(PerSampleClipper, "clip_and_sum_samples")
     task = builtin_task(seed)
-    assert_equals_opacus(task)
+    with monkeypatch.context() as patch:  # Opacus supports no in-place activation
+        patch.setattr(nn.functional, "relu", lambda rows, **_: rows.relu())
+        assert_equals_opacus(task)
     for first, last in ((1, 1), (1, 0), (1e20, 1e-20), (1e-24, 1e24), (1e30, 1e30)):
         network = Network(task, seed)
         network.parameters[0].data.mul_(first)
