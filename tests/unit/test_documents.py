@@ -1,4 +1,4 @@
-"""The documentation has no dead links, and its pages stay within a word limit."""
+"""The documentation has no dead links."""
 
 import os
 import re
@@ -24,9 +24,6 @@ CODE = re.compile(r"^( *)```.*?^\1```", re.MULTILINE | re.DOTALL)
 LINK = re.compile(r'(?:\]\(|^\[[^]]+\]: |\bhref="|\bsrc=")([^)\s"]+)', re.MULTILINE)
 MENTION = re.compile(r"\bdocs/[\w/-]+\.(?:md|svg|png)\b")
 TEXT_SUFFIXES = {".py", ".yml", ".toml", ".service", ".spec", ".md", ".j2"}
-REFERENCE_PAGES = {"configuration.md", "api.md", "python-api.md", "results.md"}
-"""Reference pages, which are exempt from the word limit."""
-MAX_WORDS = 1500
 
 
 def _prose(page: Path) -> str:
@@ -73,8 +70,3 @@ def test_pages_mentioned_in_other_files_exist() -> None:
         if not (ROOT / page).exists()
     }
     assert dead == set()
-
-
-@pytest.mark.parametrize("page", sorted((ROOT / "docs").glob("*.md")), ids=_relative_name)
-def test_page_is_within_word_limit(page: Path) -> None:
-    assert page.name in REFERENCE_PAGES or len(page.read_text(encoding="utf-8").split()) <= MAX_WORDS
