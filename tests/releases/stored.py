@@ -13,6 +13,7 @@ from typing import Any
 
 from appliance.common.ids import NodeName, StudyName
 from appliance.operator.client import NodeApi
+from tests.archives import DATA_FILTER
 
 HERE = Path(__file__).parent
 RELEASES = tuple(sorted(path.name.removesuffix(".tar.xz") for path in HERE.glob("*.tar.xz")))
@@ -29,7 +30,7 @@ PORTS = 40
 def unpack(release: str, folder: Path) -> None:
     """Extract a release's two clusters, ``clean`` and ``killed``, and their expected contents into a directory."""
     with tarfile.open(HERE / f"{release}.tar.xz") as archive:
-        archive.extractall(folder, filter="data")
+        archive.extractall(folder, **DATA_FILTER)
 
 
 class Cluster:

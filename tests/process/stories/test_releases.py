@@ -17,6 +17,7 @@ import pytest
 from cryptography import x509
 
 from appliance.evidence import check
+from tests.archives import DATA_FILTER
 from tests.ports import free_ports
 from tests.process.waiting import until
 from tests.releases.stored import CONSORTIA, MEMBERS, PORTS, RELEASES, Cluster, Consortium, unpack
@@ -86,7 +87,7 @@ def test_state_stored_by_release_loads_and_training_resumes(cluster: Cluster) ->
 
 @pytest.mark.parametrize("archive", CONSORTIA, ids=lambda file: file.name.partition(".")[0])
 def test_consortium_stored_by_release_loads_and_its_backup_restores(archive: Path, tmp_path: Path) -> None:
-    shutil.unpack_archive(archive, tmp_path, filter="data")
+    shutil.unpack_archive(archive, tmp_path, **DATA_FILTER)
     cluster, exported, again = Consortium(tmp_path), tmp_path / "exported", tmp_path / "again"
     expected = json.loads((tmp_path / "expected.json").read_text())
     cluster.call("restore", tmp_path / "node3.zip", node="node3")
