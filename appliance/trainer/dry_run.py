@@ -11,12 +11,14 @@ from appliance.trainer.shared_tensors import Network
 from appliance.trainer.task import Task
 
 
-def format_report(task: Task, network: Network, fingerprint: str, searched: int, batch: str, *, warning: str) -> str:
+def format_report(
+    task: Task, network: Network, fingerprint: str, searched: int, batch: str, *, warnings: list[str]
+) -> str:
     """
     Args:
         searched: the number of training samples that were searched for bad data.
         batch: the result of training one batch.
-        warning: a problem of that training, or empty.
+        warnings: problems of the dry run; empty ones are ignored.
     """
     kind = f"{task.classes} {'labels' if task.multi_label else 'classes'}" if task.classes else "no classification"
     trainable, total = (
@@ -42,7 +44,7 @@ def format_report(task: Task, network: Network, fingerprint: str, searched: int,
         buffers = sum(tensor.numel() for tensor in tensors.values()) - parameters
         rows.append(("local", f"{parameters} parameters and {buffers} buffer values stay at this site"))
     rows.append(("one batch", batch))
-    if warning:
+    for warning in filter(None, warnings):
         rows += [("", line) for line in textwrap.wrap(f"WARNING: {warning}", 66, break_long_words=False)]
     return "\n".join(f"  {heading:12}{text}" for heading, text in rows)
 

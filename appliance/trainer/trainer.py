@@ -39,6 +39,7 @@ from appliance.trainer.privacy.ledger import PrivacyAccount
 from appliance.trainer.privacy.noisy_statistics import (
     PerSampleEvaluator,
     can_report_evaluation,
+    column_noise_warning,
     private_column_sums,
     privatize_counts,
 )
@@ -357,7 +358,7 @@ class Trainer:
         """
         task, settings, module = self.task, self._settings, self.network.module
         is_untrained = self.network.is_fresh and model == self.network.to_bytes()
-        if columns_to_report(model) and len(self._table):  # in a cluster, these statistics come from all sites
+        if (columns := columns_to_report(model)) and len(self._table):  # in a cluster, these statistics come from all sites
             model = with_statistics(model, ColumnSums.from_table(self._table).pooled_statistics())
         self.network.load(model)
         searched, batch_summary, warning = len(task.training), "not run (this site only validates)", ""
@@ -381,7 +382,10 @@ class Trainer:
             self._check_gradients(loop, is_whole_round=False)
             warning = describe_missing_gradients(self.network, loop.with_gradient)
         self.evaluate_loaded()
-        return format_report(task, self.network, self.fingerprint, searched, batch_summary, warning=warning)
+        warnings = [warning]
+        if self._account is not None and self.may_train and columns:
+            warnings.append(column_noise_warning(columns, self._account.plan, has_bounds=task.table_ends is not None))
+        return format_report(task, self.network, self.fingerprint, searched, batch_summary, warnings=warnings)
 
     def column_sums(self) -> ColumnSums:
         """Return the column sums to share with other sites. Raises OperatorError if the task has no table."""

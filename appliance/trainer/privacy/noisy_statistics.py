@@ -21,6 +21,7 @@ from appliance.trainer.task import Samples, Task
 
 _FIXED_POINT_SCALE = 1_000_000
 _TAIL_PROBABILITY = 0.05
+_MIN_TAIL_SIGMAS = 3
 _QUANTILE_RANGE_STDS = 3.29
 """Standard deviations between the 5 % and the 95 % quantile of a normal distribution."""
 _SEARCH_STEPS = 20
@@ -98,6 +99,21 @@ def private_column_sums(
     return ColumnSums(_estimate_from_quantiles(table[:, :-1], plan, rng, COLUMNS_FRACTION / 2).columns + last.columns)
 
 
+def column_noise_warning(columns: int, plan: PrivacyPlan, *, has_bounds: bool) -> str:
+    """Return a warning if noise can lead the search for a quantile far outside the data; otherwise an empty string."""
+    sigma = _count_sigma(columns - has_bounds, plan, COLUMNS_FRACTION / (1 + has_bounds))
+    if plan.rows >= (needed := _MIN_TAIL_SIGMAS * sigma / _TAIL_PROBABILITY):
+        return ""
+    return (
+        f"with fewer than {needed:.0f} training rows, noise can make the column statistics useless, and the model "
+        "poor. Use fewer numeric columns, or a larger privacy.epsilon"
+    )
+
+
+def _count_sigma(columns: int, plan: PrivacyPlan, fraction: float) -> float:
+    return plan.sigma_for(fraction) * math.sqrt(columns * (1 + 2 * _SEARCH_STEPS))
+
+
 def _estimate_bounded(
     values: NDArray[np.floating], bounds: tuple[float, float], plan: PrivacyPlan, rng: SecureRandom, fraction: float
 ) -> ColumnSums:
@@ -125,7 +141,7 @@ def _estimate_from_quantiles(
     instead, which have sensitivity 1.
     """
     is_present, ordinals = np.isfinite(table), _to_ordinals(table)
-    sigma = plan.sigma_for(fraction) * math.sqrt(table.shape[1] * (1 + 2 * _SEARCH_STEPS))
+    sigma = _count_sigma(table.shape[1], plan, fraction)
 
     def count(mask: NDArray[np.bool_]) -> NDArray[np.float64]:
         return np.asarray((mask & is_present).sum(0) + np.rint(rng.normal(table.shape[1]) * sigma), np.float64)

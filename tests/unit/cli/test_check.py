@@ -73,6 +73,12 @@ def test_study_for_a_larger_cluster_is_refused_except_on_a_single_node(config, t
     assert (result.exit_code, result.stderr.split(": ")[1]) == (1, key)
 
 
+def test_small_site_is_warned_of_noisy_column_statistics(config):
+    result = check(config, replace(STUDY, rounds=Rounds(last=1), privacy=Privacy(epsilon=8.0)))
+    assert result.exit_code == 0, result.output
+    assert "column statistics" in " ".join(result.stdout.split())
+
+
 def test_study_that_no_cluster_can_start_is_refused_on_a_single_node(config):
     result = check(config, replace(STUDY, rounds=Rounds(quorum=3, watch="R2")))
     assert (result.exit_code, result.stderr.split(": ")[1]) == (1, "rounds.watch")

@@ -118,7 +118,10 @@ async def test_approve_refuse_pause_resume_and_stop_send_requests(file: Path, fa
         [loans] = node.studies()
         node.approve("loans", loans["digest"])
         Approvals(file.parent, "ask").require(LOANS)
-        with pytest.raises(OperatorError, match=r"digest .*, not sha256:0123"):
+        with (
+            pytest.raises(OperatorError, match=r"digest .*, not sha256:0123"),
+            pytest.warns(UserWarning, match="unsafe"),
+        ):
             node.approve("loans", "sha256:0123")
         node.refuse("loans")
         node.pause("loans")
