@@ -51,9 +51,9 @@ async def finish_study(cluster: Cluster) -> list[str]:
         try:
             remedies.append(await _follow_remedy(cluster, problem, remedies))
         except OperatorError as error:  # a removal is refused if too few sites would remain for the study
-            if f"study stop {STUDY}" not in str(error):
+            if not (command := re.search(r"study stop (\w+)", str(error))):
                 raise
-            await submit_request(cluster, _members(cluster)[0], SetStudyState(STUDY, "stop"))
+            await submit_request(cluster, _members(cluster)[0], SetStudyState(command[1], "stop"))
             remedies.append("stop")
         await cluster.run(STATUS_INTERVAL_S)
     return remedies
