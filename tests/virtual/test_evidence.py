@@ -23,6 +23,7 @@ from appliance.raft.fault_detection import Equivocation
 from appliance.raft.membership import Membership, encode_membership
 from appliance.raft.messages import LogPoint, QuorumCertificate, Vote
 from appliance.raft.quorum_certificates import encode_vote
+from tests.archives import DATA_FILTER
 from tests.releases.stored import HERE
 from tests.virtual.cluster import Cluster, running
 from tests.virtual.loop import on_virtual_time
@@ -194,7 +195,7 @@ def verify(directory: Path, evidence: Payload, root: check.RootOfTrust | None = 
 
 def assert_accepted_by_0_2(directory: Path) -> None:
     with tarfile.open(HERE / "b8d34436.tar.xz") as archive:
-        archive.extract("clean/exported/check.py", directory, filter="data")
+        archive.extract("clean/exported/check.py", directory, **DATA_FILTER)
     command = [sys.executable, "clean/exported/check.py", "evidence.json", "c/node0/tls/ca.pem"]
     assert b"UNSIGNED" not in subprocess.run(command, cwd=directory, capture_output=True, check=True).stdout
 

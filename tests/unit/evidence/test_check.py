@@ -40,6 +40,7 @@ from appliance.protocol.operator_requests import (
 from appliance.raft.membership import Membership, make_membership
 from appliance.raft.messages import LogPoint, Vote
 from appliance.raft.quorum_certificates import encode_vote
+from tests.archives import DATA_FILTER
 from tests.releases.stored import HERE
 
 pack, unpack = msgspec.msgpack.encode, msgspec.msgpack.decode
@@ -420,7 +421,7 @@ def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("released")
     with tarfile.open(HERE / "b8d34436.tar.xz") as archive:
         wanted = (each for each in archive if each.name.startswith(("clean/exported/", "clean/ca/")))
-        archive.extractall(folder, wanted, filter="data")
+        archive.extractall(folder, wanted, **DATA_FILTER)
     return folder / "clean"
 
 

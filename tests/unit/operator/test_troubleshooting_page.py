@@ -21,7 +21,7 @@ QUOTED_MESSAGES = [
 STUDY_PROBLEMS = (ROOT / "docs" / "monitoring.md").read_text(encoding="utf-8").partition("## Study problems")[2]
 """The section to which the page refers for the problems of a study."""
 PAGE_TEXT = " ".join((PAGE + STUDY_PROBLEMS).split())
-EXAMPLE = re.compile(r"node\d|digits|[0-9a-f]{12}|\d+(?: MB)?|/var/lib/p2pfl-node")
+EXAMPLE = re.compile(r"node\d|digits|DIGEST|\d+(?: MB)?|/var/lib/p2pfl-node")
 """Example names and numbers in the page, which stand for run-time values."""
 GAP = "\0"
 
