@@ -358,7 +358,7 @@ class Trainer:
         """
         task, settings, module = self.task, self._settings, self.network.module
         is_untrained = self.network.is_fresh and model == self.network.to_bytes()
-        if (columns := columns_to_report(model)) and len(self._table):  # in a cluster, these statistics come from all sites
+        if (columns := columns_to_report(model)) and len(self._table):  # in a cluster, all sites provide these
             model = with_statistics(model, ColumnSums.from_table(self._table).pooled_statistics())
         self.network.load(model)
         searched, batch_summary, warning = len(task.training), "not run (this site only validates)", ""
