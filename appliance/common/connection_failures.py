@@ -77,6 +77,9 @@ NO_HANDSHAKE = Cause(
 UNRESOLVED = Cause(
     "name", "can't be resolved", "Check the DNS of {node}, or set network.proxy or network.addresses there."
 )
+OUTDATED_RELEASE = Cause(
+    "release", "runs a release from before the finalized upgrade", "Upgrade p2pfl-node and its trainer on {peer}."
+)
 NOT_DIALED = "it is outbound only, and has not connected to this node"
 CERTIFICATE_HINT = "it may be rejecting this node's certificate: see p2pfl-node pki show"
 
@@ -93,6 +96,7 @@ _CAUSES = (
     BLACK_HOLE,
     NO_HANDSHAKE,
     UNRESOLVED,
+    OUTDATED_RELEASE,
 )
 
 

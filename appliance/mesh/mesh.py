@@ -108,7 +108,14 @@ class HttpMesh:
         self._diagnosis = PathDiagnosis(self._dialer, self.streams, self._clients)
         self._closing: set[asyncio.Task[None]] = set()
         self._initial_members = members
-        self.protocol_version = 1
+
+    @property
+    def protocol_version(self) -> int:
+        return self.streams.committed_protocol
+
+    @protocol_version.setter
+    def protocol_version(self, version: int) -> None:
+        self.streams.committed_protocol = version
 
     async def __aenter__(self) -> Self:
         """Start the server and the clients. Raises OperatorError, naming the config key, if it can't listen."""

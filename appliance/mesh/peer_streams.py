@@ -14,6 +14,7 @@ from typing import Protocol
 
 import msgspec
 
+from appliance.common.connection_failures import OUTDATED_RELEASE
 from appliance.common.errors import RemoteError
 from appliance.common.ids import Monotonic, NodeName
 from appliance.mesh.dialer import HandshakeTimeoutError
@@ -81,6 +82,9 @@ class PeerStreamsHost(Protocol):
     @property
     def boot_id(self) -> bytes:
         """The random ID that this node chose at startup. It is sent in ``HELLO`` frames."""
+
+    @property
+    def committed_protocol(self) -> int: ...
 
     @property
     def cluster(self) -> str:
@@ -284,6 +288,8 @@ class PeerStreams:
             stream.send(FrameKind.HELLO, self.hello_payload(hello.slot))
         if hello.cluster != self._host.cluster:
             raise RemoteError(f"has the cluster name {hello.cluster}, but this cluster is {self._host.cluster}")
+        if hello.protocol < self._host.committed_protocol:  # 0.3 replays a later upgrade, and keeps its own rules
+            raise RemoteError(OUTDATED_RELEASE.text)
         stream.handshake.set_result(None)
         self.protocol = hello.protocol
         if self._duplicate_detector.record(hello.start, self._now()):

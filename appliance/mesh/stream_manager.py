@@ -28,6 +28,7 @@ class StreamManager:
 
     def __init__(self, node: NodeName, cluster: str, dialer: Dialer, fault_log: PeerFaultLog, serve: Serve) -> None:
         self.cluster = cluster
+        self.committed_protocol = 1
         self.boot_id = secrets.token_bytes(8)
         self.relay = Relay(self, dialer, fault_log, serve)
         self._node = node

@@ -17,7 +17,7 @@ from appliance.exchange.secagg.cohort_validation import LocalView, cohort_errors
 from appliance.protocol.messages import LeaderKeyAnnouncement, LeaderStatement, ModelStoredAck, RoundAnnouncement
 from appliance.protocol.operator_requests import CommittedChange, ProtocolUpgrade
 from appliance.protocol.secagg_messages import Cohort
-from appliance.protocol.versioning import EXACT_ROUNDS_VERSION
+from appliance.protocol.versioning import EXACT_ROUNDS_VERSION, PROTOCOL_VERSION
 from appliance.raft.membership import decode_membership
 from appliance.raft.messages import Entry
 from appliance.raft.ready import Role
@@ -46,6 +46,11 @@ from appliance.rounds.timing import TransferActivity
 _EMPTY_LINEAGE = Lineage()
 
 _UPGRADE_HINT = f"it was written by a version newer than {__version__}: upgrade this node"
+
+
+def _require_known_protocol(protocol: int) -> None:
+    if protocol > PROTOCOL_VERSION:
+        raise StateError(f"the cluster uses protocol {protocol}; {_UPGRADE_HINT}")
 
 
 class NodeCore:
@@ -232,6 +237,7 @@ class NodeCore:
             self.studies = Studies.decode(state)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
             raise StateError(f"can't read the consensus snapshot ({error}); {_UPGRADE_HINT}") from None
+        _require_known_protocol(self.studies.protocol)
         models = [model for study_state in self.studies.by_name.values() for model in study_state.lineage.entries]
         self._mark_decided(max((model.term for model in models), default=0), {model.digest for model in models})
         # Replay the commit of the pending update's round: its ``key_id`` shows whether the update was aggregated.
@@ -266,6 +272,7 @@ class NodeCore:
     def _apply_entry(self, entry: Entry, now: Monotonic) -> list[Action]:
         decoded = self._decode_entry(entry)
         if isinstance(decoded, ProtocolUpgrade):
+            _require_known_protocol(decoded.protocol)
             self.studies.upgrade(decoded)
             return [
                 LogMessage("info" if self.leader else "debug", f"the cluster uses protocol {self.studies.protocol}")

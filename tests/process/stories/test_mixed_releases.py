@@ -187,5 +187,13 @@ def test_rolling_upgrade_from_0_3_loses_no_round_and_is_reversible_until_finaliz
     # A node that was down may lack signatures, so one complete file is enough.
     reports = (node.run("evidence", "loans", "--out", node.folder / "evidence.json") for node in (node2, node1, node0))
     assert any(result.returncode == 0 and "UNSIGNED" not in result.stdout for result in reports)
+
+    node3.stop()
+    node3.start(OLD)
+    cluster.wait(
+        lambda: "path-release" in {each["kind"] for each in node0.get("/v1/status")["problems"]}, "0.3 is rejected"
+    )
+    assert node3.leader is None
+    cluster.restart(node3, NEW)
     in_parallel(cluster.nodes, Node.stop)
     assert not list(cluster.folder.rglob("*.unreadable*"))
