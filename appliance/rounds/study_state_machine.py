@@ -319,6 +319,11 @@ class Studies:
         """Drop the pending membership requests, because ``node`` forms a new cluster after a loss of quorum."""
         self.removals = {}
         self._fail_analyses_without([node])
+        for state in self.by_name.values():
+            # The survivors rejoin one at a time, and a sum would not wait for the last of them.
+            if state.state == "open" and (state.study.is_analysis or self.build_plan(state).first_cohort):
+                state.state = "paused"
+                state.state_reason = "the cluster was recovered; resume it once all surviving sites are back"
         self.on_members_changed({})
         if self.protocol >= SIGNED_CHANGES_VERSION:
             self.member_requests.requested_at = at

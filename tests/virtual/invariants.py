@@ -68,10 +68,13 @@ class Invariants:
                 self._check_holders(key)
 
     def on_recovery(self, before: Studies, after: Studies) -> None:
-        """Accept a recovered state, which must be a committed one except for the membership requests."""
+        """Accept a recovered state, which must be a committed one except for membership requests and pauses."""
         assert _hash(before.encode()) in self._state_hashes
         self._state_hashes.add(_hash(after.encode()))
         before.removals, before.authorized, before.member_requests = {}, after.authorized, after.member_requests
+        for name, state in after.by_name.items():
+            if (before.by_name[name].state, state.state) == ("open", "paused"):
+                before.by_name[name].state, before.by_name[name].state_reason = state.state, state.state_reason
         assert before.encode() == after.encode()
 
     def watch(self, name: NodeName, node: RunningNode) -> None:

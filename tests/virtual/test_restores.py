@@ -5,13 +5,14 @@ import pytest
 from appliance.common.errors import OperatorError
 from appliance.common.settings import Privacy, Rounds
 from appliance.node.core import NodeCore
-from appliance.protocol.operator_requests import AddMember, RollBack
+from appliance.protocol.operator_requests import AddMember, RollBack, SetStudyState
 from appliance.rounds.participation import RoundMembers
 from tests.virtual import test_analyses as analyses
 from tests.virtual.cluster import running
 from tests.virtual.loop import on_virtual_time
 from tests.virtual.operators import remove_member, start, submit_request
 from tests.virtual.restores import is_demoted, is_restoring, restore
+from tests.virtual.test_recovery import recover, rejoin
 
 SUM = {"nodes": 4, "privacy": Privacy("sum"), "training_s": lambda *_: 3.0}
 """Training outlasts a demotion, so a restored site can't complete a round before it."""
@@ -146,3 +147,24 @@ async def test_member_beyond_the_limit_on_restores_returns_by_the_remedy_shown(t
         own = cluster.configs[site].me
         await submit_request(cluster, cluster.leader, AddMember(site, own.host, own.mesh_port, own.consensus_port))
         await cluster.until(lambda: not is_restoring(cluster, site) and site in cluster[site].members().voters)
+
+
+@on_virtual_time
+async def test_recovery_does_not_release_a_survivor_from_the_cohort(tmp_path):
+    async with running(tmp_path, **SUM) as cluster:
+        await lose_follower(cluster, 2)
+        await submit_request(cluster, cluster.leader, RollBack(2))
+        await cluster.run(10)
+        count = len(cluster.lineage)
+        for name in list(cluster.up):
+            cluster.kill(name)
+        first = recover(cluster, *cluster.configs)
+        cluster.start(first)
+        await cluster.wait_for_leader()
+        for name in sorted(cluster.configs.keys() - {first}):
+            await rejoin(cluster, first, name)
+            await cluster.run(25)
+        assert len(cluster.lineage) == count
+        await submit_request(cluster, first, SetStudyState("toy", "resume"))
+        await cluster.until(lambda: len(cluster.lineage) > count)
+        assert cluster.lineage[count].updates == 4

@@ -45,7 +45,8 @@ def test_three_survivors_of_five_recover_as_new_cluster(make_cluster: MakeCluste
     _run_block(cluster, first, on_one[1])
     lineage = until(first.lineage, f"{first.name} knows the lineage")
     expected_text = "is waiting for more sites: a round needs 3, but the cluster has 1"
-    until(lambda: [study.text for study in first.api.status().studies] == [expected_text], f"the study {expected_text}")
+    is_paused = first.api.status().studies[0].state == "paused"  # if the nodes were lost just after a sum
+    until(lambda: is_paused or first.api.status().studies[0].text == expected_text, f"the study {expected_text}")
 
     members = [first.name]
     for node in survivors:
@@ -53,6 +54,8 @@ def test_three_survivors_of_five_recover_as_new_cluster(make_cluster: MakeCluste
             _run_block(cluster, node, on_others[1])
             _add(cluster, first, node, members)
             members.append(node.name)
+    if is_paused:
+        _call(first, "study", "resume", "ann")
     cluster.wait_version(len(lineage) + 1, survivors)
     for node in survivors:
         current = node.lineage()
