@@ -23,7 +23,8 @@ MAX_WALL_TIME = 1e12
 WallTime = Annotated[float, Meta(ge=0.0, le=MAX_WALL_TIME)]
 """Excludes NaN and infinity: JSON can't represent them, so a Byzantine leader could make the lineage unreadable."""
 
-Epsilon = Annotated[float, Meta(ge=0.0, le=1e9)]
+MAX_EPSILON = 1e9
+Epsilon = Annotated[float, Meta(ge=0.0, le=MAX_EPSILON)]
 """The epsilon of differential privacy: a bound on what the models reveal about any single row."""
 
 MAX_CLASSES = 1000

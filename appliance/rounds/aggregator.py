@@ -85,7 +85,6 @@ class Aggregator:
 
         It is kept across terms.
         """
-        self._unaccounted_cohort = b""
         self._sum_times: dict[bytes, RoundTimes | None] = {}
         self._pacer = RoundPacer(0.0)
         self._transferring_leadership = False
@@ -575,12 +574,10 @@ class Aggregator:
             if current.produces_masked_sum:
                 masked_sum = current.build_masked_sum(self._term, self._node, now)
                 self._sum_times = {masked_sum.roster: current.times(now)}
-                self._unaccounted_cohort = masked_sum.roster if current.is_unaccounted else b""
                 self._actions.append(actions.ProposeSum(masked_sum))
             else:
                 if (masked := current.plan.masked_sum) is not None:
                     self._first_proposals = {masked.roster: self._first_proposals.get(masked.roster, now)}
-                    current.is_unaccounted |= masked.roster == self._unaccounted_cohort
                 self._actions.append(
                     actions.Propose(current.build_global_model(self._term, self._node, now, self.key_id))
                 )

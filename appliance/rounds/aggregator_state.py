@@ -15,7 +15,8 @@ from appliance.protocol.messages import ModelProposal, ModelStoredAck, Participa
 from appliance.rounds.best_model import EvaluatedModel
 from appliance.rounds.exchange_interfaces import UpdateCollector
 from appliance.rounds.participation import RoundParticipation
-from appliance.rounds.provenance import committed_epsilon, unaccounted_flag
+from appliance.rounds.provenance import committed_epsilon, sum_epsilon, unaccounted_epsilon, unaccounted_flag
+from appliance.rounds.round_plan import RoundPlan
 
 MemberMessage = ModelStoredAck | Participation | UpdateReady
 """The round messages that a member sends under its own name. None of them links an update to its sender."""
@@ -196,7 +197,7 @@ class RoundState(RoundParticipation):
             voters=len(cohort.voters),
             absent=self.missing,
             duration_s=now - self.opened_at,
-            epsilon=self.epsilon,
+            epsilon=(self.is_unaccounted and unaccounted_epsilon(self.plan)) or self.epsilon,
             reports=cohort.committed_reports,
         ).for_question(cohort.question)
 
@@ -231,10 +232,10 @@ class RoundState(RoundParticipation):
             is_better=UNSET if plan.vote is None or self.base_metrics is None else plan.vote.is_better,
             times=UNSET if rollback else self.times(now) or UNSET,
         )
-        return model if masked_sum is None else _with_sum_metadata(model, masked_sum, self.samples)
+        return model if masked_sum is None else _with_sum_metadata(model, plan, masked_sum, self.samples)
 
 
-def _with_sum_metadata(model: GlobalModel, masked_sum: MaskedSum, samples: SampleTotal) -> GlobalModel:
+def _with_sum_metadata(model: GlobalModel, plan: RoundPlan, masked_sum: MaskedSum, samples: SampleTotal) -> GlobalModel:
     """Complete an entry with the data of the committed masked sum, which an earlier leader may have collected."""
     return msgspec.structs.replace(
         model,
@@ -244,6 +245,6 @@ def _with_sum_metadata(model: GlobalModel, masked_sum: MaskedSum, samples: Sampl
         duration_s=masked_sum.duration_s + model.duration_s,
         absent=masked_sum.absent,
         roster=masked_sum.roster,
-        epsilon=max(masked_sum.epsilon, model.epsilon),
+        epsilon=max(sum_epsilon(plan, masked_sum), model.epsilon),
         question=masked_sum.question or UNSET,
     )

@@ -3,13 +3,14 @@
 The reasons here enter the replicated state, so they must stay byte for byte.
 """
 
+import math
 from collections.abc import Mapping
 
 from msgspec import UNSET, UnsetType
 
 from appliance.common.guarantee import UNTRAINED, Guarantee
 from appliance.common.ids import StudyName
-from appliance.common.model_metadata import GlobalModel
+from appliance.common.model_metadata import MAX_EPSILON, GlobalModel, MaskedSum
 from appliance.common.study import STUDY_REF_PREFIX
 from appliance.protocol.versioning import PROVENANCE_VERSION
 from appliance.rounds.round_plan import RoundPlan
@@ -34,12 +35,15 @@ def _derive_origin(
         return Origin(Guarantee("unknown", reason=f"{state.study.name} started from a file"))
     name, digest = initial.removeprefix(STUDY_REF_PREFIX), state.initial.source or state.initial.digest
     # A name can be reused, so the study must be an earlier one, and have the model.
-    for model in reversed(studies[name].lineage.models if name in earlier else ()):
-        if model.digest == digest:
-            source = studies[name]
-            # The evaluations of later rounds took part in the choice of this model, so they count too.
-            guarantee = model_guarantee(source, earlier[name], source.lineage.last_entry)
-            return Origin(guarantee, name, source.digest, model.version)
+    if name in earlier:
+        source = studies[name]
+        # The evaluations of later rounds took part in the choice of this model, so they count too.
+        guarantee = model_guarantee(source, earlier[name], source.lineage.last_entry)
+        for model in reversed(source.lineage.models):
+            if model.digest == digest:
+                return Origin(guarantee, name, source.digest, model.version)
+        if guarantee.kind == "none":  # whichever version it was
+            return Origin(guarantee)
     return Origin(Guarantee("unknown", reason=f"the origin of {state.study.name} is not recorded"))
 
 
@@ -66,11 +70,26 @@ def _own_guarantee(state: StudyState, entry: GlobalModel | None) -> Guarantee:
 def committed_epsilon(plan: RoundPlan) -> float:
     """Return the least epsilon of a round's entry. Neither a rollback nor a discarded sum refunds privacy budget."""
     masked_sum = plan.masked_sum if plan.protocol >= PROVENANCE_VERSION else None
-    return max((each.epsilon for each in (plan.head, masked_sum) if each is not None), default=0.0)
+    head = 0.0 if plan.head is None else plan.head.epsilon
+    return head if masked_sum is None else max(head, sum_epsilon(plan, masked_sum))
+
+
+def unaccounted_epsilon(plan: RoundPlan) -> float | None:
+    """Return the ``MaskedSum.epsilon`` that stands for ``is_unaccounted``, because that entry can't gain a field."""
+    budget = plan.study.privacy.epsilon
+    if budget is None or budget >= MAX_EPSILON or plan.protocol < PROVENANCE_VERSION:
+        return None
+    return math.nextafter(budget, math.inf)
+
+
+def sum_epsilon(plan: RoundPlan, masked_sum: MaskedSum) -> float:
+    """Return the epsilon that a sum has spent. One that is unaccounted for counts as the whole budget."""
+    return plan.study.privacy.epsilon or 0.0 if masked_sum.epsilon == unaccounted_epsilon(plan) else masked_sum.epsilon
 
 
 def unaccounted_flag(plan: RoundPlan, *, is_reported: bool) -> bool | UnsetType:
     """Return ``GlobalModel.is_unaccounted`` for a round's entry. Once set, it stays set."""
     if plan.protocol < PROVENANCE_VERSION or plan.study.privacy.epsilon is None or plan.head is None:
         return UNSET
-    return is_reported or plan.head.is_unaccounted
+    is_in_sum = plan.masked_sum is not None and plan.masked_sum.epsilon == unaccounted_epsilon(plan)
+    return is_reported or is_in_sum or plan.head.is_unaccounted

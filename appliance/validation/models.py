@@ -15,7 +15,7 @@ from appliance.common.quorum import blocking_set
 from appliance.protocol.operator_requests import AuthorizeRollback
 from appliance.protocol.versioning import SIGNED_CHANGES_VERSION, downgrade_to
 from appliance.rounds.best_model import EvaluatedModel
-from appliance.rounds.provenance import committed_epsilon, unaccounted_flag
+from appliance.rounds.provenance import committed_epsilon, sum_epsilon, unaccounted_flag
 from appliance.rounds.rollback_reasons import OPERATOR_ROLLBACK_REASON
 from appliance.rounds.round_plan import RoundPlan
 from appliance.rounds.study_state import StudyState
@@ -69,7 +69,8 @@ def validate_masked_sum(entry: MaskedSum, context: Context) -> None:
     absent = plan.recorded_sites(context.sites, cohort.voters).difference(cohort.members)
     require(entry.absent.keys() == absent, "it lists the wrong sites as absent")
     update = local.update if local.node in cohort.members else None
-    _validate_epsilon(entry.epsilon, 0.0 if update is None else min(update.epsilon, _epsilon_budget(plan)), plan)
+    own_epsilon = 0.0 if update is None else min(update.epsilon, _epsilon_budget(plan))
+    _validate_epsilon(sum_epsilon(plan, entry), own_epsilon, plan)
     wait_for(entry.digest in local.stored, "the masked sum is not on this node")
 
 
@@ -143,7 +144,7 @@ def _expect_unmasked(expected: GlobalModel, masked_sum: MaskedSum, plan: RoundPl
         judged=result.metrics,
         absent=masked_sum.absent,
         roster=masked_sum.roster,
-        epsilon=max(masked_sum.epsilon, expected.epsilon),
+        epsilon=max(sum_epsilon(plan, masked_sum), expected.epsilon),
         is_better=_expect_vote(plan, result),
         question=masked_sum.question or UNSET,
     )
