@@ -5,6 +5,7 @@ Each released sum or count is scaled to sensitivity 1 before noise is added.
 
 import math
 from collections.abc import Callable
+from statistics import NormalDist
 
 import numpy as np
 import torch
@@ -20,10 +21,9 @@ from appliance.trainer.privacy.secure_random import SecureRandom
 from appliance.trainer.task import Samples, Task
 
 _FIXED_POINT_SCALE = 1_000_000
-_TAIL_PROBABILITY = 0.05
-_MIN_TAIL_SIGMAS = 3
-_QUANTILE_RANGE_STDS = 3.29
-"""Standard deviations between the 5 % and the 95 % quantile of a normal distribution."""
+_MIN_TAIL, _MAX_TAIL = 0.05, 0.25
+_MIN_TAIL_SIGMAS = 3.5
+"""The rows beyond a quantile must outnumber the noise: one wrong step leads the search far outside the data."""
 _SEARCH_STEPS = 20
 """Steps of the binary search for a quantile, enough for three significant digits."""
 _SEARCH_BOUND = 2.0**57
@@ -102,7 +102,7 @@ def private_column_sums(
 def column_noise_warning(columns: int, plan: PrivacyPlan, *, has_bounds: bool) -> str:
     """Return a warning if noise can lead the search for a quantile far outside the data; otherwise an empty string."""
     sigma = _count_sigma(columns - has_bounds, plan, COLUMNS_FRACTION / (1 + has_bounds))
-    if plan.rows >= (needed := _MIN_TAIL_SIGMAS * sigma / _TAIL_PROBABILITY):
+    if plan.rows >= (needed := _MIN_TAIL_SIGMAS * sigma / _MAX_TAIL):
         return ""
     return (
         f"with fewer than {needed:.0f} training rows, noise can make the column statistics useless, and the model "
@@ -135,7 +135,7 @@ def _estimate_bounded(
 def _estimate_from_quantiles(
     table: NDArray[np.floating], plan: PrivacyPlan, rng: SecureRandom, fraction: float
 ) -> ColumnSums:
-    """Estimate each column's mean and standard deviation from its 5% and 95% quantiles.
+    """Estimate each column's mean and standard deviation from two quantiles, as far apart as the noise allows.
 
     A sum of unbounded values has unbounded sensitivity. The quantiles are found by binary search over noisy counts
     instead, which have sensitivity 1.
@@ -147,10 +147,10 @@ def _estimate_from_quantiles(
         return np.asarray((mask & is_present).sum(0) + np.rint(rng.normal(table.shape[1]) * sigma), np.float64)
 
     value_counts = count(is_present)
-    low, high = (
-        _noisy_quantile(ordinals, count, tail * value_counts) for tail in (_TAIL_PROBABILITY, 1 - _TAIL_PROBABILITY)
-    )
-    return _synthetic_sums((low + high) / 2, np.maximum(high - low, 0) / _QUANTILE_RANGE_STDS, value_counts, plan)
+    tails = (_MIN_TAIL_SIGMAS * sigma / value_counts.clip(1)).clip(_MIN_TAIL, _MAX_TAIL)
+    low, high = (_noisy_quantile(ordinals, count, each * value_counts) for each in (tails, 1 - tails))
+    range_in_stds = np.array([-2 * NormalDist().inv_cdf(tail) for tail in tails])
+    return _synthetic_sums((low + high) / 2, np.maximum(high - low, 0) / range_in_stds, value_counts, plan)
 
 
 def _synthetic_sums(

@@ -47,7 +47,7 @@ def test_shared_evaluation_is_noisy_and_has_no_per_class_counts(tmp_path: Path) 
     assert abs(site.samples - 5000) < 40
 
 
-@pytest.mark.parametrize(("rows", "is_too_small"), [(1500, True), (8000, False)])
+@pytest.mark.parametrize(("rows", "is_too_small"), [(300, True), (1500, False), (8000, False)])
 def test_warning_is_given_where_noise_ruins_column_statistics(rows: int, is_too_small: bool) -> None:
     table = np.random.default_rng(0).normal(size=(rows, 4))
     means = [private_column_sums(table, plan(rows), SecureRandom()).pooled_statistics()[2] for _ in range(10)]
