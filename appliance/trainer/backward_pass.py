@@ -17,7 +17,7 @@ def compute_gradients(loss: Tensor, parameters: Sequence[Tensor]) -> Gradients:
         return torch.autograd.grad(loss, parameters, allow_unused=True)
     _clear_gradients(parameters)
     try:
-        torch.autograd.backward(loss)
+        torch.autograd.backward(loss, retain_graph=True)  # later batches may share the graph of precomputed tensors
         return [parameter.grad for parameter in parameters]
     finally:
         _clear_gradients(parameters)

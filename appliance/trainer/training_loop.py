@@ -177,6 +177,7 @@ class TrainingLoop:
                 gradients = [None if gradient is None else torch.zeros_like(gradient) for gradient in gradients]
             else:
                 self._losses.append(loss.detach())
+            del loss  # frees a retained graph before the next part
             accumulated = [_add_optional(*pair) for pair in zip(accumulated, gradients, strict=True)]
         return [_match_layout(*pair) for pair in zip(accumulated, parameters, strict=True)]
 
@@ -190,7 +191,7 @@ def describe_missing_gradients(network: Network, with_gradient: Container[int]) 
     rest = f" and {len(names) - _MAX_NAMES} more" if len(names) > _MAX_NAMES else ""
     return (
         f"no gradient reached {', '.join(names[:_MAX_NAMES])}{rest}. Freeze parameters that are never used; with "
-        "gradient checkpointing, pass use_reentrant=False"
+        "gradient checkpointing, pass use_reentrant=False; with privacy.epsilon, the loss must work on one sample"
     )
 
 

@@ -74,7 +74,7 @@ class PerSampleClipper:
                 self._warn_once(error)
             else:
                 if math.isfinite(norm):
-                    self._add(totals, gradients, MAX_GRAD_NORM / max(norm, MAX_GRAD_NORM))
+                    self._add(totals, gradients if norm else [], MAX_GRAD_NORM / max(norm, MAX_GRAD_NORM))
                     losses.append(loss)
                 else:
                     self._warn_once()

@@ -71,7 +71,14 @@ def predict(
         kind = f"has {len(settings.classes)}" if settings.classes else "is a regression"
         raise OperatorError(f"--threshold needs a study with two classes, and this one {kind}")
     mapping = ColumnMapping(data) if data is not None and data.source == "table" else None
-    table = read_table(source, settings, mapping, mode, needs_label=False)
+    try:
+        table = read_table(source, settings, mapping, mode, needs_label=False)
+    except OperatorError as error:
+        if mode is ReadMode.INFERRED:
+            raise
+        # Predictions stay at the site, so the rows may settle what node.toml does not.
+        table = read_table(source, settings, mapping, needs_label=False)
+        report(f"WARNING: the format was inferred from the rows, unlike in private training: {error}")
     rows = torch.from_numpy(feature_matrix(table, settings))
     network = _load_network(settings, model)
     if personalized is not None:

@@ -78,12 +78,15 @@ class PrivateColumn(NumericColumn):
         if _Cell() in cells and "-" not in self._codes and not self.is_days and matches(text, r"^\s*-$").any():
             self.warnings.append(f"has dashes, which are read as missing; {self._dash_remedy}")
         if self._default and not self._mapping.decimal:
-            self._warn_of_thousands(pc.utf8_trim_whitespace(text.filter(pc.match_substring(text, "."))))
+            is_marked = matches(text, r"\d\.\d") & ~invalid & (units != _DAYS)[codes][indices]
+            self._warn_of_thousands(pc.utf8_trim_whitespace(text.filter(is_marked)))
 
     def _warn_of_thousands(self, marked: pa.ChunkedArray) -> None:
-        if len(marked) and all(matches(part, f"^{THOUSANDS.pattern}$").all() for part in (marked[:100], marked)):
+        """Warn if the point could separate thousands in most of the numbers that have one."""
+        ambiguous = marked.filter(matches(marked, rf"^\D*{THOUSANDS.pattern}\D*$")) if len(marked) else marked
+        if 2 * len(ambiguous) > len(marked):
             self.warnings.append(
-                f"has {marked[0].as_py()}, which is read with a decimal point. To confirm it, {_SETTING}, set "
+                f"has {ambiguous[0].as_py()}, which is read with a decimal point. To confirm it, {_SETTING}, set "
                 'decimal = "."; if the point separates thousands, set decimal = ","'
             )
 

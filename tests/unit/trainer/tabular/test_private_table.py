@@ -152,9 +152,11 @@ def test_invalid_rows_fail_a_check_and_stop_training_only_if_many(tmp_path, usua
             read(tmp_path, rows, mode=mode, **settings)
 
 
-@pytest.mark.parametrize(("other", "is_warned"), [("950", True), ("0.125", False)])
+@pytest.mark.parametrize(
+    ("other", "is_warned"), [("950", True), (".", True), ("(1.200)", True), ("1.200 950.5", True), ("0.125", False)]
+)
 def test_default_point_causes_a_warning_if_it_may_separate_thousands(tmp_path, other, is_warned):
-    dataset = read(tmp_path, ["38.250", other], ",", ReadMode.PRIVATE_STRICT)
+    dataset = read(tmp_path, ["38.250", *other.split()], ",", ReadMode.PRIVATE_STRICT)
     assert dataset.features[0, 0] == 38.25
     assert any("decimal =" in note for note in dataset.notes) == is_warned
 
@@ -218,10 +220,9 @@ def test_private_trainer_keeps_the_declared_mark_and_logs_the_odd_row(tmp_path, 
         create_trainer(*arguments, strict=True)
 
 
-def test_prediction_needs_the_same_setting_and_keeps_the_format(tmp_path, amounts):
+def test_prediction_warns_without_the_setting_and_keeps_the_format(tmp_path, amounts):
     options, data = OPTIONS | {"numbers": ["x", "rate"], "hidden": []}, Data("table", amounts, decimal=",")
-    with pytest.raises(OperatorError, match="decimal ="):
-        run(amounts, tmp_path / "out.csv", options, mode=ReadMode.PRIVATE_STRICT)
+    assert "decimal =" in str(run(amounts, tmp_path / "undeclared.csv", options, mode=ReadMode.PRIVATE_STRICT))
     run(amounts, tmp_path / "out.csv", options, data=data, mode=ReadMode.PRIVATE_STRICT)
     run(amounts, tmp_path / "inferred.csv", options)
     assert (tmp_path / "out.csv").read_bytes() == (tmp_path / "inferred.csv").read_bytes()
