@@ -1,6 +1,8 @@
 """``p2pfl-node backup`` and ``restore``: one site's configuration and state in one file."""
 
+import contextlib
 import os
+import stat
 import sys
 import textwrap
 from collections.abc import Iterator
@@ -122,6 +124,9 @@ def restore(
 def _binary_stream(stream: TextIO | None, name: str) -> IO[bytes]:
     if stream is None or stream.isatty():
         raise OperatorError(f"standard {name} is {'a terminal' if stream else 'closed'}; use a pipe, or name a file")
+    with contextlib.suppress(OSError):
+        if stream is sys.stdout and stat.S_ISREG(os.fstat(stream.fileno()).st_mode):
+            os.fchmod(stream.fileno(), 0o600)  # the shell created it with the umask
     return stream.buffer
 
 

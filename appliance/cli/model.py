@@ -99,7 +99,7 @@ def list_(file: Path, study: StudyName | None, *, as_json: bool, by_site: bool, 
 def _explain_best(lineage: list[LineageEntry]) -> str:
     """Return why the best model does not have the best value."""
     if any(entry.margins for entry in lineage):
-        return _NOISE_NOTE
+        return f"{_VOTE_NOTE}\n{_NOISE_NOTE}" if any(entry.sites for entry in lineage) else _NOISE_NOTE
     return _VOTE_NOTE if any(entry.sites for entry in lineage) else _BETTER_VALUE_NOTE
 
 

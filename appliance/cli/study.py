@@ -9,6 +9,7 @@ from pathlib import Path
 
 import click
 import msgspec
+from click.core import ParameterSource
 from rich.table import Table
 from rich.text import Text
 
@@ -299,6 +300,8 @@ def _column_report(settings: Study, data_config: Data | None) -> list[str]:
 @click.option("--digest", default="", help="Approve only if the study has this digest, as printed by study show.")
 def approve(file: Path, name: str, digest: str) -> None:
     """Allow a study to use this site's data. Review it first: p2pfl-node study show NAME."""
+    if not digest and click.get_current_context().get_parameter_source("digest") is ParameterSource.COMMANDLINE:
+        click.echo(format_warning("--digest is empty, so the study is approved without comparing it."), err=True)
     if warning := approval.short_prefix_warning(digest):
         click.echo(format_warning(warning), err=True)
     approval.set_approval(file, name, approves=True, digest=digest)
