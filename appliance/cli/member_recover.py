@@ -33,6 +33,9 @@ each must join again. Lost nodes that come back would continue as the old cluste
 _DONE_TEXT = """\
 {me} is now the only member of a new cluster with the state shown above. The replaced files are in {former}.
 
+Some studies may be paused; study list shows them. Resume or roll back a study only once all survivors are back: a
+second sum without a site can reveal its update.
+
 """
 _NEXT_SHARED_TEXT = """\
 Start {me}. Then add the other surviving nodes, as docs/operate.md describes for a permanent loss of quorum.

@@ -74,7 +74,7 @@ def predict(
     try:
         table = read_table(source, settings, mapping, mode, needs_label=False)
     except OperatorError as error:
-        if mode is ReadMode.INFERRED:
+        if mode is ReadMode.INFERRED or (mapping is not None and mapping.decimal):
             raise
         # Predictions stay at the site, so the rows may settle what node.toml does not.
         table = read_table(source, settings, mapping, needs_label=False)

@@ -226,6 +226,9 @@ def test_prediction_warns_without_the_setting_and_keeps_the_format(tmp_path, amo
     run(amounts, tmp_path / "out.csv", options, data=data, mode=ReadMode.PRIVATE_STRICT)
     run(amounts, tmp_path / "inferred.csv", options)
     assert (tmp_path / "out.csv").read_bytes() == (tmp_path / "inferred.csv").read_bytes()
+    amounts.write_text("x;rate\n38.250;1\n9.5;1\n")
+    with pytest.raises(OperatorError, match="line 3"):  # one row must not override the declared mark
+        run(amounts, tmp_path / "wrong.csv", options, data=data, mode=ReadMode.PRIVATE_STRICT)
 
 
 def test_simulation_takes_the_setting_as_a_flag(tmp_path, amounts):
