@@ -73,7 +73,7 @@ def remaining_risks(study: Study) -> Iterator[str]:
     else:
         yield "a false row count weighs as claimed: aggregation.most_samples is not set"
     update = "update" if study.privacy.epsilon is None else "noisy update"
-    yield f"a Byzantine leader can compute this site's {update}, unless rounds.quorum is all training sites"
+    yield f"a Byzantine leader can derive this site's {update}, unless rounds.quorum is all training sites"
     yield "after a site's removal or refusal, a second sum on the same model can reveal its last update"
 
 

@@ -231,6 +231,7 @@ MESSAGES: dict[str, list[Message]] = {
         GlobalModel("loans", 6, 7, 3, "node0", DIGEST, DIGEST, 5, 3, 300, 1.8e9, study_digest=DIGEST, is_better=False),
         GlobalModel("loans", 6, 7, 3, "node0", DIGEST, DIGEST, 5, 3, 300, 1.8e9, 4.0, times=RoundTimes(1.0, 2.5)),
         GlobalModel("loans", 6, 7, 3, "node0", DIGEST, DIGEST, 5, 3, 0, 1.8e9, question=QUESTION),
+        GlobalModel("loans", 6, 7, 3, "node0", DIGEST, DIGEST, 5, 3, 300, 1.8e9, is_unaccounted=True),
         MaskedSum("loans", 7, 3, "node0", DIGEST, SECRET, DIGEST, NAMES, NAMES, 3, reports={}).for_question(QUESTION),
     ],
 }

@@ -65,7 +65,8 @@ def play(result: HistoryResult, scenario: Callable[[Cluster], Awaitable[str | No
                 result.outcome = await scenario(cluster) or result.outcome
             finally:
                 result.rounds, result.virtual_s = len(cluster.lineage), cluster.loop.time() - START_TIME
-                result.trace = tuple(f"{line.at - START_TIME:8.3f} {line.node:6}{line.text}" for line in cluster.log)
+                lines = (f"{line.at - START_TIME:8.3f} {line.node:6}{line.text}" for line in cluster.log)
+                result.trace = tuple(line.replace(str(directory), ".") for line in lines)
 
     with (
         tempfile.TemporaryDirectory(prefix="history.", dir=_tmpfs_directory()) as directory,

@@ -46,7 +46,7 @@ from appliance.raft.messages import Entry
 from appliance.raft.validator_interface import Proposal
 from appliance.rounds.best_model import EvaluatedModel
 from appliance.rounds.exchange_interfaces import FinishedUpdate
-from appliance.rounds.membership_requests import MAX_ADMISSIONS, MAX_UPDATES
+from appliance.rounds.membership_requests import MAX_ADMISSIONS, MAX_DEMOTIONS, MAX_UPDATES
 from appliance.rounds.rollback_reasons import OPERATOR_ROLLBACK_REASON
 from appliance.rounds.study_state_machine import Studies
 from appliance.validation.context import Observations, UnmaskResult
@@ -95,11 +95,21 @@ def verdict(*entries, **state):
     return VALID if objection is None else INVALID if objection.is_invalid else UNVERIFIED
 
 
-def find_objection(*entries, members=FOUR, protocol=2, before=(), is_bootstrap=False, update_counts=(), **observed):
+def find_objection(
+    *entries,
+    members=FOUR,
+    protocol=2,
+    before=(),
+    is_bootstrap=False,
+    update_counts=(),
+    demotion_counts=msgspec.UNSET,
+    **observed,
+):
     """Return node b's objection to leader a's entries, which follow the certified entries ``before``."""
     studies = Studies()
     studies.protocol = protocol
     studies.member_requests.update_counts.update(update_counts)
+    studies.member_requests.demotion_counts = demotion_counts
     for each in before if "waited_s" in observed else ():  # the wait starts when the node applies the entry
         apply(studies, each)
     before = () if "waited_s" in observed else before
@@ -433,6 +443,9 @@ CASES = {
         INVALID, *asked("d", UpdateMember(NEW_KEY)), update_counts={"d": MAX_UPDATES}
     ),
     "demotion request of the last voter": anchored_case(INVALID, *asked("a", Demote()), members=anchored("a")),
+    "too many demotion requests": anchored_case(
+        INVALID, *asked("d", Demote()), protocol=3, demotion_counts={"d": MAX_DEMOTIONS}
+    ),
     "demotion request before the upgrade": case(INVALID, signed("d", Demote()), protocol=1),
     "second migration request": anchored_case(INVALID, *asked("a", AcceptAnchors(MIGRATION.key))),
     "request with the last sequence number": anchored_case(INVALID, signed_under("c", "c", PAUSE, 2**62 - 1)),
