@@ -151,6 +151,12 @@ class Network:
                 transport.abort(is_dead=True)
 
 
+def _padding(message: MeshMessage) -> int:
+    """Return the bytes that give a signature and its certificate a fixed size. In DER it is random, unlike a replay."""
+    signed = getattr(message, "request", getattr(message, "signed", message))
+    return 600 - len(signed.certificate) - len(signed.signature) if hasattr(signed, "certificate") else 0
+
+
 class VirtualMesh:
     """Fake of ``appliance.mesh.mesh.HttpMesh``. Messages are encoded, decoded and delivered in order per peer.
 
@@ -180,7 +186,7 @@ class VirtualMesh:
         self._wants = wants
         self._network, self._wall, self._spool = network, wall, spool
         self._last_arrival: dict[NodeName, float] = {}
-        self._queues: dict[NodeName, deque[tuple[memoryview, Callable[[], None] | None, bool]]] = {}
+        self._queues: dict[NodeName, deque[tuple[int, memoryview, Callable[[], None] | None, bool]]] = {}
         self._trusted: dict[tuple[NodeName, bytes], bool] = {}
         self.identity = identity
         self.streams = StreamManager(node, cluster, VirtualDialler(self, network), PeerFaultLog(clock), self._serve)
@@ -300,7 +306,7 @@ class VirtualMesh:
             loop.call_soon(self._receive, self.node, content)
         elif peer in self._members and network.meshes.get(self.node) is self:
             queue = self._queues.setdefault(peer, deque())
-            queue.append((content, undelivered, isinstance(message, Revocations)))
+            queue.append((len(content) + _padding(message), content, undelivered, isinstance(message, Revocations)))
             if len(queue) == 1:
                 self._transmit(peer, 0)
 
@@ -308,7 +314,7 @@ class VirtualMesh:
         """Send the next packet of the first queued message. Only messages of several packets hold up the queue."""
         network, queue = self._network, self._queues[peer]
         while queue and network.meshes.get(self.node) is self:
-            rest, size = len(queue[0][0]) - offset, network.packet_bytes(self.node, peer)
+            rest, size = queue[0][0] - offset, network.packet_bytes(self.node, peer)
             at = network.transmit(self.node, peer, min(rest, size))
             if rest > size:
                 if (other := network.meshes.get(peer)) is not None and self._connects(other):
@@ -317,7 +323,7 @@ class VirtualMesh:
                 network.loop.call_at(at, self._transmit, peer, offset + size)
                 return
             at = self._last_arrival[peer] = max(at + network.delay(self.node, peer), self._last_arrival.get(peer, 0.0))
-            network.loop.call_at(at, self._deliver, peer, *queue.popleft())
+            network.loop.call_at(at, self._deliver, peer, *queue.popleft()[1:])
             offset = 0
 
     def broadcast(self, message: MeshMessage, *, to: Collection[NodeName] | None = None) -> None:
