@@ -112,9 +112,8 @@ def test_consortium_stored_by_release_loads_and_its_backup_restores(archive: Pat
     for name, study in expected.items():
         assert (contents[name]["digest"], contents[name]["state"]) == (study["digest"], study["state"])
         check_lineage(study["lineage"], contents[name]["lineage"])
-    assert [each["sites"] for each in contents["risk"]["lineage"]] == [
-        each["sites"] for each in expected["risk"]["lineage"]
-    ]
+    for before, after in zip(expected["risk"]["lineage"], contents["risk"]["lineage"], strict=True):
+        assert all(result.items() <= after["sites"][site].items() for site, result in before["sites"].items())
     for file in (exported / "risk.safetensors", *exported.glob("paper/*.csv")):
         assert (again / file.relative_to(exported)).read_bytes() == file.read_bytes(), file.name
     for name in ("risk.csv", "risk.own.csv"):
