@@ -10,38 +10,30 @@ import logging
 from appliance.common.ids import Digest, NodeName, short_digest
 from appliance.common.random import RandomBytes
 from appliance.exchange.participant_jobs import ParticipantJobs
-from appliance.node.core import NodeCore
-from appliance.node.executor import Executor
+from appliance.node.handlers.base import Context, Handler
 from appliance.node.handlers.model_downloads import ModelDownloader
 from appliance.node.handlers.sealed import EnvelopeSender
-from appliance.node.service_interfaces import ConsensusEngine, Mesh
 from appliance.protocol.messages import EnvelopeMessage
 from appliance.protocol.versioning import PULL_VERSION
 
 log = logging.getLogger(__name__)
 
 
-class ModelRequester:
+class ModelRequester(Handler):
     """Sends model requests for the participant and the aggregator. The core retries. Runs on the event loop."""
 
     def __init__(
         self,
-        core: NodeCore,
-        executor: Executor,
+        context: Context,
         sender: EnvelopeSender,
         downloader: ModelDownloader,
         *,
         jobs: ParticipantJobs,
-        mesh: Mesh,
-        consensus: ConsensusEngine,
         random: RandomBytes,
     ) -> None:
-        self._core = core
+        super().__init__(context)
         self._jobs = jobs
-        self._mesh = mesh
-        self._consensus = consensus
         self._random = random
-        self._executor = executor
         self._sender = sender
         self._downloader = downloader
 
