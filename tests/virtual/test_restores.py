@@ -4,7 +4,7 @@ import pytest
 
 from appliance.common.errors import OperatorError
 from appliance.common.settings import Privacy, Rounds
-from appliance.node.core import NodeCore
+from appliance.node.handlers import secagg_participant
 from appliance.protocol.operator_requests import AddMember, RollBack, SetStudyState
 from appliance.rounds.participation import RoundMembers
 from tests.virtual import test_analyses as analyses
@@ -41,12 +41,15 @@ def assert_waits_for(cluster, site, kind, command):
         assert command in problem.command
 
 
-def ignore_demoted_members(cluster, name):
+def ignore_demoted_members(cluster, name, monkeypatch):
     """Make a node lead as release 0.3 does, and sign any sum that it proposes."""
     core = cluster[name]._core
     membership = core.aggregator.membership
     membership.set_members = lambda voters, byzantine, _: RoundMembers.set_members(membership, voters, byzantine)
-    core.validate_cohort = lambda _: None
+    honest = secagg_participant.validate_cohort
+    monkeypatch.setattr(
+        secagg_participant, "validate_cohort", lambda at, cohort: None if at is core else honest(at, cohort)
+    )
     raft = cluster[name]._services.consensus._raft
     validate = raft._validate
     raft._validate = lambda proposal: validate(proposal) if any(e.kind == "members" for e in proposal.entries) else None
@@ -79,9 +82,9 @@ async def test_followers_reject_repeated_sum_without_demoted_site(tmp_path, monk
         site, backup = await lose_follower(cluster, 1)
         await submit_request(cluster, cluster.leader, RollBack(1))
         count = len(cluster.lineage)
-        ignore_demoted_members(cluster, cluster.leader)
+        ignore_demoted_members(cluster, cluster.leader, monkeypatch)
         if check == "entry":
-            monkeypatch.setattr(NodeCore, "validate_cohort", lambda *_: None)
+            monkeypatch.setattr(secagg_participant, "validate_cohort", lambda *_: None)
         await demote(cluster, site, backup)
         assert cluster.find_logs("already summed")
         await cluster.until(lambda: len(cluster.lineage) > count)
@@ -121,7 +124,7 @@ async def test_quorum_of_all_sites_keeps_a_leader_from_omitting_one(tmp_path, mo
     """The cohort rule does not: a leader can make a base model that is nearly, but not exactly, an earlier one."""
     async with running(tmp_path, rounds=Rounds(quorum=4, interval_s=3.0, deadline_s=20.0), **SUM) as cluster:
         site, backup = await lose_follower(cluster)
-        ignore_demoted_members(cluster, cluster.leader)
+        ignore_demoted_members(cluster, cluster.leader, monkeypatch)
         monkeypatch.setattr(RoundMembers, "updates_needed", 3)
         if is_restored:
             await demote(cluster, site, backup, learner_s=100)
