@@ -22,15 +22,15 @@ RUNTIME := $(VENV)/.runtime
 READY := $(VENV)/.ready
 FUZZER := $(VENV)/.fuzzer
 UPSTREAM := $(VENV)/upstream
-STORIES := tests/process/stories
+STORIES := tests/end_to_end/stories
 KEY ?= $(P2PFL_SIGNING_KEY)
 PYTHONS := .pythons
 # The tests that run on other Python versions. Tests in these places that import PyTorch are skipped, and pytest lists them.
 # The tests that compare pages of docs/ with the code are slow, and the same on every Python.
-WITHOUT_TORCH := --ignore-glob '*_page.py' tests/process/test_numpy_sites.py \
+WITHOUT_TORCH := --ignore-glob '*_page.py' tests/end_to_end/process/test_numpy_sites.py \
 	tests/unit/cli/test_commands.py::test_every_command_and_option_has_help \
-	$(addprefix tests/unit/,common config crypto http mesh node operator pki protocol sdk site systemd) \
-	tests/unit/trainer/tabular/test_table.py tests/unit/trainer/tabular/test_boosting.py
+	$(addprefix tests/unit/,common config cluster/crypto cluster/mesh cluster/pki node protocol sdk site system) \
+	tests/unit/tables/test_table.py tests/unit/trainer/tabular/test_boosting.py
 # These have no wheels, but are pure Python.
 SOURCE_ONLY := autograd-gamma sdnotify
 CPU_INDEX := https://download.pytorch.org/whl/cpu
@@ -91,7 +91,7 @@ $(UPSTREAM)/raftos: | $(READY)
 # Three workers on two cores, because many tests wait for their subprocesses. test-lowest and test-newest run the NumPy sites.
 # The order of sets is part of a seeded history, so the hash seed is fixed.
 test: lint $(UPSTREAM)/raftos
-	PYTHONHASHSEED=0 $(BIN)/pytest -n 3 --dist worksteal -m "not nightly" --ignore $(STORIES) --ignore tests/process/test_numpy_sites.py
+	PYTHONHASHSEED=0 $(BIN)/pytest -n 3 --dist worksteal -m "not nightly" --ignore $(STORIES) --ignore tests/end_to_end/process/test_numpy_sites.py
 
 test-stories: $(READY)
 	$(BIN)/pytest -n 2 --dist worksteal -m "not alone and not nightly" $(STORIES)
@@ -137,30 +137,30 @@ test-wheels: $(BIN)/uv
 
 # Each of these commands also runs alone, and each has --help.
 nightly: $(FUZZER)
-	tests/models/check.sh
-	tests/models/check.sh large
-	$(BIN)/python -m tests.simulation.raft.chaos --seeds 100000 --processes 2
+	tests/simulated/model_checking/check.sh
+	tests/simulated/model_checking/check.sh large
+	$(BIN)/python -m tests.simulated.raft.chaos --seeds 100000 --processes 2
 	for each in "--size 4" "--size 5" "--size 7 --byzantine 2" "--size 8 --byzantine 2" "--size 10 --byzantine 3"; do \
-		$(BIN)/python -m tests.simulation.raft.byzantine --seeds 4000 --processes 2 $$each || exit 1; done
-	$(BIN)/python -m tests.virtual.chaos --histories 5000
-	$(BIN)/python -m tests.virtual.byzantine --histories 2000
-	$(BIN)/python -m tests.virtual.liveness --histories 2000
-	P2PFL_EVERY_WRITE=1 $(BIN)/pytest -n 2 --dist worksteal --timeout 3600 tests/virtual/test_every_write.py
+		$(BIN)/python -m tests.simulated.raft.byzantine --seeds 4000 --processes 2 $$each || exit 1; done
+	$(BIN)/python -m tests.simulated.virtual.chaos --histories 5000
+	$(BIN)/python -m tests.simulated.virtual.byzantine --histories 2000
+	$(BIN)/python -m tests.simulated.virtual.liveness --histories 2000
+	P2PFL_EVERY_WRITE=1 $(BIN)/pytest -n 2 --dist worksteal --timeout 3600 tests/simulated/virtual/test_every_write.py
 	$(BIN)/pytest -n 2 --dist worksteal --hypothesis-profile nightly --timeout 1200 tests/unit
-	$(BIN)/python -m tests.fuzz --all --seconds 600 --at-once 2
-	$(BIN)/python -m tests.mutations
-	$(BIN)/pytest -m nightly tests/process tests/anonymity
+	$(BIN)/python -m tests.security.fuzz --all --seconds 600 --at-once 2
+	$(BIN)/python -m tests.security.mutations
+	$(BIN)/pytest -m nightly tests/end_to_end/process tests/security/anonymity
 	@! command -v podman >/dev/null || P2PFL_CONTAINERS=1 $(BIN)/pytest --timeout 3600 $(STORIES)/test_containers.py
 
-# Needs root and the packages of tests/system/packages.txt. Caches its builds in .system/.
+# Needs root and the packages of tests/end_to_end/system/packages.txt. Caches its builds in .system/.
 test-system: $(READY)
-	@$(BIN)/python -m tests.system
+	@$(BIN)/python -m tests.end_to_end.system
 
 test-system-smoke: $(READY)
-	@$(BIN)/python -m tests.system --smoke
+	@$(BIN)/python -m tests.end_to_end.system --smoke
 
 setup-system: $(READY)
-	@$(BIN)/python -m tests.system --setup-only
+	@$(BIN)/python -m tests.end_to_end.system --setup-only
 
 # Writes the installed versions to constraints.txt, then the lock files of the RPMs, and checks that they have wheels.
 lock: $(FUZZER) $(BIN)/uv

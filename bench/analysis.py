@@ -20,12 +20,12 @@ import numpy as np
 import pandas as pd
 
 from appliance.common.errors import OperatorError
-from appliance.common.settings import Data, Privacy, TaskSettings
-from appliance.common.study import Study
-from appliance.config.cluster_init import ClusterPlan, create_cluster
 from appliance.local.cluster import LocalCluster, find_free_base_port
 from appliance.local.cluster_checks import agreed_leader, wait_until
-from appliance.operator.client import NodeApi
+from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
+from appliance.protocol.settings import Data, Privacy, TaskSettings
+from appliance.protocol.study import Study
+from appliance.sdk.client import NodeApi
 from bench.analysis_reference import SHARES, largest_differences, split_into_sites
 from bench.arguments import at_least
 from bench.isolation import exit_on_sigterm, load_average

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import get_args
 
-from appliance.common.settings import MIN_UPDATES, ExchangeName
+from appliance.protocol.settings import MIN_UPDATES, ExchangeName
 
 
 def positive(text: str) -> float:

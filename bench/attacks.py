@@ -23,12 +23,12 @@ from typing import get_args
 import joblib
 import numpy as np
 
-from appliance.aggregation.factory import create_strategy
 from appliance.aggregation.lazy_arrays import flatten_arrays
 from appliance.aggregation.serialization import Array, Arrays, parse, parse_model, serialize, serialize_model
+from appliance.aggregation.strategies.factory import create_strategy
 from appliance.aggregation.update_validation import check_samples, parse_update
-from appliance.common.model_metadata import MAX_SAMPLES
-from appliance.common.settings import SERVER_OPTIMIZERS, Aggregation, Data, StrategyName, Training
+from appliance.protocol.model_metadata import MAX_SAMPLES
+from appliance.protocol.settings import SERVER_OPTIMIZERS, Aggregation, Data, StrategyName, Training
 from appliance.trainer import datasets
 from appliance.trainer.image_tasks import AnnTask
 from appliance.trainer.shards import Examples, Shard

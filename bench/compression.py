@@ -22,12 +22,12 @@ from pathlib import Path
 from threading import Event
 from typing import get_args
 
-from appliance.aggregation.compression import encode, parse_encoded
-from appliance.aggregation.fedavg import FedAvg
 from appliance.aggregation.lazy_arrays import flatten_arrays
 from appliance.aggregation.serialization import Arrays, parse, serialize
-from appliance.common.model_metadata import Encoding
-from appliance.common.settings import Data, Training
+from appliance.aggregation.strategies.fedavg import FedAvg
+from appliance.federation.sealed.compression import encode, parse_encoded
+from appliance.protocol.model_metadata import Encoding
+from appliance.protocol.settings import Data, Training
 from appliance.trainer import datasets
 from appliance.trainer.image_tasks import AnnTask
 from appliance.trainer.trainer import Trainer

@@ -4,7 +4,7 @@ import functools
 import operator
 from collections.abc import Iterable
 
-from appliance.common.model_metadata import Metrics
+from appliance.protocol.model_metadata import Metrics
 from appliance.trainer.trainer import Trainer
 
 

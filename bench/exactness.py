@@ -26,10 +26,10 @@ from msgspec.structs import replace
 from sklearn.datasets import load_digits
 from torch.nn import functional
 
-from appliance.common.settings import Consensus, Delivery, Privacy, Rounds, Training
-from appliance.config.cluster_init import ClusterPlan, create_cluster
 from appliance.local.cluster import LocalCluster, NodeProcess, find_free_base_port
 from appliance.local.cluster_checks import agreed_leader, wait_until
+from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
+from appliance.protocol.settings import Consensus, Delivery, Privacy, Rounds, Training
 from appliance.sdk.node import Node
 from appliance.site.client import Site
 from bench import site_data

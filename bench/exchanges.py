@@ -26,13 +26,13 @@ from unittest import mock
 
 from appliance.common.errors import OperatorError
 from appliance.common.ids import StudyName
-from appliance.common.settings import Data, Delivery, Privacy, Rounds
-from appliance.config.cluster_init import ClusterPlan, create_cluster
 from appliance.local import cluster
 from appliance.local.cluster import LocalCluster, find_free_base_port
-from appliance.operator.client import NodeApi
-from appliance.operator.views import LineageEntry
+from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.protocol.operator_requests import SetStudyState
+from appliance.protocol.settings import Data, Delivery, Privacy, Rounds
+from appliance.sdk.client import NodeApi
+from appliance.sdk.views import LineageEntry
 from bench import unencrypted_node
 from bench.isolation import exit_on_sigterm
 from bench.rounds import NODES, POLL_INTERVAL_S

@@ -16,11 +16,11 @@ from pathlib import Path
 import joblib
 import numpy as np
 
-from appliance.common.settings import Aggregation, Privacy, Rounds, Training
-from appliance.common.study import Study
-from appliance.local.fraud.scenario import TASK
-from appliance.local.simulated_sum import SiteBehavior
-from appliance.local.simulation import Simulation
+from appliance.local.demo.fraud.scenario import TASK
+from appliance.local.simulation.secure_sum import SiteBehavior
+from appliance.local.simulation.simulation import Simulation
+from appliance.protocol.settings import Aggregation, Privacy, Rounds, Training
+from appliance.protocol.study import Study
 from bench import site_data
 from bench.site_checks import SiteChecks
 

@@ -15,8 +15,8 @@ import sys
 import tempfile
 from pathlib import Path
 
-from appliance.local.fraud.payments import SEEDS
-from appliance.local.fraud.scenario import train_baselines, train_federated, write_datasets
+from appliance.local.demo.fraud.payments import SEEDS
+from appliance.local.demo.fraud.scenario import train_baselines, train_federated, write_datasets
 from bench.isolation import exit_on_sigterm
 
 

@@ -34,11 +34,11 @@ from pathlib import Path
 
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName, Round
-from appliance.common.settings import Consensus, Envelopes, Rounds
-from appliance.config.cluster_init import ClusterPlan, create_cluster
+from appliance.federation.rounds.aggregator_state import AggregatorPhase
 from appliance.local.cluster import LocalCluster, NodeProcess, find_free_base_port
-from appliance.operator.views import Status
-from appliance.rounds.aggregator_state import AggregatorPhase
+from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
+from appliance.protocol.settings import Consensus, Envelopes, Rounds
+from appliance.sdk.views import Status
 from bench import isolation, networks
 
 POLL_INTERVAL_S = 0.1

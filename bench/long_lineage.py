@@ -11,11 +11,11 @@ import time
 from msgspec.structs import replace
 
 from appliance.common.ids import compute_digest
-from appliance.common.model_metadata import ClassResults, GlobalModel, MaskedSum, Metrics, RoundTimes
-from appliance.common.settings import Models, Privacy
-from appliance.common.study import InitialModel, Study
+from appliance.federation.studies.state_machine import Studies
+from appliance.protocol.model_metadata import ClassResults, GlobalModel, MaskedSum, Metrics, RoundTimes
 from appliance.protocol.operator_requests import CommittedChange, StartStudy
-from appliance.rounds.study_state_machine import Studies
+from appliance.protocol.settings import Models, Privacy
+from appliance.protocol.study import InitialModel, Study
 
 YEAR = 525_600
 BEST_VERSION = 7

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from torch import nn
 
-from appliance.common.settings import Data, TaskSettings
+from appliance.protocol.settings import Data, TaskSettings
 from appliance.trainer import datasets
 from appliance.trainer.image_tasks import ImageTask
 from appliance.trainer.shards import Shard

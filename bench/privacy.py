@@ -18,10 +18,10 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from appliance.common.settings import Data, Privacy, Rounds, TaskSettings, Training
-from appliance.common.study import Study
-from appliance.local.fraud.scenario import TASK, write_datasets
-from appliance.local.simulation import Simulation
+from appliance.local.demo.fraud.scenario import TASK, write_datasets
+from appliance.local.simulation.simulation import Simulation
+from appliance.protocol.settings import Data, Privacy, Rounds, TaskSettings, Training
+from appliance.protocol.study import Study
 
 SITES = 5
 TRAINING = Training(batch_size=600, learning_rate=0.003)

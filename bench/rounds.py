@@ -22,10 +22,10 @@ import time
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from appliance.common.settings import Data, Delivery, Privacy, Rounds
-from appliance.config.cluster_init import ClusterPlan, create_cluster
 from appliance.local.cluster import LocalCluster, find_free_base_port
-from appliance.operator.views import LineageEntry
+from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
+from appliance.protocol.settings import Data, Delivery, Privacy, Rounds
+from appliance.sdk.views import LineageEntry
 from bench.isolation import exit_on_sigterm, process_tree_pss_mb
 from bench.training_baseline import WorkerPool, load_shard
 

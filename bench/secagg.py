@@ -25,21 +25,21 @@ import numpy as np
 from appliance.aggregation.counts import Counts
 from appliance.aggregation.serialization import serialize
 from appliance.common.ids import Digest
-from appliance.common.model_metadata import EXACT_ENCODING, GlobalModel, MaskedSum, TensorLayout
-from appliance.common.settings import Privacy
-from appliance.common.study import InitialModel, Study
-from appliance.exchange.secagg.decoding import MAX_SAMPLES_KEY
-from appliance.exchange.secagg.jobs import SecAggJobs
-from appliance.exchange.secagg.masking import MaskAgreement, Masks, RingVector
-from appliance.exchange.secagg.ranges import level_of
-from appliance.exchange.secagg.shards import VectorShape
+from appliance.federation.secagg.decoding import MAX_SAMPLES_KEY
+from appliance.federation.secagg.jobs import SecAggJobs
+from appliance.federation.secagg.masking import MaskAgreement, Masks, RingVector
+from appliance.federation.secagg.ranges import level_of
+from appliance.federation.secagg.shards import VectorShape
+from appliance.federation.storage.models import ModelStore, PendingUpdate, UpdateStore
+from appliance.federation.studies.round_plan import RoundPlan
 from appliance.protocol.messages import encode
+from appliance.protocol.model_metadata import EXACT_ENCODING, GlobalModel, MaskedSum, TensorLayout
 from appliance.protocol.secagg_messages import Cohort, Ranges
-from appliance.rounds.round_plan import RoundPlan
-from appliance.storage.file_buffer import FileBuffer
-from appliance.storage.files import prepare_directory
-from appliance.storage.models import ModelStore, PendingUpdate, UpdateStore
-from appliance.storage.temp_files import SpoolFile
+from appliance.protocol.settings import Privacy
+from appliance.protocol.study import InitialModel, Study
+from appliance.system.file_buffer import FileBuffer
+from appliance.system.files import prepare_directory
+from appliance.system.temp_files import SpoolFile
 
 T = TypeVar("T")
 ROUND, SAMPLES, TENSORS, CHANGE = 4, 12_000, 200, 0.01

@@ -6,13 +6,13 @@ from collections.abc import Iterator
 
 from appliance.aggregation.column_statistics import ColumnSums, read_statistics
 from appliance.aggregation.counts import Counts
-from appliance.aggregation.data_checks import class_totals, low_recall_classes
 from appliance.aggregation.wide_ring import Words
-from appliance.common.study import Study
-from appliance.exchange.secagg.encoding import LocalResult
-from appliance.local.simulated_sum import SiteBehavior
-from appliance.node.data_warnings import column_warnings
-from appliance.rounds.round_plan import RoundPlan
+from appliance.federation.secagg.encoding import LocalResult
+from appliance.federation.studies.round_plan import RoundPlan
+from appliance.local.simulation.secure_sum import SiteBehavior
+from appliance.node.status.data_checks import class_totals, low_recall_classes
+from appliance.node.status.data_warnings import column_warnings
+from appliance.protocol.study import Study
 
 
 class SiteChecks(SiteBehavior):

@@ -9,8 +9,8 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.csv
 
-from appliance.common.settings import Data, TaskSettings
-from appliance.local.fraud.payments import BANKS, generate_payments
+from appliance.local.demo.fraud.payments import BANKS, generate_payments
+from appliance.protocol.settings import Data, TaskSettings
 from appliance.trainer.task_code import code_digest
 
 TASKS = Path(__file__).with_name("tasks")

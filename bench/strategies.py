@@ -28,7 +28,7 @@ import msgspec
 import numpy as np
 
 from appliance.aggregation.count_rounding import round_down_count
-from appliance.common.settings import Aggregation, Data, StrategyName, Training
+from appliance.protocol.settings import Aggregation, Data, StrategyName, Training
 from appliance.trainer import datasets
 from appliance.trainer.image_tasks import AnnTask
 from appliance.trainer.shards import Shard

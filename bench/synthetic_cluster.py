@@ -18,8 +18,8 @@ import msgspec
 
 from appliance.common.errors import OperatorError
 from appliance.local.cluster import cli_command
-from appliance.node.monitoring.history import RoleChange
-from appliance.operator.client import NodeApi
+from appliance.node.status.history import RoleChange
+from appliance.sdk.client import NodeApi
 from bench.links.network import SiteNamespace
 from bench.peers.environments import REPOSITORY
 from bench.peers.programs import Programs

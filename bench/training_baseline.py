@@ -25,7 +25,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from appliance.common.settings import Data, Training
+from appliance.protocol.settings import Data, Training
 from appliance.trainer import datasets
 from appliance.trainer.image_tasks import Ann, AnnTask
 from appliance.trainer.shards import Shard

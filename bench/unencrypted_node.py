@@ -9,11 +9,11 @@ from unittest.mock import patch
 from cryptography.hazmat.primitives.asymmetric import rsa
 
 from appliance.cli.main import main
+from appliance.cluster.crypto.envelope import seal
+from appliance.cluster.crypto.envelope.key_pool import RsaKeyPool
+from appliance.cluster.crypto.envelope.keys import PrivateKey, RecipientKey
+from appliance.cluster.crypto.envelope.stream import TAG_BYTES, ChunkCipher
 from appliance.common.zero_copy import BytesLike
-from appliance.crypto.envelope import seal
-from appliance.crypto.envelope.key_pool import RsaKeyPool
-from appliance.crypto.envelope.keys import PrivateKey, RecipientKey
-from appliance.crypto.envelope.stream import TAG_BYTES, ChunkCipher
 
 
 @functools.cache

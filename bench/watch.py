@@ -6,10 +6,10 @@ from contextlib import contextmanager
 
 from rich.console import Console
 
-from appliance.common.settings import Data
 from appliance.local.cluster import LocalCluster, NodeProcess
 from appliance.local.cluster_checks import agreed_leader, wait_until
 from appliance.local.experiment.runner import ExperimentRunner, ProgressReporter
+from appliance.protocol.settings import Data
 
 
 @contextmanager

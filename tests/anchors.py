@@ -4,16 +4,16 @@ from collections.abc import Iterable
 from datetime import datetime
 from pathlib import Path
 
+from appliance.cluster.pki.anchors import build_anchor, encode_consensus_key
+from appliance.cluster.pki.authority import Authority, certificate_pem, generate_key, key_pem
+from appliance.cluster.pki.trust_store import TrustStore
 from appliance.common.ids import NodeName
-from appliance.common.members import MemberRecord
-from appliance.common.settings import Member
 from appliance.config.cluster_file import ClusterFile, MemberFile, encode_file, member_file_path
 from appliance.config.config import consensus_key_path, member_identity
-from appliance.pki.anchors import build_anchor, encode_consensus_key
-from appliance.pki.authority import Authority, certificate_pem, generate_key, key_pem
-from appliance.pki.trust_store import TrustStore
+from appliance.protocol.members import MemberRecord
+from appliance.protocol.settings import Member
 from appliance.protocol.versioning import PROTOCOL_VERSION
-from appliance.storage.files import write_atomically
+from appliance.system.files import write_atomically
 
 
 def create_member(

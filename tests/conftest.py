@@ -18,7 +18,9 @@ NEEDS_TORCH = "needs PyTorch; make test runs it"
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     """Add ``--without-torch`` and ``--rewrite``. Commit rewritten scenario files only if the change is intended."""
-    parser.addoption("--rewrite", action="store_true", help="rewrite the expected output in tests/scenarios/*.txt")
+    parser.addoption(
+        "--rewrite", action="store_true", help="rewrite the expected output in tests/simulated/scenarios/*.txt"
+    )
     parser.addoption("--without-torch", action="store_true", help="skip, and list, the tests that import PyTorch")
 
 

@@ -2,7 +2,7 @@
 
 import msgspec
 
-from appliance.common.model_metadata import GlobalModel, MaskedSum
+from appliance.protocol.model_metadata import GlobalModel, MaskedSum
 from appliance.protocol.operator_requests import CommittedChange, LegacyEntryPart
 
 MAX_ENTRY_BYTES = 1024

@@ -10,9 +10,9 @@ import time
 
 import pytest
 
-from appliance.pki.authority import Authority
+from appliance.cluster.pki.authority import Authority
 from tests.ports import free_ports
-from tests.unit.pki.identities import write_identity
+from tests.unit.cluster.pki.identities import write_identity
 
 USER, PASSWORD = "site", "s3cret-word"
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Self
 
 from appliance.common.ids import NodeName
-from appliance.common.settings import Member
+from appliance.protocol.settings import Member
 
 
 class UdpTransport(asyncio.DatagramProtocol):

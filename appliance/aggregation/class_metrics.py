@@ -5,7 +5,7 @@ from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from appliance.aggregation.score_histograms import curve_areas, roc_curve
-from appliance.common.model_metadata import MAX_REPORTED_CLASSES, ClassResults, Metrics
+from appliance.protocol.model_metadata import MAX_REPORTED_CLASSES, ClassResults, Metrics
 
 
 def with_class_metrics(

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from appliance.aggregation.wide_ring import WORD_BYTES
 from appliance.common.errors import RemoteError
 from appliance.common.ids import compute_digest
-from appliance.common.transcript import FLOAT_BYTES, INTEGER_BYTES, Contribution, Question, Totals, Transcript
+from appliance.protocol.transcript import FLOAT_BYTES, INTEGER_BYTES, Contribution, Question, Totals, Transcript
 
 _FRACTION_BITS = 250
 MAX_INTEGER, MAX_FLOAT = 2**53, 2**250

@@ -7,8 +7,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from appliance.aggregation.serialization import Array, tensor_buffers
-from appliance.common.model_metadata import ModelLayout
 from appliance.common.zero_copy import Buffer
+from appliance.protocol.model_metadata import ModelLayout
 
 CHUNK_SIZE = 1 << 15
 """Elements per chunk. It bounds float64 temporaries to 256 KiB each, which fits in the CPU cache."""

@@ -23,8 +23,8 @@ from msgspec import Meta, Struct
 from numpy.typing import NDArray
 
 from appliance.common.errors import RemoteError
-from appliance.common.model_metadata import ModelLayout, TensorLayout
 from appliance.common.zero_copy import Buffer, BufferSlice, Parts, join, read_chunks
+from appliance.protocol.model_metadata import ModelLayout, TensorLayout
 
 Array = NDArray[np.float32]
 Arrays = dict[str, Array]

@@ -5,8 +5,8 @@ import numpy as np
 from appliance.aggregation.lazy_arrays import chunk_slices, read_weights
 from appliance.aggregation.serialization import Array, Arrays, parse
 from appliance.common.errors import RemoteError
-from appliance.common.model_metadata import MAX_SAMPLES, ModelLayout
 from appliance.common.zero_copy import CHUNK_BYTES, Buffer
+from appliance.protocol.model_metadata import MAX_SAMPLES, ModelLayout
 
 
 def parse_update(weights: bytes | memoryview, layout: ModelLayout) -> Arrays:

@@ -17,7 +17,7 @@ from appliance.analysis.result import decode_tables, encode_tables
 from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest, compute_digest
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.common.transcript import (
+from appliance.protocol.transcript import (
     INTEGER_BYTES,
     MAX_ERROR_LENGTH,
     MAX_QUESTION_BYTES,

@@ -6,17 +6,17 @@ from pathlib import Path
 import click
 
 from appliance.analysis.run import run_locally
-from appliance.cli.progress import show_progress
-from appliance.cli.result_files import write_result
-from appliance.cli.result_tables import print_tables
-from appliance.cli.row_counts import wrap_warning
-from appliance.cli.task_errors import task_errors
+from appliance.cli.shared.progress import show_progress
+from appliance.cli.shared.result_files import write_result
+from appliance.cli.shared.result_tables import print_tables
+from appliance.cli.shared.row_counts import wrap_warning
+from appliance.cli.shared.task_errors import task_errors
 from appliance.common.errors import OperatorError
-from appliance.common.settings import Data
-from appliance.common.study import Study
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.operator.results import build_result
-from appliance.trainer.analysis_loader import load_analysis, load_rows
+from appliance.node.api.results import build_result
+from appliance.protocol.settings import Data
+from appliance.protocol.study import Study
+from appliance.trainer.process.analysis_loader import load_analysis, load_rows
 
 
 def simulate_analysis(

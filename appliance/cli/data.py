@@ -7,14 +7,14 @@ import safetensors.numpy
 from rich.text import Text
 
 from appliance.aggregation.column_statistics import POOLED_BUFFER
-from appliance.cli.options import config_option
-from appliance.cli.progress import show_progress
-from appliance.cli.rendering import console, table
-from appliance.cli.row_counts import wrap_warning
+from appliance.cli.shared.options import config_option
+from appliance.cli.shared.progress import show_progress
+from appliance.cli.shared.rendering import console, table
+from appliance.cli.shared.row_counts import wrap_warning
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.config import load
-from appliance.operator.client import NodeApi
+from appliance.sdk.client import NodeApi
 
 
 @click.group()
@@ -27,8 +27,8 @@ def data() -> None:
 @click.argument("name", required=False)
 def describe(file: Path, name: str | None) -> None:
     """Summarize the columns of this site's table NAME. No data leaves this machine."""
-    from appliance.trainer.tabular.column_mapping import ColumnMapping  # noqa: PLC0415 - only this command reads tables
-    from appliance.trainer.tabular.table import Table  # noqa: PLC0415 - needs PyArrow
+    from appliance.tables.column_mapping import ColumnMapping  # noqa: PLC0415 - only this command reads tables
+    from appliance.tables.table import Table  # noqa: PLC0415 - needs PyArrow
 
     tables = {key: item for key, item in load(file).data.items() if item.source == "table"}
     if not tables:

@@ -12,14 +12,14 @@ import click
 from rich.console import Console
 
 from appliance.cli.init import ImageSource
-from appliance.cli.options import program_command
+from appliance.cli.shared.options import program_command
 from appliance.common.errors import OperatorError
-from appliance.config.cluster_init import create_cluster
 from appliance.local import paper_results
 from appliance.local.cluster import LocalCluster, exit_on_interrupt
 from appliance.local.demo.display import ConsoleDisplay, table_one, table_two
 from appliance.local.demo.interactive import run_interactive as stay_up
 from appliance.local.demo.scenario import DemoScenario, demo_plan
+from appliance.node.membership.cluster_init import create_cluster
 
 MIN_NODES = 3
 LOG_LINES_ON_FAILURE = 8
@@ -69,7 +69,7 @@ def demo(*, story: str, stay: bool, nodes: int, rounds: int, data: tuple[str, Pa
 
 
 def _run_fraud_demo(console: Console, folder: Path) -> None:
-    from appliance.local.fraud import payments, scenario  # noqa: PLC0415 - imports PyTorch (slow)
+    from appliance.local.demo.fraud import payments, scenario  # noqa: PLC0415 - imports PyTorch (slow)
 
     def echo(text: str) -> None:
         console.print(text, highlight=False, soft_wrap=True)
@@ -87,9 +87,9 @@ def _run_fraud_demo(console: Console, folder: Path) -> None:
 
 
 def _run_survival_demo(console: Console, folder: Path, *, is_kept: bool) -> None:
-    from appliance.cli.result_files import write_result  # noqa: PLC0415 - the other stories need none of these
-    from appliance.cli.result_tables import print_tables  # noqa: PLC0415 - as above
-    from appliance.local.survival import patients, scenario  # noqa: PLC0415 - as above
+    from appliance.cli.shared.result_files import write_result  # noqa: PLC0415 - the other stories need none of these
+    from appliance.cli.shared.result_tables import print_tables  # noqa: PLC0415 - as above
+    from appliance.local.demo.survival import patients, scenario  # noqa: PLC0415 - as above
 
     echo = functools.partial(console.print, highlight=False, markup=False)
     hospitals = [patients.generate_patients(number) for number in range(len(patients.HOSPITALS))]

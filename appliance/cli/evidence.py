@@ -9,16 +9,16 @@ from pathlib import Path
 
 import click
 
-from appliance.cli.options import config_option
-from appliance.cli.progress import show_progress
+from appliance.cli.shared.options import config_option
+from appliance.cli.shared.progress import show_progress
 from appliance.common.errors import OperatorError
 from appliance.common.ids import StudyName
 from appliance.config.cluster_file import read_cluster_file
 from appliance.config.config import Config, load
 from appliance.evidence import check
 from appliance.evidence.files import write_stream
-from appliance.operator.client import NodeApi
-from appliance.storage.files import read_if_exists
+from appliance.sdk.client import NodeApi
+from appliance.system.files import read_if_exists
 
 _TOTALS_WARNING = "They can have counts of 1, which describe single people. Do not publish it."
 

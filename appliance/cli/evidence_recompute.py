@@ -9,13 +9,13 @@ import msgspec
 
 from appliance.analysis.result import decode_tables
 from appliance.analysis.run import recompute
-from appliance.cli.result_tables import print_tables
+from appliance.cli.shared.result_tables import print_tables
 from appliance.common.errors import OperatorError, RemoteError
-from appliance.common.settings import TaskSettings
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.common.transcript import Transcript
+from appliance.protocol.settings import TaskSettings
+from appliance.protocol.transcript import Transcript
 from appliance.trainer import task_code
-from appliance.trainer.analysis_loader import load_analysis
+from appliance.trainer.process.analysis_loader import load_analysis
 
 
 class _Study(msgspec.Struct):

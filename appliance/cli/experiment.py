@@ -12,7 +12,6 @@ from rich.console import Console
 
 from appliance import __version__
 from appliance.cli.init import ImageSource
-from appliance.common.settings import Data
 from appliance.local.cluster import exit_on_interrupt
 from appliance.local.experiment import report
 from appliance.local.experiment.failover import failover
@@ -22,6 +21,7 @@ from appliance.local.experiment.result import Result
 from appliance.local.experiment.runner import ExperimentRunner, ProgressReporter
 from appliance.local.experiment.table_one import table_one
 from appliance.local.experiment.table_two import table_two
+from appliance.protocol.settings import Data
 
 _Experiment = Callable[[ExperimentRunner], Result]
 

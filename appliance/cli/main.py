@@ -7,8 +7,8 @@ import click
 
 from appliance import __version__
 from appliance.cli.cpu_check import check_cpu
-from appliance.cli.options import PROGRAM
-from appliance.cli.stdout_errors import install_checked_stdout
+from appliance.cli.shared.options import PROGRAM
+from appliance.cli.shared.stdout_errors import install_checked_stdout
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 
@@ -17,15 +17,15 @@ _COMMANDS = {
     "run": "run",
     "trainer": "trainer",
     "status": "status",
-    "check": "check",
+    "check": "check.command",
     "reload": "run",
     "resign": "status",
-    "study": "study",
-    "member": "member",
-    "model": "model",
+    "study": "study.command",
+    "member": "member.command",
+    "model": "model.command",
     "evidence": "evidence",
-    "backup": "backup",
-    "restore": "backup",
+    "backup": "backup.command",
+    "restore": "backup.command",
     "data": "data",
     "simulate": "simulate",
     "demo": "demo",

@@ -8,25 +8,25 @@ from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
-from appliance.cli.member_options import echo_step, reporting_file_errors
-from appliance.cli.options import config_option
 from appliance.cli.pki_anchor import install_renewed, renewal_csr
+from appliance.cli.shared.member_options import echo_step, reporting_file_errors
+from appliance.cli.shared.options import config_option
+from appliance.cluster.pki.anchors import format_name, parse_authorities
+from appliance.cluster.pki.authority import Authority, certificate_pem, csr_pem, generate_key, key_pem
+from appliance.cluster.pki.ca_store import CaStore
+from appliance.cluster.pki.certificate_files import read_certificates
+from appliance.cluster.pki.certificates import X509_ERRORS, get_cluster_name, get_node_name
+from appliance.cluster.pki.identity import read_certificate
+from appliance.cluster.pki.trust_store import TrustStore, split_crls
 from appliance.common.errors import OperatorError
-from appliance.common.settings import Identity
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.cluster_file import member_file_path, read_cluster_file, read_member_file
 from appliance.config.config import Config, load
-from appliance.operator.client import NodeApi
-from appliance.pki.anchors import format_name, parse_authorities
-from appliance.pki.authority import Authority, certificate_pem, csr_pem, generate_key, key_pem
-from appliance.pki.ca_store import CaStore
-from appliance.pki.certificate_files import read_certificates
-from appliance.pki.certificates import X509_ERRORS, get_cluster_name, get_node_name
-from appliance.pki.identity import read_certificate
-from appliance.pki.trust_store import TrustStore, split_crls
 from appliance.protocol.messages import MAX_CRL_BYTES
-from appliance.storage.files import read_if_exists, write_atomically
-from appliance.storage.secret_files import read_file, read_secret
+from appliance.protocol.settings import Identity
+from appliance.sdk.client import NodeApi
+from appliance.system.files import read_if_exists, write_atomically
+from appliance.system.secret_files import read_file, read_secret
 
 _FILE = click.Path(path_type=Path)
 _RENEW_WARNING_DAYS = 30

@@ -15,12 +15,11 @@ from rich.padding import Padding
 from rich.table import Table
 from rich.text import Text
 
-from appliance.cli.options import config_option, with_config
-from appliance.cli.rendering import console, stdout_is_tty, table
+from appliance.cli.shared.options import config_option, with_config
+from appliance.cli.shared.rendering import console, stdout_is_tty, table
 from appliance.common.errors import OperatorError
 from appliance.config.config import load
-from appliance.operator.client import NodeApi
-from appliance.operator.formatting import (
+from appliance.node.status.formatting import (
     describe_command,
     describe_result,
     describe_study,
@@ -30,7 +29,8 @@ from appliance.operator.formatting import (
     format_study_metric,
     format_time_left,
 )
-from appliance.operator.views import Status, StudyView
+from appliance.sdk.client import NodeApi
+from appliance.sdk.views import Status, StudyView
 
 REFRESH_INTERVAL_S = 1.0
 MAX_FINISHED_STUDIES = 3

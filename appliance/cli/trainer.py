@@ -8,16 +8,16 @@ from typing import TYPE_CHECKING
 
 import click
 
-from appliance.cli import log_setup
+from appliance.cli.shared import log_setup
 from appliance.common.clock import system_clock
-from appliance.common.study import Study
+from appliance.config.approvals import Approvals
 from appliance.config.config import DEFAULT_PATH, Config, load
+from appliance.protocol.study import Study
 from appliance.site.client import SOCKET
-from appliance.trainer.approvals import Approvals
 
 if TYPE_CHECKING:
-    from appliance.trainer.analysis_session import AnalysisSession
-    from appliance.trainer.study_session import Session
+    from appliance.trainer.process.analysis_session import AnalysisSession
+    from appliance.trainer.process.study_session import Session
 
 NICENESS = 5
 """Lowers the trainer's CPU priority, so that training and importing PyTorch don't delay the node's heartbeats."""
@@ -49,7 +49,7 @@ def trainer(files: Sequence[Path], folder: Path | None, parent: int | None) -> N
     os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")
     configs = [load(file) for file in files]
     log_setup.configure_logging(configs[0].node, configs[0].logging.level)
-    from appliance.trainer.supervisor import SupervisedProcess, Supervisor, exit_with_parent  # noqa: PLC0415 - imports PyTorch
+    from appliance.trainer.process.supervisor import SupervisedProcess, Supervisor, exit_with_parent  # noqa: PLC0415 - imports PyTorch
 
     if parent is not None:
         exit_with_parent(parent)
@@ -68,9 +68,9 @@ def trainer(files: Sequence[Path], folder: Path | None, parent: int | None) -> N
 
 
 def _create_session(config: Config, folder: Path, study: Study) -> "Session | AnalysisSession":
-    from appliance.trainer.analysis_session import AnalysisSession  # noqa: PLC0415 - imports NumPy (slow)
     from appliance.trainer.personalization.local_model import LocalModel  # noqa: PLC0415 - imports PyTorch (slow)
-    from appliance.trainer.study_session import Session, create_trainer  # noqa: PLC0415 - as above
+    from appliance.trainer.process.analysis_session import AnalysisSession  # noqa: PLC0415 - imports NumPy (slow)
+    from appliance.trainer.process.study_session import Session, create_trainer  # noqa: PLC0415 - as above
 
     log_setup.configure_logging(config.node, config.logging.level)
     if study.is_analysis:

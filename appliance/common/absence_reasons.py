@@ -23,7 +23,7 @@ OFFLINE_REASONS: tuple[Absence, ...] = ("down", "stopped")
 """Absence reasons that end as soon as the node is reachable again."""
 
 # These texts must stay byte for byte: they become part of a finished study's state
-# (``appliance.rounds.study_state_machine``), and nodes of different releases compare the hashes of their snapshots.
+# (``appliance.federation.studies``), and nodes of different releases compare the hashes of their snapshots.
 ABSENCE_TEXTS: dict[Absence, str] = {
     "down": "down",
     "stopped": "stopped by its operator",

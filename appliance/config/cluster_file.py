@@ -7,17 +7,17 @@ from typing import Annotated, Literal, TypeVar
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
 
+from appliance.cluster.raft.disaster_recovery import RECOVERY_TERM_STEP
+from appliance.cluster.raft.hard_state import VoterHistory
+from appliance.cluster.raft.membership import Membership, check_size, decode_membership
+from appliance.cluster.raft.messages import CertifiedConfigChange
+from appliance.cluster.raft.quorum_certificates import VerifyingKeys, Voters
 from appliance.common.errors import ConfigurationError, OperatorError, RemoteError
 from appliance.common.ids import NodeName, Term
-from appliance.common.members import MemberRecord, format_fingerprint, hash_fields, member_fingerprint, parse_address
-from appliance.common.settings import ClusterName
 from appliance.common.text_sanitizing import escape_unprintable
+from appliance.protocol.members import MemberRecord, format_fingerprint, hash_fields, member_fingerprint, parse_address
+from appliance.protocol.settings import ClusterName
 from appliance.protocol.versioning import PROTOCOL_VERSION
-from appliance.raft.disaster_recovery import RECOVERY_TERM_STEP
-from appliance.raft.hard_state import VoterHistory
-from appliance.raft.membership import Membership, check_size, decode_membership
-from appliance.raft.messages import CertifiedConfigChange
-from appliance.raft.quorum_certificates import VerifyingKeys, Voters
 
 MAX_FILE_BYTES = 256 * 2**20
 

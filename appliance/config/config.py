@@ -9,10 +9,16 @@ from typing import Any
 
 import msgspec
 
+from appliance.cluster.consensus.addresses import initial_membership
+from appliance.cluster.raft.membership import check_size
 from appliance.common.errors import ConfigurationError, OperatorError
 from appliance.common.ids import DataName, NodeName
-from appliance.common.members import parse_address
-from appliance.common.settings import (
+from appliance.common.sizes import DEFAULT_MESSAGE_BYTES
+from appliance.common.training_hours import Hours
+from appliance.config.cluster_file import member_file_path, read_cluster_file, read_member_file
+from appliance.config.toml import convert_typed, parse_toml, read_config_text
+from appliance.protocol.members import parse_address
+from appliance.protocol.settings import (
     ALL_INTERFACES,
     Cluster,
     Consensus,
@@ -31,12 +37,6 @@ from appliance.common.settings import (
     join_host_port,
     split_host_port,
 )
-from appliance.common.sizes import DEFAULT_MESSAGE_BYTES
-from appliance.common.training_hours import Hours
-from appliance.config.cluster_file import member_file_path, read_cluster_file, read_member_file
-from appliance.config.toml import convert_typed, parse_toml, read_config_text
-from appliance.consensus.addresses import initial_membership
-from appliance.raft.membership import check_size
 
 DEFAULT_PATH = Path("/etc/p2pfl-node/node.toml")
 

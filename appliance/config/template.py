@@ -7,8 +7,8 @@ from typing import Any
 
 from msgspec import UNSET, Struct
 
-from appliance.common.settings import Member
 from appliance.config.config import Config
+from appliance.protocol.settings import Member
 
 Value = str | int | float | bool | Path | tuple[str, ...] | list["Value"] | dict[str, "Value"]
 

@@ -10,7 +10,7 @@ import msgspec
 from appliance.common.config_errors import format_validation_error
 from appliance.common.errors import ConfigurationError
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.operator.auth import permission_hint
+from appliance.system.socket_auth import permission_hint
 
 T = TypeVar("T")
 

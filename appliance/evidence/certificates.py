@@ -9,8 +9,8 @@ from pathlib import Path
 
 from cryptography import x509
 
-from appliance.pki.certificates import X509_ERRORS
-from appliance.storage.files import quarantine, read_if_exists, write_atomically
+from appliance.cluster.pki.certificates import X509_ERRORS
+from appliance.system.files import quarantine, read_if_exists, write_atomically
 
 _PEM_BLOCK = re.compile(rb"-----BEGIN CERTIFICATE-----(.*?)-----END CERTIFICATE-----", re.DOTALL)
 

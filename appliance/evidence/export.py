@@ -7,23 +7,23 @@ from typing import Any
 
 import msgspec
 
+from appliance.cluster.raft.disaster_recovery import RECOVERY_TERM_STEP
+from appliance.cluster.raft.hard_state import VoterHistory
+from appliance.cluster.raft.hash_chain import hash_entry
+from appliance.cluster.raft.membership import decode_membership, encode_membership
+from appliance.cluster.raft.messages import Entry, Hash, Index, LogPoint, QuorumCertificate
+from appliance.cluster.raft.quorum_certificates import encode_vote
+from appliance.cluster.raft.ready import CertifiedEntries
 from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest, NodeName, RequestId
-from appliance.common.members import MemberRecord, member_fingerprint
-from appliance.common.model_metadata import GlobalModel
-from appliance.common.study import Study
-from appliance.common.transcript import Transcript
 from appliance.evidence.store import EvidenceStore, Start, StoredEvidence, decode_audited_entry
+from appliance.federation.studies.state_machine import Studies
+from appliance.protocol.members import MemberRecord, member_fingerprint
+from appliance.protocol.model_metadata import GlobalModel
 from appliance.protocol.operator_requests import SetApproval, SetStudyState, SiteRequest
-from appliance.raft.disaster_recovery import RECOVERY_TERM_STEP
-from appliance.raft.hard_state import VoterHistory
-from appliance.raft.hash_chain import hash_entry
-from appliance.raft.membership import decode_membership, encode_membership
-from appliance.raft.messages import Entry, Hash, Index, LogPoint, QuorumCertificate
-from appliance.raft.quorum_certificates import encode_vote
-from appliance.raft.ready import CertifiedEntries
-from appliance.rounds.study_state_machine import Studies
-from appliance.storage.checksummed import Absent
+from appliance.protocol.study import Study
+from appliance.protocol.transcript import Transcript
+from appliance.system.checksummed import Absent
 
 FORMAT = "p2pfl-node evidence 1"
 CHUNK_BYTES = 2**18

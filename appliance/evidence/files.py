@@ -6,8 +6,8 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import BinaryIO
 
-from appliance.storage import wal
-from appliance.storage.files import fsync_directory, state_error
+from appliance.cluster.consensus import wal
+from appliance.system.files import fsync_directory, state_error
 
 _HEADER_BYTES = len(wal.encode_frame(b""))
 _LENGTH_FIELD = slice(4, 8)

@@ -17,12 +17,16 @@ from typing import BinaryIO, NamedTuple, cast
 
 import msgspec
 
+from appliance.cluster.consensus import wal
+from appliance.cluster.raft.hard_state import VoterHistory
+from appliance.cluster.raft.messages import Entry, Index, QuorumCertificate, Record
+from appliance.cluster.raft.ready import CertifiedEntries
 from appliance.common.errors import StateError
 from appliance.common.ids import NodeName, StudyName
-from appliance.common.model_metadata import GlobalModel
 from appliance.evidence.certificates import CertificateArchive
 from appliance.evidence.files import read_frames, remove_leftovers, write_stream
 from appliance.protocol.log_entries import decode_entry_payload
+from appliance.protocol.model_metadata import GlobalModel
 from appliance.protocol.operator_requests import (
     AcceptAnchors,
     AddMember,
@@ -38,11 +42,7 @@ from appliance.protocol.operator_requests import (
     UpdateMember,
     decode_site_request,
 )
-from appliance.raft.hard_state import VoterHistory
-from appliance.raft.messages import Entry, Index, QuorumCertificate, Record
-from appliance.raft.ready import CertifiedEntries
-from appliance.storage import wal
-from appliance.storage.files import quarantine, require_space, state_error, write_fully
+from appliance.system.files import quarantine, require_space, state_error, write_fully
 
 MIN_TRIM_BYTES = 2**20
 TRIM_FRACTION = 0.25

@@ -11,9 +11,9 @@ import msgspec
 from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest, NodeName, Term, Version
 from appliance.local.cluster import LocalCluster, NodeProcess
-from appliance.node.monitoring.history import RoleChange
-from appliance.operator.client import NodeApi
-from appliance.operator.views import LineageEntry, Status
+from appliance.node.status.history import RoleChange
+from appliance.sdk.client import NodeApi
+from appliance.sdk.views import LineageEntry, Status
 
 T = TypeVar("T")
 

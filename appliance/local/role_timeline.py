@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 from appliance.common.ids import NodeName, Term
-from appliance.node.monitoring.history import RoleChange
+from appliance.node.status.history import RoleChange
 
 ROLE_LETTERS = {"follower": "F", "candidate": "C", "leader": "L", "dead": "-"}
 

@@ -12,8 +12,8 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 from appliance.common.errors import DiskFullError, StateError
-from appliance.storage.files import write_fully
-from appliance.systemd.notify import Notifier
+from appliance.system.files import write_fully
+from appliance.system.sd_notify import Notifier
 
 PROBE_INTERVAL_S = 5.0
 PROBE_BYTES = 8 * 2**20

@@ -1,7 +1,7 @@
 """The node's injectable dependencies: everything that it uses outside its state directory.
 
 Tests pass a different ``Environment`` and an event loop with a virtual clock, to run whole nodes in one process
-(``tests/virtual``). Timers and the thread pool come from the event loop, so they need no field here.
+(``tests/simulated/virtual``). Timers and the thread pool come from the event loop, so they need no field here.
 """
 
 import os
@@ -12,26 +12,26 @@ from pathlib import Path
 from random import Random, SystemRandom
 from typing import Protocol
 
+from appliance.cluster.crypto.envelope import key_pool
+from appliance.cluster.crypto.envelope.keys import Suite
+from appliance.cluster.mesh import mesh
+from appliance.cluster.mesh.blobs import OpenBlob
+from appliance.cluster.mesh.message_body import MessageFilter, OnMessage, Spool
+from appliance.cluster.mesh.tcp import TcpDialer
+from appliance.cluster.pki.identity import NodeIdentity
 from appliance.common.clock import Clock, WallClock, system_clock, wall_clock
 from appliance.common.ids import NodeName
-from appliance.common.settings import Member
-from appliance.crypto.envelope import key_pool
-from appliance.crypto.envelope.keys import Suite
-from appliance.exchange.job_dependencies import KeyPool, SiteTrainer
-from appliance.mesh import mesh
-from appliance.mesh.blobs import OpenBlob
-from appliance.mesh.message_body import MessageFilter, OnMessage, Spool
-from appliance.mesh.tcp import TcpDialer
-from appliance.node import service_interfaces
-from appliance.node.executor import WorkerThread
-from appliance.pki.identity import NodeIdentity
-from appliance.site import server
-from appliance.storage.evaluations import EvaluationStore
-from appliance.storage.models import ModelStore, UpdateStore
+from appliance.federation.runtime import service_interfaces
+from appliance.federation.runtime.executor import WorkerThread
+from appliance.federation.runtime.job_dependencies import KeyPool, SiteTrainer
+from appliance.federation.storage.evaluations import EvaluationStore
+from appliance.federation.storage.models import ModelStore, UpdateStore
+from appliance.node.api import site_server as server
+from appliance.protocol.settings import Member
 
 
 class MeshFactory(Protocol):
-    """Creates a node's mesh endpoint. Implemented by ``appliance.mesh.mesh.HttpMesh``."""
+    """Creates a node's mesh endpoint. Implemented by ``appliance.cluster.mesh.mesh.HttpMesh``."""
 
     def __call__(
         self,
@@ -53,7 +53,7 @@ class MeshFactory(Protocol):
 
 
 class TrainerFactory(Protocol):
-    """Serves the API that this site's trainer connects to. Implemented by ``appliance.site.server.serve_site_api``."""
+    """Serves the API that this site's trainer connects to. Implemented by ``api.site_server.serve_site_api``."""
 
     def __call__(
         self,
@@ -68,7 +68,7 @@ class TrainerFactory(Protocol):
 
 
 class WorkerFactory(Protocol):
-    """Starts a worker thread. Implemented by ``appliance.node.executor.WorkerThread``."""
+    """Starts a worker thread. Implemented by ``appliance.federation.runtime.executor.WorkerThread``."""
 
     def __call__(self, name: str) -> service_interfaces.Worker: ...
 

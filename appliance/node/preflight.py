@@ -17,20 +17,20 @@ from pathlib import Path
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric.mlkem import MLKEM768PrivateKey
 
+from appliance.cluster.consensus import raftos_shim
+from appliance.cluster.consensus.wal import ConsensusLog
+from appliance.cluster.mesh.listen_address import ListenAddress, find_listen_address
+from appliance.cluster.mesh.proxy import Proxy
+from appliance.cluster.mesh.proxy_settings import load_proxy, parse_proxy
+from appliance.cluster.mesh.tcp import TcpDialer
+from appliance.cluster.pki.certificates import get_cluster_name
+from appliance.cluster.pki.identity import NodeIdentity, read_certificate
+from appliance.cluster.pki.trust_store import TrustStore
 from appliance.common.errors import ConfigurationError, StateError
-from appliance.common.settings import ALL_INTERFACES, PROXY_FROM_ENVIRONMENT, is_loopback_host
 from appliance.config.config import Config
-from appliance.consensus import raftos_shim
-from appliance.mesh.listen_address import ListenAddress, find_listen_address
-from appliance.mesh.proxy import Proxy
-from appliance.mesh.tcp import TcpDialer
-from appliance.node.crl_expiry import find_crl_expiry
-from appliance.node.identities import Identities, load_identities
-from appliance.node.proxy_settings import load_proxy, parse_proxy
-from appliance.pki.certificates import get_cluster_name
-from appliance.pki.identity import NodeIdentity, read_certificate
-from appliance.pki.trust_store import TrustStore
-from appliance.storage.wal import ConsensusLog
+from appliance.node.membership.crl_expiry import find_crl_expiry
+from appliance.node.membership.identities import Identities, load_identities
+from appliance.protocol.settings import ALL_INTERFACES, PROXY_FROM_ENVIRONMENT, is_loopback_host
 
 
 def run_preflight(config: Config, file: Path) -> tuple[NodeIdentity, list[str]]:

@@ -8,7 +8,7 @@ import signal
 from collections.abc import AsyncIterator, Sequence
 
 from appliance.common.clock import system_clock
-from appliance.rounds.timing import Backoff
+from appliance.common.timing import Backoff
 
 BACKOFF_RESET_S = 60.0
 """A trainer that ran this long started successfully, so the restart backoff is reset."""

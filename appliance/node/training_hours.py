@@ -5,7 +5,7 @@ from datetime import datetime, timedelta
 
 from appliance.common.ids import Monotonic
 from appliance.common.training_hours import MINUTES_PER_DAY, Hours, format_start_time
-from appliance.rounds.participant_state import OutsideTrainingHours
+from appliance.federation.rounds.participant_state import OutsideTrainingHours
 
 LocalTime = Callable[[], datetime]
 """Returns the machine's local time as a naive datetime."""

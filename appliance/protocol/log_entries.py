@@ -3,7 +3,7 @@
 import msgspec
 
 from appliance.common.errors import RemoteError
-from appliance.common.model_metadata import AnalysisSum, GlobalModel, MaskedSum
+from appliance.protocol.model_metadata import AnalysisSum, GlobalModel, MaskedSum
 from appliance.protocol.operator_requests import CommittedChange, LegacyEntryPart, ProtocolUpgrade, SignedRequest
 
 EntryPayload = (

@@ -7,10 +7,10 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 
 from appliance.common.errors import RemoteError
 from appliance.common.ids import Digest, NodeName, RequestId, StudyName, Term, Version
-from appliance.common.members import MemberRecord
-from appliance.common.model_metadata import WallTime
-from appliance.common.settings import Host, Member, Port
-from appliance.common.study import InitialModel, Study
+from appliance.protocol.members import MemberRecord
+from appliance.protocol.model_metadata import WallTime
+from appliance.protocol.settings import Host, Member, Port
+from appliance.protocol.study import InitialModel, Study
 
 ReasonText = Annotated[str, Meta(max_length=300)]
 

@@ -1,4 +1,4 @@
-"""The messages with which nodes move model-sized data (``appliance.mesh.blobs``), and report their progress."""
+"""The messages with which nodes move model-sized data (``appliance.cluster.mesh.blobs``), and report their progress."""
 
 from typing import Annotated, Literal
 

@@ -20,18 +20,18 @@ import msgspec
 from msgspec import UNSET
 
 from appliance.common.errors import NodeGoneError, OperatorError
-from appliance.common.guarantee import Guarantee
-from appliance.common.metric_noise import margin_columns
-from appliance.common.metrics import BUILTIN_METRICS, MetricSpec
-from appliance.common.model_metadata import Metrics
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.config import DEFAULT_PATH, load
 from appliance.config.study_file import load_study, read_initial_model, study_from_mapping
-from appliance.operator.client import NodeApi
-from appliance.operator.model_versions import VersionAlias, describe_version, require_training
-from appliance.operator.views import LineageEntry, StudyDetails, StudyView
+from appliance.protocol.guarantee import Guarantee
+from appliance.protocol.metric_noise import margin_columns
+from appliance.protocol.metrics import BUILTIN_METRICS, MetricSpec
+from appliance.protocol.model_metadata import Metrics
 from appliance.protocol.operator_requests import SetStudyState
 from appliance.sdk import approval
+from appliance.sdk.client import NodeApi
+from appliance.sdk.model_versions import VersionAlias, describe_version, require_training
+from appliance.sdk.views import LineageEntry, StudyDetails, StudyView
 from appliance.site.client import network_in
 
 Row = dict[str, Any]

@@ -7,9 +7,9 @@ from msgspec import Struct
 
 from appliance.common.errors import OperatorError, PrivacyError
 from appliance.common.ids import Digest, Round, StudyName
-from appliance.common.model_metadata import Accuracy, ClassCount, Loss, MetricNames, RoundKind, SampleCount
-from appliance.common.settings import NonNegative
-from appliance.common.study import Study
+from appliance.protocol.model_metadata import Accuracy, ClassCount, Loss, MetricNames, RoundKind, SampleCount
+from appliance.protocol.settings import NonNegative
+from appliance.protocol.study import Study
 from appliance.site.client import Ending, FailureKind
 
 WorkKind = Literal["first"] | RoundKind

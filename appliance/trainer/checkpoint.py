@@ -20,11 +20,11 @@ from torch import Tensor
 from appliance.aggregation.serialization import Array, parse, read_layout, serialize_parts
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.common.ids import Digest, Round, compute_digest
-from appliance.common.model_metadata import TensorLayout
-from appliance.common.settings import Training
 from appliance.common.zero_copy import Parts, join
-from appliance.storage.checksummed import Absent, read_checksummed, write_checksummed
-from appliance.storage.files import prepare_directory, remove_durably
+from appliance.protocol.model_metadata import TensorLayout
+from appliance.protocol.settings import Training
+from appliance.system.checksummed import Absent, read_checksummed, write_checksummed
+from appliance.system.files import prepare_directory, remove_durably
 from appliance.trainer.optimizers import LocalOptimizer
 from appliance.trainer.privacy.accounting import PrivacyPlan
 from appliance.trainer.shared_tensors import Network

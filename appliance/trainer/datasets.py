@@ -12,9 +12,9 @@ import numpy as np
 
 from appliance.common.errors import OperatorError
 from appliance.common.ids import DataName, compute_digest
-from appliance.common.settings import Data
-from appliance.common.study import Study
-from appliance.storage.files import remove_durably, state_error
+from appliance.protocol.settings import Data
+from appliance.protocol.study import Study
+from appliance.system.files import remove_durably, state_error
 from appliance.trainer.shards import Examples, Shard, partition, read_shard
 
 _DIGITS = Path(__file__).parent / "digits" / "digits.safetensors"

@@ -3,7 +3,7 @@
 import torch
 
 from appliance.common.errors import OperatorError
-from appliance.common.settings import Machine
+from appliance.protocol.settings import Machine
 
 
 def select_device(settings: Machine) -> torch.device:

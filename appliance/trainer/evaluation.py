@@ -19,7 +19,7 @@ from torch import Tensor, nn
 
 from appliance.aggregation.counts import MAX_EVALUATED_SAMPLES, Counts
 from appliance.common.errors import OperatorError
-from appliance.common.model_metadata import MAX_CLASSES, MAX_LOSS, MAX_METRICS, MetricNames
+from appliance.protocol.model_metadata import MAX_CLASSES, MAX_LOSS, MAX_METRICS, MetricNames
 from appliance.trainer.classification import IGNORE_INDEX, binary_labels, class_indices, main_output, require_logits
 from appliance.trainer.forward_pass import compute_loss, ignores_all_targets, run_network
 from appliance.trainer.nested_tensors import Nested, batch_length, map_tensors, tensors_in, to_device

@@ -9,7 +9,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from appliance.common.errors import OperatorError
-from appliance.common.settings import Data
+from appliance.protocol.settings import Data
 from appliance.trainer import datasets
 from appliance.trainer.shards import Examples, Shard
 from appliance.trainer.task import Samples, Task

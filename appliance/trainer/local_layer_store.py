@@ -18,10 +18,10 @@ from msgspec import Struct
 
 from appliance.aggregation.serialization import parse_model
 from appliance.common.ids import Digest, compute_digest
-from appliance.common.model_metadata import ModelLayout
-from appliance.common.study import Study
-from appliance.storage.checksummed import Absent, read_checksummed, write_checksummed
-from appliance.storage.files import prepare_directory, quarantine, read_if_exists, remove_durably, write_atomically
+from appliance.protocol.model_metadata import ModelLayout
+from appliance.protocol.study import Study
+from appliance.system.checksummed import Absent, read_checksummed, write_checksummed
+from appliance.system.files import prepare_directory, quarantine, read_if_exists, remove_durably, write_atomically
 
 LOCAL_LAYERS_DIR = "local-layers"
 """Relative to the trainer's state directory."""

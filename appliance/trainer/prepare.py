@@ -15,8 +15,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from appliance.common.errors import OperatorError
-from appliance.common.settings import Data
-from appliance.storage.files import write_atomically
+from appliance.protocol.settings import Data
+from appliance.system.files import write_atomically
 from appliance.trainer.datasets import cut_shard
 from appliance.trainer.shards import Examples, encode_shard
 

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from appliance.aggregation.column_statistics import POOLED_BUFFER
 from appliance.common.clock import Clock, system_clock
 from appliance.common.errors import OperatorError
-from appliance.common.model_metadata import MAX_LOSS
+from appliance.protocol.model_metadata import MAX_LOSS
 from appliance.trainer.backward_pass import compute_gradients
 from appliance.trainer.classification import IGNORE_INDEX, binary_labels, class_indices, main_output, require_logits
 from appliance.trainer.forward_pass import ignores_all_targets, run_network

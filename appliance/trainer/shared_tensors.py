@@ -9,7 +9,7 @@ from torch.nn.parameter import is_lazy
 
 from appliance.aggregation.serialization import Array, Metadata, parse_model, serialize
 from appliance.common.errors import OperatorError
-from appliance.common.model_metadata import ModelLayout, TensorLayout
+from appliance.protocol.model_metadata import ModelLayout, TensorLayout
 from appliance.site.float32_conversion import to_float32
 from appliance.trainer.forward_pass import run_network
 from appliance.trainer.local_layers import find_local_tensors

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest
-from appliance.common.settings import SCRIPT_TASK, TaskSettings
+from appliance.protocol.settings import SCRIPT_TASK, TaskSettings
 
 ENTRY_POINT_GROUP = "p2pfl_node.tasks"
 """The entry point group under which installed packages register tasks."""

@@ -6,12 +6,12 @@ import logging
 from pathlib import Path
 
 from appliance.common.errors import OperatorError
-from appliance.common.settings import Data, TaskSettings
 from appliance.common.text_sanitizing import escape_unprintable
+from appliance.protocol.settings import Data, TaskSettings
+from appliance.tables.read_mode import ReadMode
 from appliance.trainer import task_code
 from appliance.trainer.import_errors import describe_import_error
 from appliance.trainer.seeding import seeded
-from appliance.trainer.tabular.read_mode import ReadMode
 from appliance.trainer.task import Task
 from appliance.trainer.vision import declare_operators
 

@@ -8,8 +8,8 @@ import torch
 from torch import Tensor
 
 from appliance.common.errors import OperatorError
-from appliance.common.model_metadata import MAX_LOSS
-from appliance.common.settings import Training
+from appliance.protocol.model_metadata import MAX_LOSS
+from appliance.protocol.settings import Training
 from appliance.trainer.backward_pass import compute_gradients
 from appliance.trainer.checkpoint import StateView, TrainingState, restore_state, view_state
 from appliance.trainer.forward_pass import compute_loss, ignores_all_targets, run_network

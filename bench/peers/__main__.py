@@ -13,8 +13,8 @@ import numpy as np
 
 import bench.peers
 from appliance.common.errors import OperatorError
-from appliance.common.settings import Data, Privacy
-from appliance.config.cluster_init import default_privacy
+from appliance.node.membership.cluster_init import default_privacy
+from appliance.protocol.settings import Data, Privacy
 from appliance.trainer import datasets
 from appliance.trainer.shards import Examples
 from bench import isolation

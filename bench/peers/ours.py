@@ -6,10 +6,10 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 from appliance.common.errors import OperatorError
-from appliance.common.settings import Data, Privacy, Rounds, Training
-from appliance.config.cluster_init import ClusterPlan, create_cluster
 from appliance.local.cluster import LocalCluster, NodeProcess, find_free_base_port
-from appliance.operator.views import Status
+from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
+from appliance.protocol.settings import Data, Privacy, Rounds, Training
+from appliance.sdk.views import Status
 from bench import isolation
 from bench.peers.contender import BATCH_SIZE, LEARNING_RATE, PARTICIPANTS, ModelRecord, RunConfig
 

@@ -5,7 +5,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, get_args
 
-from appliance.common.model_metadata import Encoding
+from appliance.protocol.model_metadata import Encoding
 
 Results = dict[str, list[float]]
 SKEWED_ROUNDS = (5, 10)

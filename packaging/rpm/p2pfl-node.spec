@@ -149,7 +149,7 @@ cd / && PYTHONDONTWRITEBYTECODE=1 %{python} -I -S -c "import sys; sys.path.appen
 import appliance.node.wiring, appliance.cli.main, appliance.trainer.prepare"
 %if %{with_trainer}
 cd / && PYTHONDONTWRITEBYTECODE=1 %{python} -I -S -c "import sys; sys.path.append('%{buildroot}%{site}'); \
-import torch.export, torch.optim, appliance.trainer.study_session, appliance.trainer.tabular.table"
+import torch.export, torch.optim, appliance.trainer.process.study_session, appliance.tables.table"
 %endif
 
 %pre core

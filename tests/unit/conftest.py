@@ -4,8 +4,8 @@ import itertools
 
 import pytest
 
-from appliance.exchange.job_dependencies import KeyPool
-from tests.virtual.threads import FixedKeyPool
+from appliance.federation.runtime.job_dependencies import KeyPool
+from tests.simulated.virtual.threads import FixedKeyPool
 
 
 @pytest.fixture(scope="session")

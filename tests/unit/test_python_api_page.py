@@ -8,7 +8,7 @@ from typing import Protocol
 import pytest
 
 import p2pfl_node
-from tests.releases.surface import PUBLIC_MEMBERS
+from tests.compatibility.releases.surface import PUBLIC_MEMBERS
 
 DOCS = Path(__file__).parents[2] / "docs"
 PAGE = (DOCS / "python-api.md").read_text(encoding="utf-8")

@@ -18,12 +18,12 @@ from aiohttp import web
 
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
-from appliance.http.server import serve_routes, tcp_listener
 from appliance.local.cluster import LocalCluster, NodeProcess
 from appliance.local.cluster_checks import fetch_statuses, wait_until
-from appliance.operator.console import page_routes
-from appliance.operator.server import LOOPBACK, reject_cross_origin
-from appliance.operator.views import Status
+from appliance.node.api.console import page_routes
+from appliance.node.api.operator_server import LOOPBACK, reject_cross_origin
+from appliance.sdk.views import Status
+from appliance.system.http_server import serve_routes, tcp_listener
 
 RESTART_DELAY_S = 15.0
 """Delay before a dead node is restarted automatically."""

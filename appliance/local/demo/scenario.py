@@ -10,8 +10,6 @@ from typing import Protocol, TypeVar
 
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName, Round
-from appliance.common.settings import Data, Delivery, Privacy, Rounds, Training
-from appliance.config.cluster_init import ClusterPlan, default_privacy
 from appliance.local.cluster import LocalCluster, NodeProcess, find_free_base_port
 from appliance.local.cluster_checks import (
     all_have_version,
@@ -21,8 +19,10 @@ from appliance.local.cluster_checks import (
     wait_until,
 )
 from appliance.local.role_timeline import Timeline
-from appliance.operator.client import NodeApi
-from appliance.operator.views import LineageEntry, Status, UpdateView
+from appliance.node.membership.cluster_init import ClusterPlan, default_privacy
+from appliance.protocol.settings import Data, Delivery, Privacy, Rounds, Training
+from appliance.sdk.client import NodeApi
+from appliance.sdk.views import LineageEntry, Status, UpdateView
 
 PAPER_PRIVACY = Privacy("sealed", trusted_sites=True)
 """The update exchange of Behera et al.: each update is encrypted to the aggregator, which can read it."""

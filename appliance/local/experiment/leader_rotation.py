@@ -10,13 +10,13 @@ import msgspec
 from msgspec import Struct
 
 from appliance.common.ids import NodeName, Term
-from appliance.common.settings import Consensus
 from appliance.local import paper_results
 from appliance.local.cluster_checks import agreed_leader, fetch_elections, most_complete_lineage, wait_until
 from appliance.local.experiment.result import GanttChart, ReportTable, Result, Span
 from appliance.local.experiment.runner import ExperimentRunner
-from appliance.node.monitoring.history import RoleChange
-from appliance.operator.views import LineageEntry
+from appliance.node.status.history import RoleChange
+from appliance.protocol.settings import Consensus
+from appliance.sdk.views import LineageEntry
 
 PERIOD_S = 5.0
 DIGITS_EPOCHS = 5

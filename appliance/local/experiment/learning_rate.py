@@ -9,15 +9,15 @@ from msgspec import Struct
 
 from appliance.common.absence_reasons import ABSENCE_TEXTS
 from appliance.common.ids import NodeName, Round, StudyName
-from appliance.common.settings import Aggregation, Delivery, Rounds, Training
-from appliance.config.cluster_init import ClusterPlan
 from appliance.local.cluster import LocalCluster
 from appliance.local.cluster_checks import fetch_statuses, most_complete_lineage, wait_until
 from appliance.local.experiment.result import Chart, Line, ReportTable, Result
 from appliance.local.experiment.runner import NODES, ExperimentRunner
-from appliance.operator.client import NodeApi
-from appliance.operator.views import LineageEntry, UpdateView
+from appliance.node.membership.cluster_init import ClusterPlan
 from appliance.protocol.operator_requests import SetStudyState
+from appliance.protocol.settings import Aggregation, Delivery, Rounds, Training
+from appliance.sdk.client import NodeApi
+from appliance.sdk.views import LineageEntry, UpdateView
 
 LEARNING_RATES = (1e-5, 3e-5, 1e-4, 3e-4, 1e-3, 3e-3, 1e-2, 3e-2, 1e-1)
 BATCH_SIZE, DIGITS_EPOCHS = 64, 5

@@ -6,9 +6,9 @@ from threading import Event
 import msgspec
 
 from appliance.common.errors import OperatorError
-from appliance.common.settings import Data, Training
 from appliance.local.experiment.runner import ExperimentRunner
 from appliance.local.paper_results import INITIAL_ACCURACY
+from appliance.protocol.settings import Data, Training
 
 MAX_EPOCHS = 100
 

@@ -13,10 +13,10 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
 
 from appliance.common.errors import OperatorError
-from appliance.common.settings import Data, Delivery, Rounds, Training
-from appliance.config.cluster_init import ClusterPlan, create_cluster
 from appliance.local.cluster import LocalCluster, find_free_base_port
 from appliance.local.cluster_checks import fetch_statuses, wait_until
+from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
+from appliance.protocol.settings import Data, Delivery, Rounds, Training
 from appliance.trainer import datasets
 
 BAR_WIDTH = 20

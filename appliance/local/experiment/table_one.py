@@ -7,8 +7,6 @@ import msgspec
 from msgspec import Struct
 
 from appliance.common.ids import NodeName
-from appliance.common.settings import Rounds, Training
-from appliance.config.cluster_init import ClusterPlan
 from appliance.local import paper_results
 from appliance.local.cluster import LocalCluster
 from appliance.local.cluster_checks import fetch_statuses, wait_until
@@ -16,7 +14,9 @@ from appliance.local.experiment.pretraining import pretrain_initial_model
 from appliance.local.experiment.result import Chart, Line, ReportTable, Result
 from appliance.local.experiment.runner import NODES, ExperimentRunner
 from appliance.local.experiment.statistics import SummaryStats
-from appliance.operator.views import LineageEntry, UpdateView
+from appliance.node.membership.cluster_init import ClusterPlan
+from appliance.protocol.settings import Rounds, Training
+from appliance.sdk.views import LineageEntry, UpdateView
 
 TIMEOUT_S = 300.0
 COMPARABLE_ACCURACY_RANGE = (0.94, 0.95)

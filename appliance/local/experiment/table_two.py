@@ -12,7 +12,7 @@ from appliance.local.cluster_checks import agreed_leader, fetch_elections, wait_
 from appliance.local.experiment.result import ReportTable, Result
 from appliance.local.experiment.runner import ExperimentRunner
 from appliance.local.role_timeline import ROLE_LETTERS, Timeline, TimelineRow
-from appliance.operator.client import NodeApi
+from appliance.sdk.client import NodeApi
 
 START, ELECTION, RESIGNATION, RE_ELECTION = "start", "election", "resignation", "re-election"
 LEADER, CANDIDATE = ROLE_LETTERS["leader"], ROLE_LETTERS["candidate"]

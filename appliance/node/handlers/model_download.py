@@ -7,15 +7,15 @@ from collections import Counter
 from collections.abc import Callable, Collection, Coroutine
 from dataclasses import dataclass, field
 
+from appliance.cluster.mesh.blobs import SILENCE_TIMEOUT_S, Blobs, TransferError
+from appliance.cluster.mesh.meter import Transfer
 from appliance.common.absence_reasons import format_names
 from appliance.common.errors import RemoteError
 from appliance.common.ids import Digest, NodeName, short_digest
 from appliance.common.zero_copy import CHUNK_BYTES
-from appliance.mesh.blobs import SILENCE_TIMEOUT_S, Blobs, TransferError
-from appliance.mesh.meter import Transfer
+from appliance.federation.storage.models import ModelStore
 from appliance.protocol.transfer_messages import BlobRequest
-from appliance.storage.models import ModelStore
-from appliance.storage.temp_files import IncomingFile
+from appliance.system.temp_files import IncomingFile
 
 BLOCKS = 32
 MIN_BLOCK_BYTES = 256 * 1024

@@ -9,10 +9,10 @@ import logging
 
 from appliance.common.ids import Digest, NodeName, short_digest
 from appliance.common.random import RandomBytes
-from appliance.exchange.participant_jobs import ParticipantJobs
-from appliance.node.handlers.base import Context, Handler
+from appliance.federation.runtime.handler import Context, Handler
+from appliance.federation.sealed.handlers import EnvelopeSender
+from appliance.federation.sealed.participant_jobs import ParticipantJobs
 from appliance.node.handlers.model_downloads import ModelDownloader
-from appliance.node.handlers.sealed import EnvelopeSender
 from appliance.protocol.messages import EnvelopeMessage
 from appliance.protocol.versioning import PULL_VERSION
 

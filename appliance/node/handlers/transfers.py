@@ -4,11 +4,11 @@ from appliance.common.errors import RemoteError
 from appliance.common.ids import NodeName
 from appliance.common.sizes import DEFAULT_MESSAGE_BYTES, MAX_MODEL_GROWTH
 from appliance.common.zero_copy import Buffer
-from appliance.node.core import NodeCore
+from appliance.federation.rounds.core import NodeCore
+from appliance.federation.runtime.service_interfaces import Mesh
+from appliance.federation.secagg.shard_handler import ShardHandler
 from appliance.node.handlers.model_downloads import ModelDownloader
-from appliance.node.handlers.shards import ShardHandler
-from appliance.node.monitoring.transfer_reports import TransferReporter
-from appliance.node.service_interfaces import Mesh
+from appliance.node.status.transfer_reports import TransferReporter
 from appliance.protocol.transfer_messages import BlobRequest, Offer, OfferStatus, TransferReport
 
 

@@ -2,8 +2,8 @@
 
 from torch import Tensor
 
-from appliance.common.metrics import LOSS, MetricSpec
-from appliance.common.model_metadata import Metrics
+from appliance.protocol.metrics import LOSS, MetricSpec
+from appliance.protocol.model_metadata import Metrics
 from appliance.trainer.personalization.study_loss import StudyLoss
 from appliance.trainer.trainer import Trainer
 

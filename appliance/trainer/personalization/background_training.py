@@ -14,11 +14,11 @@ import msgspec
 from appliance.common.clock import system_clock
 from appliance.common.errors import ApplianceError, NodeGoneError, OperatorError
 from appliance.common.ids import Digest, StudyName, compute_digest
-from appliance.common.model_metadata import Gain
-from appliance.common.study import Study
+from appliance.config.approvals import Approvals
+from appliance.protocol.model_metadata import Gain
+from appliance.protocol.study import Study
 from appliance.site.client import Site
 from appliance.site.work_orders import IdlePolicy
-from appliance.trainer.approvals import Approvals
 from appliance.trainer.local_layer_store import LocalLayerPruner
 from appliance.trainer.personalization.local_model import LocalModel
 from appliance.trainer.personalization.store import LocalModelRecord, LocalModelStore

@@ -11,10 +11,10 @@ from torch import Tensor, nn
 
 from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest, StudyName
-from appliance.common.study import Study
+from appliance.config.tabular_options import parse_options
+from appliance.protocol.study import Study
 from appliance.trainer.personalization.ensemble_weights import EnsembleWeights
 from appliance.trainer.personalization.store import LocalModelStore, ModelKind
-from appliance.trainer.tabular.options import parse_options
 from appliance.trainer.tabular.tree_model import load_trees
 from appliance.trainer.task import Task
 

@@ -8,8 +8,8 @@ import torch
 from torch import Tensor, nn
 
 from appliance.common.ids import compute_digest
-from appliance.common.metrics import MetricSpec
-from appliance.common.model_metadata import Gain, Metrics
+from appliance.protocol.metrics import MetricSpec
+from appliance.protocol.model_metadata import Gain, Metrics
 from appliance.trainer.forward_pass import run_network
 from appliance.trainer.nested_tensors import is_stacked, repeat_twice, to_device
 from appliance.trainer.personalization.acceptance import compute_metrics, rejection_reason

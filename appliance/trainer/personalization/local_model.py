@@ -15,8 +15,8 @@ from appliance.aggregation.column_statistics import read_statistics
 from appliance.common.clock import Clock
 from appliance.common.errors import ApplianceError, StateError
 from appliance.common.ids import Digest, compute_digest
-from appliance.common.model_metadata import Gain
-from appliance.common.study import Study
+from appliance.protocol.model_metadata import Gain
+from appliance.protocol.study import Study
 from appliance.trainer.evaluation import MIN_VALIDATION_SAMPLES
 from appliance.trainer.personalization.cross_fitting import OutOfFoldLogits, sample_indices
 from appliance.trainer.personalization.ensemble import load_local_network

@@ -12,8 +12,8 @@ from appliance.aggregation.column_statistics import ColumnSums, with_statistics
 from appliance.aggregation.serialization import Array
 from appliance.common.clock import Clock
 from appliance.common.ids import Digest, compute_digest
-from appliance.storage.checksummed import Absent
-from appliance.storage.files import read_if_exists, remove_durably, write_atomically
+from appliance.system.checksummed import Absent
+from appliance.system.files import read_if_exists, remove_durably, write_atomically
 from appliance.trainer.checkpoint import CheckpointHeader, CheckpointStore, StateView, TrainingId, TrainingState
 from appliance.trainer.personalization.cross_fitting import OutOfFoldLogits, has_plain_logits, predict_logits
 from appliance.trainer.personalization.study_loss import Interrupted, StudyLoss

@@ -20,8 +20,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from appliance.common.ids import Digest, StudyName, compute_digest
-from appliance.common.study import Study
-from appliance.storage.files import (
+from appliance.protocol.study import Study
+from appliance.system.files import (
     prepare_directory,
     quarantine,
     read_if_exists,

@@ -12,8 +12,8 @@ from typing import Any
 
 from msgspec import Struct
 
-from appliance.common.metric_noise import COLUMNS_FRACTION, EVALUATION_FRACTION, SIZES_FRACTION, evaluation_fraction
-from appliance.common.study import Study
+from appliance.protocol.metric_noise import COLUMNS_FRACTION, EVALUATION_FRACTION, SIZES_FRACTION, evaluation_fraction
+from appliance.protocol.study import Study
 
 _QUERIES_FRACTION = SIZES_FRACTION + COLUMNS_FRACTION + EVALUATION_FRACTION
 _MIN_NOISE_MULTIPLIER = 0.3

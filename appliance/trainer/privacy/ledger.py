@@ -16,10 +16,10 @@ from msgspec.structs import replace
 
 from appliance.common.errors import PrivacyError, StateError
 from appliance.common.ids import DataName, Digest, StudyName
-from appliance.common.metric_noise import SIZES_FRACTION
-from appliance.common.privacy_limit import LIMIT_DELTA
-from appliance.common.study import Study
-from appliance.storage.files import prepare_directory, read_if_exists, write_atomically
+from appliance.protocol.metric_noise import SIZES_FRACTION
+from appliance.protocol.privacy_limit import LIMIT_DELTA
+from appliance.protocol.study import Study
+from appliance.system.files import prepare_directory, read_if_exists, write_atomically
 from appliance.trainer.privacy.accounting import (
     PrivacyPlan,
     PrivacySpent,

@@ -11,7 +11,7 @@ from msgspec import Struct
 
 from appliance.common.errors import StateError
 from appliance.common.ids import DataName, Digest
-from appliance.storage.files import read_if_exists, write_atomically
+from appliance.system.files import read_if_exists, write_atomically
 
 RECORD_NAME = "restore.record"
 RECONCILE_COMMAND = "p2pfl-node restore --reconcile"

@@ -12,16 +12,16 @@ from numpy.typing import NDArray
 
 from appliance.analysis.interface import MISSING, Category
 from appliance.common.errors import OperatorError
-from appliance.common.settings import Data
 from appliance.common.text_sanitizing import escape_unprintable
+from appliance.protocol.settings import Data
+from appliance.tables.column_mapping import ColumnMapping, value_mapping_hint
+from appliance.tables.csv_reader import CsvFile
+from appliance.tables.file_formats import read_errors
+from appliance.tables.number_parsing import NotANumberError
+from appliance.tables.parquet_reader import visible_files
+from appliance.tables.table import Table
+from appliance.tables.value_matching import is_missing, normalize_value
 from appliance.trainer.shards import partition
-from appliance.trainer.tabular.column_mapping import ColumnMapping, value_mapping_hint
-from appliance.trainer.tabular.csv_reader import CsvFile
-from appliance.trainer.tabular.file_formats import read_errors
-from appliance.trainer.tabular.number_parsing import NotANumberError
-from appliance.trainer.tabular.parquet_reader import visible_files
-from appliance.trainer.tabular.table import Table
-from appliance.trainer.tabular.value_matching import is_missing, normalize_value
 
 DOUBTFUL_MARKERS = frozenset(("none", "nil", "-"))
 """Markers of missing values that may also be categories, such as no symptoms or a negative test."""

@@ -9,14 +9,14 @@ from numpy.typing import NDArray
 
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
+from appliance.config.tabular_options import MAX_TARGET, Options, Split
+from appliance.tables.column_mapping import ColumnMapping, value_mapping_hint
+from appliance.tables.read_mode import ReadMode
+from appliance.tables.table import Table
+from appliance.tables.value_matching import is_missing, normalize_value
 from appliance.trainer.tabular import holdout_split
-from appliance.trainer.tabular.column_mapping import ColumnMapping, value_mapping_hint
 from appliance.trainer.tabular.feature_encoder import feature_matrix, read_table
-from appliance.trainer.tabular.options import MAX_TARGET, Options, Split
-from appliance.trainer.tabular.read_mode import ReadMode
 from appliance.trainer.tabular.schema_check import format_report
-from appliance.trainer.tabular.table import Table
-from appliance.trainer.tabular.value_matching import is_missing, normalize_value
 
 Labels = NDArray[Any]
 """Class indices (uint8) or regression targets (float32)."""

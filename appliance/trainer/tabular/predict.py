@@ -13,21 +13,21 @@ from torch import Tensor, nn
 
 from appliance.aggregation.serialization import parse_model, read_network_layout
 from appliance.common.errors import OperatorError
-from appliance.common.settings import Data
 from appliance.common.text_sanitizing import escape_unprintable
+from appliance.config.tabular_options import Options, parse_options
+from appliance.protocol.settings import Data
+from appliance.tables.column_mapping import ColumnMapping
+from appliance.tables.file_formats import read_errors
+from appliance.tables.read_mode import ReadMode
+from appliance.tables.table import Table
+from appliance.tables.table_writer import write_table
+from appliance.tables.value_matching import is_missing, normalize_value
 from appliance.trainer.personalization import ensemble
 from appliance.trainer.personalization.ensemble import EnsembleModule, PersonalizedModel
-from appliance.trainer.tabular.column_mapping import ColumnMapping
 from appliance.trainer.tabular.feature_encoder import Encoder, feature_matrix, read_table
-from appliance.trainer.tabular.file_formats import read_errors
-from appliance.trainer.tabular.options import Options, parse_options
-from appliance.trainer.tabular.read_mode import ReadMode
 from appliance.trainer.tabular.regression import to_predictions
 from appliance.trainer.tabular.schema_check import prediction_warnings
-from appliance.trainer.tabular.table import Table
-from appliance.trainer.tabular.table_writer import write_table
 from appliance.trainer.tabular.task import build_network
-from appliance.trainer.tabular.value_matching import is_missing, normalize_value
 
 _MAX_BATCH_ROWS = 10_000
 _BATCH_VALUES = 2**22

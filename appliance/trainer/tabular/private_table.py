@@ -13,18 +13,18 @@ from numpy.typing import NDArray
 
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.trainer.tabular.column_mapping import ColumnMapping
-from appliance.trainer.tabular.column_types import as_text, is_blank, is_text
-from appliance.trainer.tabular.file_formats import open_table
-from appliance.trainer.tabular.non_data_rows import find_data_rows, leave_out_headers, probe_columns
-from appliance.trainer.tabular.numeric_column import NumericColumn
-from appliance.trainer.tabular.options import Options
-from appliance.trainer.tabular.private_column import PrivateColumn
-from appliance.trainer.tabular.table import Table
-from appliance.trainer.tabular.table_file import TableFile
-from appliance.trainer.tabular.text_encoding import encoding_error, is_ambiguous_in_cp1252
-from appliance.trainer.tabular.total_rows import Mask
-from appliance.trainer.tabular.value_matching import normalize_value
+from appliance.config.tabular_options import Options
+from appliance.tables.column_mapping import ColumnMapping
+from appliance.tables.column_types import as_text, is_blank, is_text
+from appliance.tables.file_formats import open_table
+from appliance.tables.non_data_rows import find_data_rows, leave_out_headers, probe_columns
+from appliance.tables.numeric_column import NumericColumn
+from appliance.tables.private_column import PrivateColumn
+from appliance.tables.table import Table
+from appliance.tables.table_file import TableFile
+from appliance.tables.text_encoding import encoding_error, is_ambiguous_in_cp1252
+from appliance.tables.total_rows import Mask
+from appliance.tables.value_matching import normalize_value
 
 MAX_INVALID_ROWS = 10
 """The rows with one problem that training tolerates. Other sites notice a rejected file, so one row more in a valid

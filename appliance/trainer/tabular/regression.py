@@ -9,8 +9,8 @@ from collections.abc import Callable, Mapping
 import torch
 from torch import Tensor, nn
 
-from appliance.common import metrics
-from appliance.common.model_metadata import MetricName
+from appliance.protocol import metrics
+from appliance.protocol.model_metadata import MetricName
 from appliance.trainer.tabular.feature_encoder import Encoder
 
 LOWER_QUANTILE, UPPER_QUANTILE = 0.1, 0.9

@@ -8,15 +8,15 @@ import numpy as np
 from numpy.typing import NDArray
 
 from appliance.common.errors import OperatorError
-from appliance.common.settings import Data, TaskSettings
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.trainer.analysis_loader import load_rows
-from appliance.trainer.tabular.column_mapping import ColumnMapping, truncate_value, value_mapping_hint
+from appliance.config.tabular_options import Options, parse_options
+from appliance.protocol.settings import Data, TaskSettings
+from appliance.tables.column_mapping import ColumnMapping, truncate_value, value_mapping_hint
+from appliance.tables.read_mode import ReadMode
+from appliance.tables.table import Table
+from appliance.tables.value_matching import is_missing, normalize_value
+from appliance.trainer.process.analysis_loader import load_rows
 from appliance.trainer.tabular.feature_encoder import read_table
-from appliance.trainer.tabular.options import Options, parse_options
-from appliance.trainer.tabular.read_mode import ReadMode
-from appliance.trainer.tabular.table import Table
-from appliance.trainer.tabular.value_matching import is_missing, normalize_value
 from appliance.trainer.task_code import is_statistics
 
 _MAX_EXAMPLES = 3

@@ -11,7 +11,7 @@ from torch.nn import functional
 
 from appliance.aggregation.serialization import Array, parse, read_layout, serialize
 from appliance.common.errors import RemoteError
-from appliance.common.model_metadata import TensorLayout
+from appliance.protocol.model_metadata import TensorLayout
 
 MAX_DEPTH = 6
 """The maximum tree depth. Trees are stored as implicit perfect binary trees: node 1 is the root, and node N has the

@@ -4,10 +4,10 @@ import numpy as np
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
 
-from appliance.aggregation.compression import parse_encoded
 from appliance.aggregation.lazy_arrays import Weights, chunk_slices, flatten_arrays
 from appliance.aggregation.serialization import Arrays, element_count
-from appliance.common.model_metadata import Encoding, ModelLayout, TensorLayout
+from appliance.federation.sealed.compression import parse_encoded
+from appliance.protocol.model_metadata import Encoding, ModelLayout, TensorLayout
 
 SMALL: ModelLayout = (
     TensorLayout("a.bias", "F32", (3,)),

@@ -8,7 +8,7 @@ from sklearn import metrics as reference
 
 from appliance.aggregation.counts import Counts
 from appliance.common.errors import RemoteError
-from appliance.common.model_metadata import MAX_REPORTED_CLASSES, Metrics
+from appliance.protocol.model_metadata import MAX_REPORTED_CLASSES, Metrics
 
 SITES = [30, 400]  # the rows at which the pooled rows are split
 

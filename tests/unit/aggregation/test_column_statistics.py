@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 from appliance.aggregation.column_statistics import MIN_ROWS, ColumnSums, columns_to_report, with_statistics
 from appliance.aggregation.serialization import serialize
 from appliance.common.errors import RemoteError
-from appliance.common.model_metadata import TensorLayout
+from appliance.protocol.model_metadata import TensorLayout
 
 Site = NDArray[np.float32]
 

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from appliance.aggregation.count_rounding import round_down_count, subset_indices
-from appliance.common.model_metadata import MAX_SAMPLES
+from appliance.protocol.model_metadata import MAX_SAMPLES
 
 
 def test_counts_round_down_to_power_of_two_or_one_and_a_half_times_one() -> None:

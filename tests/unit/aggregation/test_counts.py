@@ -15,7 +15,7 @@ from sklearn.metrics import average_precision_score, f1_score, log_loss, roc_auc
 
 from appliance.aggregation.counts import MAX_EVALUATED_SAMPLES, Counts
 from appliance.common.errors import RemoteError
-from appliance.common.model_metadata import MAX_LOSS, Metrics
+from appliance.protocol.model_metadata import MAX_LOSS, Metrics
 
 SITES = 5
 Predictions = tuple[NDArray[np.float32], NDArray[np.int64]]

@@ -12,7 +12,7 @@ from safetensors import SafetensorError
 
 from appliance.aggregation.serialization import MAX_METADATA_BYTES, parse, serialize
 from appliance.common.errors import RemoteError
-from appliance.common.model_metadata import TensorLayout
+from appliance.protocol.model_metadata import TensorLayout
 from tests.unit.aggregation.layouts import SMALL, models, random_model
 
 FLOATS = st.floats(width=32)

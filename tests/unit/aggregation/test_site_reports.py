@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from appliance.aggregation.counts import MAX_EVALUATED_SAMPLES, Counts
 from appliance.aggregation.site_reports import agrees_with, build_report, pool_reports
-from appliance.common.model_metadata import MAX_LOSS, MAX_SAMPLES, Metrics, Norms, SiteReport
+from appliance.protocol.model_metadata import MAX_LOSS, MAX_SAMPLES, Metrics, Norms, SiteReport
 
 
 def counts(*class_sizes: int, loss: float = 0.5) -> Counts:

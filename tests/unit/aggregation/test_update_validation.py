@@ -6,7 +6,7 @@ import pytest
 from appliance.aggregation.serialization import serialize
 from appliance.aggregation.update_validation import check_samples, is_finite, parse_update
 from appliance.common.errors import RemoteError
-from appliance.common.model_metadata import MAX_SAMPLES
+from appliance.protocol.model_metadata import MAX_SAMPLES
 from tests.unit.aggregation.layouts import SMALL, random_model
 
 

@@ -13,10 +13,10 @@ from appliance.analysis.interface import AnalysisError, together
 from appliance.analysis.result import ResultTable, decode_tables
 from appliance.analysis.run import Run, recompute, run_locally
 from appliance.common.errors import OperatorError, RemoteError
-from appliance.common.transcript import MAX_SUMS, Contribution, Transcript
-from appliance.exchange.secagg import analysis_sums
-from appliance.exchange.secagg.decoding import InvalidSumError
-from appliance.exchange.secagg.masking import Masks
+from appliance.federation.secagg import analysis_sums
+from appliance.federation.secagg.decoding import InvalidSumError
+from appliance.federation.secagg.masking import Masks
+from appliance.protocol.transcript import MAX_SUMS, Contribution, Transcript
 
 EMPTY = Transcript("sha256:" + "0" * 64)
 

@@ -6,12 +6,12 @@ from typing import cast
 import pytest
 
 from appliance.local.cluster import LocalCluster
-from appliance.operator.views import LineageEntry
+from appliance.sdk.views import LineageEntry
 from bench.peers.figures import summarize
 from bench.peers.measure import RunResult, wait_until_evaluated
 from bench.peers.ours import P2pflNodeRun
 from tests.unit.bench.test_figures import run
-from tests.unit.operator.entries import entry
+from tests.unit.node.api.entries import entry
 
 
 class Node:

@@ -15,19 +15,19 @@ from click.testing import CliRunner, Result
 from rich.console import Console
 
 from appliance import __version__
-from appliance.cli.log_setup import PriorityFormatter
 from appliance.cli.main import main
+from appliance.cli.shared.log_setup import PriorityFormatter
 from appliance.cli.status import render
-from appliance.common.settings import Member
-from appliance.config.cluster_init import ClusterPlan, create_cluster
-from appliance.http.server import serve_routes, unix_listener
-from appliance.operator.diagnostics import diagnose
-from appliance.operator.formatting import format_duration
-from appliance.operator.views import MembersView, Status, WaitingView
+from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
+from appliance.node.status.diagnostics import diagnose
+from appliance.node.status.formatting import format_duration
 from appliance.protocol.operator_requests import RemoveMember, Request
-from tests.browser.scenes import SCENES
+from appliance.protocol.settings import Member
+from appliance.sdk.views import MembersView, Status, WaitingView
+from appliance.system.http_server import serve_routes, unix_listener
+from tests.end_to_end.browser.scenes import SCENES
 from tests.ports import free_ports
-from tests.unit.operator.fake import NO_LEADER, STATUS, FakeNode, served
+from tests.unit.node.api.fake import NO_LEADER, STATUS, FakeNode, served
 
 COMMANDS_WITH_CONFIG = ("run", "status", "check", "resign")
 
@@ -309,7 +309,7 @@ async def _accept_without_commit(_: Request) -> None:
 
 
 async def test_member_add_explains_why_learner_has_not_caught_up(node: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("appliance.cli.member_changes.CATCH_UP_TIMEOUT_S", 0.3)
+    monkeypatch.setattr("appliance.cli.member.changes.CATCH_UP_TIMEOUT_S", 0.3)
     fake = FakeNode()
     monkeypatch.setattr(fake, "submit_request", _accept_without_commit)
     async with served(fake, node / "state"):
@@ -328,7 +328,7 @@ async def test_member_add_explains_why_learner_has_not_caught_up(node: Path, mon
 
 
 async def test_member_remove_fails_when_removal_is_not_committed(node: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("appliance.cli.member_changes.COMMIT_TIMEOUT_S", 0.3)
+    monkeypatch.setattr("appliance.cli.member.changes.COMMIT_TIMEOUT_S", 0.3)
     fake = FakeNode()
     monkeypatch.setattr(fake, "submit_request", _accept_without_commit)
     async with served(fake, node / "state"):

@@ -11,14 +11,14 @@ from click.testing import CliRunner, Result
 
 from appliance.cli.main import main
 from appliance.common.ids import compute_digest
-from appliance.common.settings import Data, TaskSettings
-from appliance.common.study import Study
 from appliance.config import template
-from appliance.config.cluster_init import ClusterPlan, create_cluster
 from appliance.config.config import load
+from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
+from appliance.protocol.settings import Data, TaskSettings
+from appliance.protocol.study import Study
 from tests.ports import free_ports
-from tests.unit.operator.entries import details, entry
-from tests.unit.operator.fake import FakeNode, served
+from tests.unit.node.api.entries import details, entry
+from tests.unit.node.api.fake import FakeNode, served
 
 LOANS = Study(
     "loans",

@@ -9,13 +9,13 @@ import pytest
 from click.testing import CliRunner, Result
 
 from appliance.cli.main import main
+from appliance.cluster.pki.identity import NodeIdentity
 from appliance.common.ids import compute_digest
-from appliance.common.settings import Aggregation, Data, Machine, Rounds, StudiesSettings, TaskSettings, Training
-from appliance.config.cluster_init import ClusterPlan, create_cluster
 from appliance.config.config import load
 from appliance.config.study_file import load_study
 from appliance.config.template import render
-from appliance.pki.identity import NodeIdentity
+from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
+from appliance.protocol.settings import Aggregation, Data, Machine, Rounds, StudiesSettings, TaskSettings, Training
 
 
 def _init(*arguments: object) -> Result:
@@ -150,7 +150,7 @@ def test_init_on_full_disk_reports_error_and_leaves_no_files(tmp_path: Path, mon
     def fail(*_: object) -> None:
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr("appliance.config.cluster_init.os.rename", fail)
+    monkeypatch.setattr("appliance.node.membership.cluster_init.os.rename", fail)
     result = _init(tmp_path / "c")
     assert (result.exit_code, result.stderr.count("\n")) == (1, 1)
     assert "No space left" in result.stderr

@@ -8,7 +8,7 @@ import pytest
 from click.testing import CliRunner
 
 from appliance.cli.main import main
-from appliance.config.cluster_init import ClusterPlan, create_cluster
+from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 
 
 class ExitedProcess:

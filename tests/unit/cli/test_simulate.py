@@ -11,9 +11,9 @@ from click.testing import CliRunner, Result
 
 from appliance.aggregation.serialization import parse_model, read_network_layout
 from appliance.cli.main import main
-from appliance.common.settings import Aggregation, Data, TaskSettings, Training
-from appliance.common.study import Study
-from appliance.local.simulation import Simulation
+from appliance.local.simulation.simulation import Simulation
+from appliance.protocol.settings import Aggregation, Data, TaskSettings, Training
+from appliance.protocol.study import Study
 
 OPTIONS: dict[str, object] = {"label": "paid", "classes": ["no", "yes"], "numbers": ["income", "debt"], "hidden": [8]}
 LOANS = Study("loans", task=TaskSettings("tabular", "table", options=OPTIONS), training=Training(learning_rate=0.02))
@@ -111,7 +111,7 @@ def test_simulate_reports_benefit_of_federation_per_site(banks: list[Data], tmp_
 def test_simulate_names_limited_site_only_for_strategy_that_is_summed(tmp_path: Path) -> None:
     text = 'name = "a"\n[task]\nname = "cnn"\n[privacy]\nexchange = "sum"\nsite_metrics = "shared"'
     words = ["--sites", "3", "--rounds", "1", "--strategy", "mean", "--strategy", "median"]
-    with mock.patch("appliance.local.simulation.limited_sites", return_value=["site1"]):
+    with mock.patch("appliance.local.simulation.simulation.limited_sites", return_value=["site1"]):
         result = _run(tmp_path, text, *words)
     assert result.exit_code == 0, result.output
     assert [line.partition(":")[0] for line in result.stdout.splitlines() if "site1" in line] == ["mean"]

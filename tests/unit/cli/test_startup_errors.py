@@ -13,16 +13,16 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
-from appliance.cli import log_setup
 from appliance.cli.main import main
-from appliance.common.settings import Data, Machine, TaskSettings
-from appliance.common.study import Study
+from appliance.cli.shared import log_setup
+from appliance.cluster.pki.authority import Authority, certificate_pem, generate_key
 from appliance.config import template
-from appliance.config.cluster_init import ClusterPlan, create_cluster
 from appliance.config.config import Config, load
 from appliance.config.study_file import render_study
-from appliance.pki.authority import Authority, certificate_pem, generate_key
-from appliance.storage.files import lock_directory
+from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
+from appliance.protocol.settings import Data, Machine, TaskSettings
+from appliance.protocol.study import Study
+from appliance.system.files import lock_directory
 from tests.ports import free_ports
 
 

@@ -5,7 +5,6 @@ import pytest
 from hypothesis import given
 
 from appliance.common.ids import Digest
-from appliance.common.model_metadata import Metrics
 from appliance.common.zero_copy import encode_parts
 from appliance.protocol.messages import (
     EnvelopeMessage,
@@ -17,6 +16,7 @@ from appliance.protocol.messages import (
     decode_mesh,
     encode,
 )
+from appliance.protocol.model_metadata import Metrics
 from tests.unit.protocol.test_messages import mesh, to_leader, to_participant
 
 DIGEST: Digest = "sha256:" + "0" * 64

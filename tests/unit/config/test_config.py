@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from appliance.common.errors import ConfigurationError, OperatorError
-from appliance.common.settings import Data, StudiesSettings
 from appliance.config.config import Config, load
+from appliance.protocol.settings import Data, StudiesSettings
 
 MINIMAL_CONFIG = """\
 node = "node1"

@@ -8,8 +8,8 @@ from typing import Any, Literal, get_args, get_origin
 import msgspec
 import pytest
 
-from appliance.common.study import Study
 from appliance.config.config import Config
+from appliance.protocol.study import Study
 
 PAGE = (Path(__file__).parents[3] / "docs" / "configuration.md").read_text(encoding="utf-8")
 ROW = re.compile(r"\| `(\w+)` \| (.*?) ?\| (.*)")

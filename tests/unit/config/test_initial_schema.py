@@ -11,15 +11,15 @@ from appliance.aggregation.model_schema import Schema, find_schema_difference, r
 from appliance.aggregation.serialization import MAX_METADATA_BYTES, parse, serialize
 from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
-from appliance.common.model_metadata import TensorLayout
-from appliance.common.settings import TaskSettings
-from appliance.common.study import Study
 from appliance.config.initial_schema import (
     missing_schema_warning,
     study_schema,
     validate_initial_schema,
     with_exported_schema,
 )
+from appliance.protocol.model_metadata import TensorLayout
+from appliance.protocol.settings import TaskSettings
+from appliance.protocol.study import Study
 
 OPTIONS = {
     "label": "repaid",

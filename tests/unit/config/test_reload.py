@@ -4,9 +4,9 @@ from pathlib import Path
 
 import msgspec
 
-from appliance.common.settings import Machine
 from appliance.config.config import Config, load
 from appliance.config.reload import RELOADABLE_KEYS, merge_reloadable
+from appliance.protocol.settings import Machine
 from tests.unit.config.test_config import MINIMAL_CONFIG
 
 

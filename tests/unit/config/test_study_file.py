@@ -9,8 +9,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from appliance.common.errors import ConfigurationError
-from appliance.common.settings import Aggregation, Delivery, Privacy, Rounds, StrategyName, TaskSettings, Training
-from appliance.common.study import InitialModel, Study, find_initial_model_error, find_study_error
 from appliance.config.study_file import (
     load_study,
     load_study_with_warning,
@@ -18,6 +16,8 @@ from appliance.config.study_file import (
     read_initial_model,
     render_study,
 )
+from appliance.protocol.settings import Aggregation, Delivery, Privacy, Rounds, StrategyName, TaskSettings, Training
+from appliance.protocol.study import InitialModel, Study, find_initial_model_error, find_study_error
 
 OPTIONS_ERROR = "task.options: must hold "
 

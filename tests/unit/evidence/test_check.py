@@ -21,14 +21,14 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from appliance.cli.main import main
-from appliance.common.model_metadata import GlobalModel
-from appliance.common.settings import Privacy
-from appliance.common.study import InitialModel, Study
-from appliance.config.cluster_init import ClusterPlan, create_cluster
+from appliance.cluster.pki.authority import NODE_LIFETIME, Authority, certificate_pem, generate_key
+from appliance.cluster.pki.trust_store import revoke
+from appliance.cluster.raft.membership import Membership, make_membership
+from appliance.cluster.raft.messages import LogPoint, Vote
+from appliance.cluster.raft.quorum_certificates import encode_vote
 from appliance.evidence.check import RootOfTrust, VerificationError, check
-from appliance.operator.client import NodeApi
-from appliance.pki.authority import NODE_LIFETIME, Authority, certificate_pem, generate_key
-from appliance.pki.trust_store import revoke
+from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
+from appliance.protocol.model_metadata import GlobalModel
 from appliance.protocol.operator_requests import (
     Change,
     SetApproval,
@@ -37,11 +37,11 @@ from appliance.protocol.operator_requests import (
     SiteRequest,
     StartStudy,
 )
-from appliance.raft.membership import Membership, make_membership
-from appliance.raft.messages import LogPoint, Vote
-from appliance.raft.quorum_certificates import encode_vote
+from appliance.protocol.settings import Privacy
+from appliance.protocol.study import InitialModel, Study
+from appliance.sdk.client import NodeApi
 from tests.archives import DATA_FILTER
-from tests.releases.stored import HERE
+from tests.compatibility.releases.stored import HERE
 
 pack, unpack = msgspec.msgpack.encode, msgspec.msgpack.decode
 FOUR_NODES = ["node0", "node1", "node2", "node3"]

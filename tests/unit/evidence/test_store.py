@@ -7,16 +7,16 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from appliance.cluster.raft.hard_state import VoterHistory
+from appliance.cluster.raft.hash_chain import GENESIS, next_point
+from appliance.cluster.raft.membership import make_membership
+from appliance.cluster.raft.messages import Entry, QuorumCertificate, Vote
+from appliance.cluster.raft.ready import CertifiedEntries
 from appliance.common.errors import DiskFullError, StateError
 from appliance.common.ids import compute_digest
-from appliance.common.model_metadata import GlobalModel
 from appliance.evidence import store
 from appliance.evidence.store import EvidenceStore
-from appliance.raft.hard_state import VoterHistory
-from appliance.raft.hash_chain import GENESIS, next_point
-from appliance.raft.membership import make_membership
-from appliance.raft.messages import Entry, QuorumCertificate, Vote
-from appliance.raft.ready import CertifiedEntries
+from appliance.protocol.model_metadata import GlobalModel
 
 HISTORY = VoterHistory(make_membership("abc"))
 

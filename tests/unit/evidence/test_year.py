@@ -8,9 +8,9 @@ import pytest
 
 from appliance.common.errors import OperatorError, StateError
 from appliance.evidence.files import write_stream
-from appliance.operator.client import NodeApi
+from appliance.sdk.client import NodeApi
 from tests.unit.evidence.year import YEAR, measure
-from tests.unit.operator.fake import FakeNode, served
+from tests.unit.node.api.fake import FakeNode, served
 
 
 @pytest.mark.nightly

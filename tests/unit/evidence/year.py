@@ -19,27 +19,27 @@ import msgspec
 from cryptography.hazmat.primitives.asymmetric.ec import ECDSA
 from cryptography.hazmat.primitives.hashes import SHA256
 
+from appliance.cluster.pki.consensus_keys import read_consensus_keys, vote_label
+from appliance.cluster.pki.identity import NodeIdentity
+from appliance.cluster.pki.request_signing import sign_request
+from appliance.cluster.raft.hash_chain import GENESIS, next_point
+from appliance.cluster.raft.messages import Entry, QuorumCertificate, Vote
+from appliance.cluster.raft.quorum_certificates import encode_vote
+from appliance.cluster.raft.ready import CertifiedEntries
 from appliance.common.ids import compute_digest
-from appliance.common.model_metadata import GlobalModel, Metrics
-from appliance.common.settings import Member
-from appliance.common.study import InitialModel, Study
 from appliance.config.cluster_file import encode_file
 from appliance.config.config import consensus_key_path, member_identity
 from appliance.evidence import check as checker
 from appliance.evidence.export import ExportRequest, export_evidence
 from appliance.evidence.files import write_stream
 from appliance.evidence.store import EvidenceStore
-from appliance.operator.client import NodeApi
-from appliance.pki.consensus_keys import read_consensus_keys, vote_label
-from appliance.pki.identity import NodeIdentity
-from appliance.pki.request_signing import sign_request
+from appliance.protocol.model_metadata import GlobalModel, Metrics
 from appliance.protocol.operator_requests import SetApproval, SiteRequest, StartStudy
-from appliance.raft.hash_chain import GENESIS, next_point
-from appliance.raft.messages import Entry, QuorumCertificate, Vote
-from appliance.raft.quorum_certificates import encode_vote
-from appliance.raft.ready import CertifiedEntries
+from appliance.protocol.settings import Member
+from appliance.protocol.study import InitialModel, Study
+from appliance.sdk.client import NodeApi
 from tests.anchors import create_member, found
-from tests.unit.operator.fake import FakeNode, served
+from tests.unit.node.api.fake import FakeNode, served
 
 YEAR = 365 * 24 * 60
 NAMES = ("a", "b", "c", "d")

@@ -17,10 +17,10 @@ from appliance.local.cluster_checks import (
     most_complete_lineage,
     wait_until,
 )
-from appliance.node.monitoring.history import RoleChange
-from appliance.operator.views import LineageEntry, ModelView, Status, UpdateView
-from tests.unit.operator.entries import entry
-from tests.unit.operator.fake import DIGEST, STATUS
+from appliance.node.status.history import RoleChange
+from appliance.sdk.views import LineageEntry, ModelView, Status, UpdateView
+from tests.unit.node.api.entries import entry
+from tests.unit.node.api.fake import DIGEST, STATUS
 
 PEERS = {"node0", "node1", "node2"}
 

@@ -12,8 +12,8 @@ import pytest
 from appliance.common.errors import DiskFullError, StateError
 from appliance.node import full_disk
 from appliance.node.full_disk import has_space, run_with_full_disk_retry
-from appliance.storage.files import state_error
-from appliance.systemd.notify import Notifier
+from appliance.system.files import state_error
+from appliance.system.sd_notify import Notifier
 
 DISK_FULL = state_error("write", Path("/state/log"), OSError(errno.ENOSPC, os.strerror(errno.ENOSPC)))
 

@@ -8,14 +8,14 @@ from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from appliance.cluster.mesh.proxy_settings import load_proxy
+from appliance.cluster.pki.anchors import build_anchor
+from appliance.cluster.pki.authority import Authority, generate_key
+from appliance.cluster.pki.trust_store import TrustStore
 from appliance.common.errors import OperatorError
-from appliance.common.settings import Network
 from appliance.node import wiring
-from appliance.node.crl_expiry import find_crl_expiry
-from appliance.node.proxy_settings import load_proxy
-from appliance.pki.anchors import build_anchor
-from appliance.pki.authority import Authority, generate_key
-from appliance.pki.trust_store import TrustStore
+from appliance.node.membership.crl_expiry import find_crl_expiry
+from appliance.protocol.settings import Network
 
 VARIABLES = {"HTTPS_PROXY": "http://corp%5Cme:p%40ss:word@Proxy.example:3128/", "NO_PROXY": "a.example, 10.0.0.0/8"}
 

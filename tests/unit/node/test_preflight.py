@@ -8,15 +8,15 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from appliance.cluster.consensus.wal import ConsensusLog
+from appliance.cluster.raft.hard_state import HardState
+from appliance.cluster.raft.messages import Entry
 from appliance.common.errors import ConfigurationError, OperatorError, StateError
-from appliance.config.cluster_init import ClusterPlan, create_cluster
 from appliance.config.config import Config, load
 from appliance.node import preflight
+from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.node.preflight import run_preflight
-from appliance.raft.hard_state import HardState
-from appliance.raft.messages import Entry
-from appliance.storage.files import lock_directory
-from appliance.storage.wal import ConsensusLog
+from appliance.system.files import lock_directory
 from tests.ports import free_ports
 
 FILE = Path("node.toml")

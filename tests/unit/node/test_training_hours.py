@@ -7,8 +7,8 @@ from datetime import datetime, timedelta
 import pytest
 
 from appliance.common.ids import Monotonic
+from appliance.federation.rounds.participant_state import OutsideTrainingHours
 from appliance.node.training_hours import TrainingHours
-from appliance.rounds.participant_state import OutsideTrainingHours
 
 NOW = Monotonic(5000.0)
 

@@ -18,7 +18,7 @@ from appliance.protocol.operator_requests import Request, SetApproval, SetStudyS
 from appliance.protocol.secagg_messages import decode_shard_digest
 from appliance.protocol.transfer_messages import decode_blob_request
 from appliance.protocol.versioning import FEATURE_VERSIONS
-from tests.vectors.make_messages import FILE, MESSAGES, Message, vector_name
+from tests.compatibility.vectors.make_messages import FILE, MESSAGES, Message, vector_name
 
 VECTORS: dict[str, dict[str, str]] = json.loads(FILE.read_text())
 DECODERS: dict[str, Callable[[bytes], object]] = {

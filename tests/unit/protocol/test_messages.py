@@ -11,9 +11,6 @@ from hypothesis import strategies as st
 from appliance.common.absence_reasons import ABSENCE_TEXTS
 from appliance.common.errors import RemoteError
 from appliance.common.ids import Digest
-from appliance.common.model_metadata import Encoding
-from appliance.common.settings import TaskSettings
-from appliance.common.study import InitialModel, Study
 from appliance.protocol import messages
 from appliance.protocol.messages import (
     DirectModelRequest,
@@ -42,6 +39,7 @@ from appliance.protocol.messages import (
     Update,
     UpdateReady,
 )
+from appliance.protocol.model_metadata import Encoding
 from appliance.protocol.operator_requests import (
     AddMember,
     RemoveMember,
@@ -61,6 +59,8 @@ from appliance.protocol.secagg_messages import (
     SharesStored,
     UnmaskShares,
 )
+from appliance.protocol.settings import TaskSettings
+from appliance.protocol.study import InitialModel, Study
 
 numbers = st.integers(0, 2**62 - 1)
 counts = st.integers(0, 100_000)

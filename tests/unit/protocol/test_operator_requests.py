@@ -3,14 +3,14 @@
 import msgspec
 import pytest
 
+from appliance.cluster.raft.messages import check_proposal
 from appliance.common.absence_reasons import Absence
 from appliance.common.ids import NodeName, compute_digest
-from appliance.common.model_metadata import GlobalModel
-from appliance.common.settings import TaskSettings
-from appliance.common.study import MAX_STUDY_BYTES, InitialModel, Study, find_study_error
+from appliance.federation.studies.state_machine import MAX_PARTIAL_ENTRIES, Studies
+from appliance.protocol.model_metadata import GlobalModel
 from appliance.protocol.operator_requests import CommittedChange, StartStudy
-from appliance.raft.messages import check_proposal
-from appliance.rounds.study_state_machine import MAX_PARTIAL_ENTRIES, Studies
+from appliance.protocol.settings import TaskSettings
+from appliance.protocol.study import MAX_STUDY_BYTES, InitialModel, Study, find_study_error
 from tests.legacy_entries import split_into_parts
 
 MODEL = GlobalModel("s", 1, 1, 1, "node0", compute_digest(b"m"), compute_digest(b"b"), 101, 51, 10, 0.0)

@@ -7,11 +7,11 @@ from typing import get_args
 import msgspec
 import pytest
 
-from appliance.common.model_metadata import GlobalModel, Metrics
-from appliance.common.study import InitialModel
 from appliance.protocol.base import wire_tag
 from appliance.protocol.messages import LeaderStatement, MeshMessage, ToLeader, ToParticipant
+from appliance.protocol.model_metadata import GlobalModel, Metrics
 from appliance.protocol.operator_requests import CommittedChange, LegacyEntryPart, Request
+from appliance.protocol.study import InitialModel
 
 PAGE = (Path(__file__).parents[3] / "docs" / "internals" / "protocol.md").read_text(encoding="utf-8")
 MESSAGES = [

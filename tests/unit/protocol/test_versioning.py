@@ -6,11 +6,11 @@ import msgspec
 import pytest
 from msgspec import UNSET, Struct, UnsetType
 
-from appliance.common.settings import Privacy, TaskSettings
-from appliance.common.study import Study
 from appliance.protocol import versioning
 from appliance.protocol.messages import ForwardedRequest, ModelStoredAck, RoundAnnouncement, SealingParameters
 from appliance.protocol.operator_requests import CommittedChange, RollBack
+from appliance.protocol.settings import Privacy, TaskSettings
+from appliance.protocol.study import Study
 from appliance.protocol.versioning import downgrade_to, is_supported, required_features
 
 SEEDS = range(50)

@@ -15,20 +15,20 @@ import safetensors.numpy
 
 from appliance.common.errors import NodeGoneError, OperatorError
 from appliance.common.ids import compute_digest
-from appliance.common.model_metadata import Metrics
-from appliance.common.settings import StudiesSettings, Training
-from appliance.common.study import Study
 from appliance.config import template
-from appliance.config.cluster_init import ClusterPlan, create_cluster
+from appliance.config.approvals import Approvals
 from appliance.config.config import load
 from appliance.config.study_file import render_study
-from appliance.operator.views import EvaluationView, SiteResultView
+from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
+from appliance.protocol.model_metadata import Metrics
 from appliance.protocol.operator_requests import SetApproval, SetStudyState
-from appliance.trainer.approvals import Approvals
+from appliance.protocol.settings import StudiesSettings, Training
+from appliance.protocol.study import Study
+from appliance.sdk.views import EvaluationView, SiteResultView
 from p2pfl_node import Node
 from tests.ports import free_ports
-from tests.unit.operator.entries import LOANS, details, entry
-from tests.unit.operator.fake import FakeNode, served
+from tests.unit.node.api.entries import LOANS, details, entry
+from tests.unit.node.api.fake import FakeNode, served
 
 T = TypeVar("T")
 LOGGER = "appliance.sdk.node"
@@ -291,6 +291,6 @@ def test_permission_error_suggests_sudo(file: Path, monkeypatch: pytest.MonkeyPa
     def refuse(*_: object) -> None:
         raise PermissionError(13, "Permission denied")
 
-    monkeypatch.setattr("appliance.http.unix_sockets.UnixConnection.connect", refuse)
+    monkeypatch.setattr("appliance.system.unix_sockets.UnixConnection.connect", refuse)
     with pytest.raises(OperatorError, match=r"^permission denied .*sudo"):
         Node(file).studies()

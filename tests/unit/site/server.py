@@ -10,13 +10,13 @@ from typing import Self
 import msgspec
 
 from appliance.common.clock import Clock, system_clock
-from appliance.rounds.participant_state import TrainerStatus
+from appliance.federation.rounds.participant_state import TrainerStatus
+from appliance.federation.storage.evaluations import EvaluationStore
+from appliance.federation.storage.models import ModelStore, UpdateStore
+from appliance.node.api.site_server import serve_site_api
+from appliance.node.api.work_queue import WorkQueue
 from appliance.site.client import SOCKET, Ending
-from appliance.site.server import serve_site_api
 from appliance.site.work_orders import Assignment, IdlePolicy, WorkOrder, WorkResult
-from appliance.site.work_queue import WorkQueue
-from appliance.storage.evaluations import EvaluationStore
-from appliance.storage.models import ModelStore, UpdateStore
 
 MAX_BYTES = 4_000_000
 

@@ -17,12 +17,12 @@ from appliance.aggregation.counts import Counts
 from appliance.aggregation.serialization import STATE_PREFIX
 from appliance.common.errors import NodeGoneError, OperatorError, PrivacyError
 from appliance.common.ids import Digest, Monotonic, Round
-from appliance.common.study import Study
+from appliance.federation.storage.models import PendingUpdate
+from appliance.protocol.study import Study
 from appliance.site import Site, connection, payloads
 from appliance.site.client import RoundOverError, Work
 from appliance.site.work_orders import ValidationMetrics, WorkKind, WorkOrder
-from appliance.storage.models import PendingUpdate
-from tests.process.waiting import until
+from tests.end_to_end.process.waiting import until
 from tests.unit.site.server import MAX_BYTES, Node
 
 Weights = dict[str, NDArray[np.float32]]

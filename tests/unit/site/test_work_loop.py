@@ -9,13 +9,15 @@ import safetensors.numpy
 from msgspec.structs import replace
 
 from appliance.common.errors import OperatorError
-from appliance.common.metrics import without_internal_metrics
-from appliance.common.settings import Rounds, TaskSettings
-from appliance.common.study import Study
-from appliance.site import Site, connection, server, work_loop, work_queue
+from appliance.node.api import site_server as server
+from appliance.node.api import work_queue
+from appliance.protocol.metrics import without_internal_metrics
+from appliance.protocol.settings import Rounds, TaskSettings
+from appliance.protocol.study import Study
+from appliance.site import Site, connection, work_loop
 from appliance.site.client import RoundOverError
 from appliance.site.work_orders import WorkOrder
-from tests.process.waiting import until
+from tests.end_to_end.process.waiting import until
 from tests.unit.site.server import Node
 
 METRICS = {"loss": 1.0, "dice": 0.5}

@@ -11,19 +11,19 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from appliance.aggregation.factory import create_strategy
-from appliance.aggregation.fedavg import FedAvg
 from appliance.aggregation.lazy_arrays import flatten_arrays
 from appliance.aggregation.serialization import Arrays, parse, parse_model, serialize, serialize_model
+from appliance.aggregation.strategies.factory import create_strategy
+from appliance.aggregation.strategies.fedavg import FedAvg
 from appliance.aggregation.update_validation import parse_update
 from appliance.common.clock import system_clock
 from appliance.common.errors import OperatorError
-from appliance.common.settings import SERVER_OPTIMIZERS, Aggregation, Training
-from appliance.common.study import Study
+from appliance.protocol.settings import SERVER_OPTIMIZERS, Aggregation, Training
+from appliance.protocol.study import Study
 from appliance.site.client import Ending
 from appliance.site.work_orders import WorkOrder
 from appliance.trainer.checkpoint import StateView, TrainingState
-from appliance.trainer.study_session import Session
+from appliance.trainer.process.study_session import Session
 from appliance.trainer.task import Rows, Samples, Task
 from appliance.trainer.trainer import Trainer
 

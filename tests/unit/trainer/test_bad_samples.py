@@ -15,14 +15,14 @@ from torch.nn import functional
 from appliance.aggregation.counts import Counts
 from appliance.aggregation.serialization import serialize
 from appliance.common.errors import OperatorError
-from appliance.common.model_metadata import MAX_LOSS
-from appliance.common.settings import Privacy, Rounds, Training
-from appliance.common.study import Study
+from appliance.config.tabular_options import parse_options
+from appliance.protocol.model_metadata import MAX_LOSS
+from appliance.protocol.settings import Privacy, Rounds, Training
+from appliance.protocol.study import Study
 from appliance.trainer.privacy.noisy_statistics import PerSampleEvaluator
 from appliance.trainer.privacy.study_setup import open_account
 from appliance.trainer.sample_checks import BadSampleError, SampleChecker
 from appliance.trainer.sample_datasets import UnevenSamplesError
-from appliance.trainer.tabular.options import parse_options
 from appliance.trainer.tabular.task import RegressionTask, TabularTask
 from appliance.trainer.task import Samples, Stored
 from appliance.trainer.trainer import Trainer

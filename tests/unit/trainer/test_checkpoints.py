@@ -9,15 +9,15 @@ import pytest
 
 from appliance.common.errors import ApplianceError
 from appliance.common.ids import Monotonic, compute_digest
-from appliance.common.settings import Data, Training
-from appliance.common.study import Study
+from appliance.protocol.settings import Data, Training
+from appliance.protocol.study import Study
 from appliance.site.client import Ending
 from appliance.site.work_orders import WorkOrder
-from appliance.storage.checksummed import Absent
+from appliance.system.checksummed import Absent
 from appliance.trainer import datasets
 from appliance.trainer.checkpoint import Checkpoint, CheckpointStore
 from appliance.trainer.image_tasks import AnnTask
-from appliance.trainer.study_session import Session
+from appliance.trainer.process.study_session import Session
 from appliance.trainer.trainer import Trainer
 
 SETTINGS = Training(epochs=3, batch_size=10)

@@ -12,7 +12,7 @@ from torch import nn
 from torch.nn import functional
 
 from appliance.common.errors import OperatorError
-from appliance.common.settings import Data, TaskSettings, Training
+from appliance.protocol.settings import Data, TaskSettings, Training
 from appliance.trainer import image_tasks, task_loader
 from appliance.trainer.personalization.federation_gain import compare_without_ensemble
 from appliance.trainer.sample_checks import BadSampleError

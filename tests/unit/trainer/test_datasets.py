@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from appliance.common.errors import OperatorError, StateError
-from appliance.common.settings import Data
+from appliance.protocol.settings import Data
 from appliance.trainer import datasets
 from appliance.trainer.prepare import prepare
 from appliance.trainer.shards import Examples, read_shard
@@ -171,7 +171,7 @@ def test_read_shard_rejects_other_safetensors_file(tmp_path: Path) -> None:
 def test_loading_data_imports_neither_torch_nor_torchvision() -> None:
     script = (
         "import sys; from pathlib import Path; from appliance.trainer import datasets; "
-        "from appliance.common.settings import Data; datasets.load(Data(), Path('unused')); "
+        "from appliance.protocol.settings import Data; datasets.load(Data(), Path('unused')); "
         "sys.exit(' '.join({'torch', 'torchvision'} & set(sys.modules)) or None)"
     )
     subprocess.run([sys.executable, "-c", script], check=True)

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from appliance.aggregation.counts import Counts
 from appliance.common.errors import OperatorError
-from appliance.common.settings import Data, Training
+from appliance.protocol.settings import Data, Training
 from appliance.trainer import datasets
 from appliance.trainer.checkpoint import TrainingState
 from appliance.trainer.image_tasks import AnnTask

@@ -7,7 +7,7 @@ import numpy as np
 import torch
 
 from appliance.aggregation.serialization import parse
-from appliance.common.settings import Data, TaskSettings, Training
+from appliance.protocol.settings import Data, TaskSettings, Training
 from appliance.trainer import task_loader
 from appliance.trainer.optimizers import ProximalTerm
 from appliance.trainer.trainer import Trainer

@@ -11,11 +11,11 @@ import torch
 
 from appliance.aggregation.serialization import parse, serialize
 from appliance.common.ids import compute_digest
-from appliance.common.settings import Training
-from appliance.common.study import Study
+from appliance.protocol.settings import Training
+from appliance.protocol.study import Study
 from appliance.site.work_orders import WorkOrder
 from appliance.trainer.checkpoint import CheckpointStore
-from appliance.trainer.study_session import Session
+from appliance.trainer.process.study_session import Session
 from appliance.trainer.task import Samples, Task
 from appliance.trainer.trainer import Trainer
 

@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from appliance.common.errors import OperatorError
-from appliance.common.settings import Training
+from appliance.protocol.settings import Training
 from appliance.trainer.task import Samples, Task
 from appliance.trainer.trainer import Trainer
 

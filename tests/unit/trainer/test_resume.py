@@ -10,7 +10,7 @@ import torch
 
 from appliance.aggregation.serialization import parse, read_layout, serialize
 from appliance.common.errors import RemoteError
-from appliance.common.settings import Machine, Training
+from appliance.protocol.settings import Machine, Training
 from appliance.trainer.checkpoint import StateView, TrainingState, restore_state, view_state
 from appliance.trainer.image_tasks import AnnTask
 from appliance.trainer.optimizers import Adam

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from appliance.common.errors import OperatorError
-from appliance.common.settings import Data, TaskSettings
+from appliance.protocol.settings import Data, TaskSettings
 from appliance.trainer import task_loader
 from appliance.trainer.task_code import ENTRY_POINT_GROUP, code_digest, find_mismatches
 

@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 from appliance.common.errors import OperatorError
-from appliance.common.settings import Data, Machine, TaskSettings, Training
+from appliance.protocol.settings import Data, Machine, TaskSettings, Training
 from appliance.trainer import task_loader
 from appliance.trainer.task import Samples, Task
 from appliance.trainer.task_code import code_digest

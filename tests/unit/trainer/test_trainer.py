@@ -12,13 +12,13 @@ import pytest
 import safetensors.numpy
 import torch
 
-from appliance.aggregation.fedavg import FedAvg
 from appliance.aggregation.lazy_arrays import flatten_arrays
 from appliance.aggregation.serialization import parse, serialize, serialize_model, state_name
+from appliance.aggregation.strategies.fedavg import FedAvg
 from appliance.aggregation.update_validation import parse_update
 from appliance.common.errors import OperatorError, RemoteError
-from appliance.common.model_metadata import MAX_LOSS, Metrics
-from appliance.common.settings import Data, Machine, Training
+from appliance.protocol.model_metadata import MAX_LOSS, Metrics
+from appliance.protocol.settings import Data, Machine, Training
 from appliance.trainer import datasets
 from appliance.trainer.image_tasks import Ann, AnnTask
 from appliance.trainer.optimizers import Adam
@@ -315,7 +315,7 @@ def test_training_imports_neither_torch_compiler_nor_torchvision() -> None:
     script = (
         "import sys, threading; from pathlib import Path; from appliance.trainer import task_loader; "
         "from appliance.trainer.trainer import Trainer; "
-        "from appliance.common.settings import Data, TaskSettings, Training; "
+        "from appliance.protocol.settings import Data, TaskSettings, Training; "
         "trainer = Trainer(Training(), task_loader.load(TaskSettings(), Data(shards=5), Path('unused'))); "
         "trainer.train(trainer.initial_model(), round=1, stop=threading.Event()); "
         "sys.exit(' '.join({'torch._dynamo', 'torch._inductor', 'sympy', 'torchvision'} & set(sys.modules)) or None)"

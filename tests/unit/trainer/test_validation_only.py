@@ -8,11 +8,11 @@ from torch import nn
 from appliance.aggregation.counts import Counts
 from appliance.common.clock import system_clock
 from appliance.common.errors import OperatorError
-from appliance.common.settings import Data, Machine, Rounds
-from appliance.common.study import Study
+from appliance.protocol.settings import Data, Machine, Rounds
+from appliance.protocol.study import Study
 from appliance.site.work_orders import WorkOrder
 from appliance.trainer import task_loader
-from appliance.trainer.study_session import Session, create_trainer
+from appliance.trainer.process.study_session import Session, create_trainer
 from appliance.trainer.task import Samples
 from tests.unit.trainer.test_any_model import SETTINGS, CustomTask, rows
 

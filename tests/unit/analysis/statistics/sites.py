@@ -9,7 +9,7 @@ from appliance.analysis.result import ResultTable, decode_tables
 from appliance.analysis.run import run_locally
 from appliance.analysis.statistics.analysis import statistics
 from appliance.analysis.statistics.inference import with_inference
-from appliance.common.transcript import Transcript
+from appliance.protocol.transcript import Transcript
 
 SHARES = (0.45, 0.7, 0.85, 0.95)
 

@@ -263,7 +263,7 @@ REPLAY = """
 import json, sys
 from appliance.analysis.run import recompute
 from appliance.analysis.statistics.analysis import statistics
-from appliance.common.transcript import Transcript
+from appliance.protocol.transcript import Transcript
 sys.stdout.buffer.write(recompute(statistics, json.loads(sys.argv[1]), Transcript.decode(sys.stdin.buffer.read())))
 """
 

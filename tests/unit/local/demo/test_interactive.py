@@ -16,10 +16,10 @@ import pytest_asyncio
 from appliance.local.cluster import LocalCluster
 from appliance.local.demo import interactive
 from appliance.local.demo.interactive import NodeSupervisor, has_display, serve_console, startup_message
-from appliance.operator.console import DEMO_META_TAG
-from appliance.operator.views import Status
+from appliance.node.api.console import DEMO_META_TAG
+from appliance.sdk.views import Status
 from tests.ports import free_ports
-from tests.unit.operator.fake import STATUS, FakeNode, served
+from tests.unit.node.api.fake import STATUS, FakeNode, served
 
 NAMES = ("node0", "node1", "node2", "node3", "node4")
 

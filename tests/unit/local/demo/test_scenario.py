@@ -11,10 +11,10 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
 from appliance.local.demo import scenario
 from appliance.local.demo.scenario import DemoScenario
-from appliance.operator.views import Status, UpdateView
+from appliance.sdk.views import Status, UpdateView
 from tests.unit.local.test_cluster_checks import Node, cluster
-from tests.unit.operator.entries import entry
-from tests.unit.operator.fake import STATUS
+from tests.unit.node.api.entries import entry
+from tests.unit.node.api.fake import STATUS
 
 ROUNDS = 6
 

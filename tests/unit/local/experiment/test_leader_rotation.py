@@ -4,8 +4,8 @@ import re
 
 from appliance.local.experiment.leader_rotation import Tenure, build_result, extract_tenures, first_full_periods
 from appliance.local.experiment.result import GanttChart
-from appliance.node.monitoring.history import RoleChange
-from tests.unit.operator.entries import entry
+from appliance.node.status.history import RoleChange
+from tests.unit.node.api.entries import entry
 
 NODES = ["node0", "node1", "node2", "node3", "node4"]
 

@@ -7,9 +7,9 @@ import pytest
 from rich.console import Console
 
 from appliance.common.errors import OperatorError
-from appliance.common.settings import Data
-from appliance.config.cluster_init import ClusterPlan
 from appliance.local.experiment.runner import ExperimentRunner, ProgressReporter
+from appliance.node.membership.cluster_init import ClusterPlan
+from appliance.protocol.settings import Data
 
 
 def test_temporary_runner_removes_its_clusters_on_exit() -> None:

@@ -6,8 +6,8 @@ from appliance.local.experiment import failover, learning_rate
 from appliance.local.experiment.failover import FailoverSample
 from appliance.local.experiment.learning_rate import Trial
 from appliance.local.experiment.result import Chart
-from appliance.operator.views import UpdateView
-from tests.unit.operator.entries import entry
+from appliance.sdk.views import UpdateView
+from tests.unit.node.api.entries import entry
 
 KILLS = [FailoverSample(f"node{number % 5}", 0.5 + number / 10, 1.0 + number / 4) for number in range(10)]
 

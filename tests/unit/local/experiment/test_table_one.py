@@ -7,8 +7,8 @@ import pytest
 from appliance.local.experiment.result import Chart
 from appliance.local.experiment.runner import NODES
 from appliance.local.experiment.table_one import DIGITS, MNIST, Run, Settings, build_result
-from appliance.operator.views import UpdateView
-from tests.unit.operator.entries import entry
+from appliance.sdk.views import UpdateView
+from tests.unit.node.api.entries import entry
 
 
 def run(seed: int, local_accuracies: tuple[float, ...], aggregated: float) -> Run:

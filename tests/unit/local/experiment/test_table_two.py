@@ -4,7 +4,7 @@ import re
 
 from appliance.local.experiment.table_two import build_result, label_steps
 from appliance.local.role_timeline import Timeline
-from appliance.node.monitoring.history import RoleChange
+from appliance.node.status.history import RoleChange
 
 NODES = ["node0", "node1", "node2"]
 

@@ -8,17 +8,17 @@ import pytest
 
 from appliance.common.clock import system_clock
 from appliance.common.ids import compute_digest
-from appliance.common.settings import Rounds, Training
-from appliance.common.study import Study
+from appliance.config.approvals import Approvals
+from appliance.protocol.settings import Rounds, Training
+from appliance.protocol.study import Study
 from appliance.site.work_orders import WorkOrder
-from appliance.trainer.approvals import Approvals
 from appliance.trainer.personalization import background_training
 from appliance.trainer.personalization.background_training import BackgroundTrainer
 from appliance.trainer.personalization.ensemble import load_personalized
 from appliance.trainer.personalization.local_model import LocalModel
 from appliance.trainer.personalization.store import LocalModelRecord, LocalModelStore
 from appliance.trainer.trainer import Trainer
-from tests.process.waiting import until
+from tests.end_to_end.process.waiting import until
 from tests.unit.site.server import Node
 from tests.unit.trainer.personalization.test_local_model import (
     OLD_WEIGHTS,

@@ -15,9 +15,9 @@ from torch import nn
 from appliance.common.clock import system_clock
 from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest, compute_digest
-from appliance.common.model_metadata import Gain
-from appliance.common.settings import Rounds, TaskSettings, Training
-from appliance.common.study import Study
+from appliance.protocol.model_metadata import Gain
+from appliance.protocol.settings import Rounds, TaskSettings, Training
+from appliance.protocol.study import Study
 from appliance.trainer.personalization.ensemble import load_personalized
 from appliance.trainer.personalization.ensemble_weights import EnsembleWeights
 from appliance.trainer.personalization.local_model import LocalModel

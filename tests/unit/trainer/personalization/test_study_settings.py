@@ -11,9 +11,10 @@ from appliance.aggregation.column_statistics import with_statistics
 from appliance.common.clock import system_clock
 from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
-from appliance.common.metrics import ACCURACY, LOSS, MetricSpec
-from appliance.common.settings import Rounds, TaskSettings, Training
-from appliance.common.study import Study
+from appliance.config.tabular_options import parse_options
+from appliance.protocol.metrics import ACCURACY, LOSS, MetricSpec
+from appliance.protocol.settings import Rounds, TaskSettings, Training
+from appliance.protocol.study import Study
 from appliance.trainer.personalization.acceptance import rejection_reason
 from appliance.trainer.personalization.cross_fitting import OutOfFoldLogits
 from appliance.trainer.personalization.ensemble import EnsembleModule, load_local_network, load_personalized
@@ -24,7 +25,6 @@ from appliance.trainer.personalization.store import LocalModelStore
 from appliance.trainer.personalization.study_loss import StudyLoss
 from appliance.trainer.shared_tensors import Network
 from appliance.trainer.tabular import boosting
-from appliance.trainer.tabular.options import parse_options
 from appliance.trainer.tabular.task import TabularTask
 from appliance.trainer.tabular.tree_model import load_trees
 from appliance.trainer.task import Samples, Stored

@@ -7,8 +7,8 @@ import torch
 from torch import Tensor, nn
 from torch.optim import SGD
 
-from appliance.common.settings import Privacy, Rounds, Training
-from appliance.common.study import Study
+from appliance.protocol.settings import Privacy, Rounds, Training
+from appliance.protocol.study import Study
 from appliance.trainer.privacy.ledger import PrivacyAccount
 from appliance.trainer.privacy.study_setup import open_account
 from appliance.trainer.task import Samples, Task

@@ -5,14 +5,14 @@ import pytest
 
 from appliance.aggregation.counts import Counts
 from appliance.common.ids import compute_digest
-from appliance.common.metric_noise import SIZES_FRACTION, metric_noise, with_margins
-from appliance.common.model_metadata import Metrics, SiteReport
-from appliance.common.settings import Privacy, Rounds
-from appliance.common.study import InitialModel, Study
-from appliance.local.simulated_log import SimulatedLog
-from appliance.rounds.site_metrics import SiteHistory
-from appliance.rounds.site_outliers import find_outliers
-from appliance.rounds.study_snapshot import StudySnapshot
+from appliance.federation.studies.site_metrics import SiteHistory
+from appliance.federation.studies.site_outliers import find_outliers
+from appliance.federation.studies.snapshot import StudySnapshot
+from appliance.local.simulation.log import SimulatedLog
+from appliance.protocol.metric_noise import SIZES_FRACTION, metric_noise, with_margins
+from appliance.protocol.model_metadata import Metrics, SiteReport
+from appliance.protocol.settings import Privacy, Rounds
+from appliance.protocol.study import InitialModel, Study
 from appliance.trainer.privacy.accounting import PrivacyPlan, full_budget_sigma
 from appliance.trainer.privacy.noisy_statistics import privatize_counts
 from appliance.trainer.privacy.secure_random import SecureRandom

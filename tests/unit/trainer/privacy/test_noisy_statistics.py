@@ -10,7 +10,7 @@ from torch import Tensor
 
 from appliance.aggregation.counts import Counts
 from appliance.common.errors import OperatorError
-from appliance.common.settings import Data, TaskSettings
+from appliance.protocol.settings import Data, TaskSettings
 from appliance.trainer.privacy.accounting import PrivacyPlan
 from appliance.trainer.privacy.noisy_statistics import can_report_evaluation, column_noise_warning, private_column_sums
 from appliance.trainer.privacy.secure_random import SecureRandom

@@ -10,9 +10,9 @@ import pytest
 import xlsxwriter
 
 from appliance.common.errors import OperatorError
-from appliance.common.settings import Data
+from appliance.protocol.settings import Data
+from appliance.tables.csv_reader import CsvFile
 from appliance.trainer.tabular.analysis_rows import TableRows
-from appliance.trainer.tabular.csv_reader import CsvFile
 
 AMOUNTS = [0.1, 16777217.0, 1234.56789012345, None]
 GROUPS = ["a", "B", None, "a"]
@@ -123,7 +123,7 @@ def test_columns_are_parsed_together_and_never_from_a_changed_file(read, tmp_pat
 
 def test_analyses_need_no_pytorch():
     code = (
-        "import sys, appliance.trainer.analysis_session, appliance.trainer.tabular.analysis_rows\n"
+        "import sys, appliance.trainer.process.analysis_session, appliance.trainer.tabular.analysis_rows\n"
         "from p2pfl_node import AnalysisError, ResultTable, Rows, together\n"
         "assert 'torch' not in sys.modules"
     )

@@ -13,13 +13,13 @@ from numpy.typing import NDArray
 
 from appliance.aggregation.serialization import parse, read_layout, serialize
 from appliance.common.errors import OperatorError, RemoteError
-from appliance.common.model_metadata import TensorLayout
+from appliance.config.tabular_options import parse_options
+from appliance.protocol.model_metadata import TensorLayout
 from appliance.trainer.sample_datasets import Samples
 from appliance.trainer.tabular.boosting import fit_trees, is_available
-from appliance.trainer.tabular.options import parse_options
 from appliance.trainer.tabular.task import TabularTask
 from appliance.trainer.tabular.tree_model import load_trees
-from tests.process.waiting import until
+from tests.end_to_end.process.waiting import until
 
 NUMERIC_COLUMNS = 5
 TINY = np.float32(1e-40)

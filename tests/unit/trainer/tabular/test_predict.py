@@ -18,10 +18,10 @@ import xlsxwriter
 from python_calamine import CalamineWorkbook
 
 from appliance.common.errors import OperatorError
-from appliance.common.settings import Data
-from appliance.trainer.tabular import table_writer
+from appliance.config.tabular_options import parse_options
+from appliance.protocol.settings import Data
+from appliance.tables import table_writer
 from appliance.trainer.tabular.feature_encoder import Encoder
-from appliance.trainer.tabular.options import parse_options
 from appliance.trainer.tabular.predict import predict
 from appliance.trainer.tabular.task import build_network
 

@@ -14,14 +14,14 @@ from click.testing import CliRunner
 
 from appliance.cli.main import main
 from appliance.common.errors import OperatorError
-from appliance.common.settings import Data, Machine, Privacy, Rounds, TaskSettings
-from appliance.common.study import Study
-from appliance.trainer.study_session import create_trainer
-from appliance.trainer.tabular.column_mapping import ColumnMapping
+from appliance.config.tabular_options import parse_options
+from appliance.protocol.settings import Data, Machine, Privacy, Rounds, TaskSettings
+from appliance.protocol.study import Study
+from appliance.tables.column_mapping import ColumnMapping
+from appliance.tables.read_mode import ReadMode
+from appliance.trainer.process.study_session import create_trainer
 from appliance.trainer.tabular.dataset import read_dataset, validation_mask
-from appliance.trainer.tabular.options import parse_options
 from appliance.trainer.tabular.private_table import MAX_INVALID_ROWS
-from appliance.trainer.tabular.read_mode import ReadMode
 from appliance.trainer.tabular.task import tabular
 from tests.unit.trainer.tabular.test_predict import run
 

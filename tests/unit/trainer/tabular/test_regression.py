@@ -13,12 +13,12 @@ import torch
 
 from appliance.aggregation.column_statistics import with_statistics
 from appliance.common.errors import OperatorError
-from appliance.common.settings import Aggregation, Data, Rounds, TaskSettings, Training
-from appliance.common.study import Study
-from appliance.local.simulation import Simulation
+from appliance.config.tabular_options import parse_options
+from appliance.local.simulation.simulation import Simulation
+from appliance.protocol.settings import Aggregation, Data, Rounds, TaskSettings, Training
+from appliance.protocol.study import Study
 from appliance.trainer.export import export_program
 from appliance.trainer.tabular import regression
-from appliance.trainer.tabular.options import parse_options
 from appliance.trainer.tabular.predict import predict
 from appliance.trainer.tabular.schema_check import match_report
 from appliance.trainer.tabular.task import tabular

@@ -1,0 +1,47 @@
+"""Multi-Krum (Blanchard et al. 2017, "Machine Learning with Adversaries: Byzantine Tolerant Gradient Descent").
+
+Let n be the number of updates, of which at most f are Byzantine.
+
+An update's score is the sum of its squared distances to its n - f - 2 nearest neighbours. Krum selects the update with
+the lowest score, and Multi-Krum averages the m best. We use m = n - f - 2, which is as robust as m = 1 (Damaskinos et
+al. 2019, "AggregaThor") and does not discard the training of all other sites. It requires n >= 2f + 3.
+
+Sample counts are ignored. The cost is quadratic in the number of updates.
+"""
+
+import math
+
+from appliance.aggregation.lazy_arrays import Weights
+from appliance.aggregation.serialization import Arrays
+from appliance.aggregation.strategies.fedavg import FedAvg
+from appliance.aggregation.strategies.strategy import UpdateBuffer, squared_distances
+from appliance.protocol.model_metadata import ModelLayout
+
+
+class Krum:
+    """The mean of the n - f - 2 updates with the lowest Krum scores."""
+
+    def __init__(self, layout: ModelLayout, attackers: int) -> None:
+        """``attackers`` is f, the number of Byzantine updates to tolerate. At least 2f + 3 updates are required."""
+        self._updates = UpdateBuffer(layout, 2 * attackers + 3)
+        self._attackers = attackers
+
+    def add(self, update: Weights, samples: int) -> None:
+        """See ``Strategy.add``."""
+        self._updates.add(update, samples)
+
+    def result(self) -> Arrays:
+        """See ``Strategy.result``."""
+        updates, layout = self._updates.sorted_by_digest(), self._updates.layout
+        keep = len(updates) - self._attackers - 2
+        squares: list[list[float]] = [[] for _ in updates]
+        distances = squared_distances([update.weights for update in updates], layout)
+        for (i, j), square in distances.items():
+            squares[i].append(square)
+            squares[j].append(square)
+        scores = [math.fsum(sorted(row)[:keep]) for row in squares]
+        mean = FedAvg(layout)
+        # The sort is stable, so ties are broken by the updates' digests.
+        for best in sorted(range(len(updates)), key=scores.__getitem__)[:keep]:
+            mean.add(updates[best].weights, 1)
+        return mean.result()

@@ -1,0 +1,186 @@
+"""``p2pfl-node backup`` and ``restore``: one site's configuration and state in one file."""
+
+import contextlib
+import os
+import stat
+import sys
+import textwrap
+from collections.abc import Iterator
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import IO, TextIO
+
+import click
+
+from appliance.cli.backup import ledgers
+from appliance.cli.backup.archive import Manifest, open_archive
+from appliance.cli.backup.contents import site_owned_paths
+from appliance.cli.backup.creation import create_backup
+from appliance.cli.backup.restoration import Outcome, Restoration
+from appliance.cli.shared.model_options import TRAINER_SERVICE_DIR, check_overwrite, trainer_dir
+from appliance.cli.shared.options import config_option
+from appliance.cli.shared.stdout_errors import BrokenPipeExit
+from appliance.common.clock import wall_clock
+from appliance.common.errors import OperatorError
+from appliance.common.sizes import format_size
+from appliance.common.text_sanitizing import escape_unprintable
+from appliance.config.config import load
+from appliance.node.membership.handler import RESTORED_MARKER
+from appliance.node.membership.identities import load_identities
+from appliance.protocol.versioning import SIGNED_CHANGES_VERSION
+from appliance.sdk.client import NodeApi
+from appliance.system.secret_files import read_secret
+from appliance.trainer.privacy.restore_record import RECONCILE_COMMAND, read_record, write_record
+
+_PATH = click.Path(path_type=Path)
+_FILE_OR_PIPE = click.Path(allow_dash=True)  # a string, because Path turns ./- into -
+_trainer_option = click.option(
+    "--trainer-folder", metavar="DIR", type=_PATH, help="The trainer's directory, if it runs with its own --folder."
+)
+_ONLY_VOTER = (
+    "Warning: this node was the only voter at that time, so it will lead alone. If the cluster has gained members "
+    "since, do NOT start it: it would begin a second history. Restore a newer backup, or rejoin with an empty state "
+    '(docs/operate.md, "Replace a disk or a damaged state directory").'
+)
+_PROTOCOL_1 = (
+    "The backup is from protocol 1. Unless the cluster has run member finalize since, the node will not vote, and must "
+    'be removed and added again: see docs/backup.md, "Protocol 1". Do not start release 0.2 on this state.'
+)
+
+
+@click.command(short_help="Back up this site's node while it runs.")
+@config_option
+@click.argument("target", metavar="FILE", type=_FILE_OR_PIPE)
+@click.option("--force", is_flag=True, help="Overwrite FILE.")
+@_trainer_option
+def backup(file: Path, target: str, trainer_folder: Path | None, *, force: bool) -> None:
+    """Write the configuration, keys, node state and trainer state to FILE.
+
+    The node may be running. FILE holds private keys, and is not encrypted. It holds neither the data nor task code.
+    With - as FILE, the backup goes to standard output, so that you can encrypt it:
+
+    \b
+      p2pfl-node backup - | gpg --encrypt --recipient KEY > node.zip.gpg
+    """
+    config = load(file)
+    is_piped = target == "-"
+    if not is_piped:
+        check_overwrite(Path(target), force=force)
+    if trainer_folder is not None and not trainer_folder.is_dir():
+        raise OperatorError(f"--trainer-folder: {trainer_folder} is not a directory")
+    try:
+        manifest, warnings = create_backup(
+            config,
+            file,
+            trainer_folder or trainer_dir(config),
+            _binary_stream(sys.stdout, "output") if is_piped else Path(target),
+            now=wall_clock().timestamp(),
+            trainer_place="custom" if trainer_folder else "service",
+        )
+    except BrokenPipeExit:
+        raise OperatorError("the backup is incomplete: its reader closed the pipe; correct that command") from None
+    written = f"{'standard output' if is_piped else target} ({format_size(manifest.size)})"
+    _say(f"Backed up {config.node} to {written}. It holds private keys: keep it secret.", err=is_piped)
+    if paths := site_owned_paths(config):
+        _say(f"Data and task code are not included: {', '.join(map(str, paths))}", err=is_piped)
+    if manifest.protocol < SIGNED_CHANGES_VERSION:
+        warnings.append("under protocol 1, a restored node can't rejoin by itself; see p2pfl-node member finalize")
+    for warning in warnings:
+        _say(f"Warning: {warning}", err=True)
+
+
+@click.command(short_help="Restore a backup on a stopped node or a new machine.")
+@config_option
+@click.argument("source", metavar="[FILE]", type=_FILE_OR_PIPE, required=False)
+@click.option("--state", metavar="DIR", type=_PATH, help="Confirm an unusual state directory that the backup names.")
+@_trainer_option
+@click.option("--reconcile", is_flag=True, help="Update the restored privacy ledgers, once the node has rejoined.")
+@click.option("--yes", is_flag=True, help="With --reconcile: do not ask for confirmation.")
+def restore(
+    file: Path, source: str | None, state: Path | None, trainer_folder: Path | None, *, reconcile: bool, yes: bool
+) -> None:
+    """Restore the backup FILE. Stop the node and its trainer first.
+
+    Replaced files are moved aside. The node then rejoins by itself. It takes part in no study with privacy.epsilon
+    until you have run restore --reconcile. With - as FILE, the backup comes from standard input:
+
+    \b
+      gpg --decrypt node.zip.gpg | p2pfl-node restore -
+    """
+    if reconcile == (source is not None):
+        raise click.UsageError("give either FILE or --reconcile")
+    if source is None:
+        _reconcile(file, trainer_folder, is_confirmed=yes)
+        return
+    with open_archive(_binary_stream(sys.stdin, "input") if source == "-" else Path(source)) as archive:
+        restoration = Restoration(
+            archive, file, state=state, trainer=trainer_folder, service_trainer=TRAINER_SERVICE_DIR
+        )
+        outcome = restoration.run(wall_clock().timestamp())
+    for line in _describe(archive.manifest, outcome, file):
+        _say(line)
+
+
+def _binary_stream(stream: TextIO | None, name: str) -> IO[bytes]:
+    if stream is None or stream.isatty():
+        raise OperatorError(f"standard {name} is {'a terminal' if stream else 'closed'}; use a pipe, or name a file")
+    with contextlib.suppress(OSError):
+        if stream is sys.stdout and stat.S_ISREG(os.fstat(stream.fileno()).st_mode):
+            os.fchmod(stream.fileno(), 0o600)  # the shell created it with the umask
+    return stream.buffer
+
+
+def _describe(manifest: Manifest, outcome: Outcome, file: Path) -> Iterator[str]:
+    created = datetime.fromtimestamp(min(manifest.created_at, wall_clock().timestamp()), UTC)
+    yield f"Restored {manifest.node} of the cluster {manifest.cluster} from {created:%Y-%m-%d %H:%M} UTC."
+    yield f"Node state: {outcome.state}"
+    yield f"Trainer state: {outcome.trainer}"
+    if outcome.kept_configuration:
+        yield f"Kept the configuration and keys on this machine. To restore them too, move {file} away, and repeat."
+    for directory in outcome.aside:
+        yield f"Replaced files are in {directory}"
+    for data in outcome.current_ledgers:
+        yield f"Kept the privacy ledger of {data}, which is newer than the backup's."
+    for unpacked, expected in outcome.outside.items():
+        yield f"Before you start the node, move {unpacked} to {expected}"
+    if not outcome.outside:
+        try:
+            load_identities(config := load(file))
+            if config.network.proxy_credentials is not None:
+                read_secret(config.network.proxy_credentials)
+        except OperatorError as error:
+            yield f"The node can't start yet: {error}"
+    if manifest.was_only_voter:
+        yield _ONLY_VOTER
+    elif manifest.protocol < SIGNED_CHANGES_VERSION:
+        yield _PROTOCOL_1
+    else:
+        yield "Start the node and its trainer. The node catches up, and then votes again."
+    yield f"If this site uses differential privacy, then run: {RECONCILE_COMMAND}"
+
+
+def _reconcile(file: Path, trainer_folder: Path | None, *, is_confirmed: bool) -> None:
+    config = load(file)
+    directory = (trainer_folder or trainer_dir(config)) / "privacy"
+    if read_record(directory).restored_at is None:
+        _say(f"The privacy ledgers in {directory} need no reconciliation.")
+        return
+    api = NodeApi(config.state)
+    if os.path.exists(config.state / RESTORED_MARKER) or not api.status().ready:
+        raise OperatorError("the node has not rejoined yet, so it may not know all studies; see p2pfl-node status")
+    record, charged = ledgers.reconcile(directory, config.node, api.studies())
+    for data, study in charged:
+        _say(f"{data}: the study {study} counts with its entire budget, and can't continue at this site.")
+    if not is_confirmed:
+        _say(
+            "The cluster has no record of a study that was both started and deleted after the backup. If this site "
+            "took part in one, subtract its epsilon from the dataset's epsilon in node.toml, and never run it again."
+        )
+        click.confirm("Update the ledgers?", abort=True)
+    write_record(directory, record)
+    _say("The privacy ledgers are reconciled. This site can take part in new studies.")
+
+
+def _say(text: str, *, err: bool = False) -> None:
+    lines = textwrap.fill(escape_unprintable(text), 80, break_long_words=False, break_on_hyphens=False)
+    click.echo(lines, err=err)

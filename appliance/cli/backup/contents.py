@@ -1,0 +1,63 @@
+"""Which files of a site belong in its backup."""
+
+import hashlib
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+from appliance.config.approvals import APPROVALS_DIR
+from appliance.config.cluster_file import member_file_path
+from appliance.config.config import Config, consensus_key_path
+from appliance.node.membership.handler import RESTORED_MARKER
+from appliance.protocol.settings import Section
+from appliance.system.secret_files import read_file
+
+ROUND_STATE = ("update", "locks", "tokens.seed", "collected", "arriving")
+"""A round's updates, secret shares and token seed. Restoring them could make a site use a mask or a token twice."""
+TRAINER_ROUND_STATE = ("checkpoint",)
+"""Resuming from it could release the same differential privacy noise twice."""
+TRAINER_STATE = ("privacy", "local-layers", "own", "analyses")
+"""The ledgers, local layers, local models, and the row digests of analyses. The site's data may be there too."""
+REPLICATED_STATE = ("consensus", "models", "evidence")
+ASIDE_PREFIX = "before-restore-"
+"""Begins the name of a directory with the files that a restore has replaced."""
+_RUNTIME_STATE = ("lock", "site", "trainer", "lost+found", RESTORED_MARKER)
+_CERTIFICATE = re.compile(rb"-----BEGIN CERTIFICATE-----(.*?)-----END CERTIFICATE-----", re.DOTALL)
+
+
+def is_backed_up(area: str, name: str) -> bool:
+    """Return whether a backup holds a top-level entry of the ``state`` or ``trainer`` area."""
+    if area == "trainer":
+        return name in TRAINER_STATE
+    return name not in (*ROUND_STATE, *_RUNTIME_STATE) and not name.startswith((ASIDE_PREFIX, "consensus.former"))
+
+
+def site_owned_paths(config: Config) -> list[Path]:
+    """Return the data and the task code, which a backup leaves out."""
+    paths = (*(path for data in config.data.values() for path in (data.path, data.held_out)), config.studies.code)
+    return list(dict.fromkeys(path for path in paths if path is not None))
+
+
+def configuration_files(config: Config, directory: Path) -> list[Path]:
+    """Return the files that node.toml names or implies, and the approvals. ``directory`` is that of node.toml."""
+    paths = [*_paths_in(config), *_paths_in(config.own_identity), *sorted((directory / APPROVALS_DIR).glob("[!.]*"))]
+    if (file := config.cluster.file) is not None:
+        paths += [member_file_path(file.parent, config.node), consensus_key_path(file.parent)]
+        paths += sorted(file.parent.glob(f"{file.name}.former*"))  # evidence from before a recovery needs them
+    excluded = {config.state, *site_owned_paths(config)}
+    return [path for path in dict.fromkeys(paths) if path not in excluded]
+
+
+def _paths_in(section: Section) -> Iterator[Path]:
+    for value in (getattr(section, name) for name in section.__struct_fields__):
+        if isinstance(value, Path):
+            yield value
+        elif isinstance(value, Section):
+            yield from _paths_in(value)
+
+
+def authority_digests(config: Config) -> list[str]:
+    """Return the digests of the CA certificates of a node's identities. Raises OperatorError."""
+    files = {config.own_identity.ca, *filter(Path.exists, [config.identity.ca])}
+    bodies = (b"".join(body.split()) for file in files for body in _CERTIFICATE.findall(read_file(file)))
+    return sorted({hashlib.sha256(body).hexdigest() for body in bodies})

@@ -1,0 +1,83 @@
+"""Restores privacy ledgers so that no spent budget becomes available again."""
+
+import contextlib
+from collections.abc import Iterable
+from pathlib import Path
+
+from appliance.common.absence_reasons import ABSENCE_TEXTS
+from appliance.common.errors import StateError
+from appliance.common.ids import DataName, Digest, NodeName, StudyName
+from appliance.protocol.privacy_limit import LIMIT_DELTA
+from appliance.sdk.views import StudyDetails
+from appliance.system.files import write_atomically
+from appliance.trainer.privacy.ledger import LedgerEntry, encode_entries, read_entries
+from appliance.trainer.privacy.restore_record import UNBOUNDED_EPSILON, RestoreRecord, read_record, write_record
+
+MAX_CLOCK_SKEW_S = 600.0
+"""A study that started this long after the restore, by its leader's clock, can't have spent anything before it."""
+
+_Entries = dict[Digest, LedgerEntry]
+_Exhausted = dict[DataName, dict[Digest, float | None]]
+
+
+def merge_ledgers(restored: Path, surviving: Path, now: float) -> list[DataName]:
+    """Add what the ``surviving`` ledgers know to the ``restored`` ones, and record the restore.
+
+    Returns the datasets whose surviving ledgers continue the backup's, and so stay in use. Raises StateError.
+    """
+    backup_record, surviving_record = read_record(restored), RestoreRecord(restored_at=now)
+    with contextlib.suppress(StateError):  # a damaged file is moved aside, and its ledgers count as outdated
+        surviving_record = read_record(surviving)
+    current = []
+    for path in sorted(surviving.glob("*.json")):
+        old, new = read_entries(restored / path.name), {}
+        with contextlib.suppress(StateError):
+            new = read_entries(path)
+        is_ahead = old and old != new and all(_covers(new.get(digest), entry) for digest, entry in old.items())
+        if is_ahead and not surviving_record.is_outdated(path.stem):
+            current.append(path.stem)
+        write_atomically(restored / path.name, encode_entries(new if is_ahead else {**new, **old}))
+    exhausted: _Exhausted = {}
+    for record in (backup_record, surviving_record):
+        for data, studies in record.exhausted.items():
+            exhausted.setdefault(data, {}).update(studies)
+    write_record(restored, RestoreRecord(now, current, exhausted))
+    return current
+
+
+def _covers(newer: LedgerEntry | None, older: LedgerEntry) -> bool:
+    if newer is None or newer.spent.plan != older.spent.plan:
+        return False
+    return newer.spent.rounds >= older.spent.rounds and newer.spent.shares >= older.spent.shares
+
+
+def reconcile(
+    directory: Path, node: NodeName, studies: Iterable[StudyDetails]
+) -> tuple[RestoreRecord, list[tuple[DataName, StudyName]]]:
+    """Return the record after charging every study that may have spent budget here, and those studies.
+
+    Committed rounds are no upper bound: a site also pays for updates that were never aggregated. Raises StateError.
+    """
+    record = read_record(directory)
+    exhausted: _Exhausted = {data: dict(each) for data, each in record.exhausted.items()}
+    charged: dict[tuple[DataName, Digest], StudyName] = {}
+    for details in studies:
+        study, view = details.study, details.view
+        predates_restore = details.at <= (record.restored_at or 0.0) + MAX_CLOCK_SKEW_S
+        may_have_spent = predates_restore and study.privacy.epsilon is not None and _has_decided(node, details)
+        if may_have_spent and record.is_outdated(study.task.data):
+            epsilon = study.privacy.epsilon if study.privacy.delta <= LIMIT_DELTA else UNBOUNDED_EPSILON
+            exhausted.setdefault(study.task.data, {})[details.digest] = epsilon
+            charged[study.task.data, details.digest] = view.name
+    for path in sorted(directory.glob("*.json")):
+        entries: _Entries = read_entries(path) if record.is_outdated(path.stem) else {}
+        for digest, entry in entries.items():
+            exhausted.setdefault(path.stem, {}).setdefault(digest, None)
+            charged[path.stem, digest] = entry.study
+    return RestoreRecord(exhausted=exhausted), sorted((data, name) for (data, _), name in charged.items())
+
+
+def _has_decided(node: NodeName, details: StudyDetails) -> bool:
+    """Return whether a site has approved a study, or has refused it, perhaps after taking part."""
+    site = details.view.sites.get(node)
+    return site is None or site.reason != ABSENCE_TEXTS["approval"]

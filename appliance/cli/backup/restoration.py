@@ -1,0 +1,273 @@
+"""Restores a backup on a stopped node or a new machine.
+
+The archive is verified and unpacked before any existing file moves. The records that keep the node from voting and the
+trainer from spending come first, so an interrupted restore is safe, and can be repeated. Files are staged inside each
+target directory, which may be a mount point.
+"""
+
+import contextlib
+import grp
+import hashlib
+import os
+import pwd
+import shutil
+import tempfile
+import time
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from appliance.cli.backup import contents
+from appliance.cli.backup.archive import CONFIG_NAME, Archive, Item
+from appliance.cli.backup.ledgers import merge_ledgers
+from appliance.common.errors import OperatorError, StateError
+from appliance.common.ids import DataName
+from appliance.config.config import Config, load
+from appliance.config.toml import parse_toml
+from appliance.node.membership.handler import RESTORED_MARKER
+from appliance.node.membership.identities import load_identities
+from appliance.site.client import INSTALLED
+from appliance.system.files import fsync_directory, lock_directory, require_space, unused_path, write_atomically
+from appliance.trainer.privacy.restore_record import RECORD_NAME
+
+_OUTSIDE_DIR = "restored-files"
+
+
+@dataclass
+class Outcome:
+    """What a restore did.
+
+    Attributes:
+        kept_configuration: whether the machine's own configuration and keys stayed, which may be newer.
+        current_ledgers: the datasets whose ledgers on the machine were newer than the backup's.
+        aside: the directories with the files that were replaced.
+        outside: files that the operator must move, from where they were unpacked to where node.toml expects them.
+    """
+
+    state: Path
+    trainer: Path
+    kept_configuration: bool
+    current_ledgers: list[DataName] = field(default_factory=list)
+    aside: list[Path] = field(default_factory=list)
+    outside: dict[Path, Path] = field(default_factory=dict)
+
+
+class Restoration:
+    """One restore. The constructor changes nothing. Raises OperatorError.
+
+    Args:
+        file: the path of node.toml.
+        state, trainer: the directories that the operator has named, if any.
+        service_trainer: the directory of the installed trainer service.
+    """
+
+    def __init__(
+        self, archive: Archive, file: Path, *, state: Path | None, trainer: Path | None, service_trainer: Path
+    ) -> None:
+        self._archive, self._manifest = archive, archive.manifest
+        self._file = file.parent.resolve() / file.name
+        self._owners = {name: _find_owner(item) for name, item in self._manifest.items.items()}
+        for area, _, name in (each.partition("/") for each in self._manifest.items):
+            if area in ("state", "trainer") and name and not contents.is_backed_up(area, name.partition("/")[0]):
+                raise OperatorError(f"the backup holds {area}/{name}, which no backup does; use another copy")
+        existing = self._load_existing()
+        kept = existing if existing is not None and self._is_same_site(existing) else None
+        directory = self._find_state(existing, state) if kept is None else kept.state
+        if state is not None and state.resolve() != directory.resolve():
+            raise OperatorError(f"--state is {state}, but node.toml names {directory}")
+        if self._file.parent.is_relative_to(directory.resolve()):
+            raise OperatorError(f"{self._file} is inside the state directory {directory}; choose another --config")
+        has_service = "trainer" in self._manifest.items or service_trainer.exists()
+        places = {"state": directory / "trainer", "service": service_trainer if has_service else directory / "trainer"}
+        if (trainer := trainer or places.get(self._manifest.trainer)) is None:
+            raise OperatorError("the backup was made with --trainer-folder; name the trainer's directory here too")
+        self._outcome = Outcome(directory, trainer, kept_configuration=kept is not None)
+
+    def _load_existing(self) -> Config | None:
+        try:
+            config = load(self._file)
+        except OperatorError:
+            return None
+        manifest = self._manifest
+        is_other = (config.node, config.cluster.name) != (manifest.node, manifest.cluster)
+        if is_other and os.path.exists(config.state / "consensus" / "log"):
+            raise OperatorError(
+                f"the backup is of {manifest.node} in the cluster {manifest.cluster}, but {self._file} belongs to "
+                f"{config.node} in {config.cluster.name}; use that node's backup, or another --config"
+            )
+        return None if is_other else config
+
+    def _is_same_site(self, config: Config) -> bool:
+        """Return whether an existing configuration is complete, and has a CA in common with the backup."""
+        try:
+            load_identities(config)
+            return not {*contents.authority_digests(config)}.isdisjoint(self._manifest.authorities)
+        except OperatorError:
+            return False
+
+    def _find_state(self, existing: Config | None, confirmed: Path | None) -> Path:
+        """Return the state directory of the backup's node.toml. An archive alone can't choose an arbitrary one."""
+        text = self._archive.read(CONFIG_NAME).decode(errors="replace")
+        name = parse_toml(text, Path(CONFIG_NAME)).get("state", str(INSTALLED))
+        if not isinstance(name, str) or not name.isprintable():
+            raise OperatorError("the backup's node.toml names no valid state directory; use another copy")
+        state = Path(os.path.normpath(self._file.parent / name))
+        is_beside = state.parent == self._file.parent and not state.name.startswith(".")
+        if not (is_beside or confirmed or state in (INSTALLED, existing and existing.state)):
+            raise OperatorError(
+                f"the backup's node.toml names the state directory {state}; confirm with --state {state}"
+            )
+        return state
+
+    def run(self, now: float) -> Outcome:
+        """Restore the files."""
+        try:
+            self._run(now)
+        except OperatorError:
+            raise
+        except OSError as error:
+            remedy = "run it with sudo" if isinstance(error, PermissionError) else "correct that, and run it again"
+            raise OperatorError(f"the restore is incomplete: {error.filename}: {error.strerror}; {remedy}") from None
+        return self._outcome
+
+    def _run(self, now: float) -> None:
+        outcome, config_dir = self._outcome, self._file.parent
+        state, trainer = outcome.state, outcome.trainer
+        aside = contents.ASIDE_PREFIX + time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(now))
+        with contextlib.ExitStack() as stack:
+            if not outcome.kept_configuration:
+                self._make_directory(config_dir, "config")
+            self._make_directory(state, "state")
+            stack.callback(os.close, _lock(state))
+            self._make_directory(trainer, "trainer" if "trainer" in self._manifest.items else "state")
+            new_state = stack.enter_context(self._unpack("state", state))
+            new_trainer = stack.enter_context(self._unpack("trainer", trainer))
+            new_config = None if outcome.kept_configuration else stack.enter_context(self._unpack("config", config_dir))
+            for ledgers in (new_trainer / "privacy", trainer / "privacy"):
+                if not ledgers.exists():
+                    ledgers.mkdir(0o700)
+                    _chown_like(ledgers, trainer)
+            outcome.current_ledgers = merge_ledgers(new_trainer / "privacy", trainer / "privacy", now)
+
+            write_atomically(state / RESTORED_MARKER, b"")
+            ledger_files = sorted(os.listdir(new_trainer / "privacy"), key=lambda name: name != RECORD_NAME)
+            names = [*(f"privacy/{name}" for name in ledger_files), *({*os.listdir(new_trainer)} - {"privacy"})]
+            self._install(new_trainer, trainer, [*names, *contents.TRAINER_ROUND_STATE], aside)
+            names = [*contents.ROUND_STATE, *os.listdir(new_state), *contents.REPLICATED_STATE]
+            self._install(new_state, state, names, aside)
+            if new_config is not None:
+                self._install_configuration(new_config, aside)
+
+    def _install_configuration(self, staged: Path, aside: str) -> None:
+        directory, items = self._file.parent, self._manifest.items
+        names = []
+        for name in sorted(each for each in items if each.startswith("config/") and each != CONFIG_NAME):
+            relative = name.removeprefix("config/")
+            if items[name].sha256 is None:
+                self._make_directory(directory / relative, name)
+            elif not _has_content(directory / relative, items[name]):
+                names.append(relative)
+        outside = [name for name in items if name.startswith("outside/") and items[name].sha256 is not None]
+        for name in outside:
+            expected = Path(name.removeprefix("outside"))
+            if not _has_content(expected, items[name]):
+                unpacked = Path(_OUTSIDE_DIR, *expected.parts[1:])
+                (staged / _OUTSIDE_DIR).mkdir(0o700, exist_ok=True)
+                (staged / unpacked).parent.mkdir(parents=True, exist_ok=True)
+                self._write_file(name, staged / unpacked)
+                self._outcome.outside[directory / unpacked] = expected
+        (staged / "node.toml").rename(staged / self._file.name)
+        # node.toml comes last: a repeated restore keeps a configuration that looks complete.
+        self._install(staged, directory, [*names, *([_OUTSIDE_DIR] if outside else []), self._file.name], aside)
+
+    @contextlib.contextmanager
+    def _unpack(self, area: str, target: Path) -> Iterator[Path]:
+        items = {name: item for name, item in self._manifest.items.items() if name.startswith(f"{area}/")}
+        for leftover in target.glob(".restore.*"):
+            shutil.rmtree(leftover)
+        require_space(target, sum(item.size for item in items.values()))
+        with tempfile.TemporaryDirectory(prefix=".restore.", dir=target) as scratch:
+            paths = {name: Path(scratch, name.removeprefix(f"{area}/")) for name in sorted(items)}
+            for name, path in paths.items():
+                if items[name].sha256 is None:
+                    self._make_directory(path, name)
+                else:
+                    self._write_file(name, path)
+            for directory in (path for name, path in paths.items() if items[name].sha256 is None):
+                fsync_directory(directory)
+            yield Path(scratch)
+
+    def _write_file(self, name: str, path: Path) -> None:
+        with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+            self._archive.copy(name, file.write)
+            file.flush()
+            os.fchown(file.fileno(), *self._owners[name])
+            os.fchmod(file.fileno(), self._manifest.items[name].mode & 0o644)
+            os.fsync(file.fileno())
+
+    def _make_directory(self, path: Path, name: str) -> None:
+        """Create a directory like the backup's ``name``. An existing one keeps its owner and mode."""
+        if not path.is_dir():
+            path.mkdir(0o700, parents=True)
+            os.chown(path, *self._owners[name])
+            path.chmod(self._manifest.items[name].mode & 0o755 | 0o700)
+            fsync_directory(path.parent)
+
+    def _install(self, staged: Path, target: Path, names: Iterable[str], aside_name: str) -> None:
+        """Move each name's existing file aside, and the staged one, if there is one, into its place."""
+        aside = unused_path(target / aside_name)
+        for name in dict.fromkeys(names):
+            path, new = target / name, staged / name
+            if os.path.lexists(path):
+                aside.mkdir(0o700, exist_ok=True)
+                (aside / name).parent.mkdir(parents=True, exist_ok=True)
+                if new.is_file() and path.is_file() and not path.is_symlink():
+                    shutil.copy2(path, aside / name)  # a ledger must not be missing at any moment
+                else:
+                    path.rename(aside / name)
+                fsync_directory((aside / name).parent)
+            if new.exists():
+                new.replace(path)
+            fsync_directory(path.parent)
+        if aside.exists():
+            _chown_like(aside, target)
+            self._outcome.aside.append(aside)
+
+
+def _lock(state: Path) -> int:
+    try:
+        fd = lock_directory(state)
+    except StateError as error:
+        raise OperatorError(
+            f"nothing was restored; the node must be stopped, and its state writable: {error}"
+        ) from None
+    _chown_like(state / "lock", state)
+    return fd
+
+
+def _chown_like(path: Path, reference: Path) -> None:
+    if os.geteuid() == 0:
+        owner = reference.stat()
+        os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)
+
+
+def _find_owner(item: Item) -> tuple[int, int]:
+    """Return the ids that an item's owner has on this machine. Only root can give files away."""
+    if os.geteuid() != 0:
+        return -1, -1
+    try:
+        uid = item.user if isinstance(item.user, int) else pwd.getpwnam(item.user).pw_uid
+        return uid, item.group if isinstance(item.group, int) else grp.getgrnam(item.group).gr_gid
+    except KeyError:
+        raise OperatorError(
+            f"the backup has files of {item.user}:{item.group}, but this machine lacks that user or group; install "
+            "the packages first, or run this as the user of the node"
+        ) from None
+
+
+def _has_content(path: Path, item: Item) -> bool:
+    with contextlib.suppress(OSError):
+        if path.is_file() and path.stat().st_size == item.size:
+            with path.open("rb") as file:
+                return hashlib.file_digest(file, "sha256").hexdigest() == item.sha256
+    return False

@@ -1,0 +1,191 @@
+"""``p2pfl-node check --peers``: tests the path to each peer, and answers the tests of the peers meanwhile."""
+
+import asyncio
+import contextlib
+import logging
+import os
+import tempfile
+import textwrap
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from pathlib import Path
+
+import click
+import msgspec
+
+from appliance.cluster.mesh.dialer import TlsDialer
+from appliance.cluster.mesh.listen_address import find_listen_address
+from appliance.cluster.mesh.probe import PathProbe, PathReport
+from appliance.cluster.mesh.probe_listener import ProbeListener
+from appliance.cluster.mesh.proxy_settings import find_proxy_variable, load_proxy
+from appliance.cluster.mesh.tcp import TcpDialer
+from appliance.cluster.pki.identity import NodeIdentity
+from appliance.cluster.pki.trust_store import TrustStore
+from appliance.common.absence_reasons import format_names
+from appliance.common.connection_failures import REJECTED, find_cause
+from appliance.common.errors import OperatorError
+from appliance.common.ids import NodeName
+from appliance.config.cluster_file import ClusterFile
+from appliance.config.config import Config
+from appliance.node.membership.identities import load_identities
+from appliance.protocol.settings import Member, join_host_port
+from appliance.sdk.client import NodeApi
+
+RETRY_INTERVAL_S = 2.0
+_MAX_LINGER_S = 30.0
+"""Bounds the wait for a peer's test that is in progress when this one ends."""
+_INDIRECT_ROUTES = ("it dials us", "through ")
+_NO_ANSWER_ADVICE = (
+    "{peer} answers only while its node or check --peers --wait runs. If one does, check its address, and the "
+    "firewalls at both sites."
+)
+
+
+def check_peers(config: Config, wait_s: float) -> None:
+    """Print a report on each peer. Raises OperatorError if a path that the node needs fails."""
+    logging.disable(logging.WARNING)  # rejected connections would interrupt the report
+    try:
+        with tempfile.TemporaryDirectory(prefix="p2pfl-node.check.") as directory:
+            check = _PeerCheck(config, _load_identities(config, Path(directory, "trust.pem")))
+            asyncio.run(check.run(wait_s))
+    finally:
+        logging.disable(logging.NOTSET)
+    click.echo("\n".join(check.format_report()))
+    if failed := check.failed:
+        raise OperatorError(f"no working path to {format_names(failed)}")
+
+
+def _load_identities(config: Config, trust_file: Path) -> list[NodeIdentity]:
+    """Return the node's identities, each trusting all peers. During a migration, a peer may accept only one."""
+    identities = load_identities(config)
+    shared, file = identities.shared, identities.cluster_file
+    with contextlib.suppress(OperatorError):  # a running member knows the changes since the file was written
+        file = file and msgspec.json.decode(NodeApi(config.state).cluster_file(), type=ClusterFile)
+    records = {} if file is None else file.latest.anchored_records
+    anchors = {name: record.anchor for name, record in records.items() if record.anchor is not None}
+    trust = replace(TrustStore((), ()) if shared is None else shared.identity.trust, anchors=anchors)
+    loaded = [files.identity for files in (identities.own, shared) if files is not None]
+    for identity in loaded:
+        identity.use_trust_store(trust, trust_file)
+    return loaded
+
+
+class _PeerCheck:
+    """The tests of all peers. A running node knows their current addresses, and the routes that it has found."""
+
+    def __init__(self, config: Config, identities: list[NodeIdentity]) -> None:
+        self._config, self._identities = config, identities
+        self._tcp = TcpDialer(load_proxy(config.network, os.environ), config.network.addresses)
+        self._members: Mapping[NodeName, Member] = config.cluster.members
+        self._routes: Mapping[NodeName, str] | None = None
+        self._awaits_admission = config.cluster.join and config.cluster.file is not None
+        with contextlib.suppress(OperatorError):
+            api = NodeApi(config.state)
+            view, self._routes = api.members(), api.status().network.ways
+            self._members = {**view.voters, **view.learners} or self._members
+            self._awaits_admission &= config.node not in {*view.voters, *view.learners}
+        self._peers = sorted(self._members.keys() - {config.node})
+        self._reports: dict[NodeName, PathReport] = {}
+        self._probed_by: set[NodeName] = set()
+        self._is_listening = False
+
+    @property
+    def failed(self) -> list[NodeName]:
+        """The peers that should accept connections, and to which no path is known in either direction."""
+        return [peer for peer, report in self._reports.items() if report.failure and not self._other_route(peer)]
+
+    def _other_route(self, peer: NodeName) -> str:
+        route = (self._routes or {}).get(peer, "")
+        return route if route.startswith(_INDIRECT_ROUTES) else "it dials us" if peer in self._probed_by else ""
+
+    def _is_unknown(self, peer: NodeName) -> bool:
+        """Return whether a peer is a learner, or was admitted after a stopped node's cluster file was written."""
+        trust = self._identities[0].peer_trust
+        return not trust.authorities and peer not in trust.anchors
+
+    async def run(self, wait_s: float) -> None:
+        """Test each path until it works or the time is up, and stay for the peers that have yet to test theirs."""
+        loop, dialers = asyncio.get_running_loop(), [TlsDialer(identity, self._tcp) for identity in self._identities]
+        deadline = loop.time() + wait_s
+        dialed = [peer for peer in self._peers if not (self._members[peer].is_outbound_only or self._is_unknown(peer))]
+        async with ProbeListener(self._identities[0], self._members) as listener:
+            self._probed_by = listener.probed_by
+            await self._listen(listener)
+            try:
+                # One measurement at a time, because they share this site's link.
+                measuring = asyncio.Lock()
+                reports = await asyncio.gather(*(self._test(peer, dialers, deadline, measuring) for peer in dialed))
+            finally:
+                await self._tcp.sockets.close()
+            self._reports = dict(zip(dialed, reports, strict=True))
+            expected = {peer for peer in self._peers if peer not in self._reports or self._reports[peer].is_checking}
+            while self._is_listening and loop.time() < deadline and expected - self._probed_by:  # noqa: ASYNC110 - bounded
+                await asyncio.sleep(0.1)
+            deadline = loop.time() + _MAX_LINGER_S
+            while listener.is_busy and loop.time() < deadline:  # noqa: ASYNC110 - bounded
+                await asyncio.sleep(0.1)
+
+    async def _listen(self, listener: ProbeListener) -> None:
+        config = self._config
+        address = find_listen_address(config.node, config.me, config.network.listen)
+        if address is None or self._routes is not None:
+            return
+        try:
+            await listener.listen(address.host, address.port)
+        except OSError as error:
+            click.echo(_wrap("Warning: ", f"the peers can't test their paths here: {address.describe_error(error)}"))
+        else:
+            self._is_listening = True
+            click.echo(f"Answering the peers' tests on port {address.port}.")
+
+    async def _test(
+        self, peer: NodeName, dialers: list[TlsDialer], deadline: float, measuring: asyncio.Lock
+    ) -> PathReport:
+        while True:
+            for dialer in dialers:
+                report = await PathProbe(dialer, peer, self._members[peer]).run(measuring)
+                if find_cause(report.failure) != REJECTED and "connection broke" not in report.failure:
+                    break
+            if not report.failure or asyncio.get_running_loop().time() + RETRY_INTERVAL_S > deadline:
+                return report
+            await asyncio.sleep(RETRY_INTERVAL_S)
+
+    def format_report(self) -> Iterator[str]:
+        """Yield the lines of the report."""
+        for peer in self._peers:
+            member = self._members[peer]
+            address = join_host_port(*self._tcp.get_address(peer, member))
+            yield f"\n{peer} ({'outbound only' if member.is_outbound_only else address})"
+            yield from (_wrap(f"  {step:15}", text) for step, text in self._rows(peer))
+        variable = find_proxy_variable(os.environ)
+        if self.failed and variable and self._config.network.proxy is None:
+            hint = 'the node ignores it. To use that proxy, set proxy = "environment" under [network] in node.toml.'
+            yield "\n" + _wrap("", f"{variable} is set, but {hint}")
+
+    def _rows(self, peer: NodeName) -> Iterator[tuple[str, str]]:
+        report, route = self._reports.get(peer), self._other_route(peer)
+        if report is None:
+            is_outbound_only = self._members[peer].is_outbound_only
+            yield "not tested", "run check --peers there" if is_outbound_only else "it is not a voter yet; repeat later"
+        else:
+            yield from report.steps.items()
+        if report is not None and report.failure:
+            cause = find_cause(report.failure)
+            advice = _NO_ANSWER_ADVICE if cause is None or cause.fits_stopped_peer else cause.advice
+            if self._awaits_admission and (cause == REJECTED or "connection broke" in report.failure):
+                advice = "{peer} accepts {node} only once a majority has admitted it (member add). Repeat this then."
+            yield "failed" if route else "FAILED", report.failure
+            yield "remedy", advice.format(peer=peer, node=self._config.node)
+        if peer in self._probed_by:
+            yield "inbound", "its test has reached this site"
+        elif route:
+            yield "route", route
+        elif self._is_listening:
+            yield "inbound", "no test from it has arrived, so that direction is untested"
+
+
+def _wrap(prefix: str, text: str) -> str:
+    indent = " " * len(prefix)
+    return textwrap.fill(
+        text, 79, initial_indent=prefix, subsequent_indent=indent, break_on_hyphens=False, break_long_words=False
+    )

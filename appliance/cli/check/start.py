@@ -1,0 +1,114 @@
+"""The part of ``p2pfl-node check`` that applies the rules of ``study start`` without starting anything."""
+
+from dataclasses import dataclass
+
+from appliance.common.errors import OperatorError
+from appliance.common.ids import NodeName, compute_digest
+from appliance.common.sizes import format_size
+from appliance.config.config import Config
+from appliance.config.initial_schema import validate_initial_schema
+from appliance.config.start_rules import require_protocol, require_protocol_for_model, require_protocol_for_options
+from appliance.federation.studies.state_machine import MAX_STUDIES
+from appliance.protocol.study import (
+    STUDY_REF_PREFIX,
+    InitialModel,
+    Study,
+    find_initial_model_error,
+    find_study_error,
+    find_unknown_site_error,
+)
+from appliance.protocol.versioning import PROTOCOL_VERSION, PULL_VERSION, required_features
+from appliance.sdk.client import NodeApi
+from appliance.sdk.views import StudyDetails
+
+
+@dataclass(frozen=True, slots=True)
+class StartCheck:
+    """What a start depends on besides the study. Its methods raise OperatorError where a start would.
+
+    Attributes:
+        studies: the cluster's studies; None if the node is not running.
+    """
+
+    config: Config
+    members: list[NodeName]
+    protocol: int = PROTOCOL_VERSION
+    studies: list[StudyDetails] | None = None
+
+    @classmethod
+    def observe(cls, config: Config) -> "StartCheck":
+        """Ask the running node. Without one, take the members from the configuration."""
+        api = NodeApi(config.state)
+        try:
+            status = api.status()
+            return cls(config, [config.node, *status.peers], status.protocol, api.studies())
+        except OperatorError:
+            return cls(config, [*config.cluster.members])
+
+    def has_started(self, study: Study) -> bool:
+        """Return whether the cluster has this very study, so that a site only checks whether it can take part."""
+        return any(details.digest == study.digest for details in self.studies or ())
+
+    def validate_study(self, study: Study) -> None:
+        """Check the study's name, its settings for a cluster of this size, and the protocol that it needs."""
+        if self._find(study.name):
+            raise OperatorError(
+                f"there is a study {study.name} already; give this one another name, or delete that one"
+            )
+        if len(self.studies or ()) >= MAX_STUDIES:
+            raise OperatorError(f"there are {MAX_STUDIES} studies; delete one: p2pfl-node study delete NAME")
+        if problem := find_study_error(study) if self._is_trial_node else self._membership_error(study):
+            raise OperatorError(problem)
+        for feature, needed in required_features(study).items():
+            require_protocol(feature, needed, self.protocol)
+        require_protocol_for_options(study, self.protocol)
+
+    def size_warning(self, study: Study) -> str:
+        """Return why a single node, on which studies for larger clusters are tried, could not start this one."""
+        problem = self._is_trial_node and self._membership_error(study)
+        return f"this single node can't start the study: {problem}" if problem else ""
+
+    @property
+    def _is_trial_node(self) -> bool:
+        return len(self.members) == 1
+
+    def _membership_error(self, study: Study) -> str:
+        return find_unknown_site_error(study, self.members) or find_study_error(study, len(self.members))
+
+    def base_model(self, study: Study, from_file: bytes | None) -> tuple[bytes | None, Study | None]:
+        """Return the model that a study starts from, if it is available, and the study that produced it, if known."""
+        api, model, origin = NodeApi(self.config.state), from_file, None
+        if from_file is not None:
+            origin = None if self.studies is None else find_origin(api, from_file)
+        elif study.initial is not None and self.studies is not None:
+            name = study.initial.removeprefix(STUDY_REF_PREFIX)
+            other = self._find(name)
+            if other is None or (best := other.view.best or other.view.model) is None:
+                raise OperatorError(f"initial: there is no study {name} that has a model; see p2pfl-node study list")
+            entry = api.lineage_entry(best.version, name)
+            if not entry.here:
+                raise OperatorError(f"initial: the best model of {name} is not on this node; use another node")
+            model, origin = api.model(entry), other.study
+        if model is not None:
+            validate_initial_schema(study, model, origin)
+        return model, origin
+
+    def validate_model(self, study: Study, model: InitialModel) -> None:
+        """Check that the initial model suits the study and the cluster's protocol."""
+        if problem := find_initial_model_error(study, model):
+            raise OperatorError(problem)
+        require_protocol_for_model(model, self.protocol)
+        if model.model_bytes > self.config.max_message_bytes:
+            require_protocol(f"a model of {format_size(model.model_bytes)}", PULL_VERSION, self.protocol)
+
+    def _find(self, name: str) -> StudyDetails | None:
+        return next((details for details in self.studies or () if details.study.name == name), None)
+
+
+def find_origin(api: NodeApi, model: bytes) -> Study | None:
+    """Return the study of this cluster that produced a model, if any."""
+    digest = compute_digest(model)
+    for details in api.studies():
+        if any(entry.digest == digest and entry.base for entry in api.lineage(details.study.name)):
+            return details.study
+    return None

@@ -1,0 +1,99 @@
+"""``p2pfl-node member``: founds a cluster, and lists and changes its membership."""
+
+import textwrap
+from pathlib import Path
+
+import click
+
+from appliance.cli.member.changes import add, remove, update
+from appliance.cli.member.create import create
+from appliance.cli.member.founding import export, found, join
+from appliance.cli.member.recover import recover
+from appliance.cli.shared.member_options import echo_wrapped
+from appliance.cli.shared.options import config_option
+from appliance.common.ids import NodeName
+from appliance.common.quorum import quorum
+from appliance.config.config import load
+from appliance.node.status.formatting import format_member_change, format_member_request
+from appliance.protocol.operator_requests import EnableBft, Finalize
+from appliance.protocol.settings import Member
+from appliance.sdk.client import NodeApi
+from appliance.sdk.views import MembersView
+
+
+@click.group(commands=[create, found, join, export, add, remove, update, recover])
+def member() -> None:
+    """Found a cluster, and manage its membership.
+
+    To found one, each organisation runs create, one of them runs found, and each runs join.
+    """
+
+
+@member.command(name="list", short_help="List the members, pending requests and past changes.")
+@config_option
+def list_(file: Path) -> None:
+    """List the members with their addresses, and the pending and past membership changes with who asked for them."""
+    members = NodeApi(load(file).state).members()
+    for state, group in (("votes", members.voters), ("is catching up", members.learners)):
+        for name, address in group.items():
+            click.echo(_format_member(name, address, state))
+            if name in members.fingerprints:
+                click.echo(f"{'':15} {members.fingerprints[name]}")
+    if members.cluster_fingerprint:
+        click.echo(f"\nCluster fingerprint: {members.cluster_fingerprint}")
+    # With a shared CA, scripts for release 0.2 expect nothing but the members on standard output.
+    _echo_changes(members, err=not members.fingerprints)
+
+
+def _echo_changes(members: MembersView, *, err: bool) -> None:
+    if members.requests:
+        click.echo("\nPending requests", err=err)
+    for request in members.requests:
+        text, *details = format_member_request(request)
+        echo_wrapped(text, "  ", err=err)
+        for line in details:
+            click.echo(f"    {line}", err=err)
+    if members.changes:
+        click.echo("\nPast changes", err=err)
+    for change in members.changes:
+        click.echo(
+            textwrap.fill(format_member_change(change), 79, initial_indent="  ", subsequent_indent="    "), err=err
+        )
+    if members.trust_notice:
+        click.echo(err=err)
+        echo_wrapped(members.trust_notice, err=err)
+
+
+def _format_member(name: NodeName, address: Member, state: str) -> str:
+    place = "outbound only" if address.is_outbound_only else f"{address.host}  port {address.mesh_port}"
+    return f"{name:15} {place}  {state}"
+
+
+@member.command()
+@config_option
+def finalize(file: Path) -> None:
+    """Activate this release's protocol after all members are upgraded. This is irreversible.
+
+    Run it once, on any node. All members must be up, because each one signs the change. Afterwards no member can be
+    downgraded to an earlier release.
+    """
+    api = NodeApi(load(file).state)
+    api.submit_request(Finalize())
+    click.echo(f"the cluster uses protocol {api.status().protocol}")
+
+
+@member.command()
+@config_option
+def guard(file: Path) -> None:
+    """Enable Byzantine fault tolerance (BFT mode). This is irreversible.
+
+    Clusters created by version 0.1 need this once. The quorum becomes larger, so fewer members may be down.
+    """
+    api = NodeApi(load(file).state)
+    api.submit_request(EnableBft())
+    status = api.status()
+    members, max_byzantine = len(status.voters), status.liars
+    spare = members - quorum(members, max_byzantine)
+    click.echo(
+        f"BFT mode: {max_byzantine} of {members} members may be Byzantine, and {spare} may be down at the same time"
+    )

@@ -1,0 +1,155 @@
+"""``p2pfl-node member create``: makes an organisation's keys and its member file."""
+
+from pathlib import Path
+
+import click
+from cryptography import x509
+from cryptography.x509.oid import NameOID
+
+from appliance.cli.shared.disclosure import format_warning
+from appliance.cli.shared.member_options import (
+    FILE,
+    PORT,
+    echo_members,
+    echo_step,
+    echo_wrapped,
+    host_option,
+    outbound_host,
+    outbound_option,
+    reporting_file_errors,
+)
+from appliance.cli.shared.options import config_option
+from appliance.cluster.pki.certificate_files import read_certificates
+from appliance.cluster.pki.certificates import node_name_error
+from appliance.common.errors import OperatorError
+from appliance.common.ids import NodeName
+from appliance.config.toml import parse_toml, read_config_text
+from appliance.node.membership.member_addresses import is_loopback
+from appliance.node.membership.member_identity import MemberIdentity, find_own_name
+from appliance.protocol.settings import Member
+from appliance.system.files import unused_path
+
+_MAX_COMMON_NAME = 64
+
+
+@click.command(short_help="Make this organisation's keys and member file.")
+@config_option
+@click.argument("name")
+@host_option
+@click.option("--mesh-port", type=PORT, help="TCP port at which they reach it.  [default: 7000]")
+@outbound_option
+@click.option("--ca", type=FILE, metavar="DIR", help="Directory for the new root CA.  [default: NAME-ca]")
+@click.option("--csr", is_flag=True, help="Make no root CA, but a signing request for your corporate CA.")
+@click.option("--subject", metavar="DN", help="Subject of that request, such as CN=fl,O=Bank.  [default: CN=HOST]")
+@click.option(
+    "--certificate",
+    "certificates",
+    type=FILE,
+    multiple=True,
+    help="The issued certificate and its chain up to the root (PEM, DER or PKCS #7). Repeat it for each file.",
+)
+@click.option("--replace", is_flag=True, help="Make a new identity beside the current one, to replace its anchor.")
+@reporting_file_errors()
+def create(
+    *,
+    file: Path,
+    name: NodeName,
+    host: str | None,
+    mesh_port: int | None,
+    outbound_only: bool,
+    ca: Path | None,
+    csr: bool,
+    subject: str | None,
+    certificates: tuple[Path, ...],
+    replace: bool,
+) -> None:
+    """Make the keys of the member NAME, and the public NAME.member.json, in the directory of node.toml.
+
+    The member gets its own root CA. To use a corporate CA instead, run this with --csr, and again with --certificate.
+    Before you join, you can run it again to correct the address.
+    """
+    if outbound_only == (host is not None) or (outbound_only and mesh_port):
+        raise click.UsageError("give either --host, with or without --mesh-port, or --outbound-only")
+    if sum(map(bool, (ca, csr, certificates))) > 1:
+        raise click.UsageError("--ca, --csr and --certificate are mutually exclusive")
+    if subject is not None and not csr:
+        raise click.UsageError("--subject needs --csr")
+    if problem := node_name_error(name):
+        raise OperatorError(f"the name {name!r} {problem}")
+    identity, address = (
+        MemberIdentity(file.parent, name, replace),
+        Member(host or outbound_host(name), mesh_port or 7000),
+    )
+    _check_existing(file, identity, makes_certificate=bool(ca or csr or certificates))
+    if csr:
+        request = identity.request_certificate(_parse_subject(subject, host or name, name), host or name)
+        options = ["--host", host, *(["--mesh-port", mesh_port] if mesh_port else [])] if host else ["--outbound-only"]
+        options += [*(["--replace"] if replace else []), "--certificate", "CERTIFICATE", "--certificate", "CHAIN"]
+        click.echo(f"{request}: written")
+        text = (
+            "Have your CA issue it for TLS server and client authentication, with a subject that no other server gets."
+        )
+        echo_step(f"{text} Then run:", "member", "create", name, *options)
+        return
+    if certificates:
+        identity.install_chain(read_certificates(certificates))
+    elif not identity.files.certificate.exists():
+        if identity.files.private_key.exists() and ca is None:
+            raise OperatorError("a signing request is pending: add --certificate FILE, or --ca DIR for an own root CA")
+        ca = ca or unused_path(file.parent / f"{name}-ca")
+        identity.create_root(ca)
+    echo_members({name: identity.write_member_file(address).record})
+    if host and is_loopback(host):
+        click.echo(format_warning(f"only members on this machine can reach {host}."), err=True)
+    _print_next_steps(identity, ca)
+
+
+def _check_existing(file: Path, identity: MemberIdentity, *, makes_certificate: bool) -> None:
+    content, name = parse_toml(read_config_text(file), file) if file.exists() else {}, identity.name
+    cluster, current = content.get("cluster"), find_own_name(identity.directory)
+    has_joined = isinstance(cluster, dict) and "file" in cluster
+    if current not in (None, name):
+        raise OperatorError(f"{identity.directory} has the keys of {current}; use that name, or another --config")
+    if identity.is_replacement and current is None and not has_joined:
+        raise OperatorError(f"{identity.directory} has no identity to replace; leave out --replace")
+    if has_joined and not identity.is_replacement:
+        raise OperatorError(
+            "this node has joined a cluster, and nothing was changed. To change its address: p2pfl-node member update. "
+            "For a new trust anchor, add --replace"
+        )
+    if not identity.files.certificate.exists() and identity.member_file.exists():
+        raise OperatorError(f"{identity.member_file}: exists without its keys, and is never overwritten; move it away")
+    if identity.files.certificate.exists() and makes_certificate:
+        raise OperatorError(
+            f"{identity.pki} already has a certificate, which is never overwritten. To change only the address, leave "
+            f"out --ca, --csr and --certificate. To start again, move it and {identity.member_file.name} away"
+        )
+
+
+def _parse_subject(subject: str | None, host: str, name: NodeName) -> x509.Name:
+    if subject is None:
+        return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, host if len(host) <= _MAX_COMMON_NAME else name)])
+    # RFC 4514 allows no space after a comma, but OpenSSL and Windows print one.
+    parts = [part.strip() for part in subject.replace("\\,", "\\2C").split(",")]
+    text = ",".join("=".join(side.strip() for side in part.split("=", 1)) for part in parts)
+    try:
+        parsed = x509.Name.from_rfc4514_string(text, dict.fromkeys(("E", "emailAddress"), NameOID.EMAIL_ADDRESS))
+    except ValueError:
+        parsed = x509.Name([])
+    if not list(parsed):
+        raise click.BadParameter("must look like CN=fl.bank.example,O=Bank,C=DE", param_hint="--subject")
+    return parsed
+
+
+def _print_next_steps(identity: MemberIdentity, ca: Path | None) -> None:
+    click.echo()
+    if ca is not None:
+        echo_wrapped(f"Move {ca} off this machine, and back it up. It renews and revokes this node's certificates.")
+    path = identity.member_file
+    if identity.is_replacement:
+        text = f"Send {path} to the other members, and confirm its fingerprint by telephone. A majority must run:"
+        echo_step(text, "member", "add", "--replace", path.name, is_local=False)
+        echo_step("Then get a new export from one of them, and switch to this identity:", "member", "join", "EXPORT")
+        return
+    text = f"Send {path}, which has no secret, to whoever founds the cluster, or to the members of a running one."
+    echo_step(f"{text} Then join with the cluster file that you get back:", "member", "join", "CLUSTER_FILE")

@@ -1,0 +1,226 @@
+"""``p2pfl-node member found``, ``join`` and ``export``: the commands that write and read cluster files."""
+
+import os
+from pathlib import Path
+
+import click
+import msgspec
+
+from appliance.cli.shared.disclosure import format_warning
+from appliance.cli.shared.member_options import (
+    FILE,
+    confirm_fingerprint,
+    echo_members,
+    echo_step,
+    fingerprint_option,
+    reporting_file_errors,
+)
+from appliance.cli.shared.options import DataSource, config_option
+from appliance.cluster.mesh.proxy_settings import load_proxy
+from appliance.cluster.raft.membership import Membership, check_size
+from appliance.common.errors import OperatorError
+from appliance.common.ids import NodeName
+from appliance.config.cluster_file import ClusterFile, encode_file, read_cluster_file, read_member_file
+from appliance.config.config import load
+from appliance.config.template import Value
+from appliance.node.membership.identities import verify_cluster_file
+from appliance.node.membership.member_addresses import find_address_error
+from appliance.node.membership.member_config import KeyPath
+from appliance.node.membership.member_identity import PUBLIC_MODE, find_own_name
+from appliance.protocol.members import MemberRecord, parse_address
+from appliance.protocol.settings import PROXY_FROM_ENVIRONMENT, ClusterName, Network
+from appliance.protocol.versioning import PROTOCOL_VERSION
+from appliance.sdk.client import NodeApi
+from appliance.system.files import write_atomically
+
+_out_option = click.option("--out", type=FILE, help="Output file.  [default: CLUSTER.cluster.json]")
+
+
+@click.command(short_help="Combine member files into a cluster file.")
+@click.argument("cluster")
+@click.argument("files", metavar="FILE...", type=FILE, nargs=-1, required=True)
+@_out_option
+@reporting_file_errors()
+def found(cluster: str, files: tuple[Path, ...], out: Path | None) -> None:
+    """Combine the founders' member files into the cluster file of CLUSTER.
+
+    Anybody can do this. It needs no key, and gives no rights.
+    """
+    try:
+        msgspec.convert(cluster, ClusterName)
+    except msgspec.ValidationError:
+        raise OperatorError(
+            f"the cluster name {cluster!r} must be 1 to 64 letters, digits, dots, hyphens or underscores"
+        ) from None
+    if cluster.endswith(".json") or "\n" in cluster:
+        raise click.UsageError(f"{cluster!r} is not a name: the cluster's name comes before the member files")
+    records: dict[NodeName, MemberRecord] = {}
+    paths: dict[NodeName, Path] = {}
+    for path in files:
+        member = read_member_file(path)
+        if member.name in records:
+            raise OperatorError(f"{paths[member.name]} and {path} are both for {member.name}; names must be unique")
+        records[member.name] = msgspec.structs.replace(member.record, accepts_shared_ca=False)
+        paths[member.name] = path
+    file = ClusterFile(name=cluster, founders=records, protocol=PROTOCOL_VERSION)
+    verify_cluster_file(file)
+    check_size(file.latest)
+    if problem := find_address_error({name: parse_address(record.address) for name, record in records.items()}):
+        raise OperatorError(f"{problem}. To correct an address, its owner runs p2pfl-node member create again")
+    out = _write_cluster_file(file, out)
+    _echo_cluster(file)
+    _warn_of_low_tolerance(file.latest)
+    text = f"Send {out} to all members, and confirm the cluster's fingerprint with each by telephone. Each then runs:"
+    echo_step(text, "member", "join", out.name, is_local=False)
+
+
+def _warn_of_low_tolerance(membership: Membership) -> None:
+    count = len(membership.voters)
+    if not membership.max_faulty:
+        stops = "" if count > membership.quorum else " and stops if one is down"
+        text = f"a cluster of {count} tolerates no Byzantine member{stops}. Four members tolerate one."
+        click.echo(format_warning(text), err=True)
+    listening = [name for name in membership.voters if not parse_address(membership.address(name)).is_outbound_only]
+    if len(listening) == 1 < count:
+        text = f"only {listening[0]} accepts connections, so the cluster stops whenever it is down."
+        click.echo(format_warning(text), err=True)
+
+
+def _write_cluster_file(file: ClusterFile, out: Path | None) -> Path:
+    """Write a cluster file. It may replace only an earlier one of the same cluster."""
+    out = out or Path(f"{file.name}.cluster.json")
+    if out.exists():
+        try:
+            previous = read_cluster_file(out)
+            is_earlier = previous.fingerprint == file.fingerprint and previous.is_export <= file.is_export
+        except OperatorError:
+            is_earlier = False
+        if not is_earlier:
+            raise OperatorError(f"{out}: exists with other content, and is never overwritten; move it, or use --out")
+    write_atomically(out, encode_file(file), PUBLIC_MODE)
+    return out
+
+
+def _echo_cluster(file: ClusterFile, own: NodeName = "") -> None:
+    echo_members(file.latest.anchored_records, own)
+    click.echo(f"\nCluster {file.name}\n  fingerprint  {file.fingerprint}\n")
+
+
+@click.command(short_help="Write the cluster file, with all membership changes.")
+@config_option
+@_out_option
+@reporting_file_errors()
+def export(file: Path, out: Path | None) -> None:
+    """Write the running cluster's file: its founders, and each signed membership change since.
+
+    New members join with it, as do nodes that have lost their state.
+    """
+    exported = msgspec.json.decode(NodeApi(load(file).state).cluster_file(), type=ClusterFile)
+    out = _write_cluster_file(exported, out)
+    _echo_cluster(exported)
+    echo_step(f"{out} has no secret. A node joins with it:", "member", "join", out.name, is_local=False)
+
+
+@click.command(short_help="Configure this node with a cluster file.")
+@config_option
+@click.argument("cluster_file", type=FILE)
+@fingerprint_option
+@click.option(
+    "--data",
+    metavar="[NAME=]SOURCE",
+    multiple=True,
+    help="A dataset of this site: digits, mnist:PATH or table:FILE. Studies know it as NAME, by default its kind.",
+)
+@click.option(
+    "--accept",
+    type=click.Choice(["all", "ask"]),
+    help="Studies that may use this site's data: all, or those that its operator approves.  [default: ask]",
+)
+@click.option("--proxy", metavar="URL", help="HTTP CONNECT proxy for all connections, or: environment.")
+@click.option("--listen", metavar="HOST:PORT", help="Address to listen on, if not the one in the member file.")
+@click.option("--state", type=FILE, help="State directory.  [default: the package's, or state beside node.toml]")
+@reporting_file_errors()
+def join(
+    *,
+    file: Path,
+    cluster_file: Path,
+    fingerprint: str | None,
+    data: tuple[str, ...],
+    accept: str | None,
+    proxy: str | None,
+    listen: str | None,
+    state: Path | None,
+) -> None:
+    """Verify CLUSTER_FILE, and write this node's configuration once you have confirmed its fingerprint.
+
+    On a node with a shared CA, this begins the migration to own trust anchors. On a node that has joined before, it
+    installs a newer export. Nothing is deleted.
+    """
+    from appliance.node.membership.joining import Join  # noqa: PLC0415 - slow import that only this command needs
+
+    cluster = read_cluster_file(cluster_file)
+    try:
+        verify_cluster_file(cluster)
+    except OperatorError as error:
+        raise OperatorError(f"{cluster_file}: {error}; do not use it") from None
+    if proxy is not None and "@" in proxy:
+        raise click.UsageError("other users can read node.toml: put the proxy's password in network.proxy_credentials")
+    if proxy not in (None, PROXY_FROM_ENVIRONMENT):
+        load_proxy(Network(proxy), {})
+    options: dict[KeyPath, str | None] = {
+        ("state",): None if state is None else str(state.absolute()),
+        ("studies", "accept"): accept,
+        ("network", "proxy"): proxy,
+        ("network", "listen"): listen,
+    }
+    plan = Join(
+        file, cluster, {**{key: each for key, each in options.items() if each is not None}, **_parse_data(data)}
+    )
+    _echo_cluster(cluster, plan.own.name)
+    if plan.leaves_log:
+        text = (
+            f"{plan.state} has the state of another cluster, which will be moved aside. Continue only if that was a "
+            "trial, or if its members have agreed on a recovery: this file's signatures do not prove that."
+        )
+        click.echo(format_warning(text), err=True)
+    if fingerprint is not None or not plan.is_known:
+        question = "Have the other members confirmed the cluster's fingerprint, by another channel than the file's?"
+        confirm_fingerprint(cluster.fingerprint, fingerprint, question)
+    for line in plan.apply():
+        click.echo(line)
+    if not plan.identity.is_replacement and find_own_name(plan.identity.directory, is_replacement=True):
+        text = "this file does not have your new trust anchor, so the old one stays in use; ask for a newer export."
+        click.echo(format_warning(text), err=True)
+    if not plan.has_data:
+        click.echo(format_warning("this site has no data yet; repeat this with --data, or edit node.toml."), err=True)
+    click.echo()
+    if plan.is_migration:
+        text = (
+            "Restart the node, one site at a time. When all have, the shared CA admits nobody. To see who is missing:"
+        )
+        echo_step(text, "member", "list")
+    elif plan.is_new:
+        echo_step("Test the path to the other members:", "check", "--peers")
+        echo_step("Then start the node: systemctl enable --now p2pfl-node, or", "run")
+    else:
+        click.echo("Start the node." if plan.leaves_log else "Restart the node.")
+    if plan.own.name not in cluster.latest.names:
+        echo_members({plan.own.name: plan.own.record}, plan.own.name)
+        text = f"{plan.own.name} is not a member in this file. A majority must confirm its fingerprint, and run:"
+        echo_step(text, "member", "add", f"{plan.own.name}.member.json", is_local=False)
+
+
+def _parse_data(options: tuple[str, ...]) -> dict[KeyPath, Value]:
+    values: dict[KeyPath, Value] = {}
+    for option in options:
+        name, _, text = option.partition("=") if "=" in option.partition(":")[0] else ("", "", option)
+        source, path = DataSource().convert(text, None, None)
+        table = ("data", name or source)
+        if (*table, "source") in values:
+            raise click.UsageError(f"two datasets are called {table[1]}; name them: --data NAME={source}:PATH")
+        values[*table, "source"] = source
+        if path is not None:
+            values[*table, "path"] = str(path.absolute())
+            if not os.path.exists(path):  # in a container, only the trainer has the data
+                click.echo(format_warning(f"{path} was not found here; the trainer will need it."), err=True)
+    return values

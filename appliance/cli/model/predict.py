@@ -1,0 +1,107 @@
+"""``p2pfl-node model predict``: batch prediction for a table."""
+
+import math
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from appliance.cli.shared.model_options import VERSION, check_overwrite, model_api, study_option, trainer_dir
+from appliance.cli.shared.options import config_option
+from appliance.cli.shared.progress import show_progress
+from appliance.cli.shared.row_counts import wrap_warning
+from appliance.common.errors import OperatorError
+from appliance.common.ids import StudyName, Version
+from appliance.common.text_sanitizing import escape_unprintable
+from appliance.config.config import Config, load
+from appliance.sdk.model_versions import describe_version
+from appliance.sdk.views import LineageEntry
+from appliance.tables.read_mode import read_mode
+
+if TYPE_CHECKING:  # imports PyTorch (slow)
+    from appliance.trainer.personalization.ensemble import PersonalizedModel
+
+
+@click.command()
+@config_option
+@click.argument("version", type=VERSION)
+@click.argument("table", type=click.Path(path_type=Path))
+@click.option(
+    "--out", type=click.Path(path_type=Path), required=True, help="Output: .csv, .tsv, .csv.gz, .parquet or .xlsx."
+)
+@click.option(
+    "--threshold",
+    type=click.FloatRange(0, 1),
+    metavar="P",
+    help="With two classes: predict the last one if its probability is at least P.  [default: the likelier class]",
+)
+@click.option("--common", is_flag=True, help="Use the global model only, without personalization.")
+@click.option("--force", is_flag=True, help="Overwrite an existing file.")
+@study_option
+def predict(
+    file: Path,
+    version: Version | str,
+    table: Path,
+    out: Path,
+    study: StudyName | None,
+    *,
+    threshold: float | None,
+    common: bool,
+    force: bool,
+) -> None:
+    """Write the rows of TABLE with the predictions of model VERSION (a number, best or latest).
+
+    TABLE is read like a training table. For classification, each row gets the predicted class and the class
+    probabilities. For regression, it gets the predicted value and an 80 % prediction interval. If there are two
+    classes and TABLE has labels, sensitivity and specificity are printed.
+    """
+    if threshold is not None and math.isnan(threshold):
+        raise click.BadParameter("nan is not a probability.", param_hint="--threshold")
+    check_overwrite(out, force=force)
+    lines: list[str] = []
+    with show_progress("loading PyTorch") as progress:
+        from appliance.tables.table_writer import check_target  # noqa: PLC0415 - needs PyArrow
+        from appliance.trainer.tabular.predict import predict as predict_table  # noqa: PLC0415 - imports PyTorch (slow)
+
+        check_target(table, out)
+        config = load(file)
+        api = model_api(config, study)
+        entry = api.lineage_entry(version, study)
+        progress.update(f"reading {describe_version(version, entry)}", 1, 3)
+        settings = api.study(entry.study).study
+        task = settings.task
+        if task.name != "tabular":
+            raise OperatorError(f"the study {entry.study} does not use tabular data; export its model instead")
+        personalized, model_description = (
+            _load_personalized_model(config, entry) if "classes" in task.options and not common else (None, "")
+        )
+        content = api.model(entry)
+        progress.update(f"predicting the rows of {table.name}", 2, 3)
+        rows, summary = predict_table(
+            task.options,
+            content,
+            table,
+            out,
+            config.data.get(task.data),
+            mode=read_mode(settings, strict=True),
+            personalized=personalized,
+            threshold=threshold,
+            report=lines.append,
+        )
+    click.echo(f"{out}: {rows} rows{f', by {describe_version(version, entry)}' if isinstance(version, str) else ''}")
+    for name, value in summary.items():
+        click.echo(f"{value:8.15g} {escape_unprintable(name)}")
+    for line in lines:
+        click.echo(wrap_warning(line), err=line.startswith("WARNING"))
+    if model_description:
+        click.echo(f"predicted by {model_description}")
+
+
+def _load_personalized_model(config: Config, entry: LineageEntry) -> tuple["PersonalizedModel | None", str]:
+    """Return this site's personalized model for a global model, if any, and a description of the model in use."""
+    from appliance.trainer.personalization.ensemble import load_personalized  # noqa: PLC0415 - imports PyTorch (slow)
+
+    try:
+        return load_personalized(trainer_dir(config), entry.study, entry.digest), "the global and the local model"
+    except OperatorError as error:
+        return None, f"the global model only: {error}"

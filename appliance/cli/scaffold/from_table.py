@@ -1,0 +1,244 @@
+"""Drafts a study of the task ``tabular`` from one site's table."""
+
+import bisect
+import dataclasses
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import msgspec
+import numpy as np
+from numpy.typing import NDArray
+
+from appliance.aggregation.column_statistics import MAX_COLUMNS
+from appliance.cli.scaffold.columns import FEATURE_KINDS, MIN_VALUE_ROWS, Column, Kind, infer_column, is_person_key
+from appliance.cli.scaffold.draft import Draft, short_path
+from appliance.cli.scaffold.label import Label, infer_label
+from appliance.cli.scaffold.leakage import leaks_label
+from appliance.cli.scaffold.study_text import Target, comment, pair, render
+from appliance.common.errors import OperatorError
+from appliance.config.tabular_options import MAX_TARGET
+from appliance.protocol.settings import Data, Training
+from appliance.protocol.study import MAX_STUDY_BYTES
+from appliance.tables.column_mapping import ColumnMapping
+from appliance.tables.table import Table
+from appliance.tables.value_matching import is_missing, normalize_value
+
+_MAX_OPTIONS_BYTES = MAX_STUDY_BYTES - 2048
+"""Leaves room for the study's other settings."""
+_MIN_BUCKETS, _MAX_BUCKETS = 16, 256
+_MAX_PRINTED_NAMES = 12
+_BINARY = 2
+_SMALL_TABLE_ROWS = 100
+_TRAINING_BY_ROWS = (
+    (1000, Training(learning_rate=0.002, epochs=5, batch_size=32)),
+    (10_000, Training(learning_rate=0.002, epochs=2, batch_size=32)),
+    (100_000, Training(learning_rate=0.002, epochs=1, batch_size=64)),
+)
+"""The settings for tables below each size, so that a round has enough steps. Coarse, because all members read them."""
+_LARGE_TABLE_TRAINING = Training(batch_size=256)
+
+
+@dataclass(frozen=True, slots=True)
+class TableChoices:
+    """The user's choices for a study from a table.
+
+    Attributes:
+        classes: all classes in order; empty to infer them.
+        is_regression: None to infer it.
+        hash_categories: whether to list no category's values.
+    """
+
+    label: str
+    classes: Sequence[str] = ()
+    is_regression: bool | None = None
+    hash_categories: bool = False
+
+
+def draft_from_table(name: str, data: Data, choices: TableChoices, target: Target) -> Draft:
+    """Read this site's table, and draft a study that predicts the label from the rest. Raises OperatorError."""
+    assert data.path is not None  # noqa: S101 - a table source always has a path
+    mapping = ColumnMapping(data)
+    table = Table(data.path, mapping=mapping)
+    label_in_file = table.file_name(choices.label)
+    label = infer_label(
+        table, label_in_file, mapping.study_name(label_in_file), choices.classes, is_regression=choices.is_regression
+    )
+    columns = [infer_column(table, each, mapping.study_name(each)) for each in table.names if each != label_in_file]
+    columns += [Column(each, Kind.UNREADABLE) for each in table.unreadable]
+    if choices.hash_categories:
+        columns = [dataclasses.replace(column, values=[]) for column in columns]
+    columns = _fit_size_limit(columns, label)
+    features = _select(columns, *FEATURE_KINDS)
+    if not features:
+        reasons = "; ".join(
+            [*(f"{kind}: {format_columns(each)}" for kind, each in _left_out(columns)), *table.warnings]
+        )
+        raise OperatorError(
+            f"{data.path} has no usable column besides {label.name}{f' ({reasons})' if reasons else ''}"
+        )
+    leaks = _find_leaks(table, features, label)
+    rows = table.num_rows // data.shards
+    training = next((each for limit, each in _TRAINING_BY_ROWS if rows < limit), _LARGE_TABLE_TRAINING)
+    task = _render_task(label, columns, leaks, rows, target)
+    copied = {} if choices.classes or not label.classes else {label.name: label.classes}
+    return Draft(
+        render(name, task, training, "auroc" if label.classes else "R2", target),
+        [("table", f"{short_path(data.path)}, {table.num_rows} rows"), *_report(label, columns)],
+        [*(each.removeprefix("WARNING: ") for each in table.warnings), *_warnings(label, columns, leaks, target)],
+        copied | {column.name: column.values for column in features if column.values},
+    )
+
+
+def _select(columns: Iterable[Column], *kinds: Kind) -> list[Column]:
+    return [column for column in columns if column.kind in kinds]
+
+
+def _left_out(columns: Sequence[Column]) -> list[tuple[Kind, list[Column]]]:
+    return [(kind, found) for kind in Kind if kind not in FEATURE_KINDS and (found := _select(columns, kind))]
+
+
+def format_columns(columns: Sequence[Column]) -> str:
+    more = len(columns) - _MAX_PRINTED_NAMES
+    return ", ".join(column.name for column in columns[:_MAX_PRINTED_NAMES]) + (f" and {more} more" if more > 0 else "")
+
+
+def _vocabulary(column: Column) -> list[Any] | int:
+    """Return a category's values, or else enough hash buckets for few collisions."""
+    return column.values or min(max(1 << (4 * column.distinct).bit_length(), _MIN_BUCKETS), _MAX_BUCKETS)
+
+
+def _fit_size_limit(columns: Sequence[Column], label: Label) -> list[Column]:
+    """Hash the longest lists of values, and then leave out the last columns, until the study is small enough."""
+
+    def size(column: Column) -> int:
+        if column.kind not in FEATURE_KINDS:
+            return 0
+        vocabulary = msgspec.msgpack.encode(_vocabulary(column)) if column.kind == Kind.CATEGORY else b""
+        return len(msgspec.msgpack.encode(column.name) + vocabulary)
+
+    result = [*columns]
+    budget = _MAX_OPTIONS_BYTES - len(msgspec.msgpack.encode([label.name, label.classes]))
+    excess = sum(map(size, result)) - budget
+    for index in sorted(range(len(result)), key=lambda index: -size(result[index])):
+        if excess > 0:
+            hashed = dataclasses.replace(result[index], values=[])
+            excess -= size(result[index]) - size(hashed)
+            result[index] = hashed
+    numeric = np.cumsum([column.kind in {Kind.NUMBER, Kind.DATE} for column in result]).tolist()
+    fitting = min(bisect.bisect(np.cumsum([*map(size, result)]).tolist(), budget), bisect.bisect(numeric, MAX_COLUMNS))
+    return [
+        Column(column.name, Kind.OVERFLOW) if index >= fitting and column.kind in FEATURE_KINDS else column
+        for index, column in enumerate(result)
+    ]
+
+
+def _find_leaks(whole: Table, features: Sequence[Column], label: Label) -> list[Column]:
+    """Read the columns as the trainer will, which raises its errors, and return those that give the label away."""
+    numbers = [column.name for column in _select(features, Kind.NUMBER, Kind.DATE)]
+    texts = [column.name for column in _select(features, Kind.CATEGORY)]
+    (texts if label.classes else numbers).append(label.name)
+    table = Table(whole.file.path, numbers, texts, whole.mapping)
+    target: NDArray[Any]
+    if label.classes:
+        values, indices = table.categorical_column(label.name, label.classes)
+        index_by_class = {normalize_value(each): index for index, each in enumerate(label.classes)}
+        target = np.array([index_by_class.get(value, -1) for value in values])[indices]
+        labelled = target >= 0
+    else:
+        target = table.numeric_column(label.name)
+        labelled = ~np.isnan(target)
+        if (too_large := np.abs(target) > MAX_TARGET).any():
+            raise OperatorError(
+                f"{table.location(int(too_large.argmax()))}: {label.name} exceeds {MAX_TARGET:g}; leave it empty if "
+                "the value is unknown"
+            )
+
+    def read(column: Column) -> NDArray[Any]:
+        if column.kind != Kind.CATEGORY:
+            return table.numeric_column(column.name)
+        values, indices = table.categorical_column(column.name, column.values)
+        return np.where(np.array([*map(is_missing, values)])[indices], -1, indices)
+
+    return [column for column in features if leaks_label(read(column)[labelled], target[labelled])]
+
+
+def group_column(columns: Sequence[Column]) -> Column | None:
+    """Return an identifier whose values repeat, such as a patient's in a table of visits."""
+    repeated = [column for column in _select(columns, Kind.IDENTIFIER) if column.distinct < 0.95 * column.present]
+    return max(repeated, key=lambda column: (is_person_key(column.name), column.distinct), default=None)
+
+
+def _render_task(label: Label, columns: Sequence[Column], leaks: Sequence[Column], rows: int, target: Target) -> str:
+    parts = [pair("name", "tabular"), "\n[task.options]\n"]
+    if label.classes:
+        order = " The last one is the positive class." if len(label.classes) == _BINARY else ""
+        parts += [pair("label", label.name), comment(f"Add any class that occurs only at other sites.{order}")]
+        parts.append(pair("classes", [*label.classes]))
+    else:
+        parts.append(pair("label", label.name, "regression, because there are no classes"))
+        if label.may_go_negative and target.has_protocol_2:
+            parts.append(pair("range", {"min": 0}, "remove it if a site has negative targets"))
+    if numbers := _select(columns, Kind.NUMBER, Kind.DATE):
+        parts.append(comment("Numbers and dates. Move a column of numeric codes to the categories."))
+        parts.append(pair("numbers", [column.name for column in numbers]))
+    parts.append(pair("hidden", [64, 32], "the sizes of the hidden layers"))
+    # A site needs ten validation rows to report metrics.
+    parts.append(pair("held_out", 0.3 if rows < _SMALL_TABLE_ROWS else 0.2, "the fraction of rows for validation"))
+    if (group := group_column(columns)) and target.has_protocol_2:
+        parts.append(pair("split", {"group": group.name}, "keeps a group's rows together", is_active=False))
+    if leaks:
+        parts.append(comment(f"Possible label leakage: {', '.join(column.name for column in leaks)}"))
+    for kind, left_out in _left_out(columns):
+        parts.append(comment(f"Left out ({kind}): {', '.join(column.name for column in left_out)}"))
+    if categories := _select(columns, Kind.CATEGORY):
+        note = 'Values that are not listed count as one "other" value: add those of other sites. A number hashes all '
+        parts += ["\n", comment(f"{note}values into that many buckets."), "[task.options.categories]\n"]
+        parts += [pair(column.name, _vocabulary(column)) for column in categories]
+    return "".join(parts)
+
+
+def _report(label: Label, columns: Sequence[Column]) -> Iterator[tuple[str, str]]:
+    yield "label", f"{label.name}: {label.reason}"
+    if label.classes:
+        positive = " (positive)" if len(label.classes) == _BINARY else ""
+        yield "classes", f"{', '.join(label.classes)}{positive}"
+        yield "", "to reorder them, or to add those of other sites, use --class"
+    categories = _select(columns, Kind.CATEGORY)
+    for heading, found in (
+        ("numbers", _select(columns, Kind.NUMBER)),
+        ("dates", _select(columns, Kind.DATE)),
+        ("categories", [column for column in categories if column.values]),
+        ("hashed", [column for column in categories if not column.values]),
+    ):
+        if found:
+            yield heading, format_columns(found)
+    if partial := [column for column in categories if 0 < len(column.values) < column.distinct]:
+        yield (
+            "not listed",
+            f"values of {format_columns(partial)} that are long or have fewer than {MIN_VALUE_ROWS} rows",
+        )
+    for kind, left_out in _left_out(columns):
+        yield "left out", f"{format_columns(left_out)} ({kind})"
+
+
+def _warnings(label: Label, columns: Sequence[Column], leaks: Sequence[Column], target: Target) -> Iterator[str]:
+    if unreadable := _select(columns, Kind.UNREADABLE):
+        yield f"the study does not use {format_columns(unreadable)}. Correct the table, and repeat this with --force."
+    yield from label.warnings
+    for column in leaks:
+        yield (
+            f"{column.name} alone predicts {label.name} almost perfectly. If it is known only after the outcome "
+            "(label leakage), remove it from the file."
+        )
+    if group := group_column(columns):
+        remedy = "uncomment split in the file" if target.has_protocol_2 else "a split by group needs protocol 2"
+        yield (
+            f"values of {group.name} repeat. If its rows are in both the training and the validation set, the "
+            f"metrics are too optimistic: {remedy}."
+        )
+    if overflow := _select(columns, Kind.OVERFLOW):
+        yield (
+            f"the last {len(overflow)} columns are left out: a study holds {MAX_STUDY_BYTES // 1024} KiB and "
+            f"{MAX_COLUMNS} numeric columns. Choose the columns in the file, or shorten their names."
+        )

@@ -1,0 +1,136 @@
+"""Infers from a table's label whether a study is classification or regression, and the order of its classes."""
+
+import re
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass
+from decimal import Decimal
+
+import numpy as np
+
+from appliance.cli.scaffold.columns import MIN_VALUE_ROWS, sort_values, value_counts
+from appliance.common.errors import OperatorError
+from appliance.config.tabular_options import MAX_TABLE_CLASSES
+from appliance.tables.table import Table
+from appliance.tables.value_matching import CodeList, code_value, is_missing, normalize_value
+
+_MAX_NUMERIC_CLASSES = 10
+_BINARY = 2
+_POSITIVE = re.compile(r"y|yes|t|true|pos|positive|\+|ja|j|oui|si|sí|m|malignant|present|fraud|>.*")
+_NEGATIVE = re.compile(
+    r"n|no|false|neg|negative|nein|non|none|normal|healthy|control|benign|absent|(no|not|non)[ _-].*"
+)
+_EVENT = re.compile(r"y|yes|dead|died|death|deceased|event")
+_CENSORED = re.compile(r"n|no|alive|living|censored|(no|not)[ _-].*")
+
+
+@dataclass(frozen=True, slots=True)
+class Label:
+    """A study's target.
+
+    Attributes:
+        classes: empty for regression. Of two classes, the positive one is last.
+        reason: why it is classification or regression, and how to override that.
+        may_go_negative: whether the targets are never negative, but so close to 0 that predictions may be.
+    """
+
+    name: str
+    classes: list[str]
+    reason: str
+    warnings: list[str]
+    may_go_negative: bool = False
+
+
+def infer_label(
+    table: Table, file_name: str, name: str, classes: Sequence[str], *, is_regression: bool | None
+) -> Label:
+    """Infer the target. ``classes`` and ``is_regression`` are the user's choices, if any. Raises OperatorError."""
+    summary = table.summary(file_name)
+    warnings = _missing_label_warnings(table, file_name, classes)
+    if classes:
+        _require_listed(name, value_counts(table, file_name), classes)
+        return Label(name, [*classes], "classification", warnings)
+    if summary.missing == table.num_rows:
+        raise OperatorError(f"no row has a value of {name}; choose another --label")
+    reason = ""
+    if summary.minimum is not None:
+        values = summary.values
+        if is_regression is None:
+            distinct = len(np.unique(values))
+            is_whole = bool((values == np.round(values)).all())
+            is_regression = distinct > (min(_MAX_NUMERIC_CLASSES, len(values) // 2) if is_whole else _BINARY)
+            other = "--classification" if is_regression else "--regression"
+            reason = f", because it has {distinct} distinct numbers (override: {other})"
+        if is_regression:
+            return Label(name, [], f"regression{reason}", warnings, bool(0 <= values.min() < values.std()))
+    counts = value_counts(table, file_name)
+    if is_regression or (is_regression is None and summary.minimum is None and _is_mostly_numbers(counts)):
+        try:
+            Table(table.file.path, [name], (), table.mapping)
+        except OperatorError as error:  # it names the line
+            raise OperatorError(f"{error}. If the label has classes, use --classification") from None
+    if len(counts) < _BINARY:
+        raise OperatorError(f"{name} has only one value at this site; name all classes: --class A --class B")
+    if len(counts) > MAX_TABLE_CLASSES or (2 * len(counts) > counts.total() and len(counts) > _MAX_NUMERIC_CLASSES):
+        raise OperatorError(
+            f"{name} has {len(counts)} distinct values in {counts.total()} rows, too many for classes; "
+            "choose another --label"
+        )
+    if rare := [value for value, count in counts.items() if count < MIN_VALUE_ROWS]:
+        warnings.append(
+            f"fewer than {MIN_VALUE_ROWS} rows here have the class {', '.join(sort_values(rare))}. A rare value "
+            "can identify a person, or be a typing error."
+        )
+    return Label(name, _order_classes(counts), f"classification{reason}", warnings)
+
+
+def _is_mostly_numbers(counts: Counter[str]) -> bool:
+    numbers = sum(re.fullmatch(r"\W*\d[\d\W]*", value) is not None for value in counts)
+    return numbers > max(_MAX_NUMERIC_CLASSES, len(counts) // 2)
+
+
+def _order_classes(counts: Counter[str]) -> list[str]:
+    classes = sort_values([*counts])
+    if len(classes) > _BINARY or all(isinstance(code_value(normalize_value(each)), Decimal) for each in classes):
+        return classes
+
+    def positivity(value: str) -> tuple[int, int]:
+        word = normalize_value(value)
+        return bool(_POSITIVE.fullmatch(word)) - bool(_NEGATIVE.fullmatch(word)), -counts[value]
+
+    return sorted(classes, key=positivity)
+
+
+def order_event_values(name: str, values: Sequence[str]) -> list[str]:
+    """Return the value for a censored row, and then that for an event. Raises OperatorError rather than guess."""
+
+    def rank(value: str) -> Decimal | int:
+        if isinstance(number := code_value(word := normalize_value(value)), Decimal):
+            return number
+        return bool(_EVENT.fullmatch(word)) - bool(_CENSORED.fullmatch(word))
+
+    if rank(values[0]) == rank(values[1]):
+        raise OperatorError(
+            f"{name} is {values[0]} or {values[1]}; say which is the event: --class CENSORED --class EVENT"
+        )
+    return sorted(values, key=rank)
+
+
+def _require_listed(name: str, counts: Counter[str], classes: Sequence[str]) -> None:
+    listed = CodeList(map(normalize_value, classes))
+    if unlisted := [value for value in counts if listed.find(normalize_value(value)) is None]:
+        raise OperatorError(f"{name} also has the values {', '.join(unlisted)[:200]}; give --class once for each class")
+
+
+def _missing_label_warnings(table: Table, file_name: str, classes: Sequence[str]) -> list[str]:
+    listed = set(map(normalize_value, classes))
+    missing = {
+        cell: count
+        for cell, count in table.raw_value_counts(file_name).items()
+        if is_missing(value := normalize_value(cell)) and value not in listed
+    }
+    if not missing:
+        return []
+    words = ", ".join(filter(None, missing))
+    hint = f" {words} counts as missing; if it is a class, name all classes with --class." if words else ""
+    return [f"{sum(missing.values())} of {table.num_rows} rows have no label, and are skipped.{hint}"]

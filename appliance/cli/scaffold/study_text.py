@@ -1,0 +1,128 @@
+"""Renders the commented TOML of a new study."""
+
+import textwrap
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from appliance.common.errors import OperatorError
+from appliance.common.text_sanitizing import escape_unprintable
+from appliance.config.template import Value, format_key, format_value
+from appliance.protocol.settings import MIN_UPDATES, Training
+from appliance.protocol.versioning import PROTOCOL_VERSION, SCHEMA_VERSION
+
+_WIDTH, _COMMENT_COLUMN = 80, 26
+ROUNDS, PATIENCE = 30, 5
+
+
+@dataclass(frozen=True, slots=True)
+class Target:
+    """The cluster that a study is written for.
+
+    Attributes:
+        data: the dataset's name.
+    """
+
+    data: str
+    members: int = MIN_UPDATES
+    protocol: int = PROTOCOL_VERSION
+
+    @property
+    def has_protocol_2(self) -> bool:
+        return self.protocol >= SCHEMA_VERSION
+
+
+def comment(text: str) -> str:
+    """Render any text as comment lines."""
+    lines = textwrap.wrap(escape_unprintable(text), _WIDTH - 2, break_long_words=False, break_on_hyphens=False)
+    return "".join(f"# {line}\n" for line in lines)
+
+
+def pair(key: str, value: Value, note: str = "", *, is_active: bool = True) -> str:
+    """Render ``key = value`` with a comment. A long list gets several lines; an inactive pair is commented out."""
+    line = f"{'' if is_active else '# '}{format_key(key)} = {format_value(value)}"
+    if isinstance(value, list) and len(line) > _WIDTH and is_active:
+        line = f"{format_key(key)} = [\n{_wrap_items([*map(format_value, value)])}]"
+    with_note = f"{line:{_COMMENT_COLUMN - 2}}  # {note}"
+    return f"{with_note}\n" if note and len(with_note) <= _WIDTH else f"{comment(note)}{line}\n"
+
+
+def _wrap_items(items: Sequence[str]) -> str:
+    lines = [""]
+    for item in items:
+        if lines[-1] and len(lines[-1]) + len(item) + 5 > _WIDTH:
+            lines.append("")
+        lines[-1] += f" {item},"
+    return "".join(f"   {line}\n" for line in lines)
+
+
+def render(name: str, task: str, training: Training, watch: str, target: Target) -> str:
+    """Render a study file. ``task`` is the rest of its ``[task]`` section, with subtables."""
+    return "".join(
+        [
+            _render_head(name, target),
+            task,
+            "\n[training]\n",
+            pair("epochs", training.epochs, "local epochs in each round"),
+            pair("batch_size", training.batch_size),
+            pair("learning_rate", training.learning_rate),
+            "\n[rounds]\n",
+            pair("last", ROUNDS, "the maximum number of rounds"),
+            pair("watch", watch, "the metric that selects the best model"),
+            pair("patience", PATIENCE, "early stopping: rounds without a better model"),
+            pair("interval_s", 1.0, "the minimum time between two rounds"),
+            pair("deadline_s", 600.0, "how long a round waits for a slow site"),
+            "\n[privacy]\n",
+            _render_privacy(target),
+        ]
+    )
+
+
+def render_analysis(name: str, task: str, target: Target) -> str:
+    """Render the study file of an analysis, like ``render``. Raises OperatorError."""
+    if not target.has_protocol_2:
+        raise OperatorError("an analysis needs protocol 2; once all members are upgraded: p2pfl-node member finalize")
+    is_small = target.members < MIN_UPDATES
+    return "".join(
+        [
+            _render_head(name, target),
+            pair("kind", "analysis"),
+            task,
+            "\n",
+            comment("Every member's node sees every total, not only the result: see study show."),
+            "[privacy]\n",
+            pair("exchange", "sum", "secure aggregation: only the totals are revealed"),
+            pair("trusted_sites", True, "the totals reveal each site's own sums") if is_small else "",
+            comment('All members take part, and must approve. For only some: sites = ["a", ...]'),
+        ]
+    )
+
+
+def _render_head(name: str, target: Target) -> str:
+    return "".join(
+        [
+            comment("A p2pfl-node study. All members receive its settings, but not its comments."),
+            pair("name", name),
+            pair("description", "", "for the operators who approve the study"),
+            "\n[task]\n",
+            pair("data", target.data, "each site's node.toml has this dataset"),
+        ]
+    )
+
+
+def _render_privacy(target: Target) -> str:
+    if target.members < MIN_UPDATES:
+        return "".join(
+            [
+                comment(f'Secure aggregation (exchange = "sum") needs {MIN_UPDATES} sites.'),
+                pair("exchange", "sealed", "the leader reads each update"),
+                pair("trusted_sites", True, "a round may close with one or two updates"),
+            ]
+        )
+    text = pair("exchange", "sum", "secure aggregation: only the sum is revealed")
+    if target.has_protocol_2:
+        text += comment(
+            "All members see each site's row count, validation metrics and update norm. Without this key they don't, "
+            "but there are no results by site and no limits on a faulty site."
+        )
+        text += pair("site_metrics", "shared")
+    return text

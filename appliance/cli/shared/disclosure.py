@@ -1,0 +1,131 @@
+"""What a study reveals about a site, for the operator who checks, approves or refuses it, or removes a member."""
+
+import textwrap
+from collections.abc import Iterable, Iterator
+
+import click
+
+from appliance.common.absence_reasons import ABSENCE_TEXTS, STUDY_REFUSED_TEXT, format_names
+from appliance.common.errors import OperatorError
+from appliance.common.ids import NodeName
+from appliance.protocol.settings import MIN_UPDATES, Aggregation
+from appliance.protocol.study import STUDY_REF_PREFIX, Study
+from appliance.sdk.client import NodeApi
+from appliance.sdk.views import StudyDetails
+
+NOT_APPROVED = frozenset({ABSENCE_TEXTS["approval"], STUDY_REFUSED_TEXT})
+"""The absence reasons of a site that has not approved a study."""
+
+
+def format_warning(text: str) -> str:
+    return textwrap.fill(f"Warning: {text}", 79, subsequent_indent="  ", break_on_hyphens=False)
+
+
+def trusted_sites_warning(study: Study, members: int) -> str:
+    """Return a warning if the study sets ``privacy.trusted_sites``; otherwise an empty string."""
+    if not study.privacy.trusted_sites:
+        return ""
+    if members > MIN_UPDATES:
+        advice = f"With {members} members, training survives a failure without this key."
+    else:
+        advice = f"Without this key, every round needs {MIN_UPDATES} sites."
+    return format_warning(
+        "privacy.trusted_sites lets a round close with one or two sites, so another site or the leader can learn "
+        f"this site's update. {advice}"
+    )
+
+
+def shared_data(details: StudyDetails, site: NodeName) -> Iterator[str]:
+    """Yield what leaves a site that approves the study."""
+    study = details.study
+    statistics = "evaluation statistics from this site's validation set"
+    if not study.trains_at(site):
+        yield f"each round: {statistics}; no weights, and no column statistics"
+        if study.privacy.shares_site_metrics:
+            yield "by name, to all members: this site's validation metrics"
+        else:
+            yield "if this site misses a round, the others can estimate its validation rows, also per class"
+        return
+    yield f"once: {statistics}" if study.is_evaluation_only else f"each round: the trained weights, and {statistics}"
+    if study.privacy.shares_site_metrics:
+        count = "exact " if study.privacy.epsilon is None else ""
+        norm = "" if study.is_evaluation_only else " and update norm"
+        yield f"by name, to all members: this site's {count}row count, validation metrics{norm}"
+        if study.privacy.epsilon is not None:
+            yield "the built-in trainer adds noise to these values; a custom program must add its own"
+    elif study.privacy.exchange == "sum" and not study.is_evaluation_only:
+        yield "if this site misses a round, the others can estimate its sample count, also per class"
+    if details.columns:
+        yield f"once: the sum, sum of squares and count of each of {details.columns} columns"
+
+
+def remaining_risks(study: Study) -> Iterator[str]:
+    """Yield what secure aggregation does not prevent; nothing for a study that does not train with it."""
+    if study.privacy.exchange != "sum" or study.is_evaluation_only:
+        return
+    if study.privacy.shares_site_metrics:
+        yield "a Byzantine site within the norm limit can bias the model"
+    else:
+        yield "one faulty site can ruin the model or falsify its metrics"
+    cap = study.aggregation.most_samples
+    if cap < Aggregation().most_samples:
+        yield f"a false row count weighs as claimed, up to {cap} rows"
+    else:
+        yield "a false row count weighs as claimed: aggregation.most_samples is not set"
+    update = "update" if study.privacy.epsilon is None else "noisy update"
+    yield f"a Byzantine leader can derive this site's {update}, unless rounds.quorum is all training sites"
+    yield "after a site's removal or refusal, a second sum on the same model can reveal its last update"
+
+
+def repetition_warning(study: Study, studies: Iterable[Study]) -> str:
+    """Return a warning if the study may train from another study's base model, with its seed and on its data."""
+    names = [other.name for other in studies if other.name != study.name and _may_repeat(study, other)]
+    if not names:
+        return ""
+    verb = "repeats" if study.initial is None else "may repeat"
+    return (
+        f"it {verb} the base model and seed of {format_names(names)}: if the sites differ, the difference of the "
+        "results can reveal a site's update"
+    )
+
+
+def _may_repeat(study: Study, other: Study) -> bool:
+    if study.is_evaluation_only or other.is_evaluation_only or study.training.seed != other.training.seed:
+        return False
+    if (study.task.name, study.task.data) != (other.task.name, other.task.data):
+        return False
+    if study.initial is None:
+        return other.initial is None and study.task.options == other.task.options
+    # A file's name says nothing about its content, which may be any model of the other study.
+    is_file = not study.initial.startswith(STUDY_REF_PREFIX)
+    return is_file or study.initial in (other.initial, f"{STUDY_REF_PREFIX}{other.name}")
+
+
+def warn_of_second_sum(api: NodeApi, site: NodeName, only_study: str | None = None) -> None:
+    """Print a warning to stderr if a study may repeat a sum without ``site``, once that is removed or has refused."""
+    try:
+        studies = api.studies()
+    except OperatorError:
+        return  # the command's own request reports the error
+    names = [each.study.name for each in studies if only_study in (None, each.study.name) and _has_summed(each, site)]
+    if names:
+        text = (
+            f"if {format_names(names)} must repeat a round, as after a rollback, a second sum on the same model "
+            f"without {site} would reveal the last update of {site}. To rule that out, stop the "
+            f"{'study' if len(names) == 1 else 'studies'}: p2pfl-node study stop NAME"
+        )
+        click.echo(format_warning(text), err=True)
+    views = [each.view for each in studies if only_study in (None, each.study.name) and each.view.state != "finished"]
+    if failing := [view.name for view in views if view.sums and view.includes(site)]:
+        text = f"without {site}, {format_names(failing)} will fail: an analysis never continues with other sites."
+        click.echo(format_warning(text), err=True)
+
+
+def _has_summed(details: StudyDetails, site: NodeName) -> bool:
+    """Return whether an unfinished study may have summed the site's update under the same-cohort rule."""
+    study, view = details.study, details.view
+    if study.privacy.exchange != "sum" or study.privacy.trusted_sites or study.is_evaluation_only:
+        return False
+    if view.state == "finished" or view.model is None or site not in view.sites or not study.trains_at(site):
+        return False
+    return view.sites[site].reason != ABSENCE_TEXTS["approval"]

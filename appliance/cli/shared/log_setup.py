@@ -1,0 +1,76 @@
+"""Logging setup: structured records to the systemd journal if available, otherwise plain text to standard error."""
+
+import logging
+import os
+import sys
+import threading
+
+from appliance.common.clock import Clock, system_clock
+from appliance.common.ids import NodeName
+from appliance.common.log_throttle import Throttle
+from appliance.system.journal import PRIORITIES, JournalHandler, PlainFormatter
+
+REPEAT_INTERVAL_S = 60.0
+
+
+def configure_logging(node: NodeName, level: str) -> JournalHandler | None:
+    """Configure logging for this process. Return the journal handler, or None if logging to standard error."""
+    handler, journal = _create_handler(node)
+    handler.addFilter(DuplicateFilter(system_clock))
+    logging.basicConfig(handlers=[handler], force=True)
+    set_level(level)
+    # Below WARNING, asyncio's messages are only useful for debugging asyncio itself.
+    logging.getLogger("asyncio").setLevel(logging.WARNING)
+    return journal
+
+
+def set_level(level: str) -> None:
+    """Set the root log level (``logging.level``)."""
+    logging.getLogger().setLevel(level.upper())
+
+
+def _create_handler(node: NodeName) -> tuple[logging.Handler, JournalHandler | None]:
+    if "JOURNAL_STREAM" in os.environ:
+        try:
+            journal = JournalHandler()
+        except OSError:
+            handler = logging.StreamHandler(sys.stderr)
+            handler.setFormatter(PriorityFormatter("%(message)s"))
+            return handler, None
+        return journal, journal
+    handler = logging.StreamHandler(sys.stderr)
+    handler.setFormatter(PlainFormatter(f"%(asctime)s {node} %(levelname)-7s %(message)s"))
+    return handler, None
+
+
+class PriorityFormatter(PlainFormatter):
+    """Prefixes each line with its sd-daemon(3) priority, for a journal that only captures standard error."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        priority = f"<{PRIORITIES.get(record.levelno, 6)}>"
+        return "\n".join(priority + line for line in super().format(record).splitlines())
+
+
+class DuplicateFilter(logging.Filter):
+    """Suppresses identical messages for a minute; the next one that is logged reports the suppressed count.
+
+    Records with ``is_news`` in their ``extra`` are never suppressed: if a peer goes down twice in a minute, both events
+    should be logged.
+    """
+
+    def __init__(self, clock: Clock, interval_s: float = REPEAT_INTERVAL_S) -> None:
+        super().__init__()
+        self._clock = clock
+        self._throttle = Throttle(interval_s)
+        self._lock = threading.Lock()  # records come from several threads
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        """Return whether to log a record, and append the number of suppressed duplicates to its message."""
+        if getattr(record, "is_news", False):
+            return True
+        now, text = self._clock(), record.getMessage()
+        with self._lock:
+            suppressed = self._throttle.admit((record.levelno, text), now)
+        if suppressed:
+            record.msg, record.args = f"{text} (duplicates suppressed: {suppressed})", ()
+        return suppressed is not None

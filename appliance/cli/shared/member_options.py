@@ -1,0 +1,98 @@
+"""Options, confirmations and output that several ``member`` commands share."""
+
+import contextlib
+import re
+import shlex
+import textwrap
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+
+import click
+from click.core import ParameterSource
+
+from appliance.cli.shared.options import PROGRAM
+from appliance.cluster.pki.anchors import format_name, parse_authorities
+from appliance.common.errors import OperatorError
+from appliance.common.ids import NodeName
+from appliance.node.membership.member_addresses import find_host_error
+from appliance.protocol.members import MemberRecord, member_fingerprint, parse_address
+from appliance.protocol.settings import OUTBOUND_ONLY_SUFFIX, Member, join_host_port
+
+PORT = click.IntRange(1, 65535)
+FILE = click.Path(path_type=Path)
+_WIDTH = 79
+
+
+def validate_host(_: click.Context, __: click.Parameter, host: str | None) -> str | None:
+    """Reject a ``--host`` that no node could connect to."""
+    if host is not None and (problem := find_host_error(host)):
+        raise click.BadParameter(problem)
+    return host
+
+
+host_option = click.option("--host", callback=validate_host, help="Address at which the other members reach this node.")
+outbound_option = click.option("--outbound-only", is_flag=True, help="This node accepts no connections.")
+fingerprint_option = click.option(
+    "--fingerprint", metavar="TEXT", help="The fingerprint that you have confirmed. Without it, you are asked."
+)
+
+
+def outbound_host(name: NodeName) -> str:
+    """Return the host that declares a member outbound-only."""
+    return name + OUTBOUND_ONLY_SUFFIX
+
+
+def format_address(address: Member) -> str:
+    return "outbound only" if address.is_outbound_only else join_host_port(address.host, address.mesh_port)
+
+
+def echo_wrapped(text: str, indent: str = "", *, err: bool = False) -> None:
+    """Print a paragraph, wrapped for a terminal."""
+    lines = textwrap.wrap(text, _WIDTH - len(indent), break_on_hyphens=False, break_long_words=False)
+    click.echo("\n".join(indent + line for line in lines), err=err)
+
+
+def echo_step(text: str, *arguments: object, is_local: bool = True) -> None:
+    """Print the next step and its command. A command for this machine gets the current ``--config``."""
+    context = click.get_current_context()
+    if is_local and context.get_parameter_source("file") is ParameterSource.COMMANDLINE:
+        arguments = (*arguments, "--config", context.params["file"])
+    echo_wrapped(text)
+    click.echo(f"  {PROGRAM} {shlex.join(map(str, arguments))}")
+
+
+def echo_members(records: Mapping[NodeName, MemberRecord], own: NodeName = "") -> None:
+    """Print each member's address, fingerprint and trust anchor."""
+    for name, record in sorted(records.items()):
+        click.echo(f"{name}  {format_address(parse_address(record.address))}{'  (this node)' if name == own else ''}")
+        click.echo(f"  fingerprint  {member_fingerprint(name, record)}")
+        if record.anchor is not None and (authorities := parse_authorities(record.anchor)):
+            click.echo(f"  root CA      {format_name(authorities[0].subject)}")
+
+
+def confirm_fingerprint(actual: str, given: str | None, question: str) -> None:
+    """Raise OperatorError unless ``--fingerprint`` has this value or, without it, the operator confirms."""
+    if given is not None:
+        if re.sub(r"[\s:-]", "", given.lower()) != actual.replace(" ", ""):
+            raise OperatorError(
+                "--fingerprint differs from the file's; nothing was changed. Check that it has all ten groups. If it "
+                "does, this is another file than the one that you confirmed: do not use it"
+            )
+        return
+    with contextlib.suppress(click.Abort):
+        if click.confirm(textwrap.fill(question, _WIDTH - 8)):
+            click.echo()
+            return
+    raise OperatorError("not confirmed, so nothing was changed; in a script, pass --fingerprint")
+
+
+@contextlib.contextmanager
+def reporting_file_errors() -> Iterator[None]:
+    """Turn an OSError, such as that of a missing permission for the keys' directory, into an OperatorError."""
+    try:
+        yield
+    except OSError as error:
+        if error.filename is None:
+            raise
+        remedy = "; run it with sudo" if isinstance(error, PermissionError) else ""
+        raise OperatorError(f"{error.filename}: {error.strerror}{remedy}") from None

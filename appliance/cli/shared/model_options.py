@@ -1,0 +1,51 @@
+"""Options and helpers that the ``model`` commands share."""
+
+from pathlib import Path
+from typing import Any
+
+import click
+
+from appliance.common.errors import OperatorError
+from appliance.common.ids import StudyName
+from appliance.config.config import Config
+from appliance.sdk.client import NodeApi
+from appliance.sdk.model_versions import VERSION_ALIASES, require_training
+from appliance.site.client import INSTALLED
+
+
+class _VersionType(click.IntRange):
+    """A version number, or ``best`` or ``latest``, which stay strings."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        if value in VERSION_ALIASES:
+            return value
+        try:
+            return super().convert(value, param, ctx)
+        except click.BadParameter:
+            self.fail(f"{value!r} is not a version number, best or latest.", param, ctx)
+
+
+VERSION = _VersionType(min=0, max=2**62 - 1)
+study_option = click.option("--study", help="Study name.  [default: the most recently trained study]")
+TRAINER_SERVICE_DIR = Path("/var/lib/p2pfl-trainer")
+
+
+def model_api(config: Config, study: StudyName | None) -> NodeApi:
+    """Return the node's API. Raises OperatorError if the named study is an analysis, or else if all studies are."""
+    api = NodeApi(config.state)
+    views = [each.view for each in api.studies() if study in (None, each.view.name)]
+    if views and all(view.is_analysis for view in views):
+        require_training(views[-1])
+    return api
+
+
+def trainer_dir(config: Config) -> Path:
+    """Return the trainer's state directory. The installed trainer service has a separate one."""
+    default = config.state / "trainer"
+    return TRAINER_SERVICE_DIR if config.state == INSTALLED and not default.exists() else default
+
+
+def check_overwrite(*paths: Path, force: bool) -> None:
+    for path in paths:
+        if path.exists() and not force:
+            raise OperatorError(f"{path} already exists; use --force to overwrite it")

@@ -1,0 +1,1 @@
+"""``p2pfl-node study``."""

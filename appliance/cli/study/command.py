@@ -1,0 +1,356 @@
+"""``p2pfl-node study``: starts, approves, inspects and controls studies."""
+
+import functools
+import importlib
+import textwrap
+from collections.abc import Iterable, Iterator
+from datetime import UTC, datetime
+from pathlib import Path
+
+import click
+import msgspec
+from click.core import ParameterSource
+from rich.table import Table
+from rich.text import Text
+
+from appliance.cli.check.start import find_origin
+from appliance.cli.shared import disclosure
+from appliance.cli.shared.analysis_disclosure import disclosure_sections
+from appliance.cli.shared.disclosure import format_warning
+from appliance.cli.shared.options import config_argument, config_option, with_config
+from appliance.cli.shared.rendering import console, table
+from appliance.cli.shared.site_results import print_site_results
+from appliance.cli.study.metrics import metrics
+from appliance.cli.study.new import new
+from appliance.cli.study.result import result
+from appliance.cli.study.wait import (
+    await_automatic_approvals,
+    explain_interrupt,
+    follow_study,
+    run_on_trainer,
+    start_when_ready,
+    wait,
+)
+from appliance.common.absence_reasons import format_names
+from appliance.common.errors import OperatorError
+from appliance.common.ids import NodeName, short_digest
+from appliance.common.text_sanitizing import escape_unprintable
+from appliance.config.config import Config, load
+from appliance.config.initial_schema import missing_schema_warning
+from appliance.config.study_file import load_study, load_study_with_warning, read_initial_model, render_study
+from appliance.node.status.formatting import (
+    describe_command,
+    describe_result,
+    describe_study,
+    format_study_metric,
+    pause_command,
+)
+from appliance.protocol.metrics import MetricSpec
+from appliance.protocol.operator_requests import SetStudyState
+from appliance.protocol.privacy_limit import find_budget_conflict
+from appliance.protocol.settings import MIN_UPDATES, Data
+from appliance.protocol.study import Study
+from appliance.sdk import approval
+from appliance.sdk.client import NodeApi
+from appliance.sdk.views import StudyDetails, StudyView
+from appliance.tables.read_mode import read_mode
+from appliance.trainer.task_code import find_mismatches
+
+name_argument = click.argument("name")
+_EXCHANGE_TEXTS = {
+    "sealed": "sealed: the leader reads each update, but is not told its sender",
+    "sum": "sum (secure aggregation): a leader that follows the protocol learns only the sum of the updates",
+}
+_TRAINING_STATE_TEXTS = {
+    "waiting": "participating",
+    "training": "training",
+    "finished": "finished training",
+    "missing": "missing",
+}
+_EVALUATION_STATE_TEXTS = {**_TRAINING_STATE_TEXTS, "training": "evaluating", "finished": "finished evaluating"}
+_ANALYSIS_STATE_TEXTS = {**_TRAINING_STATE_TEXTS, "training": "computing", "finished": "finished computing"}
+_TEXT_WIDTH = 64
+"""Redirected output is not wrapped, and all rows are padded to the longest."""
+
+
+@click.group(short_help="Start, approve, inspect and control studies.")
+def study() -> None:
+    """Start, approve, inspect and control studies (training or analyses). Every command works on any node."""
+
+
+study.add_command(metrics)
+study.add_command(new)
+study.add_command(result)
+
+
+@study.command()
+@config_option
+@click.argument("study_file", metavar="FILE", type=click.Path(path_type=Path))
+@click.option(
+    "--wait",
+    "follows",
+    is_flag=True,
+    help="Wait for a node that is starting, then follow the study as study wait does.",
+)
+def start(file: Path, study_file: Path, *, follows: bool) -> None:
+    """Start the study in FILE on the cluster. This approves it for this site; the other sites decide for themselves."""
+    config = load(file)
+    api, (new_study, notice) = NodeApi(config.state), load_study_with_warning(study_file, len(config.cluster.members))
+    initial = read_initial_model(new_study, study_file.parent)
+    name = new_study.name
+    if notice:
+        click.echo(notice, err=True)
+    submit = functools.partial(_submit_study, file, api, new_study, initial, gives_up=follows)
+    with explain_interrupt(f"interrupted; to see whether {name} was started: p2pfl-node study list"):
+        if follows:
+            start_when_ready(api, new_study, submit, skips_first=_first_is_trial(config))
+        else:
+            submit()
+    if follows:
+        click.echo(f"started the study {name}")
+        follow_study(api, name)
+        return
+    view = await_automatic_approvals(api, name) if config.studies.accept == "all" else api.study(name).view
+    click.echo(f"started the study {name}; it {view.text}")
+    if view.lacks and view.command:
+        click.echo(with_config(describe_command(view)))
+    for line in _describe_wait(view):
+        click.echo(line)
+
+
+study.add_command(wait)
+
+
+def _first_is_trial(config: Config) -> bool:
+    try:
+        return config.studies.first is not None and load_study(config.studies.first).is_trial
+    except OperatorError:
+        return False  # the node reports it
+
+
+def _describe_wait(view: StudyView) -> Iterator[str]:
+    """Yield the command that ends a study's pause or its wait in the queue, even if it still lacks approvals."""
+    if view.command and not view.lacks:
+        yield with_config(describe_command(view))
+    if view.has_result:
+        yield with_config(describe_result(view))
+    if view.lacks and view.behind:
+        yield f"once approved, it is queued behind {format_names(view.behind)}"
+        yield f"to train {view.name} first: {with_config(pause_command(view.behind))}"
+
+
+def _submit_study(file: Path, api: NodeApi, new_study: Study, initial: bytes | None, *, gives_up: bool) -> None:
+    # Searching all lineages is needed only for a file that has no schema itself.
+    origin = find_origin(api, initial) if initial and missing_schema_warning(new_study, initial, None) else None
+    if warning := missing_schema_warning(new_study, initial, origin):
+        click.echo(format_warning(warning), err=True)
+    suffix = "" if new_study.is_evaluation_only or new_study.is_analysis else " and creating the initial model"
+    click.echo(f"testing the study on this site's trainer{suffix}", err=True)
+    run_on_trainer(api, lambda: approval.approve_and_start(file, new_study, initial), gives_up=gives_up)
+
+
+@study.command(name="list")
+@config_option
+@click.option("--json", "as_json", is_flag=True, help="Print the JSON of /v1/studies.")
+def list_(file: Path, *, as_json: bool) -> None:
+    """List all studies, each with its best model and its state."""
+    api = NodeApi(load(file).state)
+    if as_json:
+        click.echo(api.get("/v1/studies"))
+        return
+    studies = api.studies()
+    if not studies:
+        click.echo("no studies yet; start one with p2pfl-node study start FILE")
+        return
+    listing = table("study", "best", "metric", "state", right=("best",))
+    for view in (details.view for details in studies):
+        best = "-" if view.best is None else str(view.best.version)
+        state = "; ".join(filter(None, (describe_study(view), view.approvals)))
+        listing.add_row(view.name, best, Text(format_study_metric(view)), Text(state))
+    console().print(listing)
+    # Outside the table, whose cells wrap, so that the commands can be copied.
+    if commands := [
+        describe_command(each.view) for each in studies if each.view.command and not each.view.is_preempted
+    ]:
+        click.echo(with_config("\n".join(["", *commands])))
+    if finished := [each.view for each in studies if each.view.has_result]:
+        click.echo(("" if commands else "\n") + with_config(describe_result(finished[-1])))
+
+
+@study.command(short_help="Show a study's settings and requirements.")
+@config_option
+@name_argument
+def show(file: Path, name: str) -> None:
+    """Show what a study reveals and requires, each site's results if they are shared, and all its settings."""
+    config = load(file)
+    api = NodeApi(config.state)
+    details = api.study(name)
+    grid = _render_rows(_review_rows(details, config, api.studies()))
+    view = details.view
+    console().print(Text(f"{name} {describe_study(view)}"))
+    for line in _describe_wait(view):
+        click.echo(line)
+    console().print("", grid, "", sep="\n")
+    here = view.sites.get(config.node)
+    if view.state != "finished" and here is not None and here.reason in disclosure.NOT_APPROVED:
+        # Outside the table, whose cells wrap, so that the command can be copied.
+        click.echo(f"to approve:\n  p2pfl-node study approve {name}{config_argument()} \\")
+        click.echo(f"    --digest {short_digest(details.study.digest)}\n")
+    if view.site_results and view.site_results_version is not None:
+        print_site_results({view.site_results_version: view.site_results}, MetricSpec(view.watch, view.better))
+        click.echo()
+    text = f"# {details.study.digest}\n{render_study(details.study)}"
+    # The digest is computed locally, so that a compromised node cannot display one study and get another approved.
+    click.echo(f"An approval applies to exactly these settings:\n\n{textwrap.indent(text, '  ')}", nl=False)
+
+
+def _render_rows(rows: Iterable[tuple[str, str]]) -> Table:
+    grid = Table.grid(padding=(0, 2))
+    grid.add_column(style="dim", no_wrap=True)
+    grid.add_column(overflow="fold")
+    for heading, text in rows:
+        grid.add_row(heading, Text(text))  # so that strings from a peer are not interpreted as markup
+    return grid
+
+
+def _analysis_rows(details: StudyDetails, site: NodeName, studies: list[StudyDetails]) -> Iterator[tuple[str, str]]:
+    for heading, texts in disclosure_sections(details, studies, site).items():
+        lines = (
+            line
+            for text in texts
+            for line in textwrap.wrap(escape_unprintable(text), _TEXT_WIDTH, subsequent_indent="  ")
+        )
+        yield heading, "\n".join(lines)
+
+
+def _summary_rows(details: StudyDetails) -> Iterator[tuple[str, str]]:
+    if details.study.description:
+        yield "description", details.study.description
+    yield "started", f"by {details.by}, {datetime.fromtimestamp(details.at, UTC):%Y-%m-%d %H:%M} UTC"
+    if details.study.is_trial:
+        yield "trial", "it is paused as soon as another study can train, until it is resumed"
+    if (best := details.view.best) is not None:
+        yield "best model", f"version {best.version}, {format_study_metric(details.view)}"
+
+
+def _review_rows(details: StudyDetails, config: Config, studies: list[StudyDetails]) -> Iterator[tuple[str, str]]:
+    """Yield (heading, text) rows with everything an operator should know before approving a study."""
+    task = details.study.task
+    yield from _summary_rows(details)
+    data_config = config.data.get(task.data)
+    yield (
+        "data",
+        f"{task.data}{'' if data_config is None else f', at this site: {data_config.path or data_config.source}'}",
+    )
+    for index, line in enumerate(_column_report(details.study, data_config)):
+        yield "" if index else "columns", line
+    yield "task", f"{task.name}, {'built in' if task.code is None else f'code {short_digest(task.code)}'}"
+    yield from (_analysis_rows if details.study.is_analysis else _training_rows)(details, config.node, studies)
+    unmet = find_mismatches(task, config.studies.code)
+    if conflict := find_budget_conflict(details.study, config.data):
+        unmet.append(conflict)
+    if data_config is None:
+        unmet.append(f"the dataset {task.data}: configure it in node.toml under [data.{task.data}]")
+    for index, text in enumerate(unmet if unmet and details.view.includes(config.node) else ["nothing"]):
+        yield "" if index else "missing here", text
+    for index, (site, site_view) in enumerate(details.view.sites.items()):
+        trains = details.study.trains_at(site) and not details.study.is_evaluation_only
+        state_texts = _TRAINING_STATE_TEXTS if trains else _EVALUATION_STATE_TEXTS
+        state_texts = _ANALYSIS_STATE_TEXTS if details.study.is_analysis else state_texts
+        yield "" if index else "sites", f"{site}: {site_view.reason or state_texts[site_view.state]}"
+
+
+def _training_rows(details: StudyDetails, site: NodeName, studies: list[StudyDetails]) -> Iterator[tuple[str, str]]:
+    rounds = details.study.rounds
+    round_limit = "until stopped" if rounds.last is None else f"at most {rounds.last}"
+    early_stopping = f"; early stopping on {rounds.watch}, patience {rounds.patience}" if rounds.patience else ""
+    evaluation_only = "none: the sites only evaluate an existing model" if details.study.is_evaluation_only else ""
+    yield "rounds", evaluation_only or round_limit + early_stopping
+    if details.study.validation_sites:
+        yield (
+            "validation only",
+            f"{format_names(details.study.validation_sites)}: evaluating each model, never training",
+        )
+    yield "exchange", _EXCHANGE_TEXTS[details.study.privacy.exchange]
+    if (
+        not evaluation_only and details.study.updates_needed(members=2) < MIN_UPDATES
+    ):  # a larger cluster may lose members
+        yield "", "trusted_sites: in a round with two sites, the other site can compute this site's update"
+    for index, text in enumerate(disclosure.shared_data(details, site)):
+        yield "" if index else "data shared", text
+    for index, text in enumerate(disclosure.remaining_risks(details.study)):
+        yield "" if index else "risks", text
+    if repetition := disclosure.repetition_warning(details.study, [each.study for each in studies]):
+        yield "warning", repetition
+
+
+def _column_report(settings: Study, data_config: Data | None) -> list[str]:
+    """Report how this site's columns match the task's schema; empty if no trainer is installed to read the table."""
+    try:
+        schema_check = importlib.import_module("appliance.trainer.tabular.schema_check")
+    except ModuleNotFoundError:
+        return []
+    report: list[str] = schema_check.match_report(settings.task, data_config, read_mode(settings, strict=True))
+    return report
+
+
+@study.command()
+@config_option
+@name_argument
+@click.option("--digest", default="", help="Approve only if the study has this digest, as printed by study show.")
+def approve(file: Path, name: str, digest: str) -> None:
+    """Allow a study to use this site's data. Review it first: p2pfl-node study show NAME."""
+    if not digest and click.get_current_context().get_parameter_source("digest") is ParameterSource.COMMANDLINE:
+        click.echo(format_warning("--digest is empty, so the study is approved without comparing it."), err=True)
+    if warning := approval.short_prefix_warning(digest):
+        click.echo(format_warning(warning), err=True)
+    approval.set_approval(file, name, approves=True, digest=digest)
+    config = load(file)
+    api = NodeApi(config.state)
+    details = api.study(name)
+    if details.study.is_analysis and not digest:  # the digest comes from study show, which has printed this
+        console().print(_render_rows(_analysis_rows(details, config.node, api.studies())))
+    click.echo(escape_unprintable(f"this site approved {name}; it {details.view.text}"))
+
+
+@study.command(short_help="Deny a study access to this site's data.")
+@config_option
+@name_argument
+def refuse(file: Path, name: str) -> None:
+    """Deny a study access to this site's data, revoking any earlier approval."""
+    config = load(file)
+    api = NodeApi(config.state)
+    disclosure.warn_of_second_sum(api, config.node, name)
+    approval.set_approval(file, name, approves=False)
+    is_analysis = api.study(name).study.is_analysis
+    kept = "the members keep any totals so far" if is_analysis else "updates already sent remain in the models"
+    click.echo(f"this site does not participate in {name}; {kept}")
+
+
+def _add_state_command(action: str, help_text: str, confirmation: str) -> None:
+    """Register a command that pauses, resumes or stops a study."""
+
+    @study.command(name=action, help=help_text)
+    @config_option
+    @name_argument
+    def steer(file: Path, name: str) -> None:
+        api = NodeApi(load(file).state)
+        api.submit_request(msgspec.convert({"type": "Steer", "study": name, "to": action}, SetStudyState))
+        click.echo(confirmation.format(name))
+
+
+_add_state_command("pause", "Pause a study; the next one in the queue trains meanwhile.", "the study {} is paused")
+_add_state_command(
+    "resume", "Return a paused study to the queue.", "the study {} is resumed and continues when its turn comes"
+)
+_add_state_command("stop", "Stop a study permanently. Its models are kept.", "the study {} is finished")
+
+
+@study.command()
+@config_option
+@name_argument
+@click.confirmation_option(prompt="This deletes all models of the study on every node. Continue?")
+def delete(file: Path, name: str) -> None:
+    """Delete a study, its lineage and its models on every node."""
+    NodeApi(load(file).state).submit_request(SetStudyState(name, "delete"))
+    click.echo(f"the study {name} is deleted")

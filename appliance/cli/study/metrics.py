@@ -1,0 +1,120 @@
+"""``p2pfl-node study metrics``: exports studies' metrics by round as CSV, to TensorBoard or to MLflow."""
+
+import contextlib
+import importlib
+import os
+from collections.abc import Iterable
+from pathlib import Path
+from types import ModuleType
+from typing import Protocol
+
+import click
+
+from appliance.cli.model.lineage_table import describe_gaps
+from appliance.cli.shared.options import config_option
+from appliance.common.errors import NodeGoneError, OperatorError
+from appliance.config.config import load
+from appliance.sdk.client import NodeApi
+from appliance.sdk.model_versions import require_training
+from appliance.sdk.node import Node
+from appliance.sdk.tracking.csv_table import render_csv
+from appliance.sdk.tracking.results import Result, study_results
+from appliance.sdk.views import StudyDetails
+
+_MLFLOW_DEFAULTS = {
+    "MLFLOW_DISABLE_TELEMETRY": "true",
+    "MLFLOW_HTTP_REQUEST_MAX_RETRIES": "3",  # by default, it retries an unreachable server silently for minutes
+    "MLFLOW_SUPPRESS_PRINTING_URL_TO_STDOUT": "true",
+}
+
+
+class _Tracker(Protocol):
+    location: str
+
+    def update(self, details: StudyDetails, results: Iterable[Result], /) -> None: ...
+
+
+@click.command(short_help="Export metrics to CSV, TensorBoard or MLflow.")
+@config_option
+@click.argument("names", metavar="[NAME]...", nargs=-1)
+@click.option("--tensorboard", "log_dir", metavar="DIR", type=click.Path(path_type=Path), help="Write event files.")
+@click.option("--mlflow", "uri", metavar="URI", help="Log to this MLflow tracking server or store.")
+@click.option("--sites", "by_site", is_flag=True, help="Include each site's results, if the study shares them.")
+@click.option("--follow", is_flag=True, help="Keep exporting one study until it is finished.")
+def metrics(
+    file: Path, names: tuple[str, ...], log_dir: Path | None, uri: str | None, *, by_site: bool, follow: bool
+) -> None:
+    """Export the metrics of each round of the named studies, or of all. Without a destination, print them as CSV.
+
+    Repeating an export to TensorBoard or MLflow adds only what is new.
+    """
+    is_csv = log_dir is None and uri is None
+    if follow and (is_csv or len(names) != 1):
+        raise click.UsageError("--follow needs one study, and --tensorboard or --mlflow")
+    if uri == "":
+        raise click.UsageError("--mlflow is empty; give a URI, such as http://localhost:5000")
+    config = load(file)
+    api = NodeApi(config.state)
+    studies = _select_studies(api, names)
+    for details in studies:
+        if by_site and not details.study.privacy.shares_site_metrics:
+            click.echo(f'{details.study.name}: results by site need privacy.site_metrics = "shared"', err=True)
+        if note := describe_gaps(api.lineage(details.study.name)):
+            click.echo(note, err=True)
+    if is_csv:
+        results = [each for found in studies for each in study_results(api.lineage(found.study.name), by_site=by_site)]
+        best = {each.study.name: each.view.best.version for each in studies if each.view.best}
+        click.echo(render_csv(results, best), nl=False)
+        return
+    for details in studies:
+        trackers = _open_trackers(details, config.cluster.name, log_dir, uri)
+        newest = _export(api, details, trackers, by_site=by_site)
+        for tracker in trackers:
+            click.echo(f"{details.study.name}: exported to {tracker.location}")
+        if follow:
+            for model in Node(file).watch(details.study.name):
+                if model["version"] >= newest:
+                    with contextlib.suppress(NodeGoneError):  # ``watch`` waits for the node; the next export catches up
+                        newest = _export(api, details, trackers, by_site=by_site)
+            _export(api, details, trackers, by_site=by_site)
+
+
+def _select_studies(api: NodeApi, names: Iterable[str]) -> list[StudyDetails]:
+    """Return the named studies, or else all that are not analyses. Raises OperatorError."""
+    if not (studies := [api.study(name) for name in dict.fromkeys(names)]):
+        if not (every := api.studies()):
+            raise OperatorError("no studies yet; start one with p2pfl-node study start FILE")
+        studies = [each for each in every if not each.view.is_analysis] or every[-1:]
+    for details in studies:
+        require_training(details.view)
+    return studies
+
+
+def _open_trackers(details: StudyDetails, cluster: str, log_dir: Path | None, uri: str | None) -> list[_Tracker]:
+    trackers: list[_Tracker] = []
+    if log_dir is not None:
+        trackers.append(_import_export("tensorboard", "tensorboard_runs").TensorBoardRuns(log_dir, details))
+    if uri is not None:
+        os.environ.update(_MLFLOW_DEFAULTS | dict(os.environ))
+        trackers.append(_import_export("mlflow", "mlflow_run").MlflowRun(uri, cluster, details))
+    return trackers
+
+
+def _import_export(extra: str, module: str) -> ModuleType:
+    try:
+        return importlib.import_module(f"appliance.sdk.tracking.{module}")
+    except ModuleNotFoundError as error:
+        raise OperatorError(
+            f'--{extra} needs the module {error.name}: in the repository, run pip install ".[{extra}]"'
+        ) from None
+
+
+def _export(api: NodeApi, started: StudyDetails, trackers: list[_Tracker], *, by_site: bool) -> int:
+    """Update the trackers, and return the study's latest version."""
+    name = started.study.name
+    details, lineage = api.study(name), api.lineage(name)
+    if details.at != started.at:
+        raise OperatorError(f"the study {name} was deleted, and another has its name")
+    for tracker in trackers:
+        tracker.update(details, study_results(lineage, by_site=by_site))
+    return lineage[-1].version if lineage else 0

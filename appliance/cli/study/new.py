@@ -1,0 +1,301 @@
+"""``p2pfl-node study new``: writes a study file from a table, a template, a task or another study."""
+
+import os
+import shlex
+import sys
+import textwrap
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+import click
+import msgspec
+from click.core import ParameterSource
+
+from appliance.cli.check.start import StartCheck
+from appliance.cli.scaffold.draft import Draft
+from appliance.cli.scaffold.from_code import TEMPLATES, draft_from_study, draft_from_task, draft_from_template
+from appliance.cli.scaffold.study_text import Target
+from appliance.cli.shared.disclosure import format_warning
+from appliance.cli.shared.options import config_option, program_command
+from appliance.common.errors import OperatorError
+from appliance.common.ids import StudyName
+from appliance.common.text_sanitizing import escape_unprintable
+from appliance.config.config import Config, load
+from appliance.config.study_file import parse_valid_study
+from appliance.protocol.settings import MIN_UPDATES, SCRIPT_TASK, Data
+from appliance.protocol.study import Study
+from appliance.site.client import SOCKET
+
+_TABLE_OPTIONS = ("classes", "is_regression", "hash_categories")
+_ANALYSIS_TEMPLATES = ("statistics", "analysis")
+_MAX_SHOWN_VALUES = 20
+
+
+@click.command(name="new", short_help="Write a study file from a table or a template.")
+@config_option
+@click.argument("name")
+@click.option("--label", metavar="COLUMN", help="Predict this column from the others; or an outcome or event.")
+@click.option(
+    "--template",
+    type=click.Choice([*TEMPLATES, *_ANALYSIS_TEMPLATES]),
+    help="Also write code: a task, a script, LoRA, or an analysis. statistics needs none.",
+)
+@click.option("--time", metavar="COLUMN", help="Statistics: the follow-up time, for survival curves and Cox.")
+@click.option("--term", "terms", metavar="COLUMN", multiple=True, help="Statistics: repeat for each.  [default: all]")
+@click.option("--task", metavar="TASK", help="Use an existing task: ann, cnn, script or MODULE:FACTORY.")
+@click.option(
+    "--from",
+    "source",
+    metavar="FILE",
+    type=click.Path(path_type=Path),
+    help="Copy a study file, and pin the code as it is now.",
+)
+@click.option("--data", metavar="NAME|FILE", help="A dataset in node.toml, or a table.  [default: the only dataset]")
+@click.option("--class", "classes", metavar="VALUE", multiple=True, help="Repeat for all classes, the positive last.")
+@click.option("--regression/--classification", "is_regression", default=None, help="[default: inferred]")
+@click.option("--hash-categories", is_flag=True, help="Copy no category values into the study.")
+@click.option("--yes", "-y", is_flag=True, help="Copy values from the table without asking.")
+@click.option("--force", is_flag=True, help="Overwrite NAME.toml. Changed code is never overwritten.")
+def new(
+    *,
+    file: Path,
+    name: str,
+    label: str | None,
+    template: str | None,
+    task: str | None,
+    source: Path | None,
+    data: str | None,
+    classes: tuple[str, ...],
+    is_regression: bool | None,
+    hash_categories: bool,
+    yes: bool,
+    force: bool,
+    time: str | None,
+    terms: tuple[str, ...],
+) -> None:
+    """Write the study file NAME.toml. Give one of --label, --template, --task and --from.
+
+    With --label, the columns' types and the classes are inferred from this site's table. The study suits the cluster
+    of the node's configuration; without one, a new cluster of at least three sites. Nothing is sent.
+
+    --template statistics writes an analysis with a summary table. With --label it adds a regression, and with --time
+    too, survival curves and a Cox regression. If the first --term is a category, it groups the summary and the curves.
+    """
+    _validate_statistics_options(template, label=label, time=time)
+    sources = [None if template == "statistics" else label, template, task, source]
+    _validate_options(sources, label=label, task=task, has_data=bool(source and data))
+    name = _validate_name(name.removesuffix(".toml"))
+    out = Path(f"{name}.toml")
+    if os.path.lexists(out) and not force and not (source and source.resolve() == out.resolve()):
+        raise OperatorError(f"{out} exists; choose another name, or overwrite it with --force")
+    config = _load_config(file)
+    code_dir = config.studies.code if config else None
+    if source is not None:
+        draft = draft_from_study(name, source, code_dir or source.absolute().parent)
+    elif template in _ANALYSIS_TEMPLATES:
+        from appliance.cli.scaffold import analysis_from_table as analysis  # noqa: PLC0415 - needs PyArrow
+
+        dataset, table = _find_table(config, name, data)
+        if template == "statistics":
+            chosen = analysis.AnalysisChoices(label, time, terms, classes, is_regression)
+            draft = analysis.draft_statistics(name, table, chosen, _target(config, dataset))
+        else:
+            draft = analysis.draft_plugin(name, table, code_dir or Path(), _target(config, dataset))
+    elif label is not None:
+        from appliance.cli.scaffold.from_table import TableChoices, draft_from_table  # noqa: PLC0415 - needs PyArrow
+
+        dataset, table = _find_table(config, name, data)
+        choices = TableChoices(label, classes, is_regression, hash_categories)
+        draft = draft_from_table(name, table, choices, _target(config, dataset))
+    else:
+        target = _target(config, _find_dataset(config, name, data, task))
+        if template is not None:
+            draft = draft_from_template(name, template, (template != "script" and code_dir) or Path(), target)
+        else:
+            draft = draft_from_task(name, str(task), code_dir or Path.cwd(), target)
+    study = parse_valid_study(draft.text, out)
+    _require_no_other_code(draft.code)
+    _print_report(draft, [*draft.warnings, *_setup_warnings(study, config, file)])
+    if draft.copied:
+        remedy = "choose other columns with --term" if study.is_analysis else "use --hash-categories and --class"
+        _confirm_copy(out, draft.copied, remedy, asks=not yes and sys.stdin.isatty())
+    for path, text in {**draft.code, out: draft.text}.items():
+        _write(path, text)
+    _print_next_steps(study, out, config, file)
+
+
+def _is_given(option: str) -> bool:
+    return click.get_current_context().get_parameter_source(option) is ParameterSource.COMMANDLINE
+
+
+def _validate_statistics_options(template: str | None, *, label: str | None, time: str | None) -> None:
+    if template != "statistics" and (time is not None or _is_given("terms")):
+        raise click.UsageError("--time and --term need --template statistics")
+    if time is not None and label is None:
+        raise click.UsageError("--time needs the column of the event: add --label COLUMN")
+    if template == "statistics" and _is_given("hash_categories"):
+        raise click.UsageError("an analysis lists the values of its categories; remove --hash-categories")
+
+
+def _validate_options(sources: Sequence[object], *, label: str | None, task: str | None, has_data: bool) -> None:
+    if sum(source is not None for source in sources) != 1:
+        raise click.UsageError("give one of --label COLUMN (for a table), --template, --task and --from")
+    if task == "tabular":
+        raise click.UsageError("for the task tabular, give --label COLUMN instead of --task")
+    if label is None and any(map(_is_given, _TABLE_OPTIONS)):
+        raise click.UsageError("--class, --regression, --classification and --hash-categories need --label")
+    if _is_given("classes") and click.get_current_context().params["is_regression"]:
+        raise click.UsageError("regression has no classes; remove --class or --regression")
+    if has_data:
+        raise click.UsageError("--from keeps the study's dataset; remove --data")
+
+
+def _validate_name(name: str) -> StudyName:
+    try:
+        return msgspec.convert(name if name.isprintable() else "", StudyName)
+    except msgspec.ValidationError:
+        raise OperatorError(
+            f"the name {name!r} must be 1 to 63 lowercase letters, digits, dots, hyphens or underscores, and begin "
+            "with a letter or a digit"
+        ) from None
+
+
+def _load_config(file: Path) -> Config | None:
+    is_default = click.get_current_context().get_parameter_source("file") is ParameterSource.DEFAULT
+    return None if is_default and not os.path.exists(file) else load(file)
+
+
+def _target(config: Config | None, dataset: str) -> Target:
+    if config is None:
+        return Target(dataset)
+    cluster = StartCheck.observe(config)
+    return Target(
+        dataset, len(cluster.members), config.cluster.protocol if cluster.studies is None else cluster.protocol
+    )
+
+
+def _choose(datasets: Mapping[str, Data], study: str) -> str:
+    if len(datasets) > 1 and study not in datasets:
+        raise OperatorError(f"this site has the datasets {', '.join(sorted(datasets))}; choose one with --data NAME")
+    return study if study in datasets else next(iter(datasets))
+
+
+def _find_table(config: Config | None, study: str, given: str | None) -> tuple[str, Data]:
+    """Return the name by which the study refers to a table, and the table to read."""
+    tables = {key: data for key, data in (config.data if config else {}).items() if data.source == "table"}
+    if given in tables:
+        return given, tables[given]
+    if given is None:
+        if not tables:
+            raise OperatorError("no table was found; give --data FILE, or the --config of a node that has a table")
+        dataset = _choose(tables, study)
+        return dataset, tables[dataset]
+    path = Path(os.path.expanduser(given.removeprefix("table:")))
+    if not os.path.exists(path):
+        raise OperatorError(
+            f"{given} is neither a file nor a table of this site ({', '.join(tables) or 'it has none'})"
+        )
+    if same := {key: data for key, data in tables.items() if data.path and data.path.resolve() == path.resolve()}:
+        dataset = study if study in same else next(iter(same))
+        return dataset, same[dataset]
+    if not tables:
+        return study if config else "table", Data("table", path)  # init names its dataset "table"
+    dataset = _choose(tables, study)
+    return dataset, msgspec.structs.replace(tables[dataset], path=path, shards=1)
+
+
+def _find_dataset(config: Config | None, study: str, given: str | None, task: str | None) -> str:
+    datasets = config.data if config else {}
+    if task in {"ann", "cnn"}:
+        datasets = {key: data for key, data in datasets.items() if data.source != "table"}
+    if given is None:
+        return _choose(datasets, study) if datasets else "digits"
+    if datasets and given not in datasets:
+        raise OperatorError(
+            f"--data must name a dataset of this site that suits the task: {', '.join(sorted(datasets))}"
+        )
+    return given
+
+
+def _setup_warnings(study: Study, config: Config | None, file: Path) -> list[str]:
+    """Return what keeps this node from starting the study, or from keeping its update private."""
+    warnings, task = [], study.task
+    is_plugin = ":" in task.name
+    if config is None:
+        code = ", and this directory as studies.code (init --task-folder .)" if is_plugin else ""
+        return [f"without --config, the study assumes {MIN_UPDATES} or more sites with the dataset {task.data}{code}."]
+    if task.data not in config.data and task.name != SCRIPT_TASK:
+        warnings.append(f"{file} has no dataset {task.data}: add [data.{task.data}] with its source and path.")
+    if is_plugin and config.studies.code is None:
+        warnings.append(
+            f'to find the code, each node.toml needs code = "{Path.cwd()}" under [studies], and a restart. '
+            "init --task-folder sets it."
+        )
+    if study.privacy.exchange != "sum":
+        warnings.append(
+            f'the leader reads each update: secure aggregation needs {MIN_UPDATES} sites, and exchange = "sum".'
+        )
+    elif study.is_analysis and study.privacy.trusted_sites:
+        warnings.append(f"with fewer than {MIN_UPDATES} sites, the totals reveal each site's own sums.")
+    return warnings
+
+
+def _require_no_other_code(code: Mapping[Path, str]) -> None:
+    for path, text in code.items():
+        if os.path.lexists(path) and not (
+            os.access(path, os.R_OK) and path.is_file() and path.read_bytes() == text.encode()
+        ):
+            raise OperatorError(f"{path} exists; choose another name, or keep this code with --from or --task")
+
+
+def _wrap(heading: str, text: str) -> str:
+    first = f"{escape_unprintable(heading):11} "
+    return textwrap.fill(
+        escape_unprintable(text),
+        79,
+        initial_indent=first,
+        subsequent_indent=" " * 12,
+        break_on_hyphens=False,
+        break_long_words=False,
+    )
+
+
+def _print_report(draft: Draft, warnings: list[str]) -> None:
+    for heading, text in draft.report:
+        click.echo(_wrap(heading, text))
+    for warning in warnings:
+        click.echo(format_warning(escape_unprintable(warning)), err=True)
+
+
+def _confirm_copy(out: Path, copied: Mapping[str, list[str]], remedy: str, *, asks: bool) -> None:
+    text = f"{out} will contain these values from this site's table. All members can read them once the study starts."
+    click.echo(format_warning(text), err=True)
+    for column, values in copied.items():
+        more = len(values) - _MAX_SHOWN_VALUES
+        shown = ", ".join(values[:_MAX_SHOWN_VALUES]) + (f" and {more} more" if more > 0 else "")
+        click.echo(_wrap(f"  {column}:", shown), err=True)
+    if asks and not click.confirm("Copy them?", err=True):
+        raise OperatorError(f"nothing was written; to copy no values, {remedy}")
+
+
+def _write(path: Path, text: str) -> None:
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(text.encode())
+    except OSError as error:
+        raise OperatorError(f"{path}: can't be written ({error.strerror})") from None
+
+
+def _print_next_steps(study: Study, out: Path, config: Config | None, file: Path) -> None:
+    program = program_command()
+    option = f" --config {shlex.quote(str(file))}" if _is_given("file") else ""
+    click.echo(f"Wrote {out}. Review it, and then:")
+    click.echo(f"  {program} check {out}{option}")
+    if study.task.name == SCRIPT_TASK:
+        socket = shlex.quote(os.path.relpath(config.state / SOCKET)) if config else "STATE/site/site.sock"
+        script = shlex.quote(str(study.task.options.get("script", "SCRIPT")))
+        click.echo(f"  {program} run --no-trainer{option} &  # at each site")
+        click.echo(f"  P2PFL_SITE={socket} python {escape_unprintable(script)} {study.name} &  # at each site")
+    click.echo(f"  {program} study start {out} --wait{option}")
+    if study.is_analysis:
+        click.echo(f"  {program} study result {study.name}{option}")

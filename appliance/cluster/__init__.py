@@ -1,0 +1,1 @@
+"""An authenticated mesh and a replicated log."""

@@ -1,0 +1,177 @@
+"""Opens TLS connections to peers and describes connection errors.
+
+ALPN (RFC 7301) selects the application protocol of a connection; the default is HTTP.
+"""
+
+import asyncio
+import inspect
+import ipaddress
+import socket
+import ssl
+import sys
+from asyncio.sslproto import SSLProtocol, _SSLProtocolTransport
+from typing import Any, Protocol
+
+from appliance.cluster.mesh.proxy import ProxyError
+from appliance.cluster.mesh.tcp import SLOW_TIMEOUT_S, OutboundOnlyError, TcpDialer, find_os_error_text
+from appliance.cluster.pki.identity import NodeIdentity
+from appliance.common.connection_failures import (
+    CERTIFICATE_HINT,
+    CRL_EXPIRED,
+    NO_HANDSHAKE,
+    UNRESOLVED,
+    WRONG_CERTIFICATE,
+)
+from appliance.common.errors import RemoteError
+from appliance.common.ids import NodeName
+from appliance.protocol.settings import Member
+
+HANDSHAKE_TIMEOUT_S = 5.0
+_INNER_HANDSHAKE_TIMEOUT_S = 10.0
+"""Includes the time in which the other side dials the relay node, possibly through a proxy."""
+
+_ABORT_IS_BROKEN = sys.version_info < (3, 12, 2) and "exc" not in inspect.signature(SSLProtocol._abort).parameters
+"""Before Python 3.11.8 and 3.12.2, asyncio fails to abort TLS inside TLS (cpython gh-113214).
+
+Python 3.11.2, which Debian 12 has, also fails to abort any TLS transport that was closed twice.
+Detected by signature, because distributions backport fixes and the workaround fails on a fixed asyncio.
+"""
+
+
+def _abort_tls_transport(transport: Any, _error: BaseException | None = None) -> None:
+    transport._closed = True
+    if transport._ssl_protocol is not None:
+        transport._ssl_protocol._abort()
+
+
+if _ABORT_IS_BROKEN:
+    # On the class, because asyncio and aiohttp abort transports too.
+    for _method in ("abort", "_force_close"):
+        setattr(_SSLProtocolTransport, _method, _abort_tls_transport)
+
+
+class Dialer(Protocol):
+    """Opens connections to peers. Tests substitute a virtual network."""
+
+    def set_identity(self, identity: NodeIdentity) -> None:
+        """Use this identity for new connections."""
+
+    def get_host(self, peer: NodeName, member: Member) -> str:
+        """Return the host at which this site reaches a member."""
+
+    async def dial(self, peer: NodeName, member: Member, alpn: str, protocol: asyncio.Protocol) -> asyncio.Transport:
+        """Open an authenticated connection to a peer for the protocol ``alpn``. Raises OSError."""
+
+    async def start_inner_tls(
+        self, outer: asyncio.Transport, protocol: asyncio.Protocol, alpn: str, peer: NodeName | None
+    ) -> asyncio.Transport:
+        """Start end-to-end TLS inside a relayed connection: as the client of ``peer``, or as the server if it is None.
+
+        ``protocol.connection_made`` is not called. Raises OSError.
+        """
+
+
+class HandshakeTimeoutError(TimeoutError):
+    """TCP has connected, but the TLS handshake did not complete in time."""
+
+
+class TlsDialer:
+    """The ``Dialer`` for real networks. Every connection that a node opens comes from ``connect``."""
+
+    def __init__(self, identity: NodeIdentity, tcp: TcpDialer | None = None) -> None:
+        self.tcp = tcp or TcpDialer()
+        self.set_identity(identity)
+
+    def set_identity(self, identity: NodeIdentity) -> None:
+        """Use this identity for new connections."""
+        self._identity, self.trust = identity, identity.peer_trust
+        self._server_context = identity.server_context()
+        self._client_contexts: dict[tuple[NodeName, str, bool], ssl.SSLContext] = {}
+
+    def get_host(self, peer: NodeName, member: Member) -> str:
+        """Return the host at which this site reaches a member."""
+        return self.tcp.get_address(peer, member)[0]
+
+    def get_context(self, peer: NodeName, alpn: str, *, allow_revoked: bool = False) -> ssl.SSLContext:
+        """Return the TLS context that accepts only this peer. It is the same object until the identity changes."""
+        key = peer, alpn, allow_revoked
+        if key not in self._client_contexts:
+            self._client_contexts[key] = self._identity.client_context(peer, allow_revoked=allow_revoked)
+            self._client_contexts[key].set_alpn_protocols([alpn])
+        return self._client_contexts[key]
+
+    async def dial(self, peer: NodeName, member: Member, alpn: str, protocol: asyncio.Protocol) -> asyncio.Transport:
+        """Connect to a peer, and authenticate it."""
+        return await self.connect(peer, member, self.get_context(peer, alpn), protocol)
+
+    async def connect(
+        self, peer: NodeName, member: Member, tls: ssl.SSLContext, protocol: asyncio.Protocol, max_segment: int = 0
+    ) -> asyncio.Transport:
+        """Open a TLS connection with the given context. Raises OSError."""
+        host, port = self.tcp.get_address(peer, member)
+        seconds = HANDSHAKE_TIMEOUT_S if self.tcp.get_proxy(host, port) is None else SLOW_TIMEOUT_S
+        sock, is_handed_over = await self.tcp.connect(peer, member, max_segment), False
+        try:
+            async with self.tcp.sockets.attempt(seconds):
+                is_handed_over = True
+                transport, _ = await asyncio.get_running_loop().create_connection(
+                    lambda: protocol, sock=sock, ssl=tls, server_hostname=_server_name(host)
+                )
+        except TimeoutError:
+            if not is_handed_over:
+                sock.close()
+            raise HandshakeTimeoutError from None
+        return transport
+
+    async def start_inner_tls(
+        self, outer: asyncio.Transport, protocol: asyncio.Protocol, alpn: str, peer: NodeName | None
+    ) -> asyncio.Transport:
+        """Perform a TLS handshake inside another TLS connection."""
+        tls = self._server_context if peer is None else self.get_context(peer, alpn)
+        async with asyncio.timeout(_INNER_HANDSHAKE_TIMEOUT_S):
+            inner = await asyncio.get_running_loop().start_tls(outer, protocol, tls, server_side=peer is None)
+        if inner is None:
+            raise ConnectionError("closed by the peer")
+        return inner
+
+
+def _server_name(host: str) -> str:
+    """Return the name for SNI, which has no trailing dot and is never an IP address (RFC 6066, section 3)."""
+    try:
+        ipaddress.ip_address(host)
+    except ValueError:
+        return host.removesuffix(".")
+    return ""
+
+
+_TLS_ALERTS = {
+    "UNKNOWN_CA": "it does not trust the CA that issued this node's certificate",
+    "CERTIFICATE_REVOKED": "it rejects this node's certificate as revoked",
+    "CERTIFICATE_EXPIRED": "it rejects this node's certificate as expired, according to its clock or revocation list",
+}
+
+
+def describe_connection_error(error: BaseException | None, peer: str, host: str) -> str:
+    """Describe a connection failure for the operator, e.g. "connection refused", without a final full stop."""
+    match error:
+        case RemoteError():
+            return f"it {error.reason}"
+        case ProxyError() | OutboundOnlyError():
+            return str(error)
+        case ssl.SSLError():
+            return _describe_tls_error(error, peer)
+        case TimeoutError():
+            return NO_HANDSHAKE.text if isinstance(error, HandshakeTimeoutError) else "connection timed out"
+        case socket.gaierror():
+            return f"the name {host} {UNRESOLVED.text}"
+    text = None if isinstance(error, ConnectionResetError | BrokenPipeError) else find_os_error_text(error)
+    return text or f"the connection broke ({str(error or '') or 'closed by the peer'}); {CERTIFICATE_HINT}"
+
+
+def _describe_tls_error(error: ssl.SSLError, peer: str) -> str:
+    if not isinstance(error, ssl.SSLCertVerificationError):
+        descriptions = (text for alert, text in _TLS_ALERTS.items() if alert in str(error))
+        return next(descriptions, f"the connection broke ({error}); {CERTIFICATE_HINT}")
+    if error.verify_message == "CRL has expired":
+        return CRL_EXPIRED.text
+    return f"{WRONG_CERTIFICATE.text} {peer} by a trusted CA ({error.verify_message or error})"

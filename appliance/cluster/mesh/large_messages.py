@@ -1,0 +1,202 @@
+"""Delivers large messages by reference: the sender queues a small ``Offer``, and the receiver pulls the message.
+
+Envelopes and snapshots thus survive a cut connection, and never delay the small messages that are sent after them.
+"""
+
+import asyncio
+import contextlib
+import secrets
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from appliance.cluster.mesh.blobs import SILENCE_TIMEOUT_S, Blobs, TransferError
+from appliance.cluster.mesh.client import OutboundMessage
+from appliance.cluster.mesh.headers import MessageHeaders, parse_headers
+from appliance.cluster.mesh.message_body import BodyBuffer, MessageFilter, OnMessage, Spool, check_length
+from appliance.cluster.mesh.misbehaviour_log import THIS_NODE, PeerFaultLog
+from appliance.common.errors import RemoteError, StateError
+from appliance.common.ids import NodeName
+from appliance.common.zero_copy import CHUNK_BYTES, Buffer, BufferChain
+from appliance.protocol.base import wire_tag
+from appliance.protocol.messages import MeshMessage, SignedStatement, SnapshotReply
+from appliance.protocol.transfer_messages import BlobRequest, Offer, OfferStatus
+
+MAX_OFFERS = 16
+"""The limit on the outstanding offers between two nodes. A relay may hold the envelopes of several sites."""
+STATUS_INTERVAL_S = 2.0
+
+Send = Callable[[NodeName, MeshMessage, Callable[[], None] | None], None]
+"""Queues a small message, with a callback for a failed delivery."""
+
+
+@dataclass(slots=True)
+class _Outbox:
+    """The outstanding offers to one peer, each with its time. ``timer`` fails them if the peer stays silent."""
+
+    messages: dict[bytes, tuple[OutboundMessage, float]] = field(default_factory=dict)
+    timer: asyncio.TimerHandle | None = None
+
+
+class OfferedMessages:
+    """The sender's side: holds each message until the peer has pulled it. Runs on the event loop."""
+
+    def __init__(self, send: Send, blobs: Blobs) -> None:
+        self._send = send
+        self._meter = blobs.meter
+        self._outboxes: dict[NodeName, _Outbox] = {}
+
+    def offer(self, peer: NodeName, message: OutboundMessage) -> None:
+        """Offer a message. ``message.on_failure`` is called if the peer does not get it."""
+        outbox, kind = self._outboxes.setdefault(peer, _Outbox()), parse_headers(message.headers).type
+        same_kind = [key for key, (each, _) in outbox.messages.items() if parse_headers(each.headers).type == kind]
+        if kind == wire_tag(SnapshotReply) and same_kind:
+            return  # the peer repeats its request while the snapshot is on its way
+        for key in same_kind if kind == wire_tag(SignedStatement) else ():
+            del outbox.messages[key]  # a proposal supersedes the previous one
+        if len(outbox.messages) >= MAX_OFFERS:
+            del outbox.messages[next(iter(outbox.messages))]
+        if not outbox.messages:
+            self._restart_timer(peer, outbox)
+        key = secrets.token_bytes(16)
+        outbox.messages[key] = message, asyncio.get_running_loop().time()
+        self._send(peer, Offer(key, message.size, dict(message.headers)), lambda: self._fail(outbox, key))
+
+    def open(self, peer: NodeName, key: bytes) -> Buffer | None:
+        """Return a message that was offered to this peer."""
+        offered = self._outboxes.get(peer, _Outbox()).messages.get(key)
+        return None if offered is None else BufferChain(*(memoryview(part) for part in offered[0].parts))
+
+    def on_status(self, peer: NodeName, status: OfferStatus) -> None:
+        outbox = self._outboxes.get(peer)
+        if outbox is None or status.id not in outbox.messages:
+            return
+        self._restart_timer(peer, outbox)
+        self._meter.on_sent(peer, 0)  # socket buffers hide the progress of a slow link from this side
+        if status.state == "failed":
+            self._fail(outbox, status.id)
+        elif status.state == "received":
+            self._meter.message_s = asyncio.get_running_loop().time() - outbox.messages.pop(status.id)[1]
+
+    def close(self) -> None:
+        """Drop all offers."""
+        for outbox in self._outboxes.values():
+            outbox.messages.clear()
+            if outbox.timer is not None:
+                outbox.timer.cancel()
+
+    def _restart_timer(self, peer: NodeName, outbox: _Outbox) -> None:
+        if outbox.timer is not None:
+            outbox.timer.cancel()
+        outbox.timer = asyncio.get_running_loop().call_later(SILENCE_TIMEOUT_S, self._expire, peer)
+
+    def _expire(self, peer: NodeName) -> None:
+        outbox = self._outboxes.pop(peer)
+        for key in list(outbox.messages):
+            self._fail(outbox, key)
+
+    def _fail(self, outbox: _Outbox, key: bytes) -> None:
+        if key in outbox.messages and (on_failure := outbox.messages.pop(key)[0].on_failure) is not None:
+            on_failure()
+
+
+class MessagePuller:
+    """The receiver's side: pulls each peer's offers in order. Runs on the event loop.
+
+    Attributes:
+        max_bytes: the size limit for a message.
+    """
+
+    def __init__(
+        self,
+        send: Send,
+        blobs: Blobs,
+        fault_log: PeerFaultLog,
+        *,
+        on_message: OnMessage,
+        wants: MessageFilter | None,
+        spool: Spool | None,
+        max_bytes: int,
+    ) -> None:
+        self.max_bytes = max_bytes
+        self._send = send
+        self._blobs = blobs
+        self._fault_log = fault_log
+        self._on_message = on_message
+        self._wants = wants
+        self._spool = spool
+        self._queues: dict[NodeName, dict[bytes, tuple[Offer, MessageHeaders]]] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def on_offer(self, peer: NodeName, offer: Offer) -> None:
+        """Queue an offer. Raises RemoteError if it is invalid or too large."""
+        headers = parse_headers(offer.headers)
+        check_length(headers, offer.size)
+        if offer.size > self.max_bytes:
+            raise RemoteError(f"offered a message larger than {self.max_bytes} bytes (envelopes.max_message_mib)")
+        if peer not in self._queues:
+            self._queues[peer] = {}
+            task = asyncio.get_running_loop().create_task(self._pull_all(peer))
+            self._tasks.add(task)
+            task.add_done_callback(self._on_task_done)
+        if len(self._queues[peer]) > 2 * MAX_OFFERS:
+            raise RemoteError("offered too many messages")
+        self._queues[peer].setdefault(offer.id, (offer, headers))
+
+    def is_receiving_statement(self, peer: NodeName) -> bool:
+        """Return whether a statement with a model attached is on its way from this peer."""
+        return any(headers.type == wire_tag(SignedStatement) for _, headers in self._queues.get(peer, {}).values())
+
+    async def close(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self._fault_log.log_internal_error(error)
+
+    async def _pull_all(self, peer: NodeName) -> None:
+        queue, reporter = self._queues[peer], asyncio.ensure_future(self._report_progress(peer))
+        try:
+            while queue:
+                offer, headers = next(iter(queue.values()))
+                is_received = await self._receive(peer, offer, headers)
+                del queue[offer.id]
+                self._send(peer, OfferStatus(offer.id, "received" if is_received else "failed"), None)
+        finally:
+            reporter.cancel()
+            del self._queues[peer]
+
+    async def _report_progress(self, peer: NodeName) -> None:
+        while True:
+            await asyncio.sleep(STATUS_INTERVAL_S)
+            # The newest offer, because the peer may have withdrawn older ones.
+            self._send(peer, OfferStatus(next(reversed(self._queues[peer])), "receiving"), None)
+
+    async def _receive(self, peer: NodeName, offer: Offer, headers: MessageHeaders) -> bool:
+        """Pull a message and pass it on. Return whether it arrived."""
+        try:
+            is_wanted = self._wants is None or self._wants(peer, headers) is None
+            body = BodyBuffer(offer.size, self._spool) if is_wanted else None
+            with contextlib.suppress(TransferError):
+                await self._pull(peer, offer, headers, body)
+                if body is not None:
+                    self._on_message(peer, body.decode(headers))
+                return True
+        except RemoteError as error:
+            self._fault_log.warn(peer, error.reason)
+            return True
+        except StateError as error:
+            self._fault_log.warn(THIS_NODE, str(error))
+        return False
+
+    async def _pull(self, peer: NodeName, offer: Offer, headers: MessageHeaders, body: BodyBuffer | None) -> None:
+        meter, request = self._blobs.meter, BlobRequest("message", offer.id, 0, offer.size)
+        with meter.track(offer.size, is_anonymous=headers.key_id is not None) as transfer:
+            async with self._blobs.reader(peer, request, transfer) as reader:
+                while reader.position < offer.size:
+                    chunk = await reader.read_exactly(min(CHUNK_BYTES, offer.size - reader.position))
+                    if body is not None:
+                        await body.write(chunk)
+            meter.message_s = asyncio.get_running_loop().time() - transfer.started_at

@@ -1,0 +1,191 @@
+"""The transport for consensus messages: two streams to each peer."""
+
+import asyncio
+import secrets
+import zlib
+from collections.abc import Callable, Collection, Mapping
+
+from appliance.cluster.mesh.dialer import Dialer, describe_connection_error
+from appliance.cluster.mesh.misbehaviour_log import PeerFaultLog
+from appliance.cluster.mesh.peer_streams import PeerStreams
+from appliance.cluster.mesh.relay import Relay, Serve
+from appliance.cluster.mesh.stream import ConsensusStream, FrameKind
+from appliance.cluster.pki.identity import ALPN_STREAM
+from appliance.cluster.pki.trust_store import TrustStore
+from appliance.common.ids import NodeName
+from appliance.protocol.settings import Member
+
+_MessageCallback = Callable[[NodeName, bytes], None]
+_PeerCallback = Callable[[NodeName], None]
+
+
+class StreamManager:
+    """Maintains two consensus streams to each peer. All methods must run on the event loop.
+
+    Args:
+        serve: serves a reverse or relayed connection on which a peer sends requests.
+    """
+
+    def __init__(self, node: NodeName, cluster: str, dialer: Dialer, fault_log: PeerFaultLog, serve: Serve) -> None:
+        self.cluster = cluster
+        self.committed_protocol = 1
+        self.boot_id = secrets.token_bytes(8)
+        self.relay = Relay(self, dialer, fault_log, serve)
+        self._node = node
+        self._dialer = dialer
+        self._fault_log = fault_log
+        self._members: dict[NodeName, Member] = {}
+        self._peers: dict[NodeName, PeerStreams] = {}
+        self._closing: set[asyncio.Task[None]] = set()
+        self._message_callback: _MessageCallback = lambda *_: None
+        self._connect_callback: _PeerCallback = lambda _: None
+        self._disconnect_callback: _PeerCallback = lambda _: None
+
+    def attach(self, on_message: _MessageCallback, on_connected: _PeerCallback, on_disconnected: _PeerCallback) -> None:
+        """Register callbacks for a received message, a peer's first stream opening, and its last stream closing."""
+        self._message_callback, self._connect_callback, self._disconnect_callback = (
+            on_message,
+            on_connected,
+            on_disconnected,
+        )
+
+    def set_members(self, members: Mapping[NodeName, Member]) -> None:
+        """Update the membership: maintain streams to exactly these nodes."""
+        for peer, peer_streams in list(self._peers.items()):
+            if members.get(peer) != self._members[peer]:  # removed, or its address has changed
+                del self._peers[peer]
+                self._close_peer(peer_streams)
+        self._members = dict(members)
+        for peer in sorted(members.keys() - self._peers.keys() - {self._node}):
+            self._peers[peer] = PeerStreams(self._node, peer, self)
+
+    def _close_peer(self, peer_streams: PeerStreams) -> None:
+        task = asyncio.get_running_loop().create_task(peer_streams.close())
+        self._closing.add(task)
+        task.add_done_callback(self._closing.discard)
+
+    async def close(self) -> None:
+        """Close all streams and relayed connections."""
+        self.set_members({})
+        await asyncio.gather(*self._closing)
+        await self.relay.close()
+
+    def reauthenticate(self, trust: TrustStore) -> None:
+        """Abort the streams whose certificate is no longer trusted, and reopen those that this node dialed."""
+        for peer_streams in self._peers.values():
+            peer_streams.abort_streams(trust)
+            peer_streams.renew()
+
+    def send(self, peer: NodeName, content: bytes) -> None:
+        """Send a consensus message to a peer. It may be lost, delayed or duplicated."""
+        if peer in self._peers:
+            self._peers[peer].send(FrameKind.CONSENSUS, content)
+
+    def accept(self, names: Collection[str], transport: asyncio.Transport, via: NodeName = "") -> None:
+        """Accept an inbound stream. Abort it if the certificate's ``names`` match no peer, or the peer is banned."""
+        peer = next((name for name in names if name in self._peers), None)
+        stream = None if peer is None else self._peers[peer].accept(via)
+        if stream is None:
+            transport.abort()
+            return
+        transport.set_protocol(stream)
+        stream.connection_made(transport)
+
+    def request_dial_back(self, peer: NodeName, content: bytes) -> None:
+        """Ask a peer to dial this node. Raises ConnectionError if it can't."""
+        peer_streams = self._peers.get(peer)
+        if peer_streams is None or not peer_streams.dials_us:
+            raise ConnectionRefusedError
+        peer_streams.request_dial_back(content)
+
+    # --- state -------------------------------------------------------------------------------------------------------
+
+    def is_outbound_only(self, peer: NodeName) -> bool:
+        """Return whether a peer can't be dialed from here, but is connected by another route."""
+        peer_streams = self._peers.get(peer)
+        return peer_streams is not None and bool(peer_streams.dial_error and peer_streams.streams)
+
+    @property
+    def outbound_only(self) -> frozenset[NodeName]:
+        """The nodes, possibly this one, that are connected but appear to accept no connections."""
+        streams = [stream for peer_streams in self._peers.values() for stream in peer_streams.streams]
+        accepts = not streams or any(not stream.is_outbound and not stream.via for stream in streams)
+        return frozenset(filter(self.is_outbound_only, self._peers)).union(() if accepts else (self._node,))
+
+    def get_member(self, peer: NodeName) -> Member:
+        """Return a member's address. Raises ConnectionAbortedError if it has just been removed."""
+        if peer not in self._members:
+            raise ConnectionAbortedError("it is no longer a member")
+        return self._members[peer]
+
+    @property
+    def routes(self) -> dict[NodeName, str]:
+        """The route to each peer, or the reason why there is none."""
+        return {peer: peer_streams.route for peer, peer_streams in self._peers.items()}
+
+    @property
+    def protocols(self) -> dict[NodeName, int]:
+        """The protocol version that each peer last announced, whether or not it is connected."""
+        versions = {peer: peer_streams.protocol for peer, peer_streams in self._peers.items()}
+        return {peer: protocol for peer, protocol in versions.items() if protocol is not None}
+
+    @property
+    def duplicate_nodes(self) -> Collection[NodeName]:
+        """The nodes, possibly this one, that run twice with one identity because their directory was copied."""
+        duplicates = {peer for peer, peer_streams in self._peers.items() if peer_streams.is_duplicate}
+        return (
+            duplicates | {self._node}
+            if any(peer_streams.reports_us_duplicate for peer_streams in self._peers.values())
+            else duplicates
+        )
+
+    # --- PeerStreamsHost ---------------------------------------------------------------------------------------------
+
+    def dialed_by(self) -> frozenset[NodeName]:
+        """Return the peers that dial this node. It can relay to them even if they are outbound-only."""
+        return frozenset(peer for peer, peer_streams in self._peers.items() if peer_streams.dials_us)
+
+    def relays_to(self, peer: NodeName) -> list[NodeName]:
+        """Return the members that this node and the peer both dial. The order differs by pair, to spread the load."""
+        first, second = sorted((peer, self._node))
+        relays = [
+            relay
+            for relay, peer_streams in self._peers.items()
+            if not peer_streams.dial_error and peer in peer_streams.dialed_by
+        ]
+        return sorted(relays, key=lambda relay: zlib.crc32(f"{relay} {first} {second}".encode()))
+
+    async def dial(self, peer: NodeName, stream: ConsensusStream) -> None:
+        """Open a direct stream."""
+        await self._dialer.dial(peer, self.get_member(peer), ALPN_STREAM, stream)
+
+    async def dial_via_relay(self, peer: NodeName, stream: ConsensusStream) -> None:
+        """Open a stream through a relay node."""
+        (await self.relay.open_via(stream.via, peer, ALPN_STREAM)).hand_over(stream)
+
+    def describe_error(self, peer: NodeName, error: BaseException) -> str:
+        """Describe a connection failure for the operator."""
+        member = self._members.get(peer)
+        if member is None:
+            return "it is no longer a member"
+        return describe_connection_error(error, peer, self._dialer.get_host(peer, member))
+
+    def on_connected(self, peer: NodeName) -> None:
+        """Notify consensus that the first stream to a peer has opened."""
+        self._connect_callback(peer)
+
+    def on_disconnected(self, peer: NodeName) -> None:
+        """Notify consensus that the last stream to a peer has closed."""
+        self._disconnect_callback(peer)
+
+    def on_message(self, peer: NodeName, content: bytes) -> None:
+        """Pass a peer's message to consensus."""
+        self._message_callback(peer, content)
+
+    def on_dial_back_request(self, peer: NodeName, content: bytes) -> None:
+        """Pass a peer's dial-back request to this node's ``Relay`` object."""
+        self.relay.on_dial_back_request(peer, content)
+
+    def on_protocol_error(self, peer: NodeName, reason: str) -> None:
+        """Log a protocol violation by a peer."""
+        self._fault_log.warn(peer, reason)

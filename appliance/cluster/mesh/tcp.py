@@ -1,0 +1,177 @@
+"""Opens the TCP connections of a node, directly or through a proxy, and closes all of its sockets when it stops."""
+
+import asyncio
+import contextlib
+import errno
+import os
+import re
+import socket
+import weakref
+from collections.abc import AsyncIterator, Mapping
+from typing import Any
+
+import aiohappyeyeballs
+
+from appliance.cluster.mesh.proxy import Proxy, ProxyError
+from appliance.common.connection_failures import NOT_DIALED, PROXY_GATEWAY, PROXY_UNREACHABLE
+from appliance.common.ids import NodeName
+from appliance.protocol.settings import Member, split_host_port
+
+DIAL_TIMEOUT_S = 3.0
+"""The time for a TCP handshake with a peer."""
+SLOW_TIMEOUT_S = 15.0
+"""The time for each step that involves a proxy, and for DNS, whose second server is asked after five seconds."""
+_HAPPY_EYEBALLS_DELAY_S = 0.25
+"""The time after which the next address is tried too (RFC 8305, section 8)."""
+_CLOSE_POLLS, _CLOSE_POLL_S = 100, 0.005
+
+
+class OutboundOnlyError(ConnectionRefusedError):
+    """The peer has declared that it accepts no connections."""
+
+    def __init__(self) -> None:
+        super().__init__(NOT_DIALED)
+
+
+class OpenSockets:
+    """The sockets of a mesh, and the attempts to open one."""
+
+    def __init__(self) -> None:
+        self._sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
+        self._attempts: set[asyncio.Timeout] = set()
+        self._is_closed = False
+
+    def add(self, sock: socket.socket) -> None:
+        self._sockets.add(sock)
+
+    @contextlib.asynccontextmanager
+    async def attempt(self, seconds: float) -> AsyncIterator[None]:
+        """Raise TimeoutError after this time, or as soon as ``close`` is called."""
+        if self._is_closed:
+            raise TimeoutError
+        async with asyncio.timeout(seconds) as timeout:
+            self._attempts.add(timeout)
+            try:
+                yield
+            finally:
+                self._attempts.remove(timeout)
+
+    async def close(self) -> None:
+        """Close every socket, in any state."""
+        self._is_closed = True
+        loop = asyncio.get_running_loop()
+        for timeout in self._attempts:
+            if not timeout.expired():
+                timeout.reschedule(loop.time())
+        for _ in range(_CLOSE_POLLS):
+            remaining = [sock for sock in self._sockets if sock.fileno() >= 0]
+            if not remaining and not self._attempts:
+                return
+            for sock in () if self._attempts else remaining:
+                # Abort the TCP transport: a TLS transport ignores ``abort`` once it has been closed twice.
+                transport = loop._transports.get(sock.fileno())  # type: ignore[attr-defined]  # private in asyncio
+                if transport is not None:
+                    transport.abort()
+            await asyncio.sleep(_CLOSE_POLL_S)
+
+
+class TcpDialer:
+    """Connects to members. Names are resolved for each connection, by the proxy if there is one.
+
+    Args:
+        addresses: this site's overrides of the members' addresses, as ``host:port``.
+    """
+
+    def __init__(self, proxy: Proxy | None = None, addresses: Mapping[NodeName, str] | None = None) -> None:
+        self.sockets = OpenSockets()
+        self._proxy = proxy
+        self._addresses = addresses or {}
+
+    def get_address(self, peer: NodeName, member: Member) -> tuple[str, int]:
+        """Return the host and the port at which this site reaches a member."""
+        return split_host_port(self._addresses[peer]) if peer in self._addresses else (member.host, member.mesh_port)
+
+    def get_proxy(self, host: str, port: int) -> Proxy | None:
+        """Return the proxy for an address, or None if it is dialed directly."""
+        return self._proxy if self._proxy is not None and self._proxy.applies_to(host, port) else None
+
+    async def connect(self, peer: NodeName, member: Member, max_segment: int = 0) -> socket.socket:
+        """Return a socket that is connected to a member. Raises OSError.
+
+        Args:
+            max_segment: limits the TCP segments in both directions to this many bytes, unless it is 0.
+        """
+        if member.is_outbound_only:
+            raise OutboundOnlyError
+        host, port = self.get_address(peer, member)
+        _check_name(host)
+        if (proxy := self.get_proxy(host, port)) is None:
+            return await self._connect(host, port, DIAL_TIMEOUT_S, max_segment)
+        try:
+            sock = await self._connect(proxy.host, proxy.port, SLOW_TIMEOUT_S, max_segment)
+        except OSError as error:
+            raise ProxyError(PROXY_UNREACHABLE, f"{proxy.address}: {_describe(error)}") from None
+        try:
+            async with self.sockets.attempt(SLOW_TIMEOUT_S):
+                await proxy.open_tunnel(sock, host, port)
+        except BaseException as error:
+            sock.close()
+            if isinstance(error, OSError) and not isinstance(error, ProxyError):
+                raise ProxyError(PROXY_GATEWAY, f"{proxy.address}: {_describe(error)}") from None
+            raise
+        return sock
+
+    async def resolve(self, host: str, port: int) -> list[Any]:
+        """Return the result of ``getaddrinfo``. Raises socket.gaierror."""
+        _check_name(host)
+        with contextlib.suppress(socket.gaierror):  # an IP address needs no thread
+            return socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
+        try:
+            async with self.sockets.attempt(SLOW_TIMEOUT_S):
+                return await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        except TimeoutError:
+            raise socket.gaierror(socket.EAI_AGAIN, "DNS does not answer") from None
+
+    async def _connect(self, host: str, port: int, seconds: float, max_segment: int) -> socket.socket:
+        created: list[socket.socket] = []
+
+        def create_socket(address: Any) -> socket.socket:
+            created.append(sock := socket.socket(*address[:3]))
+            self.sockets.add(sock)
+            if max_segment:
+                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, max_segment)
+            return sock
+
+        addresses = await self.resolve(host, port)
+        try:
+            async with self.sockets.attempt(seconds + _HAPPY_EYEBALLS_DELAY_S * (len(addresses) - 1)):
+                return await aiohappyeyeballs.start_connection(
+                    addresses, happy_eyeballs_delay=_HAPPY_EYEBALLS_DELAY_S, socket_factory=create_socket
+                )
+        except BaseException:
+            for sock in created:  # one may have connected just as this task was cancelled
+                sock.close()
+            raise
+
+
+def _check_name(host: str) -> None:
+    try:
+        host.encode("idna")
+    except UnicodeError:  # e.g. two consecutive dots
+        raise socket.gaierror(socket.EAI_NONAME, "invalid host name") from None
+
+
+def find_os_error_text(error: BaseException | None) -> str | None:
+    """Return the system's text for an error, such as "connection refused", or None if it has no error number."""
+    # If the host has several addresses, all their errors are joined into one message.
+    match = re.search(r"\[Errno (\d+)\]", str(error))
+    if match is None:
+        return None
+    text = os.strerror(int(match[1]))
+    return text[0].lower() + text[1:]
+
+
+def _describe(error: OSError) -> str:
+    if isinstance(error, socket.gaierror):
+        return "unknown host"
+    return find_os_error_text(error) or os.strerror(errno.ETIMEDOUT).lower()

@@ -1,0 +1,111 @@
+"""Reads certificates in the formats in which corporate CAs deliver them, and writes signing requests for such CAs."""
+
+import base64
+import codecs
+import contextlib
+import ipaddress
+import re
+import warnings
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.serialization import Encoding, pkcs7
+from cryptography.x509.oid import ExtendedKeyUsageOID
+
+from appliance.cluster.pki.anchors import format_name
+from appliance.cluster.pki.authority import key_usage
+from appliance.cluster.pki.certificates import X509_ERRORS
+from appliance.common.errors import OperatorError
+
+_MAX_FILE_BYTES = 8 * 2**20
+_PEM_BLOCK = re.compile(rb"-----BEGIN (?:X509 )?(?:CERTIFICATE|PKCS ?#?7[A-Z ]*|CMS)-----([^-]*)-----END")
+_EXTENDED_USAGES = {ExtendedKeyUsageOID.SERVER_AUTH: "serverAuth", ExtendedKeyUsageOID.CLIENT_AUTH: "clientAuth"}
+
+
+def read_certificates(paths: Iterable[Path]) -> list[x509.Certificate]:
+    """Return the distinct certificates in PEM, DER and PKCS #7 files. Raises OperatorError."""
+    certificates: list[x509.Certificate] = []
+    for path in paths:
+        try:
+            with path.open("rb") as stream:
+                content = stream.read(_MAX_FILE_BYTES)
+        except OSError as error:
+            raise OperatorError(f"{path}: can't be read ({error.strerror})") from None
+        try:
+            found = [certificate for der in _split_der(content) for certificate in _parse_der(der)]
+            for certificate in found:
+                _ = certificate.public_key(), certificate.subject, certificate.issuer, certificate.extensions  # lazy
+        except X509_ERRORS:
+            found = []
+        if not found:
+            kind = "is a signing request" if b"CERTIFICATE REQUEST" in content else "is damaged or of another format"
+            raise OperatorError(f"{path}: {kind}; expected certificates as PEM, DER or PKCS #7")
+        certificates += found
+    return list(dict.fromkeys(certificates))
+
+
+def _split_der(content: bytes) -> list[bytes]:
+    if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        content = content.decode("utf-16").encode()
+    if blocks := _PEM_BLOCK.findall(content):
+        return [base64.b64decode(block) for block in blocks]
+    with contextlib.suppress(ValueError):  # some portals omit the PEM header
+        return [base64.b64decode(b"".join(content.split()), validate=True)]
+    return [content]
+
+
+def _parse_der(der: bytes) -> list[x509.Certificate]:
+    try:
+        return [x509.load_der_x509_certificate(der)]
+    except ValueError:  # Windows also labels PKCS #7 as CERTIFICATE
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # about BER, which is parsed all the same
+            return pkcs7.load_der_pkcs7_certificates(der)
+
+
+def select_certificate(certificates: Sequence[x509.Certificate], key: EllipticCurvePrivateKey) -> x509.Certificate:
+    """Return the newest certificate for a key. Raises OperatorError if there is none, or a node can't use it."""
+    matching = [each for each in certificates if each.public_key() == key.public_key()]
+    if not matching:
+        subjects = "; ".join(format_name(each.subject) for each in certificates[:5])
+        raise OperatorError(
+            f"no certificate is for this node's key; provide the one issued for its signing request (found: {subjects})"
+        )
+    certificate = max(matching, key=lambda each: each.not_valid_after_utc)
+    if certificate.issuer == certificate.subject:
+        raise OperatorError("the certificate is self-signed; have a CA issue one")
+    missing = []
+    for value in (extension.value for extension in certificate.extensions):
+        if isinstance(value, x509.ExtendedKeyUsage):
+            missing += [f"the extended key usage {name}" for oid, name in _EXTENDED_USAGES.items() if oid not in value]
+        elif isinstance(value, x509.KeyUsage) and not value.digital_signature:
+            missing.append("the key usage digitalSignature")
+        elif isinstance(value, x509.BasicConstraints) and value.ca:
+            raise OperatorError("the certificate is that of a CA; ask for a TLS server and client certificate")
+    if missing:
+        raise OperatorError(
+            f"the certificate lacks {' and '.join(missing)}; a node is both a TLS server and a client, so have it "
+            "issued again from the same signing request, with a template for both"
+        )
+    return certificate
+
+
+def host_name(host: str) -> x509.GeneralName:
+    """Return a host as a subject alternative name."""
+    try:
+        return x509.IPAddress(ipaddress.ip_address(host.partition("%")[0]))
+    except ValueError:
+        return x509.DNSName(host.removesuffix("."))
+
+
+def build_csr(key: EllipticCurvePrivateKey, subject: x509.Name, names: Sequence[x509.GeneralName]) -> bytes:
+    """Return a signing request (PEM) for a TLS server and client certificate."""
+    builder = x509.CertificateSigningRequestBuilder().subject_name(subject)
+    if names:
+        builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)
+    builder = builder.add_extension(key_usage(signs_certificates=False), critical=True)
+    builder = builder.add_extension(x509.ExtendedKeyUsage(list(_EXTENDED_USAGES)), critical=False)
+    return builder.sign(key, SHA256()).public_bytes(Encoding.PEM)

@@ -1,0 +1,54 @@
+"""Signs and verifies operator requests. Each node signs its own, so a leader can't forge a request for another site."""
+
+from datetime import datetime
+
+import msgspec
+from cryptography import x509
+
+from appliance.cluster.pki.anchors import find_chain
+from appliance.cluster.pki.certificates import X509_ERRORS, get_node_name, verify_signature
+from appliance.cluster.pki.identity import NodeIdentity
+from appliance.cluster.pki.trust_store import TrustStore
+from appliance.common.errors import RemoteError
+from appliance.protocol.members import Anchor
+from appliance.protocol.operator_requests import SignedRequest, SiteRequest, decode_site_request
+
+_LABEL = b"p2pfl-node/demand/1\x00"
+
+
+def sign_request(request: SiteRequest, identity: NodeIdentity, cluster: str) -> SignedRequest:
+    """Sign a request with this node's key."""
+    content = msgspec.msgpack.encode(request)
+    return SignedRequest(0.0, content, identity.certificate_der, identity.sign_raw(_signed_content(cluster, content)))
+
+
+def verify_request(signed: SignedRequest, trust: TrustStore | Anchor | None, cluster: str) -> SiteRequest:
+    """Return the decoded request. Raises RemoteError unless it is signed by the site that it names.
+
+    ``trust`` has the shared CA, or is that site's own anchor. With None, the certificate's issuer is not checked.
+    Expiry and revocation are deliberately ignored, so that all nodes accept the same entries into their logs.
+    """
+    request = decode_site_request(signed)
+    try:
+        certificate = x509.load_der_x509_certificate(signed.certificate)
+    except X509_ERRORS:
+        raise RemoteError("a request with a malformed certificate") from None
+    if isinstance(trust, TrustStore):
+        is_certified = get_node_name(certificate) == request.by and trust.find_issuer(certificate) is not None
+    else:
+        is_certified = trust is None or bool(find_chain(trust, certificate))
+    if not is_certified:
+        raise RemoteError("a request with another node's certificate")
+    if not verify_signature(certificate, signed.signature, _signed_content(cluster, signed.content)):
+        raise RemoteError("a request with an invalid signature")
+    return request
+
+
+def has_current_certificate(signed: SignedRequest, trust: TrustStore, now: datetime) -> bool:
+    """Return whether the certificate of a request that passed ``verify_request`` is neither revoked nor expired."""
+    certificate = x509.load_der_x509_certificate(signed.certificate)
+    return not trust.is_revoked(certificate) and now <= certificate.not_valid_after_utc
+
+
+def _signed_content(cluster: str, content: bytes) -> bytes:
+    return _LABEL + cluster.encode() + b"\x00" + content

@@ -1,0 +1,81 @@
+"""The mesh's TLS contexts. A handshake succeeds only if the trust store maps the peer's certificate to a node's name.
+
+OpenSSL accepts a chain to any trusted CA. It can't know that an anchor certifies one member only, so that is checked
+here, before the connection carries any data.
+"""
+
+import asyncio
+import ssl
+from dataclasses import dataclass
+
+from appliance.cluster.pki.trust_store import TrustStore
+from appliance.common.errors import RemoteError
+from appliance.common.ids import NodeName
+
+
+@dataclass(frozen=True, slots=True)
+class AuthenticatedPeer:
+    """The other end of a connection, and the certificate (DER) that it presented."""
+
+    name: NodeName
+    certificate: bytes
+
+    def is_trusted_by(self, trust: TrustStore) -> bool:
+        """Return whether a new handshake with this certificate would pass, if it has not expired."""
+        try:
+            return trust.authenticate(self.certificate) == self.name
+        except RemoteError:
+            return False
+
+
+class _AuthenticatingSSLObject(ssl.SSLObject):
+    peer: AuthenticatedPeer
+
+    def do_handshake(self) -> None:
+        super().do_handshake()
+        context, certificate = self.context, self.getpeercert(binary_form=True) or b""
+        assert isinstance(context, MeshContext)  # noqa: S101 - only it creates these objects
+        try:
+            name = context.trust.authenticate(certificate, allow_revoked=context.allow_revoked)
+        except RemoteError as error:
+            raise _verification_error(error.reason) from None
+        if not self.server_side and name != (context.peer or self.server_hostname):
+            raise _verification_error(f"it is the certificate of {name}")
+        self.peer = AuthenticatedPeer(name, certificate)
+
+
+class MeshContext(ssl.SSLContext):
+    """A TLS context for asyncio and ``wrap_bio``. ``wrap_socket`` does not check the peer's name.
+
+    Attributes:
+        peer: the member that a client expects; if empty, the one that ``server_hostname`` names.
+    """
+
+    sslobject_class = _AuthenticatingSSLObject
+    trust: TrustStore
+    peer: NodeName = ""
+    allow_revoked = False
+
+
+def get_peer(transport: asyncio.BaseTransport) -> AuthenticatedPeer:
+    """Return the peer of an established connection that uses a ``MeshContext``."""
+    peer: AuthenticatedPeer = transport.get_extra_info("ssl_object").peer
+    return peer
+
+
+def shake_hands(client: ssl.SSLContext, server: ssl.SSLContext) -> None:
+    """Run a handshake between two contexts in memory. Raises ssl.SSLError if either side rejects the other."""
+    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    pending = [client.wrap_bio(to_client, to_server), server.wrap_bio(to_server, to_client, server_side=True)]
+    while pending:
+        side = pending.pop(0)
+        try:
+            side.do_handshake()
+        except ssl.SSLWantReadError:
+            pending.append(side)
+
+
+def _verification_error(reason: str) -> ssl.SSLCertVerificationError:
+    error = ssl.SSLCertVerificationError(ssl.SSL_ERROR_SSL, f"certificate verify failed: {reason}")
+    error.verify_message, error.reason = reason, "CERTIFICATE_VERIFY_FAILED"
+    return error

@@ -1,0 +1,165 @@
+"""The state that quorum certificates (QCs) have established on one node."""
+
+from collections.abc import Iterable
+
+from appliance.cluster.raft.fault_detection import AmnesiaDetector, EquivocationDetector
+from appliance.cluster.raft.hard_state import HardState, VoterHistory
+from appliance.cluster.raft.hash_chain import GENESIS, is_unchained
+from appliance.cluster.raft.log import Log
+from appliance.cluster.raft.membership import Membership, decode_membership
+from appliance.cluster.raft.messages import Hash, Index, LogPoint, QuorumCertificate, Signature, Vote
+from appliance.cluster.raft.quorum_certificates import SigningKeys, Voters, encode_vote
+from appliance.cluster.raft.ready import CertifiedEntries
+from appliance.common.ids import NodeName
+from appliance.common.quorum import max_byzantine
+
+
+def _without_torn_changes(history: VoterHistory, state: HardState) -> VoterHistory:
+    """Drop the last changes of a sole voter's record if their entries are not durable.
+
+    A sole voter commits such a change within one write, which stores the history first. No other node has seen it.
+    """
+    durable_index = max(state.commit, 0 if state.proof is None else state.proof.claim.mark.index)
+    changes = list(history.changes)
+    while changes and changes[-1].entry.index > durable_index:
+        voters = decode_membership(changes[-1].entry).voters.keys()
+        previous = decode_membership(changes[-2].entry) if len(changes) > 1 else history.first
+        if len(voters) > 1 or voters != previous.voters.keys():
+            break
+        changes.pop()
+    return VoterHistory(history.first, tuple(changes))
+
+
+class CertifiedState:
+    """The latest prepared point, the committed voters, and the rules for signing across membership changes.
+
+    A *prepared point* is a log position for which a quorum has signed prepare votes, as in PBFT.
+
+    Args:
+        alternatives: other possible initial voter sets, for a new node; see ``Voters``.
+
+    Attributes:
+        prepared_qc: the QC of the latest prepared point; None before the first.
+        prepared_entries: the entries from the commit index at that time up to the prepared point. A later leader may
+            overwrite them in the log before it has prepared anything, so they are stored separately, and the next
+            leader restores them.
+        abstains: this node may have forgotten votes that it signed, because it was restored from a backup.
+    """
+
+    def __init__(self, log: Log, keys: SigningKeys, state: HardState, alternatives: Iterable[Membership]) -> None:
+        self._log = log
+        self._keys = keys
+        self.abstains = False
+        is_new = log.membership_index == 0 and state.proof is None
+        # Without a stored voter history, use the log's latest membership, committed or not, as release 0.1 did.
+        history = _without_torn_changes(state.roll, state) if state.roll else VoterHistory(log.membership)
+        self.voters = Voters(history, keys, alternatives if is_new else ())
+        self.equivocation_detector = EquivocationDetector(self.voters)
+        self.amnesia_detector = AmnesiaDetector(state.signed)
+        self.prepared_qc, self.prepared_entries = state.proof, state.entries
+        self._commit_qc: QuorumCertificate | None = None
+        self._drained_index: Index = 0
+
+    @property
+    def prepared_point(self) -> LogPoint:
+        """The latest prepared point."""
+        return GENESIS if self.prepared_qc is None else self.prepared_qc.claim.mark
+
+    @property
+    def _voters_commit_index(self) -> Index:
+        """The index up to which voter changes are known to be committed."""
+        return max(self._log.commit, self.voters.latest_index)
+
+    @property
+    def _first_blocked_change(self) -> Index | None:
+        """The index of the first voter change that this node must not sign yet, nor any entry after it; None if none.
+
+        Only the first uncommitted change may be signed, and only if it is a valid step from the current voters.
+        """
+        first, *later = [*self._log.voter_change_indexes(self._voters_commit_index, self._log.last_index), None]
+        if first is None or self.voters.latest.can_transition_to(self._log.membership_at(first)):
+            return later[0] if later else None
+        return first
+
+    def truncate_to_prepared(self) -> None:
+        """Make a new leader's log end at the prepared point.
+
+        Later entries are uncommitted. A Byzantine leader may have proposed them, and they may never gather a quorum.
+        """
+        self._log.restore_prepared(self.prepared_point, self.prepared_entries)
+        self._log.truncate(self._first_unprepared_index)
+        if (blocked := self._first_blocked_change) is not None:
+            self._log.truncate(blocked)
+
+    @property
+    def _first_unprepared_index(self) -> Index:
+        """The index of the first entry that is not prepared. Entries of release 0.1 count as prepared."""
+        index = max(self._log.commit, self.prepared_point.index) + 1
+        while (point := self._log.point_at(index)) is not None and is_unchained(point):
+            index += 1
+        return index
+
+    def may_sign(self, voters_key: Hash, point: LogPoint) -> bool:
+        """Return whether this node may sign a point of its log for the voter set with this ``Membership.key``."""
+        if self._log.voter_change_indexes(self._voters_commit_index, point.index):
+            blocked = self._first_blocked_change
+            return voters_key == self.voters.latest.key and (blocked is None or point.index < blocked)
+        voters = self.voters.find(voters_key)
+        # A quorum of a set that tolerates fewer faults may share only a Byzantine node with one of the latest set.
+        return voters is not None and max_byzantine(len(voters.voters)) >= max_byzantine(len(self.voters.latest.voters))
+
+    def can_sign(self, node: NodeName, voters: Membership) -> bool:
+        """Return whether this node, named ``node``, has its key in a voter set, and does not abstain.
+
+        If a quorum needs every voter, it may: the leader is not restored, and remembers every certified vote.
+        """
+        must_abstain = self.abstains and voters.quorum < len(voters.voters)
+        return not must_abstain and self._keys.can_sign(voters.consensus_key(node))
+
+    def sign(self, node: NodeName, vote: Vote) -> Signature | None:
+        """Sign a vote as this node, with its key in the voter set that the vote names. Return None if it can't."""
+        voters = self.voters.find(vote.members) or self.voters.latest
+        return self._keys.sign(encode_vote(vote), voters.consensus_key(node)) if self.can_sign(node, voters) else None
+
+    def verify_and_record(self, qc: QuorumCertificate) -> QuorumCertificate | None:
+        """Verify and record a QC for a point in the log. Return it with its valid signatures, or None if too few."""
+        point = qc.claim.mark
+        verified = self.voters.verify(qc, self._log.membership_at(point.index))
+        if verified is not None:
+            self.record(verified)
+        return verified
+
+    def record(self, verified: QuorumCertificate) -> None:
+        """Record a verified QC, and advance the prepared point if the QC's is later."""
+        point = verified.claim.mark
+        self.amnesia_detector.record_qc(verified)
+        self.equivocation_detector.record(verified)
+        if point.entry_id > self.prepared_point.entry_id:
+            self.prepared_qc, self.prepared_entries = (
+                verified,
+                tuple(self._log.entries(self._log.commit + 1, point.index)),
+            )
+
+    def commit(self, qc: QuorumCertificate) -> None:
+        """Advance the commit index to the point of a commit QC, and apply any voter change up to there."""
+        log, index = self._log, qc.claim.mark.index
+        if index > log.commit:
+            self._commit_qc = qc
+        changes = log.voter_change_indexes(self._voters_commit_index, index)
+        if changes and log.membership_at(index).key != self.voters.latest.key:
+            change_point = log.point_at(changes[-1])
+            if change_point is None or is_unchained(change_point):
+                self.voters.reset_to(log.membership_at(index))
+            else:
+                self.voters.add(log.certify_change(changes[-1], qc))
+        log.commit_to(index)
+
+    def drain(self) -> CertifiedEntries | None:
+        """Return the entries committed since the last call, with their QC. The first call includes earlier ones."""
+        qc, self._commit_qc = self._commit_qc, None
+        if qc is None or qc.claim.mark.index <= self._log.compacted_index:
+            return None
+        previous = self._log.point_at(max(self._drained_index, self._log.compacted_index))
+        assert previous is not None  # noqa: S101 - the index is committed, and not compacted
+        self._drained_index = qc.claim.mark.index
+        return CertifiedEntries(previous, tuple(self._log.entries(previous.index + 1, self._drained_index)), qc)

@@ -1,0 +1,359 @@
+"""Elections: counting and granting votes (Raft paper, 5.2 and 5.4.1) and pre-votes (Raft thesis, 9.6)."""
+
+import enum
+from collections import Counter
+
+from appliance.cluster.raft.certified_state import CertifiedState
+from appliance.cluster.raft.hard_state import HardState
+from appliance.cluster.raft.hash_chain import GENESIS
+from appliance.cluster.raft.log import Log
+from appliance.cluster.raft.membership import Membership
+from appliance.cluster.raft.messages import QuorumCertificate, RequestVote, RequestVoteReply, Vote
+from appliance.cluster.raft.quorum_certificates import SigningKeys, encode_vote
+from appliance.common.ids import Monotonic, NodeName, Term
+from appliance.protocol.settings import Consensus
+
+
+class ElectionOutcome(enum.Enum):
+    """The result of an election so far."""
+
+    PENDING = "pending"
+    WON = "won"
+    LOST = "lost"
+
+
+class Tally:
+    """The votes of one election, keyed by voter so that a duplicate message counts once."""
+
+    def __init__(self, membership: Membership) -> None:
+        self._membership = membership
+        self.granted: dict[NodeName, bytes] = {}
+        """The signature of each voter that has granted its vote."""
+        self._rejected: set[NodeName] = set()
+        self._amnesiac: set[NodeName] = set()
+
+    def record(self, voter: NodeName, granted: bool, signature: bytes = b"", *, amnesiac: bool = False) -> None:
+        """Record one reply. A granted vote is final, and replies from non-voters are ignored.
+
+        Args:
+            amnesiac: the voter has lost log entries, so it may grant a vote that it should reject.
+        """
+        if voter not in self._membership.voters or voter in self.granted:
+            return
+        self._rejected.discard(voter)
+        if not granted:
+            self._rejected.add(voter)
+            return
+        self.granted[voter] = signature
+        if amnesiac:
+            self._amnesiac.add(voter)
+
+    @property
+    def missing(self) -> frozenset[NodeName]:
+        """The voters that have not granted their vote. One that rejected a pre-vote may still grant it later."""
+        return frozenset(self._membership.voters) - self.granted.keys()
+
+    @property
+    def outcome(self) -> ElectionOutcome:
+        """WON with a quorum; LOST once too few voters remain to reach one.
+
+        An amnesiac voter counts as Byzantine, so at most f such votes count. The exception is a unanimous vote: as long
+        as the amnesiac voters are not a quorum, each committed entry is on one of the others. This lets a cluster of
+        two survive the loss of one disk.
+        """
+        quorum, num_voters = self._membership.quorum, len(self._membership.voters)
+        intact = len(self.granted) - len(self._amnesiac)
+        has_quorum = intact + min(len(self._amnesiac), self._membership.max_faulty) >= quorum
+        if has_quorum or (len(self.granted) == num_voters and len(self._amnesiac) < quorum):
+            return ElectionOutcome.WON
+        return ElectionOutcome.LOST if num_voters - len(self._rejected) < quorum else ElectionOutcome.PENDING
+
+
+PRE_VOTE_GRANT_TIMEOUTS = 0.5
+"""The time, in election timeouts, for which a node reserves its pre-vote for one candidate; see ``PreVoteGrant``."""
+
+
+class Campaign:
+    """This node's candidacy in one pre-vote or election.
+
+    Args:
+        request: the request to send to the voters.
+        voters: the membership whose votes count.
+
+    Attributes:
+        retry_at: the time of the next retransmission. Messages get lost, and a rejected pre-vote may be granted later.
+    """
+
+    def __init__(
+        self,
+        node: NodeName,
+        request: RequestVote,
+        voters: Membership,
+        *,
+        settings: Consensus,
+        keys: SigningKeys,
+        now: Monotonic,
+    ) -> None:
+        self.request = request
+        self.retry_at = now
+        self._keys = keys
+        self._voters = voters
+        self._vote = request.to_vote(node)
+        self._retry_interval_s = settings.heartbeat_interval_s
+        self._tally = Tally(voters)
+        self._tally.record(node, True, keys.sign(encode_vote(self._vote), voters.consensus_key(node)))
+
+    @property
+    def is_pre_vote(self) -> bool:
+        """Whether this is a pre-vote, which changes no node's term."""
+        return self.request.trial
+
+    def next_recipients(self, now: Monotonic) -> list[NodeName]:
+        """Return the voters that have not granted their vote, and schedule the next retry with exponential backoff."""
+        self.retry_at = Monotonic(now + self._retry_interval_s)
+        self._retry_interval_s *= 2
+        return sorted(self._tally.missing)
+
+    def on_reply(self, voter: NodeName, reply: RequestVoteReply, *, amnesiac: bool) -> None:
+        """Count a reply if it belongs to this campaign. ``amnesiac`` means that the voter has lost log entries."""
+        if reply.trial != self.is_pre_vote or (reply.granted and reply.term != self.request.term):
+            return
+        key = self._voters.consensus_key(voter)
+        if reply.granted and not self._keys.verify(voter, encode_vote(self._vote), reply.signature, key):
+            return
+        if reply.granted or reply.term >= self.request.term - self.is_pre_vote:
+            self._tally.record(voter, reply.granted, reply.signature, amnesiac=amnesiac)
+
+    @property
+    def qc(self) -> QuorumCertificate:
+        """The granted votes. Once the campaign is won, they are its pre-vote QC or election QC."""
+        return QuorumCertificate(self._vote, dict(self._tally.granted))
+
+    @property
+    def outcome(self) -> ElectionOutcome:
+        return self._tally.outcome
+
+
+class PreVoteGrant:
+    """Restricts a node's pre-votes to one preferred candidate, because two winners would split the real vote.
+
+    It does not bind real votes, so it can't affect safety. It expires, so it can't block elections.
+    """
+
+    def __init__(self, *, node: NodeName, log: Log, settings: Consensus, now: Monotonic) -> None:
+        self._node = node
+        self._log = log
+        self._timeout_s = settings.election_timeout_s
+        self._candidate: NodeName | None = None
+        self._granted_at = now
+        self._expired_grants: Counter[NodeName] = Counter()
+
+    def prefer(self, candidate: NodeName, now: Monotonic) -> None:
+        """Make a node the preferred candidate until the grant expires."""
+        is_expired = self._is_expired(now)
+        if is_expired and self._candidate is not None:
+            self._expired_grants[self._candidate] += 1
+        if is_expired or candidate != self._candidate:
+            self._granted_at = now
+        self._candidate = candidate
+
+    def _is_expired(self, now: Monotonic) -> bool:
+        return now >= self._granted_at + PRE_VOTE_GRANT_TIMEOUTS * self._timeout_s
+
+    def reset(self) -> None:
+        """Reset the state, because a leader was elected."""
+        self._candidate = None
+        self._expired_grants.clear()
+
+    def withdraw(self) -> None:
+        """Drop this node's preference for itself after a lost campaign: perhaps only another node can win."""
+        if self._candidate == self._node:
+            self._candidate = None
+
+    def allows(self, candidate: NodeName, now: Monotonic) -> bool:
+        """Return whether a candidate may get this node's pre-vote. The first to ask gets it, also when it retries.
+
+        Another candidate preempts it if it has had fewer expired grants; ties go to the one that has led less often,
+        then to the first by name. So the voters converge on one candidate, and a node that keeps requesting pre-votes
+        without ever campaigning can't block the others.
+        """
+        return (
+            self._candidate in {None, candidate}
+            or self._is_expired(now)
+            or self._rank(candidate) < self._rank(self._candidate or "")
+        )
+
+    def _rank(self, candidate: NodeName) -> tuple[int, int, NodeName]:
+        return self._expired_grants[candidate], self._log.turns.terms_led(candidate), candidate
+
+
+COOLDOWN_TIMEOUTS = 2
+"""The time, in election timeouts, for which a node is denied pre-votes after it got a vote or acted as the leader.
+
+This keeps a member that collects votes without leading, or leads without progress, from winning the next election too.
+"""
+
+MAX_LEGACY_TERM_JUMP = 1000
+"""The largest step by which a node raises a term inherited from release 0.1. Such terms have no QC to justify them."""
+
+
+class Ballot:
+    """A node's current term and vote, and the rules for granting votes.
+
+    Attributes:
+        term: the latest term that this node has entered.
+        voted_for: the candidate that it voted for in this term.
+        term_qc: the pre-vote QC or election QC that justifies this term; None on a new node, and for a term of
+            release 0.1.
+    """
+
+    def __init__(
+        self,
+        *,
+        node: NodeName,
+        state: HardState,
+        log: Log,
+        certified: CertifiedState,
+        pre_vote_grant: PreVoteGrant,
+        settings: Consensus,
+    ) -> None:
+        self.term, self.voted_for = state.term, state.voted_for
+        self.term_qc = state.risen
+        self._node = node
+        self._log = log
+        self._certified = certified
+        self._voters = certified.voters
+        self._pre_vote_grant = pre_vote_grant
+        self._timeout_s = settings.election_timeout_s
+        self._cooldown_until: dict[NodeName, Monotonic] = {}
+
+    # --- term changes -------------------------------------------------------------------------------------------------
+
+    def enter_term(self, term: Term, term_qc: QuorumCertificate | None) -> None:
+        """Enter a later term, or an earlier one if it has a QC and may replace this node's term from release 0.1."""
+        if term > self.term:
+            self.term, self.voted_for, self.term_qc = term, None, term_qc
+        elif term_qc is not None and self._may_return_to(term):
+            # This node may have voted in that term before, so its vote there counts as cast.
+            self.term, self.voted_for, self.term_qc = term, self._node, term_qc
+
+    def enter_certified_term(self, qc: QuorumCertificate) -> bool:
+        """Enter the term of a valid pre-vote QC or election QC, and return whether the term changed."""
+        vote = qc.claim
+        may_enter = vote.term > self.term or self._may_return_to(vote.term)
+        verified = self._voters.verify(qc) if may_enter and vote.kind in {"trial", "vote"} else None
+        if verified is not None:
+            self.enter_term(vote.term, verified)
+        return verified is not None
+
+    def _may_return_to(self, term: Term) -> bool:
+        """Return whether an earlier certified term may replace this node's term of release 0.1.
+
+        The other nodes can't jump to that term, because certified terms increase one at a time. Leaving it is safe if
+        this node has signed no vote in it, and holds no entry of a term in between.
+        """
+        has_signed_nothing = self._is_legacy_term and self.voted_for in {None, self._node}
+        return has_signed_nothing and self._log.last_term <= term < self.term
+
+    def catch_up_legacy_term(self, term: Term) -> bool:
+        """Move towards a voter's later term if this node's own is from release 0.1. Return whether the term changed."""
+        if not self._is_legacy_term or term <= self.term:
+            return False
+        self.enter_term(min(term, self.term + MAX_LEGACY_TERM_JUMP), None)
+        return True
+
+    @property
+    def _is_legacy_term(self) -> bool:
+        """Whether this node entered its term under release 0.1, which had no signatures."""
+        return self.term_qc is None and self.term > 0
+
+    # --- vote requests ------------------------------------------------------------------------------------------------
+
+    @property
+    def is_voter(self) -> bool:
+        """Whether this node may vote and campaign."""
+        voters = self._voters.latest
+        if not self._certified.can_sign(self._node, voters):
+            return False
+        # A joining node may vote only if a quorum needs every voter: another voter then has every committed entry.
+        return self._node in voters.voters and (not self._is_joining or voters.quorum == len(voters.voters))
+
+    @property
+    def _is_joining(self) -> bool:
+        """Whether this node was started to join a cluster, and no leader has replicated an entry with a QC to it yet.
+
+        A QC that names it as a voter may predate the erasure of its state, so a QC alone does not admit it.
+        """
+        log, changes = self._log, self._voters.history.changes
+        is_founder = self._node in log.membership_at(0).voters and not (changes and self._voters.latest.is_anchored)
+        if log.commit > 0 or self._certified.prepared_qc is not None or is_founder:
+            return False
+        return not (changes and log.matches(changes[-1].proof.claim.mark))
+
+    def try_grant(self, candidate: NodeName, request: RequestVote, now: Monotonic) -> bool:
+        """Decide on a vote or pre-vote request, and record a grant. Call it only while no leader's lease holds."""
+        both_are_voters = self.is_voter and candidate in self._voters.latest.voters
+        if not both_are_voters or not self._is_up_to_date(request):
+            return False
+        return (
+            self._try_grant_pre_vote(candidate, request, now)
+            if request.trial
+            else self._try_grant_vote(candidate, request, now)
+        )
+
+    def _try_grant_pre_vote(self, candidate: NodeName, request: RequestVote, now: Monotonic) -> bool:
+        granted = self._allows_pre_vote_term(request) and now >= self._cooldown_until.get(candidate, now)
+        granted = granted and self._pre_vote_grant.allows(candidate, now)
+        if granted:
+            self._pre_vote_grant.prefer(candidate, now)
+        return granted
+
+    def _try_grant_vote(self, candidate: NodeName, request: RequestVote, now: Monotonic) -> bool:
+        granted = request.term == self.term and self.voted_for in {None, candidate}
+        granted = granted and self._has_won_pre_vote(candidate, request)
+        if granted:
+            self.voted_for = candidate
+            self.term_qc = self.term_qc or request.risen  # a term with a signed vote is never given up
+            self.start_cooldown(candidate, now)
+        return granted
+
+    def start_cooldown(self, node: NodeName, now: Monotonic) -> None:
+        """Deny pre-votes to a node for a while, because it received a vote or sent a message as the leader."""
+        self._cooldown_until[node] = Monotonic(now + COOLDOWN_TIMEOUTS * self._timeout_s)
+
+    def _allows_pre_vote_term(self, request: RequestVote) -> bool:
+        """Return whether this node grants pre-votes for the request's term.
+
+        A candidate with a certified term can't jump to a term of release 0.1, so it may approach it one term at a time.
+        """
+        is_catching_up = (
+            self._is_legacy_term and request.risen is not None and self._log.last_term < request.term <= self.term
+        )
+        return is_catching_up or self._is_next_term(request.term)
+
+    def _is_next_term(self, term: Term) -> bool:
+        """Return whether a term may directly follow this node's. Certified terms increase one at a time."""
+        return term == self.term + 1 or (self._is_legacy_term and self.term < term <= self.term + MAX_LEGACY_TERM_JUMP)
+
+    def _is_up_to_date(self, request: RequestVote) -> bool:
+        """Return whether the candidate's prepared point equals this node's, or is later and has a valid QC.
+
+        This replaces Raft's comparison of logs (Raft paper, 5.4.1), because a Byzantine node can claim any log.
+        """
+        own_point, voters = self._certified.prepared_point, self._voters.latest
+        if request.members != voters.key and (voters.guarded or own_point != GENESIS):
+            return False
+        if request.proof is None:  # nothing is prepared yet, as after an upgrade from 0.1: compare the logs
+            is_up_to_date = self._log.is_up_to_date((request.last_term, request.last_index))
+            return own_point == request.mark == GENESIS and is_up_to_date
+        if request.mark == own_point:
+            return True
+        vote = request.proof.claim
+        qc_matches = vote.mark == request.mark and vote.kind in {"held", "sure"}
+        return (
+            request.mark.entry_id > own_point.entry_id and qc_matches and self._voters.verify(request.proof) is not None
+        )
+
+    def _has_won_pre_vote(self, candidate: NodeName, request: RequestVote) -> bool:
+        pre_vote, term_qc = Vote("trial", request.members, request.mark, request.term, candidate), request.risen
+        return term_qc is not None and term_qc.claim == pre_vote and self._voters.verify(term_qc) is not None

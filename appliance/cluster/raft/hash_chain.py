@@ -1,0 +1,48 @@
+"""The log's hash chain. Each log point's hash covers the entries up to it, so it identifies one history."""
+
+import hashlib
+from collections.abc import Iterable
+
+import msgspec
+
+from appliance.cluster.raft.messages import NULL_ENTRY_ID, Entry, EntryId, Hash, LogPoint
+
+_encoder = msgspec.msgpack.Encoder()
+
+
+def unchained_point(entry_id: EntryId) -> LogPoint:
+    """Return the point of an entry of release 0.1, or of the empty log. Its hash covers only the term and index.
+
+    Nodes of that release retained different parts of their logs, so they can't all compute a hash of the whole log.
+    """
+    return LogPoint(*entry_id, hashlib.sha256(_encoder.encode(entry_id)).digest())
+
+
+GENESIS = unchained_point(NULL_ENTRY_ID)
+
+
+def is_unchained(point: LogPoint) -> bool:
+    """Return whether a point's hash does not cover the entries up to it."""
+    return point == unchained_point(point.entry_id)
+
+
+def next_point(point: LogPoint, entry: Entry) -> LogPoint:
+    """Return the log point of the entry that follows ``point``.
+
+    The chain starts at the first entry of kind ``leads``, which opens a leader's term. Earlier ones are of release 0.1.
+    """
+    if entry.kind != "leads" and is_unchained(point):
+        return unchained_point((entry.term, entry.index))
+    return LogPoint(entry.term, entry.index, extend_chain(point.chain, [hash_entry(entry)]))
+
+
+def hash_entry(entry: Entry) -> Hash:
+    """Return the hash of a single entry."""
+    return hashlib.sha256(_encoder.encode(entry)).digest()
+
+
+def extend_chain(chain: Hash, digests: Iterable[Hash]) -> Hash:
+    """Return the chain hash after appending the entries with these hashes."""
+    for digest in digests:
+        chain = hashlib.sha256(chain + digest).digest()
+    return chain

@@ -1,0 +1,506 @@
+"""The leader's side of consensus: replication, commitment, membership changes, CheckQuorum and leadership transfer."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from appliance.cluster.raft.certified_state import CertifiedState
+from appliance.cluster.raft.log import Log
+from appliance.cluster.raft.membership import Membership, decode_membership, encode_membership
+from appliance.cluster.raft.messages import (
+    MAX_BATCH_ENTRIES,
+    AppendEntries,
+    AppendEntriesReply,
+    CertifiedConfigChange,
+    Entry,
+    EntryKind,
+    Index,
+    QuorumCertificate,
+    RaftMessage,
+    Signature,
+    SnapshotOffer,
+    TimeoutNow,
+    Vote,
+    limit_batch,
+)
+from appliance.cluster.raft.quorum_certificates import SigningKeys, VoteCollector
+from appliance.cluster.raft.validator_interface import Proposal, Validate
+from appliance.common.errors import OperatorError, RemoteError
+from appliance.common.ids import Monotonic, NodeName, Term
+from appliance.common.quorum import Number, quorum_value
+from appliance.protocol.settings import Consensus
+
+MAX_INFLIGHT_ENTRIES = 64
+"""Flow control: entries are sent to a follower only while at most this many are unacknowledged.
+
+So at most 65 messages are in flight, which fit a socket's default buffer. The last batch may exceed the window. If it
+were cut at the window, each reply would trigger a batch with only as many entries as that reply acknowledged.
+"""
+
+
+@dataclass(slots=True)
+class FollowerProgress:
+    """The leader's view of one follower (Raft paper, figure 2, "volatile state on leaders").
+
+    Attributes:
+        match: the highest index that the follower reports as replicated. Commitment depends on signatures instead.
+        next: the index of the next entry to send.
+        probing: the point where the logs diverge is unknown, or a message was lost; send one message at a time.
+        last_reply_at: the time of the follower's last reply; None if it has not replied in this term.
+        window: the flow control window, in entries; at most ``MAX_INFLIGHT_ENTRIES``. A rejection halves it and each
+            acknowledgement adds one, as in TCP. Without this, most messages arrive out of order on a network that
+            reorders them.
+        match_at_heartbeat: ``match`` at the last heartbeat. No progress since then indicates a lost message.
+        certified_index: the index up to which the follower reports its log as both prepared and committed.
+        voters_index: the index of the latest voter change that the follower reports to know, with trust anchors.
+        election_qc_sent: the quorum certificate (QC) of this leader's election was sent since the last heartbeat.
+        election_qc_rejections: how often the follower did not accept this leader although that QC had been sent.
+        is_ahead: the follower has entered a later term, so it can't sign votes in this one.
+    """
+
+    next: Index
+    match: Index = 0
+    probing: bool = True
+    window: int = MAX_INFLIGHT_ENTRIES
+    last_reply_at: Monotonic | None = None
+    match_at_heartbeat: Index = 0
+    certified_index: Index = 0
+    voters_index: Index = 0
+    election_qc_sent: bool = False
+    election_qc_rejections: int = 0
+    is_ahead: bool = False
+
+
+Send = Callable[[NodeName, RaftMessage], None]
+
+MAX_ANCHORED_CHANGES = 2
+"""The number of voter changes that are sent at once if they hold trust anchors."""
+MAX_ELECTION_QC_REJECTIONS = 3
+"""After this many rejections, the leader assumes that a follower can't verify the election QC."""
+
+
+@dataclass(slots=True)
+class LeadershipTransfer:
+    """A leadership transfer in progress (Raft thesis, 3.10).
+
+    Attributes:
+        target: the node that is to take over; None while no live follower is up to date. Only a resignation waits for
+            one.
+        resign: if True, the leader steps down at the deadline. Otherwise it aborts the transfer, and continues to lead.
+        announced: the other followers were sent ``TimeoutNow``, so that they release the lease and can vote for the
+            target. That happens one round trip before the target campaigns.
+    """
+
+    target: NodeName | None
+    deadline: Monotonic
+    resign: bool
+    announced: bool = False
+
+
+class LeaderState:
+    """The state and behaviour of a leader during one term."""
+
+    def __init__(
+        self,
+        *,
+        node: NodeName,
+        term: Term,
+        log: Log,
+        settings: Consensus,
+        send: Send,
+        certified: CertifiedState,
+        keys: SigningKeys,
+        validate: Validate,
+        election_qc: QuorumCertificate,
+        now: Monotonic,
+    ) -> None:
+        self.elected_at = now
+        self.heartbeat_due = now
+        self.grace_s = 0.0
+        self.pending_transfer: LeadershipTransfer | None = None
+        self._node = node
+        self._term = term
+        self._log = log
+        self._settings = settings
+        self._send = send
+        self._certified = certified
+        self._voters = certified.voters
+        self._keys, self._key_generation = keys, keys.generation
+        self._validate = validate
+        self._election_qc = election_qc
+        self._collector = VoteCollector(node=node, term=term, log=log, voters=self._voters, keys=keys)
+        self._followers: dict[NodeName, FollowerProgress] = {}
+        self._sync_followers()
+
+    def start_term(self, now: Monotonic) -> None:
+        """Send the election QC to all followers, and append the first entries of this term."""
+        for name, follower in self._followers.items():
+            self._send_election_qc(name, follower)
+        # Entries of earlier terms are committed only through one of this term (Raft paper, figure 8; Raft thesis, 6.4).
+        self.append("leads", self._node.encode())
+        if not self._log.membership_index:
+            # From here on the log defines the membership, instead of each node's configuration.
+            self.append("members", encode_membership(self._log.membership))
+        self.broadcast_heartbeat(now)
+        self._cast_own_prepare()
+
+    @property
+    def next_deadline(self) -> Monotonic:
+        """The time at which ``tick`` must be called next."""
+        due = min(self.heartbeat_due, self.quorum_lost_at)
+        return due if self.pending_transfer is None else min(due, self.pending_transfer.deadline)
+
+    def tick(self, now: Monotonic) -> bool:
+        """Run the expired timers. Return False if this node must step down."""
+        transfer_expired = self.pending_transfer is not None and now >= self.pending_transfer.deadline
+        if now >= self.quorum_lost_at or (transfer_expired and self.is_resigning):
+            return False
+        if transfer_expired:
+            self.pending_transfer = None
+        elif now >= self.heartbeat_due:
+            self.broadcast_heartbeat(now)
+        return True
+
+    @property
+    def has_stale_election_qc(self) -> bool:
+        """Whether a follower can't verify the election QC, because the voters or their keys have changed since."""
+        voters_changed = self._election_qc.claim.members != self._voters.latest.key
+        return (voters_changed or self._keys.generation != self._key_generation) and any(
+            follower.election_qc_rejections >= MAX_ELECTION_QC_REJECTIONS for follower in self._followers.values()
+        )
+
+    # --- quorum and followers -----------------------------------------------------------------------------------------
+
+    @property
+    def quorum_lost_at(self) -> Monotonic:
+        """The time at which the leader steps down unless more followers reply (CheckQuorum; Raft thesis, 6.2)."""
+
+        def last_contact(follower: FollowerProgress) -> float:
+            return self.elected_at if follower.last_reply_at is None or follower.is_ahead else follower.last_reply_at
+
+        timeout_s = self._settings.election_timeout_s + self.grace_s
+        return Monotonic(self._quorum_value(float("inf"), last_contact) + timeout_s)
+
+    def _quorum_value(self, own_value: Number, get_value: Callable[[FollowerProgress], Number]) -> Number:
+        """Return the largest value that a quorum of the voters has reached."""
+        voters = self._voters.latest
+        return quorum_value(
+            [own_value if n == self._node else get_value(self._followers[n]) for n in voters.voters], voters.quorum
+        )
+
+    def _live_followers(self, now: Monotonic) -> frozenset[NodeName]:
+        """Return the followers that replied within the last two election timeouts."""
+        cutoff = now - 2 * self._settings.election_timeout_s
+        return frozenset(
+            n for n, f in self._followers.items() if f.last_reply_at is not None and f.last_reply_at >= cutoff
+        )
+
+    def _sync_followers(self) -> None:
+        """Track the log's latest members, and a removed member until its removal is committed."""
+        peers = self._log.membership.names | self._log.committed_membership.names | self._voters.latest.names
+        peers -= {self._node}
+        for name in peers - self._followers.keys():
+            self._followers[name] = FollowerProgress(next=self._log.last_index + 1)
+        self._followers = {name: self._followers[name] for name in sorted(peers)}
+
+    def _promotable_learner(self, now: Monotonic) -> NodeName | None:
+        """Return a live learner that has all committed entries and may be promoted, if any (Raft thesis, 4.2.1)."""
+        live = self._live_followers(now)
+        members = self._log.membership
+        caught_up = (
+            name for name in members.learners if name in live and self._followers[name].match >= self._log.commit
+        )
+        return next(
+            (
+                n
+                for n in caught_up
+                if not self._rejection_reason("members", encode_membership(members.with_promoted(n)))
+            ),
+            None,
+        )
+
+    # --- proposals and membership changes (Raft thesis, 4) ------------------------------------------------------------
+
+    def propose(self, data: bytes, now: Monotonic) -> tuple[Index, Term] | None:
+        """Append a data entry and return its index and term; None during a leadership transfer or without a quorum.
+
+        Raises OperatorError if the validator rejects the entry.
+        """
+        position = None
+        if self._accepts_proposals(now):
+            if reason := self._rejection_reason("data", data):
+                raise OperatorError(reason)
+            self.append("data", data)
+            position = self._log.last_index, self._term
+        self._cast_own_prepare()
+        return position
+
+    def _rejection_reason(self, kind: EntryKind, data: bytes) -> str:
+        """Return why followers would reject this as the next entry; empty if it may be valid."""
+        last = self._log.last_index
+        entry = Entry(last + 1, self._term, kind, data)
+        objection = self._validate(Proposal.after(self._log, last, [entry], self._term, self._node))
+        return objection.reason if objection is not None and objection.is_invalid else ""
+
+    def _accepts_proposals(self, now: Monotonic) -> bool:
+        """Return whether proposals are accepted: no transfer is in progress, and a quorum is active."""
+        return self.pending_transfer is None and now < self.quorum_lost_at
+
+    def append(self, kind: EntryKind, data: bytes) -> None:
+        """Append an entry of this term, and send it to all followers that are not being probed."""
+        self._log.append([Entry(self._log.last_index + 1, self._term, kind, data)])
+        if kind == "members":
+            self._sync_followers()
+        self._collector.advance_target()
+        for name, follower in self._followers.items():
+            self._fill_window(name, follower)
+
+    def propose_membership(self, membership: Membership, now: Monotonic) -> None:
+        """Append a membership change, one at a time. Call it only after this term's first entry is committed.
+
+        That condition fixes a bug in the Raft thesis (Ongaro, raft-dev, 10 July 2015): without it, changes by two
+        leaders could be pending with disjoint majorities. Raises OperatorError if the change is rejected.
+        """
+        if not self._accepts_proposals(now):
+            raise OperatorError("this node is transferring leadership, or has no quorum; retry, or ask the next leader")
+        if self._log.membership_index > self._log.commit:
+            raise OperatorError("another membership change is in progress; retry when it is done")
+        down = membership.voters.keys() - self._live_followers(now) - {self._node}
+        if len(membership.voters) - len(down) < membership.quorum:
+            raise OperatorError(
+                f"the cluster would lose its quorum: {membership.quorum} of its {len(membership.voters)} voters "
+                f"would have to be up. The leader can't reach {', '.join(sorted(down))}. If it was only just elected, "
+                "retry; otherwise start or remove these nodes first"
+            )
+        if reason := self._rejection_reason("members", encode_membership(membership)):
+            raise OperatorError(reason)
+        self.append("members", encode_membership(membership))
+        self._cast_own_prepare()
+
+    def _maybe_promote(self, now: Monotonic) -> bool:
+        """Promote one learner that has caught up, unless a change is pending. Return whether one was promoted."""
+        log = self._log
+        learner = self._promotable_learner(now) if log.membership.learners else None
+        if learner is None or log.term_at(log.commit) != self._term or log.membership_index > log.commit:
+            return False
+        self.append("members", encode_membership(log.membership.with_promoted(learner)))
+        return True
+
+    # --- commitment (Raft paper, 5.4.2) -------------------------------------------------------------------------------
+
+    def on_signed_vote(self, name: NodeName, vote: Vote, signature: Signature) -> None:
+        """Handle a prepare or commit vote. A quorum of them prepares or commits the log up to its point.
+
+        Raises RemoteError if the signature is invalid.
+        """
+        qc = self._collector.add_vote(name, vote, signature)
+        if qc is None or not self._is_replicated_to_new_voters(vote):
+            return
+        self._broadcast_qc(qc)
+        self._certified.record(qc)
+        if vote.kind == "held":
+            self._cast_own_vote(Vote("sure", vote.members, vote.mark))
+            return
+        self._certified.commit(qc)
+        self._sync_followers()
+        if self._node in self._voters.latest.voters and self._collector.target_index > self._log.commit:
+            self._cast_own_prepare()
+
+    def _is_replicated_to_new_voters(self, vote: Vote) -> bool:
+        """Return whether a quorum of the new voters has the log up to the vote's point; True if no voter changes.
+
+        The old voters alone commit the change, but the log must not depend on a voter that is leaving.
+        """
+        latest = self._log.membership_at(vote.mark.index)
+        if vote.members == latest.key:
+            return True
+        replicated = [name == self._node or self._followers[name].match >= vote.mark.index for name in latest.voters]
+        return sum(replicated) >= latest.quorum
+
+    def _cast_own_prepare(self) -> None:
+        """Cast the leader's own prepare vote, under the same membership rules as a follower."""
+        key, point = self._voters.latest.key, self._collector.target_point
+        if self._certified.may_sign(key, point):
+            self._cast_own_vote(Vote("held", key, point))
+
+    def _cast_own_vote(self, vote: Vote) -> None:
+        if (signature := self._certified.sign(self._node, vote)) is not None:
+            self.on_signed_vote(self._node, vote, signature)
+
+    def _broadcast_qc(self, qc: QuorumCertificate) -> None:
+        """Send a QC to all followers. Heartbeats retransmit it until they have it."""
+        self._collector.record_qc(qc)
+        for name in self._followers:
+            self._send(name, qc)
+        if qc.claim.kind == "held" and self._collector.advance_target():
+            for name, follower in self._followers.items():
+                self._send_append(name, follower)
+
+    # --- replication (Raft paper, 5.3) --------------------------------------------------------------------------------
+
+    def broadcast_heartbeat(self, now: Monotonic) -> None:
+        """Send a heartbeat to every follower, and retransmit whatever appears to be lost."""
+        self.heartbeat_due = Monotonic(now + self._settings.heartbeat_interval_s)
+        for name, follower in self._followers.items():
+            behind = follower.next > follower.match + 1
+            if behind and not follower.probing and follower.match == follower.match_at_heartbeat:
+                follower.probing = True
+                follower.next = follower.match + 1
+            follower.match_at_heartbeat = follower.match
+            follower.election_qc_sent = False
+            if follower.last_reply_at is None:
+                self._send_election_qc(name, follower)
+            elif follower.certified_index < self._log.last_index:
+                for change in self._missing_changes(follower)[:1]:
+                    self._send(name, change)
+                for qc in self._collector.qcs.values():
+                    self._send(name, qc)
+            self._send_append(name, follower)
+        if self.pending_transfer is not None:
+            self._advance_transfer(self.pending_transfer, now)
+        elif self.has_stale_election_qc:
+            self._start_transfer(now, None, resign=False)
+
+    def _send_election_qc(self, name: NodeName, follower: FollowerProgress) -> None:
+        """Send the election QC, preceded by the voter changes that the follower may lack."""
+        anchored = 0
+        for change in self._missing_changes(follower):
+            # Anchors are large, and a full send buffer would drop the QC. The follower's reply asks for the rest.
+            anchored += decode_membership(change.entry).is_anchored
+            if anchored > MAX_ANCHORED_CHANGES:
+                break
+            self._send(name, change)
+        self._send(name, self._election_qc)
+        follower.election_qc_sent = True
+
+    def _missing_changes(self, follower: FollowerProgress) -> list[CertifiedConfigChange]:
+        return self._voters.changes_after(follower.voters_index or follower.certified_index)
+
+    def keep_alive(self) -> list[tuple[NodeName, RaftMessage]]:
+        """Return heartbeats that refer only to entries that each follower has acknowledged."""
+        return [
+            (name, self._build_append(max(follower.match, self._log.compacted_index), ()))
+            for name, follower in self._followers.items()
+        ]
+
+    def on_reply(self, name: NodeName, reply: AppendEntriesReply, now: Monotonic) -> None:
+        """Handle a follower's reply, unless it is for another term. Raises RemoteError if it is impossible."""
+        if reply.term not in {0, self._term}:
+            return
+        if max(reply.index, reply.hint[1] if reply.term and not reply.accepted else 0) > self._log.last_index:
+            raise RemoteError("a reply about entries that were never sent")
+        if (follower := self._followers.get(name)) is not None:
+            self._update_progress(name, follower, reply, now)
+        if (point := self._log.point_at(reply.proven)) is not None:
+            self._certified.amnesia_detector.record_prepared(name, point.entry_id)
+        if self._maybe_promote(now) or self._log.membership.key != self._voters.latest.key:
+            self._cast_own_prepare()  # a voter change waits until the new voters have replicated it
+
+    def _update_progress(
+        self, name: NodeName, follower: FollowerProgress, reply: AppendEntriesReply, now: Monotonic
+    ) -> None:
+        follower.certified_index = reply.proven
+        if reply.term == 0:  # it has not accepted the election QC yet
+            is_catching_up, follower.voters_index = reply.hint[1] > follower.voters_index, reply.hint[1]
+            follower.election_qc_rejections += follower.election_qc_sent and not is_catching_up
+            if not follower.election_qc_sent:
+                self._send_election_qc(name, follower)
+                self._send_append(name, follower)
+            return
+        follower.last_reply_at, follower.is_ahead, follower.election_qc_rejections = now, reply.is_ahead, 0
+        if reply.accepted:
+            follower.voters_index = reply.hint[1]
+            if reply.index > follower.match:
+                follower.window = min(follower.window + 1, MAX_INFLIGHT_ENTRIES)
+            follower.match = max(follower.match, reply.index)
+            # An index below the probe's is a reply to a keep-alive, or a stale one; the probe is still outstanding.
+            if not follower.probing or reply.index >= follower.next - 1:
+                follower.next = max(follower.next, follower.match + 1)
+                # A follower that needs a snapshot gets one offer per heartbeat, and no more.
+                follower.probing = follower.next <= self._log.compacted_index
+                self._fill_window(name, follower)
+        elif not follower.probing or reply.index == follower.next - 1:
+            # Fast back-off (Raft paper, end of 5.3): skip our entries whose term is later than the hint's.
+            possible_match = self._log.find_conflict_by_term(reply.hint)
+            follower.next = min(reply.index - 1, possible_match) + 1 if reply.index else 1
+            follower.match = min(follower.match, follower.next - 1)  # it may have lost entries
+            if not follower.probing:
+                follower.probing, follower.window = True, max(follower.window // 2, 1)
+            self._send_append(name, follower)
+        if self.pending_transfer is not None and self.pending_transfer.target in {None, name}:
+            self._advance_transfer(self.pending_transfer, now)
+
+    def _fill_window(self, name: NodeName, follower: FollowerProgress) -> None:
+        while not follower.probing and follower.next <= min(self._log.last_index, follower.match + follower.window):
+            self._send_append(name, follower)
+
+    def _send_append(self, name: NodeName, follower: FollowerProgress) -> None:
+        previous = follower.next - 1
+        if previous < self._log.compacted_index:
+            follower.probing = True
+            self._send(name, SnapshotOffer(self._term, self._log.compacted_index))
+            return
+        entries: tuple[Entry, ...] = ()
+        if follower.probing or follower.next <= follower.match + follower.window:
+            entries = limit_batch(self._log.entries(follower.next, previous + MAX_BATCH_ENTRIES))
+        if not follower.probing:
+            follower.next += len(entries)
+        self._send(name, self._build_append(previous, entries))
+
+    def _build_append(self, previous: Index, entries: tuple[Entry, ...]) -> AppendEntries:
+        point = self._log.point_at(previous)
+        assert point is not None  # noqa: S101 - the caller checked the index
+        return AppendEntries(self._term, point, self._voters.latest.key, entries, self._collector.target_index)
+
+    # --- leadership transfer (Raft thesis, 3.10) ----------------------------------------------------------------------
+
+    @property
+    def is_resigning(self) -> bool:
+        """Whether this leader steps down even if the transfer fails."""
+        return self.pending_transfer is not None and self.pending_transfer.resign
+
+    @property
+    def transferee(self) -> NodeName | None:
+        """The target of the transfer in progress, if any."""
+        return None if self.pending_transfer is None else self.pending_transfer.target
+
+    def transfer_leadership(self, now: Monotonic, target: NodeName | None) -> bool:
+        """Start a transfer, by default to the node from ``_choose_transferee``. Return whether it started."""
+        return self.pending_transfer is None and self._start_transfer(now, target, resign=False)
+
+    def resign(self, now: Monotonic) -> bool:
+        """Start to resign, unless already resigning. Return whether a resignation is in progress."""
+        return self.is_resigning or self._start_transfer(now, None, resign=True)
+
+    def _start_transfer(self, now: Monotonic, target: NodeName | None, *, resign: bool) -> bool:
+        others = self._log.membership.voters.keys() - {self._node}
+        if target is not None and target not in others:
+            return False
+        transferee = target or self._choose_transferee(now)
+        if not others or (transferee is None and not resign):
+            return False
+        deadline = Monotonic(now + self._settings.election_timeout_s)
+        self.pending_transfer = LeadershipTransfer(target=transferee, deadline=deadline, resign=resign)
+        self._advance_transfer(self.pending_transfer, now)
+        return True
+
+    def _advance_transfer(self, transfer: LeadershipTransfer, now: Monotonic) -> None:
+        """Send ``TimeoutNow`` once the target's log is complete. Each heartbeat repeats it, as messages get lost."""
+        if transfer.target is None:
+            transfer.target = self._choose_transferee(now)
+        if transfer.target is None or self._followers[transfer.target].match < self._log.last_index:
+            return
+        target = self._followers[transfer.target]
+        if transfer.announced and target.certified_index < self._log.commit:
+            return  # the others would reject its vote request
+        for name in self._followers:
+            if transfer.announced or name != transfer.target:
+                self._send(name, TimeoutNow(self._term, transfer.target))
+        if not transfer.announced:
+            transfer.announced = True
+            self._send_append(transfer.target, target)  # its reply triggers the next step
+
+    def _choose_transferee(self, now: Monotonic) -> NodeName | None:
+        """Return the live voter with all committed entries that has led least often. Ties are broken by name."""
+        live = self._live_followers(now) & self._log.membership.voters.keys()
+        caught_up = [name for name in live if self._followers[name].match >= self._log.commit]
+        return min(caught_up, key=lambda name: (self._log.turns.terms_led(name), name), default=None)

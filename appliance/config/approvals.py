@@ -1,0 +1,79 @@
+"""A site's study approvals, stored as files that the operator can write but the node cannot.
+
+    approved/<64 hex digits>      named by the study's digest; contains its name, the approver and the time
+
+The directory is next to the node's configuration, which is read-only for the services. A node therefore can't approve a
+study on the operator's behalf. It can repeat an approved one, even after its deletion, for as long as the file exists.
+"""
+
+import contextlib
+import os
+import pwd
+from collections.abc import Iterator
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Literal
+
+from appliance.common.errors import OperatorError
+from appliance.protocol.study import Study
+from appliance.system.files import fsync_directory, remove_durably, write_atomically
+
+APPROVALS_DIR = "approved"
+
+
+class Approvals:
+    """The studies that a site's operator has approved for its data."""
+
+    def __init__(self, directory: Path, accept: Literal["ask", "all"]) -> None:
+        """``directory`` contains the node's configuration; ``accept`` is its ``studies.accept`` setting."""
+        self._directory = directory / APPROVALS_DIR
+        self._accept = accept
+
+    def require(self, study: Study) -> None:
+        """Raise OperatorError unless the study is approved with exactly these settings."""
+        if self._accept == "ask" and not self._path(study).is_file():
+            name = study.name
+            raise OperatorError(
+                f"this site has not approved the study {name}; review it (p2pfl-node study show {name}), then "
+                f"p2pfl-node study approve {name}"
+            )
+
+    def add(self, study: Study, approved_by: str) -> None:
+        """Approve a study. Writes nothing if this site approves all studies. Raises OperatorError."""
+        if self._accept == "all":
+            return
+        now = datetime.now(UTC).isoformat(timespec="seconds")
+        with self._translate_os_errors():
+            self._directory.mkdir(exist_ok=True)
+            self._directory.chmod(0o755)  # readable by the trainer, regardless of the operator's umask
+            write_atomically(self._path(study), f"{study.name}, approved by {approved_by}, {now}\n".encode(), 0o644)
+
+    def remove(self, study: Study) -> None:
+        """Revoke a study's approval, if it has one. Raises OperatorError."""
+        with self._translate_os_errors():
+            if self._path(study).exists():
+                remove_durably(self._path(study))
+            elif self._directory.is_dir():
+                fsync_directory(self._directory)  # an earlier removal may not have reached the disk
+
+    @contextlib.contextmanager
+    def _translate_os_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            cause = error.__cause__ if isinstance(error.__cause__, OSError) else error
+            remedy = "; only root may approve and refuse: sudo p2pfl-node study"
+            raise OperatorError(
+                f"{self._directory} can't be changed: {cause.strerror}{remedy * isinstance(cause, PermissionError)}"
+            ) from None
+
+    def _path(self, study: Study) -> Path:
+        return self._directory / study.digest.removeprefix("sha256:")
+
+
+def current_user() -> str:
+    """Return the name of the invoking user (the original user under sudo), for the approval record."""
+    try:
+        return os.environ.get("SUDO_USER") or pwd.getpwuid(os.getuid()).pw_name
+    except KeyError:
+        return f"uid {os.getuid()}"

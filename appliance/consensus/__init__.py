@@ -1,1 +1,0 @@
-"""The I/O adapter for ``appliance.raft``: it connects the core to the disk, the clock and the consensus streams."""

@@ -1,0 +1,20 @@
+"""Creates the collector and submitters for the configured exchange protocol."""
+
+from appliance.common.timing import TransferActivity
+from appliance.federation.rounds.exchange_interfaces import LeaderContext, UpdateCollector, UpdateSubmitter
+from appliance.federation.sealed.aggregator import SealedCollector
+from appliance.federation.sealed.participant import SealedSubmitter
+from appliance.federation.secagg.aggregator import SecAggCollector
+from appliance.federation.secagg.participant import SecAggSubmitter
+from appliance.federation.studies.round_plan import RoundPlan
+from appliance.protocol.settings import ExchangeName
+
+
+def create_collector(plan: RoundPlan, context: LeaderContext, /) -> UpdateCollector:
+    """Create the aggregator's collector for one round."""
+    return SecAggCollector(plan, context) if plan.uses_secagg else SealedCollector(plan, context)
+
+
+def create_submitters(transfer: TransferActivity) -> dict[ExchangeName, UpdateSubmitter]:
+    """Create a participant's submitters, keyed by exchange name."""
+    return {"sealed": SealedSubmitter(transfer), "sum": SecAggSubmitter()}

@@ -1,0 +1,217 @@
+"""The actions that the round state machines return for the node to execute, and the reasons for which they wait."""
+
+from dataclasses import dataclass
+
+from appliance.common.ids import Digest, Monotonic, NodeName, RequestId, Round, StudyName, Term
+from appliance.protocol.messages import LeaderStatement, ModelStoredAck, Participation, UpdateReady
+from appliance.protocol.model_metadata import GlobalModel, MaskedSum, RoundKind, WallTime
+from appliance.protocol.operator_requests import Change
+
+
+@dataclass(frozen=True, slots=True)
+class WaitReason:
+    """The condition that a node is waiting for.
+
+    Attributes:
+        reason: a description for operators, such as "updates: 2 of 3".
+        since: the start of the wait.
+        until: the time of the timeout or of the next retry; None if there is neither.
+    """
+
+    reason: str
+    since: Monotonic
+    until: Monotonic | None
+
+
+class ExchangeAction:
+    """Base class of the actions that only one exchange uses: sealed updates, or secure aggregation."""
+
+
+# --- aggregator actions -----------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class GenerateLeaderKey:
+    """Generate a new leader key pair for this term. Completes with ``Aggregator.on_key_ready``."""
+
+    term: Term
+
+
+@dataclass(frozen=True, slots=True)
+class BroadcastStatement:
+    """Sign a statement and send it to the nodes in ``to``, or to all nodes including this one if that is None.
+
+    ``with_body`` attaches the proposed model or masked sum to a ``ModelProposal``. An attached model is encrypted under
+    ``Receipt.round_key``.
+    """
+
+    statement: LeaderStatement
+    to: frozenset[NodeName] | None = None
+    with_body: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class FetchModelFromPeer:
+    """Fetch a model that the leader lacks from ``peer``. Completes with ``Aggregator.on_model_stored``."""
+
+    digest: Digest
+    peer: NodeName
+
+
+@dataclass(frozen=True, slots=True)
+class Aggregate:
+    """Aggregate the round's updates, and store the result durably.
+
+    The result is a new model together with the base model's metrics, or, with secure aggregation, a masked sum.
+
+    Completes with ``Aggregator.on_aggregated``.
+    """
+
+    term: Term
+    round: Round
+
+
+@dataclass(frozen=True, slots=True)
+class RestoreModel:
+    """Verify that an earlier model is intact and durable on this node. Completes with ``Aggregator.on_aggregated``."""
+
+    term: Term
+    round: Round
+    digest: Digest
+
+
+@dataclass(frozen=True, slots=True)
+class Propose:
+    """Propose a global model to consensus. A rejection is reported to ``Aggregator.on_proposal_rejected``."""
+
+    model: GlobalModel
+
+
+@dataclass(frozen=True, slots=True)
+class ProposeSum:
+    """Propose a masked sum to consensus. A rejection is reported to ``Aggregator.on_proposal_rejected``."""
+
+    masked_sum: MaskedSum
+
+
+@dataclass(frozen=True, slots=True)
+class ReleaseLeadership:
+    """Let consensus transfer leadership: the aggregator has no commit in progress."""
+
+
+# --- participant actions ----------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class FetchModel:
+    """Send the leader an encrypted request for a model. Completes with ``Participant.on_model_stored``."""
+
+    digest: Digest
+
+
+@dataclass(frozen=True, slots=True)
+class StoreProposal:
+    """Decrypt the model attached to a ``ModelProposal``, and store it durably. A masked sum is stored as it is.
+
+    Completes with ``Participant.on_model_stored`` or ``Participant.on_proposal_unreadable``.
+    """
+
+    digest: Digest
+
+
+@dataclass(frozen=True, slots=True)
+class SendToLeader:
+    """Send the leader a message that is not anonymous: a storage acknowledgement, or this node's status in a round."""
+
+    to: NodeName
+    message: ModelStoredAck | Participation | UpdateReady
+
+
+@dataclass(frozen=True, slots=True)
+class Train:
+    """Train on the base model, resuming from a checkpoint if there is one, and store the update durably.
+
+    If ``kind`` is ``describe``, only compute the data's statistics; if it is ``judge``, only evaluate the base model.
+    Completes with ``Participant.on_trained`` or ``Participant.on_training_failed``.
+    """
+
+    round: Round
+    base: Digest
+    study: StudyName
+    kind: RoundKind
+
+
+@dataclass(frozen=True, slots=True)
+class StopTraining:
+    """Abort the current training, whose round is over. Completes with ``Participant.on_training_stopped``."""
+
+
+@dataclass(frozen=True, slots=True)
+class PauseTraining:
+    """Suspend the current training so that it can resume.
+
+    Completes with ``Participant.on_training_stopped`` or ``Participant.on_trained``.
+    """
+
+
+@dataclass(frozen=True, slots=True)
+class DiscardUpdate:
+    """Delete the pending update, whose round is committed. Must complete before a later ``Train`` starts.
+
+    Attributes:
+        key_id: the id of the leader key under which updates were aggregated. This update is among them if it was
+            accepted under that key. Empty if none were aggregated, or if the key is unknown.
+    """
+
+    update_id: bytes
+    key_id: bytes
+
+
+# --- node actions -----------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class SubmitRequest:
+    """Ask the leader, which may be this node, to commit a change. Retries use the same ``id``."""
+
+    id: RequestId
+    change: Change
+
+
+@dataclass(frozen=True, slots=True)
+class RemoveModels:
+    """Delete these models from disk. A list of models to retain would miss one that is stored concurrently."""
+
+    digests: frozenset[Digest]
+
+
+@dataclass(frozen=True, slots=True)
+class LogMessage:
+    """Write a message to the node's log.
+
+    Attributes:
+        level: the name of a ``logging`` level, in lower case.
+        at: the wall time of the operator action that caused it, on the originating machine; None for other events.
+    """
+
+    level: str
+    text: str
+    at: WallTime | None = None
+
+
+CommonAggregatorAction = (
+    GenerateLeaderKey
+    | BroadcastStatement
+    | FetchModelFromPeer
+    | Aggregate
+    | RestoreModel
+    | Propose
+    | ProposeSum
+    | ReleaseLeadership
+)
+CommonParticipantAction = (
+    FetchModel | StoreProposal | SendToLeader | Train | StopTraining | PauseTraining | DiscardUpdate
+)
+AggregatorAction = CommonAggregatorAction | ExchangeAction | LogMessage
+ParticipantAction = CommonParticipantAction | ExchangeAction | LogMessage
+Action = CommonAggregatorAction | ExchangeAction | CommonParticipantAction | SubmitRequest | RemoveModels | LogMessage

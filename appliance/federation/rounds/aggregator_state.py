@@ -1,0 +1,255 @@
+"""The aggregator's phases, and the state of the round in progress."""
+
+import math
+from dataclasses import dataclass, field
+from enum import Enum
+from typing import Literal
+
+import msgspec
+from msgspec import UNSET
+
+from appliance.common.absence_reasons import Absence, format_names
+from appliance.common.ids import Digest, Monotonic, NodeName, RequestId, Term, Version
+from appliance.federation.rounds.exchange_interfaces import UpdateCollector
+from appliance.federation.rounds.participation import RoundParticipation
+from appliance.federation.studies.best_model import EvaluatedModel
+from appliance.federation.studies.provenance import (
+    committed_epsilon,
+    sum_epsilon,
+    unaccounted_epsilon,
+    unaccounted_flag,
+)
+from appliance.federation.studies.round_plan import RoundPlan
+from appliance.protocol.messages import ModelProposal, ModelStoredAck, Participation, UpdateReady
+from appliance.protocol.model_metadata import GlobalModel, MaskedSum, Metrics, RoundTimes, SampleTotal
+
+MemberMessage = ModelStoredAck | Participation | UpdateReady
+"""The round messages that a member sends under its own name. None of them links an update to its sender."""
+
+
+class AggregatorPhase(Enum):
+    """The aggregator's phase. Each value is the text that ``status`` shows."""
+
+    INACTIVE = "inactive"
+    PREPARING = "preparing its key and the base model"
+    IDLE = "idle until the next round is due"
+    COLLECTING = "collecting updates"
+    AGGREGATING = "aggregating"
+    REPLICATING = "waiting for enough members to store the proposed model"
+    COMMITTING = "committing"
+    UNMASKING = "waiting for the members to unmask the sum"
+
+
+@dataclass(frozen=True, slots=True)
+class AggregationResult:
+    """A model or masked sum that has been computed and stored durably, and is ready to be proposed.
+
+    Attributes:
+        metrics: the base model's metrics, from the updates' evaluation statistics; None if there were none.
+        samples: the total number of training samples in an unmasked sum.
+    """
+
+    digest: Digest
+    metrics: Metrics | None = None
+    samples: SampleTotal = 0
+
+
+@dataclass(frozen=True, slots=True)
+class RollbackTarget:
+    """The earlier model to restore, the reason, and the id of the operator's request if there was one."""
+
+    model: GlobalModel
+    reason: str
+    request: RequestId | None = None
+
+
+@dataclass(slots=True)
+class RoundState(RoundParticipation):
+    """The aggregator's state for one round, from its opening to its commit.
+
+    Attributes:
+        collector: collects the sites' updates; None if the round needs none.
+        digest: the digest of the proposed model; empty until it has been computed.
+        stored_by: the nodes that have stored the proposed model durably.
+        members: the cluster size when the round closed.
+        missing: the members that had not contributed when the round closed, with their reasons.
+        base_metrics: the metrics of the round's base model.
+        rollback: if set, the updates are discarded and this earlier model becomes the current global model again.
+        samples: the total number of training samples in an unmasked sum.
+        trained_at, delivery_at: when the last site reported its update, and when delivery last began.
+        sum_times: the times of the round up to its masked sum, if this leader collected that.
+    """
+
+    collector: UpdateCollector | None = None
+    digest: Digest = ""
+    stored_by: set[NodeName] = field(default_factory=set)
+    members: int = 0
+    missing: dict[NodeName, Absence] = field(default_factory=dict)
+    base_metrics: Metrics | None = None
+    rollback: RollbackTarget | None = None
+    samples: SampleTotal = 0
+    trained_at: float = -math.inf
+    delivery_at: float = -math.inf
+    sum_times: RoundTimes | None = None
+
+    def times(self, now: Monotonic) -> RoundTimes | None:
+        """Return the times of the round so far; None if it collects no updates, or another leader did."""
+        if self.collector is not None:
+            trained_at = max(self.trained_at, self.opened_at)
+            return RoundTimes(trained_at - self.opened_at, now - max(trained_at, self.delivery_at))
+        earlier = self.sum_times
+        return earlier and RoundTimes(earlier.training_s, earlier.transfer_s + now - self.opened_at)
+
+    @property
+    def is_final_evaluation(self) -> bool:
+        """Whether the round only evaluates the study's last model."""
+        return self.plan.kind == "judge" and self.rollback is None
+
+    @property
+    def produces_masked_sum(self) -> bool:
+        """Whether the round's result is a masked sum rather than a model."""
+        return self.plan.uses_secagg and self.collector is not None
+
+    @property
+    def accepted_count(self) -> int:
+        """The number of accepted updates."""
+        return 0 if self.collector is None else self.collector.accepted_count
+
+    @property
+    def received_count(self) -> int:
+        """The number of members whose update has arrived, whether it was accepted or not."""
+        return 0 if self.collector is None else self.collector.received_count
+
+    @property
+    def evaluated_head(self) -> EvaluatedModel | None:
+        """The base model with its metrics; None if no site has reported any."""
+        head, masked_sum = self.plan.head, self.plan.masked_sum
+        if head is None or self.base_metrics is None:
+            return None
+        absent, members = (
+            (self.missing, self.members) if masked_sum is None else (masked_sum.absent, masked_sum.site_count)
+        )
+        return EvaluatedModel(head.version, head.digest, self.base_metrics, frozenset(absent), members)
+
+    @property
+    def progress(self) -> str:
+        """The round's progress, for operators."""
+        text = "" if self.collector is None else self.collector.describe_progress(self)
+        if self.absent and not self.plan.study.is_analysis:
+            text += f"; {format_names(self.absent)} can't train now"
+        if self.missed_deadlines:
+            text += f", below the quorum at {self.missed_deadlines} deadline{'s' if self.missed_deadlines > 1 else ''}"
+        return text
+
+    def describe_missed_quorum(self, quorum: int) -> str:
+        """Return the log message for a round that missed its quorum at the deadline."""
+        if self.plan.study.is_analysis:
+            return (
+                f"{self.plan.name} reached its deadline without all of its sites, and is reopened; see "
+                "p2pfl-node status"
+            )
+        return (
+            f"{self.plan.name} reached its deadline with {self.accepted_count} of the {quorum} updates that "
+            "it needs, "
+            "and is reopened; check p2pfl-node status for missing sites, or raise rounds.deadline_s"
+        )
+
+    def describe_replication(self, needed: int) -> str:
+        """Describe the progress of replication, for operators."""
+        subject = "masked sum" if self.produces_masked_sum else "proposed model"
+        return f"waiting for {needed} members to store the {subject}: {len(self.stored_by)} so far"
+
+    def record_message(self, member: NodeName, message: MemberMessage, now: Monotonic) -> None:
+        """Record a member's status, or its acknowledgement if it is for the proposed model."""
+        if isinstance(message, ModelStoredAck):
+            self.stored_by |= {member} if message.digest == self.digest else set()
+            return
+        finished = len(self.finished)
+        self.record_status(member, message)
+        is_awaited = not self.digest and self.collector is not None and self.collector.cohort is None
+        if len(self.finished) > finished and is_awaited:
+            self.trained_at = now
+
+    @property
+    def version(self) -> Version:
+        """The version that the round produces. A final evaluation produces none, and repeats the newest version."""
+        head = self.plan.head
+        return 0 if head is None else head.version + (0 if self.is_final_evaluation else 1)
+
+    def build_proposal(self, cluster: str, leader: NodeName, term: Term) -> ModelProposal:
+        """Build the leader statement that proposes the round's result."""
+        kind: Literal["model", "sum", "opened", "earlier"] = "model"
+        if self.rollback is not None or (self.collector is None and self.plan.masked_sum is None):
+            kind = "earlier"
+        elif self.plan.uses_secagg:
+            kind = "sum" if self.produces_masked_sum else "opened"
+        return ModelProposal(cluster, leader, term, self.round, self.version, self.digest, kind)
+
+    def build_masked_sum(self, term: Term, leader: NodeName, now: Monotonic) -> MaskedSum:
+        """Build the log entry that must be committed before the sum can be unmasked."""
+        cohort = None if self.collector is None else self.collector.cohort
+        assert cohort is not None  # noqa: S101 - a masked sum always has a cohort
+        return MaskedSum(
+            study=cohort.study,
+            round=cohort.round,
+            term=term,
+            leader=leader,
+            base=cohort.base,
+            roster=cohort.id,
+            digest=self.digest,
+            members=cohort.members,
+            holders=cohort.holders,
+            voters=len(cohort.voters),
+            absent=self.missing,
+            duration_s=now - self.opened_at,
+            epsilon=(self.is_unaccounted and unaccounted_epsilon(self.plan)) or self.epsilon,
+            reports=cohort.committed_reports,
+        ).for_question(cohort.question)
+
+    def build_global_model(self, term: Term, leader: NodeName, now: Monotonic, key_id: bytes = b"") -> GlobalModel:
+        """Build the next entry of the study's lineage. The I/O adapter fills in its wall time."""
+        plan, rollback = self.plan, self.rollback
+        masked_sum = None if rollback else plan.masked_sum
+        model = GlobalModel(
+            study=plan.study.name,
+            version=self.version,
+            round=self.round,
+            term=term,
+            leader=leader,
+            digest=self.digest,
+            base=None if plan.head is None else plan.head.digest,
+            members=self.members,
+            updates=0 if rollback else self.accepted_count,
+            samples=0 if rollback or self.collector is None else self.collector.samples,
+            committed_at=0.0,
+            duration_s=now - self.opened_at,
+            task=plan.initial.task,
+            classes=plan.initial.classes,
+            judged=self.base_metrics,
+            absent={} if rollback else self.missing,
+            rolled_back_to=None if rollback is None else rollback.model.version,
+            because="" if rollback is None else rollback.reason,
+            request=None if rollback is None else rollback.request,
+            key_id=key_id if self.accepted_count and not rollback else b"",
+            is_tally=self.is_final_evaluation,
+            epsilon=max(self.epsilon, committed_epsilon(plan)),
+            is_unaccounted=unaccounted_flag(plan, is_reported=self.is_unaccounted),
+            is_better=UNSET if plan.vote is None or self.base_metrics is None else plan.vote.is_better,
+            times=UNSET if rollback else self.times(now) or UNSET,
+        )
+        return model if masked_sum is None else _with_sum_metadata(model, plan, masked_sum, self.samples)
+
+
+def _with_sum_metadata(model: GlobalModel, plan: RoundPlan, masked_sum: MaskedSum, samples: SampleTotal) -> GlobalModel:
+    """Complete an entry with the data of the committed masked sum, which an earlier leader may have collected."""
+    return msgspec.structs.replace(
+        model,
+        members=masked_sum.site_count,
+        updates=len(masked_sum.members),
+        samples=samples,
+        duration_s=masked_sum.duration_s + model.duration_s,
+        absent=masked_sum.absent,
+        roster=masked_sum.roster,
+        epsilon=max(sum_epsilon(plan, masked_sum), model.epsilon),
+        question=masked_sum.question or UNSET,
+    )

@@ -1,0 +1,49 @@
+"""Fetches a model that the leader needs for the next round, but does not have on disk."""
+
+from collections.abc import Collection
+
+from appliance.common.ids import Digest, Monotonic, NodeName, short_digest
+from appliance.common.timing import Backoff, TransferActivity
+from appliance.federation.rounds.actions import FetchModelFromPeer
+from appliance.federation.studies.round_plan import RoundPlan
+
+
+class ModelFetcher:
+    """Asks the live peers in turn, with exponential backoff, starting with the node that produced the model."""
+
+    def __init__(self, transfer: TransferActivity) -> None:
+        """``transfer`` extends the retry intervals, so that a model in transit is not requested again."""
+        self._retry = Backoff(initial_s=1.0, max_s=10.0, transfer=transfer)
+
+    @property
+    def next_request_at(self) -> Monotonic:
+        """The time of the next request."""
+        return self._retry.next_at
+
+    def reset(self) -> None:
+        """Make the next request due immediately, at the start of a term or after the model was lost."""
+        self._retry.reset()
+
+    def request(
+        self, plan: RoundPlan, missing: Digest, peers: Collection[NodeName], now: Monotonic
+    ) -> list[FetchModelFromPeer]:
+        """Ask the next peer if a request is due. The model's producer is asked as soon as it is live again."""
+        if not peers or not self._retry.try_attempt((missing, plan.producer in peers), now):
+            return []
+        candidates = sorted(peers, key=lambda peer: (peer != plan.producer, peer))
+        return [FetchModelFromPeer(missing, candidates[(self._retry.attempts - 1) % len(peers)])]
+
+    def is_exhausted(self, peers: Collection[NodeName]) -> bool:
+        """Return whether all of these peers have been asked without success."""
+        return not peers or self._retry.attempts > len(peers)
+
+    def describe_wait(self, plan: RoundPlan, peers: Collection[NodeName]) -> str:
+        """Describe the wait, for operators."""
+        head = plan.head
+        text = f"waiting for the {'committed' if head else 'initial'} model {short_digest(plan.base)} from a peer"
+        if not peers or not self.is_exhausted(peers):
+            return text
+        text += f", and none of {len(peers)} has sent it"
+        if head is None:
+            return f"{text}: delete the study {plan.study.name}, and start it again"
+        return f"{text}. If it is lost, use p2pfl-node model rollback with a version before {head.version}"

@@ -1,0 +1,1 @@
+"""What every handler uses: the executor, and the interfaces of the node's services."""

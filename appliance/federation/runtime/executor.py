@@ -1,0 +1,222 @@
+"""Runs work off the event loop, and passes each result and each failure to a callback."""
+
+import asyncio
+import contextlib
+import functools
+import logging
+import queue
+import threading
+import time
+from collections.abc import Callable, Coroutine
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Generic, TypeVar
+
+from appliance.common.clock import Clock
+from appliance.common.errors import ApplianceError, RemoteError, StateError
+from appliance.common.ids import NodeName
+from appliance.common.log_throttle import Throttle
+from appliance.federation.runtime.service_interfaces import Worker
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True)
+class _Job(Generic[T]):
+    run: Callable[[], T]
+    on_done: Callable[[T], object]
+    on_error: Callable[[Exception], None]
+
+
+class WorkerThread:
+    """A named thread that runs queued jobs in order and reports back on the event loop. Uses no CPU when idle.
+
+    A node has two: one for the participant and one for the aggregator, as in Behera et al.
+    """
+
+    def __init__(self, name: str) -> None:
+        self._jobs: queue.SimpleQueue[_Job[object] | None] = queue.SimpleQueue()
+        self._loop = asyncio.get_running_loop()
+        self._closed = False
+        self._busy_since: float | None = None
+        self._thread = threading.Thread(target=self._run, name=name, daemon=True)
+        self._thread.start()
+
+    @property
+    def backlog(self) -> int:
+        """The number of queued jobs."""
+        return self._jobs.qsize()
+
+    @property
+    def is_alive(self) -> bool:
+        return self._thread.is_alive()
+
+    @property
+    def busy_s(self) -> float:
+        """Seconds for which the current job has been running; 0 when idle."""
+        since = self._busy_since
+        return 0.0 if since is None else time.monotonic() - since
+
+    def submit(
+        self, job: Callable[[], T], on_done: Callable[[T], object], on_error: Callable[[Exception], None]
+    ) -> None:
+        """Run ``job`` on the thread, then call ``on_done`` or ``on_error`` on the event loop."""
+        if not self._closed:
+            self._jobs.put(_Job(job, on_done, on_error))  # type: ignore[arg-type]  # the queue erases each job's T
+
+    def call_on_loop(self, callback: Callable[[T], object], value: T) -> None:
+        """Schedule a callback on the event loop, so that a job can report progress. Thread-safe."""
+        self._post_to_loop(callback, value)
+
+    async def close(self, timeout_s: float) -> bool:
+        """Drop queued jobs and stop the thread; return whether it stopped in time."""
+        self._closed = True
+        with contextlib.suppress(queue.Empty):
+            while True:
+                self._jobs.get_nowait()
+        self._jobs.put(None)
+        await asyncio.to_thread(self._thread.join, timeout_s)
+        return not self._thread.is_alive()
+
+    def _run(self) -> None:
+        # Before 3.14, Python does not pass a thread's name to the OS. This makes it visible in top -H and /proc.
+        with contextlib.suppress(OSError):
+            Path(f"/proc/self/task/{threading.get_native_id()}/comm").write_text(self._thread.name)
+        while (job := self._jobs.get()) is not None:
+            self._busy_since = time.monotonic()
+            try:
+                result = job.run()
+            except Exception as error:  # the submitter handles the failure; it must not kill the thread
+                self._post_to_loop(job.on_error, error)
+            else:
+                self._post_to_loop(job.on_done, result)
+                del result  # an idle thread must not keep a model in memory
+            self._busy_since = None
+            del job
+
+    def _post_to_loop(self, callback: Callable[[T], object], value: T) -> None:
+        # The loop is closed only when the process is exiting, and then the result is not needed.
+        with contextlib.suppress(RuntimeError):
+            self._loop.call_soon_threadsafe(self._invoke, callback, value)
+
+    def _invoke(self, callback: Callable[[T], object], value: T) -> None:
+        if not self._closed:
+            callback(value)
+
+
+REJECTION_LOG_INTERVAL_S = 60.0
+
+log = logging.getLogger(__name__)
+
+
+class Executor:
+    """Runs jobs on the aggregator thread or in the thread pool, owns background tasks, and tracks local faults.
+
+    Attributes:
+        faults: the message of each active local fault, by area (such as ``training``). ``status`` shows each until it
+            is cleared.
+    """
+
+    def __init__(self, aggregator: Worker, clock: Clock) -> None:
+        """``aggregator``: the thread for jobs that must run in order."""
+        self._aggregator = aggregator
+        self._clock = clock
+        self._rejection_throttle = Throttle(REJECTION_LOG_INTERVAL_S)
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._job_starts: list[float] = []
+        self.faults: dict[str, str] = {}
+
+    @property
+    def busy_s(self) -> float:
+        """Seconds for which the oldest job in the pool or on the aggregator thread has been running; 0 when idle."""
+        return max(self._aggregator.busy_s, self._clock() - self._job_starts[0] if self._job_starts else 0.0)
+
+    @property
+    def has_pool_jobs(self) -> bool:
+        return bool(self._job_starts)
+
+    async def to_thread(self, job: Callable[[], T]) -> T:
+        """Run a job in the thread pool, and count it towards ``busy_s``."""
+        self._job_starts.append(started_at := self._clock())
+        try:
+            return await asyncio.to_thread(job)
+        finally:
+            self._job_starts.remove(started_at)
+
+    @property
+    def aggregator_backlog(self) -> int:
+        """The number of jobs that are queued for the aggregator thread."""
+        return self._aggregator.backlog
+
+    def run_on_aggregator(
+        self, job: Callable[[], T], on_done: Callable[[T], object], on_error: Callable[[Exception], None] | None = None
+    ) -> None:
+        """Run a job on the aggregator thread, after all jobs submitted earlier."""
+        self._aggregator.submit(job, on_done, on_error or functools.partial(self.report_fault, "aggregation"))
+
+    def run_in_pool(
+        self, job: Callable[[], T], on_done: Callable[[T], object], on_error: Callable[[Exception], None] | None = None
+    ) -> None:
+        """Run a short job in the thread pool, so that it does not queue behind training."""
+        self.spawn(self._run_in_pool(job, on_done, on_error or functools.partial(self.report_fault, "state")))
+
+    async def _run_in_pool(
+        self, job: Callable[[], T], on_done: Callable[[T], object], on_error: Callable[[Exception], None]
+    ) -> None:
+        try:
+            result = await self.to_thread(job)
+        except Exception as error:  # the submitter handles the failure; it must not stop the node
+            on_error(error)
+        else:
+            on_done(result)
+
+    def spawn(self, coroutine: Coroutine[object, object, None]) -> asyncio.Task[None]:
+        """Run a coroutine as a background task. An exception from it is a bug, and stops the node."""
+        task = asyncio.get_running_loop().create_task(coroutine)
+        self._tasks.add(task)
+        task.add_done_callback(self._on_task_done)
+        return task
+
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            loop = asyncio.get_running_loop()
+            loop.call_exception_handler({"message": "a background task failed", "exception": error})
+
+    def report_fault(self, area: str, error: Exception) -> None:
+        """Record a local fault: log it once, and show it in ``status`` until it is cleared.
+
+        Storage errors are recorded under the area ``state``, which is cleared when a model is next stored. Those of
+        ``training`` and ``checkpoint`` keep their areas, because they concern other files than the models.
+        """
+        if isinstance(error, StateError) and area not in {"training", "checkpoint"}:
+            area = "state"
+        is_expected = isinstance(error, ApplianceError)
+        text = str(error) if is_expected else f"{type(error).__name__}: {error}"
+        if self.faults.get(area) != text:
+            self.faults[area] = text
+            log.error("%s: %s", area, text, exc_info=None if is_expected else error)
+
+    def log_rejection(self, subject: str, reason: str) -> None:
+        """Log rejected input. Each message appears at most once a minute, so that a peer can't flood the log."""
+        if self._rejection_throttle.allows((subject, reason), self._clock()):
+            remedy = "if this persists, compare the nodes' versions and check their logs"
+            log.warning("rejected %s: %s; %s (logged at most once a minute)", subject, reason, remedy)
+
+    def on_envelope_error(self, peer: NodeName, error: Exception) -> None:
+        """Report an envelope that could not be opened, as invalid input or as a local fault."""
+        if isinstance(error, RemoteError):
+            self.log_rejection(f"an envelope delivered by {peer}", error.reason)
+        else:
+            self.report_fault("mesh", error)
+
+    def clear_fault(self, area: str) -> None:
+        """Clear the fault of an area, and log the recovery if there was one."""
+        if self.faults.pop(area, None) is not None:
+            log.info("%s: recovered", area)
+
+    async def close(self) -> None:
+        """Cancel the background tasks and wait for them."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)

@@ -1,0 +1,35 @@
+"""Interfaces that the worker threads depend on, so that tests can substitute fakes."""
+
+from types import TracebackType
+from typing import Protocol, Self
+
+from cryptography.hazmat.primitives.asymmetric.rsa import RSAPrivateKey
+
+from appliance.cluster.crypto.envelope.keys import PrivateKey
+from appliance.federation.rounds.participant_state import TrainerStatus
+from appliance.site.work_orders import Assignment, IdlePolicy, WorkResult
+
+
+class KeyPool(Protocol):
+    """A source of fresh RSA keys, each returned once. Documented in ``appliance.cluster.crypto.envelope.key_pool``."""
+
+    def __enter__(self) -> Self: ...
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None: ...
+    @property
+    def available(self) -> int: ...
+    @property
+    def fault(self) -> str: ...
+    def acquire_long_key(self) -> PrivateKey: ...
+    def acquire_reply_key(self) -> PrivateKey: ...
+    def acquire_token_key(self) -> RSAPrivateKey: ...
+
+
+class SiteTrainer(Protocol):
+    """The node's interface to the site's trainer. Documented in ``appliance.node.api.work_queue``."""
+
+    idle_policy: IdlePolicy
+
+    def run(self, assignment: Assignment) -> WorkResult | None: ...
+    def status(self) -> TrainerStatus: ...

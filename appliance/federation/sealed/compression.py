@@ -1,0 +1,220 @@
+"""Update compression by quantization with error feedback. Pure and deterministic.
+
+``float32`` sends the weights unchanged. ``float16`` and ``int8`` send the delta from the base model, divided by a
+per-tensor scale that maps the largest absolute delta to the largest quantized value. Deltas are small, so the same
+number of bits represents them more precisely than the weights. The scale also prevents overflow and underflow in
+float16.
+
+The quantization error of an update is its residual. The sender adds it to its next delta before quantizing (error
+feedback: Seide et al. 2014, "1-Bit Stochastic Gradient Descent", section 3), so the error is delayed rather than lost.
+Without error feedback, biased rounding errors accumulate and training may not converge (Karimireddy et al. 2019, "Error
+Feedback Fixes SignSGD and other Gradient Compression Schemes").
+"""
+
+import functools
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from appliance.aggregation.lazy_arrays import (
+    CombinedArray,
+    LazyArray,
+    LazyFloatArray,
+    Weights,
+    chunk_slices,
+    flatten_arrays,
+)
+from appliance.aggregation.serialization import Array, Arrays, parse, serialize
+from appliance.aggregation.strategies.strategy import check_layout
+from appliance.aggregation.update_validation import parse_update
+from appliance.common.errors import RemoteError
+from appliance.protocol.model_metadata import Encoding, ModelLayout, TensorLayout
+
+SCALES_TENSOR = "__scales__"
+"""Name of the float32 tensor with one scale per tensor, in layout order. No model uses this name."""
+
+_FLOAT32 = np.finfo(np.float32)
+
+
+@dataclass(frozen=True, slots=True)
+class _Format:
+    """The number format of quantized deltas.
+
+    Attributes:
+        dtype_name: the safetensors name of ``dtype``.
+        max_value: the largest absolute value used. For float16 it is the largest power of two, so division is exact.
+    """
+
+    dtype_name: str
+    dtype: np.dtype[Any]
+    max_value: float
+
+
+_FORMATS: dict[Encoding, _Format] = {
+    "float16": _Format("F16", np.dtype(np.float16), 2.0**15),
+    "int8": _Format("I8", np.dtype(np.int8), 127.0),
+}
+
+
+def encoded_layout(layout: ModelLayout, encoding: Encoding) -> ModelLayout:
+    """Return the layout of an encoded update. Layout and length do not depend on the update's values."""
+    if encoding == "float32":
+        return layout
+    dtype_name = _FORMATS[encoding].dtype_name
+    values = [TensorLayout(tensor.name, dtype_name, tensor.shape) for tensor in layout]
+    scales = TensorLayout(SCALES_TENSOR, "F32", (len(layout),))
+    return tuple(sorted([scales, *values], key=lambda tensor: tensor.name))
+
+
+def encode(
+    arrays: Mapping[str, Array],
+    base: Mapping[str, Array],
+    layout: ModelLayout,
+    encoding: Encoding,
+    residual: Mapping[str, Array] | None = None,
+) -> tuple[bytes, Arrays | None]:
+    """Encode an update. Return its bytes, and the residual to carry forward if the update is aggregated.
+
+    The same arguments give the same bytes on every machine.
+
+    Args:
+        arrays: the trained weights, as finite float32 tensors matching the layout.
+        base: the weights that training started from. Ignored for ``float32``.
+        layout: float32 tensors only.
+        residual: finite float32 tensors matching the layout, or None. Ignored for ``float32``, which is lossless.
+
+    Returns:
+        safetensors bytes in ``encoded_layout``, and the new residual: finite float32 tensors, or None for ``float32``.
+
+    Raises:
+        ValueError: the tensors do not match the layout.
+    """
+    if encoding == "float32":
+        return serialize(arrays, layout), None
+    check_layout(layout)
+    number_format = _FORMATS[encoding]
+    scales = np.empty(len(layout), np.float32)
+    encoded: dict[str, NDArray[Any]] = {SCALES_TENSOR: scales}
+    new_residual: Arrays = {}
+    for index, tensor in enumerate(layout):
+        name, shape = tensor.name, tensor.shape
+        delta = _CorrectedDelta(arrays[name], base[name], None if residual is None else residual[name])
+        values, scales[index], error = _quantize(delta, number_format)
+        encoded[name], new_residual[name] = values.reshape(shape), error.reshape(shape)
+    return serialize(encoded, encoded_layout(layout, encoding)), new_residual
+
+
+@dataclass(frozen=True, slots=True)
+class EncodedUpdate:
+    """A received update that has passed ``parse_encoded``.
+
+    Attributes:
+        values: each tensor's encoded values, as views into the received bytes.
+        scales: each tensor's scale; empty for ``float32``.
+    """
+
+    values: Mapping[str, LazyArray]
+    scales: Mapping[str, float]
+
+    def map_arrays(self, transform: Callable[[NDArray[Any]], LazyArray]) -> "EncodedUpdate":
+        """Return a copy with ``transform`` applied to each array, for example to read it from a file instead."""
+        return EncodedUpdate({name: transform(np.asarray(values)) for name, values in self.values.items()}, self.scales)
+
+    def decode(self, base: Weights) -> dict[str, LazyFloatArray]:
+        """Return the update's weights, which are decoded lazily, chunk by chunk.
+
+        Args:
+            base: the finite weights of the base model. Ignored for ``float32``.
+        """
+        if not self.scales:
+            return dict(self.values)
+        return {
+            name: CombinedArray(base[name], self.values[name], functools.partial(_dequantize, scale))
+            for name, scale in self.scales.items()
+        }
+
+
+def parse_encoded(content: bytes | memoryview, layout: ModelLayout, encoding: Encoding) -> EncodedUpdate:
+    """Parse and validate an update from another node, without copying it.
+
+    Args:
+        content: the complete encoded update.
+        layout: float32 tensors only.
+        encoding: the round's encoding.
+
+    Raises:
+        RemoteError: the tensors do not match ``encoded_layout`` exactly, or a scale or a value is out of range.
+    """
+    if encoding == "float32":
+        return EncodedUpdate(flatten_arrays(parse_update(content, layout)), {})
+    number_format = _FORMATS[encoding]
+    encoded: Mapping[str, NDArray[Any]] = parse(content, encoded_layout(layout, encoding))
+    scales = encoded[SCALES_TENSOR]
+    if not bool((np.isfinite(scales) & (scales >= 0)).all()):
+        raise RemoteError("a scale of the update is negative or not finite")
+    for tensor in layout:
+        if not _is_in_range(encoded[tensor.name], number_format.max_value):
+            raise RemoteError(f"the tensor {tensor.name} holds a value beyond {number_format.max_value:g}")
+    return EncodedUpdate(
+        {tensor.name: encoded[tensor.name].reshape(-1) for tensor in layout},
+        {tensor.name: float(scale) for tensor, scale in zip(layout, scales, strict=True)},
+    )
+
+
+class _CorrectedDelta:
+    """One tensor's delta plus its residual. Computed in float64, so it is finite for all finite float32 inputs."""
+
+    def __init__(self, trained: Array, base: Array, residual: Array | None) -> None:
+        if not trained.shape == base.shape == (trained.shape if residual is None else residual.shape):
+            raise ValueError("the weights, the base and the residual differ in shape")
+        self._trained, self.base = trained.reshape(-1), base.reshape(-1)
+        self._residual = None if residual is None else residual.reshape(-1)
+        self.size = self._trained.size
+
+    def read(self, chunk: slice) -> NDArray[np.float64]:
+        """Compute one chunk."""
+        delta = self._trained[chunk].astype(np.float64)
+        delta -= self.base[chunk]
+        if self._residual is not None:
+            delta += self._residual[chunk]
+        return delta
+
+    def max_abs(self) -> float:
+        """Return the largest absolute value, or 0 for an empty tensor."""
+        return max((float(np.abs(self.read(chunk)).max()) for chunk in chunk_slices(self.size)), default=0.0)
+
+
+def _quantize(delta: _CorrectedDelta, number_format: _Format) -> tuple[NDArray[Any], np.float32, Array]:
+    """Return the quantized values, their scale, and the residual."""
+    scale = np.float32(delta.max_abs() / number_format.max_value)
+    if scale < _FLOAT32.tiny:
+        scale = np.float32(0.0)  # not every CPU can divide by a subnormal, so the whole delta becomes residual
+    values, residual = np.zeros(delta.size, number_format.dtype), np.empty(delta.size, np.float32)
+    for chunk in chunk_slices(delta.size):
+        exact, base = delta.read(chunk), delta.base[chunk]
+        if scale:
+            scaled = exact / float(scale)
+            values[chunk] = np.rint(scaled) if number_format.dtype.kind == "i" else scaled
+        decoded = _dequantize(float(scale), base, values[chunk]).astype(np.float64) - base
+        residual[chunk] = exact - decoded
+    return values, scale, residual
+
+
+def _dequantize(scale: float, base: NDArray[np.float32], values: NDArray[Any]) -> NDArray[np.float32]:
+    """Return the base plus the scaled delta, rounded once to float32.
+
+    The result is clipped to the float32 range, so it is never infinite. Clipping gives an attacker no advantage: an
+    update may contain the largest float32 anyway.
+    """
+    exact = values.astype(np.float64)
+    exact *= scale
+    exact += base
+    return np.clip(exact, _FLOAT32.min, _FLOAT32.max, out=exact).astype(np.float32)
+
+
+def _is_in_range(values: NDArray[Any], limit: float) -> bool:
+    """Return whether all values are within +-``limit``. NaN fails, because every comparison with it is false."""
+    return values.size == 0 or bool(-limit <= values.min() and values.max() <= limit)

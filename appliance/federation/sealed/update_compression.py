@@ -1,0 +1,107 @@
+"""Compresses the pending update, and adds its compression error (the residual) to the next one: error feedback."""
+
+import logging
+import threading
+from dataclasses import dataclass
+
+from appliance.aggregation.serialization import Arrays, parse, parse_model, read_network_layout, serialize
+from appliance.aggregation.update_validation import parse_update
+from appliance.common.errors import RemoteError, StateError
+from appliance.common.ids import StudyName
+from appliance.federation.sealed.compression import encode
+from appliance.federation.storage.models import ModelStore, PendingUpdate, Residual, ResidualStore
+from appliance.protocol.messages import LeaderKeyAnnouncement
+from appliance.protocol.model_metadata import Encoding, ModelLayout
+from appliance.system.checksummed import Absent
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class _LastEncoding:
+    """The residual of the most recently encoded update, and the aggregator key that it was encoded for."""
+
+    update_id: bytes
+    study: StudyName
+    key_id: bytes
+    residual: Arrays
+    layout: ModelLayout
+
+
+class UpdateEncoder:
+    """Encodes a node's updates and manages their residuals. Thread-safe.
+
+    The active residual changes only when a round that includes this node's update is committed. Until then, an update
+    encodes to the same values for every aggregator, even across crashes. A rejected or late update leaves the residual
+    unchanged, and so does one whose receipt never arrived.
+
+    An unusable residual does not block training. It is logged, and makes one round slightly less accurate.
+    """
+
+    def __init__(self, models: ModelStore, residuals: ResidualStore) -> None:
+        self._models = models
+        self._residuals = residuals
+        self._lock = threading.Lock()
+        self._last: _LastEncoding | None = None
+
+    def encode(self, update: PendingUpdate, encoding: Encoding, announcement: LeaderKeyAnnouncement) -> memoryview:
+        """Encode an update for the aggregator that announced this key.
+
+        Raises:
+            ApplianceError: the base model is missing.
+            StateError: the base model cannot be read.
+        """
+        if encoding == "float32":
+            return update.weights
+        content = self._models.require(update.base, "the base model")
+        layout = read_network_layout(content)
+        base = parse_model(content, layout)
+        with self._lock:
+            weights = parse(update.weights, layout)
+            content, residual = encode(weights, base, layout, encoding, self._load_residual(update.study, layout))
+            if residual is not None:
+                self._last = _LastEncoding(update.update_id, update.study, announcement.key_id, residual, layout)
+        return memoryview(content)
+
+    def stage_residual(self, update_id: bytes, key_id: bytes) -> None:
+        """Store an accepted update's residual as tentative. ``commit_residual`` later activates or discards it."""
+        with self._lock:
+            last = self._last
+            if last is None or (last.update_id, last.key_id) != (update_id, key_id):
+                return
+            content = memoryview(serialize(last.residual, last.layout))
+            residual = Residual(update_id, last.study, key_id, content)
+            try:
+                self._residuals.put_next(residual)
+            except StateError as error:
+                log.warning("can't store the update's compression residual: %s", error)
+
+    def commit_residual(self, update_id: bytes, key_id: bytes) -> None:
+        """Handle a committed round: activate the staged residual if this update was accepted under ``key_id``."""
+        with self._lock:
+            self._last = None
+            try:
+                problem = self._residuals.resolve_next(update_id, key_id)
+            except StateError as error:
+                log.warning("can't store the update's compression residual: %s", error)
+            else:
+                if problem is not None:
+                    log.warning("%s", problem.reason)
+
+    def _load_residual(self, study: StudyName, layout: ModelLayout) -> Arrays | None:
+        try:
+            stored = self._residuals.get()
+            if isinstance(stored, Absent):
+                if stored.damaged:
+                    log.warning("%s", stored.reason)
+                return None
+            try:
+                if stored.study != study:
+                    raise RemoteError("it belongs to another study")
+                return parse_update(stored.weights, layout)
+            except RemoteError as error:
+                log.info("discarding the unusable compression residual: %s", error.reason)
+                self._residuals.clear()
+        except StateError as error:
+            log.warning("ignoring the compression residual: %s", error)
+        return None

@@ -1,0 +1,189 @@
+"""The aggregator's side of secure aggregation: sums masked updates and reconstructs the self-mask seeds."""
+
+import functools
+
+from appliance.aggregation.wide_ring import WORD_BYTES, to_words
+from appliance.cluster.crypto.envelope.seal import seal_under_key
+from appliance.common.errors import ApplianceError, RemoteError
+from appliance.common.ids import Digest, NodeName, Round
+from appliance.federation.rounds import actions
+from appliance.federation.rounds.aggregator_state import AggregationResult, AggregatorPhase
+from appliance.federation.runtime.handler import Context, Handler
+from appliance.federation.secagg.aggregator import (
+    MaskedRangesReceived,
+    MaskedUpdateReceived,
+    ShardReported,
+    ShareStatus,
+)
+from appliance.federation.secagg.decoding import InvalidSumError
+from appliance.federation.secagg.jobs import SecAggJobs
+from appliance.federation.secagg.participant_handler import SecAggParticipantHandler
+from appliance.federation.secagg.ranges import agree_on_ranges, range_ring
+from appliance.federation.secagg.shard_handler import ShardHandler
+from appliance.federation.secagg.shards import VectorShape
+from appliance.federation.secagg.unmasking import SeedRecovery
+from appliance.protocol.secagg_messages import (
+    Cohort,
+    MaskedRanges,
+    MaskedUpdate,
+    MaskedUpdateAck,
+    Ranges,
+    SelfMaskSeeds,
+    ShardStatus,
+    SharesMissing,
+    SharesStored,
+    UnmaskShares,
+)
+
+
+class SecAggAggregatorHandler(Handler):
+    """Buffers the cohort's masked updates, then collects the shares that unmask their sum. Runs on the event loop."""
+
+    def __init__(
+        self, context: Context, participant: SecAggParticipantHandler, shards: ShardHandler, *, jobs: SecAggJobs
+    ) -> None:
+        """``participant``: this node's participant handler, which unmasks the sum as on every other node."""
+        super().__init__(context)
+        self._jobs = jobs
+        self._participant = participant
+        self._shards = shards
+        self._cohort_id = b""
+        self._shape = VectorShape(0)
+        self._masked_ranges: dict[NodeName, bytes] = {}
+        self._ranges: Ranges | None = None
+        self._masked_updates: dict[NodeName, memoryview] = {}
+        self._recovery: SeedRecovery | None = None
+        self._reply_secrets: dict[NodeName, bytes] = {}
+        self._seeds: list[bytes] = []
+
+    def _current_cohort(self, peer: NodeName, cohort_id: bytes) -> Cohort | None:
+        """Return the current cohort if a member's message belongs to it. Drops the inputs of any earlier one."""
+        cohort, plan = self._core.aggregator.cohort, self._core.aggregator.plan
+        if cohort is None or plan is None or cohort_id != cohort.id or peer not in cohort.members:
+            return None  # for an earlier cohort; the member will receive the current one
+        if self._cohort_id != cohort_id:
+            try:
+                self._shape = self._jobs.vector_shape(plan, is_exact=cohort.is_exact)
+            except ApplianceError:
+                return None  # the base model is missing and is being fetched
+            self._cohort_id, self._masked_ranges, self._ranges, self._masked_updates = cohort_id, {}, None, {}
+        return cohort
+
+    def on_masked_ranges(self, peer: NodeName, message: MaskedRanges) -> None:
+        """Accept a member's input to range agreement, and reply once all have arrived. Raises RemoteError."""
+        cohort = self._current_cohort(peer, message.roster)
+        if cohort is None:
+            return
+        if self._ranges is not None:
+            self._mesh.send(peer, self._ranges)
+            return
+        _check_length("masked range vector", len(message.numbers), WORD_BYTES * range_ring(self._shape.tensors).size)
+        self._masked_ranges.setdefault(peer, message.numbers)
+        if len(self._masked_ranges) == len(cohort.members):
+            vectors = map(to_words, self._masked_ranges.values())
+            self._ranges = agree_on_ranges(message.roster, vectors, self._shape.tensors)
+            for member in cohort.members:
+                self._mesh.send(member, self._ranges)
+        self._dispatch(self._core.on_collector_event(MaskedRangesReceived(peer, message.roster), self._clock()))
+
+    def on_masked_update(self, peer: NodeName, message: MaskedUpdate) -> None:
+        """Accept a cohort member's masked update, in protocol 1. Raises RemoteError if it has the wrong length."""
+        cohort = self._current_cohort(peer, message.roster)
+        if cohort is None or cohort.owners:
+            return
+        _check_length("masked update", len(message.numbers), self._shape.size)
+        self._masked_updates.setdefault(peer, message.numbers)
+        self._mesh.send(peer, MaskedUpdateAck(cohort.id))
+        self._dispatch(self._core.on_collector_event(MaskedUpdateReceived(peer, cohort.id), self._clock()))
+
+    def on_status(self, peer: NodeName, message: SharesStored | SharesMissing | ShardStatus) -> None:
+        """Handle a node's report on its shares, or on its shard."""
+        event = ShardReported(peer, message) if isinstance(message, ShardStatus) else ShareStatus(peer, message)
+        self._dispatch(self._core.on_collector_event(event, self._clock(), for_round=(message.term, message.round)))
+
+    def handles_round(self, round_: Round) -> bool:
+        """Return whether a round is the current one and uses secure aggregation."""
+        plan = self._core.aggregator.plan
+        return plan is not None and plan.round == round_ and plan.uses_secagg
+
+    def sum_updates(self, action: actions.Aggregate) -> None:
+        """Report the masked sum that this node has gathered or, in protocol 1, sum the updates that have arrived."""
+        updates, self._masked_updates, self._cohort_id = self._masked_updates, {}, b""
+
+        def on_done(digest: Digest) -> None:
+            self._dispatch(self._core.on_model_stored(digest, self._clock()))
+            self._dispatch(
+                self._core.on_aggregated(action.term, action.round, AggregationResult(digest), self._clock())
+            )
+
+        def on_error(error: Exception) -> None:
+            self._executor.report_fault("aggregation", error)
+            self._dispatch(self._core.on_aggregation_failed(action.term, action.round, str(error), self._clock()))
+
+        if updates:
+            sum_masked = functools.partial(self._jobs.sum_masked, updates, self._shape)
+            self._executor.run_on_aggregator(sum_masked, on_done, on_error)
+        else:
+            on_done(self._shards.masked_sum)
+
+    def on_unmask_shares(self, holder: NodeName, message: UnmaskShares) -> None:
+        """Handle a share holder's shares for the committed masked sum."""
+        recovery = self._recovery
+        # A slow node may ask for the seeds after the round's model is committed.
+        masked_sum = self._core.studies.masked_sum or (recovery.masked_sum if recovery and self._seeds else None)
+        if masked_sum is None or message.roster != masked_sum.roster or not self._core.is_leading:
+            return
+        if recovery is None or recovery.masked_sum != masked_sum:
+            privacy = self._core.studies.by_name[masked_sum.study].study.privacy
+            threshold = privacy.threshold(masked_sum.voters, self._core.aggregator.membership.byzantine)
+            recovery = self._recovery = SeedRecovery(masked_sum, threshold)
+            self._reply_secrets.clear()
+            self._seeds = []
+        self._reply_secrets[holder] = message.reply_secret
+        if self._seeds:
+            self._send_seeds()
+            return
+        if not message.shares:
+            return  # the sender holds no shares and only wants the seeds
+
+        def on_shares_added(_: None) -> None:
+            seeds = recovery.seeds()
+            if seeds is not None and recovery is self._recovery and not self._seeds:
+                self._seeds = list(seeds)
+                for faulty_holder in sorted(recovery.faulty_holders):
+                    self._executor.log_rejection(f"a seed share from {faulty_holder}", "the share is invalid")
+                self._send_seeds()
+                self._participant.unmask(masked_sum, self._seeds)
+
+        self._executor.run_on_aggregator(functools.partial(recovery.add_shares, holder, message), on_shares_added)
+
+    def _send_seeds(self) -> None:
+        """Send the seeds to every node that has responded, so that each can unmask the sum itself."""
+        assert self._recovery is not None  # noqa: S101 - the seeds came from it
+        masked_sum, secrets = self._recovery.masked_sum, dict(self._reply_secrets)
+        self._reply_secrets.clear()
+        for holder, secret in secrets.items():
+            if holder != self._core.node:
+                content = seal_under_key(b"".join(self._seeds), secret, term=self._core.term, round=masked_sum.round)
+                self._mesh.send(holder, SelfMaskSeeds(masked_sum.roster, content))
+
+    def advance(self) -> None:
+        """Report the result of unmasking to the aggregator, if it is waiting for one."""
+        masked_sum = self._core.studies.masked_sum
+        if self._core.aggregator.phase is not AggregatorPhase.UNMASKING or masked_sum is None:
+            return
+        if self._seeds and self._recovery is not None and self._recovery.masked_sum == masked_sum:
+            self._participant.unmask(masked_sum, self._seeds)  # the masked sum may have arrived only after the seeds
+        if self._participant.last_result is None or self._participant.last_result[0] != masked_sum:
+            return
+        unmasked, term_and_round = self._participant.last_result[1], (self._core.term, masked_sum.round)
+        if isinstance(unmasked, InvalidSumError):
+            self._dispatch(self._core.on_invalid_sum(*term_and_round, str(unmasked), self._clock()))
+        else:
+            result = AggregationResult(unmasked.digest, unmasked.metrics, unmasked.samples)
+            self._dispatch(self._core.on_aggregated(*term_and_round, result, self._clock()))
+
+
+def _check_length(subject: str, length: int, expected: int) -> None:
+    if length != expected:
+        raise RemoteError(f"sum: the {subject} has {length} bytes instead of {expected}")

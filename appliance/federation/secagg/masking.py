@@ -1,0 +1,220 @@
+"""Key agreement, seed sharing and mask generation for one cohort (AdvertiseKeys and ShareKeys in Bonawitz et al.).
+
+Each share holder sends ``AdvertiseKeys`` to each member, which replies with a ``SeedShare``. That reply is all that the
+holder needs from the member. Every derived key is bound to the cohort id, so nodes that were given different cohorts
+share no keys.
+"""
+
+import hashlib
+from collections.abc import Iterable
+from typing import Any, NamedTuple
+
+import numpy as np
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.asymmetric.mlkem import MLKEM768PrivateKey, MLKEM768PublicKey
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
+from cryptography.hazmat.primitives.ciphers import Cipher, CipherContext
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from cryptography.hazmat.primitives.ciphers.algorithms import AES
+from cryptography.hazmat.primitives.ciphers.modes import CTR
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.kdf.hkdf import HKDF
+from numpy.typing import NDArray
+
+from appliance.aggregation.wide_ring import WORD_BYTES, WideRing
+from appliance.common.errors import RemoteError
+from appliance.common.ids import NodeName
+from appliance.common.random import RandomBytes
+from appliance.federation.secagg.shamir import SECRET_BYTES, create_shares
+from appliance.protocol.secagg_messages import AdvertiseKeys, Cohort, Ranges, SeedShare
+
+RingVector = NDArray[np.uint32]
+"""A vector of integers modulo 2**32: addition wraps around."""
+
+
+class Masks:
+    """Pseudorandom mask streams (AES-256-CTR) that are applied together. A key must mask only one vector."""
+
+    def __init__(self, added: Iterable[bytes] = (), subtracted: Iterable[bytes] = ()) -> None:
+        """Start one stream per 32-byte key."""
+        self._added = [_prg(key) for key in added]
+        self._subtracted = [_prg(key) for key in subtracted]
+        self._zeros, self._output = memoryview(b""), bytearray(AES.block_size // 8)
+
+    def apply(self, chunk: RingVector, ring: WideRing | None = None) -> RingVector:
+        """Apply the masks to the next chunk of the vector. ``ring`` is its layout if it has wide integers."""
+        size = WORD_BYTES * chunk.size
+        if len(self._zeros) < size:
+            self._zeros, self._output = memoryview(bytes(size)), bytearray(size + AES.block_size // 8)
+        zeros, mask = self._zeros[:size], np.frombuffer(self._output, "<u4", chunk.size)
+        masked: NDArray[Any] = chunk.astype(np.uint32 if ring is None else np.int64)
+        for streams, operation in ((self._added, np.add), (self._subtracted, np.subtract)):
+            for stream in streams:
+                stream.update_into(zeros, self._output)
+                operation(masked, mask, out=masked)
+        return masked if ring is None else ring.reduce(masked)
+
+
+def _prg(key: bytes) -> CipherContext:
+    return Cipher(AES(key), CTR(bytes(16))).encryptor()
+
+
+COMMITMENT_BYTES = 32
+_NONCE = bytes(12)
+"""A fixed nonce is safe, because each key encrypts only one share."""
+
+_Party = tuple[NodeName, bytes]
+"""A node's name and X25519 public key."""
+
+
+class _Encapsulation(NamedTuple):
+    """An ML-KEM shared secret, and its transcript: the encapsulation key followed by the ciphertext."""
+
+    secret: bytes
+    transcript: bytes
+
+
+def seed_commitment(seed: bytes) -> bytes:
+    """Return the hash commitment to a self-mask seed."""
+    return hashlib.sha256(b"p2pfl-node/lock/1\0" + seed).digest()
+
+
+class MaskAgreement:
+    """One node's key agreement and seed sharing within a cohort. No I/O.
+
+    Attributes:
+        cohort_id: the id of ``cohort``.
+        advertisement: this node's public keys, to be sent to each member.
+        seed: this node's self-mask seed; empty if the node is only a share holder.
+        shares: for each member, the commitment to its seed followed by this node's share of it.
+    """
+
+    def __init__(self, node: NodeName, cohort: Cohort, threshold: int, random: RandomBytes) -> None:
+        self.cohort = cohort
+        self.cohort_id = cohort.id
+        self.node = node
+        self._private_key = X25519PrivateKey.from_private_bytes(random(32))
+        self._kem_key = MLKEM768PrivateKey.generate()
+        self._public_key = self._private_key.public_key().public_bytes_raw()
+        self.advertisement = AdvertiseKeys(
+            self.cohort_id, self._public_key, self._kem_key.public_key().public_bytes_raw()
+        )
+        self.seed = b""
+        self.shares: dict[NodeName, bytes] = {}
+        self._outgoing_shares: dict[NodeName, bytes] = {}
+        self._replies: dict[NodeName, tuple[AdvertiseKeys, SeedShare]] = {}
+        self._encapsulated: dict[NodeName, _Encapsulation] = {}
+        self._decapsulated: dict[NodeName, tuple[bytes, _Encapsulation]] = {}
+        self._is_used = self._has_masked_ranges = False
+        if node in cohort.members:
+            self.seed = random(SECRET_BYTES)
+            commitment, shares = (
+                seed_commitment(self.seed),
+                create_shares(self.seed, threshold, len(cohort.holders), random),
+            )
+            self._outgoing_shares = {
+                holder: commitment + share for holder, share in zip(cohort.holders, shares, strict=True)
+            }
+            self.shares[node] = self._outgoing_shares[node]
+
+    @property
+    def missing(self) -> tuple[NodeName, ...]:
+        """The members whose shares have not arrived yet."""
+        return tuple(member for member in self.cohort.members if member not in self.shares)
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether this node has a share of every seed and, if it is a member, has answered every other member."""
+        return not self.missing and (
+            not self.seed or self._is_used or self._other_members() <= self._encapsulated.keys()
+        )
+
+    def handle_keys(self, peer: NodeName, keys: AdvertiseKeys) -> SeedShare | None:
+        """Return a holder's encrypted share, the same on every retry. Return None if there is no share for this peer.
+
+        Raises:
+            RemoteError: the keys are invalid, or differ from those that the peer sent before. A pairwise key must never
+                mask two updates.
+        """
+        if peer not in self._outgoing_shares or peer == self.node:
+            return None
+        if peer in self._replies:
+            previous, reply = self._replies[peer]
+            if previous != keys:
+                raise RemoteError("sum: different keys for the same cohort")
+            return reply
+        try:
+            secret, ciphertext = MLKEM768PublicKey.from_public_bytes(keys.kem_key).encapsulate()
+        except ValueError:
+            raise RemoteError("sum: not a valid ML-KEM key") from None
+        kem = _Encapsulation(secret, keys.kem_key + ciphertext)
+        share_key = self._derive_key(b"share", (self.node, self._public_key), (peer, keys.public_key), kem)
+        reply = SeedShare(
+            self.cohort_id,
+            self._public_key,
+            ciphertext,
+            AESGCM(share_key).encrypt(_NONCE, self._outgoing_shares[peer], self.cohort_id),
+        )
+        self._replies[peer], self._encapsulated[peer] = (keys, reply), kem
+        return reply
+
+    def handle_share(self, member: NodeName, share: SeedShare) -> None:
+        """Decrypt and store a member's share. Raises RemoteError if the two sides derived different keys."""
+        if member not in self.missing:
+            return
+        kem = _Encapsulation(self._kem_key.decapsulate(share.kem), self.advertisement.kem_key + share.kem)
+        share_key = self._derive_key(b"share", (member, share.public_key), (self.node, self._public_key), kem)
+        try:
+            self.shares[member] = AESGCM(share_key).decrypt(_NONCE, share.sealed, self.cohort_id)
+        except InvalidTag:
+            raise RemoteError("sum: its share can't be decrypted") from None
+        self._decapsulated[member] = share.public_key, kem
+
+    def create_range_masks(self) -> Masks:
+        """Return the pairwise masks for range agreement. Works only once, and only before ``create_masks``."""
+        if self._has_masked_ranges:
+            raise ValueError("the range masks have already been used")
+        self._has_masked_ranges = True
+        return Masks(*self._pairwise_keys(b"range"))
+
+    def create_masks(self, ranges: Ranges | None = None) -> Masks:
+        """Return the self-mask and the pairwise masks. Works only once, because masks must not be reused.
+
+        The pairwise masks cancel only between members with equal ``ranges``. Otherwise a leader could isolate one
+        update, by giving all other members ranges in which theirs are rounded to zero.
+        """
+        binding = b"" if ranges is None else hashlib.sha256(ranges.weight.to_bytes(8, "big") + ranges.levels).digest()
+        added, subtracted = self._pairwise_keys(b"mask", binding)
+        self._is_used = True
+        self._encapsulated.clear()  # so that the pairwise keys cannot be derived again
+        return Masks([self.seed, *added], subtracted)
+
+    def _pairwise_keys(self, label: bytes, binding: bytes = b"") -> tuple[list[bytes], list[bytes]]:
+        """Return the keys of the masks that this node adds, and of those that it subtracts."""
+        if not self.seed or not self.is_ready or self._is_used:
+            raise ValueError("the masks are not ready, or have already been used")
+        added, subtracted, local = [], [], (self.node, self._public_key)
+        for peer in sorted(self._other_members()):
+            (public, received), sent = self._decapsulated[peer], self._encapsulated[peer]
+            if self.node < peer:
+                added.append(self._derive_key(label, local, (peer, public), sent, received, binding=binding))
+            else:
+                subtracted.append(self._derive_key(label, (peer, public), local, received, sent, binding=binding))
+        return added, subtracted
+
+    def _other_members(self) -> set[NodeName]:
+        return set(self.cohort.members) - {self.node}
+
+    def _derive_key(
+        self, label: bytes, first: _Party, second: _Party, *kems: _Encapsulation, binding: bytes = b""
+    ) -> bytes:
+        """Derive a pairwise key for ``label`` from X25519 and ML-KEM. Both nodes must use the same argument order."""
+        peer_key = second[1] if first[0] == self.node else first[1]
+        try:
+            shared = self._private_key.exchange(X25519PublicKey.from_public_bytes(peer_key))
+        except ValueError:
+            raise RemoteError("sum: not a valid X25519 key") from None
+        names = b"".join(len(name).to_bytes(2, "big") + name.encode() for name, _ in (first, second))
+        transcript = b"".join((first[1], second[1], *(kem.transcript for kem in kems)))
+        info = b"p2pfl-node/sum-" + label + b"/1\0" + self.cohort_id + names + transcript + binding
+        return HKDF(SHA256(), 32, salt=None, info=info).derive(b"".join((shared, *(kem.secret for kem in kems))))

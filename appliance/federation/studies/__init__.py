@@ -1,0 +1,1 @@
+"""The replicated state of all studies. Sans-I/O."""

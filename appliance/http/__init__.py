@@ -1,1 +1,0 @@
-"""HTTP servers with a connection limit, and HTTP clients for Unix sockets."""

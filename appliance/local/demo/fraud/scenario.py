@@ -1,0 +1,145 @@
+"""The fraud demo: five banks train a global model despite two leader kills, and it is compared with baselines."""
+
+import contextlib
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+import pyarrow as pa
+import pyarrow.csv
+from rich.box import SIMPLE_HEAD
+from rich.table import Table
+
+from appliance.common.errors import OperatorError
+from appliance.local.cluster import LocalCluster, find_free_base_port
+from appliance.local.cluster_checks import (
+    agreed_leader,
+    all_have_version,
+    fetch_statuses,
+    most_complete_lineage,
+    wait_until,
+)
+from appliance.local.demo.fraud.payments import BANKS, FRAUD_TYPES, MISSING_FRAUD_TYPES, SHOPS, generate_payments
+from appliance.local.simulation.simulation import Simulation
+from appliance.node.membership.cluster_init import ClusterPlan, create_cluster, default_privacy
+from appliance.protocol.settings import Data, Rounds, TaskSettings, Training
+from appliance.protocol.study import Study
+from appliance.sdk.views import LineageEntry
+
+ROUNDS = 10
+KILL_ROUNDS = (3, 7)
+PERFECT_F1 = 0.95
+"""F1 of a model that detects all fraud, given that a tenth of it is labelled as legitimate."""
+NUMERIC_COLUMNS = (
+    "amount",
+    "account_days",
+    "hours_since_last",
+    "km_from_last",
+    "payments_today",
+    "payments_usual",
+    "hour_of_day",
+)
+TASK = TaskSettings(
+    name="tabular",
+    data="table",
+    options={
+        "label": "fraud",
+        "classes": ["no", "yes"],
+        "numbers": list(NUMERIC_COLUMNS),
+        "categories": {"country": 8, "shop": list(SHOPS)},
+    },
+)
+TRAINING = Training(batch_size=128)
+
+_Report = Callable[[str], None]
+
+
+def write_datasets(directory: Path, seed: int) -> list[Data]:
+    """Write each bank's training and validation files, and return their data settings."""
+    directory.mkdir(parents=True, exist_ok=True)
+    datasets = []
+    for bank in range(BANKS):
+        files = [directory / f"bank{bank + 1}.csv", directory / f"bank{bank + 1}-tests.csv"]
+        for file, held_out in zip(files, (False, True), strict=True):
+            generate_payments(bank, seed, held_out=held_out).write(file)
+        datasets.append(Data("table", files[0], files[1]))
+    return datasets
+
+
+def train_federated(directory: Path, banks: Sequence[Data], report: _Report) -> list[LineageEntry]:
+    """Run one node per bank until all rounds are committed, killing the leader twice. Return the lineage."""
+    plan = ClusterPlan(
+        nodes=BANKS,
+        base_port=find_free_base_port(BANKS),
+        name="banks",
+        data=banks[0],
+        each=tuple(banks),
+        task=TASK,
+        training=TRAINING,
+        rounds=Rounds(last=ROUNDS, interval_s=0.0, deadline_s=60.0, watch="f1"),
+        privacy=default_privacy(BANKS),
+    )
+    started_at = time.monotonic()
+    with LocalCluster.running(create_cluster(directory, plan)) as cluster:
+        report(f"{BANKS} banks with one node each; no payment data leaves a bank")
+        for round_ in range(1, ROUNDS + 1):
+            # Version 1 comes from the round that pools column statistics, so training round n produces version n + 1.
+            wait_until(lambda: _is_round_committed(cluster, round_), f"round {round_}")  # noqa: B023 - called in this iteration
+            model = _lineage(cluster)[round_ + 1]
+            report(f"{time.monotonic() - started_at:5.1f} s  round {round_}: {model.updates} banks have trained")
+            if round_ + 1 in KILL_ROUNDS:
+                leader = wait_until(lambda: agreed_leader(cluster), "a leader")
+                leader.kill()
+                report(f"         kill -9 {leader.name}, the leader, in round {round_ + 1}")
+                wait_until(lambda: _is_round_committed(cluster, round_ + 1), "the next leader's round")  # noqa: B023 - as above
+                leader.start()
+        wait_until(lambda: _is_finished(cluster), "the final model to be evaluated")
+        report(f"{time.monotonic() - started_at:5.1f} s  all banks have evaluated the final model")
+        return _lineage(cluster)
+
+
+def _is_round_committed(cluster: LocalCluster, round_: int) -> bool:
+    return any(all_have_version(round_ + 1, [status]) for status in fetch_statuses(cluster.nodes))
+
+
+def _lineage(cluster: LocalCluster) -> list[LineageEntry]:
+    lineages: list[list[LineageEntry]] = [[]]
+    for node in cluster.nodes:
+        with contextlib.suppress(OperatorError):  # a node was killed, or is starting
+            lineages.append(node.lineage())
+    return most_complete_lineage(lineages)
+
+
+def _is_finished(cluster: LocalCluster) -> bool:
+    return any(study.state == "finished" for status in fetch_statuses(cluster.nodes) for study in status.studies)
+
+
+def train_baselines(directory: Path, banks: Sequence[Data]) -> tuple[list[float], float]:
+    """Return the F1 of each bank's local-only model and of a centralized model, with the same network and rounds."""
+    study = Study(name="fraud", task=TASK, training=TRAINING)
+    simulation = Simulation(study, banks, directory)
+    local_only = [metrics.f1 or 0.0 for metrics in simulation.train_local_only(ROUNDS)]
+    pooled_file = directory / "all.csv"
+    tables = [pyarrow.csv.read_csv(bank.path) for bank in banks]
+    pyarrow.csv.write_csv(pa.concat_tables(tables), pooled_file)
+    return local_only, simulation.train_centralized(Data("table", pooled_file, banks[0].held_out), ROUNDS).f1 or 0.0
+
+
+def comparison_table(local_only: Sequence[float], federated: float, centralized: float) -> Table:
+    """Return the table that compares the models."""
+    result = Table(box=SIMPLE_HEAD, title="Fraud detection (F1 score)", title_justify="left")
+    result.add_column("training")
+    result.add_column("fraud types never seen")
+    result.add_column("F1", justify="right")
+    kinds = list(FRAUD_TYPES)
+    for bank, f1 in enumerate(local_only):
+        result.add_row(
+            f"bank {bank + 1} alone", ", ".join(kinds[kind] for kind in MISSING_FRAUD_TYPES[bank]), f"{f1:.3f}"
+        )
+    result.add_row("all banks, federated", "", f"{federated:.3f}", style="bold")
+    result.add_row("centralized", "(banks may not pool their data)", f"{centralized:.3f}")
+    result.caption = (
+        f"A tenth of all fraud is labelled as legitimate, so a perfect detector reaches about {PERFECT_F1}."
+    )
+    result.caption_justify = "left"
+    return result

@@ -1,0 +1,112 @@
+"""Commits the rounds of a simulated study to the replicated state machine, as a cluster's leader would.
+
+The state machine then decides, as in a cluster, on the best model, on rollbacks, and when the study pauses or ends.
+"""
+
+from collections.abc import Sequence
+
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from appliance.common.ids import NodeName, compute_digest
+from appliance.federation.studies.best_model import EvaluatedModel
+from appliance.federation.studies.round_plan import RoundPlan
+from appliance.federation.studies.state import Origin, Progress, StudyState
+from appliance.federation.studies.state_machine import Studies
+from appliance.protocol.guarantee import UNTRAINED
+from appliance.protocol.model_metadata import GlobalModel, MaskedSum, Metrics, SiteReport
+from appliance.protocol.settings import Models
+from appliance.protocol.study import InitialModel, Study
+from appliance.protocol.versioning import PROTOCOL_VERSION
+
+_COHORT_ID = bytes(32)
+
+
+class SimulatedLog:
+    """The log of one study, in whose rounds all sites take part.
+
+    Attributes:
+        state: the study's replicated state.
+    """
+
+    def __init__(self, study: Study, initial: InitialModel, model: bytes, sites: Sequence[NodeName]) -> None:
+        """Start the study, and commit its initial model."""
+        self._sites = tuple(sorted(sites))
+        self._models = {initial.digest: model}
+        self._studies = Studies()
+        self._studies.protocol = PROTOCOL_VERSION
+        self.state = StudyState(study, initial, self._sites[0], 0.0, progress=Progress(origin=Origin(UNTRAINED)))
+        self._studies.by_name[study.name] = self.state
+        self._commit(self._entry(self.plan))
+
+    @property
+    def plan(self) -> RoundPlan:
+        """The plan for the next round."""
+        return self._studies.build_plan(self.state)
+
+    @property
+    def head(self) -> bytes:
+        """The newest model."""
+        return self._models[self.plan.base]
+
+    @property
+    def best(self) -> bytes:
+        """The best model; the newest one if there is none, or it is no longer retained."""
+        best = self.state.lineage.tracker.best
+        return self.head if best is None else self._models.get(best.digest, self.head)
+
+    def commit_sum(self, reports: dict[NodeName, SiteReport]) -> None:
+        """Commit the round's masked sum, which carries the sites' reports."""
+        plan, sites = self.plan, self._sites
+        fields = plan.study.name, plan.round, 1, sites[0], plan.base, _COHORT_ID, plan.base, sites, sites, len(sites)
+        self._studies.apply_masked_sum(MaskedSum(*fields, reports=reports))
+
+    def commit_result(self, model: bytes | None, metrics: Metrics | None) -> str:
+        """Commit the round's model, or a rollback if the base model's metrics call for one. Return its reason, if any.
+
+        Args:
+            model: None if the round only evaluates.
+        """
+        plan, best = self.plan, self.state.lineage.tracker.best
+        is_better = UNSET if plan.vote is None or metrics is None else plan.vote.is_better
+        entry = replace(self._entry(plan), judged=metrics, is_better=is_better)
+        if metrics is not None and plan.kind == "train" and best is not None and best.digest in self._models:
+            head = EvaluatedModel(entry.version - 1, plan.base, metrics, frozenset(), len(self._sites))
+            if reason := self.state.rollback_reason(head, plan.vote):
+                self._commit(replace(entry, digest=best.digest, rolled_back_to=best.version, because=reason))
+                return reason
+        if model is not None:
+            entry = replace(entry, digest=compute_digest(model))
+            self._models[entry.digest] = model
+        self._commit(replace(entry, updates=len(self._sites), roster=_COHORT_ID if plan.uses_secagg else b""))
+        return ""
+
+    def commit_invalid_sum(self, reason: str) -> None:
+        """End the round with its base model."""
+        entry = self._entry(self.plan)
+        self._commit(entry if entry.is_tally else replace(entry, rolled_back_to=entry.version - 1, because=reason))
+
+    def _entry(self, plan: RoundPlan) -> GlobalModel:
+        """Return the round's entry, as if it repeated its base model."""
+        is_final = plan.kind == "judge"
+        return GlobalModel(
+            study=plan.study.name,
+            version=self.state.lineage.next_version - is_final,
+            round=plan.round,
+            term=1,
+            leader=self._sites[0],
+            digest=plan.base,
+            base=None if plan.head is None else plan.base,
+            members=len(self._sites),
+            updates=0,
+            samples=0,
+            committed_at=0.0,
+            is_tally=is_final,
+            study_digest=self.state.digest,
+        )
+
+    def _commit(self, entry: GlobalModel) -> None:
+        is_applied = self._studies.apply_model(entry)
+        assert is_applied  # noqa: S101 - the entry follows from the plan
+        retained = self.state.lineage.retained_models(Models())
+        self._models = {digest: model for digest, model in self._models.items() if digest in retained}

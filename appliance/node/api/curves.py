@@ -1,0 +1,81 @@
+"""The response of ``GET /v1/curves``: a study's lineage, reduced to what the console plots."""
+
+import msgspec
+from msgspec import Struct
+
+from appliance.common.ids import NodeName, StudyName, Version
+from appliance.node.api.node_interface import NodeBackend
+from appliance.protocol.model_metadata import MetricName, Metrics
+from appliance.sdk.views import LineageEntry
+
+VERSIONS_WITH_ABSENCES = 100
+"""Only this many recent versions name the absent sites, because that list grows with the cluster."""
+_SCALARS = ("loss", "f1", "auroc", "average_precision", "calibration_error", "sensitivity", "specificity")
+
+
+class CurvePoint(Struct, frozen=True, omit_defaults=True):
+    """The fields of a ``LineageEntry`` whose size is bounded. Metrics have six significant digits.
+
+    Attributes:
+        metrics: the scalar metrics that are defined, with the task's custom ones under ``own``.
+        times: ``training_s``, ``transfer_s`` and ``waiting_s``.
+    """
+
+    version: Version
+    committed_at: float
+    leader: NodeName
+    members: int
+    updates: int
+    duration_s: float
+    study_round: int | None = None
+    metrics: dict[str, float | dict[MetricName, float]] | None = None
+    times: tuple[float, ...] = ()
+    absent: dict[NodeName, str] = {}
+    rolled_back_to: Version | None = None
+    because: str = ""
+    margins: dict[MetricName, float] = {}
+
+
+def lineage_since(node: NodeBackend, study: StudyName | None, since: Version) -> list[LineageEntry]:
+    """Return a study's lineage from a version on. Raises OperatorError for an unknown study."""
+    head = node.lineage(newest=1, study=study)
+    if not head or head[0].version < since:
+        return []
+    entries = node.lineage(newest=head[0].version - since + 1, study=study)
+    return [entry for entry in entries if entry.version >= since]  # a long lineage has gaps
+
+
+def encode_curves(entries: list[LineageEntry]) -> bytes:
+    """Return the entries as a JSON array of ``CurvePoint``."""
+    first_recent = len(entries) - VERSIONS_WITH_ABSENCES
+    return msgspec.json.encode([_point(entry, is_recent=index >= first_recent) for index, entry in enumerate(entries)])
+
+
+def _point(entry: LineageEntry, *, is_recent: bool) -> CurvePoint:
+    times = (entry.training_s, entry.transfer_s, entry.waiting_s)
+    return CurvePoint(
+        version=entry.version,
+        committed_at=round(entry.committed_at, 1),
+        leader=entry.leader,
+        members=entry.members,
+        updates=entry.updates,
+        duration_s=round(entry.duration_s, 3),
+        study_round=entry.study_round,
+        metrics=None if entry.metrics is None else _scalar_metrics(entry.metrics),
+        times=tuple(round(part, 3) for part in times if part is not None),
+        absent=entry.absent if is_recent else {},
+        rolled_back_to=entry.rolled_back_to,
+        because=entry.because,
+        margins={name: _rounded(margin) for name, margin in entry.margins.items()},
+    )
+
+
+def _scalar_metrics(metrics: Metrics) -> dict[str, float | dict[MetricName, float]]:
+    names = ("accuracy", *_SCALARS) if metrics.has_accuracy else _SCALARS
+    scalars = {name: _rounded(value) for name in names if isinstance(value := getattr(metrics, name), int | float)}
+    custom = {name: _rounded(value) for name, value in metrics.own.items()}
+    return {**scalars, "own": custom} if custom else {**scalars}
+
+
+def _rounded(value: float) -> float:
+    return float(f"{value:.6g}")

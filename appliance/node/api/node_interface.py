@@ -1,0 +1,104 @@
+"""The interface between the operator API and the node, and a holder for the node, which may not be running."""
+
+import contextlib
+from collections.abc import AsyncIterable, Iterator
+from typing import Protocol
+
+from aiohttp import web
+
+from appliance.analysis.result_view import ResultView
+from appliance.common.ids import Digest, StudyName
+from appliance.common.zero_copy import Buffer
+from appliance.protocol.operator_requests import Request
+from appliance.protocol.study import Study
+from appliance.sdk.views import EventView, LineageEntry, MembersView, ReloadedView, Status, StudyDetails
+
+
+class NodeBackend(Protocol):
+    """The node operations that the operator API exposes. Methods that may block are coroutines."""
+
+    def status(self) -> Status:
+        """Return the node's current status."""
+
+    def lineage(self, newest: int = 0, study: StudyName | None = None) -> list[LineageEntry]:
+        """Return a study's models, oldest first. The default is the most recently trained study.
+
+        ``newest`` limits the result to that many recent models; 0 returns all. Raises OperatorError for an unknown
+        study.
+        """
+
+    def studies(self) -> list[StudyDetails]:
+        """Return the details of all studies, in scheduling order."""
+
+    async def store_initial_model(self, chunks: AsyncIterable[bytes], size: int) -> Digest:
+        """Durably store the initial model of a new study on this node. ``size``: its length, or 0 if unknown."""
+
+    async def start_study(self, study: Study, initial: Digest | None) -> None:
+        """Start a study on the cluster. ``initial`` is the digest of its initial model, if the study names a file.
+
+        Raises OperatorError.
+        """
+
+    async def submit_request(self, request: Request) -> None:
+        """Send a request to the leader. Raises OperatorError."""
+
+    def history(self) -> list[EventView]:
+        """Return recent events, oldest first."""
+
+    def elections(self) -> bytes:
+        """Return the role changes that this node has observed, as a JSON array."""
+
+    async def model(self, study: StudyName | None = None) -> tuple[Digest, Buffer] | None:
+        """Return the best evaluated model, or else the latest one stored on this node; None if there is none."""
+
+    async def find_model(self, which: str, study: StudyName | None = None) -> tuple[Digest, Buffer]:
+        """Return a committed model by version or digest. Raises OperatorError if this node does not store it."""
+
+    async def result(self, study: StudyName) -> ResultView:
+        """Return the result of an analysis. Raises OperatorError if there is none, or this node does not store it."""
+
+    def evidence_chunks(self, study: StudyName, *, totals: bool = False) -> Iterator[bytes]:
+        """Return a study's audit evidence as JSON. Iterating reads from disk. Raises OperatorError."""
+
+    def resign(self) -> str | None:
+        """Ask the leader to resign. Return an error message if the request cannot be made, otherwise None."""
+
+    def reload(self) -> ReloadedView:
+        """Reload the configuration file. Raises OperatorError, in which case nothing has changed."""
+
+    def revoke(self, content: bytes) -> None:
+        """Install the CA's latest CRL. Raises OperatorError."""
+
+    def members(self) -> MembersView:
+        """Return the latest membership that this node knows to be committed."""
+
+    def cluster_file(self) -> bytes:
+        """Return the cluster file with all changes of the voters, as JSON. Raises OperatorError."""
+
+
+class BackendSlot:
+    """Holds the node that serves the API, or the reason why none is running (e.g. a full disk)."""
+
+    def __init__(self) -> None:
+        self._reason = "the node is starting"
+        self._node: NodeBackend | None = None
+
+    @property
+    def node(self) -> NodeBackend:
+        """The running node. Raises HTTPServiceUnavailable with the reason if there is none."""
+        if self._node is None:
+            raise web.HTTPServiceUnavailable(text=self._reason + "\n")
+        return self._node
+
+    @contextlib.contextmanager
+    def attach(self, node: NodeBackend) -> Iterator[None]:
+        """Route requests to this node for the duration of the context."""
+        self._node = node
+        try:
+            yield
+        finally:
+            self._node, self._reason = None, "the node is stopping"
+
+    def set_unavailable_reason(self, reason: str) -> None:
+        """Set the error message that all requests receive while no node is running."""
+        self._reason = reason

@@ -1,0 +1,119 @@
+"""Read-only routes, open to every local user: cluster state, metrics and results of analyses, but no model weights."""
+
+import asyncio
+from collections.abc import Callable
+from pathlib import Path
+
+import msgspec
+from aiohttp import web
+from prometheus_client import CONTENT_TYPE_LATEST
+
+from appliance.analysis.display.tables import encode_display
+from appliance.analysis.result_view import ResultView
+from appliance.common.errors import OperatorError
+from appliance.node.api.console import console_routes
+from appliance.node.api.curves import encode_curves, lineage_since
+from appliance.node.api.metrics import render_metrics
+from appliance.node.api.node_interface import BackendSlot, NodeBackend
+from appliance.node.api.results import encode_result
+
+_COMPRESS_IN_THREAD_BYTES = 65_536
+_MAX_VERSION_DIGITS = 18
+
+
+def read_routes(backend: BackendSlot, state: Path) -> list[web.RouteDef]:
+    """Return the read-only routes."""
+
+    async def status(_: web.Request) -> web.Response:
+        return json_response(msgspec.json.encode(backend.node.status()))
+
+    async def lineage(request: web.Request) -> web.Response:
+        try:
+            return json_response(msgspec.json.encode(backend.node.lineage(study=request.query.get("study"))))
+        except OperatorError as error:
+            return web.Response(status=404, text=f"{error}\n")
+
+    async def curves(request: web.Request) -> web.Response:
+        since = request.query.get("since", "0")
+        if not since.isdecimal() or len(since) > _MAX_VERSION_DIGITS:
+            return web.Response(status=400, text="since must be a version number\n")
+        try:
+            entries = lineage_since(backend.node, request.query.get("study"), int(since))
+        except OperatorError as error:
+            return web.Response(status=404, text=f"{error}\n")
+        body = await asyncio.to_thread(encode_curves, entries)  # a long lineage must not delay heartbeats
+        response = web.Response(
+            body=body, content_type="application/json", zlib_executor_size=_COMPRESS_IN_THREAD_BYTES
+        )
+        response.enable_compression()
+        return response
+
+    async def studies(request: web.Request) -> web.Response:
+        name = request.query.get("study")
+        selected = [details for details in backend.node.studies() if name in (None, details.study.name)]
+        return json_response(msgspec.json.encode(selected))
+
+    async def result(request: web.Request) -> web.Response:
+        return await _result_response(backend.node, request.match_info["study"], encode_result)
+
+    async def display(request: web.Request) -> web.Response:
+        return await _result_response(backend.node, request.query.get("study", ""), encode_display)
+
+    async def history(_: web.Request) -> web.Response:
+        return json_response(msgspec.json.encode(backend.node.history()))
+
+    async def elections(_: web.Request) -> web.Response:
+        return json_response(backend.node.elections())
+
+    async def members(_: web.Request) -> web.Response:
+        return json_response(msgspec.json.encode(backend.node.members()))
+
+    async def cluster_file(_: web.Request) -> web.Response:
+        try:
+            return json_response(backend.node.cluster_file())
+        except OperatorError as error:
+            return web.Response(status=404, text=f"{error}\n")
+
+    return [
+        web.get("/v1/status", status),
+        web.get("/v1/lineage", lineage),
+        web.get("/v1/curves", curves),
+        web.get("/v1/studies", studies),
+        web.get("/v1/studies/{study}/result", result),
+        web.get("/v1/tables", display),
+        web.get("/v1/history", history),
+        web.get("/v1/elections", elections),
+        web.get("/v1/members", members),
+        web.get("/v1/cluster", cluster_file),
+        *console_routes(backend),
+        *monitoring_routes(backend, state),
+    ]
+
+
+async def _result_response(node: NodeBackend, study: str, encode: Callable[[ResultView], bytes]) -> web.Response:
+    try:
+        node.lineage(newest=1, study=study)
+    except OperatorError as error:
+        return web.Response(status=404, text=f"{error}\n")
+    try:
+        return json_response(await asyncio.to_thread(encode, await node.result(study)))
+    except OperatorError as error:
+        return web.Response(status=409, text=f"{error}\n")
+
+
+def monitoring_routes(backend: BackendSlot, state: Path) -> list[web.RouteDef]:
+    """Return the health check and metrics routes."""
+
+    async def healthz(_: web.Request) -> web.Response:
+        state = backend.node.status()
+        return web.Response(status=200 if state.ready else 503, text=state.summary + "\n")
+
+    async def metrics(_: web.Request) -> web.Response:
+        return web.Response(body=render_metrics(backend.node, state), headers={"Content-Type": CONTENT_TYPE_LATEST})
+
+    return [web.get("/healthz", healthz), web.get("/metrics", metrics)]
+
+
+def json_response(body: bytes) -> web.Response:
+    """Return a response for an already encoded JSON body."""
+    return web.Response(body=body, content_type="application/json")

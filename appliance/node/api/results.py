@@ -1,0 +1,49 @@
+"""Builds the view of an analysis's committed result, or explains why there is none."""
+
+from collections.abc import Iterable
+
+import msgspec
+
+from appliance.analysis.result import ResultTable, decode_tables
+from appliance.analysis.result_view import ResultView
+from appliance.analysis.statistics.inference import with_inference
+from appliance.common.errors import OperatorError
+from appliance.common.ids import NodeName, StudyName, compute_digest
+from appliance.protocol.transcript import Transcript
+from appliance.sdk.views import StudyView
+
+msgspec.msgpack.Decoder(Transcript)  # as in ``result_view``: worker threads must not be the first to use the type
+
+
+def require_result(study: StudyView) -> None:
+    """Raise OperatorError unless the study is an analysis that has committed a result."""
+    name = study.name
+    if not study.is_analysis:
+        raise OperatorError(f"the study {name} is not an analysis; see p2pfl-node model list --study {name}")
+    if study.has_result:
+        return
+    if study.state == "finished":
+        raise OperatorError(f"the analysis {name} has no result: {study.text.removeprefix('finished: ')}")
+    remedy = study.command if study.state == "paused" and study.command else f"p2pfl-node study wait {name}"
+    raise OperatorError(f"the analysis {name} has no result yet ({study.text.removeprefix('is ')}); run {remedy}")
+
+
+def build_result(study: StudyName, sites: Iterable[NodeName], sums: int, content: bytes, error: str) -> ResultView:
+    """Return the view of a committed result (``Transcript.result``). Raises OperatorError if it can't be read."""
+    tables = {name: add_inference(table) for name, table in decode_tables(content).items()}
+    return ResultView(study, sorted(sites), sums, compute_digest(content), error, tables)
+
+
+def encode_result(result: ResultView) -> bytes:
+    """Return a result as JSON. Raises OperatorError if the analysis has failed as a whole."""
+    if result.error and not result.tables:
+        raise OperatorError(f"the analysis {result.study} has failed: {result.error}")
+    return msgspec.json.encode(result)
+
+
+def add_inference(table: ResultTable) -> ResultTable:
+    """Return the table with its intervals and p-values, or unchanged if its columns do not suit its method."""
+    try:
+        return with_inference(table)
+    except (ArithmeticError, LookupError, TypeError, ValueError):
+        return table

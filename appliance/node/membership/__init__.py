@@ -1,0 +1,1 @@
+"""A member's identity and credentials; founding, joining, changes and recovery."""

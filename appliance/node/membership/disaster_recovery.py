@@ -1,0 +1,129 @@
+"""Disaster recovery: forms a new cluster from a stopped node's state after a permanent loss of quorum."""
+
+import contextlib
+import os
+import shutil
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+import msgspec
+
+from appliance.cluster.consensus.wal import ConsensusLog
+from appliance.cluster.raft.disaster_recovery import build_initial_state, force_new_cluster, recover_log
+from appliance.cluster.raft.membership import Membership
+from appliance.cluster.raft.messages import EntryId
+from appliance.common.clock import wall_clock
+from appliance.common.errors import OperatorError, StateError
+from appliance.common.ids import Monotonic, Term
+from appliance.config.config import Config
+from appliance.federation.exchanges import create_collector, create_submitters
+from appliance.federation.rounds.core import NodeCore
+from appliance.federation.studies.state_machine import Studies
+from appliance.node.membership.handler import RESTORED_MARKER
+from appliance.system.files import chown_like, fsync_directory, lock_directory, swap_directories, unused_path
+
+
+@dataclass(frozen=True, slots=True)
+class RecoverableState:
+    """The cluster state that a stopped node can recover.
+
+    Attributes:
+        end: term and index of the last entry that may have been committed. Of two nodes, the one with the greater
+            ``end`` is more up to date.
+        members: the last committed membership.
+    """
+
+    end: EntryId
+    members: Membership
+    studies: Studies
+
+
+class Recovery:
+    """A stopped node whose state directory this process has locked. Create it with ``open_for_recovery``."""
+
+    def __init__(self, config: Config, consensus_log: ConsensusLog) -> None:
+        self._config = config
+        self._term: Term = consensus_log.hard_state.term
+        self._directory = config.state / "consensus"
+        try:
+            self._log = recover_log(consensus_log.hard_state, consensus_log.recovered)
+        except ValueError as error:
+            raise StateError(
+                f"{self._directory}: {error}; nothing was changed; recover from another surviving node"
+            ) from None
+        self._core = _build_core(config)
+        self._replay()
+        self.recoverable = RecoverableState(self._log.last_point.entry_id, self._log.membership, self._core.studies)
+
+    @property
+    def term(self) -> Term:
+        """The term of the log's last entry; after ``force_new_cluster``, the new cluster's first."""
+        return self._log.last_term
+
+    def _replay(self) -> None:
+        """Apply the committed entries as a running node would, and discard the resulting actions."""
+        restored, entries = self._log.drain_committed()
+        if restored is not None:
+            self._core.restore(restored.state, Monotonic(0.0))
+        self._core.on_entries_committed(entries, Monotonic(0.0))
+
+    def force_new_cluster(self) -> Path:
+        """Replace the consensus state with a one-node cluster; return the old state's new path. Raises StateError."""
+        config, log, backup = self._config, self._log, unused_path(self._directory.with_name("consensus.former"))
+        record = log.membership.anchored_records.get(config.node)
+        if log.membership.is_anchored and record is None:
+            raise OperatorError(f"{config.node} is not a member of the cluster; recover from another surviving node")
+        own = config.me.address if record is None else msgspec.structs.replace(record, accepts_shared_ca=False)
+        self._core.studies.on_recovery(config.node, wall_clock().timestamp())
+        force_new_cluster(log, self._term, Membership({config.node: own}, {}, guarded=True))
+        self._replay()
+        state, compaction = build_initial_state(log, self._core.snapshot())
+        try:
+            with ConsensusLog(backup) as new_log:
+                new_log.save(state, compaction, None, ())
+            chown_like(backup, self._directory)
+            swap_directories(self._directory, backup)
+        except StateError:
+            shutil.rmtree(backup, ignore_errors=True)
+            raise
+        (config.state / RESTORED_MARKER).unlink(missing_ok=True)
+        fsync_directory(config.state)
+        return backup
+
+
+@contextlib.contextmanager
+def open_for_recovery(config: Config) -> Iterator[Recovery]:
+    """Open a stopped node's state, and lock it so that the node can't start in the meantime.
+
+    Raises OperatorError if the node is running, or if its log is missing or unreadable.
+    """
+    directory = config.state / "consensus"
+    if config.consensus.engine == "raftos":
+        raise OperatorError("the raftos engine does not support recovery into a new cluster")
+    if config.state.exists() and not os.access(config.state, os.W_OK | os.X_OK):
+        raise OperatorError(f"only the owner of {config.state} may modify it; run it with sudo")
+    with contextlib.ExitStack() as stack:
+        if config.state.exists():
+            stack.callback(os.close, lock_directory(config.state))
+        if not (directory / "log").exists():
+            raise OperatorError(
+                f"{directory} has no log, so {config.node} has no cluster state; recover from another surviving node"
+            )
+        yield Recovery(config, stack.enter_context(ConsensusLog(directory)))
+
+
+def _build_core(config: Config) -> NodeCore:
+    return NodeCore(
+        create_collector=create_collector,
+        create_submitters=create_submitters,
+        node=config.node,
+        cluster=config.cluster.name,
+        members=frozenset(),
+        consensus=config.consensus,
+        key_rounds=config.envelopes.key_rounds,
+        term=0,
+        pending_update=None,
+        stored=frozenset(),
+        now=Monotonic(0.0),
+    )

@@ -1,0 +1,350 @@
+"""Human-readable text for durations, study and round progress, and model metrics."""
+
+import time
+from collections.abc import Iterator, Sequence
+
+from appliance.common.absence_reasons import (
+    ABSENCE_TEXTS,
+    STUDY_REFUSED_TEXT,
+    format_any_of,
+    format_names,
+    format_training_progress,
+)
+from appliance.common.ids import StudyName
+from appliance.common.sizes import format_rate, format_size
+from appliance.protocol.metric_noise import Margins, format_interval
+from appliance.protocol.metrics import ACCURACY, LOSS, MetricSpec, margin_of_error
+from appliance.protocol.model_metadata import Gain, MetricName, Metrics
+from appliance.sdk.views import (
+    MemberChangeView,
+    MemberRequestView,
+    ProblemView,
+    QualityView,
+    Status,
+    StudyView,
+    TransferView,
+)
+
+SECONDS_PER_DAY, SECONDS_PER_HOUR, SECONDS_PER_MINUTE = 86_400, 3600, 60
+MAX_NAMED_STUDIES = 3
+
+
+def format_duration(seconds: float) -> str:
+    """Format a duration, e.g. "40 s", "12 min", "3 h 20 min" or "12 days"."""
+    total_s = round(seconds)
+    if total_s < 2 * SECONDS_PER_MINUTE:
+        return f"{total_s} s"
+    if total_s < 2 * SECONDS_PER_HOUR:
+        return f"{total_s // SECONDS_PER_MINUTE} min"
+    if total_s >= 2 * SECONDS_PER_DAY:
+        return f"{total_s // SECONDS_PER_DAY} days"
+    return f"{total_s // SECONDS_PER_HOUR} h {total_s % SECONDS_PER_HOUR // SECONDS_PER_MINUTE} min"
+
+
+def format_time_left(study: StudyView) -> str:
+    """Format a study's estimated time, e.g. "about 12 min left", or "at most 12 min left" with early stopping."""
+    if study.left_s is None:
+        return ""
+    return f"{'at most' if study.patience else 'about'} {format_duration(max(1.0, study.left_s))} left"
+
+
+def describe_study(study: StudyView) -> str:
+    """Describe a study's state with its time left, e.g. "is training: round 7 of 30, about 12 min left"."""
+    state, separator, privacy = study.text.partition(";")
+    return ", ".join(filter(None, (state, format_time_left(study)))) + separator + privacy
+
+
+def describe_command(study: StudyView) -> str:
+    """Return the command that ends a study's wait, with its purpose; "" if it does not wait."""
+    if not study.command:
+        return ""
+    if study.state == "paused":
+        return f"to resume {study.name}: {study.command}"
+    if not study.lacks:
+        return f"to {'run' if study.is_analysis else 'train'} {study.name} now: {study.command}"
+    is_approval = study.command.startswith("p2pfl-node study approve ")
+    return f"{'at each site that agrees' if is_approval else 'too few sites can approve it'}: {study.command}"
+
+
+def describe_result(study: StudyView) -> str:
+    """Return the command that prints an analysis's result, with its purpose."""
+    return f"to see {'any valid tables' if study.has_failed else 'the result'}: p2pfl-node study result {study.name}"
+
+
+def pause_command(names: Sequence[StudyName]) -> str:
+    """Return the shell command that pauses the first few of these studies."""
+    return " && ".join(f"p2pfl-node study pause {name}" for name in names[:MAX_NAMED_STUDIES])
+
+
+def describe_transfer(transfer: TransferView) -> str:
+    """Describe a node's transfer, e.g. "is receiving 12 MB of 16 MB at 47 Mbit/s, 3 s left"."""
+    amount = f"{format_size(transfer.done)} of {format_size(transfer.total)}"
+    if transfer.left_s is None:
+        return f"is waiting for data: it has {amount}"
+    return f"is receiving {amount} at {format_rate(transfer.bytes_per_s)}, {format_duration(transfer.left_s)} left"
+
+
+def format_expiry(days: float) -> str:
+    """Format the time until expiry, e.g. "has expired", "expires in 5 hours" or "expires in 12 days"."""
+    if days <= 0:
+        return "has expired"
+    if days < 2:
+        return f"expires in {days * 24:.0f} hours"
+    return f"expires in {days:.0f} days"
+
+
+APPROVAL_GRACE_S = 10.0
+"""Time allowed for automatic approvals to arrive before missing approvals are reported as a problem."""
+_START_COMMAND = "p2pfl-node study start FILE"
+
+_METRIC_NAMES: dict[MetricName, str] = {
+    "accuracy": "Accuracy",
+    "f1": "F1",
+    "auroc": "AUROC",
+    "average_precision": "Average precision",
+    "loss": "Loss",
+}
+
+
+def _queued_studies(status: Status) -> list[StudyView]:
+    return [study for study in status.studies if study.state in ("training", "waiting")]
+
+
+def explain_idle(status: Status) -> tuple[str, str] | None:
+    """Return why the cluster is idle, as a headline and a longer explanation, or None if a study is training.
+
+    Being idle is not a problem: an operator has stopped the training, or has not started a study yet.
+    """
+    queue = _queued_studies(status)
+    is_any_real = any(not study.is_preempted for study in status.studies)
+    paused = [
+        study.name for study in status.studies if study.state == "paused" and not (study.is_preempted and is_any_real)
+    ]
+    if queue and all(study.lacks for study in queue):
+        waiting_text = f"{format_names([study.name for study in queue])} {'is' if len(queue) == 1 else 'are'} waiting"
+        too_few_sites = all(study.needs > len(study.training_sites(status.site_names)) for study in queue)
+        headline = "Not running yet." if all(study.is_analysis for study in queue) else "Not training yet."
+        return headline, f"{waiting_text} for {'more sites' if too_few_sites else 'approvals'}."
+    if queue or (not status.studies and status.is_beginning):
+        return None
+    if paused:
+        paused_text = f"{format_names(paused)} {'is' if len(paused) == 1 else 'are'} paused"
+        is_training = any(study.name in paused and not study.is_analysis for study in status.studies)
+        headline = "Training is paused." if is_training else "The analysis is paused."
+        return headline, f"{paused_text}. Run p2pfl-node study resume {paused[0]} to continue."
+    if status.studies:
+        return "All studies are finished.", f"No study is left to train. Run {_START_COMMAND} to start another."
+    return "No studies yet.", f"There is nothing to train. Run {_START_COMMAND} to start a study."
+
+
+def approval_problems(status: Status) -> Iterator[ProblemView]:
+    """Yield a problem for each study with too few approvals, naming the sites that have not decided."""
+    for study in _queued_studies(status):
+        if not study.lacks or study.age_s < APPROVAL_GRACE_S:
+            continue
+        undecided = [node for node, site in study.sites.items() if site.reason == ABSENCE_TEXTS["approval"]]
+        undecided = sorted(study.training_sites(undecided))
+        if study.needs > len(study.training_sites(status.site_names)):  # members have been removed
+            advice, command = (
+                "Add nodes to the cluster, or stop the study, and start one that needs fewer sites.",
+                "stop",
+            )
+        elif len(undecided) < study.lacks:
+            advice, command = "Too many sites have refused it. Stop it, and start one that they approve.", "stop"
+            if study.is_analysis:
+                advice = (
+                    f"It needs all of its sites, but is {study.approvals}. Stop it, and choose others: privacy.sites."
+                )
+        else:
+            advice = f"Review it at each site (p2pfl-node study show {study.name}), then approve or refuse it."
+            command = "approve"
+        description = f"The study {study.name} {study.text}."
+        run_on = "any node" if command == "stop" else format_any_of(undecided, study.lacks)
+        command = f"p2pfl-node study {command} {study.name}"
+        yield ProblemView("approvals", description, advice, command, study=study.name, since_s=study.age_s, on=run_on)
+
+
+def describe_activity(status: Status) -> str:
+    """Describe the current activity, e.g. "Round 42: all 5 sites are training."."""
+    if idle_texts := explain_idle(status):
+        return idle_texts[1]
+    if status.leader is None:
+        return f"{f'Round {status.study_round}' if status.study_round else 'The next round'} is waiting for a leader."
+    approved = [study for study in _queued_studies(status) if not study.lacks]
+    current = next((study for study in approved if study.state == "training"), approved[0] if approved else None)
+    if current is not None and current.is_analysis:
+        return _describe_sum(current)
+    if current is None or current.model is None:
+        study_suffix = f" of {current.name}" if current and len(status.studies) > 1 else ""
+        return f"The initial model{study_suffix} is being prepared."
+    return f"{current.name} is next." if current.state == "waiting" else _describe_round(status, current)
+
+
+def _describe_sum(study: StudyView) -> str:
+    states = {site.state for site in study.sites.values()}
+    if study.state != "training" or "missing" in states or "training" not in states:
+        return f"The analysis {study.name} {study.text}."
+    pending = [node for node, site in study.sites.items() if site.state != "finished"]
+    return f"Sum {study.sums + 1} of {study.name}: {format_training_progress(len(study.sites), pending, 'analyze')}."
+
+
+def _describe_round(status: Status, study: StudyView) -> str:
+    training = [node for node, site in status.sites.items() if site.state == "training"]
+    if study.only_judges:
+        # An evaluation-only round also waits for missing sites.
+        pending = [
+            node for node, site in study.sites.items() if site.state != "finished" and site.reason != STUDY_REFUSED_TEXT
+        ]
+        expected_sites = sum(site.reason != STUDY_REFUSED_TEXT for site in study.sites.values())
+        return f"{format_training_progress(expected_sites, pending, 'judge')}."
+    expected = len(training) + sum(site.state == "finished" for site in status.sites.values())
+    if study.is_ending:
+        return "The sites are evaluating the final model." if expected else "The final evaluation is next."
+    if study.study_round is None:
+        return "The sites are computing statistics of their data." if expected else "The statistics round is next."
+    name = f"Round {study.study_round}{f' of {study.max_rounds}' if study.max_rounds else ''}"
+    if not expected:
+        return f"{name} is next."
+    if len(training) == expected > 1 and not study.validation_only:
+        return f"{name}: all {expected} sites are training."
+    return f"{name}: {format_training_progress(expected, training)}."
+
+
+def describe_trend(status: Status) -> str:
+    """Describe whether the model is improving."""
+    if any(study.name == status.study and study.only_judges for study in status.studies):
+        return "Evaluation only: this study does not train."
+    return _compare_with_best(status)
+
+
+def _compare_with_best(status: Status) -> str:
+    model, evaluated, best = status.model, status.judged, status.best
+    if model is not None and model.rolled_back_to is not None:
+        return f"Rolled back to version {model.rolled_back_to}: {as_sentence(model.because)}"
+    # Version 1 may be untrained too, if the first round only collected statistics of the sites' data.
+    if evaluated is None or (best is None and evaluated.version <= 1):
+        return "No trained model has been evaluated yet."
+    if best is None or best.version == evaluated.version:
+        return f"Version {evaluated.version} is the best so far."
+    metric = MetricSpec(status.watch, status.better)
+    best_value, latest_value = metric.get_value(best.metrics), metric.get_value(evaluated.metrics)
+    if best_value is None or latest_value is None:
+        return f"Version {best.version} is the best so far."
+    sampling_error = 2**0.5 * margin_of_error(best_value, best.metrics.samples) if metric.is_proportion else 0.0
+    noise = best.margins.get(metric.name, 0.0) + evaluated.margins.get(metric.name, 0.0)
+    if metric.improvement(best_value, latest_value) <= sampling_error + noise:
+        return f"Version {evaluated.version} is on par with the best, version {best.version}."
+    name = f"{metric_display_name(metric.name)} " if metric.name != "accuracy" else ""
+    return (
+        f"Version {best.version} was better: "
+        f"{name}{format_metric_value(metric, best_value, best.margins)}{'' if name else ' accuracy'}."
+    )
+
+
+def build_quality_view(status: Status) -> QualityView | None:
+    """Summarize the metric that selects the best model, plus F1: accuracy can be high despite missing a rare class."""
+    if status.judged is None:
+        return None
+    metrics = status.judged.metrics
+    metric = select_metric(metrics, MetricSpec(status.watch, status.better))
+    extra = "" if metrics.f1 is None or metric.name == "f1" else f"F1 {format_percent(metrics.f1)}; "
+    if metric.name == "loss" and metrics.usual is not None:
+        extra += f"accuracy {format_percent(metrics.accuracy)} (majority baseline {format_percent(metrics.usual)}); "
+    if metric == LOSS:  # the loss alone is hard to interpret
+        extra += "".join(f"{name} {value:.4g}; " for name, value in metrics.own.items())
+    has_budget = any(study.name == status.study and study.epsilon is not None for study in status.studies)
+    noise_note = ", with DP noise" if has_budget else ""
+    detail = f"{extra}version {status.judged.version}, on {metrics.samples:,} pooled samples{noise_note}"
+    return QualityView(
+        metric_display_name(metric.name),
+        _format_metric(metric, metrics, status.judged.margins),
+        detail,
+        _describe_local_quality(status, noise_note),
+    )
+
+
+def _describe_local_quality(status: Status, noise_note: str) -> str:
+    if status.here is None or status.judged is None:
+        return ""
+    watched, metrics = MetricSpec(status.watch, status.better), status.here.metrics
+    metric = select_metric(metrics, watched)  # some metrics are undefined at a site that lacks a class
+    prefix = "" if metric == select_metric(status.judged.metrics, watched) else f"{metric_display_name(metric.name)}: "
+    version = "" if status.here.version == status.judged.version else f", version {status.here.version}"
+    value = _format_metric(metric, metrics, status.here.margins)
+    text = f"{prefix}{value} on this site's {metrics.samples:,} samples{version}"
+    # The comparison with the local model is computed without DP noise.
+    return text + (noise_note if status.here.gain is None else _describe_gain(status.here.gain, metric))
+
+
+def _describe_gain(gain: Gain, metric: MetricSpec) -> str:
+    """Describe whether this site benefits from federation, if its validation set is large enough to tell."""
+    if gain.why and gain.alone is None:
+        return f"; no local model: {gain.why}"
+    variants = [("local only", gain.alone), ("personalized", gain.own)]
+    scores = ", ".join(f"{name} {_format_metric(metric, metrics)}" for name, metrics in variants if metrics is not None)
+    conclusions = {None: "too few samples to compare", True: "federation helps", False: "local-only training is better"}
+    fallback = f"; the global model predicts: {gain.why}" if gain.why else ""
+    return f"; {scores}: {conclusions[gain.is_beneficial]}{fallback}"
+
+
+def select_metric(metrics: Metrics, watched: MetricSpec) -> MetricSpec:
+    """Return ``watched`` if ``metrics`` has a value for it, otherwise accuracy, otherwise loss."""
+    if watched.get_value(metrics) is not None:
+        return watched
+    return ACCURACY if metrics.has_accuracy else LOSS
+
+
+def metric_display_name(metric: MetricName) -> str:
+    """Return a metric's display name."""
+    return _METRIC_NAMES.get(metric, metric)
+
+
+def metric_label(metric: MetricName) -> str:
+    """Return a metric's name as it is written inside a sentence or a table heading, e.g. "accuracy" or "AUROC"."""
+    name = metric_display_name(metric)
+    return name.lower() if metric in _METRIC_NAMES and not name.isupper() else name
+
+
+def format_metric_value(metric: MetricSpec, value: float, margins: Margins | None = None) -> str:
+    """Format a metric value, e.g. "95.9 %" for a ratio, "0.3104" for a loss, or "95.9 ± 2.1 %" with DP noise."""
+    if margins and (margin := margins.get(metric.name)):
+        if metric.is_proportion:
+            return f"{100 * value:.1f} ± {format_percent(max(margin, 0.001))}"
+        return format_interval(value, margin)
+    if metric.is_proportion:
+        return format_percent(value)
+    return f"{value:,.0f}" if 1000 <= abs(value) < 1e15 else f"{value:.4g}"
+
+
+def format_study_metric(study: StudyView) -> str:
+    """Format the monitored metric of a study's best model, e.g. "AUROC: 95.9 %"; "" if it has no best model."""
+    if study.best is None:
+        return ""
+    metric = select_metric(study.best.metrics, MetricSpec(study.watch, study.better))
+    return f"{metric_display_name(metric.name)}: {_format_metric(metric, study.best.metrics, study.best.margins)}"
+
+
+def _format_metric(metric: MetricSpec, metrics: Metrics, margins: Margins | None = None) -> str:
+    value = metric.get_value(metrics)
+    return "" if value is None else format_metric_value(metric, value, margins)
+
+
+def format_percent(ratio: float) -> str:
+    """Format a ratio as a percentage, e.g. "95.9 %"."""
+    return f"{100 * ratio:.1f} %"
+
+
+def as_sentence(text: str) -> str:
+    """Append a full stop unless the text already ends with ".", "!" or "?"."""
+    return text if text.endswith((".", "!", "?")) else f"{text}."
+
+
+def format_member_request(request: MemberRequestView) -> list[str]:
+    """Return a pending request's sentence, and lines with its fingerprint and command."""
+    fingerprint = [f"fingerprint {request.fingerprint}"] if request.fingerprint else []
+    return [request.text, *fingerprint, *([f"to agree: {request.command}"] if request.command else [])]
+
+
+def format_member_change(change: MemberChangeView) -> str:
+    """Return a past membership change with its time."""
+    return f"{time.strftime('%Y-%m-%d %H:%M', time.gmtime(change.at))} UTC: {change.text}"

@@ -1,0 +1,99 @@
+"""In-memory history for operators: recent events (leaders, operator actions, problems) and role changes."""
+
+from collections import deque
+from collections.abc import Collection, Iterable, Iterator
+
+import msgspec
+from msgspec import Struct
+
+from appliance.common.absence_reasons import format_names
+from appliance.common.ids import NodeName, Term
+from appliance.federation.studies.state import StudyState
+from appliance.sdk.views import EventView
+
+MAX_EVENTS = 300
+
+
+class History:
+    """The most recent events. After a restart, only study operations reappear, replayed from the consensus log."""
+
+    def __init__(self) -> None:
+        self._events: deque[EventView] = deque(maxlen=MAX_EVENTS)
+        self._members: frozenset[NodeName] = frozenset()
+
+    def add(self, at: float, text: str) -> None:
+        """Record an event. ``at``: the wall-clock time on the machine that reported it."""
+        self._events.append(EventView(at, text))
+
+    def record_members(self, members: Collection[NodeName], at: float) -> None:
+        """Record the nodes that joined or left since the previous call."""
+        previous, self._members = self._members, frozenset(members)
+        joined, left = self._members - previous, previous - self._members
+        if previous and joined:
+            self.add(at, f"{format_names(joined)} joined the cluster")
+        if left:
+            self.add(at, f"{format_names(left)} left the cluster")
+
+    def events(self, studies: Iterable[StudyState]) -> list[EventView]:
+        """Return the recorded events merged with those derived from the studies, oldest first."""
+        events = {*self._events, *(event for study in studies for event in _study_events(study))}
+        return sorted(events, key=lambda event: event.at)[-MAX_EVENTS:]
+
+
+def _study_events(study: StudyState) -> Iterator[EventView]:
+    name = study.study.name
+    yield EventView(study.started_at, f"{study.started_by} starts the study {name}")
+    for model in study.lineage.models:
+        if model.rolled_back_to is not None:
+            text = f"{name} rolled back to version {model.rolled_back_to}: {model.because}"
+            repeats = f"{name} repeats a sum: {model.because}"
+            yield EventView(model.committed_at, repeats if study.study.is_analysis else text)
+        elif model.question and model.question.is_final:
+            yield EventView(model.committed_at, f"{name} finished: {study.state_reason}")
+
+
+MAX_ELECTIONS = 1000
+
+
+class RoleChange(Struct, frozen=True, rename={"before": "from", "after": "to"}):
+    """One change of a node's role.
+
+    Attributes:
+        at: Unix time on the node that observed the change.
+        before, after: ``follower``, ``candidate`` or ``leader``; ``unknown`` if this node could not observe the role.
+    """
+
+    at: float
+    term: Term
+    node: NodeName
+    before: str
+    after: str
+
+
+class ElectionHistory:
+    """The last 1,000 role changes seen by this node, oldest first, for ``/v1/elections`` (Behera et al., Table II).
+
+    Its own changes are observed directly. Those of other nodes are inferred from changes of the leader.
+    """
+
+    def __init__(self, node: NodeName) -> None:
+        self._node = node
+        self._role = "follower"
+        self._leader: NodeName | None = None
+        self._changes: deque[RoleChange] = deque(maxlen=MAX_ELECTIONS)
+
+    def observe(self, role: str, term: Term, leader: NodeName | None, at: float) -> None:
+        """Record this node's role and the known leader at wall-clock time ``at``."""
+        if role != self._role:
+            self._changes.append(RoleChange(at, term, self._node, self._role, role))
+            self._role = role
+        if leader is not None and leader != self._leader:
+            if self._leader is not None and self._leader != self._node:
+                self._changes.append(RoleChange(at, term, self._leader, "leader", "unknown"))
+            if leader != self._node:
+                self._changes.append(RoleChange(at, term, leader, "unknown", "leader"))
+            self._leader = leader
+
+    def encode(self) -> bytes:
+        """Return the changes as a JSON array."""
+        return msgspec.json.encode(list(self._changes))

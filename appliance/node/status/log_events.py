@@ -1,0 +1,165 @@
+"""Log messages for operators: committed rounds, persistent problems, slow waits and leader changes."""
+
+import logging
+from collections.abc import Iterable, Iterator, Mapping
+from typing import NamedTuple
+
+from appliance.common.absence_reasons import format_participation
+from appliance.common.ids import Monotonic, NodeName, StudyName, Term
+from appliance.federation.rounds.actions import WaitReason
+from appliance.federation.studies.rollback_reasons import OPERATOR_ROLLBACK_REASON
+from appliance.federation.studies.state import StudyState
+from appliance.node.status.builder import Component
+from appliance.node.status.diagnostics import EXPIRY_KINDS
+from appliance.protocol.metric_noise import with_margins
+from appliance.protocol.model_metadata import GlobalModel
+from appliance.sdk.views import ProblemView, Status
+
+PROBLEM_LOG_DELAY_S = 10.0
+"""A problem is logged only after it has lasted this long. A restarted node is back within this time."""
+
+_LOGGED_ELSEWHERE = frozenset({*EXPIRY_KINDS, "site-stopped"})
+
+log = logging.getLogger(__name__)
+
+_Key = tuple[str, NodeName | None, StudyName | None]
+
+
+class LogLine(NamedTuple):
+    """A log message: the event (``text``), its cause and remedy (``details``), and the node concerned, if any."""
+
+    level: int
+    text: str
+    details: str
+    node: NodeName | None
+
+
+class ProblemLogger:
+    """Logs each persistent problem of ``status`` once, with its remedy, and again when it is resolved."""
+
+    def __init__(self) -> None:
+        self._logged: dict[_Key, str] = {}
+
+    def lines(self, status: Status) -> Iterator[LogLine]:
+        """Yield the messages that are due."""
+        active: set[_Key] = set()
+        for problem in status.problems:
+            key = problem.key
+            active.add(key)
+            is_persistent = problem.since_s is not None and problem.since_s >= PROBLEM_LOG_DELAY_S
+            if is_persistent and key not in self._logged and not _is_logged_elsewhere(problem, status.node):
+                self._logged[key] = problem.what
+                yield LogLine(logging.WARNING, problem.what, f" {problem.todo}", problem.node)
+        for key in self._logged.keys() - active:
+            yield LogLine(logging.INFO, f"Resolved: {self._logged.pop(key)}", "", key[1])
+
+
+def _is_logged_elsewhere(problem: ProblemView, local_node: NodeName) -> bool:
+    """Return whether the code that detects a problem already logs it in full, as it does for local faults."""
+    is_own_absence = problem.node == local_node and problem.kind.startswith("site-")
+    return problem.kind in _LOGGED_ELSEWHERE or problem.kind.startswith("fault-") or is_own_absence
+
+
+def log_committed_round(state: StudyState) -> None:
+    """Log the latest committed round in one line. On a healthy cluster, nothing else is logged about a round."""
+    head = state.lineage.head
+    if head is None:
+        return
+    fields = {"round": head.round}
+    if state.study.is_analysis:
+        log.log(*_describe_sum(state, head), extra=fields)
+        return
+    if head.rolled_back_to is not None:
+        text = f"study {head.study}: version {head.version} is a rollback to version {head.rolled_back_to}"
+        if head.because == OPERATOR_ROLLBACK_REASON:
+            log.info("%s: %s", text, head.because, extra=fields)
+        else:
+            remedy = "check what has changed at the sites: data, learning rate or membership"
+            if head.rolled_back_to == head.version - 1:  # the round's updates are lost
+                remedy = "training continues with the next round"
+            log.warning("%s: %s; %s", text, head.because, remedy, extra=fields)
+        return
+    parts = [f"version {head.version} by {head.leader}"]
+    if head.version:
+        parts.append(f"{format_participation(head.members, head.updates, head.absent)}, {head.duration_s:.1f} s")
+    if head.times:
+        parts[-1] += (
+            f" (training {head.times.training_s:.1f}, transfer {head.times.transfer_s:.1f}, "
+            f"waiting {head.waiting_s:.1f})"
+        )
+    if head.judged is not None:
+        metrics, margins = with_margins(state.study, head.judged, head.updates)
+        parts.append(f"version {head.version - 1} has {metrics.format(margins)}")
+    _, study_round = next(state.study_rounds())
+    name = f"round {study_round}" if study_round else "statistics round" if head.version else "initial model"
+    log.info("study %s, %s: %s", head.study, name, "; ".join(parts), extra=fields)
+
+
+def _describe_sum(state: StudyState, head: GlobalModel) -> tuple[int, str]:
+    progress = state.progress.analysis
+    if head.rolled_back_to is not None:
+        return logging.WARNING, f"study {head.study}: sum {progress.sums + 1} is repeated: {head.because}"
+    if progress.has_result:
+        return logging.WARNING if progress.has_failed else logging.INFO, f"study {head.study}: {state.state_reason}"
+    if not head.version:
+        return logging.INFO, f"study {head.study}: the analysis begins"
+    details = f"by {head.leader}; {head.updates} site{'s' * (head.updates != 1)}, {head.duration_s:.1f} s"
+    return logging.INFO, f"study {head.study}, sum {progress.sums}: {details}"
+
+
+SLOW_WAIT_MARGIN_S = 5.0
+"""A wait is first logged when it exceeds its usual duration by this much."""
+MAX_LOG_INTERVAL_S = 600.0
+
+
+class SlowWaitLogger:
+    """Logs unusually long waits, at exponentially growing intervals."""
+
+    def __init__(self) -> None:
+        self._due: dict[tuple[Component, Monotonic], float] = {}
+
+    def lines(
+        self, waits: Iterable[tuple[Component, WaitReason]], usual_s: Mapping[Component, float], now: Monotonic
+    ) -> list[str]:
+        """Return the messages that are due. ``usual_s``: the duration of each component's wait on a healthy cluster."""
+        lines = []
+        due_by_wait = {}
+        for component, wait in waits:
+            elapsed = now - wait.since
+            due = self._due.get((component, wait.since), usual_s[component] + SLOW_WAIT_MARGIN_S)
+            if elapsed >= due:
+                remaining = "" if wait.until is None else f", {max(0.0, wait.until - now):.0f} s left"
+                lines.append(f"{component}: {wait.reason} (for {elapsed:.0f} s{remaining})")
+                due = min(2 * elapsed, elapsed + MAX_LOG_INTERVAL_S)
+            due_by_wait[component, wait.since] = due
+        self._due = due_by_wait
+        return lines
+
+
+PERIOD_TOLERANCE_S = 1.0
+"""Tolerance for deciding that a leader served its full ``period_s``. Followers learn of a new leader a little late."""
+
+
+class LeaderChangeLogger:
+    """Describes each leader change in one line, which is the same on all nodes.
+
+    Args:
+        period_s: the time after which a leader resigns.
+    """
+
+    def __init__(self, period_s: float) -> None:
+        self._period_s = period_s
+        self._previous_leader: NodeName | None = None
+        self._since = Monotonic(0.0)
+
+    def line(self, term: Term, leader: NodeName, now: Monotonic) -> str:
+        """Return a line such as "node2's period ended: node3 leads term 6"."""
+        previous, led_s = self._previous_leader, now - self._since
+        self._previous_leader, self._since = leader, now
+        text = f"{leader} leads term {term}"
+        if previous is None:
+            return text
+        if previous == leader:
+            return f"{text} too"
+        period_ended = led_s >= self._period_s - PERIOD_TOLERANCE_S
+        return f"{previous}'s period ended: {text}" if period_ended else f"{text}, after {previous}"

@@ -1,0 +1,182 @@
+"""Node reports (version, clock, disk, certificate) for the operators of all sites, and checks on peers.
+
+Reports are unverified and are shown as the peer's own claims. Only the field ``lacks`` (the site's trainer or task is
+unavailable) affects a decision: whether a leader could complete a round, and so whether to replace a stalled one.
+"""
+
+import os
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from datetime import datetime
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from appliance import __version__
+from appliance.common.absence_reasons import format_names
+from appliance.common.errors import OperatorError
+from appliance.common.ids import Monotonic, NodeName
+from appliance.federation.rounds.core import NodeCore
+from appliance.federation.runtime.executor import Executor
+from appliance.federation.runtime.service_interfaces import Mesh
+from appliance.node.status.formatting import SECONDS_PER_DAY
+from appliance.protocol.messages import NodeReport
+from appliance.protocol.operator_requests import Change, Finalize, Request
+from appliance.protocol.settings import Member
+from appliance.protocol.study import Study
+from appliance.protocol.versioning import PROTOCOL_VERSION, required_features
+from appliance.sdk.views import DiskView, MembersView, NodeView
+from appliance.site.client import INSTALLED
+
+REPORT_INTERVAL_S = 60.0
+
+
+def is_service(state: Path) -> bool:
+    """Return whether systemd runs this process as the installed service.
+
+    Both the state directory and systemd's two environment variables must match: a container uses the same directory,
+    and a shell may have inherited one of the variables.
+    """
+    return state == INSTALLED and {"NOTIFY_SOCKET", "INVOCATION_ID"} <= os.environ.keys()
+
+
+def build_node_report(
+    cluster: str,
+    state: Path,
+    *,
+    now: datetime,
+    certificate_expires_at: datetime,
+    disk: DiskView | None,
+    missing: str | None,
+) -> NodeReport:
+    """Build this node's report. ``missing``: the reason why its trainer can't train, if any."""
+    return NodeReport(
+        cluster,
+        __version__,
+        at=max(0.0, now.timestamp()),
+        certificate_ends=certificate_expires_at.timestamp(),
+        disk_free=0 if disk is None else disk.free,
+        disk_total=0 if disk is None else disk.total,
+        lacks="trainer" if missing == "trainer" else "task" if missing == "task" else None,
+        is_service=is_service(state),
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class _ReceivedReport:
+    """A peer's latest report. ``ahead_s``: the seconds by which its clock was ahead in each of the last two reports."""
+
+    report: NodeReport
+    ahead_s: tuple[float, ...]
+
+
+class PeerReports:
+    """Stores the latest report of each peer, and schedules this node's own."""
+
+    def __init__(self) -> None:
+        self._received: dict[NodeName, _ReceivedReport] = {}
+        self._upgraded: set[NodeName] = set()
+        self._next_broadcast = Monotonic(float("-inf"))
+        self._last_missing: str | None = None
+
+    def on_report(self, peer: NodeName, report: NodeReport, now: datetime) -> None:
+        """Record a peer's report."""
+        previous = self._received.get(peer)
+        if previous is None or previous.report.version != report.version:
+            self._upgraded.add(peer)
+        ahead = report.at - now.timestamp()
+        self._received[peer] = _ReceivedReport(report, (*(previous.ahead_s[-1:] if previous else ()), ahead))
+
+    @property
+    def latest(self) -> Mapping[NodeName, NodeReport]:
+        """The latest report of each peer, whether it is up or down."""
+        return {peer: received.report for peer, received in self._received.items()}
+
+    def due_recipients(
+        self, own_report: NodeReport, peers: Collection[NodeName], came_up: Collection[NodeName], now: Monotonic
+    ) -> Collection[NodeName]:
+        """Return the peers to which this node should send its report now.
+
+        All peers get it periodically, and when this site's trainer availability changes. In between, it goes only to
+        peers that have lost it in a restart: those that came up, or were upgraded too quickly to be seen as down.
+        """
+        self._received = {peer: received for peer, received in self._received.items() if peer in peers}
+        upgraded, self._upgraded = self._upgraded.intersection(peers), set()
+        if now < self._next_broadcast and own_report.lacks == self._last_missing:
+            return upgraded.union(came_up)
+        self._next_broadcast, self._last_missing = Monotonic(now + REPORT_INTERVAL_S), own_report.lacks
+        return peers
+
+    def views(self, local_node: NodeName, own_report: NodeReport, membership: MembersView) -> dict[NodeName, NodeView]:
+        """Return a view of each node, with its address and its latest report."""
+        members: Mapping[NodeName, Member] = {**membership.voters, **membership.learners}
+        views = {node: NodeView(address=_address(member)) for node, member in members.items()}
+        # A report can queue behind a model transfer, which makes the sender's clock appear slow. Of the last two
+        # measurements, use the less delayed one.
+        for node, received in {**self._received, local_node: _ReceivedReport(own_report, (0.0,))}.items():
+            views[node] = _with_report(
+                views.get(node, NodeView()), received.report, max(received.ahead_s), own_report.at
+            )
+        return dict(sorted(views.items()))
+
+
+def _with_report(view: NodeView, report: NodeReport, ahead_s: float, now: float) -> NodeView:
+    return replace(
+        view,
+        cluster=report.cluster,
+        version=report.version,
+        disk=DiskView(report.disk_free, report.disk_total) if report.disk_total else None,
+        certificate_expires_in_days=round((report.certificate_ends - now) / SECONDS_PER_DAY, 1),
+        clock_ahead_s=round(ahead_s, 1),
+        lacks=report.lacks,
+        is_service=report.is_service,
+    )
+
+
+def _address(member: Member) -> str:
+    host = f"[{member.host}]" if ":" in member.host else member.host
+    return f"{host}:{member.mesh_port}"
+
+
+def check_duplicate_identities(mesh: Mesh, executor: Executor) -> None:
+    """Report a fault for as long as two machines use the same node identity."""
+    duplicates = sorted(mesh.duplicate_identities)
+    if not duplicates:
+        executor.clear_fault("copy")
+        return
+    problem = f"{' and '.join(duplicates)} {'is' if len(duplicates) == 1 else 'are'} running twice, causing disconnects"
+    remedy = "the node's directory was copied to another machine; stop the copy, and give it its own name and key"
+    executor.report_fault("copy", OperatorError(f"{problem}: {remedy}"))
+
+
+class PeerVersions:
+    """Rejects features that the cluster's committed protocol version lacks, naming the peers that need an upgrade."""
+
+    def __init__(self, core: NodeCore, mesh: Mesh, reports: PeerReports) -> None:
+        self._core = core
+        self._mesh = mesh
+        self._reports = reports
+
+    def check(self, request: Study | Request | Change) -> None:
+        """Raise OperatorError if the cluster's protocol version is too old for a study or a request."""
+        is_finalize = isinstance(request, Finalize)
+        required = {f"protocol {PROTOCOL_VERSION}": PROTOCOL_VERSION} if is_finalize else required_features(request)
+        for feature, min_protocol in required.items():
+            if min_protocol <= self._core.studies.protocol:
+                continue
+            if outdated := {peer for peer in self._mesh.peers if self._mesh.peer_protocols.get(peer, 1) < min_protocol}:
+                raise OperatorError(self._describe_outdated(feature, outdated))
+            if not is_finalize:
+                raise OperatorError(f"{feature} needs protocol {min_protocol}: p2pfl-node member finalize")
+
+    def _describe_outdated(self, feature: str, outdated: set[NodeName]) -> str:
+        versions = {peer: report.version for peer, report in self._reports.latest.items() if peer in outdated}
+        if unknown := outdated - versions.keys():
+            return (
+                f"{feature} is a new feature, and the version of {format_names(unknown)} is not known yet: start "
+                "p2pfl-node there, or retry in a minute"
+            )
+        if len(outdated) > 1:
+            return f"{format_names(outdated)} run versions that don't support {feature}: upgrade them first"
+        [(peer, version)] = versions.items()
+        return f"{peer} runs {version}, which doesn't support {feature}: upgrade it first"

@@ -1,0 +1,43 @@
+"""What operators see of differential privacy: a model's guarantee, and the margins of its metrics."""
+
+from appliance.federation.studies.provenance import model_guarantee
+from appliance.federation.studies.state import Origin, StudyState
+from appliance.protocol.guarantee import Guarantee, format_epsilon
+from appliance.protocol.metric_noise import Margins, with_margins
+from appliance.protocol.model_metadata import GlobalModel, Metrics
+
+
+def guarantee_view(state: StudyState, origin: Origin, entry: GlobalModel | None) -> Guarantee | None:
+    """Return the guarantee up to an entry; None if the study has no privacy budget and the model no epsilon."""
+    guarantee = model_guarantee(state, origin, entry)
+    return guarantee if state.study.privacy.epsilon or guarantee.epsilon else None
+
+
+def spent_epsilon(state: StudyState) -> float | None:
+    """Return what a study has spent of its own budget; None if it has none."""
+    if state.study.privacy.epsilon is None:
+        return None
+    return 0.0 if state.lineage.last_entry is None else state.lineage.last_entry.epsilon
+
+
+def describe_privacy(state: StudyState, guarantee: Guarantee) -> str:
+    """Describe the guarantee of a study's models, and the study's own budget if that is something else."""
+    study, spent = state.study, spent_epsilon(state)
+    if spent is None:
+        return f"the model has {guarantee}, but these metrics are exact"
+    budget = f"{format_epsilon(spent)} of {study.privacy.epsilon:g}"
+    if guarantee.epsilon is not None and study.initial is None:
+        return f"epsilon {budget}"
+    scope = "" if guarantee.epsilon is None else ", including earlier studies"
+    return f"{guarantee}{scope} (this study's budget: {budget} spent)"
+
+
+def pooled_metrics(state: StudyState | None, model: GlobalModel, metrics: Metrics) -> tuple[Metrics, Margins]:
+    """Return a model's pooled metrics for display."""
+    return (metrics, {}) if state is None else with_margins(state.study, metrics, state.lineage.evaluating_sites(model))
+
+
+def local_metrics(state: StudyState | None, metrics: Metrics) -> tuple[Metrics, Margins]:
+    """Return this site's metrics for display. Only exact ones have more than an accuracy and a loss."""
+    is_exact = metrics.usual is not None or bool(metrics.own)
+    return (metrics, {}) if state is None or is_exact else with_margins(state.study, metrics)

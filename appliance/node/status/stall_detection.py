@@ -1,0 +1,84 @@
+"""Detects hung threads, for the systemd watchdog, and overdue rounds, for replacing a stalled leader. Does no I/O.
+
+Time outside the sites' training hours does not make a round overdue.
+"""
+
+from appliance.common.ids import Monotonic
+from appliance.node.status.cluster_health import spare_sites
+from appliance.node.status.formatting import explain_idle
+from appliance.protocol.settings import Rounds
+from appliance.sdk.views import Status
+
+CONSENSUS_HANG_TIMEOUT_S = 60.0
+"""The consensus loop wakes on every heartbeat, so it is silent for this long only if a disk write hangs."""
+AGGREGATOR_HANG_TIMEOUT_S = 120.0
+"""An aggregator job that runs this long counts as hung. Jobs normally take seconds at most."""
+
+
+class HangDetector:
+    """Detects a hang: a progress counter that has not changed for ``timeout_s``."""
+
+    def __init__(self, timeout_s: float, now: Monotonic) -> None:
+        self._timeout_s = timeout_s
+        self._progressed_at = now
+        self._count = -1
+
+    def is_progressing(self, count: int, now: Monotonic) -> bool:
+        """Record the counter's current value; return False if it has not changed within the timeout."""
+        if count != self._count:
+            self._progressed_at, self._count = now, count
+        return now - self._progressed_at < self._timeout_s
+
+
+class StallTimer:
+    """Accumulates the time since the latest model during which enough sites were able to train.
+
+    Transfers do not count, up to a limit that lets the leader exclude each Byzantine site that sends slowly on purpose.
+    """
+
+    def __init__(self, now: Monotonic) -> None:
+        self._observed_at = now
+        self._latest_model: object = None
+        self._trainable_s = self._transfer_s = 0.0
+
+    def observe(self, status: Status, rounds: Rounds, now: Monotonic) -> float:
+        """Update the timer, and return the seconds by which it exceeds ``rounds.interval_s + rounds.deadline_s``."""
+        latest_model = status.study, status.model and status.model.version, sum(each.sums for each in status.studies)
+        elapsed_s, self._observed_at = now - self._observed_at, now
+        if latest_model != self._latest_model or explain_idle(status) is not None:
+            self._latest_model, self._trainable_s, self._transfer_s = latest_model, 0.0, 0.0
+        elif is_transferring(status) and self._transfer_s < max_transfer_s(status, rounds):
+            self._transfer_s += elapsed_s
+        elif status.leader is not None and _enough_sites_can_train(status):
+            self._trainable_s += elapsed_s
+        return max(0.0, self._trainable_s - rounds.interval_s - rounds.deadline_s)
+
+
+def is_transferring(status: Status) -> bool:
+    return any(node.transfer is not None for node in status.nodes.values())
+
+
+def max_transfer_s(status: Status, rounds: Rounds) -> float:
+    """Return the time for which transfers explain why a round takes longer."""
+    return (1 + status.liars) * rounds.deadline_s
+
+
+def is_leader_stalled(status: Status, rounds: Rounds, overdue_s: float) -> bool:
+    """Return whether this follower should stop honouring the leader's lease, because no round completes under it.
+
+    False if rounds are waiting for sites, since another leader would do no better.
+
+    Args:
+        rounds: the current study's settings.
+        overdue_s: the result of ``StallTimer.observe`` for this status.
+    """
+    is_follower = status.leader is not None and status.aggregator == "inactive"
+    had_time = status.leader_since_s > rounds.interval_s + 2 * rounds.deadline_s
+    return is_follower and had_time and overdue_s > rounds.deadline_s and spare_sites(status) >= 0
+
+
+def _enough_sites_can_train(status: Status) -> bool:
+    active = [node for node in status.voters if status.nodes[node].state != "resting"]
+    queue = [study for study in status.studies if study.state in ("training", "waiting")]
+    # A cluster without studies is about to start its first one.
+    return any(len(study.training_sites(active)) >= study.needs for study in queue) if queue else bool(active)

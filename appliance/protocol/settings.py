@@ -1,0 +1,470 @@
+"""The sections of the node configuration and of study files, with their defaults."""
+
+import ipaddress
+from pathlib import Path
+from typing import Annotated, Any, Literal
+
+from msgspec import UNSET, Meta, Struct, UnsetType
+
+from appliance.common.ids import DataName, Digest, NodeName
+from appliance.protocol.metrics import BUILTIN_METRICS, REGRESSION_METRICS, MetricDirection, MetricSpec
+from appliance.protocol.model_metadata import MAX_SAMPLES, Encoding, MetricName
+
+Port = Annotated[int, Meta(ge=1, le=65535)]
+MAX_NUMBER = 1e9
+"""The largest number that round messages can carry (about thirty years, in seconds). It excludes TOML's ``inf``."""
+Positive = Annotated[float, Meta(gt=0, le=MAX_NUMBER)]
+NonNegative = Annotated[float, Meta(ge=0, le=MAX_NUMBER)]
+AtLeastOne = Annotated[int, Meta(ge=1, le=2**63 - 1)]
+"""Bounded to TOML's 64-bit integers. Python's are unbounded, but can't be printed beyond 4,300 digits."""
+AtLeastZero = Annotated[int, Meta(ge=0, le=2**63 - 1)]
+Host = Annotated[str, Meta(pattern=r"^[A-Za-z0-9._:%-]{1,255}$")]
+"""A host name or an IP address. An IPv6 address may include a zone."""
+ClusterName = Annotated[str, Meta(pattern=r"^[A-Za-z0-9._-]{1,64}$")]
+OUTBOUND_ONLY_SUFFIX = ".invalid"
+"""Ends the host of a member that accepts no connections. No such name resolves (RFC 6761, 6.4)."""
+_HostPort = Annotated[str, Meta(pattern=r"^(\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9.-]{1,255}):[0-9]{1,5}$")]
+"""``host:port``, with an IPv6 address in brackets."""
+
+
+class Section(Struct, frozen=True, forbid_unknown_fields=True):
+    """A TOML table. Unknown keys are rejected."""
+
+
+class Member(Section, frozen=True):
+    """The network address of a cluster member."""
+
+    host: Host
+    mesh_port: Port = 7000
+    consensus_port: Port = 7001
+
+    @property
+    def address(self) -> str:
+        """The address in the format of the consensus log."""
+        return f"{self.host} {self.mesh_port} {self.consensus_port}"
+
+    @property
+    def is_outbound_only(self) -> bool:
+        """Whether the member has declared that it accepts no connections."""
+        return self.host.lower().removesuffix(".").endswith(OUTBOUND_ONLY_SUFFIX)
+
+
+class Cluster(Section, frozen=True):
+    """The cluster's initial membership, including this node. It must be identical on all founding nodes.
+
+    Attributes:
+        join: this node joins an existing cluster, and waits until the leader adds it.
+        protocol: the protocol version with which a new cluster starts. A running cluster has its version in its log.
+        file: the cluster file, if each member has its own trust anchor. It provides the other keys.
+    """
+
+    name: ClusterName
+    members: dict[NodeName, Member]
+    join: bool = False
+    protocol: Literal[1, 2, 3] = 1
+    file: Path | None = None
+
+    @property
+    def founding_protocol(self) -> int:
+        """``protocol`` on a founding node; 1 on a joining node."""
+        return 1 if self.join else self.protocol
+
+
+class Identity(Section, frozen=True):
+    """This node's mTLS credentials. The private key must be readable by its owner only."""
+
+    ca: Path
+    certificate: Path
+    private_key: Path
+
+
+ALL_INTERFACES = "::"
+"""The host of a listen address that covers IPv4 and IPv6."""
+PROXY_FROM_ENVIRONMENT = "environment"
+"""The value of ``network.proxy`` that selects ``HTTPS_PROXY`` and ``NO_PROXY``."""
+
+
+class Network(Section, frozen=True):
+    """How this site reaches the other members, and where it listens. Sites may differ in all keys.
+
+    Attributes:
+        proxy: the URL of an HTTP CONNECT proxy for every connection that the node opens, or ``environment``.
+        proxy_credentials: a file with ``USER:PASSWORD`` for the proxy. It must be readable by its owner only.
+        listen: the address to listen on, if it differs from the one that the other members connect to.
+        addresses: the addresses at which this site reaches members. They override those in the consensus log.
+    """
+
+    proxy: str | None = None
+    proxy_credentials: Path | None = None
+    listen: _HostPort | None = None
+    addresses: dict[NodeName, _HostPort] = {}
+
+
+def split_host_port(address: str) -> tuple[str, int]:
+    """Split ``host:port``, and remove the brackets of an IPv6 address."""
+    host, _, port = address.rpartition(":")
+    return host.strip("[]"), int(port)
+
+
+def is_loopback_host(host: str) -> bool:
+    """Return whether a host is a loopback address or ``localhost``. No name is resolved."""
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return f".{host.lower().removesuffix('.')}".endswith(".localhost")
+
+
+def join_host_port(host: str, port: int) -> str:
+    """Return ``host:port``, with an IPv6 address in brackets."""
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+class Consensus(Section, frozen=True):
+    """The consensus engine and its election timing. The defaults suit a LAN.
+
+    Attributes:
+        engine: ``p2pfl`` is the built-in engine. ``raftos`` is the upstream package: unsafe, and installed separately.
+        heartbeat_interval_s: the time between two heartbeats of the leader.
+        election_timeout_s: a follower campaigns after a random time without heartbeats, between this and twice this.
+        period_s: the time after which a leader resigns, so that leadership rotates (24 h in Behera et al.).
+        raftos_secret: only for ``raftos``: the file with its encryption key. It holds 32 random bytes, is identical on
+            all nodes, and must be readable by its owner only.
+    """
+
+    engine: Literal["p2pfl", "raftos"] = "p2pfl"
+    heartbeat_interval_s: Positive = 0.1
+    election_timeout_s: Positive = 0.5
+    period_s: Positive = 86_400.0
+    raftos_secret: Path | None = None
+
+
+class Rounds(Section, frozen=True):
+    """Round timing and stopping criteria.
+
+    Attributes:
+        last: the number of training rounds; None trains until the study is stopped. With 0, the sites only evaluate
+            the initial model.
+        patience: early stopping: end the study when ``watch`` has not improved for this many rounds. None disables it.
+        quorum: the number of updates needed to close a round at its deadline; None is a majority of the members.
+        deadline_s: the time after which a round closes with the updates received, if they reach the quorum.
+        interval_s: the minimum time between the starts of two rounds.
+        watch: the monitored metric, by which models are compared: a key of ``BUILTIN_METRICS``, or a custom metric.
+            Use ``auroc`` for imbalanced classes: a model that never predicts the rare class has a high accuracy.
+        better: the direction in which a custom metric improves. Not needed for ``REGRESSION_METRICS``.
+        validation_only: the sites that evaluate each model, but never train.
+    """
+
+    last: AtLeastZero | None = None
+    patience: AtLeastOne | None = None
+    quorum: AtLeastOne | None = None
+    deadline_s: Positive = 600.0
+    interval_s: NonNegative = 60.0
+    watch: MetricName = "accuracy"
+    better: MetricDirection | UnsetType = UNSET
+    validation_only: Annotated[tuple[NodeName, ...], Meta(min_length=1, max_length=1000)] | UnsetType = UNSET
+
+    @property
+    def monitored_metric(self) -> MetricSpec:
+        """The monitored metric with its direction."""
+        direction = BUILTIN_METRICS.get(self.watch) or self.better or REGRESSION_METRICS.get(self.watch, "higher")
+        return MetricSpec(self.watch, direction)
+
+
+StrategyName = Literal["mean", "median", "trimmed-mean", "krum", "norm-clipping", "fedavgm", "fedadam", "fedyogi"]
+SERVER_OPTIMIZERS = ("fedavgm", "fedadam", "fedyogi")
+
+
+class Aggregation(Section, frozen=True):
+    """The aggregation strategy and its parameters.
+
+    Attributes:
+        strategy: ``mean`` is FedAvg, as in Behera et al. It and the server optimizers (``fedavgm``, ``fedadam``,
+            ``fedyogi``) trust every update. The others tolerate up to ``attackers`` poisoned updates.
+        attackers: the number of poisoned updates per round to tolerate. The robust strategies use it, and so do
+            the norm limits of ``privacy.site_metrics``.
+        most_samples: an update that claims more training samples than this is rejected.
+        server_learning_rate: the server optimizer's step size; None selects the strategy's default.
+        momentum: the decay rate of the server optimizer's first moment (beta 1).
+        second_momentum: the decay rate of the second moment in ``fedadam`` and ``fedyogi`` (beta 2).
+        tau: added to the square root of the second moment. Smaller values make the per-parameter steps more adaptive.
+        most_drop: the cluster rolls back to the best model if a new one is worse by more than this, in the metric
+            ``rounds.watch``. 1 disables automatic rollback.
+    """
+
+    strategy: StrategyName = "mean"
+    attackers: AtLeastOne = 1
+    most_samples: Annotated[int, Meta(ge=1, le=MAX_SAMPLES)] = MAX_SAMPLES
+    server_learning_rate: Positive | None = None
+    momentum: Annotated[float, Meta(ge=0, lt=1)] = 0.9
+    second_momentum: Annotated[float, Meta(ge=0, lt=1)] = 0.99
+    tau: Annotated[float, Meta(ge=1e-9, le=1)] = 1e-3
+    most_drop: Annotated[float, Meta(ge=0, le=1)] = 0.1
+
+    @property
+    def tolerated_attackers(self) -> int:
+        """The number of poisoned updates per round that the strategy tolerates."""
+        return 0 if self.strategy in ("mean", *SERVER_OPTIMIZERS) else self.attackers
+
+    @property
+    def min_updates(self) -> int:
+        """The minimum number of updates that the strategy needs to tolerate its attackers. No round closes with fewer.
+
+        A majority must be honest; Krum requires n >= 2f + 3 (Blanchard et al. 2017).
+        """
+        return 2 * self.tolerated_attackers + (3 if self.strategy == "krum" else 1)
+
+    @property
+    def effective_server_learning_rate(self) -> float:
+        """The server learning rate. Defaults to 1 for FedAvgM (as originally published), and to 0.01 otherwise."""
+        return self.server_learning_rate or (1.0 if self.strategy == "fedavgm" else 0.01)
+
+    @property
+    def unused_keys(self) -> tuple[str, ...]:
+        """The server optimizer keys that differ from their defaults, but that the strategy ignores."""
+        keys = ("server_learning_rate", "momentum", "second_momentum", "tau")
+        used = {"fedavgm": keys[:2], "fedadam": keys, "fedyogi": keys}.get(self.strategy, ())
+        defaults = Aggregation()
+        return tuple(key for key in keys if key not in used and getattr(self, key) != getattr(defaults, key))
+
+
+class Models(Section, frozen=True):
+    """The retention policy for each study's models on this node's disk.
+
+    The best and the newest model are always retained. A rollback can only target a retained model.
+
+    Attributes:
+        keep: the number of most recent models to retain; at least 2, the newest model and one rollback target.
+        hourly: retain one model per hour, for this many hours.
+        daily: retain one model per day, for this many days.
+    """
+
+    keep: Annotated[int, Meta(ge=2, le=10_000)] = 8
+    hourly: Annotated[int, Meta(ge=0, le=10_000)] = 24
+    daily: Annotated[int, Meta(ge=0, le=10_000)] = 30
+
+
+class Training(Section, frozen=True):
+    """Hyperparameters of local training (Adam on mini-batches), the same at every site.
+
+    Attributes:
+        proximal: FedProx's mu, the weight of the penalty on the distance to the base model. 0 is FedAvg.
+    """
+
+    learning_rate: Positive = 1e-3
+    epochs: AtLeastOne = 1
+    batch_size: AtLeastOne = 64
+    proximal: NonNegative = 0.0
+    seed: AtLeastZero = 0
+
+
+class Machine(Section, frozen=True):
+    """The resources that training may use on this machine.
+
+    Attributes:
+        device: ``auto`` selects the first CUDA device if there is one.
+        checkpoint_s: the minimum time between checkpoints, from which training resumes after a restart. 0 disables
+            checkpoints.
+        hours: the windows of local time in which this site may train, such as ``22:00-06:00`` or
+            ``Sat-Sun 00:00-24:00`` (``appliance.common.training_hours``). Empty means always.
+        personalization: whether the built-in trainer also trains a local model for each study.
+    """
+
+    threads: AtLeastOne = 1
+    device: Literal["auto", "cpu", "cuda"] = "auto"
+    checkpoint_s: NonNegative = 300.0
+    hours: tuple[str, ...] = ()
+    personalization: bool = True
+
+
+SCRIPT_TASK = "script"
+"""The task name of a study that each site trains with its own program, through the site API."""
+
+
+class TaskSettings(Section, frozen=True):
+    """The learning task of a study.
+
+    Attributes:
+        name: ``ann`` (the network of Behera et al.), ``cnn``, ``tabular``, an installed plug-in's name, or
+            ``module:factory``.
+        data: the dataset's name, which each site maps to its own data in ``node.toml`` (``[data.NAME]``).
+        code: the SHA-256 of a plug-in's source. A site's trainer runs no other code. Built-in tasks need none.
+        packages: the required versions of the Python packages that affect the result, by name.
+        files: the SHA-256 of each file that the task reads, such as pretrained weights, by its name in the task's
+            code directory.
+        options: task-specific settings.
+        kind: ``analysis`` if the task computes statistics from sums, rather than training a model.
+    """
+
+    name: Annotated[str, Meta(min_length=1, max_length=200)] = "ann"
+    data: DataName = "digits"
+    code: Digest | None = None
+    packages: dict[str, str] = {}
+    files: dict[str, Digest] = {}
+    options: dict[str, Any] = {}
+    kind: Literal["analysis"] | UnsetType = UNSET
+
+
+class Data(Section, frozen=True):
+    """This site's source for a named dataset.
+
+    Attributes:
+        source: ``digits`` (bundled), ``mnist`` (a directory with the IDX files in ``MNIST/raw``) or ``table`` (CSV,
+            Parquet or .xlsx). A plug-in may read other formats.
+        path: the directory for ``mnist``, the file for ``table``.
+        held_out: for ``table``, a separate file with the validation set. None holds out some rows of ``path``.
+        shard: the zero-based index of this node's partition, out of ``shards``.
+        alpha: the concentration of the Dirichlet distribution over labels for non-IID shards (smaller is more skewed).
+            None gives IID shards.
+        seed: the seed of the partitioning; must be the same on every node.
+        epsilon: the dataset's total privacy budget across all studies; None is unlimited.
+        columns: for ``table``, maps a study's column to its name in the file, or to false if the site lacks it.
+        values: for ``table``, maps the file's codes in a column to the study's values.
+        decimal: for ``table``, the decimal mark in columns whose values allow either, such as 38.000. In a study with
+            differential privacy, it is that of all columns.
+        date_format: for ``table``, the ``strptime`` format of dates that are ambiguous or look like numbers.
+    """
+
+    source: Literal["digits", "mnist", "table"] = "digits"
+    path: Path | None = None
+    held_out: Path | None = None
+    shard: AtLeastZero = 0
+    shards: AtLeastOne = 1
+    alpha: Positive | None = None
+    seed: AtLeastZero = 0
+    epsilon: Positive | None = None
+    columns: dict[str, str | bool] | UnsetType = UNSET
+    values: dict[str, dict[str, str | int | float | bool]] | UnsetType = UNSET
+    decimal: Literal[".", ","] | UnsetType = UNSET
+    date_format: str | UnsetType = UNSET
+
+
+class Envelopes(Section, frozen=True):
+    """Settings for envelopes: messages encrypted with a content key, which is wrapped for one recipient's public key.
+
+    Attributes:
+        seal: the scheme that wraps an envelope's content key; must be the same on every node. The hybrid
+            ``rsa+mlkem768`` is secure unless both RSA and ML-KEM-768 are broken, which protects traffic recorded today
+            against future quantum computers.
+        rsa_bits: the size of the leader's RSA key, to which updates are encrypted. The single-use keys for replies and
+            the per-round keys that sign blind tokens have 2048 bits.
+        key_rounds: the number of rounds after which the leader rotates its key.
+        pool: the number of reply keys and token keys that are generated in advance.
+        max_message_mib: the size limit for models and mesh messages. None accepts what the studies' models need.
+    """
+
+    seal: Literal["rsa", "rsa+mlkem768"] = "rsa"
+    rsa_bits: Literal[2048, 3072, 4096] = 3072
+    key_rounds: AtLeastOne = 16
+    pool: AtLeastOne = 8
+    max_message_mib: AtLeastOne | None = None
+
+
+class Delivery(Section, frozen=True):
+    """Anonymous delivery of updates: the leader must not learn which site sent which update.
+
+    Attributes:
+        mode: the last peer on the anonymous route sends the envelope to the leader only (``direct``), or to all nodes
+            (``broadcast``, as in Behera et al.).
+        window_s: once all nodes have finished training, or shortly before the deadline, each update is sent at a random
+            time within this window. With 0, it is sent as soon as it is ready, and its timing may reveal its sender.
+        compression: the encoding of updates. ``float32`` is lossless. The others quantize the difference to the base
+            model, with error feedback in the next round.
+    """
+
+    mode: Literal["direct", "broadcast"] = "direct"
+    window_s: NonNegative = 2.0
+    compression: Encoding = "float32"
+
+
+ExchangeName = Literal["sealed", "sum"]
+MIN_UPDATES = 3
+"""If a model aggregates only two updates, each of the two sites can derive the other's."""
+
+
+class Privacy(Section, frozen=True):
+    """Secure aggregation and differential privacy settings.
+
+    Attributes:
+        exchange: ``sealed``: the leader decrypts each update. ``sum``: secure aggregation, which reveals only the sum
+            of a round's updates (docs/privacy.md).
+        trusted_sites: the sites trust each other, so a round may close with one or two updates.
+        colluding: with ``sum``, the number of members that may collude to recover another member's update. One of them
+            may be the leader, and may equivocate.
+        lying: an obsolete count of Byzantine members, ignored because ``colluding`` covers them. It occurs in studies
+            stored by earlier releases.
+        epsilon: the differential privacy budget per row for all models of the study; None disables it.
+        delta: the delta of (epsilon, delta)-differential privacy.
+        site_metrics: with ``sum``, ``shared`` publishes each site's row count, validation metrics and update norm to
+            the members, by name. That permits exact weights, norm limits and a vote on the best model.
+        sites: the members that take part in an analysis; all of them if unset.
+    """
+
+    exchange: ExchangeName = "sealed"
+    trusted_sites: bool = False
+    colluding: Annotated[int, Meta(ge=1, le=1000)] = 1
+    lying: Annotated[int, Meta(ge=0, le=1000)] = 0
+    epsilon: Positive | None = None
+    delta: Annotated[float, Meta(gt=0, lt=1)] = 1e-5
+    site_metrics: Literal["shared"] | UnsetType = UNSET
+    sites: Annotated[tuple[NodeName, ...], Meta(min_length=1, max_length=1000)] | UnsetType = UNSET
+
+    @property
+    def shares_site_metrics(self) -> bool:
+        return self.site_metrics == "shared"
+
+    @property
+    def hides_row_counts(self) -> bool:
+        return self.exchange == "sum" and not self.shares_site_metrics
+
+    @property
+    def min_updates(self) -> int:
+        """The minimum number of updates that privacy requires. No round closes with fewer."""
+        return 1 if self.trusted_sites else max(MIN_UPDATES, self.colluding + 2)
+
+    def threshold(self, members: int, byzantine: int = 0) -> int:
+        """Return the Shamir threshold: the number of members needed to unmask a sum. Fewer learn nothing.
+
+        Only one sum per round may be unmasked, because the difference of two sums over different cohorts reveals a
+        single update. If consensus tolerates at least ``colluding`` Byzantine nodes, it commits one sum per round, and
+        honest members unmask no other. Otherwise an equivocating leader can show different sums to different members,
+        and the colluders help to unmask all of them. The threshold then counts the colluders plus a majority of the
+        other members, unless every sum includes all updates.
+        """
+        if self.colluding <= byzantine:
+            return self.colluding + 1
+        includes_all_updates = self.trusted_sites or self.min_updates >= members
+        return max(self.colluding + 1, (members + (0 if includes_all_updates else self.colluding)) // 2 + 1)
+
+
+class StudiesSettings(Section, frozen=True):
+    """This site's policy for taking part in studies.
+
+    Attributes:
+        accept: ``ask``: only studies that the operator approves. ``all``: every study that a member starts.
+        code: the directory with the modules of tasks that are not installed as packages.
+        first: a study file, which is started automatically if the cluster has never had a study.
+        first_optional: whether ``first`` may be missing when the node starts. No study then starts automatically.
+    """
+
+    accept: Literal["ask", "all"] = "ask"
+    code: Path | None = None
+    first: Path | None = None
+    first_optional: bool = False
+
+
+class Operator(Section, frozen=True):
+    """The endpoints for operators and monitoring.
+
+    Attributes:
+        port: the loopback port for the console and the read-only API.
+        metrics: an address such as ``0.0.0.0:9464``, which serves only /metrics and /healthz.
+    """
+
+    port: Port = 7002
+    metrics: _HostPort | None = None
+
+
+class Logging(Section, frozen=True):
+    """Settings for logging to standard error."""
+
+    level: Literal["debug", "info", "warning", "error"] = "info"

@@ -1,0 +1,192 @@
+"""Client for the operator API of a local node, over the Unix socket in its state directory."""
+
+import contextlib
+import http.client
+import urllib.parse
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from appliance.common.errors import NodeGoneError, OperatorError
+from appliance.common.ids import StudyName, Version, compute_digest
+from appliance.protocol.operator_requests import Request
+from appliance.protocol.study import Study
+from appliance.sdk.model_versions import default_study, resolve_alias
+from appliance.sdk.views import LineageEntry, MembersView, ReloadedView, Status, StudyDetails
+from appliance.system.socket_auth import SOCKET_NAME, permission_hint
+from appliance.system.unix_sockets import UnixConnection
+
+if TYPE_CHECKING:
+    from appliance.analysis.result_view import ResultView
+
+TIMEOUT_S = 5.0
+LONG_TIMEOUT_S = 600.0
+"""Timeout for requests that wait for the cluster or for this site's trainer."""
+
+# Created at import time, because msgspec crashes if two threads use a type for the first time concurrently.
+_status_decoder = msgspec.json.Decoder(Status)
+_reloaded_decoder = msgspec.json.Decoder(ReloadedView)
+_members_decoder = msgspec.json.Decoder(MembersView)
+_lineage_decoder = msgspec.json.Decoder(list[LineageEntry])
+_studies_decoder = msgspec.json.Decoder(list[StudyDetails])
+
+
+@dataclass(frozen=True, slots=True)
+class NodeApi:
+    """Client for the node with this state directory. Every method raises NodeGoneError if the node does not respond."""
+
+    state: Path
+
+    def status(self) -> Status:
+        """Fetch and decode ``/v1/status``."""
+        content = self.get("/v1/status")
+        try:
+            return _status_decoder.decode(content)
+        except msgspec.MsgspecError:
+            raise OperatorError(
+                f"the node at {self.state} runs a different version than this command: restart the node"
+            ) from None
+
+    def get(self, path: str, timeout_s: float = TIMEOUT_S) -> bytes:
+        """Send a GET request and return the response body."""
+        code, body = self._request("GET", path, timeout_s=timeout_s)
+        if code == http.client.SERVICE_UNAVAILABLE:
+            raise NodeGoneError(_error_message(code, body))
+        if code != http.client.OK:
+            raise OperatorError(_error_message(code, body))
+        return body
+
+    def resign(self) -> None:
+        """Ask the leader to resign."""
+        self._checked_request("POST", "/v1/resign")
+
+    def reload(self) -> ReloadedView:
+        """Make the node reload its configuration file. Raises OperatorError if the file is invalid."""
+        code, body = self._request("POST", "/v1/reload")
+        if code != http.client.OK:
+            raise OperatorError(_error_message(code, body))
+        return _reloaded_decoder.decode(body)
+
+    def members(self) -> MembersView:
+        """Fetch and decode ``/v1/members``."""
+        return _members_decoder.decode(self.get("/v1/members"))
+
+    def cluster_file(self) -> bytes:
+        """Return the cluster file, with all changes of the voters."""
+        return self.get("/v1/cluster")
+
+    def lineage(self, study: StudyName | None = None) -> list[LineageEntry]:
+        """Return a study's models, oldest first. The default is the most recently trained study."""
+        return _lineage_decoder.decode(self.get(f"/v1/lineage{_study_query(study)}"))
+
+    def studies(self) -> list[StudyDetails]:
+        """Fetch and decode ``/v1/studies``."""
+        return _studies_decoder.decode(self.get("/v1/studies"))
+
+    def study(self, name: StudyName) -> StudyDetails:
+        """Return a study by name. Raises OperatorError if the node does not know it."""
+        for details in self.studies():
+            if details.study.name == name:
+                return details
+        raise OperatorError(f"there is no study {name}; see p2pfl-node study list")
+
+    def lineage_entry(self, version: Version | str, study: StudyName | None = None) -> LineageEntry:
+        """Return the lineage entry of a version, ``best`` or ``latest``. Raises OperatorError if there is none."""
+        if isinstance(version, str):
+            study = default_study(self.lineage()) if study is None else study
+            version = resolve_alias(version, self.study(study).view)
+        for entry in self.lineage(study):
+            if entry.version == version:
+                return entry
+        raise OperatorError(f"version {version} is not in the lineage; see p2pfl-node model list")
+
+    def model(self, entry: LineageEntry) -> bytes:
+        """Return the safetensors bytes of a committed model. Raises OperatorError if they don't match its digest."""
+        content = self.get(f"/v1/models/{entry.version}{_study_query(entry.study)}", LONG_TIMEOUT_S)
+        if compute_digest(content) != entry.digest:
+            raise OperatorError(f"the model from the node does not match version {entry.version}; see the node's log")
+        return content
+
+    def result(self, study: StudyName) -> "ResultView":
+        """Return the result of an analysis. Raises OperatorError if there is none."""
+        from appliance.analysis.result_view import decode_result  # noqa: PLC0415 - most commands need no NumPy
+
+        name = urllib.parse.quote(self.study(study).study.name, safe="")
+        return decode_result(self.get(f"/v1/studies/{name}/result", LONG_TIMEOUT_S))
+
+    def evidence(self, study: StudyName) -> bytes:
+        """Return a study's audit evidence."""
+        return self.get(f"/v1/evidence{_study_query(study)}", LONG_TIMEOUT_S)
+
+    def evidence_chunks(self, study: StudyName, *, totals: bool = False) -> Iterator[bytes]:
+        """Yield a study's audit evidence, which may be too large for memory. Raises if it ends prematurely."""
+        path = f"/v1/evidence{_study_query(study)}{'&totals=true' * totals}"
+        with self._open("GET", path, None, LONG_TIMEOUT_S) as response:
+            if response.status != http.client.OK:
+                error = NodeGoneError if response.status == http.client.SERVICE_UNAVAILABLE else OperatorError
+                raise error(_error_message(response.status, response.read()))
+            try:
+                yield from iter(lambda: response.read(2**20), b"")
+            except http.client.IncompleteRead:
+                raise OperatorError("the node did not send all of the evidence; see its log") from None
+
+    def start_study(self, study: Study, initial: bytes | None) -> None:
+        """Start a study on the cluster. ``initial`` is its initial model, if the study names a file."""
+        query = ""
+        if initial is not None:
+            query = f"?initial={self._checked_request('POST', '/v1/models', initial, LONG_TIMEOUT_S).decode()}"
+        self._checked_request("POST", f"/v1/studies{query}", msgspec.json.encode(study), LONG_TIMEOUT_S)
+
+    def submit_request(self, request: Request) -> None:
+        """Send a request to the leader through this node, and wait for it to complete."""
+        self._checked_request("POST", "/v1/requests", msgspec.json.encode(request), LONG_TIMEOUT_S)
+
+    def revoke(self, content: bytes) -> None:
+        """Upload a CRL to the node."""
+        self._checked_request("POST", "/v1/revocations", content)
+
+    def _checked_request(
+        self, method: str, path: str, content: bytes | None = None, timeout_s: float = TIMEOUT_S
+    ) -> bytes:
+        code, body = self._request(method, path, content, timeout_s)
+        if code >= http.client.BAD_REQUEST:
+            raise OperatorError(_error_message(code, body))
+        return body
+
+    def _request(
+        self, method: str, path: str, content: bytes | None = None, timeout_s: float = TIMEOUT_S
+    ) -> tuple[int, bytes]:
+        with self._open(method, path, content, timeout_s) as response:
+            return response.status, response.read()
+
+    @contextlib.contextmanager
+    def _open(
+        self, method: str, path: str, content: bytes | None, timeout_s: float
+    ) -> Iterator[http.client.HTTPResponse]:
+        connection = UnixConnection(self.state / SOCKET_NAME, timeout_s)
+        try:
+            connection.request(method, path, content)
+            with connection.getresponse() as response:
+                yield response
+        except PermissionError:
+            raise OperatorError(
+                f"permission denied for the node at {self.state}: {permission_hint(self.state)}"
+            ) from None
+        except (OSError, http.client.HTTPException) as error:
+            reason = getattr(error, "strerror", None) or str(error) or type(error).__name__
+            raise NodeGoneError(
+                f"the node at {self.state} does not respond ({reason}); is it running, and is this its configuration?"
+            ) from None
+        finally:
+            connection.close()
+
+
+def _study_query(study: StudyName | None) -> str:
+    return "" if study is None else f"?study={urllib.parse.quote(study, safe='')}"
+
+
+def _error_message(code: int, body: bytes) -> str:
+    return body.decode(errors="replace").strip() or f"the node responded with status {code}"

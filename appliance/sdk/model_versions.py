@@ -1,0 +1,50 @@
+"""The names ``best`` and ``latest``, which stand for a model version."""
+
+from typing import Literal, get_args
+
+from appliance.common.errors import OperatorError
+from appliance.common.ids import StudyName, Version
+from appliance.sdk.views import LineageEntry, StudyView
+
+VersionAlias = Literal["best", "latest"]
+VERSION_ALIASES: tuple[str, ...] = get_args(VersionAlias)
+
+
+def default_study(lineage: list[LineageEntry]) -> StudyName:
+    """Return the study of the default lineage, which is the most recently trained one. Raises OperatorError."""
+    if not lineage:
+        raise OperatorError("no study has trained yet, or the last one to train was deleted; see p2pfl-node study list")
+    return lineage[-1].study
+
+
+def require_training(study: StudyView) -> None:
+    """Raise OperatorError if a study is an analysis."""
+    if study.is_analysis:
+        raise OperatorError(
+            f"the study {study.name} is an analysis, which has no models or metrics; see p2pfl-node study result "
+            f"{study.name}"
+        )
+
+
+def resolve_alias(alias: str, study: StudyView) -> Version:
+    """Return the version of a study's best or latest model. Raises OperatorError if it has none."""
+    if alias not in VERSION_ALIASES:
+        raise OperatorError(f"{alias!r} is not a version; use an integer, best or latest")
+    require_training(study)
+    if study.model is None:
+        raise OperatorError(f"the study {study.name} has no model yet: it {study.text}")
+    if alias == "latest":
+        return study.model.version
+    if study.best is not None:
+        return study.best.version
+    if study.state == "finished":
+        raise OperatorError(f"the study {study.name} has no best model: no trained model was evaluated; use latest")
+    remedy = study.command if study.state == "paused" else f"p2pfl-node study wait {study.name}"
+    raise OperatorError(
+        f"the study {study.name} has no best model yet: no trained model was evaluated; use latest, or run {remedy}"
+    )
+
+
+def describe_version(requested: Version | str, entry: LineageEntry) -> str:
+    """Return a text such as "version 7", or "version 7 (the best of loans)" if it was requested by name."""
+    return f"version {entry.version}" + (f" (the {requested} of {entry.study})" if isinstance(requested, str) else "")

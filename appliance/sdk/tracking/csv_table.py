@@ -1,0 +1,24 @@
+"""Results as one CSV table."""
+
+import csv
+import io
+from collections.abc import Mapping, Sequence
+from datetime import UTC, datetime
+
+from appliance.common.ids import StudyName, Version
+from appliance.sdk.tracking.results import KEY_COLUMNS, Result
+
+
+def render_csv(results: Sequence[Result], best: Mapping[StudyName, Version]) -> str:
+    """Return a header and one row for each result. ``best`` has the best version of each study that has one."""
+    # The evaluated versions come first, so that the metrics precede the other values.
+    names = dict.fromkeys(name for each in sorted(results, key=lambda each: -len(each.values)) for name in each.values)
+    text = io.StringIO()
+    writer = csv.writer(text, lineterminator="\n")
+    writer.writerow([*KEY_COLUMNS, *names])
+    for entry, round_, site, values in results:
+        time = datetime.fromtimestamp(entry.committed_at, UTC).isoformat(timespec="seconds")
+        is_best = best.get(entry.study) == entry.version
+        keys = entry.study, entry.version, round_, site, is_best, entry.rolled_back_to, time
+        writer.writerow([*keys, *map(values.get, names)])
+    return text.getvalue()

@@ -1,0 +1,1 @@
+"""The operating system: crash-safe files, HTTP listeners, Unix sockets and systemd."""

@@ -1,1 +1,0 @@
-"""Integration with systemd: readiness notification, watchdog and journal logging."""

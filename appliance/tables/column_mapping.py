@@ -1,0 +1,87 @@
+"""Maps a study's column names and values to a site's, as configured under ``[data.NAME]`` in ``node.toml``."""
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from difflib import get_close_matches
+
+from msgspec import UNSET
+
+from appliance.common.text_sanitizing import escape_unprintable
+from appliance.protocol.settings import Data
+from appliance.tables.value_matching import CodeList, normalize_value
+
+_MAX_VALUE_CHARS = 30
+"""Values in reports are truncated to this many characters."""
+
+
+class ColumnMapping:
+    """The column and value mapping of one dataset. Without a dataset, it is the identity mapping.
+
+    Attributes:
+        decimal, date_format: the site's settings for ambiguous numbers and dates; empty if not set.
+    """
+
+    def __init__(self, data: Data | None = None) -> None:
+        columns = {} if data is None or data.columns is UNSET else data.columns
+        values = {} if data is None or data.values is UNSET else data.values
+        self.decimal: str = "" if data is None or data.decimal is UNSET else data.decimal
+        self.date_format = "" if data is None or data.date_format is UNSET else data.date_format
+        self._site_names = {normalize_value(name): local for name, local in columns.items()}
+        self._study_names = {normalize_value(str(local)): name for name, local in columns.items() if local}
+        self._values = {
+            normalize_value(name): {normalize_value(local): str(study_value) for local, study_value in codes.items()}
+            for name, codes in values.items()
+        }
+        self._codes = {name: CodeList(codes) for name, codes in self._values.items()}
+
+    def site_name(self, column: str) -> str | None:
+        """Return this site's name for a study column, or None if node.toml declares the column absent."""
+        local = self._site_names.get(normalize_value(column), column)
+        return str(local) if local else None
+
+    def study_name(self, local: str) -> str:
+        """Return the study's name for a column of this site."""
+        return self._study_names.get(normalize_value(local), local)
+
+    def value_map(self, column: str) -> Mapping[str, str]:
+        """Return the mapping from this site's normalized codes in a column to the study's values."""
+        return self._values.get(normalize_value(column), {})
+
+    def translate(self, column: str, cells: list[str]) -> list[str | None]:
+        """Return the study's value for each cell of a column; None for a cell that is not mapped."""
+        key = normalize_value(column)
+        if key not in self._values:
+            return [None] * len(cells)
+        codes = [self._codes[key].find(normalize_value(cell)) for cell in cells]
+        return [None if code is None else self._values[key][code] for code in codes]
+
+    def unused_entries(self, has_column: Callable[[str], bool], optional: str = "") -> Iterator[str]:
+        """Yield a warning for each entry that names no column of a file, except those of the column ``optional``."""
+        skipped = normalize_value(optional)
+        for name, local in self._site_names.items():
+            if local and name != skipped and not has_column(str(local)):
+                yield escape_unprintable(f"columns.{name} in node.toml has no effect: the table has no column {local}")
+        for name in self._values:
+            if name == skipped or name in self._site_names:
+                continue
+            if name in self._study_names:
+                problem = f"use the study's name of the column, values.{self._study_names[name]}"
+            elif not has_column(name):
+                problem = f"the table has no column {name}"
+            else:
+                continue
+            yield escape_unprintable(f"values.{name} in node.toml has no effect: {problem}")
+
+
+def value_mapping_hint(column: str, value: str, listed: Sequence[str]) -> str:
+    """Return a hint on mapping an unexpected value in node.toml."""
+    similar = get_close_matches(value, listed, n=1)
+    example = (
+        f'values."{escape_unprintable(column)}" = '
+        f'{{ "{truncate_value(value)}" = "{truncate_value(similar[0]) if similar else "..."}" }}'
+    )
+    return f"If this site uses different codes, map them in node.toml, under this data: {example}"
+
+
+def truncate_value(value: str) -> str:
+    """Return the beginning of a value, escaped for a report."""
+    return escape_unprintable(value[:_MAX_VALUE_CHARS])

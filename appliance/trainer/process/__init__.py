@@ -1,0 +1,1 @@
+"""The supervisor, the task process, and its session for each study."""

@@ -1,0 +1,60 @@
+"""Loads a study's analysis and the rows that it runs on. Does not import PyTorch."""
+
+import inspect
+import logging
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from appliance.analysis.interface import Analysis
+from appliance.analysis.statistics.options import parse_options
+from appliance.common.errors import OperatorError
+from appliance.protocol.settings import Data, TaskSettings
+from appliance.trainer import task_code
+from appliance.trainer.import_errors import describe_import_error
+from appliance.trainer.process.analysis_isolation import IsolatedPlugin
+
+if TYPE_CHECKING:
+    from appliance.trainer.tabular.analysis_rows import TableRows
+
+log = logging.getLogger(__name__)
+
+
+def load_analysis(task: TaskSettings, code_dir: Path | None) -> Analysis:
+    """Import an analysis, if this site has exactly the code that the study pins. Raises OperatorError."""
+    task_code.verify_requirements(task, code_dir)
+    if task_code.is_statistics(task):
+        from appliance.analysis.statistics.analysis import statistics  # noqa: PLC0415 - a node needs only its version
+
+        return statistics
+    analysis = IsolatedPlugin(task, code_dir)
+    try:
+        signature = inspect.signature(analysis.load({}))
+    except OperatorError:
+        raise
+    except Exception as error:  # a plug-in may raise anything
+        log.debug("the analysis %s can't be loaded", task.name, exc_info=error)
+        reason = describe_import_error(error) if isinstance(error, ImportError) else f"{type(error).__name__}: {error}"
+        raise OperatorError(f"task.name: {task.name} can't be loaded ({reason})") from error
+    try:
+        signature.bind("rows", "options")
+    except TypeError:
+        raise OperatorError(
+            f"task.name: {task.name} is not an analysis, which takes (rows, options); to train with it, remove "
+            "task.kind"
+        ) from None
+    return analysis
+
+
+def load_rows(task: TaskSettings, data: Data) -> "TableRows":
+    """Read a site's table: only the study's columns if they are known in advance. Raises OperatorError."""
+    from appliance.trainer.tabular.analysis_rows import TableRows  # noqa: PLC0415 - imports PyArrow
+
+    if task.name != task_code.STATISTICS:
+        return TableRows(data)
+    options = parse_options(task.options)
+    rows = TableRows(data, [*options.numbers, *options.categories])
+    for column in options.numbers:  # a bad value is an error before the first sum, while the file may still change
+        rows.numbers(column)
+    for column, values in options.categories.items():
+        rows.categories(column, values)
+    return rows

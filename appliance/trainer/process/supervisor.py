@@ -1,0 +1,210 @@
+"""The trainer's parent process: imports PyTorch once and forks a process per task, but never runs task code itself.
+
+It also runs no tensor operations and does not use CUDA, because thread pools and devices that the parent has
+initialized are unusable in a forked child.
+"""
+
+import contextlib
+import ctypes
+import gc
+import logging
+import os
+import select
+import signal
+import socket
+from collections.abc import Sequence
+from pathlib import Path
+
+from appliance.common.clock import system_clock
+from appliance.common.errors import OperatorError
+from appliance.common.ids import Monotonic
+from appliance.common.timing import Backoff
+from appliance.config.approvals import Approvals
+from appliance.site.client import Site
+from appliance.system.sd_notify import Notifier
+from appliance.trainer.process.task_process import SessionFactory, SharedStatus, serve
+
+HANG_TIMEOUT_S = 300.0
+"""Time without a heartbeat after which a busy task process is killed. It is longer than any single step: a mini-batch,
+fetching the base model, an evaluation batch, or submitting an update."""
+SHUTDOWN_TIMEOUT_S = 15.0
+"""Time after SIGTERM within which a task process must exit or send a heartbeat."""
+CHECKPOINT_TIMEOUT_S = 120.0
+"""Time after SIGTERM for a task process that has sent a heartbeat since. It is writing a checkpoint, which is three
+times the size of the model. ``TimeoutStopSec`` of p2pfl-trainer.service must be longer."""
+POLL_INTERVAL_S = 2.0
+REPORT_TIMEOUT_S = 5.0
+"""Timeout for reporting a failure to the node. A hung node must not block this process: systemd's watchdog would kill
+it, and the task processes of any other nodes that it serves would stall."""
+_PR_SET_PDEATHSIG = 1  # prctl(2)
+_TERMINATION_SIGNALS = {signal.SIGTERM, signal.SIGINT}
+_SIGNALS = {signal.SIGCHLD, *_TERMINATION_SIGNALS}
+
+log = logging.getLogger(__name__)
+
+
+class Supervisor:
+    """Keeps a process running for each task, until SIGTERM or Ctrl-C."""
+
+    def __init__(self, tasks: Sequence["SupervisedProcess"]) -> None:
+        self._tasks = tasks
+        self._notifier = Notifier()
+        self._stopping = False
+
+    def run(self) -> None:
+        """Run until a termination signal arrives and all task processes have exited."""
+        # Blocking the signals would not work: one delivered to a library's thread would kill the process.
+        self._wakeup_socket, sender = socket.socketpair()
+        sender.setblocking(False)
+        signal.set_wakeup_fd(sender.fileno())
+        for signum in _SIGNALS:
+            signal.signal(signum, lambda *_: None)
+        gc.freeze()  # otherwise the garbage collector would touch shared pages and trigger copy-on-write
+        self._notifier.ready()
+        while True:
+            now = system_clock()
+            running = [task.poll(now, stopping=self._stopping) for task in self._tasks]
+            if self._stopping and not any(running):
+                break
+            self._wait()
+        signal.set_wakeup_fd(-1)  # a later signal would find the socket closed, and print a traceback
+        sender.close()
+        self._wakeup_socket.close()
+
+    def _wait(self) -> None:
+        """Wait for a signal or the next poll."""
+        wait_s = min(POLL_INTERVAL_S, self._notifier.watchdog_interval_s or POLL_INTERVAL_S)
+        received = self._wakeup_socket.recv(4096) if select.select([self._wakeup_socket], [], [], wait_s)[0] else b""
+        self._notifier.ping_watchdog()
+        if not _TERMINATION_SIGNALS.isdisjoint(received):
+            self._stopping = True
+
+
+class SupervisedProcess:
+    """The task process of one node. If it fails, the reason is reported to the node and the process is restarted."""
+
+    def __init__(
+        self,
+        approvals: Approvals,
+        create_session: SessionFactory,
+        socket: Path,
+        directory: Path,
+        *,
+        personalization: bool = True,
+    ) -> None:
+        """
+        Args:
+            approvals: the site's approvals; unapproved studies are rejected.
+            create_session: loads a study's data and creates its session; called in the task process.
+            socket: the node's site API socket.
+            directory: the trainer's state directory.
+            personalization: whether to train local models between work orders.
+        """
+        self._personalization = personalization
+        self._approvals = approvals
+        self._create_session = create_session
+        self._socket = socket
+        self._directory = directory
+        self._status = SharedStatus()
+        self._pid: int | None = None
+        self._kill_at = self._last_heartbeat_at = 0.0
+        self._heartbeats = -1
+        self._terminated_at: float | None = None
+        self._backoff = Backoff(initial_s=1.0, max_s=60.0)
+
+    def poll(self, now: Monotonic, *, stopping: bool) -> bool:
+        """Start, stop or restart the process as needed; return whether it is running."""
+        if self._pid is None:
+            if not stopping and self._backoff.is_due(now):
+                self._start(now)
+            return self._pid is not None
+        exited_pid, status = os.waitpid(self._pid, os.WNOHANG)
+        if exited_pid:
+            _kill_group(exited_pid)  # any remaining descendants
+            self._pid = None
+            if stopping:
+                return False
+            if status or self._status.current_work is not None:
+                self._report_exit(status, now)
+                return False
+            self._start(now)  # a clean exit, to switch to another study
+            return True
+        if stopping and self._kill_at == float("inf"):
+            self._record_heartbeats(now)  # only later ones may extend the deadline
+            os.kill(self._pid, signal.SIGTERM)
+            self._terminated_at, self._kill_at = now, now + SHUTDOWN_TIMEOUT_S
+        self._kill_if_hung(self._pid, now)
+        return True
+
+    def _start(self, now: float) -> None:
+        self._status.clear()
+        self._heartbeats, self._last_heartbeat_at, self._kill_at = -1, now, float("inf")
+        parent = os.getpid()
+        signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)  # until the child has handlers of its own
+        child = os.fork()
+        if child:
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
+            self._pid = child
+            return
+        os.setpgid(0, 0)
+        exit_with_parent(parent)
+        serve(
+            self._approvals,
+            self._create_session,
+            self._socket,
+            self._directory,
+            self._status,
+            personalization=self._personalization,
+        )
+
+    def _record_heartbeats(self, now: float) -> bool:
+        """Return whether the process has sent a heartbeat since the last call."""
+        previous, self._heartbeats = self._heartbeats, self._status.heartbeats
+        # Hang detection applies only during a work order: between rounds, the process sends no heartbeats.
+        if self._heartbeats != previous or self._status.current_work is None:
+            self._last_heartbeat_at = now
+        return self._heartbeats != previous
+
+    def _kill_if_hung(self, pid: int, now: float) -> None:
+        if self._record_heartbeats(now) and self._terminated_at is not None:
+            self._kill_at = self._terminated_at + CHECKPOINT_TIMEOUT_S
+        if now - self._last_heartbeat_at > HANG_TIMEOUT_S:
+            self._status.exit_reason = f"the task hangs: it has not finished a mini-batch for {HANG_TIMEOUT_S:g} s"
+            self._kill_at = now
+        if now >= self._kill_at:
+            _kill_group(pid)
+
+    def _report_exit(self, status: int, now: Monotonic) -> None:
+        """Log the reason for the exit, report it to the node, and schedule a restart."""
+        reason, work_number = self._status.exit_reason or _describe_exit(status), self._status.current_work
+        if work_number is not None:
+            self._backoff.reset()  # the node decides when to retry failed work
+        self._backoff.record_attempt(now)
+        log.warning("the task process exited: %s; restarting it in %g s", reason, self._backoff.next_at - now)
+        try:
+            with Site(self._socket, REPORT_TIMEOUT_S) as site:
+                site.fail(reason, work_number)
+        except OperatorError as error:
+            log.debug("can't report the failure to the node: %s", error)
+
+
+def exit_with_parent(parent: int) -> None:
+    """Have the kernel kill this process when its parent exits for any reason."""
+    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    if os.getppid() != parent:
+        os._exit(1)
+
+
+def _kill_group(child: int) -> None:
+    with contextlib.suppress(ProcessLookupError):
+        os.killpg(child, signal.SIGKILL)
+
+
+def _describe_exit(status: int) -> str:
+    """Describe the wait status of a process that exited without recording a reason."""
+    if not os.WIFSIGNALED(status):
+        return f"the task exited its process (exit code {os.waitstatus_to_exitcode(status)})"
+    signum = os.WTERMSIG(status)
+    if signum == signal.SIGKILL:
+        return "the kernel killed the task process: out of memory; give the trainer more (MemoryMax)"
+    return f"the task process was killed by {signal.Signals(signum).name}"

@@ -1,0 +1,43 @@
+"""Summarizes a tabular regression model's residuals on the validation set, for this site's console."""
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from appliance.protocol.model_metadata import MAX_RESIDUAL_BINS, ResidualBin
+from appliance.trainer.evaluation import MIN_VALIDATION_SAMPLES, HeartbeatCallback
+from appliance.trainer.forward_pass import run_network
+from appliance.trainer.nested_tensors import to_device
+from appliance.trainer.trainer import Trainer
+
+
+def residual_bins(trainer: Trainer, model: bytes, heartbeat: HeartbeatCallback) -> tuple[ResidualBin, ...]:
+    """Load a model into the trainer's network, and return its binned residuals."""
+    trainer.network.load(model)
+    task, network = trainer.task, trainer.network.module.train(mode=False)
+    predictions, targets = [], []
+    batches = torch.split(torch.arange(len(task.held_out)), trainer.evaluator.batch_size)
+    with torch.no_grad():
+        for features, labels in task.held_out.batches(batches):
+            outputs = run_network(task, network, to_device(features, trainer.device))
+            predictions.append(task.answers(outputs)[:, 0].cpu())
+            targets.append(labels)
+            heartbeat()
+    return bin_residuals(torch.cat(predictions).double().numpy(), torch.cat(targets).double().numpy())
+
+
+def bin_residuals(predictions: NDArray[np.float64], targets: NDArray[np.float64]) -> tuple[ResidualBin, ...]:
+    """Group rows of similar predictions into bins of equal size. Empty for a diverged model, or too few rows.
+
+    Every local user can read the console, so no bin has fewer rows than a shared metric needs.
+    """
+    residuals = targets - predictions
+    count = min(MAX_RESIDUAL_BINS, len(residuals) // MIN_VALIDATION_SAMPLES)
+    if not count or not np.isfinite(residuals).all():
+        return ()
+    return tuple(
+        ResidualBin(
+            len(rows), predictions[rows].mean().item(), residuals[rows].mean().item(), residuals[rows].std().item()
+        )
+        for rows in np.array_split(np.argsort(predictions, kind="stable"), count)
+    )

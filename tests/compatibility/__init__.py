@@ -1,0 +1,1 @@
+"""What earlier releases offered, stored and sent keeps working."""

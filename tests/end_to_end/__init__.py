@@ -1,0 +1,1 @@
+"""Tests with real processes, a real browser, and guests with systemd."""

@@ -1,0 +1,225 @@
+"""Fake nodes whose studies have lineages and settings, for the pages of studies and comparisons."""
+
+import math
+import time
+from collections.abc import Callable
+
+from msgspec.structs import replace
+
+from appliance.common.ids import StudyName, compute_digest
+from appliance.config.study_file import render_study
+from appliance.protocol.model_metadata import ROC_SCALE, ROC_STEPS, ClassResults, Metrics, ResidualBin
+from appliance.protocol.settings import Privacy, Rounds, TaskSettings, Training
+from appliance.protocol.study import Study
+from appliance.sdk.views import (
+    EvaluationView,
+    LineageEntry,
+    ModelView,
+    ResidualsView,
+    SiteResultView,
+    SiteView,
+    StudyDetails,
+    StudyView,
+)
+from tests.end_to_end.browser import scenes
+from tests.unit.node.api import results
+from tests.unit.node.api.entries import LOANS, entry
+from tests.unit.node.api.fake import FakeNode
+
+MARKUP = "<img src=x onerror=\"document.title='taken'\">"
+LONG_NAME = "readmission_within_thirty_days_of_discharge_from_intensive_care"
+SHARED = Privacy("sum", site_metrics="shared")
+COSTS = Study("costs", task=TaskSettings("tabular", "claims", options={"label": "cost"}), rounds=Rounds(watch="RMSE"))
+
+
+class StudiesNode(FakeNode):
+    """A fake node with a lineage for each study. It records the length of each lineage that it returns."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.entries, self.events = [], scenes.events()
+        self.lineage_reads: list[int] = []
+
+    def lineage(self, newest: int = 0, study: StudyName | None = None) -> list[LineageEntry]:
+        entries = [each for each in self.entries if each.study == (study or self.state.study)][-newest:]
+        self.lineage_reads.append(len(entries))
+        return entries
+
+    def put(self, study: Study, entries: list[LineageEntry], details: dict | None = None, **changes: object) -> None:
+        """Add or replace a study. ``changes`` apply to its view, and ``details`` to its details."""
+        self.remove(study.name)
+        self.entries += [replace(each, study=study.name) for each in entries]
+        view = _view(study, entries, changes)
+        described = StudyDetails(view, study, study.digest, "node1", time.time() - view.age_s, file=render_study(study))
+        self.details.append(replace(described, **{"classes": study.task.options.get("classes", []), **(details or {})}))
+        self.publish()
+
+    def remove(self, name: StudyName) -> None:
+        self.entries = [each for each in self.entries if each.study != name]
+        self.details = [each for each in self.details if each.study.name != name]
+        self.publish()
+
+    def publish(self, **changes: object) -> None:
+        views = [each.view for each in self.details]
+        current = next((view for view in views if view.state == "training"), views[0] if views else None)
+        self.state = scenes.healthy(
+            studies=views, study=current and current.name, model=current and current.model, here=None, **changes
+        )
+
+
+def _view(study: Study, entries: list[LineageEntry], changes: dict) -> StudyView:
+    metric = study.rounds.monitored_metric
+    evaluated = [each for each in entries if each.metrics]
+    sign = 1 if metric.better == "higher" else -1
+    best = max(evaluated, key=lambda each: sign * metric.get_value(each.metrics), default=None)
+    trained = sum(each.study_round is not None for each in entries)
+    defaults = {
+        "state": "finished",
+        "text": f"finished: it has trained {trained} rounds",
+        "version": None,
+        "model": ModelView(entries[-1].version, entries[-1].digest, None, None, 12.0) if entries else None,
+        "metrics": evaluated[-1].metrics if evaluated else None,
+        "best": best and EvaluationView(best.version, best.metrics),
+        "watch": metric.name,
+        "better": metric.better,
+        "needs": 3,
+        "study_round": trained + 1,
+        "trained_rounds": trained,
+        "max_rounds": study.rounds.last,
+    }
+    return scenes.study(study.name, **(defaults | changes))
+
+
+def history(rounds: int, metrics: Callable[[int], Metrics | None], rollback_after: int = 0) -> list[LineageEntry]:
+    """Return the initial model, the result of a statistics round, and a model for each round."""
+    steps: list[dict] = [{"updates": 0}, {"metrics": metrics(0)}]
+    for number in range(1, rounds + 1):
+        training_s, waiting_s = 20 + 3 * math.sin(number), 30.0 * (number % 9 == 0)
+        times = {"training_s": training_s, "transfer_s": 5.0, "waiting_s": waiting_s}
+        steps.append({"study_round": number, "metrics": metrics(number), "duration_s": sum(times.values()), **times})
+        if number == rollback_after:
+            steps.append({"rolled_back_to": number, "because": "the loss diverged", "metrics": metrics(number - 1)})
+    return [
+        entry(version, **{"updates": 5, "round": 100 + version, "committed_at": 1.79e9 + 30 * version, **step})
+        for version, step in enumerate(steps)
+    ]
+
+
+ROC = tuple(round(ROC_SCALE * (step / ROC_STEPS) ** 0.3) for step in range(ROC_STEPS + 1))
+
+
+def binary(number: int) -> Metrics:
+    by_class = ClassResults((800, 200), (810, 190), (760, 150), (0.93, 0.93))
+    return replace(
+        scenes.classification_metrics(number),
+        samples=1000,
+        usual=0.8,
+        sensitivity=0.75,
+        specificity=0.95,
+        by_class=by_class,
+        roc=ROC,
+    )
+
+
+def regression(number: int) -> Metrics:
+    error = 900 + 2000 * math.exp(-number / 4)
+    return Metrics(0.0, error / 3000, 640, own={"R2": 1 - (error / 2900) ** 2, "RMSE": error})
+
+
+def diverging(number: int) -> Metrics:
+    return replace(binary(number), loss=1e15, accuracy=0.5, auroc=0.5) if number == 12 else binary(number)
+
+
+def site_results(sites) -> dict[str, SiteResultView]:
+    return {
+        site: SiteResultView(900 + index, 1 / len(sites), scenes.classification_metrics(20 + index), 1.4, False)
+        for index, site in enumerate(sites)
+    }
+
+
+def typical() -> StudiesNode:
+    """A study that trains and had a rollback, two finished ones, and one in each other state."""
+    node, loans = StudiesNode(), replace(LOANS, privacy=SHARED, rounds=Rounds(last=30, watch="auroc"))
+    bins = [ResidualBin(64, 500.0 * step, 40.0 * (step - 5), 100.0 * step) for step in range(1, 11)]
+    node.put(COSTS, history(15, regression), {"residuals": ResidualsView(16, bins)})
+    slow = replace(loans, name="loans-slow", training=Training(learning_rate=0.0001), privacy=Privacy("sum"))
+    node.put(slow, history(30, lambda number: binary(number // 2)))
+    node.put(
+        loans,
+        history(20, diverging, rollback_after=12),
+        state="training",
+        text="is training: round 21 of 30",
+        left_s=310.0,
+        undecided=("node3",),
+        refused=("node4",),
+        site_results=site_results(scenes.NODES[:3]),
+        site_results_version=21,
+    )
+    queue = {"state": "waiting", "text": "is queued behind loans", "behind": ["loans"]}
+    node.put(replace(loans, name="queued"), [], **queue, command="p2pfl-node study pause loans")
+    node.put(replace(loans, name="silent"), history(5, lambda _: None))
+    evaluation = replace(loans, name="audit", rounds=Rounds(last=0, watch="auroc"))
+    node.put(evaluation, [entry(0, metrics=binary(30))], only_judges=True, best=None, text="finished: it is evaluated")
+    private = replace(loans, name="private", privacy=Privacy("sum", epsilon=3.0))
+    node.put(private, history(4, scenes.classification_metrics), epsilon=1.234)
+    return node
+
+
+def extreme() -> StudiesNode:
+    """Values that are hard to plot, and text that is hard to display."""
+    node = StudiesNode()
+    losses = {
+        "constant": lambda _: 0.5,
+        "zero": lambda _: 0.0,
+        "diverged": lambda number: 0.7 if number < 3 else 1e15,
+        "one-point": lambda number: 0.3 if number == 1 else None,
+        "tiny-steps": lambda number: 1234.5 + number * 1e-9,
+    }
+    for name, loss in losses.items():
+
+        def metrics(number: int, loss=loss) -> Metrics | None:
+            value = loss(number)
+            return None if value is None else Metrics(1.0, value, 10, own={"R2": -value, "constructor": value})
+
+        node.put(Study(name, rounds=Rounds(watch="loss")), history(1 if name == "one-point" else 10, metrics))
+    task = TaskSettings("tabular", options={"label": MARKUP, "classes": [MARKUP, "x" * 200]})
+    entries = history(3, lambda number: replace(binary(number), own={MARKUP[:30]: 1.0}), rollback_after=3)
+    entries[-1] = replace(entries[-1], because=MARKUP)
+    node.put(Study(LONG_NAME, description=MARKUP, task=task), entries, state="training", notes=[MARKUP])
+    return node
+
+
+def large() -> StudiesNode:
+    """10,000 versions, 40 sites and 100 classes."""
+    node, sites = StudiesNode(), [f"university-hospital-{number}" for number in range(40)]
+    by_class = ClassResults((100,) * 100, (100,) * 100, tuple(range(100)), (0.9,) * 100)
+
+    def metrics(number: int) -> Metrics:
+        return replace(scenes.classification_metrics(number / 200), by_class=by_class, roc=ROC)
+
+    states = dict.fromkeys(sites, SiteView("finished"))
+    entries = [replace(each, digest=compute_digest(b"")) for each in history(9998, metrics)]
+    results = {"site_results": site_results(sites), "site_results_version": 9999}
+    node.put(Study("digits", privacy=SHARED), entries, state="training", sites=states, **results)
+    node.publish(node=sites[0], leader=sites[1], peers=dict.fromkeys(sites[1:], "up"), sites=states)
+    return node
+
+
+def analyses() -> StudiesNode:
+    """Two finished trainings, and after them analyses in each state."""
+    node = StudiesNode()
+    node.put(LOANS, history(5, binary))
+    node.put(replace(LOANS, name="loans-2"), history(6, binary))
+    results.add_analysis(node, "extreme", results.EXTREME)
+    results.add_analysis(node, "failed", {}, "there are fewer than 10 rows")
+    results.add_analysis(node, "breast", results.TYPICAL)
+    node.publish()
+    return node
+
+
+NODES: dict[str, Callable[[], StudiesNode]] = {
+    "typical": typical,
+    "extreme": extreme,
+    "large": large,
+    "analyses": analyses,
+}

@@ -1,0 +1,45 @@
+"""A dataset's privacy budget also binds a site's own program."""
+
+import contextlib
+
+import pytest
+from msgspec.structs import replace
+
+from p2pfl_node import Node, OperatorError
+from tests.end_to_end.process.script_cluster import ScriptCluster
+
+PROGRAM = """
+import numpy as np
+from p2pfl_node import Site
+for work in Site().work(first={"w": np.zeros(2)}):
+    print("work for", work.order["study"]["name"], flush=True)
+    work.submit({"w": work.weights["w"] + 1}, samples=100, metrics={"loss": 1.0}, epsilon=0.5)
+"""
+
+
+def study(name, quorum=2, **privacy):
+    return {
+        "name": name,
+        "task": {"name": "script", "data": "digits"},
+        "rounds": {"last": 1, "interval_s": 0.0, "quorum": quorum, "watch": "loss"},
+        "privacy": {"exchange": "sealed", "trusted_sites": True, **privacy},
+    }
+
+
+def test_script_gets_work_only_for_studies_within_the_datasets_budget(tmp_path):
+    cluster = ScriptCluster(tmp_path / "cluster")
+    limited = cluster["node2"]
+    limited.reconfigure(data={"digits": replace(limited.config.data["digits"], epsilon=1.0)})
+    with contextlib.closing(cluster), cluster.run(*[["-c", PROGRAM]] * 3):
+        for node in cluster.nodes.values():
+            node.start()
+        cluster.wait_leader()
+        for privacy in ({}, {"epsilon": 2.0}, {"epsilon": 1.0, "delta": 0.1}):
+            with pytest.raises(OperatorError, match=r"\[data\.digits\]"):
+                Node(limited.config_path).start(study("own", **privacy))
+        for each in (study("exact"), study("private", 3, epsilon=1.0)):
+            cluster.client.start(each)
+            cluster.finish(each["name"])
+        assert "work for exact" in cluster.output(0)
+        assert "work for exact" not in cluster.output(2)
+        assert "work for private" in cluster.output(2)

@@ -1,0 +1,235 @@
+"""``p2pfl-node trainer`` as a real process: any task failure costs one round and yields a one-line error."""
+
+import contextlib
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Literal, Self
+
+import msgspec
+import pytest
+
+from appliance.common.errors import OperatorError
+from appliance.common.ids import Digest
+from appliance.config import template
+from appliance.config.approvals import Approvals
+from appliance.config.config import load
+from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
+from appliance.protocol.settings import StudiesSettings, TaskSettings, Training
+from appliance.protocol.study import Study
+from appliance.site.work_orders import Assignment, WorkOrder, WorkResult
+from appliance.trainer.task_code import code_digest
+from tests.end_to_end.process.waiting import until
+from tests.unit.site.server import Node
+
+HANG_TIMEOUT_S = 2
+MAIN_WITH_SHORT_TIMEOUTS = (
+    f"import appliance.trainer.process.supervisor as s; s.HANG_TIMEOUT_S, s.POLL_INTERVAL_S = {HANG_TIMEOUT_S}, 0.2; "
+    "from appliance.cli.main import main; main()"
+)
+EXPECTED_ERRORS: Mapping[str, str] = {
+    "raises": "IndexError: pop index out of range",
+    "exits": "the task exited its process (sys.exit, 3)",
+    "calls os._exit": "the task exited its process (exit code 7)",
+    "crashes": "the task process was killed by SIGSEGV",
+    "runs out of memory": "the kernel killed the task process: out of memory; give the trainer more (MemoryMax)",
+    "hangs": f"the task hangs: it has not finished a mini-batch for {HANG_TIMEOUT_S} s",
+    "returns NaN": "training of round 7 diverged (a weight is not finite); "
+    "lower training.learning_rate, which is 0.001",
+    "counts too many": "the task reports 1000 correct predictions for 80 samples: "
+    "Faulty.right must return the number of correct predictions in a batch",
+}
+
+
+class Trainer:
+    """A trainer process, its fake node, and the task's control file."""
+
+    def __init__(self, folder: Path, accept: Literal["ask", "all"] = "all") -> None:
+        self.control_file = folder / "fault"
+        self.control_file.write_text("")
+        code = Path(__file__).with_name("tasks")
+        [file] = create_cluster(folder / "cluster", ClusterPlan(nodes=1, code=code))
+        self.config = load(file)
+        self.config = msgspec.structs.replace(self.config, studies=StudiesSettings(accept, code))
+        file.write_text(template.render(self.config))
+        self.approvals = Approvals(file.parent, accept)
+        task = TaskSettings(
+            "faulty:make", code=code_digest("faulty:make", code), options={"control_file": str(self.control_file)}
+        )
+        self.study = Study("faulty", task=task, training=Training(batch_size=40))
+        self.node = Node(self.config.state)
+        self._command = [sys.executable, "-c", MAIN_WITH_SHORT_TIMEOUTS, "trainer", "--config", str(file)]
+        self._log = folder / "log"
+        self.process: subprocess.Popen[bytes] | None = None
+
+    def start(self) -> None:
+        with self._log.open("ab") as log:
+            self.process = subprocess.Popen(self._command, stdout=log, stderr=log)
+
+    @property
+    def output(self) -> str:
+        return self._log.read_text()
+
+    def children(self) -> list[int]:
+        assert self.process is not None
+        return [
+            int(child)
+            for child in Path(f"/proc/{self.process.pid}/task/{self.process.pid}/children").read_text().split()
+        ]
+
+    def initial_model(self) -> Digest:
+        done = self.node.wait_for_result(self.node.assign(WorkOrder("first", 0, None, self.study)))
+        assert done is not None
+        return self.node.models.put(self.node.updates.weights.require(done.digest, "the initial model"))
+
+    def assign(self, round_: int, base: Digest) -> Assignment:
+        """Assign a training round."""
+        return self.node.assign(WorkOrder("train", round_, base, self.study, classes=3))
+
+    def train(self, round_: int, base: Digest) -> WorkResult | None:
+        """Run a training round, and wait until the trained model is evaluated."""
+        assignment = self.assign(round_, base)
+        done = self.node.wait_for_result(assignment)
+        until(lambda: assignment.validation_metrics, "the trained model is evaluated")
+        return done
+
+    @contextlib.contextmanager
+    def running(self) -> Iterator[Self]:
+        """Run the trainer and its node."""
+        with self.node:
+            self.start()
+            try:
+                yield self
+            finally:
+                assert self.process is not None
+                self.process.kill()
+                self.process.wait()
+
+
+@pytest.fixture
+def trainer(tmp_path: Path) -> Iterator[Trainer]:
+    with Trainer(tmp_path).running() as trainer:
+        yield trainer
+
+
+def test_task_failure_costs_one_round_and_yields_one_line_error(trainer: Trainer) -> None:
+    base = trainer.initial_model()
+    assert trainer.process is not None
+    for number, (fault, expected) in enumerate(EXPECTED_ERRORS.items(), start=1):
+        trainer.control_file.write_text(fault)
+        with pytest.raises(OperatorError) as failed:
+            trainer.train(number, base)
+        assert str(failed.value) == expected
+        assert trainer.train(number, base) is not None, f"after a task that {fault}"
+        assert trainer.process.poll() is None, "the trainer must keep running"
+    assert trainer.node.trainer_status().absence is None
+
+
+def test_task_subprocesses_are_killed_with_task(trainer: Trainer) -> None:
+    base = trainer.initial_model()
+    trainer.control_file.write_text("forks")
+    assert trainer.train(1, base) is not None
+    [child] = trainer.children()
+    group = _process_group(child)
+    assert len(group) == 3
+    trainer.control_file.write_text("raises")
+    with pytest.raises(OperatorError):
+        trainer.train(2, base)
+    until(lambda: not any(Path(f"/proc/{pid}").exists() for pid in group), "all processes exit")
+
+
+def _process_group(leader: int) -> list[int]:
+    pids = []
+    for stat in Path("/proc").glob("[0-9]*/stat"):
+        try:
+            pgrp = int(stat.read_text().rsplit(")", 1)[1].split()[2])
+        except OSError:
+            continue
+        if pgrp == leader:
+            pids.append(int(stat.parent.name))
+    return pids
+
+
+def test_sigterm_saves_checkpoint_and_leaves_no_process(trainer: Trainer) -> None:
+    base = trainer.initial_model()
+    trainer.study = msgspec.structs.replace(trainer.study, training=Training(batch_size=1, epochs=1_000_000))
+    assignment = trainer.assign(1, base)
+    until(lambda: assignment.fraction_done > 0, "training is under way")
+    [child] = trainer.children()
+    assert trainer.process is not None
+    trainer.process.send_signal(signal.SIGTERM)
+    assert trainer.process.wait(20) == 0
+    assert not Path(f"/proc/{child}").exists()
+    assert (trainer.config.state / "trainer" / "checkpoint" / "checkpoint").exists()
+    fraction = assignment.fraction_done
+    trainer.start()
+    until(lambda: "from its checkpoint" in trainer.output, "training resumes")
+    until(lambda: assignment.fraction_done > fraction, "training makes progress")
+
+
+def test_task_process_exits_when_trainer_is_killed(trainer: Trainer) -> None:
+    trainer.initial_model()
+    [child] = trainer.children()
+    assert trainer.process is not None
+    trainer.process.kill()
+    trainer.process.wait()
+    until(lambda: not Path(f"/proc/{child}").exists(), "the kernel kills the task process")
+
+
+def test_trainer_rejects_unapproved_study_from_node(tmp_path: Path) -> None:
+    """Invariant 16: a compromised node assigns work that the site's operator never approved."""
+    with Trainer(tmp_path, "ask").running() as trainer:
+        with pytest.raises(OperatorError, match="has not approved the study faulty;"):
+            trainer.initial_model()
+        trainer.approvals.add(trainer.study, "somebody")
+        base = trainer.initial_model()
+        assert trainer.train(1, base) is not None
+        trainer.study = msgspec.structs.replace(trainer.study, training=Training(batch_size=41))
+        with pytest.raises(OperatorError, match="has not approved"):
+            trainer.train(2, base)
+        assert "round 2" not in trainer.output
+
+
+def test_each_study_runs_in_separate_process(trainer: Trainer) -> None:
+    """So that no study can read what another left in memory."""
+    base = trainer.initial_model()
+    [first] = trainer.children()
+    assert trainer.train(1, base) is not None
+    assert trainer.children() == [first]
+    trainer.study = msgspec.structs.replace(trainer.study, name="other")
+    assert trainer.train(2, base) is not None
+    [second] = trainer.children()
+    assert second != first
+
+
+def test_supervisor_is_single_threaded_so_that_fork_is_safe(trainer: Trainer) -> None:
+    trainer.initial_model()
+    assert trainer.process is not None
+    assert len(os.listdir(f"/proc/{trainer.process.pid}/task")) == 1
+
+
+def test_hundred_forked_two_thread_trainings_all_finish() -> None:
+    """PyTorch's threads don't survive a fork: so the parent must never have used any."""
+    program = """
+import os, torch
+from appliance.trainer.process import study_session
+from appliance.trainer.process import supervisor
+for number in range(100):
+    child = os.fork()
+    if child == 0:
+        torch.set_num_threads(2)
+        network = torch.nn.Linear(512, 512)
+        network(torch.ones(256, 512)).square().mean().backward()
+        assert torch.get_num_threads() == 2
+        os._exit(0)
+    assert os.waitpid(child, 0)[1] == 0
+print("all")
+"""
+    # Spin-waiting threads would take minutes on a busy machine.
+    environment = {**os.environ, "OMP_WAIT_POLICY": "passive"}
+    command = [sys.executable, "-c", program]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False, env=environment)
+    assert result.stdout == "all\n", result.stderr

@@ -1,0 +1,21 @@
+"""The ported client of docs/from-flower.md runs with the page's commands."""
+
+import ast
+import json
+
+from safetensors.numpy import load_file
+
+from tests.end_to_end.stories.test_tutorials import _blocks, _run_script
+
+
+def test_ported_client_runs_as_written(tmp_path):
+    """Only the number of rounds is lowered."""
+    *originals, client = _blocks("from-flower.md", "python")
+    for original in originals:
+        ast.parse(original)
+    (tmp_path / "client.py").write_text(client)
+    [commands] = _blocks("from-flower.md")
+    shorten = "sed -i 's/^last = [0-9]*/last = 3/' digits.toml\n"
+    _run_script(commands.replace("p2pfl-node run", shorten + "p2pfl-node run"), tmp_path, within_s=160)
+    assert load_file(tmp_path / "best.safetensors")["0.weight"].shape == (16, 1, 3, 3)
+    assert json.loads((tmp_path / "best.safetensors.json").read_text())["lineage"]["metrics"]["accuracy"] > 0.8

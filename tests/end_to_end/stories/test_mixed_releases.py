@@ -1,0 +1,199 @@
+"""Nodes of release 0.3 and of this checkout train together, and are upgraded one by one without losing a round."""
+
+import random
+from collections.abc import Callable, Iterator
+from itertools import pairwise
+from pathlib import Path
+from typing import Any, TypeVar
+
+import pytest
+
+from appliance import __version__
+from appliance.sdk.client import NodeApi
+from tests.compatibility.releases.released import ROOT, has_code, unpack_code
+from tests.end_to_end.process.waiting import until
+from tests.end_to_end.stories.release_nodes import (
+    COMPARED_FIELDS,
+    STUDY,
+    WITHIN_S,
+    Node,
+    check_output,
+    in_parallel,
+    prepare_site,
+    start_study,
+)
+from tests.ports import free_ports
+
+RELEASE = "3bb6e68d"
+OLD, NEW = "0.3.0", __version__
+SIZE = 4
+FINALIZE = "member finalize"
+# Avoid rollbacks caused by random variation, and elections caused by load.
+SETTINGS = 'privacy = { exchange = "sum", site_metrics = "shared" }\naggregation = { most_drop = 1.0 }'
+TIMEOUTS = "[consensus]\nheartbeat_interval_s = 0.5\nelection_timeout_s = 3.0\n"
+PRIVATE_STUDY = STUDY.replace("PRIVACY", SETTINGS.replace('"sum"', '"sum", epsilon = 8.0')).replace(
+    "last = 200", f"last = 2, quorum = {SIZE}"
+)
+ANALYSIS = """name = "loans"
+privacy = { exchange = "sum" }
+[task]
+kind = "analysis"
+name = "statistics"
+data = "loans"
+options = { numbers = ["income"], analyses = [{ method = "summary" }] }
+"""
+
+T = TypeVar("T")
+
+
+class MixedCluster:
+    """Four nodes created by ``init`` of release 0.3. Each runs a trainer of its own version."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        code = {OLD: folder / OLD, NEW: ROOT}
+        unpack_code(RELEASE, code[OLD])
+        check_output(
+            "init", folder / "cluster", "--nodes", str(SIZE), "--base-port", str(free_ports(10 * SIZE)), code=code[OLD]
+        )
+        self.nodes = [Node(folder / "cluster" / f"node{number}", code) for number in range(SIZE)]
+        rng = random.Random(7)
+        for node in self.nodes:
+            prepare_site(node, rng, "")
+            node.file.write_text(node.file.read_text().replace("[consensus]\n", TIMEOUTS))
+        self.study = folder / "study.toml"
+        self.study.write_text(STUDY.replace("PRIVACY", SETTINGS).replace("last = 200, ", ""))
+        self.models: list[dict[str, Any]] = []
+        """The longest lineage that any node has reported."""
+        self._running = list(self.nodes)
+
+    def wait(self, condition: Callable[[], T | None], description: str) -> T:
+        """Wait for a condition. Fail at once if a node exits, lineages differ, or a round has no model."""
+
+        def checked() -> T | None:
+            for node in self._running:
+                assert node.is_running, f"{node.folder.name} has exited"
+                lineage = node.get("/v1/lineage?study=loans") or []
+                for ours, theirs in zip(self.models, lineage, strict=False):
+                    assert all(ours[key] == theirs[key] for key in COMPARED_FIELDS), (
+                        f"{node.folder.name} has another lineage"
+                    )
+                self.models = max(self.models, lineage, key=len)
+            for before, model in pairwise(self.models):
+                expected = before["version"] + 1, before["round"] + 1, before["digest"]
+                assert (model["version"], model["round"], model["base"]) == expected, "a round was lost"
+            return condition()
+
+        return until(checked, description, within_s=WITHIN_S, every_s=0.2)
+
+    def train(self) -> dict[str, Any]:
+        """Return the next trained model that has an update from each running site."""
+        self.wait(lambda: True, "the lineages are read")
+        first, sites = max(len(self.models), 2), len(self._running)  # version 1 holds only column statistics
+        return self.wait(
+            lambda: next((model for model in self.models[first:] if model["updates"] == sites), None),
+            f"a model from {sites} sites",
+        )
+
+    def leader(self) -> Node | None:
+        """Return the leader, if all running nodes name the same one."""
+        names = {node.leader for node in self._running}
+        return next((node for node in self._running if names == {node.folder.name}), None)
+
+    def rotate_leadership(self) -> None:
+        led = {self.train()["leader"]}
+        for _ in range(3 * SIZE):
+            leader = self.wait(self.leader, "all agree on the leader")
+            if leader.folder.name in led:
+                NodeApi(leader.folder / "state").resign()
+                self.wait(lambda former=leader: self.leader() not in (None, former), "a new leader")
+            led.add(self.train()["leader"])
+            if len(led) == SIZE:
+                return
+        pytest.fail(f"only {sorted(led)} have led")
+
+    def restart(self, node: Node, version: str) -> None:
+        """Restart a node with a version. The others train while it is down, and all train afterwards."""
+        self._running.remove(node)
+        node.stop()
+        self.train()
+        node.start(version, with_trainer=True)
+        self._running.append(node)
+        self.train()
+
+    def protocols(self) -> set[int]:
+        return {node.get("/v1/status")["protocol"] for node in self.nodes}
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[MixedCluster]:
+    mixed = MixedCluster(tmp_path)
+    try:
+        yield mixed
+    finally:
+        for node in mixed.nodes:
+            node.kill()
+        for log in sorted(tmp_path.glob("cluster/*.log")):
+            print(log.name, log.read_text()[-5000:], sep="\n")  # shown if the test fails
+
+
+def asks_to_finalize(node: Node) -> bool:
+    return FINALIZE in " ".join(node.run("status").stdout.split())
+
+
+def run_to_end(cluster: MixedCluster, name: str, text: str, starter: Node) -> None:
+    file = cluster.folder / f"{name}.toml"
+    file.write_text(text.replace('name = "loans"', f'name = "{name}"'))
+    start_study(file, [starter, *(node for node in cluster.nodes if node is not starter)], name)
+
+    def outcome(node: Node) -> tuple[str, int]:
+        [view] = (each["view"] for each in node.get("/v1/studies") if each["study"]["name"] == name)
+        return view["state"], max((each["updates"] for each in node.get(f"/v1/lineage?study={name}")), default=0)
+
+    cluster.wait(lambda: {*map(outcome, cluster.nodes)} == {("finished", SIZE)}, f"all sites finish {name}")
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.skipif(not has_code(RELEASE), reason=f"needs the repository's history back to {RELEASE}")
+def test_rolling_upgrade_from_0_3_loses_no_round_and_is_reversible_until_finalized(cluster: MixedCluster) -> None:
+    node0, node1, node2, node3 = cluster.nodes
+    in_parallel(cluster.nodes, lambda node: node.start(OLD if node in (node0, node1) else NEW, with_trainer=True))
+    cluster.wait(cluster.leader, "old and new nodes agree on a leader")
+    run_to_end(cluster, "private", PRIVATE_STUDY, node3)
+    run_to_end(cluster, "summary", ANALYSIS, node0)
+    start_study(cluster.study, [node3, node2, node1, node0])
+    cluster.rotate_leadership()
+
+    cluster.restart(node0, NEW)
+    refused = node3.run(*FINALIZE.split())
+    assert refused.returncode == 1
+    assert "node1" in refused.stderr, "it names the member that has not signed"
+    cluster.restart(node1, NEW)
+    cluster.wait(lambda: asks_to_finalize(node2), "status asks for the finalization")
+
+    # Neither the failed attempt nor a cluster of only new nodes has stored anything that 0.3 can't read.
+    cluster.restart(node3, OLD)
+    cluster.restart(node3, NEW)
+    assert cluster.protocols() == {2}
+
+    before = cluster.train()
+    node2.check_output(*FINALIZE.split())
+    cluster.wait(lambda: cluster.protocols() == {3}, "all nodes apply the new rules")
+    assert not asks_to_finalize(node2)
+    node0.check_output(*FINALIZE.split())  # a second call succeeds too
+    cluster.train()
+    assert cluster.train()["samples"] == before["samples"]
+
+    # A node that was down may lack signatures, so one complete file is enough.
+    reports = (node.run("evidence", "loans", "--out", node.folder / "evidence.json") for node in (node2, node1, node0))
+    assert any(result.returncode == 0 and "UNSIGNED" not in result.stdout for result in reports)
+
+    node3.stop()
+    node3.start(OLD)
+    cluster.wait(
+        lambda: "path-release" in {each["kind"] for each in node0.get("/v1/status")["problems"]}, "0.3 is rejected"
+    )
+    assert node3.leader is None
+    cluster.restart(node3, NEW)
+    in_parallel(cluster.nodes, Node.stop)
+    assert not list(cluster.folder.rglob("*.unreadable*"))

@@ -1,0 +1,173 @@
+"""State stored by each released version loads completely, and training resumes from it.
+
+There are two clusters per release: ``clean`` was shut down, and ``killed`` got SIGKILL while an update was pending.
+"""
+
+import csv
+import json
+import re
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from cryptography import x509
+
+from appliance.evidence import check
+from tests.archives import DATA_FILTER
+from tests.compatibility.releases.stored import CONSORTIA, MEMBERS, PORTS, RELEASES, Cluster, Consortium, unpack
+from tests.end_to_end.process.waiting import until
+from tests.ports import free_ports
+
+UNCHANGED = ("version", "round", "digest", "base", "updates", "samples", "rolled_back_to")
+ENDS_WITHIN_S = 60.0
+
+
+@pytest.fixture(params=[(release, name) for release in RELEASES for name in ("clean", "killed")], ids="-".join)
+def cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Cluster]:
+    release, name = request.param
+    unpack(release, tmp_path)
+    stored = Cluster(tmp_path / name)
+    stored.move_ports(free_ports(PORTS))
+    process = stored.start(tmp_path / "log")
+    try:
+        until(lambda: process.poll() is not None or stored.has_leader(), "a leader", within_s=90)
+        yield stored
+        process.terminate()
+        assert process.wait(ENDS_WITHIN_S) == 0
+    finally:
+        process.kill()
+        print((tmp_path / "log").read_text()[-5000:])  # shown if the test fails
+
+
+def test_state_stored_by_release_loads_and_training_resumes(cluster: Cluster) -> None:
+    studies = cluster.studies()
+    for study in json.loads(cluster.folder.with_suffix(".json").read_text())["studies"]:
+        current = studies[study["name"]]
+        assert current["digest"] == study["digest"]
+        assert current["view"]["state"] == study["state"]
+        assert approving_sites(current["view"]) == approving_sites(study)
+        assert (current["view"]["epsilon"] or 0) >= (study["epsilon"] or 0), "the spent epsilon must never decrease"
+        check_lineage(study["lineage"], cluster.lineage(study["name"]))
+
+    exported = cluster.folder / "exported"
+    for stored_file in exported.glob("*.safetensors"):
+        study_name, version = stored_file.stem.rsplit("-", 1)
+        regenerated = cluster.folder / f"again-{stored_file.name}"
+        cluster.call("model", "export", version, "--study", study_name, "--out", regenerated)
+        assert regenerated.read_bytes() == stored_file.read_bytes()
+    is_signed = (exported / "check.py").exists()
+    for stored_file in exported.glob("*.csv"):
+        study_name, version = stored_file.name.partition(".")[0].rsplit("-", 1)
+        regenerated = cluster.folder / f"again-{stored_file.name}"
+        # 0.1 had no personalized models, and so no such option.
+        common = ["--common"] if is_signed and ".own" not in stored_file.suffixes else []
+        table = cluster.folder / "node1/loans.csv"
+        cluster.call("model", "predict", version, table, "--study", study_name, "--out", regenerated, *common)
+        check_predictions(stored_file, regenerated)
+
+    crls = re.findall(
+        rb"-----BEGIN X509 CRL.*?END X509 CRL-----", (cluster.folder / "node1/state/trust.pem").read_bytes(), re.DOTALL
+    )
+    assert any(len(x509.load_pem_x509_crl(each)) for each in crls), "the revoked certificate stays revoked"
+
+    trained = len(cluster.lineage("loans-on"))
+    until(lambda: len(cluster.lineage("loans-on")) >= trained + 2, "two more models", within_s=240, every_s=1)
+    sites = len(list(cluster.folder.glob("*/node.toml")))
+    assert {each["updates"] for each in cluster.lineage("loans-on")[trained:]} == {sites}, "from all sites"
+    if is_signed:
+        check_evidence_with_both_scripts(cluster)
+    else:
+        check_unsigned_versions_are_reported(cluster, trained)
+    assert not list(cluster.folder.rglob("*.unreadable*")), "all stored files must be readable"
+
+
+@pytest.mark.parametrize("archive", CONSORTIA, ids=lambda file: file.name.partition(".")[0])
+def test_consortium_stored_by_release_loads_and_its_backup_restores(archive: Path, tmp_path: Path) -> None:
+    shutil.unpack_archive(archive, tmp_path, **DATA_FILTER)
+    cluster, exported, again = Consortium(tmp_path), tmp_path / "exported", tmp_path / "again"
+    expected = json.loads((tmp_path / "expected.json").read_text())
+    cluster.call("restore", tmp_path / "node3.zip", node="node3")
+
+    def train() -> None:
+        count = len(cluster.lineage("running")) + 1
+        until(
+            lambda: any(each["updates"] == len(MEMBERS) for each in cluster.lineage("running")[count:]),
+            "a model from all sites",
+            within_s=240,
+            every_s=1,
+        )
+
+    with cluster.running(tmp_path / "log"):
+        until(cluster.has_leader, "a leader", within_s=90)
+        train()
+        cluster.call("member", "finalize")
+        train()
+        contents = cluster.contents()
+        cluster.export(again)
+
+    for name, study in expected.items():
+        assert (contents[name]["digest"], contents[name]["state"]) == (study["digest"], study["state"])
+        check_lineage(study["lineage"], contents[name]["lineage"])
+    for before, after in zip(expected["risk"]["lineage"], contents["risk"]["lineage"], strict=True):
+        assert all(result.items() <= after["sites"][site].items() for site, result in before["sites"].items())
+    for file in (exported / "risk.safetensors", *exported.glob("paper/*.csv")):
+        assert (again / file.relative_to(exported)).read_bytes() == file.read_bytes(), file.name
+    for name in ("risk.csv", "risk.own.csv"):
+        check_predictions(exported / name, again / name)
+    for name in ("risk-evidence.json", "paper-evidence.json"):
+        check_with_both_scripts(exported / name, again / name, cluster.file)
+    cluster.call("evidence", "--recompute", exported / "paper-evidence.json", "--trust", cluster.file)
+    assert not list(tmp_path.rglob("*.unreadable*")), "all stored files must be readable"
+
+
+def check_lineage(stored: list[dict[str, Any]], models: list[dict[str, Any]]) -> None:
+    for before, after in zip(stored, models[: len(stored)], strict=True):
+        assert {key: after[key] for key in UNCHANGED} == {key: before[key] for key in UNCHANGED}
+        # A model may have been evaluated since, and later releases may report more metrics.
+        assert (before["metrics"] or {}).items() <= (after["metrics"] or {}).items()
+
+
+def check_predictions(stored: Path, regenerated: Path) -> None:
+    # The last bits of a float32 result depend on the processor.
+    expected = [cell if isinstance(cell, str) else pytest.approx(cell, rel=1e-5, abs=1e-5) for cell in cells(stored)]
+    assert cells(regenerated) == expected, stored.name
+
+
+def check_evidence_with_both_scripts(cluster: Cluster) -> None:
+    """The auditor's script of each release accepts the evidence that the other one writes."""
+    stored = list(cluster.folder.glob("exported/*-evidence.json"))
+    assert stored
+    for stored_file in stored:
+        regenerated = cluster.folder / f"again-{stored_file.name}"
+        cluster.call("evidence", stored_file.name.removesuffix("-evidence.json"), "--out", regenerated)
+        check_with_both_scripts(stored_file, regenerated, cluster.folder / "ca/ca.pem")
+
+
+def check_with_both_scripts(stored: Path, regenerated: Path, root_of_trust: Path) -> None:
+    for script, file in ((Path(check.__file__), stored), (stored.with_name("check.py"), regenerated)):
+        command = [sys.executable, str(script), str(file), str(root_of_trust)]
+        result = subprocess.run(command, capture_output=True, text=True, check=False)
+        assert result.returncode == 0, result.stdout + result.stderr
+        assert "UNSIGNED" not in result.stdout
+
+
+def check_unsigned_versions_are_reported(cluster: Cluster, trained: int) -> None:
+    evidence = cluster.call("evidence", "loans-on", "--out", cluster.folder / "evidence.json")
+    unsigned = re.search(r"UNSIGNED, .*: (\d+) versions, decisions of 3 sites", evidence)
+    assert unsigned is not None
+    assert 0 < int(unsigned[1]) <= trained
+    assert re.search(r"versions 0 to \d+, the last committed", evidence)
+
+
+def cells(table: Path) -> list[str | float]:
+    """Return all cells of a CSV file; those without quotes as numbers."""
+    with table.open(newline="") as file:
+        return [cell for row in csv.reader(file, quoting=csv.QUOTE_NONNUMERIC) for cell in row]
+
+
+def approving_sites(view: dict[str, Any]) -> list[str]:
+    return sorted(site for site, site_view in view["sites"].items() if "approved" not in site_view["reason"])

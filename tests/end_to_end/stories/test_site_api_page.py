@@ -1,0 +1,104 @@
+"""The examples in docs/site-api.md work as written."""
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import numpy as np
+import pytest
+import safetensors.numpy
+
+from appliance.aggregation.counts import Counts
+from appliance.protocol.study import Study
+from appliance.site.work_orders import WorkKind, WorkOrder
+from tests.unit.site.server import Node
+
+PAGE = (Path(__file__).parents[3] / "docs" / "site-api.md").read_text(encoding="utf-8")
+WEIGHTS = {"weight": np.ones((3, 4), np.float32)}
+EXISTING_SCRIPT = """
+import numpy
+
+class Model(dict):
+    load_state_dict, state_dict = dict.update, dict.copy
+
+model, my_rows = Model(weight=numpy.zeros((3, 4), numpy.float32)), range(600)
+
+def evaluate(model):
+    return {"loss": model["weight"].mean(), "accuracy": 0.9}
+
+def train(model, epochs):
+    model["weight"] = model["weight"] + epochs
+"""
+
+
+def _block(heading: str, language: str) -> str:
+    section = PAGE.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+    match = re.search(rf"^```{language}\n(.*?)^```", section, re.MULTILINE | re.DOTALL)
+    assert match is not None
+    return match[1]
+
+
+def _order(node: Node, kind: WorkKind, round_: int) -> WorkOrder:
+    base = None if kind == "first" else node.models.put(safetensors.numpy.save(WEIGHTS))
+    return WorkOrder(kind, round_, base, Study(name="digits"))
+
+
+@pytest.fixture
+def environment(tmp_path: Path) -> dict[str, str]:
+    return {**os.environ, "P2PFL_SITE": str(tmp_path / "site" / "site.sock")}
+
+
+@pytest.mark.skipif(not (shutil.which("curl") and shutil.which("jq")), reason="curl or jq is not installed")
+def test_curl_example_submits_update(tmp_path: Path, environment: dict[str, str]) -> None:
+    with Node(tmp_path) as node:
+        assignment = node.assign(_order(node, "train", 7))
+        result = subprocess.run(
+            ["bash", "-euc", _block("Example with curl", "sh")],
+            env=environment,
+            cwd=tmp_path,
+            capture_output=True,
+            text=True,
+            timeout=60,
+            check=False,
+        )
+        assert (result.returncode, result.stderr) == (0, ""), result.stderr
+        assert result.stdout == '{"warnings":[]}{"ending":""}'
+        done = node.wait_for_result(assignment)
+        assert done is not None
+        assert (done.samples, Counts.parse(done.counts, 0).right) == (600, 135)
+
+
+def test_python_example_handles_every_work_kind(tmp_path: Path, environment: dict[str, str]) -> None:
+    """One script handles the initial model, the statistics round, training and the final evaluation."""
+    submitted: dict[WorkKind, dict[str, float]] = {}
+    with Node(tmp_path) as node:
+        script = subprocess.Popen(
+            [sys.executable, "-c", EXISTING_SCRIPT + _block("Python client", "python")], env=environment
+        )
+        kinds: tuple[WorkKind, ...] = ("first", "describe", "train", "judge")
+        try:
+            for round_, kind in enumerate(kinds):
+                done = node.wait_for_result(node.assign(_order(node, kind, round_)))
+                assert done is not None
+                tensors = safetensors.numpy.load(node.updates.weights.require(done.digest, "the update"))
+                submitted[kind] = {name: float(tensor.max()) for name, tensor in tensors.items()}
+        finally:
+            script.kill()
+            script.wait()
+    assert submitted == {"first": {"weight": 0.0}, "describe": {}, "train": {"weight": 2.0}, "judge": {}}
+
+
+def test_readme_loop_reports_a_loss_and_trains(tmp_path: Path, environment: dict[str, str]) -> None:
+    readme = (Path(__file__).parents[3] / "README.md").read_text(encoding="utf-8")
+    (code,) = re.findall(r"^```python\n(.*?)^```", readme, re.MULTILINE | re.DOTALL)
+    zeros = safetensors.numpy.save({"weight": np.zeros((2, 4), np.float32), "bias": np.zeros(2, np.float32)})
+    with Node(tmp_path) as node, subprocess.Popen([sys.executable, "-c", code], env=environment) as script:
+        try:
+            done = node.wait_for_result(node.assign(WorkOrder("train", 1, node.models.put(zeros), Study(name="s"))))
+        finally:
+            script.kill()
+        assert Counts.parse(done.counts, 0).metrics().loss == pytest.approx(np.log(2), abs=1e-5)
+        assert safetensors.numpy.load(node.updates.weights.require(done.digest, "the update"))["weight"].any()

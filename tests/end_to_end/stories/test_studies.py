@@ -1,0 +1,147 @@
+"""Studies on real nodes: the queue survives leader failures, and a site trains only studies that it approved."""
+
+import subprocess
+import time
+from collections.abc import Sequence
+from itertools import pairwise
+
+import msgspec
+import pytest
+
+from appliance.common.absence_reasons import ABSENCE_TEXTS
+from appliance.common.ids import NodeName, StudyName
+from appliance.protocol.settings import ExchangeName, Rounds, StudiesSettings, Training
+from appliance.protocol.study import Study
+from appliance.sdk.views import StudyView
+from tests.end_to_end.conftest import MakeCluster
+from tests.end_to_end.process.cluster import Cluster, NodeProcess, cli, plan
+from tests.end_to_end.process.waiting import pass_time, until
+
+STUDIES = 10
+ROUNDS = Rounds(last=1, interval_s=0.0, deadline_s=20.0)
+TRAINS_WITHIN_S = 5.0
+"""Measured from the end of the previous study, whose leader is killed."""
+EPOCHS = 5
+KILL_DELAY_STEP_S = 0.1
+
+
+class StudyWatcher:
+    """When each study was first seen to train, and to be finished."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self.began: dict[StudyName, float] = {}
+        self.ended: dict[StudyName, float] = {}
+
+    def poll(self) -> "StudyWatcher":
+        """Poll one responsive node. All report the same, and each request takes CPU time from training."""
+        status = next(filter(None, (node.status() for node in self._cluster.running)), None)
+        now = time.monotonic()
+        for study in () if status is None else status.studies:
+            if study.state == "finished":
+                self.ended.setdefault(study.name, now)
+            if study.state == "finished" or _trains(study):
+                self.began.setdefault(study.name, now)
+        return self
+
+
+def _trains(study: StudyView) -> bool:
+    return study.state == "training" and any(site.state in ("training", "finished") for site in study.sites.values())
+
+
+@pytest.mark.alone
+def test_ten_queued_studies_finish_with_leader_killed_in_each(make_cluster: MakeCluster) -> None:
+    settings = msgspec.structs.replace(plan(5, rounds=ROUNDS), training=Training(epochs=EPOCHS))
+    first = settings.study  # which begins by itself
+    others = (
+        msgspec.structs.replace(first, name=f"study-{number}", training=Training(epochs=EPOCHS, seed=number))
+        for number in range(1, STUDIES)
+    )
+    cluster, queue = make_cluster(settings), [first, *others]
+    cluster.start()
+    leader, watch = cluster.wait_leader(), StudyWatcher(cluster)
+    cluster.wait_initial_model(within_s=60)
+    began = time.monotonic()
+    for study in queue[1:]:
+        leader.api.start_study(study, None)
+    for number, study in enumerate(queue):
+        until(lambda name=study.name: name in watch.poll().began, f"{study.name} trains", within_s=60)  # type: ignore[misc]
+        pass_time(KILL_DELAY_STEP_S * (number % 4))
+        leader = cluster.wait_leader([node for node in cluster.running if node is not leader or not number])
+        leader.kill()
+        leader.start()
+    until(lambda: len(watch.poll().ended) == STUDIES, "all studies are finished", within_s=60)
+    print(f"{STUDIES} studies in {time.monotonic() - began:.1f} s")
+    until(
+        lambda: all(map(_all_studies_finished, cluster.running)),
+        "all nodes know of all studies, the last one killed too",
+    )
+    _check_lineages(cluster, queue)
+    _check_pauses(watch, queue)
+
+
+def _all_studies_finished(node: NodeProcess) -> bool:
+    status = node.status()
+    return status is not None and [study.state for study in status.studies] == ["finished"] * STUDIES
+
+
+def _check_pauses(watch: StudyWatcher, queue: Sequence[Study]) -> None:
+    """Check that each study starts training soon after the previous one ends."""
+    pauses = [watch.began[after.name] - watch.ended[before.name] for before, after in pairwise(queue)]
+    print("seconds until the next one trained:", *(f"{pause:.2f}" for pause in pauses))
+    assert max(pauses) < TRAINS_WITHIN_S
+
+
+def _check_lineages(cluster: Cluster, queue: Sequence[Study]) -> None:
+    """Check that all nodes have the same lineages, without gaps, and that the studies ran in queue order."""
+    rounds: list[int] = []
+    terms = set()
+    for study in queue:
+        lineages = [node.lineage(study.name) for node in cluster.running]
+        models = lineages[0]
+        assert [model.version for model in models] == [0, 1]
+        assert {model.study for model in models} == {study.name}
+        assert models[1].base == models[0].digest
+        assert all(model.metrics is not None for model in models), "the final evaluation covers the last model"
+        assert all([model.digest for model in each] == [model.digest for model in models] for each in lineages)
+        rounds += [model.round for model in models]
+        terms.add(models[1].term)
+    assert rounds == sorted(rounds)
+    assert len(rounds) == 2 * STUDIES
+    assert len(terms) == STUDIES, "each study trained in a different term"
+
+
+@pytest.mark.parametrize("exchange", [pytest.param("sealed", marks=pytest.mark.nightly), "sum"])
+def test_site_trains_study_only_after_approval(make_cluster: MakeCluster, exchange: ExchangeName) -> None:
+    cluster = make_cluster(plan(3, exchange=exchange))
+    manual_approver = cluster["node2"]
+    manual_approver.reconfigure(studies=StudiesSettings(accept="ask"))
+    cluster.start()
+    cluster.wait_version(2)
+    assert _contributors(manual_approver) == {"node0", "node1"}
+    status = until(manual_approver.status, "a status")
+    assert [problem.command for problem in status.problems] == ["p2pfl-node study show ann"]
+    assert "node2" not in _trained(cluster)
+
+    approved = subprocess.run(
+        cli("study", "approve", "ann", "--config", manual_approver.config_path),
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert approved.returncode == 0, approved.stderr
+    until(lambda: "node2" in _contributors(manual_approver), "node2 participates")
+    assert "node2" in _trained(cluster)
+
+
+def _contributors(node: NodeProcess) -> set[NodeName]:
+    """Return the sites that contributed to the latest round. Any other site must be absent for lack of approval."""
+    newest = node.lineage()[-1]
+    assert set(newest.absent.values()) <= {ABSENCE_TEXTS["approval"]}
+    return {"node0", "node1", "node2"} - newest.absent.keys()
+
+
+def _trained(cluster: Cluster) -> set[str]:
+    """Return the nodes for which the trainer has logged a training."""
+    lines = cluster.trainer_log.read_text().splitlines()
+    return {line.split()[2] for line in lines if ": trained on " in line}

@@ -1,0 +1,177 @@
+"""The tutorials work as written."""
+
+import contextlib
+import csv
+import os
+import re
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from lifelines.datasets import load_gbsg2
+
+from tests.end_to_end.process.waiting import until
+from tests.ports import free_ports
+
+ROOT = Path(__file__).parents[3]
+
+
+def _blocks(page: str, language: str = "sh") -> list[str]:
+    text = (ROOT / "docs" / page).read_text(encoding="utf-8")
+    found = re.findall(r"^```(\w*)\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
+    return [content for each, content in found if each == language]
+
+
+def _run_page(page: str, folder: Path, within_s: float = 110) -> str:
+    return _run_script("\n".join(_blocks(page)), folder, within_s)
+
+
+def _run_script(script: str, folder: Path, within_s: float = 110) -> str:
+    """Run shell commands in an empty directory, and return their output.
+
+    Only the ports are changed, because the defaults may be in use.
+    """
+    assert "p2pfl-node init" in script
+    script = script.replace("p2pfl-node init", f"p2pfl-node init --base-port {free_ports(50)}")
+    environment = {**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "PYTHONPATH": str(ROOT)}
+    # Into a file: the nodes that it starts outlive the shell, and would keep a pipe open.
+    output = folder / "output"
+    with output.open("wb") as file:
+        shell = subprocess.Popen(
+            ["bash", "-euo", "pipefail", "-c", script],
+            cwd=folder,
+            env=environment,
+            stdin=subprocess.DEVNULL,
+            stdout=file,
+            stderr=subprocess.STDOUT,
+            start_new_session=True,
+        )
+    try:
+        shell.wait(timeout=within_s)
+    finally:
+        _stop_process_group(shell)
+    printed = output.read_text(encoding="utf-8")
+    assert shell.returncode == 0, printed
+    return printed
+
+
+def _stop_process_group(shell: "subprocess.Popen[bytes]") -> None:
+    """Stop everything the shell started. SIGTERM comes first, so ``run --all`` stops its nodes outside the group."""
+    try:
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(shell.pid, signal.SIGTERM)
+        shell.wait()
+        until(lambda: not _is_group_alive(shell.pid), "the cluster to end", within_s=20)
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(shell.pid, signal.SIGKILL)
+
+
+def _is_group_alive(group: int) -> bool:
+    try:
+        os.killpg(group, 0)
+    except ProcessLookupError:
+        return False
+    return True
+
+
+def test_five_commands_lead_from_three_tables_to_predictions(tmp_path: Path) -> None:
+    five_commands, *rest, example_data = _blocks("task-tabular.md")
+    assert [line.split()[0] for line in five_commands.splitlines()] == ["p2pfl-node"] * 5
+    printed = _run_script("".join([example_data, five_commands, *rest]), tmp_path, within_s=220)
+    lines = [line.rstrip() for line in printed.replace(f"{tmp_path}/", "").splitlines()]
+    inferred, predicted = _blocks("task-tabular.md", "")
+    assert [line for line in inferred.splitlines() if line not in lines] == [], printed
+    assert {re.sub(r"[\d. ]+", "", line) for line in predicted.splitlines()} <= {
+        re.sub(r"[\d. ]+", "", line) for line in lines
+    }, printed
+    with (tmp_path / "predictions.csv").open() as file:
+        rows = list(csv.DictReader(file))
+    assert len(rows) == 1500
+    assert sum(row["repaid"] == row["repaid_predicted"] for row in rows) > 0.9 * len(rows)
+
+
+def test_analysis_page_leads_from_three_tables_to_a_cox_table(tmp_path: Path) -> None:
+    names = {"cens": "death", "time": "dtime", "horTh": "hormon", "pnodes": "nodes"}
+    patients = load_gbsg2().rename(columns=names)
+    for index, site in enumerate(("north", "south", "west")):
+        patients[index::3].to_csv(tmp_path / f"{site}.csv", index=False)
+    _run_page("analyses.md", tmp_path)
+    with (tmp_path / "paper" / "cox.csv").open() as file:
+        assert [row["term"] for row in csv.DictReader(file)] == ["hormon=yes", "age", "nodes"]
+    assert (tmp_path / "paper" / "survival.pdf").exists()
+
+
+@pytest.mark.timeout(400)
+def test_custom_task_tutorial_runs_as_written(tmp_path: Path) -> None:
+    """Only the number of rounds is lowered, which saves minutes."""
+    shorten = r"sed -i 's/^last = 30/last = 3/' \2\n\1"
+    script = re.sub(r"(?m)^(p2pfl-node study start (\S+).*)", shorten, "\n".join(_blocks("task-own.md")))
+    printed = _run_script(script, tmp_path, within_s=380)
+    for study in ("demo", "tuned", "own-loop"):
+        assert _best_loss(study, printed) < 1, printed
+    assert "probability of the answer" in printed
+    assert "this site can run the study letters" in printed
+    assert (tmp_path / "demo.safetensors").exists()
+
+
+def _best_loss(study: str, printed: str) -> float:
+    losses = re.findall(rf"^{study} +\d+ +Loss: (\S+) +finished", printed, re.MULTILINE)
+    assert losses, printed
+    return float(losses[-1])
+
+
+def test_script_template_trains_as_generated_and_after_an_edit(tmp_path: Path) -> None:
+    script = """
+    p2pfl-node init c --nodes 3
+    export P2PFL_CONFIG=c/node0/node.toml
+    p2pfl-node study new own --template script
+    p2pfl-node check own.toml
+    sed -i 's/^last = 30/last = 2/' own.toml
+    echo '# edited' >>own_train.py
+    p2pfl-node study new edited --from own.toml
+    p2pfl-node run --all c --no-trainer 2>c/log &
+    for node in c/node?; do P2PFL_SITE=$node/state/site/site.sock python own_train.py edited & done
+    p2pfl-node study start edited.toml --wait
+    p2pfl-node study list
+    """
+    assert _best_loss("edited", _run_script(script, tmp_path)) < 0.6
+    assert "works only for the study" not in (tmp_path / "c" / "log").read_text(), "the trial must not delay the study"
+
+
+@pytest.mark.nightly
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize(
+    ("page", "finished"),
+    [("task-tabular", ["loans"]), ("task-own", ["my-task", "tuned", "own-loop"]), ("studies", ["digits", "slower"])],
+)
+def test_tutorial_of_release_0_2_still_runs(tmp_path: Path, page: str, finished: list[str]) -> None:
+    shown = subprocess.run(
+        ["git", "show", f"b8d34436:docs/{page}.md"], cwd=ROOT, capture_output=True, text=True, check=False
+    )
+    if shown.returncode:
+        pytest.skip("a shallow clone lacks release 0.2")
+    script = "\n".join(re.findall(r"^```sh\n(.*?)^```", shown.stdout, re.MULTILINE | re.DOTALL))
+    printed = _run_script(script, tmp_path, within_s=380)
+    for study in finished:
+        assert re.search(rf"^{study} .* finished", printed, re.MULTILINE), printed
+
+
+def test_studies_page_runs_as_written(tmp_path: Path) -> None:
+    printed = _run_page("studies.md", tmp_path, within_s=220)
+    for text in (
+        "this site can run the study digits",
+        "started the study digits; it is waiting for approvals: it has 1 of 3",
+        "missing here  nothing",
+        "this site does not participate in digits",
+        "digits finished: ",
+        "(the best of slower)",
+        "started the study exam",
+    ):
+        assert text in printed
+    assert re.search(r"^slower finished: it has trained 5 rounds\nbest model: version \d", printed, re.MULTILINE), (
+        printed
+    )
+    assert set(re.findall(r"^ +6 +(node\d) .* %", printed, re.MULTILINE)) == {"node0", "node1", "node2"}, printed

@@ -1,0 +1,195 @@
+"""Maintenance with the playbooks, while rounds continue."""
+
+import shutil
+from concurrent.futures import ThreadPoolExecutor
+from itertools import pairwise
+
+import pytest
+
+from tests.end_to_end.system.cluster import CONFIGURATION, PKI, STATE, Cluster, report, show
+from tests.end_to_end.system.control import Control, host_variables
+from tests.end_to_end.system.guests import Guest, Lab, until
+from tests.end_to_end.system.repository import INSTALL_RHEL_STUB, VERSIONS
+
+
+def test_rolling_restart_loses_no_model(control: Control, cluster: Cluster) -> None:
+    before = cluster.lineage(cluster.guests[0])
+    result = control.play("rolling_restart.yml")
+    assert result.changed == len(cluster.guests)
+    cluster.check_no_model_lost(before)
+    report(f"rolling_restart.yml: {result.seconds:.1f} s; the {len(before)} models before are there, and rounds go on")
+
+
+def test_remove_node_removes_powered_off_member(control: Control, cluster: Cluster) -> None:
+    guest = next(guest for guest in cluster.guests if guest.binds)  # it has the small disk
+    guest.power_off()
+    removed = control.play("remove_node.yml", p2pfl_node_gone=guest.name)
+    _drop_from_inventory(control, cluster, guest)
+    cluster.wait_version(len(cluster.lineage(cluster.guests[0])) + 1)
+    report(f"remove_node.yml with {guest.name} switched off: {removed.seconds:.1f} s; the other four go on")
+
+
+def test_remove_node_removes_leader(control: Control, cluster: Cluster) -> None:
+    """This leaves three nodes for the tests below, since each node slows the playbooks down on two cores."""
+    leader, _ = cluster.wait_leader()
+    before = cluster.lineage(leader)
+    control.play("remove_node.yml", p2pfl_node_gone=leader.name)
+    assert show(leader, "ActiveState", "UnitFileState") == {"ActiveState": "inactive", "UnitFileState": "disabled"}
+    leader.power_off()
+    _drop_from_inventory(control, cluster, leader)
+    control.settings["consensus"] = {"period_s": 43200.0}
+    result = control.play("site.yml")
+    assert result.changed == 2 * len(cluster.guests), "each: the file, and a restart"
+    assert leader.address not in cluster.guests[0].run(f"cat {CONFIGURATION}; firewall-cmd --list-rich-rules")
+    cluster.check_no_model_lost(before)
+    report(
+        f"site.yml without it, and with another period_s: {result.seconds:.1f} s; all {len(before)} models are there"
+    )
+
+
+def test_rejected_removal_changes_nothing(control: Control, cluster: Cluster) -> None:
+    guest = cluster.guests[0]
+    refused = control.play_failing("remove_node.yml", p2pfl_node_gone=guest.name)
+    output = " ".join(refused.output.split())
+    assert "study digits needs 3 updates per round" in output, refused.output
+    assert f"No node has confirmed the removal of {guest.name}" in output, refused.output
+    assert refused.changed == 0, refused.output
+    assert show(guest, "ActiveState") == {"ActiveState": "active"}
+
+
+def _drop_from_inventory(control: Control, cluster: Cluster, guest: Guest) -> None:
+    """Take a machine out of the inventory."""
+    del control.hosts[guest.name]
+    cluster.guests.remove(guest)
+
+
+def test_certificates_are_renewed_without_restart(control: Control, cluster: Cluster) -> None:
+    assert control.play("renew_certificates.yml").changed == 0, "they last longer than 90 days"
+    serials, process = (
+        [_serial(guest) for guest in cluster.guests],
+        [show(guest, "MainPID") for guest in cluster.guests],
+    )
+    result = control.play("renew_certificates.yml", p2pfl_node_renew_within_days="1000")
+    assert all(new != old for new, old in zip([_serial(guest) for guest in cluster.guests], serials, strict=True))
+    assert [show(guest, "MainPID") for guest in cluster.guests] == process, "no node was restarted"
+    version = cluster.version(cluster.guests[0])
+    cluster.wait_version(version + 2)
+    report(f"renew_certificates.yml: {result.seconds:.1f} s, new certificates for all, no restart")
+
+
+def _serial(guest: Guest) -> str:
+    return guest.run(f"sha256sum {PKI}/node.pem {PKI}/node.key")
+
+
+def test_restore_recovers_cluster_from_backup(control: Control, cluster: Cluster) -> None:
+    result = control.play("backup.yml")
+    backup = next((control.data_dir / "backups").iterdir())
+    assert sorted(path.name for path in backup.iterdir()) == [
+        "authority.tar.gz",
+        *(f"{guest.name}.tar.gz" for guest in cluster.guests),
+    ]
+    assert {path.stat().st_mode & 0o77 for path in (backup, *backup.iterdir())} == {0}, (
+        "only the owner may read backups"
+    )
+    size = sum(path.stat().st_size for path in backup.iterdir())
+    before = cluster.check_lineages()
+    report(f"backup.yml: {result.seconds:.1f} s, {size:,} bytes")
+    kept = cluster.lineage(cluster.guests[0])[: before - 1]
+    cluster.wait_version(before + 3)
+    for guest in cluster.guests:
+        guest.run(f"systemctl stop p2pfl-node; rm -r {STATE}/* {PKI}/*")
+    result = control.play("restore.yml", p2pfl_node_backup=str(backup))
+    cluster.wait_leader()
+    assert cluster.lineage(cluster.guests[0])[: len(kept)] == kept
+    cluster.wait_version(len(kept) + 2)
+    cluster.check_lineages()
+    report(f"restore.yml after all state and keys were lost: {result.seconds:.1f} s; {len(kept)} models are back")
+
+
+def test_rolling_upgrade_keeps_models_and_configuration(control: Control, cluster: Cluster) -> None:
+    before = cluster.lineage(cluster.guests[0])
+    for guest in cluster.guests:
+        guest.run(f"echo '# mine' >>{CONFIGURATION}")
+    result = control.play("rolling_upgrade.yml", p2pfl_node_version=VERSIONS[1])
+    assert result.output.count(f"running version {VERSIONS[1]}") == len(cluster.guests)
+    for guest in cluster.guests:
+        assert "# mine" in guest.run(f"cat {CONFIGURATION}")
+        guest.run(f"sed -i '/^# mine$/d' {CONFIGURATION}")  # or site.yml would remove it, and restart the node
+    cluster.check_no_model_lost(before)
+    report(f"rolling_upgrade.yml from {VERSIONS[0]} to {VERSIONS[1]}: {result.seconds:.1f} s, no model lost")
+
+
+def test_simultaneous_version_change_takes_backup_and_keeps_models(control: Control, cluster: Cluster) -> None:
+    """This is required when the two versions can't communicate."""
+    before, backups = cluster.lineage(cluster.guests[0]), control.data_dir / "backups"
+    kept = set(backups.iterdir())
+    result = control.play("rolling_upgrade.yml", p2pfl_node_version=VERSIONS[0], p2pfl_node_at_once="100%")
+    assert result.output.count(f"running version {VERSIONS[0]}") == len(cluster.guests)
+    assert [len(list(each.iterdir())) for each in set(backups.iterdir()) - kept] == [len(cluster.guests) + 1]
+    cluster.check_no_model_lost(before)
+    report(f"rolling_upgrade.yml, all nodes at once: {result.seconds:.1f} s, no model lost")
+
+
+def test_simultaneous_dnf_upgrades_restart_nodes_one_at_a_time(cluster: Cluster) -> None:
+    before = cluster.lineage(cluster.guests[0])
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(lambda guest: guest.run(f"dnf upgrade -y -q p2pfl-node-{VERSIONS[1]}"), cluster.guests))
+
+    def versions() -> set[str]:
+        return {(cluster.status(guest) or {"version": ""})["version"] for guest in cluster.guests}
+
+    until(lambda: versions() == {VERSIONS[1]}, "all run the other version", 300)
+    downtimes = sorted(_last_downtime(guest) for guest in cluster.guests)
+    assert all(end < begin for (_, end), (begin, _) in pairwise(downtimes)), downtimes
+    cluster.check_no_model_lost(before)
+    report(
+        f"dnf upgrade on all at once: restarts after {', '.join(f'{b - downtimes[0][0]:.0f}' for b, _ in downtimes)} s"
+    )
+
+
+def _last_downtime(guest: Guest) -> tuple[float, float]:
+    """Return when the service last stopped and when it was ready again, on the guests' shared monotonic clock."""
+    times = show(guest, "ActiveExitTimestampMonotonic", "ActiveEnterTimestampMonotonic")
+    return int(times["ActiveExitTimestampMonotonic"]) / 1e6, int(times["ActiveEnterTimestampMonotonic"]) / 1e6
+
+
+def test_add_node_joins_new_machine_without_restarting_others(lab: Lab, control: Control, cluster: Cluster) -> None:
+    rest = list(cluster.guests)
+    guest = next(guest for guest in lab.guests if guest not in rest and not guest.binds)
+    guest.replace()
+    # The new machine has the next RHEL. That one has no platform-python, so Ansible must look for another.
+    guest.run("sed -i 's/8[.]10/9.6/g' /etc/os-release /etc/redhat-release; rm /usr/libexec/platform-python")
+    guest.run(INSTALL_RHEL_STUB)
+    pids = [show(other, "MainPID") for other in rest]
+    control.variables["p2pfl_node_version"] = VERSIONS[1]
+    control.hosts[guest.name] = {**host_variables(guest, lab.guests), "p2pfl_node_join": True}
+    cluster.guests.append(guest)
+    added = control.play("add_node.yml")
+    assert [show(other, "MainPID") for other in rest] == pids, "the other nodes must not restart"
+    cluster.wait_version(cluster.version(rest[0]) + 1)
+    models = cluster.check_lineages()
+    report(f"add_node.yml with a new machine, which has RHEL 9: {added.seconds:.1f} s; it has all {models} models")
+
+
+def test_second_control_machine_with_ca_changes_no_node(
+    control: Control, cluster: Cluster, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    pids = [show(other, "MainPID") for other in cluster.guests]
+    second = Control(cluster.guests, tmp_path_factory.mktemp("second-control"))
+    second.hosts, second.settings = control.hosts, control.settings
+    second.variables["p2pfl_node_version"] = VERSIONS[1]
+    shutil.copytree(control.data_dir / "ca", second.data_dir / "ca")
+    again = second.play("add_node.yml")
+    assert again.changed == 1, f"its own folder for requests, and nothing else:\n{again.output}"
+    assert [show(other, "MainPID") for other in cluster.guests] == pids
+    report(f"add_node.yml again, from a second control machine: {again.seconds:.1f} s, no changes")
+
+
+def test_package_removal_keeps_state_and_keys(cluster: Cluster) -> None:
+    guest = cluster.guests[2]
+    guest.run("dnf remove -y -q p2pfl-node")
+    assert guest.run("systemctl is-active p2pfl-node || true").strip() == "inactive"
+    kept = guest.run(f"ls {PKI} {STATE} /etc/p2pfl-node")
+    assert {"node.key", "consensus", "models"} <= set(kept.split())
+    report(f"removed: {' '.join(kept.split())} are kept")
+    cluster.wait_leader(cluster.others(guest))

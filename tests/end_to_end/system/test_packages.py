@@ -1,0 +1,92 @@
+"""dnf installs a working node on a bare machine, with the packaged PyTorch or with a site's own Python."""
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.end_to_end.system.cluster import report, train_single_node
+from tests.end_to_end.system.control import TOOLS
+from tests.end_to_end.system.guests import CACHE, Guest, Lab, sh
+from tests.end_to_end.system.repository import INSTALL_RHEL_STUB, URL
+
+INSTALL = "dnf install --assumeyes --quiet --setopt=install_weak_deps=False"
+VALIDATE = """\
+import sys
+from cyclonedx.schema import SchemaVersion
+from cyclonedx.validation.json import JsonStrictValidator
+print(JsonStrictValidator(SchemaVersion.V1_6).validate_str(sys.stdin.read()))
+"""
+OWN_PYTHON = "/opt/torch/bin/python"
+
+
+@pytest.fixture
+def bare(lab: Lab, disks: Path) -> Iterator[Guest]:
+    """A guest with the repository configured and none of our packages installed."""
+    assert len(lab.guests) < 7
+    guest = Guest(7, CACHE / "rootfs", disks, 7)
+    guest.binds = [f"--bind-ro={CACHE / 'torch'}:/opt/torch", f"--bind-ro={CACHE / 'rpms-3.12'}:/mnt"]
+    guest.plug_in()
+    try:
+        guest.replace()
+        guest.run(INSTALL_RHEL_STUB)
+        # firewalld, which has just started, may forget a connection.
+        curl = "curl --silent --fail --max-time 5 --retry 9 --retry-all-errors"
+        guest.run(f"{curl} --output /etc/yum.repos.d/p2pfl-node.repo {URL}/p2pfl-node.repo")
+        yield guest
+    finally:
+        guest.power_off()
+        guest.unplug()
+
+
+def _packages(guest: Guest) -> list[str]:
+    return sorted(guest.run("rpm -qa --qf '%{NAME}\\n' 'p2pfl-*'").split())
+
+
+def _trainer_command(guest: Guest) -> str:
+    return guest.run("tr '\\0' ' ' </proc/$(systemctl show -P MainPID p2pfl-trainer)/cmdline")
+
+
+def _check_sbom(guest: Guest, package: str) -> None:
+    """Check that a package's SBOM is valid and lists what rpm reports as bundled."""
+    sbom = guest.run(f"cat /usr/share/p2pfl-node/{package.rpartition('-')[2]}.cdx.json")
+    assert sh(TOOLS / "bin/python", "-c", VALIDATE, stdin=sbom).strip() == "None"
+    provided = guest.run(f"rpm -q --provides {package}").splitlines()
+    bundled = {line.split("(")[2].split(")")[0] for line in provided if line.startswith("bundled(")}
+    own = {"p2pfl-node"} if package == "p2pfl-node-core" else set()
+    assert {each["purl"].split("/")[1].split("@")[0] for each in json.loads(sbom)["components"]} == bundled | own
+
+
+@pytest.mark.smoke
+def test_dnf_installs_node_that_trains(bare: Guest) -> None:
+    bare.run(f"{INSTALL} p2pfl-node")
+    assert _packages(bare) == ["p2pfl-node", "p2pfl-node-core", "p2pfl-trainer"]
+    train_single_node(bare, "--task ann")
+    for package in ("p2pfl-node-core", "p2pfl-trainer"):
+        _check_sbom(bare, package)
+    report(f"dnf install p2pfl-node: {', '.join(_packages(bare))}; it trains")
+
+
+def test_core_package_trains_with_sites_own_python(bare: Guest) -> None:
+    """Also checks that our SELinux policy is pulled in when the targeted policy is installed."""
+    bare.run(f"{INSTALL} selinux-policy-targeted; {INSTALL} p2pfl-node-core")
+    assert _packages(bare) == ["p2pfl-node-core", "p2pfl-node-selinux"]
+    bare.run(f"echo P2PFL_PYTHON={OWN_PYTHON} >>/etc/sysconfig/p2pfl-trainer")
+    train_single_node(bare, "--task ann")
+    assert _trainer_command(bare).startswith(OWN_PYTHON)
+    assert "PyTorch is not installed in this Python" in bare.run("p2pfl-node check")
+    refused = bare.run("p2pfl-node simulate /root/made/node0/study.toml 2>&1 || true")
+    assert "install the package p2pfl-trainer" in refused, refused
+    report(f"p2pfl-node-core alone trains with {OWN_PYTHON}")
+
+
+def test_core_package_for_python_3_12_trains(bare: Guest) -> None:
+    """RHEL 10 has no other Python, and no PyTorch is packaged for that one: the trainer's is the site's own."""
+    if "3.12" not in bare.run("ls /opt"):
+        pytest.skip("guests of Debian 12 have no Python 3.12")
+    bare.run("rpm -i --quiet /mnt/p2pfl-node-core-*.rpm")
+    bare.run(f"echo P2PFL_PYTHON={OWN_PYTHON} >>/etc/sysconfig/p2pfl-trainer")
+    train_single_node(bare, "--task ann")
+    assert bare.run("/usr/lib64/p2pfl-node/bin/python -V").startswith("Python 3.12.")
+    report("p2pfl-node-core for Python 3.12 runs on that one, and trains")

@@ -1,1 +1,0 @@
-"""Coverage-guided fuzzing of every parser of network or disk input (python -m tests.fuzz)."""

@@ -1,1 +1,0 @@
-"""Mutation tests: a simulator or a test must catch each injected fault. Run ``python -m tests.mutations``."""

@@ -1,0 +1,1 @@
+"""Attacks, anonymity, fuzzing and mutation tests."""

@@ -1,0 +1,54 @@
+"""``python -m tests.security.anonymity``: prints the tables of docs/internals/threats.md."""
+
+import argparse
+import random
+
+from tests.security.anonymity.leader import CuriousAggregator
+from tests.security.anonymity.observe import Experiment, equal_speeds, observe, unequal_speeds
+from tests.security.anonymity.relays import expected_success_rate, measure_success_rate
+
+WINDOW_S = 0.6
+ROUTING_MODES = (("none", False, False), ("direct", True, False), ("broadcast", True, True))
+
+
+def main() -> None:
+    """Print the success rate of an honest-but-curious aggregator."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--updates", type=int, default=500, help="test updates per row, and as many for training")
+    parser.add_argument("--seed", type=int, default=1)
+    arguments = parser.parse_args()
+    updates, seed = arguments.updates, arguments.seed
+    print(f"{updates} updates per row; window {WINDOW_S:g} s. Authors identified by the aggregator, in percent:\n")
+    print("| nodes | machines | routing | window | all features | last hop only | timing only | chance |")
+    print("|---|---|---|---|---|---|---|---|")
+    for nodes in (5, 10):
+        for machines, training_s in (("equal", equal_speeds), ("uneven", unequal_speeds)):
+            for routing, anonymous_routing, broadcast in ROUTING_MODES:
+                for window_s in (0.0, WINDOW_S):
+                    observed = observe(
+                        Experiment(nodes, anonymous_routing, broadcast, window_s, training_s), 2 * updates, seed
+                    )
+                    train_set, test_set = observed[:updates], observed[updates:]
+                    rates = [
+                        CuriousAggregator(train_set, use_last_hop=deliverers, use_timing=times).success_rate(test_set)
+                        for deliverers, times in ((True, True), (True, False), (False, True))
+                    ]
+                    cells = " | ".join(f"{100 * rate:.1f}" for rate in rates)
+                    window = "yes" if window_s else "no"
+                    print(
+                        f"| {nodes} | {machines} | {routing} | {window} | {cells} | {100 / (nodes - 1):.1f} |",
+                        flush=True,
+                    )
+    print("\nAn aggregator that colludes with relays (100,000 routes per row, ignoring timing), in percent:\n")
+    print("| nodes | colluders | identified | theory | chance among honest nodes |")
+    print("|---|---|---|---|---|")
+    for relays, colluders in ((4, 0), (4, 1), (4, 2), (9, 0), (9, 1), (9, 2), (9, 4)):
+        rate = measure_success_rate(relays, colluders, 100_000, random.Random(seed))
+        expected, chance = expected_success_rate(relays, colluders), 1 / (relays - colluders)
+        print(
+            f"| {relays + 1} | {colluders} | {100 * rate:.1f} | {100 * expected:.1f} | {100 * chance:.1f} |", flush=True
+        )
+
+
+if __name__ == "__main__":
+    main()

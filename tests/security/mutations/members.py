@@ -1,0 +1,231 @@
+"""Mutations of membership changes and snapshots."""
+
+from tests.security.mutations.elections import CORE, LEADER, LOG, ROLES
+from tests.security.mutations.mutation import Mutation
+from tests.security.mutations.signatures import QUORUM_CERTIFICATES
+
+SNAPSHOT_FETCH = "appliance/cluster/raft/snapshot_fetch.py"
+MEMBERSHIP = "appliance/cluster/raft/membership.py"
+SNAPSHOT = "appliance/cluster/raft/snapshot.py"
+
+MEMBERS = (
+    Mutation(
+        "concurrent membership changes",
+        LEADER,
+        "        if self._log.membership_index > self._log.commit:\n"
+        '            raise OperatorError("another membership change is in progress; retry when it is done")\n',
+        "",
+        "quorums of the first and the last membership do not intersect (4.1)",
+    ),
+    Mutation(
+        "membership change before the term's first commit",
+        CORE,
+        "if self._leader_state is None or not self.is_established_leader:",
+        "if self._leader_state is None:",
+        "changes of two leaders are pending at once (raft-dev, 10 July 2015)",
+    ),
+    Mutation(
+        "pending membership ignored",
+        LOG,
+        "        return self._memberships[-1][1]\n",
+        "        return self.committed_membership\n",
+        "the leader does not replicate to a joining node, and the next change reverts this one",
+    ),
+    Mutation(
+        "membership survives its truncation",
+        LOG,
+        "        while self._memberships[-1][0] >= index:\n            self._memberships.pop()\n",
+        "",
+        "a node uses a membership that was never committed (4.1)",
+    ),
+    Mutation(
+        "learner's signature counted",
+        QUORUM_CERTIFICATES,
+        "if voters is None or name not in voters.voters or vote",
+        "if voters is None or name not in voters.names or vote",
+        "signatures of non-voters form a quorum (4.2.1)",
+    ),
+    Mutation(
+        "removed leader keeps leading",
+        ROLES,
+        "if self.leader_state is not None and not self.is_voter:",
+        "if False:",
+        "a non-member leads the cluster (4.2.2)",
+    ),
+    Mutation(
+        "node with a pending removal does not campaign",
+        ROLES,
+        "return self.ballot.is_voter",
+        "return self._node in self._log.membership.voters",
+        "if only that node has the entry, no leader can be elected (4.2.2)",
+    ),
+    Mutation(
+        "non-voter campaigns",
+        ROLES,
+        "return self.ballot.is_voter",
+        "return True",
+        "removed nodes and learners campaign forever",
+    ),
+    Mutation(
+        "lagging learner promoted",
+        LEADER,
+        "in members.learners if name in live and self._followers[name].match >= self._log.commit",
+        "in members.learners if name in live",
+        "a voter with an empty log stalls the cluster (4.2.1)",
+    ),
+    Mutation(
+        "unreachable learner promoted",
+        LEADER,
+        "in members.learners if name in live and ",
+        "in members.learners if ",
+        "a voter that stays down can cost the quorum",
+    ),
+    Mutation(
+        "promotion during another change",
+        LEADER,
+        "if learner is None or log.term_at(log.commit) != self._term or log.membership_index > log.commit:",
+        "if learner is None or log.term_at(log.commit) != self._term:",
+        "two membership changes are pending at once (4.1)",
+    ),
+    Mutation(
+        "promotion before the term's first commit",
+        LEADER,
+        "if learner is None or log.term_at(log.commit) != self._term or log.membership_index > log.commit:",
+        "if learner is None or log.membership_index > log.commit:",
+        "changes of two leaders are pending at once (raft-dev, 10 July 2015)",
+    ),
+    Mutation(
+        "removed node not informed",
+        LEADER,
+        "peers = self._log.membership.names | self._log.committed_membership.names | self._voters.latest.names",
+        "peers = self._log.membership.names",
+        "it campaigns, unaware of its removal",
+    ),
+    Mutation(
+        "last voter removable",
+        MEMBERSHIP,
+        "        if set(self.voters) == {node}:\n",
+        "        if not self.voters:\n",
+        "the cluster can never elect a leader again",
+    ),
+    Mutation(
+        "snapshot has an uncommitted membership",
+        LOG,
+        "membership=self.membership_at(index),",
+        "membership=self.membership,",
+        "a membership that is later overwritten survives in the snapshot",
+    ),
+    Mutation(
+        "snapshot omits the leader turns",
+        LOG,
+        "turns=turns.counts,",
+        "turns={},",
+        "nodes disagree on the rotation of leadership",
+    ),
+    Mutation(
+        "snapshot aliases the leader turns",
+        SNAPSHOT,
+        "self.counts = dict(counts or {})",
+        "self.counts = {} if counts is None else counts",
+        "later commits modify the snapshot",
+    ),
+    Mutation(
+        "stale snapshot installed",
+        LOG,
+        "        if snapshot.index <= self.commit:\n            return\n",
+        "",
+        "committed entries are reverted",
+    ),
+    Mutation(
+        "snapshot drops the entries after it",
+        LOG,
+        "later = list(self.entries(snapshot.index + 1, self.last_index)) if is_prefix else []",
+        "later = list[Entry]()",
+        "acknowledged entries are lost (figure 13, rule 6)",
+    ),
+    Mutation(
+        "snapshot keeps conflicting entries",
+        LOG,
+        "is_prefix = self.point_at(snapshot.index) == snapshot.point",
+        "is_prefix = True",
+        "a tail of another history follows the snapshot (figure 13, rule 7)",
+    ),
+    Mutation(
+        "snapshot of a non-voter recorded",
+        SNAPSHOT_FETCH,
+        "if sender not in voters.voters:",
+        "if False:",
+        "a learner's snapshot counts once it becomes a voter",
+    ),
+    Mutation(
+        "snapshot from one source installed",
+        SNAPSHOT_FETCH,
+        "for voter in voters.voters) <= voters.max_faulty:",
+        "for voter in voters.voters) <= 0:",
+        "one Byzantine node gives others a forged state",
+    ),
+    Mutation(
+        "snapshots at node-specific indexes",
+        LOG,
+        "return index % interval == 0 or enables_bft",
+        "return index - (0 if self.snapshot is None else self.snapshot.index) >= "
+        "interval + self.turns.terms_led('a') % 2",
+        "the nodes' snapshots cannot be compared",
+    ),
+    Mutation(
+        "snapshot not applied",
+        LOG,
+        "        self._pending_snapshot = snapshot\n        self._unapplied = []\n",
+        "        self._pending_snapshot = None\n        self._unapplied = []\n",
+        "the application misses all entries that the snapshot covers",
+    ),
+    Mutation(
+        "compaction beyond the applied index",
+        LOG,
+        "if self._pending_snapshot is not None or point is None or not covered < index <= self.applied:",
+        "if point is None or not covered < index:",
+        "the applied state is labelled with a later index",
+    ),
+    Mutation(
+        "recovery prefers the log to the snapshot",
+        SNAPSHOT,
+        "return PersistedLog((), snapshot.point, snapshot)",
+        "return self",
+        "a log that a snapshot was about to replace survives a crash (figure 13)",
+    ),
+    Mutation(
+        "recovery keeps a conflicting log",
+        SNAPSHOT,
+        "if 0 <= offset < len(self.entries) and self.entries[offset].term == snapshot.term:",
+        "if 0 <= offset < len(self.entries):",
+        "entries that conflict with the snapshot follow it (figure 13, rule 7)",
+    ),
+    Mutation(
+        "recovery drops a matching log",
+        SNAPSHOT,
+        "if 0 <= offset < len(self.entries) and self.entries[offset].term == snapshot.term:",
+        "if offset < 0:",
+        "acknowledged entries after the snapshot are lost",
+    ),
+    Mutation(
+        "snapshot offer acknowledges the whole log",
+        CORE,
+        "AppendEntriesReply(message.term, True, commit, self._certified_index, is_ahead=is_ahead)",
+        "AppendEntriesReply(message.term, True, self._log.last_index, self._certified_index, is_ahead=is_ahead)",
+        "a tail that the leader lacks counts as replicated",
+    ),
+    Mutation(
+        "snapshot installation acknowledges the whole log",
+        CORE,
+        "AppendEntriesReply(self._lease.term, True, self._log.commit, self._certified_index)",
+        "AppendEntriesReply(self._lease.term, True, self._log.last_index, self._certified_index)",
+        "a tail after the snapshot that the leader lacks counts as replicated",
+    ),
+    Mutation(
+        "compaction not persisted",
+        LOG,
+        "self._points[:dropped]\n        self._has_pending_compaction = True\n",
+        "self._points[:dropped]\n        self._has_pending_compaction |= not self._entries\n",
+        "the disk keeps entries that the log has dropped",
+    ),
+)

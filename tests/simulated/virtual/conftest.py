@@ -1,0 +1,15 @@
+"""Makes slow heartbeats the default for the clusters of this package only."""
+
+from collections.abc import Iterator
+from unittest import mock
+
+import pytest
+
+from tests.simulated.virtual.cluster import DEFAULT_PLAN, SLOW_HEARTBEATS
+
+
+@pytest.fixture(autouse=True, scope="module")
+def slow_heartbeats() -> Iterator[None]:
+    """Tests of elections and timing override this with ``consensus=Consensus()``, the product's defaults."""
+    with mock.patch.dict(DEFAULT_PLAN, consensus=SLOW_HEARTBEATS):
+        yield

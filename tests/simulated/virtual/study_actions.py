@@ -1,0 +1,164 @@
+"""Random operator actions on studies for ``chaos``, and the final phase that runs all studies to completion."""
+
+from collections.abc import Callable
+from random import Random
+
+import msgspec
+
+from appliance.common.ids import NodeName, StudyName
+from appliance.federation.studies.state import StudyState
+from appliance.protocol.operator_requests import SetStudyState
+from appliance.protocol.study import Study
+from tests.simulated.virtual.cluster import TOY, Cluster
+from tests.simulated.virtual.faults import NOTHING, ChaosAction
+from tests.simulated.virtual.operators import set_approval, start, submit_in_background, submit_request, toy_study
+
+FINISH_TIMEOUT_S = 300.0
+"""The virtual time in which all runnable studies must end. A failing study takes 15 s, again after each minute."""
+
+NAMES = "second", "third", "stats"
+"""The studies in addition to the cluster's initial study, ``toy``. The last is an analysis."""
+
+
+def draw_studies(random: Random, nodes: int) -> tuple[Study, ...]:
+    """Draw two short studies. Each may start from the model of ``toy``, or fail at too many sites to finish a round."""
+    broken = msgspec.structs.replace(TOY, options={"odd": "raises", "at": list(range(1, nodes))})
+    tasks, initials = (TOY, TOY, TOY, broken), (None, None, None, "study:toy")
+    return tuple(
+        toy_study(
+            name,
+            random.randint(1, 3),
+            task=random.choice(tasks),
+            initial=random.choice(initials),
+            exchange=random.choice(("sealed", "sum")),
+        )
+        for name in NAMES[:2]
+    )
+
+
+def with_validation_site(study: Study, site: NodeName) -> Study:
+    """Make a site validation-only, if the study's exchange allows that."""
+    rounds = msgspec.structs.replace(study.rounds, validation_only=(site,))
+    return msgspec.structs.replace(study, rounds=rounds) if study.privacy.exchange == "sum" else study
+
+
+def is_broken(study: Study) -> bool:
+    """Return whether the study's task fails at most sites."""
+    return bool(study.task.options)
+
+
+def _pick_node(cluster: Cluster, random: Random) -> NodeName | None:
+    return random.choice(sorted(cluster.up)) if cluster.up else None
+
+
+async def _start(cluster: Cluster, random: Random) -> str:
+    name, study = _pick_node(cluster, random), random.choice(cluster.planned_studies)
+    return (
+        NOTHING
+        if name is None
+        else submit_in_background(cluster, f"{name} starts {study.name}", start(cluster, name, study))
+    )
+
+
+async def _set_state(cluster: Cluster, random: Random) -> str:
+    name, study = _pick_node(cluster, random), random.choice(("toy", *NAMES))
+    to = random.choice(("pause", "resume", "resume", "stop", "delete"))
+    if name is None:
+        return NOTHING
+    request = msgspec.convert({"type": "Steer", "study": study, "to": to}, SetStudyState)
+    return submit_in_background(cluster, f"{name} asks to {to} {study}", submit_request(cluster, name, request))
+
+
+async def _set_approval(cluster: Cluster, random: Random) -> str:
+    name, study, approves = _pick_node(cluster, random), random.choice(("toy", *NAMES)), random.random() < 0.7
+    if name is None:
+        return NOTHING
+    description = f"{name} {'approves' if approves else 'refuses'} {study}"
+    return submit_in_background(cluster, description, set_approval(cluster, name, study, approves=approves))
+
+
+STUDY_ACTIONS: dict[str, ChaosAction] = {
+    "start a study": _start,
+    "steer a study": _set_state,
+    "decide on a study": _set_approval,
+}
+
+
+async def finish_all_studies(cluster: Cluster, random: Random) -> None:
+    """Start the missing studies, and wait for all with enough approvals to end. The others must not block them."""
+    await cluster.until(lambda: [node._core.is_member for node in cluster.up.values()] == [True] * len(cluster.configs))
+    for study in cluster.planned_studies:
+        if study.name not in await _studies(cluster):
+            fresh = msgspec.structs.replace(study, initial=None)  # ``toy`` may be deleted, or have no model
+            await _recreate_study(cluster, random.choice(sorted(cluster.up)), fresh)
+    for name, state in (await _studies(cluster)).items():
+        await _let_sites_decide(cluster, name, lambda: random.random() < 0.7)
+        if state.state == "paused" and random.random() < 0.5:
+            await submit_request(cluster, random.choice(sorted(cluster.up)), SetStudyState(name, "resume"))
+        cluster.note(f"{name} is {state.state}, and approved by {sorted(_approvers(cluster, state))}")
+    await cluster.until(lambda: _all_decided(cluster))  # including the sites that accept all studies
+    runnable = [state.study for state in _runnable_studies(cluster)]
+    for name in [study.name for study in runnable if study.rounds.last is None and not study.is_analysis]:
+        await _wait_for_progress(cluster, name)
+        await submit_request(cluster, random.choice(sorted(cluster.up)), SetStudyState(name, "stop"))
+    await cluster.until(lambda: not _runnable_studies(cluster), FINISH_TIMEOUT_S)
+    await _run_healthy_study(cluster, random)
+
+
+async def _recreate_study(cluster: Cluster, name: NodeName, study: Study) -> None:
+    """Start a study once the node has applied the deletion of its predecessor. A restarted node may lag behind."""
+    await cluster.until(lambda: study.name not in cluster[name]._core.studies.by_name)
+    await start(cluster, name, study)
+
+
+async def _run_healthy_study(cluster: Cluster, random: Random) -> None:
+    """Run a healthy study at all sites, and wait until no node reports a fault."""
+    for name, state in (await _studies(cluster)).items():
+        if state.state != "finished":
+            await submit_request(cluster, random.choice(sorted(cluster.up)), SetStudyState(name, "stop"))
+    await start(cluster, random.choice(sorted(cluster.up)), toy_study("last", None))
+    await _let_sites_decide(cluster, "last", lambda: True)
+    await cluster.until(lambda: not cluster.faults(), FINISH_TIMEOUT_S)
+
+
+async def _let_sites_decide(cluster: Cluster, study: StudyName, should_approve: Callable[[], bool]) -> None:
+    await cluster.until(lambda: all(study in node._core.studies.by_name for node in cluster.up.values()))
+    for name, config in cluster.configs.items():
+        if config.studies.accept == "ask":
+            await set_approval(cluster, name, study, approves=should_approve())
+
+
+async def _wait_for_progress(cluster: Cluster, study: StudyName) -> None:
+    """Wait for two more rounds of a study that has no round limit."""
+
+    def rounds() -> int:
+        return sum(model.study == study for model in cluster.lineage)
+
+    wanted = rounds() + 2
+    await cluster.until(lambda: rounds() >= wanted, FINISH_TIMEOUT_S)
+
+
+async def _studies(cluster: Cluster) -> dict[StudyName, StudyState]:
+    return dict(cluster[await cluster.wait_for_leader()]._core.studies.by_name)
+
+
+def _all_decided(cluster: Cluster) -> bool:
+    """Return whether each site has approved or refused each open study."""
+    studies = None if cluster.leader is None else cluster[cluster.leader]._core.studies
+    return studies is not None and all(state.approvals.keys() >= cluster.configs.keys() for state in studies.queue())
+
+
+def _runnable_studies(cluster: Cluster) -> list[StudyState]:
+    """Return the queued studies that have enough approvals and a working task."""
+    if cluster.leader is None:
+        return []
+    core = cluster[cluster.leader]._core
+    return [
+        state
+        for state in core.studies.queue()
+        if len(_approvers(cluster, state)) >= core.required_sites(state) and not is_broken(state.study)
+    ]
+
+
+def _approvers(cluster: Cluster, state: StudyState) -> frozenset[NodeName]:
+    return state.approvers(state.fixed_sites or state.study.training_sites(cluster.configs))

@@ -1,0 +1,14 @@
+"""A few liveness histories. ``python -m tests.simulated.virtual.liveness`` runs any number."""
+
+import pytest
+
+from tests.simulated.virtual.liveness import run_history
+
+SEEDS = [*range(6), 7]
+"""In history 7, a site starts an analysis while its final evaluation is pending."""
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_study_ends_or_every_member_shows_remedy_that_ends_it(seed: int) -> None:
+    result = run_history(seed)
+    assert not result.failure, str(result)

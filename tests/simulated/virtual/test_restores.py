@@ -1,0 +1,173 @@
+"""A member that a restore has demoted remains a site of every study."""
+
+import pytest
+
+from appliance.common.errors import OperatorError
+from appliance.federation.rounds.participation import RoundMembers
+from appliance.federation.secagg import participant_handler as secagg_participant
+from appliance.protocol.operator_requests import AddMember, RollBack, SetStudyState
+from appliance.protocol.settings import Privacy, Rounds
+from tests.simulated.virtual import test_analyses as analyses
+from tests.simulated.virtual.cluster import running
+from tests.simulated.virtual.loop import on_virtual_time
+from tests.simulated.virtual.operators import remove_member, start, submit_request
+from tests.simulated.virtual.restores import is_demoted, is_restoring, restore
+from tests.simulated.virtual.test_recovery import recover, rejoin
+
+SUM = {"nodes": 4, "privacy": Privacy("sum"), "training_s": lambda *_: 3.0}
+"""Training outlasts a demotion, so a restored site can't complete a round before it."""
+
+
+async def lose_follower(cluster, rounds=0):
+    """Back up a follower, and kill it some rounds later."""
+    await cluster.wait_for_round(1)
+    site = max(cluster.configs.keys() - {await cluster.wait_for_leader()})
+    backup = cluster.copy(site)
+    await cluster.run_rounds(rounds)
+    cluster.kill(site)
+    return site, backup
+
+
+async def demote(cluster, site, backup, learner_s=20):
+    await restore(cluster, site, backup, learner_s)
+    await cluster.until(lambda: is_demoted(cluster, site))
+    await cluster.run(8)
+
+
+def assert_waits_for(cluster, site, kind, command):
+    for node in cluster.up.values():
+        (problem,) = (each for each in node.status().problems if each.kind == kind)
+        assert problem.waits_for == [site]
+        assert command in problem.command
+
+
+def ignore_demoted_members(cluster, name, monkeypatch):
+    """Make a node lead as release 0.3 does, and sign any sum that it proposes."""
+    core = cluster[name]._core
+    membership = core.aggregator.membership
+    membership.set_members = lambda voters, byzantine, _: RoundMembers.set_members(membership, voters, byzantine)
+    honest = secagg_participant.validate_cohort
+    monkeypatch.setattr(
+        secagg_participant, "validate_cohort", lambda at, cohort: None if at is core else honest(at, cohort)
+    )
+    raft = cluster[name]._services.consensus._raft
+    validate = raft._validate
+    raft._validate = lambda proposal: validate(proposal) if any(e.kind == "members" for e in proposal.entries) else None
+
+
+@pytest.mark.parametrize(("protocol", "returns"), [(2, True), (3, True), (3, False)])
+@on_virtual_time
+async def test_repeated_round_waits_until_demoted_site_is_promoted_or_removed(tmp_path, protocol, returns):
+    async with running(tmp_path, protocol=protocol, compact_after=4, **SUM) as cluster:
+        site, backup = await lose_follower(cluster, 1)
+        await submit_request(cluster, cluster.leader, RollBack(1))
+        count = len(cluster.lineage)
+        await demote(cluster, site, backup, learner_s=35)
+        for name in sorted(cluster.up.keys() - {site}):  # the next leader knows the demotion only from its disk
+            cluster.kill(name)
+        cluster.start()
+        await cluster.run(12)
+        assert len(cluster.lineage) == count
+        assert_waits_for(cluster, site, "cohort-missing", f"member remove {site}")
+        if not returns:
+            await remove_member(cluster, site)
+        await cluster.until(lambda: len(cluster.lineage) > count)
+        assert (cluster.lineage[count].updates, cluster.lineage[count].absent) == (3 + returns, {})
+
+
+@pytest.mark.parametrize("check", ["cohort", "entry"])
+@on_virtual_time
+async def test_followers_reject_repeated_sum_without_demoted_site(tmp_path, monkeypatch, check):
+    async with running(tmp_path, protocol=2, **SUM) as cluster:
+        site, backup = await lose_follower(cluster, 1)
+        await submit_request(cluster, cluster.leader, RollBack(1))
+        count = len(cluster.lineage)
+        ignore_demoted_members(cluster, cluster.leader, monkeypatch)
+        if check == "entry":
+            monkeypatch.setattr(secagg_participant, "validate_cohort", lambda *_: None)
+        await demote(cluster, site, backup)
+        assert cluster.find_logs("already summed")
+        await cluster.until(lambda: len(cluster.lineage) > count)
+        assert cluster.lineage[count].updates == 4
+
+
+@pytest.mark.parametrize("protocol", [2, 3])
+@on_virtual_time
+async def test_analysis_waits_for_demoted_site(tmp_path, protocol):
+    async with analyses.with_tables(tmp_path, protocol=protocol) as cluster:
+        await analyses.wait_until_finished(cluster, "toy")
+        site, backup = await lose_follower(cluster)
+        await start(cluster, cluster.leader, analyses.analysis())
+        await demote(cluster, site, backup)
+        assert not analyses.sums(cluster)
+        assert_waits_for(cluster, site, "analysis-waiting", "study stop")
+        await analyses.assert_exact(cluster)
+
+
+@pytest.mark.parametrize("exchange", ["sum", "sealed"])
+@pytest.mark.parametrize("protocol", [2, 3])
+@on_virtual_time
+async def test_new_round_lists_demoted_site_as_absent_from_protocol_3(tmp_path, protocol, exchange):
+    rounds = Rounds(interval_s=2.0)
+    async with running(tmp_path, nodes=4, privacy=Privacy(exchange), protocol=protocol, rounds=rounds) as cluster:
+        site, backup = await lose_follower(cluster)
+        await demote(cluster, site, backup)
+        await cluster.run_rounds(1)
+        model = cluster.lineage[-1]
+        assert (model.updates, model.members, [*model.absent]) == ((3, 4, [site]) if protocol == 3 else (3, 3, []))
+        await cluster.until(lambda: cluster.lineage[-1].updates == 4)
+
+
+@pytest.mark.parametrize("is_restored", [False, True])
+@on_virtual_time
+async def test_quorum_of_all_sites_keeps_a_leader_from_omitting_one(tmp_path, monkeypatch, is_restored):
+    """The cohort rule does not: a leader can make a base model that is nearly, but not exactly, an earlier one."""
+    async with running(tmp_path, rounds=Rounds(quorum=4, interval_s=3.0, deadline_s=20.0), **SUM) as cluster:
+        site, backup = await lose_follower(cluster)
+        ignore_demoted_members(cluster, cluster.leader, monkeypatch)
+        monkeypatch.setattr(RoundMembers, "updates_needed", 3)
+        if is_restored:
+            await demote(cluster, site, backup, learner_s=100)
+        await cluster.run(25)
+        assert cluster.find_logs("are too few")
+        assert {len(sites) for sites in cluster.observer._masked.values()} == {4}, "a site has masked its update"
+        with pytest.raises(OperatorError, match="study stop"):
+            await remove_member(cluster, site)
+
+
+@on_virtual_time
+async def test_member_beyond_the_limit_on_restores_returns_by_the_remedy_shown(tmp_path, monkeypatch):
+    monkeypatch.setattr("appliance.federation.studies.membership_requests.MAX_DEMOTIONS", 1)
+    async with running(tmp_path, rounds=Rounds(interval_s=5.0), **SUM) as cluster:
+        site, backup = await lose_follower(cluster)
+        await restore(cluster, site, backup)
+        await cluster.until(lambda: not is_restoring(cluster, site))
+        await restore(cluster, site, backup)
+        await cluster.run(10)
+        (problem,) = (each for each in cluster[site].status().problems if each.kind == "fault-restore")
+        assert "member remove" in problem.command
+        await remove_member(cluster, site)
+        own = cluster.configs[site].me
+        await submit_request(cluster, cluster.leader, AddMember(site, own.host, own.mesh_port, own.consensus_port))
+        await cluster.until(lambda: not is_restoring(cluster, site) and site in cluster[site].members().voters)
+
+
+@on_virtual_time
+async def test_recovery_does_not_release_a_survivor_from_the_cohort(tmp_path):
+    async with running(tmp_path, **SUM) as cluster:
+        await lose_follower(cluster, 2)
+        await submit_request(cluster, cluster.leader, RollBack(2))
+        await cluster.run(10)
+        count = len(cluster.lineage)
+        for name in list(cluster.up):
+            cluster.kill(name)
+        first = recover(cluster, *cluster.configs)
+        cluster.start(first)
+        await cluster.wait_for_leader()
+        for name in sorted(cluster.configs.keys() - {first}):
+            await rejoin(cluster, first, name)
+            await cluster.run(25)
+        assert len(cluster.lineage) == count
+        await submit_request(cluster, first, SetStudyState("toy", "resume"))
+        await cluster.until(lambda: len(cluster.lineage) > count)
+        assert cluster.lineage[count].updates == 4

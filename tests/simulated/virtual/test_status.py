@@ -1,0 +1,150 @@
+"""A node's status is accurate at all times."""
+
+import shutil
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+from msgspec.structs import replace
+
+from appliance.common.errors import OperatorError
+from appliance.local.cluster_checks import is_retraining
+from appliance.protocol.operator_requests import SetStudyState
+from appliance.sdk.views import ProblemView
+from tests.simulated.virtual.cluster import BACK_TO_BACK_ROUNDS, running
+from tests.simulated.virtual.loop import on_virtual_time
+
+
+@on_virtual_time
+async def test_status_never_shows_pending_update_and_its_training_together(tmp_path: Path) -> None:
+    """The demo would interpret that as retraining, and fail."""
+    async with running(tmp_path, nodes=1) as cluster:
+        await cluster.wait_for_round(1)
+        node = cluster["node0"]
+        jobs = node._services.participant_jobs
+        train, shown = jobs.train, []
+
+        def watched(*args: Any) -> Any:
+            finished = train(*args)
+            shown.append(is_retraining(node.status()))  # before the event loop handles the result
+            return finished
+
+        vars(jobs)["train"] = watched
+        await cluster.run_rounds(2)
+        assert shown
+        assert not any(shown)
+
+
+@on_virtual_time
+async def test_aggregation_fault_is_cleared_by_next_committed_round(tmp_path: Path) -> None:
+    """This includes nodes that do not lead, and so do not aggregate again."""
+    async with running(tmp_path, nodes=3) as cluster:
+        await cluster.wait_for_round(2)
+        for node in cluster.up.values():
+            node._dispatcher._executor.report_fault("aggregation", OperatorError("the study is deleted"))
+        assert len(cluster.faults()) == 3
+        await cluster.run_rounds(1)
+        await cluster.until(lambda: not cluster.faults())
+
+
+HOURLY = replace(BACK_TO_BACK_ROUNDS, interval_s=3600.0)
+
+
+@on_virtual_time
+async def test_restarted_node_is_shown_as_up_before_next_round(tmp_path: Path) -> None:
+    """The next round may be hours away, and a rolling restart waits for this status."""
+    async with running(tmp_path, nodes=3, rounds=HOURLY) as cluster:
+        leader = await cluster.wait_for_leader()
+        name, other = (node for node in cluster.configs if node != leader)
+        cluster.kill(name)
+        await cluster.wait_for_round(1, leader, other)
+        assert {cluster[each].status().nodes[name].text for each in (leader, other)} == {"is down"}
+        cluster.start(name)
+        await cluster.until(lambda: len(cluster.up) == 3)
+        await cluster.run(30)
+        assert cluster[leader].status().round == 2, "another round has started"
+        for node in cluster.up.values():
+            status = node.status()
+            assert (status.problems, status.verdict, status.nodes[name].state) == ([], "Cluster is healthy.", "waiting")
+
+
+@on_virtual_time
+async def test_trainer_availability_is_shown_before_next_round(tmp_path: Path) -> None:
+    async with running(tmp_path, nodes=3, rounds=HOURLY) as cluster:
+        leader = await cluster.wait_for_leader()
+        name, _ = (node for node in cluster.configs if node != leader)
+
+        def seen() -> set[str]:
+            return {node.status().nodes[name].text for node in cluster.up.values()}
+
+        await cluster.wait_for_round(1)
+        trainer = cluster[name]._services.trainer
+        vars(trainer)["gone"] = True
+        await cluster.until(lambda: seen() == {"is missing: its trainer does not run"}, within_s=10)
+        vars(trainer)["gone"] = False
+        await cluster.until(lambda: seen() == {"is waiting for the next round"}, within_s=10)
+
+
+@on_virtual_time
+async def test_erased_state_is_attributed_to_affected_node(tmp_path: Path) -> None:
+    async with running(tmp_path, nodes=5) as cluster:
+        await cluster.wait_for_round(3)
+        leader = await cluster.wait_for_leader()
+        emptied, other = [name for name in cluster.configs if name != leader][:2]
+        cluster.allow_file_loss()
+        cluster.kill(emptied)
+        shutil.rmtree(cluster.state_dirs[emptied])
+        cluster.start(emptied)
+
+        def rollback_problems() -> list[ProblemView]:
+            return [each for each in cluster[other].status().problems if "rolled back" in each.what]
+
+        await cluster.until(rollback_problems)
+        [problem] = rollback_problems()
+        assert problem.what.startswith(f"The log of {emptied}: it was rolled back from entry ")
+        assert (problem.node, problem.command) == (emptied, ""), "the remedy needs no command"
+        assert other not in problem.todo
+
+
+@on_virtual_time
+async def test_clock_skew_is_reported_on_all_nodes(tmp_path: Path) -> None:
+    async with running(tmp_path, nodes=3, start=False) as cluster:
+        cluster.skew["node2"] = timedelta(hours=3)
+        cluster.start()
+        await cluster.wait_for_round(1)
+        for node in cluster.up.values():
+            [problem] = node.status().problems
+            assert (problem.kind, problem.node, problem.on) == ("clock", "node2", "node2")
+            assert "3 h 0 min ahead" in problem.what
+
+
+@on_virtual_time
+async def test_cluster_name_mismatch_is_reported_on_all_nodes(tmp_path: Path) -> None:
+    """To consensus, that node looks like one with a broken network."""
+    async with running(tmp_path, nodes=3, rounds=replace(BACK_TO_BACK_ROUNDS, interval_s=10.0), start=False) as cluster:
+        wrong = replace(cluster.configs["node2"].cluster, name="typo")
+        cluster.configure(["node2"], cluster=wrong)
+        cluster.start()
+        await cluster.wait_for_round(1, "node0", "node1")
+        await cluster.run(65)
+        for node in cluster.up.values():
+            problems = {each.kind: each for each in node.status().problems}
+            assert "site-down" not in problems
+            assert (problems["cluster-name"].node, problems["cluster-name"].on) == ("node2", "node2")
+            assert "cluster name typo" in problems["cluster-name"].what
+
+
+@on_virtual_time
+async def test_event_history_is_shown_on_all_nodes(tmp_path: Path) -> None:
+    async with running(tmp_path, nodes=3) as cluster:
+        await cluster.wait_for_round(1)
+        leader = await cluster.wait_for_leader()
+        name, other = (node for node in cluster.configs if node != leader)
+        [study] = cluster[name].studies()
+        await cluster[name].submit_request(SetStudyState(study.study.name, "pause"))
+        cluster.kill(other)
+        await cluster.run(30)
+        for node in (leader, name):
+            events = [event.text for event in cluster[node].history()]
+            assert events[-2:] == [f"{name} pauses the study {study.study.name}", f"{other} is down."]
+            assert f"{leader} leads term {cluster[node].status().term}" in events

@@ -1,0 +1,148 @@
+"""A study's rounds count from 1, whatever the cluster did before, and its models keep the initial model's metadata."""
+
+import pytest
+from msgspec.structs import replace
+
+from appliance.aggregation.serialization import read_metadata, with_metadata
+from appliance.protocol.operator_requests import Finalize, RollBack, SetStudyState
+from appliance.protocol.settings import Aggregation, Rounds
+from tests.simulated.virtual import site_faults
+from tests.simulated.virtual.cluster import TOY, running
+from tests.simulated.virtual.loop import on_virtual_time
+from tests.simulated.virtual.operators import start, submit_request, toy_study
+from tests.simulated.virtual.test_studies import lineage, wait_until_finished
+
+ONE_ROUND = Rounds(last=1, interval_s=0.0, deadline_s=60.0)
+TABULAR_TOY = replace(TOY, name="toy:make_tabular")
+both_exchanges = pytest.mark.parametrize("exchange", ["sealed", "sum"])
+
+
+def record_orders(cluster, name):
+    """Return a list that collects the work orders that a site's trainer completes."""
+    orders, trainer = [], cluster[name]._services.trainer
+    trainer.change_result = lambda order, result: orders.append(order) or result
+    return orders
+
+
+def study_rounds(cluster, study):
+    return [entry.study_round for entry in cluster["node0"].lineage(0, study)]
+
+
+@both_exchanges
+@on_virtual_time
+async def test_study_gives_same_models_after_other_studies_and_a_pause(tmp_path, exchange):
+    study = toy_study("early", exchange=exchange)
+    study = replace(study, training=replace(study.training, learning_rate=0.05))
+    async with running(tmp_path, nodes=3, rounds=ONE_ROUND) as cluster:
+        await wait_until_finished(cluster, "toy")
+        await start(cluster, "node0", study)
+        await wait_until_finished(cluster, "early")
+        orders = record_orders(cluster, "node1")
+        await start(cluster, "node2", replace(study, name="late"))
+        await cluster.until(lambda: cluster["node0"].status().study_round == 2)
+        status = cluster["node0"].status()
+        assert all("round 2" in text.lower() for text in (status.summary, status.underway, status.studies[-1].text))
+        assert status.round > 5
+        await submit_request(cluster, "node0", SetStudyState("late", "pause"))
+        await start(cluster, "node0", toy_study("between", 1))
+        await wait_until_finished(cluster, "between")
+        await cluster.stop(leader := await cluster.wait_for_leader())
+        await cluster.wait_for_leader()
+        cluster.start(leader)
+        await cluster.run(5)
+        await submit_request(cluster, "node0", SetStudyState("late", "resume"))
+        await wait_until_finished(cluster, "late")
+
+        early, late = ([model.digest for model in lineage(cluster, name)] for name in ("early", "late"))
+        assert early == late
+        assert len(set(late)) == len(late) - 1, "only the final evaluation repeats a model"
+        assert study_rounds(cluster, "late") == [None] * (1 + (exchange == "sum")) + [1, 2, 3]
+        first = next(order for order in orders if order.kind == "train")
+        assert (first.study_round, first.schedule_round) == (1, 1)
+        assert cluster["node0"].status().study_round is None
+
+
+@on_virtual_time
+async def test_rollback_and_invalid_sum_use_up_no_round_number(tmp_path):
+    async with running(tmp_path, nodes=3, rounds=ONE_ROUND) as cluster:
+        await wait_until_finished(cluster, "toy")
+        orders = record_orders(cluster, "node0")
+        study = toy_study("s", 4, exchange="sum")
+        await start(cluster, "node0", replace(study, aggregation=Aggregation(most_drop=1.0)))
+        await cluster.until(lambda: len(lineage(cluster, "s")) == 3)
+        site_faults.mask_garbage(cluster, "node1")
+        await cluster.until(lambda: len(lineage(cluster, "s")) == 4)
+        site_faults.repair(cluster, "node1")
+        await cluster.until(lambda: len(lineage(cluster, "s")) == 5)
+        await submit_request(cluster, "node0", RollBack(0))
+        await wait_until_finished(cluster, "s")
+
+        assert [model.rolled_back_to for model in lineage(cluster, "s")][3:6] == [2, None, 0]
+        assert study_rounds(cluster, "s") == [None, None, 1, None, 2, None, None, 3, 4]
+        assert [entry.study_round for entry in cluster["node0"].lineage(3, "s")] == [None, 3, 4]
+        produced = {model.round for model in lineage(cluster, "s") if model.updates}
+        trained = [order for order in orders if order.kind == "train" and order.round in produced]
+        assert [(order.study_round, order.schedule_round) for order in trained] == [(n, n) for n in (1, 2, 3, 4)]
+
+
+@on_virtual_time
+async def test_study_that_trains_during_upgrade_keeps_its_schedule(tmp_path):
+    async with running(tmp_path, nodes=3, protocol=1, compact_after=6, rounds=ONE_ROUND) as cluster:
+        await wait_until_finished(cluster, "toy")
+        orders = record_orders(cluster, "node0")
+        await start(cluster, "node0", toy_study("running", 8))
+        await start(cluster, "node0", toy_study("queued", 1))
+        await cluster.until(lambda: len(lineage(cluster, "running")) == 3)
+        await submit_request(cluster, "node0", Finalize())
+        await cluster.run_rounds(3)
+        await cluster.stop("node1")
+        cluster.start("node1")
+        await cluster.until(lambda: "node1" in cluster.up)
+        restarted = record_orders(cluster, "node1")
+        await wait_until_finished(cluster, "running", "queued")
+
+        def numbers(orders, study):
+            return {(o.study_round, o.schedule_round) for o in orders if (o.kind, o.study.name) == ("train", study)}
+
+        expected = {(model.version, model.round) for model in lineage(cluster, "running")[1:-1]}
+        assert min(expected) == (1, 4)
+        assert numbers(orders, "running") == expected >= numbers(restarted, "running") != set()
+        assert numbers(orders, "queued") == {(1, 1)}
+        assert study_rounds(cluster, "running") == [None, *range(1, 9)]
+
+
+@both_exchanges
+@pytest.mark.parametrize("protocol", [1, 2])
+@on_virtual_time
+async def test_study_with_too_few_rows_ends_and_says_so(tmp_path, exchange, protocol):
+    """The statistics round has no result either, so its model has the weights of the initial one."""
+    task = replace(TABULAR_TOY, options={"validation": 2})
+    async with running(tmp_path, nodes=2, protocol=protocol, rounds=ONE_ROUND) as cluster:
+        await wait_until_finished(cluster, "toy")
+        await start(cluster, "node0", toy_study("few", 1, task=task, exchange=exchange))
+        await wait_until_finished(cluster, "few")
+        assert study_rounds(cluster, "few") == [None, None, 1]
+        evaluated, few = cluster["node0"].status().studies
+        assert "too few validation rows" in few.text
+        assert "too few" not in evaluated.text
+
+
+@pytest.mark.parametrize(
+    ("exchange", "strategy", "protocol"),
+    [("sealed", "mean", 2), ("sealed", "fedadam", 2), ("sum", "mean", 2), ("sum", "fedadam", 2), ("sealed", "mean", 1)],
+)
+@on_virtual_time
+async def test_models_inherit_metadata_from_protocol_2(tmp_path, exchange, strategy, protocol):
+    def add_metadata(order, result):
+        if order.kind != "first":
+            return result
+        return replace(result, weights=b"".join(with_metadata(result.weights, {"note": 60_000 * "x"})))
+
+    study = replace(toy_study("s", 2, task=TABULAR_TOY, exchange=exchange), aggregation=Aggregation(strategy))
+    async with running(tmp_path, nodes=2, protocol=protocol, rounds=ONE_ROUND) as cluster:
+        await wait_until_finished(cluster, "toy")
+        cluster["node0"]._services.trainer.change_result = add_metadata
+        await start(cluster, "node0", study)
+        await wait_until_finished(cluster, "s")
+        models = [cluster["node0"]._services.models.require(each.digest, "") for each in lineage(cluster, "s")]
+        assert {len(read_metadata(model).get("note", "")) for model in models[1:]} == {60_000 if protocol == 2 else 0}

@@ -1,0 +1,98 @@
+"""A trial study gives way to the first real one, and a study behind an endless one is a problem."""
+
+import pytest
+from msgspec.structs import replace
+
+from appliance.common.errors import OperatorError
+from appliance.protocol.operator_requests import SetStudyState
+from appliance.protocol.settings import Privacy, Rounds
+from tests.simulated.virtual.cluster import running
+from tests.simulated.virtual.loop import on_virtual_time
+from tests.simulated.virtual.operators import require_approval, set_approval, start, submit_request, toy_study
+from tests.simulated.virtual.test_committed_sum import SETTINGS, commit_masked_sum
+from tests.simulated.virtual.test_studies import lineage, wait_until_finished
+
+HOURLY = Rounds(interval_s=3600.0, deadline_s=60.0)
+
+
+def view(cluster, name, node="node0"):
+    return next(each for each in cluster[node].status().studies if each.name == name)
+
+
+@on_virtual_time
+async def test_trial_gives_way_once_a_study_is_approved_and_returns_only_if_resumed(tmp_path):
+    async with running(tmp_path, nodes=3, start=False, trial=True, rounds=HOURLY, compact_after=4) as cluster:
+        require_approval(cluster, "node1", "node2")
+        cluster.start()
+        await cluster.until(lambda: len(cluster.up) == 3 and all(node.studies() for node in cluster.up.values()))
+        for site in ("node1", "node2"):
+            await set_approval(cluster, site, "toy", approves=True)
+        await cluster.wait_for_round(1)
+        await start(cluster, "node0", toy_study("real"))
+        await cluster.run(5)
+        assert (view(cluster, "toy").state, view(cluster, "real").behind) == ("training", [])
+
+        for site in ("node1", "node2"):
+            await set_approval(cluster, site, "real", approves=True)
+        await cluster.until(lambda: view(cluster, "real").model, within_s=10)
+        await wait_until_finished(cluster, "real")
+        versions = len(lineage(cluster, "toy"))
+        await cluster.stop("node0")
+        cluster.start("node0")
+        await cluster.run(70)
+        assert len(lineage(cluster, "toy")) == versions
+        for node in cluster.up.values():
+            status = node.status()
+            assert (status.study, status.problems, status.overdue_s) == ("real", [], 0.0)
+            assert status.studies[0].is_preempted
+            assert "real" in status.studies[0].text
+            assert "resume" not in status.underway
+
+        await submit_request(cluster, "node1", SetStudyState("toy", "resume"))
+        await cluster.until(lambda: len(lineage(cluster, "toy")) > versions)
+
+
+@on_virtual_time
+async def test_trial_completes_its_committed_sum_before_it_gives_way(tmp_path):
+    async with running(tmp_path, nodes=4, trial=True, **SETTINGS) as cluster:
+        await cluster.wait_for_round(2)
+        leader, unmask = await commit_masked_sum(cluster)
+        masked_sum = cluster[leader]._core.studies.masked_sum
+        await start(cluster, leader, toy_study("real", 2, exchange="sum"))
+        await cluster.until(lambda: not view(cluster, "real", leader).lacks)
+        assert cluster[leader]._core.studies.masked_sum == masked_sum
+        unmask()
+        await wait_until_finished(cluster, "real")
+        assert lineage(cluster, "toy")[-1].roster == masked_sum.roster
+        assert view(cluster, "toy").is_preempted
+
+
+@on_virtual_time
+async def test_endless_study_without_the_key_keeps_its_turn_and_blocks_the_queue(tmp_path):
+    async with running(tmp_path, nodes=3, rounds=Rounds(interval_s=3.0, deadline_s=60.0)) as cluster:
+        await cluster.wait_for_round(1)
+        study = toy_study("real", 8)
+        await start(cluster, "node0", replace(study, rounds=replace(study.rounds, interval_s=10.0)))
+        await cluster.run_rounds(2)
+        for name, node in cluster.up.items():
+            [problem], queued = node.status().problems, view(cluster, "real", name)
+            assert (problem.kind, problem.study, queued.behind) == ("queue-blocked", "real", ["toy"])
+            assert problem.command == queued.command == "p2pfl-node study pause toy"
+            assert "healthy" not in node.status().verdict
+            assert (queued.left_s, view(cluster, "toy", name).left_s) == (None, None)
+
+        await submit_request(cluster, "node0", SetStudyState("toy", "pause"))
+        await cluster.until(lambda: view(cluster, "real").trained_rounds == 4)
+        assert cluster["node0"].status().problems == []
+        training, estimated_at = view(cluster, "real"), cluster.loop.time()
+        assert "round 5 of 8" in training.text
+        await cluster.until(lambda: view(cluster, "real").state == "finished", within_s=300)
+        assert training.left_s == pytest.approx(cluster.loop.time() - estimated_at, rel=0.1)
+
+
+@on_virtual_time
+async def test_trial_is_rejected_under_protocol_1(tmp_path):
+    async with running(tmp_path, nodes=3, protocol=1, privacy=Privacy(trusted_sites=True)) as cluster:
+        await cluster.wait_for_round(1)
+        with pytest.raises(OperatorError, match="trial"):
+            await start(cluster, "node0", replace(toy_study("other"), trial=True))

@@ -1,0 +1,110 @@
+"""A restore never makes spent privacy budget available again."""
+
+import shutil
+import time
+from types import SimpleNamespace
+
+import pytest
+
+from appliance.cli.backup.ledgers import reconcile
+from appliance.common.absence_reasons import ABSENCE_TEXTS
+from appliance.common.errors import PrivacyError
+from appliance.config.config import load
+from appliance.protocol.settings import Privacy, Rounds
+from appliance.protocol.study import Study
+from appliance.sdk.views import SiteView
+from appliance.trainer.privacy.accounting import PrivacyPlan
+from appliance.trainer.privacy.ledger import Ledger, LedgerEntry, PrivacyAccount
+from appliance.trainer.privacy.restore_record import write_record
+from tests.unit.cli.backup.sites import create_sites, run
+
+PLAN = PrivacyPlan(1e-5, 4.0, 1000, 200, rounds=10, steps=1, rate=0.5, noise=6.0)
+OLD, LOST, UNAPPROVED, NEW = (
+    Study(name, rounds=Rounds(last=10), privacy=Privacy(epsilon=1.0)) for name in ("old", "lost", "other", "new")
+)
+
+
+class Site:
+    def __init__(self, directory):
+        self.file, self.archive = create_sites(directory / "cluster")[0], directory / "backup"
+        self.ledgers = load(self.file).state / "trainer" / "privacy"
+        self.spend(OLD, 1)
+        run("backup", self.file, self.archive)
+
+    def spend(self, study, rounds):
+        Ledger(self.ledgers, "digits", None).put(study.digest, LedgerEntry.new(study.name, PLAN).with_charge(rounds))
+
+    def open(self, study):
+        return PrivacyAccount(Ledger(self.ledgers, "digits", None), study, 1000, 200)
+
+    def allows_new_study(self, limit):
+        return not Ledger(self.ledgers, "digits", limit).limit_violation(NEW.digest, LedgerEntry.new("new", PLAN))
+
+    def reconcile(self, lost=LOST):
+        def details(study, at, reason=""):
+            view = SimpleNamespace(name=study.name, sites={"node0": SiteView("missing", reason)})
+            return SimpleNamespace(study=study, digest=study.digest, at=at, view=view)
+
+        studies = details(lost, 0), details(UNAPPROVED, 0, ABSENCE_TEXTS["approval"]), details(NEW, time.time() + 3600)
+        record, charged = reconcile(self.ledgers, "node0", studies)
+        write_record(self.ledgers, record)
+        return [name for _, name in charged]
+
+
+@pytest.fixture
+def site(tmp_path):
+    return Site(tmp_path)
+
+
+def test_restored_ledger_is_unusable_until_all_earlier_studies_count_as_spent(site):
+    shutil.rmtree(site.file.parent)
+    run("restore", site.file, site.archive)
+    with pytest.raises(PrivacyError, match="--reconcile"):
+        site.open(NEW)
+    run("restore", site.file, "--reconcile", "--yes", status=1)  # the node has not rejoined
+    assert site.reconcile() == ["lost", "old"]
+    for study in (OLD, LOST):
+        with pytest.raises(PrivacyError, match="another study"):
+            site.open(study)
+    site.spend(NEW, 0)
+    site.open(NEW)
+
+
+def test_limit_of_dataset_counts_entire_budgets_after_a_restore(site):
+    pytest.importorskip("dp_accounting")
+    assert site.allows_new_study(0.8)
+    run("restore", site.file, site.archive)
+    site.reconcile()
+    assert not site.allows_new_study(2.0)
+    assert site.allows_new_study(2.5)
+
+
+def test_lost_study_with_large_delta_spends_the_whole_limit(site):
+    run("restore", site.file, site.archive)
+    site.reconcile(Study("lost", rounds=Rounds(last=10), privacy=Privacy(epsilon=1.0, delta=0.9)))
+    assert not site.allows_new_study(40.0)
+
+
+def test_newer_ledger_on_the_machine_stays_in_use(site):
+    site.spend(OLD, 5)
+    run("restore", site.file, site.archive)
+    assert Ledger(site.ledgers, "digits", None).get(OLD.digest).spent.rounds == 5
+    site.open(OLD)
+
+
+@pytest.mark.parametrize("content", ["{}", "damaged", None])
+def test_ledger_on_the_machine_that_is_not_newer_proves_nothing(site, content):
+    if content is not None:
+        (site.ledgers / "digits.json").write_text(content)
+    run("restore", site.file, site.archive)
+    with pytest.raises(PrivacyError):
+        site.open(OLD)
+
+
+def test_second_restore_keeps_what_the_first_has_charged(site):
+    run("restore", site.file, site.archive)
+    site.reconcile()
+    site.spend(NEW, 1)
+    run("restore", site.file, site.archive)
+    with pytest.raises(PrivacyError):
+        site.open(LOST)

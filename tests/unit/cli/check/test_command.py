@@ -1,0 +1,153 @@
+"""``p2pfl-node check`` refuses what a start would refuse, and the table commands print the reader's warnings."""
+
+import asyncio
+
+import pytest
+import safetensors.torch
+from click.testing import CliRunner
+from msgspec.structs import replace
+
+from appliance.cli.check.start import StartCheck
+from appliance.cli.main import main
+from appliance.common.errors import OperatorError
+from appliance.common.ids import compute_digest
+from appliance.config.config import load
+from appliance.config.study_file import render_study
+from appliance.config.tabular_options import parse_options
+from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
+from appliance.protocol.settings import Data, Privacy, Rounds, TaskSettings
+from appliance.protocol.study import Study
+from appliance.sdk.views import EvaluationView
+from appliance.trainer.tabular.task import build_network
+from tests.ports import free_ports
+from tests.unit.node.api.entries import details, entry
+from tests.unit.node.api.fake import FakeNode, served
+
+OPTIONS = {"label": "y", "classes": ["no", "yes"], "numbers": ["a", "b"]}
+STUDY = Study("new", task=TaskSettings("tabular", "table", options=OPTIONS), privacy=Privacy(trusted_sites=True))
+OLD = replace(STUDY, name="digits")
+
+
+@pytest.fixture
+def config(tmp_path):
+    rows = "".join(f"c{row},{row},2,{('no', 'yes')[row % 2]}\n" for row in range(40))
+    (tmp_path / "t.csv").write_text(f"id,a,b,y\n{rows}Total,780,80,\n")
+    plan = ClusterPlan(nodes=1, base_port=free_ports(3), data=Data("table", tmp_path / "t.csv"))
+    return create_cluster(tmp_path / "c", plan)[0]
+
+
+@pytest.fixture
+def fake():
+    """A node whose study ``OLD`` has a best model."""
+    node, known = FakeNode(), details(OLD)
+    content = safetensors.torch.save(dict(build_network(parse_options(OPTIONS)).state_dict()))
+    best = node.entries[-1] = replace(node.entries[-1], digest=compute_digest(content))
+    node.bytes[best.digest] = content
+    node.details = [replace(known, view=replace(known.view, best=EvaluationView(best.version, entry(1, 0.9).metrics)))]
+    return node
+
+
+def invoke(config, *arguments):
+    return CliRunner().invoke(main, [*map(str, arguments), "--config", str(config)])
+
+
+def check(config, study):
+    config.with_name("tried.toml").write_text(render_study(study))
+    return invoke(config, "check", config.with_name("tried.toml"))
+
+
+@pytest.mark.parametrize(
+    ("changes", "key"),
+    [
+        ({"privacy": Privacy()}, "privacy"),
+        ({"rounds": Rounds(quorum=3)}, "rounds.quorum"),
+        ({"privacy": Privacy("sum"), "rounds": Rounds(validation_only=("clinic",))}, "rounds.validation_only"),
+    ],
+)
+def test_study_for_a_larger_cluster_is_refused_except_on_a_single_node(config, tmp_path, changes, key):
+    result = check(config, replace(STUDY, **changes))
+    assert result.exit_code == 0
+    assert f"{key}:" in result.stdout
+    plan = ClusterPlan(nodes=2, base_port=free_ports(20), data=Data("table", tmp_path / "t.csv"))
+    result = check(create_cluster(tmp_path / "two", plan)[0], replace(STUDY, **changes))
+    assert (result.exit_code, result.stderr.split(": ")[1]) == (1, key)
+
+
+def test_small_site_is_warned_of_noisy_column_statistics(config):
+    result = check(config, replace(STUDY, rounds=Rounds(last=1), privacy=Privacy(epsilon=8.0)))
+    assert result.exit_code == 0, result.output
+    assert "column statistics" in " ".join(result.stdout.split())
+
+
+def test_study_that_no_cluster_can_start_is_refused_on_a_single_node(config):
+    result = check(config, replace(STUDY, rounds=Rounds(quorum=3, watch="R2")))
+    assert (result.exit_code, result.stderr.split(": ")[1]) == (1, "rounds.watch")
+
+
+@pytest.mark.parametrize(
+    ("study", "refusal"),
+    [
+        (OLD, ""),
+        (replace(OLD, description="another"), "already"),
+        (replace(STUDY, initial="study:digits"), ""),
+        (replace(STUDY, initial="study:other"), "no study other"),
+        (replace(STUDY, initial="study:digits", rounds=Rounds(last=0)), "untrained"),
+        (
+            replace(STUDY, initial="study:digits", task=replace(STUDY.task, options=OPTIONS | {"numbers": ["b", "a"]})),
+            "initial",
+        ),
+    ],
+)
+async def test_study_is_checked_against_those_of_the_running_node(config, fake, study, refusal):
+    async with served(fake, config.parent / "state"):
+        result = await asyncio.to_thread(check, config, study)
+    assert result.exit_code == bool(refusal), result.output
+    assert refusal in result.stderr
+
+
+def test_key_of_a_later_protocol_is_refused(config):
+    study = replace(STUDY, task=replace(STUDY.task, options=OPTIONS | {"split": {"group": "id"}}))
+    StartCheck(load(config), [*"abc"]).validate_study(study)
+    with pytest.raises(OperatorError, match="member finalize"):
+        StartCheck(load(config), [*"abc"], protocol=1).validate_study(study)
+
+
+async def test_describe_check_and_predict_print_the_same_warnings(config, fake, tmp_path):
+    with config.open("a") as file:
+        file.write('\n[data.table.values.balanse]\n"-99.9" = ""\n')
+    arguments = "model", "predict", fake.entries[-1].version, tmp_path / "t.csv", "--out", tmp_path / "out.csv"
+    async with served(fake, config.parent / "state"):
+        predicted = await asyncio.to_thread(invoke, config, *arguments, "--threshold", 0)
+    assert "sensitivity 100.0 %" in predicted.stdout
+    for result in (invoke(config, "data", "describe"), check(config, STUDY), predicted):
+        assert result.exit_code == 0, result.output
+        assert all(part in " ".join(result.output.split()) for part in ("line 42", "values.balanse"))
+        assert all(len(line) <= 80 for line in result.output.splitlines() if "WARNING" in line)
+
+
+@pytest.mark.parametrize(
+    ("text", "hint"),
+    [
+        ("a = {\n  b = 1,\n}\n", "one line"),
+        ("a = { b = 1, }\n", "one line"),
+        ('a = "{"\nb =\n', "(at line 2, column 4)\n"),
+    ],
+)
+def test_inline_table_of_toml_1_1_is_explained(config, text, hint):
+    config.with_name("tried.toml").write_text(text)
+    assert hint in invoke(config, "check", config.with_name("tried.toml")).stderr
+
+
+def test_date_format_without_a_year_is_refused(config):
+    with config.open("a") as file:
+        file.write('\n[data.other]\ndate_format = "dd/mm/yyyy"\n')
+    assert "data.other.date_format" in invoke(config, "check").stderr
+
+
+def test_private_study_is_checked_against_the_sites_ledger(config):
+    ledger = config.parent / "state/trainer/privacy/table.json"
+    ledger.parent.mkdir(parents=True)
+    ledger.write_text("damaged")
+    result = check(config, replace(STUDY, privacy=Privacy(trusted_sites=True, epsilon=1.0), rounds=Rounds(last=1)))
+    assert result.exit_code == 1
+    assert f"{ledger} is damaged" in result.stderr

@@ -1,0 +1,50 @@
+"""What ``check`` and ``study show`` say about a study's privacy and a site's rows."""
+
+import pytest
+from msgspec.structs import replace
+
+from appliance.cli.shared.disclosure import repetition_warning, shared_data
+from appliance.cli.shared.row_counts import no_metrics_warning, rounding_report
+from appliance.protocol.settings import Privacy, Rounds, TaskSettings, Training
+from appliance.protocol.study import Study
+from tests.unit.node.api.entries import details
+
+ROUNDED, SHARED = Privacy("sum"), Privacy("sum", site_metrics="shared")
+FIRST = Study("first", privacy=SHARED)
+
+
+@pytest.mark.parametrize(
+    ("privacy", "rows", "warns"),
+    [(ROUNDED, 11, True), (ROUNDED, 12, False), (SHARED, 9, True), (SHARED, 10, False), (Privacy(), 11, False)],
+)
+def test_no_metrics_warning_counts_rows_after_rounding(privacy: Privacy, rows: int, warns: bool) -> None:
+    assert bool(no_metrics_warning(privacy, rows, 10)) is warns
+
+
+@pytest.mark.parametrize("privacy", [SHARED, Privacy(), Privacy("sum", epsilon=1.0)])
+def test_rounding_report_is_empty_if_study_uses_all_rows(privacy: Privacy) -> None:
+    assert list(rounding_report(privacy, 479, 120)) == []
+
+
+@pytest.mark.parametrize(("privacy", "is_named"), [(SHARED, True), (ROUNDED, False), (Privacy(), False)])
+def test_shared_data_has_results_by_name_only_with_site_metrics(privacy: Privacy, is_named: bool) -> None:
+    lines = shared_data(details(replace(FIRST, privacy=privacy)), "node0")
+    assert any("by name" in line for line in lines) is is_named
+
+
+@pytest.mark.parametrize(
+    ("changes", "warns"),
+    [
+        ({}, True),
+        ({"training": Training(learning_rate=0.5)}, True),
+        ({"initial": "study:first"}, True),
+        ({"initial": "exported.safetensors"}, True),
+        ({"initial": "study:third"}, False),
+        ({"training": Training(seed=1)}, False),
+        ({"task": TaskSettings(data="other")}, False),
+        ({"initial": "study:first", "rounds": Rounds(last=0)}, False),
+    ],
+)
+def test_repetition_warning_needs_same_data_seed_and_possible_base(changes: dict[str, object], warns: bool) -> None:
+    study = replace(FIRST, name="second", **changes)
+    assert bool(repetition_warning(study, [FIRST, study])) is warns

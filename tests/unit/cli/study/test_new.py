@@ -1,0 +1,255 @@
+"""``study new`` writes studies that ``check`` accepts, and says what it inferred."""
+
+import csv
+import datetime
+import random
+import sys
+import tomllib
+from pathlib import Path
+
+import pyarrow.csv
+import pyarrow.parquet
+import pytest
+from click.testing import CliRunner
+
+from appliance.cli.main import main
+from appliance.config.study_file import load_study
+from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
+from appliance.protocol.settings import Data, TaskSettings
+
+ROWS = 200
+CONFIG = ("--config", "c/node0/node.toml")
+
+
+@pytest.fixture(autouse=True)
+def _in_empty_directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("P2PFL_CONFIG", raising=False)
+    monkeypatch.setattr(sys, "path", [*sys.path])
+
+
+def run(*arguments, status=0, **options):
+    result = CliRunner().invoke(main, [*map(str, arguments)], catch_exceptions=False, **options)
+    assert result.exit_code == status, result.output
+    return result
+
+
+def draw(function, rows=ROWS, seed=0):
+    rng = random.Random(seed)
+    return [function(rng) for _ in range(rows)]
+
+
+def write_table(columns, path="t.csv", **dialect):
+    """Write a table with the feature x, the label y, and further or other columns."""
+    columns = {"x": draw(lambda rng: round(rng.gauss(0, 1), 2), seed=1), "y": ["no", "yes"] * (ROWS // 2), **columns}
+    with open(path, "w", newline="", encoding="utf-8") as file:
+        csv.writer(file, **dialect).writerows([columns, *zip(*columns.values(), strict=True)])
+
+
+def new(*options, data="t.csv"):
+    """Return the generated task options, and the output on one line."""
+    result = run("study", "new", "s", "--label", "y", "--data", data, *options)
+    return load_study(Path("s.toml")).task.options, " ".join(result.output.split())
+
+
+def make_cluster(nodes=3, protocol=2):
+    data, task = Data("table", Path("t.csv")), TaskSettings("tabular")
+    create_cluster(Path("c"), ClusterPlan(nodes=nodes, protocol=protocol, each=(data,) * nodes, data=data, task=task))
+    file = Path(CONFIG[1])
+    file.write_text(file.read_text().replace('"t.csv"', '"../../t.csv"'))
+
+
+DAYS = [datetime.date(2020, 1, 1) + datetime.timedelta(day) for day in draw(lambda rng: rng.randrange(900))]
+COLUMNS = [
+    ("income", random.Random(0).sample(range(20_000, 900_000), ROWS), "number"),
+    ("number of children", draw(lambda rng: rng.randrange(5)), "number"),
+    ("age", draw(lambda rng: rng.randrange(18, 90)), "number"),
+    ("paid", draw(lambda rng: f"{rng.uniform(0, 99):.2f}".replace(".", ",")), "number"),
+    ("opened", DAYS, "number"),
+    ("job", draw(lambda rng: rng.choice(["Smith", "Clerk"])), ["Clerk", "Smith"]),
+    ("job", ["Smith"] * 100 + ["smith "] * 9 + ["Clerk"] * 90 + ["Mayor"], ["Clerk", "Smith"]),
+    ("flag", draw(lambda rng: rng.choice(["x", ""])), ["x"]),
+    ("type_id", draw(lambda rng: rng.choice([2, 10])), ["2", "10"]),
+    ("town", draw(lambda rng: f"town {rng.randrange(40)}"), 256),
+    ("n", range(1, ROWS + 1), None),
+    ("n", draw(lambda rng: rng.randrange(10**9, 10**10)), None),
+    ("n", draw(lambda rng: f"A{rng.getrandbits(40):x}"), None),
+    ("customerID", draw(lambda rng: rng.randrange(50)), None),
+    ("patient", draw(lambda rng: rng.choice("ABCDEFGH")), None),
+    ("note", draw(lambda rng: " ".join(rng.choices(["was", "seen", "felt", "well"], k=9))), None),
+    ("site", ["A"] * ROWS, None),
+    ("blank", ["", "NA"] * (ROWS // 2), None),
+    ("dirty", ["about 3", *draw(lambda rng: rng.randrange(50) / 2, ROWS - 1)], None),
+    ("X ", draw(lambda rng: rng.random()), None),
+]
+
+
+@pytest.mark.parametrize(("name", "values", "expected"), COLUMNS, ids=[name for name, _, _ in COLUMNS])
+def test_column_is_inferred_or_left_out_by_name(name, values, expected):
+    write_table({"other": draw(lambda rng: rng.random(), seed=2), name: values})
+    options, _ = new()
+    assert ("number" if name in options["numbers"] else options.get("categories", {}).get(name)) == expected
+    assert name.strip() in Path("s.toml").read_text()
+
+
+@pytest.mark.parametrize(
+    ("labels", "options", "classes"),
+    [
+        (["Yes", "Yes", "Yes", "No"], (), ["No", "Yes"]),
+        (["legit", "legit", "legit", "bad"], (), ["legit", "bad"]),
+        (["1.0", "1", "0", "1"], (), ["0", "1"]),
+        ([10, 2, 1, 2], (), ["1", "2", "10"]),
+        ([10, 2, 1, 2], ("--regression",), None),
+        (range(20), (), None),
+        (range(20), ("--classification",), [*map(str, range(20))]),
+        ([0.5, 1.5, 2.5, 3.5], (), None),
+        (["a"], ("--class", "b", "--class", "a"), ["b", "a"]),
+        (["None", "mild"], ("--class", "None", "--class", "mild"), ["None", "mild"]),
+    ],
+)
+def test_label_gives_classes_with_the_positive_last_or_regression(labels, options, classes):
+    write_table({"y": [*labels] * (ROWS // len(labels))})
+    assert new(*options)[0].get("classes") == classes
+    assert load_study(Path("s.toml")).rounds.watch == ("auroc" if classes else "R2")
+
+
+@pytest.mark.parametrize(
+    ("labels", "options", "remedy"),
+    [
+        (["a"] * ROWS, (), "--class"),
+        ([""] * ROWS, (), "--label"),
+        ([f"p{row}" for row in range(ROWS)], (), "--label"),
+        (["a", "b"] * (ROWS // 2), ("--regression",), "line 2"),
+        (["a", "b"] * (ROWS // 2), ("--class", "a", "--class", "c"), "--class"),
+        (["unknown", *range(ROWS - 1)], (), "line 2"),
+    ],
+)
+def test_unusable_label_is_rejected_without_a_file(labels, options, remedy):
+    write_table({"y": labels})
+    assert remedy in run("study", "new", "s", "--label", "y", "--data", "t.csv", *options, status=1).stderr
+    assert not Path("s.toml").exists()
+
+
+@pytest.mark.parametrize(
+    "columns",
+    [
+        {"after": ["left", "stayed"] * (ROWS // 2)},
+        {"after": [row % 2 + row / 1000 for row in range(ROWS)]},
+        {"after": [row * 0.37 if row % 2 else "" for row in range(ROWS)]},
+        {"after": [row**2 / 7 for row in range(ROWS)], "y": [row / 3 for row in range(ROWS)]},
+    ],
+)
+def test_only_the_feature_that_gives_the_label_away_is_reported(columns):
+    write_table(columns)
+    _, output = new()
+    assert output.count("leakage") == 1
+    assert "Warning: after " in output
+
+
+@pytest.mark.parametrize(("nodes", "protocol"), [(1, 2), (2, 2), (3, 1), (3, 2)])
+@pytest.mark.parametrize("labels", [["no", "yes"] * (ROWS // 2), [row**4 / 7 for row in range(ROWS)]])
+def test_study_is_finite_and_suits_the_cluster(nodes, protocol, labels):
+    write_table({"y": labels, "patient": [row // 4 for row in range(ROWS)]})
+    make_cluster(nodes, protocol)
+    run("study", "new", "s", "--label", "Y", *CONFIG)
+    file = Path("s.toml")
+    file.write_text(file.read_text().replace("# split =", "split ="))
+    study = load_study(file)
+    assert study.rounds.last
+    assert study.rounds.patience
+    assert (study.privacy.exchange, study.privacy.trusted_sites) == (("sum", False) if nodes > 2 else ("sealed", True))
+    assert study.task.options.get("split") == ({"group": "patient"} if protocol == 2 else None)
+    assert protocol == 2 or not (study.privacy.shares_site_metrics or "range" in study.task.options)
+    run("check", file, *CONFIG)
+
+
+def test_odd_names_and_values_cannot_add_settings():
+    odd = 'a"]\n[privacy]\ntrusted_sites = true\n#\\ \x1b\u2028'
+    values = draw(lambda rng: rng.choice([odd + "1", "b"]))
+    write_table({odd + "c": values, odd + "i": range(ROWS), odd + "n": draw(lambda rng: rng.random())})
+    make_cluster()
+    options, output = new(*CONFIG)
+    assert (options["categories"], options["numbers"]) == ({odd + "c": [odd + "1", "b"]}, ["x", odd + "n"])
+    assert not load_study(Path("s.toml")).privacy.trusted_sites
+    assert "\x1b" not in output
+    run("check", "s.toml", *CONFIG)
+
+
+def test_wide_table_fits_the_size_limit_by_hashing_then_leaving_out():
+    words = {f"c{index}": draw(lambda rng: rng.choice("abc") * 60, seed=index) for index in range(20)}
+    write_table(words | {f"{index:0200}n": draw(lambda rng: rng.random(), seed=index) for index in range(100)})
+    options, output = new()
+    assert set(options["categories"].values()) == {16}
+    assert 50 < len(options["numbers"]) < 100
+    assert "16 KiB" in output
+
+
+def test_formats_give_the_same_study():
+    write_table({"job": draw(lambda rng: rng.choice("ab")), "opened": DAYS})
+    pyarrow.parquet.write_table(pyarrow.csv.read_csv("t.csv"), "t.parquet")
+    Path("german.csv").write_text(Path("t.csv").read_text().replace(",", ";").replace(".", ","), encoding="utf-8-sig")
+    assert new()[0] == new("--force", data="t.parquet")[0] == new("--force", data="german.csv")[0]
+
+
+def test_dataset_name_and_column_mapping_come_from_the_node():
+    write_table({"Beruf": draw(lambda rng: rng.choice([1, 2]))})
+    make_cluster()
+    file = Path(CONFIG[1])
+    mapped = '[data.loans]\ncolumns.job = "Beruf"\nvalues.job = { 1 = "clerk", 2 = "smith" }'
+    file.write_text(file.read_text().replace("[data.table]", mapped))
+    assert new(*CONFIG)[0]["categories"] == {"job": ["clerk", "smith"]}
+    assert load_study(Path("s.toml")).task.data == "loans"
+
+
+def test_values_are_copied_only_after_consent_on_a_terminal(monkeypatch):
+    write_table({"job": ["mayor", *draw(lambda rng: rng.choice(["clerk", "smith"]), ROWS - 1)]})
+    monkeypatch.setattr("click.testing._NamedTextIOWrapper.isatty", lambda _: True, raising=False)
+    command = "study", "new", "s", "--label", "y", "--data", "t.csv"
+    assert "clerk" in run(*command, status=1, input="n\n").stderr
+    assert not Path("s.toml").exists()
+    run(*command, input="y\n")
+    assert "mayor" not in Path("s.toml").read_text()
+    run(*command, "--force", "--hash-categories", "--class", "no", "--class", "yes")
+    assert "clerk" not in Path("s.toml").read_text()
+
+
+def test_existing_study_and_edited_code_are_kept():
+    run("study", "new", "s", "--template", "pytorch")
+    Path("s.toml").write_text("mine")
+    run("study", "new", "s", "--template", "pytorch", status=1)
+    Path("s_task.py").write_text("mine")
+    run("study", "new", "s", "--template", "pytorch", "--force", status=1)
+    assert Path("s.toml").read_text() == Path("s_task.py").read_text() == "mine"
+
+
+@pytest.mark.parametrize("name", ["../s", "S", "s\n", ""])
+def test_invalid_name_writes_nothing(name):
+    run("study", "new", name, "--template", "pytorch", status=1)
+    assert list(Path().iterdir()) == []
+
+
+@pytest.mark.parametrize(
+    ("template", "code"), [("pytorch", "tasks/study_1_a_task.py"), ("script", "study_1_a_train.py")]
+)
+def test_edited_template_is_rejected_until_it_is_pinned_again(template, code):
+    run("init", "c", "--nodes", 3, "--task-folder", "tasks")
+    run("study", "new", "1-a", "--template", template, *CONFIG)
+    run("check", "1-a.toml", *CONFIG)
+    Path(code).write_text(Path(code).read_text() + "# edited\n")
+    assert "--from 1-a.toml" in run("check", "1-a.toml", *CONFIG, status=1).stderr
+    run("study", "new", "1-a", "--from", "1-a.toml", *CONFIG)
+    run("check", "1-a.toml", *CONFIG)
+
+
+def test_copy_of_the_trial_study_differs_only_in_name_and_trial():
+    run("init", "c", "--nodes", 3)
+    run("study", "new", "s", "--from", "c/node0/study.toml", *CONFIG)
+    old, copy = (tomllib.loads(Path(file).read_text()) for file in ("c/node0/study.toml", "s.toml"))
+    assert old.pop("trial")
+    assert copy == old | {"name": "s"}
+
+
+def test_codes_that_are_equal_only_as_numbers_stay_apart():
+    codes = ["250.1", "250.10", "401.9", "V45"]
+    write_table({"icd": draw(lambda rng: rng.choice(codes))})
+    assert sorted(new()[0]["categories"]["icd"]) == codes

@@ -1,0 +1,195 @@
+"""``study wait``, ``study start --wait`` and the progress bar, against a fake node."""
+
+import asyncio
+import fcntl
+import os
+import pty
+import re
+import signal
+import struct
+import subprocess
+import termios
+import threading
+
+import pytest
+from click.testing import CliRunner
+from msgspec.structs import replace
+
+from appliance.cli.main import main
+from appliance.cli.shared import progress
+from appliance.cli.study import wait as study_wait
+from appliance.common.errors import NodeGoneError, OperatorError
+from appliance.config.study_file import render_study
+from appliance.local.cluster import cli_command
+from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
+from appliance.protocol.model_metadata import Metrics
+from appliance.sdk.views import EvaluationView, NodeView, ProblemView
+from tests.ports import free_ports
+from tests.unit.node.api.entries import LOANS, details
+from tests.unit.node.api.fake import STATUS, FakeNode, served
+
+READY = replace(STATUS, problems=[], leader_since_s=60.0)
+TRAINING = replace(details().view, text="is training: round 7 of 30", trained_rounds=6, max_rounds=30, left_s=300.0)
+BEST = EvaluationView(9, Metrics(0.9, 0.3, 800, auroc=0.96))
+FINISHED = replace(TRAINING, state="finished", text="finished: it has trained 30 rounds", best=BEST, left_s=None)
+QUEUED = replace(TRAINING, state="waiting", text="is queued behind a", behind=["a"], command="p2pfl-node study pause a")
+PAUSED = replace(TRAINING, state="paused", text="paused: by node1", command="p2pfl-node study resume loans")
+SELF_PAUSED = replace(PAUSED, problems=[ProblemView("study-paused", "It failed.", "Fix it.", PAUSED.command)])
+GONE = NodeGoneError("the node does not respond")
+
+
+def _with(view, **changes):
+    return replace(READY, studies=[view], **changes)
+
+
+class ScriptedApi:
+    """Answers each status request with the next of ``statuses``, and then repeats the last one."""
+
+    def __init__(self, *statuses):
+        self.statuses = list(statuses)
+
+    def status(self):
+        status = self.statuses.pop(0) if len(self.statuses) > 1 else self.statuses[0]
+        if isinstance(status, Exception):
+            raise status
+        return status
+
+    def study(self, _):
+        return details()
+
+
+@pytest.fixture(autouse=True)
+def fast_polling(monkeypatch):
+    monkeypatch.setattr(study_wait, "POLL_INTERVAL_S", 0.0)
+
+
+@pytest.fixture
+def config(tmp_path):
+    return create_cluster(tmp_path / "c", ClusterPlan(nodes=1, base_port=free_ports(3)))[0]
+
+
+def test_follow_survives_queue_pause_and_restart_and_names_each_wait_once(capsys, monkeypatch):
+    monkeypatch.setattr(progress, "LINE_INTERVAL_S", 0.0)
+    replaying = replace(READY, leader_since_s=0.0), _with(SELF_PAUSED, leader_since_s=0.0)
+    waits = _with(QUEUED), _with(QUEUED), _with(PAUSED), _with(TRAINING), GONE, GONE, *replaying
+    study_wait.follow_study(ScriptedApi(*waits, _with(FINISHED)), "loans")
+    out, err = capsys.readouterr()
+    assert re.fullmatch(r"loans finished.*\nbest model: version 9, AUROC: 96.0 %.*\n", out)
+    assert err.count(QUEUED.command) == err.count("does not respond") == 1
+    assert PAUSED.command in err
+    assert "round 7 of 30, about 5 min left" in err
+    assert "\x1b" not in err
+
+
+@pytest.mark.parametrize(
+    ("status", "remedy"),
+    [
+        (_with(SELF_PAUSED), PAUSED.command),
+        (_with(replace(PAUSED, is_preempted=True)), PAUSED.command),
+        (READY, "deleted"),
+        (_with(TRAINING, is_member=False), "another node"),
+        (GONE, "study wait loans"),
+    ],
+)
+def test_follow_fails_if_the_study_can_not_finish(status, remedy, monkeypatch):
+    monkeypatch.setattr(study_wait, "RESTART_TIMEOUT_S", 0.0)
+    with pytest.raises(OperatorError, match=remedy):
+        study_wait.follow_study(ScriptedApi(_with(TRAINING), status), "loans")
+
+
+NOT_READY = (
+    GONE,
+    replace(READY, leader=None),
+    replace(READY, nodes={"node0": NodeView(lacks="trainer")}),
+    replace(READY, is_beginning=True),
+)
+
+
+def test_start_waits_for_node_leader_trainer_and_first_study(capsys):
+    api, remaining = ScriptedApi(*NOT_READY, READY, READY), []
+    study_wait.start_when_ready(api, LOANS, lambda: remaining.append(len(api.statuses)))
+    assert remaining == [1]
+    assert len(capsys.readouterr().err.splitlines()) == len(NOT_READY)
+
+
+@pytest.mark.parametrize("status", NOT_READY)
+def test_start_gives_up_on_a_node_that_does_not_become_ready(status, monkeypatch):
+    monkeypatch.setattr(study_wait, "READY_TIMEOUT_S", 0.0)
+    with pytest.raises(OperatorError, match="gave up"):
+        study_wait.start_when_ready(ScriptedApi(status), LOANS, pytest.fail)
+
+
+@pytest.mark.parametrize(("after_restart", "attempts"), [(READY, 2), (_with(TRAINING), 1)])
+def test_start_is_repeated_after_a_restart_only_if_it_had_no_effect(after_restart, attempts):
+    calls = []
+
+    def start():
+        calls.append(None)
+        if len(calls) == 1:
+            raise GONE
+
+    study_wait.start_when_ready(ScriptedApi(READY, GONE, after_restart), LOANS, start)
+    assert len(calls) == attempts
+
+
+def test_request_that_no_trainer_answers_is_explained_and_given_up(monkeypatch, capsys):
+    monkeypatch.setattr(study_wait, "READY_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(study_wait, "TRAINER_POLL_INTERVAL_S", 0.0)
+    answered = threading.Event()
+    try:
+        with pytest.raises(OperatorError, match="p2pfl-node trainer"):
+            study_wait.run_on_trainer(ScriptedApi(READY, NOT_READY[2]), answered.wait, gives_up=True)
+    finally:
+        answered.set()
+    assert "trainer" in capsys.readouterr().err
+
+
+async def test_start_with_wait_reports_a_rejection_at_once(config, tmp_path):
+    fake, file = FakeNode(), tmp_path / "loans.toml"
+    file.write_text(render_study(replace(LOANS, privacy=replace(LOANS.privacy, trusted_sites=True))))
+    fake.state, fake.refusal = READY, "the task has no such option"
+    async with served(fake, config.parent / "state"):
+        arguments = ["study", "start", str(file), "--wait", "--config", str(config)]
+        result = await asyncio.to_thread(CliRunner().invoke, main, arguments)
+    assert (result.exit_code, result.stdout) == (1, "")
+    assert fake.refusal in result.stderr
+
+
+def _interrupt_on_terminal(config, expected):
+    """Run ``study wait`` with a terminal as standard error, and press Ctrl-C once it shows ``expected``."""
+    master, terminal = pty.openpty()
+    fcntl.ioctl(terminal, termios.TIOCSWINSZ, struct.pack("HHHH", 24, 80, 0, 0))
+    with subprocess.Popen(
+        cli_command("study", "wait", "loans"),
+        stdin=terminal,
+        stdout=subprocess.PIPE,
+        stderr=terminal,
+        env={**os.environ, "TERM": "xterm", "COLUMNS": "80", "PYTHONUTF8": "1", "P2PFL_CONFIG": str(config)},
+        preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),  # noqa: PLW1509 - a background job ignores it
+    ) as process:
+        os.close(terminal)
+        shown, is_interrupted = b"", False
+        try:
+            while chunk := os.read(master, 4096):
+                shown += chunk
+                if expected in shown and not is_interrupted:
+                    process.send_signal(signal.SIGINT)
+                    is_interrupted = True
+        except OSError:  # the terminal was closed
+            pass
+        finally:
+            os.close(master)
+        return shown.decode(), process.communicate()[0], process.returncode
+
+
+async def test_terminal_shows_a_bar_and_ctrl_c_leaves_the_study_running(config):
+    fake = FakeNode()
+    fake.state, fake.details = _with(TRAINING), [details()]
+    async with served(fake, config.parent / "state"):
+        shown, stdout, status = await asyncio.to_thread(_interrupt_on_terminal, config, b"about 5 min left")
+    lines = re.split(r"[\r\n]+", re.sub(r"\x1b\[[\d;?]*[a-zA-Z]", "", shown))
+    assert any("━" in line and "round 7 of 30" in line for line in lines)
+    assert max(map(len, lines)) <= 80
+    assert "p2pfl-node study wait loans" in shown
+    assert shown.rindex("\x1b[?25h") > shown.rindex("\x1b[?25l"), "the cursor is visible again"
+    assert (status, stdout, fake.requests) == (130, b"", [])

@@ -1,0 +1,104 @@
+"""A site that has not approved a study, or has refused it, does not train, reports why, and can still lead."""
+
+import pytest
+
+from appliance.common.ids import Monotonic
+from appliance.federation.rounds import actions as do
+from appliance.federation.rounds.core import NodeCore
+from appliance.federation.rounds.participant_state import ParticipantPhase
+from appliance.federation.sealed import actions as sealed
+from appliance.protocol.messages import LeaderKeyAnnouncement, Participation, RoundAnnouncement, SealingParameters
+from appliance.protocol.operator_requests import SetApproval, StartStudy
+from tests.unit.federation.rounds.cores import START, STUDY, change_entry, commit, follow, lead, new_core, opened_rounds
+from tests.unit.federation.rounds.entries import INITIAL_MODEL, model
+
+APPROVED, REFUSED = (SetApproval(STUDY.name, STUDY.digest, approves) for approves in (True, False))
+ABSENT = Participation(term=1, round=1, absence="approval")
+
+
+def _core(*decisions: SetApproval, auto_approve: bool = False) -> NodeCore:
+    """Return node0's core as a follower of node1, with its operator's ``decisions`` committed."""
+    core = new_core(study=None, stored=frozenset({INITIAL_MODEL.digest}), auto_approve=auto_approve)
+    follow(core)
+    others = [change_entry(StartStudy(STUDY, INITIAL_MODEL), "node1"), change_entry(APPROVED, "node2")]
+    core.on_entries_committed(
+        [*others, *(change_entry(decision, "node0") for decision in decisions), commit(model(0))], START
+    )
+    return core
+
+
+def _announce_round(core: NodeCore) -> list[do.Action]:
+    core.on_leader_statement(LeaderKeyAnnouncement("c", "node1", 1, bytes(32), bytes(256)), START, with_body=False)
+    sealed = SealingParameters(bytes(256), deliver=True, encoding="float32")
+    announcement = RoundAnnouncement(
+        "c", "node1", 1, 1, 0, INITIAL_MODEL.digest, "digits", bytes(32), 0, 3, 2, 8.0, sealed
+    )
+    return core.on_leader_statement(announcement, START, with_body=False)
+
+
+def _trains(actions: list[do.Action]) -> bool:
+    return any(isinstance(action, do.Train) for action in actions)
+
+
+@pytest.mark.parametrize(("decisions", "has"), [([], "has not approved"), ([APPROVED, REFUSED], "has refused")])
+def test_site_without_approval_is_excluded_and_reports_reason(decisions: list[SetApproval], has: str) -> None:
+    core = _core(*decisions)
+    actions = _announce_round(core)
+    assert do.SendToLeader("node1", ABSENT) in actions
+    assert not any(isinstance(action, do.Train | sealed.RequestToken) for action in actions)
+    assert core.participant.phase is ParticipantPhase.EXCLUDED
+    assert core.participant.wait_reason.reason.startswith(f"not taking part: this site {has} the study digits")
+
+
+def test_site_starts_training_when_approval_commits() -> None:
+    core = _core()
+    _announce_round(core)
+    assert _trains(core.on_entries_committed([change_entry(APPROVED, "node0")], START))
+
+
+def test_training_stops_when_approval_is_withdrawn() -> None:
+    core = _core(APPROVED)
+    assert _trains(_announce_round(core))
+    actions = core.on_entries_committed([change_entry(REFUSED, "node0")], START)
+    assert do.StopTraining() in actions
+    core.participant.on_training_stopped(START)
+    assert not _trains(_announce_round(core))
+
+
+def test_refusal_is_restored_from_snapshot() -> None:
+    core = new_core(study=None, stored=frozenset({INITIAL_MODEL.digest}))
+    core.restore(_core(REFUSED).snapshot(), START)
+    follow(core)
+    assert do.SendToLeader("node1", ABSENT) in _announce_round(core)
+
+
+def test_site_that_refused_study_can_still_aggregate() -> None:
+    """Aggregation needs no approval, because the leader reads no local data."""
+    core = _core(REFUSED)
+    lead(core, 2)
+    assert opened_rounds([*core.aggregator.on_key_ready(2, bytes(32), bytes(256), START)]) == [
+        (1, INITIAL_MODEL.digest)
+    ]
+
+
+# --- auto-approval (studies.accept = "all") ---------------------------------------------------------------------------
+
+
+def _submitted_requests(core: NodeCore, now: Monotonic = START) -> list[do.SubmitRequest]:
+    return [action for action in core.tick(now) if isinstance(action, do.SubmitRequest)]
+
+
+def test_auto_approval_submits_request_to_leader() -> None:
+    assert _submitted_requests(_core()) == []
+    core = _core(auto_approve=True)
+    [request] = _submitted_requests(core)
+    assert request.change == APPROVED
+    core.on_entries_committed([change_entry(request.change, "node0")], START)
+    assert _submitted_requests(core, Monotonic(START + 100.0)) == []
+    assert _trains(_announce_round(core))
+
+
+def test_auto_approval_waits_for_leader() -> None:
+    core = _core(auto_approve=True)
+    core.on_role_changed(core.role, 2, None, START)
+    assert _submitted_requests(core) == []

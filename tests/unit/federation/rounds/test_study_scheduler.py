@@ -1,0 +1,157 @@
+"""Study scheduling, automatic approval, and prefetching of initial models."""
+
+from appliance.common.ids import Monotonic, StudyName
+from appliance.common.timing import TransferActivity
+from appliance.federation.rounds.actions import SubmitRequest
+from appliance.federation.rounds.study_scheduler import (
+    DEFER_S,
+    PREFETCH_INTERVAL_S,
+    AutoApprover,
+    ModelPrefetcher,
+    StudyScheduler,
+)
+from appliance.federation.studies.round_plan import RoundPlan
+from appliance.federation.studies.state_machine import Studies
+from appliance.protocol.operator_requests import CommittedChange, SetApproval
+from appliance.protocol.settings import Aggregation, Rounds
+from tests.unit.federation.rounds.entries import Log
+
+NOW = Monotonic(100.0)
+MEMBERS = ("node0", "node1", "node2")
+
+
+class Leader:
+    """A scheduler together with the plan that it selected last."""
+
+    def __init__(self, log: Log) -> None:
+        self.scheduler = StudyScheduler(MEMBERS)
+        self._log = log
+        self._current: RoundPlan | None = None
+
+    def current_study(self, after_s: float = 0.0) -> StudyName | None:
+        self._current = self.scheduler.next_plan(self._log.studies, self._current, Monotonic(NOW + after_s))
+        return None if self._current is None else self._current.study.name
+
+
+def test_study_is_scheduled_only_with_enough_approvals() -> None:
+    log = Log()
+    leader = Leader(log)
+    assert leader.current_study() is None
+    log.start("a")
+    assert leader.current_study() is None
+    log.submit("node9", SetApproval("a", log.studies.by_name["a"].digest, approves=True))
+    assert leader.current_study() is None, "node9 is not a member"
+    log.submit("node2", SetApproval("a", log.studies.by_name["a"].digest, approves=True))
+    assert leader.current_study() == "a"
+    log.submit("node0", SetApproval("a", log.studies.by_name["a"].digest, approves=False))
+    assert leader.current_study() is None
+
+
+def test_required_approvals_follow_quorum_and_strategy() -> None:
+    log, scheduler = Log(), StudyScheduler(MEMBERS)
+    log.start("a")
+    log.start("b", rounds=Rounds(quorum=3))
+    log.start("c", aggregation=Aggregation("median"))
+    assert [scheduler.sites_needed(state) for state in log.studies.by_name.values()] == [2, 3, 3]
+
+
+def test_studies_run_in_start_order_without_preemption() -> None:
+    log = Log()
+    leader = Leader(log)
+    log.start("late")
+    for name in ("a", "b"):
+        log.start(name, "node1", rounds=Rounds(last=1))
+    assert leader.current_study() == "a", "an unapproved study blocks no other"
+    log.train("a", None)
+    log.submit("node1", SetApproval("late", log.studies.by_name["late"].digest, approves=True))
+    assert leader.current_study() == "a", "the current study continues"
+    assert Leader(log).current_study() == "a", "also under a new leader"
+    log.train("a", None, None)
+    assert leader.current_study() == "late"
+    log.set_state("late", "pause")
+    assert leader.current_study() == "b"
+    log.set_state("late", "resume")
+    assert leader.current_study() == "b"
+
+
+def test_blocked_study_is_deferred_until_next_one_stops() -> None:
+    log = Log()
+    leader = Leader(log)
+    for name in ("a", "b"):
+        log.start(name, "node1")
+    assert leader.current_study() == "a"
+    leader.scheduler.defer("a", NOW)
+    assert leader.current_study() == "b"
+    assert leader.current_study(2 * DEFER_S) == "b", "b is not interrupted to retry a"
+    log.set_state("b", "pause")
+    assert leader.current_study(2 * DEFER_S) == "a"
+
+
+def test_blocked_studies_are_retried_in_rotation() -> None:
+    log = Log()
+    leader = Leader(log)
+    for name in ("a", "b"):
+        log.start(name, "node1")
+    tried = ""
+    for second in range(0, 150, 15):
+        tried += leader.current_study(second) or "none"
+        leader.scheduler.defer(tried[-1], Monotonic(NOW + second))
+    assert tried == "abbbaaabbb"
+
+
+# --- automatic approval and prefetching -------------------------------------------------------------------------------
+
+
+def _commit(studies: Studies, request: SubmitRequest) -> None:
+    studies.apply_change(CommittedChange(request.id, "node1", 0.0, request.change))
+
+
+def test_auto_approver_approves_studies_one_at_a_time() -> None:
+    log, approver = Log(), AutoApprover("node1")
+    assert approver.poll(log.studies, NOW) == []
+    log.start("a")
+    log.start("b")
+    for name in ("a", "b"):
+        [request] = approver.poll(log.studies, NOW)
+        assert request.change == SetApproval(name, log.studies.by_name[name].digest, approves=True)
+        _commit(log.studies, request)
+    assert approver.poll(log.studies, NOW) == []
+
+
+def test_auto_approver_retries_same_request_until_committed() -> None:
+    log, approver = Log(), AutoApprover("node1")
+    log.start("a")
+    requests = [request for second in range(10) for request in approver.poll(log.studies, Monotonic(NOW + second))]
+    assert len(requests) == 4, "at growing intervals"
+    assert len({request.id for request in requests}) == 1, "so it is applied once"
+
+
+def test_auto_approver_does_not_override_operator_refusal() -> None:
+    log, approver = Log(), AutoApprover("node1")
+    log.start("a")
+    log.submit("node1", SetApproval("a", log.studies.by_name["a"].digest, approves=False))
+    assert approver.poll(log.studies, NOW) == []
+
+
+def test_prefetcher_rotates_through_initial_models_of_queued_studies() -> None:
+    log, prefetcher, scheduler = Log(), ModelPrefetcher(TransferActivity()), StudyScheduler(MEMBERS)
+    for name in ("now", "next", "later"):
+        log.start(name, "node1")
+    log.start("unwanted")
+    current = scheduler.next_plan(log.studies, None, NOW)
+    assert current is not None
+    initial_digests = {name: state.initial.digest for name, state in log.studies.by_name.items()}
+
+    def select(*stored: StudyName) -> StudyName | None:
+        state = prefetcher.select(scheduler.runnable(log.studies), {initial_digests[name] for name in stored}, current)
+        return None if state is None else state.study.name
+
+    assert [select(), select()] == ["next", "later"], "an unavailable model doesn't block the others"
+    assert select("next") == "later"
+    assert select("next", "later") is None, "the current model is fetched anyway, and the last study lacks approvals"
+
+
+def test_prefetch_is_due_once_per_round_and_again_after_interval() -> None:
+    prefetcher = ModelPrefetcher(TransferActivity())
+    times = [(3, 0.0), (3, 1.0), (4, 2.0), (4, 3.0), (4, 2.0 + PREFETCH_INTERVAL_S)]
+    assert [prefetcher.is_due(round_, Monotonic(NOW + at)) for round_, at in times] == [True, False, True, False, True]

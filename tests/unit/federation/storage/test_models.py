@@ -1,0 +1,265 @@
+"""Stores for models, the pending update and the residual. Corrupt data is reported as such and never returned."""
+
+import stat
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from appliance.common.errors import StateError
+from appliance.common.ids import compute_digest
+from appliance.federation.storage.models import ModelStore, PendingUpdate, Residual, ResidualStore, UpdateStore
+from appliance.system.checksummed import Absent, write_checksummed
+
+UPDATE = PendingUpdate(
+    b"i" * 16, "digits", 7, compute_digest(b"base"), 12_000, b"counts", weights=memoryview(b"weights" * 100)
+)
+
+
+def save_update(store: UpdateStore, update: PendingUpdate) -> None:
+    """Write an update's weights and save it as the pending update."""
+    with store.weights.open_incoming() as incoming:
+        incoming.write(bytes(update.weights))
+        store.save(update, incoming.commit())
+
+
+def test_model_is_retrievable_by_digest_after_restart(tmp_path: Path) -> None:
+    digest = ModelStore(tmp_path / "a" / "models").put(b"model")
+    store = ModelStore(tmp_path / "a" / "models")
+    assert digest == compute_digest(b"model")
+    assert store.has(digest)
+    assert store.get(digest) == b"model"
+    assert store.digests() == {digest}
+
+
+def test_files_are_owner_only(tmp_path: Path) -> None:
+    ModelStore(tmp_path / "models").put(b"model")
+    save_update(UpdateStore(tmp_path / "update"), UPDATE)
+    files = [path for path in tmp_path.rglob("*") if path.is_file()]
+    assert len(files) == 3
+    assert {stat.S_IMODE(path.stat().st_mode) for path in files} == {0o600}
+    assert {stat.S_IMODE(path.parent.stat().st_mode) for path in files} == {0o700}
+
+
+def test_putting_same_model_twice_writes_one_file_once(tmp_path: Path) -> None:
+    store = ModelStore(tmp_path)
+    assert store.put(b"model") == store.put(b"model")
+    (file,) = tmp_path.iterdir()
+    before = file.stat().st_ino
+    store.put(b"model")
+    assert file.stat().st_ino == before
+
+
+def test_corrupt_model_is_removed_and_can_be_put_again(tmp_path: Path) -> None:
+    store = ModelStore(tmp_path)
+    digest = store.put(b"model")
+    (file,) = tmp_path.iterdir()
+    file.write_bytes(b"modeI")
+    absent = store.get(digest)
+    assert isinstance(absent, Absent)
+    assert absent.damaged
+    assert str(file) in absent.reason
+    assert not store.has(digest)
+    file.write_bytes(b"")
+    store.put(b"model")
+    assert store.get(digest) == b"model"
+
+
+def test_unknown_model_is_absent_but_not_corrupt(tmp_path: Path) -> None:
+    store = ModelStore(tmp_path)
+    absent = store.get(compute_digest(b"other"))
+    assert isinstance(absent, Absent)
+    assert not absent.damaged
+    assert not store.has(compute_digest(b"other"))
+
+
+def test_delete_marked_removes_only_marked_models(tmp_path: Path) -> None:
+    store = ModelStore(tmp_path)
+    digests = [store.put(bytes([number])) for number in range(4)]
+    (tmp_path / "notes.txt").write_text("mine")
+    store.mark_for_deletion({digests[1], compute_digest(b"never seen")})
+    assert store.has(digests[1])
+    store.delete_marked()
+    assert store.digests() == {digests[0], *digests[2:]}
+    assert (tmp_path / "notes.txt").exists()
+
+
+@pytest.mark.parametrize("digest", ["", "sha256:", "sha256:../../etc/passwd", "sha256:" + "A" * 64, "x" * 64])
+def test_invalid_digest_is_never_used_as_path(tmp_path: Path, digest: str) -> None:
+    with pytest.raises(ValueError, match="not a digest"):
+        ModelStore(tmp_path).get(digest)
+
+
+def test_leftover_temp_files_are_removed_on_open(tmp_path: Path) -> None:
+    (tmp_path / ".abc.safetensors.x1.tmp").write_bytes(b"half")
+    ModelStore(tmp_path)
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_directory_creation_error_names_path(tmp_path: Path) -> None:
+    (tmp_path / "file").write_text("in the way")
+    for store in (ModelStore, UpdateStore, ResidualStore):
+        with pytest.raises(StateError, match=str(tmp_path / "file" / "models")):
+            store(tmp_path / "file" / "models")
+
+
+def test_read_error_names_file(tmp_path: Path) -> None:
+    store = ModelStore(tmp_path)
+    (tmp_path / ("0" * 64 + ".safetensors")).mkdir()
+    with pytest.raises(StateError, match="0000"):
+        store.get("sha256:" + "0" * 64)
+
+
+def test_latest_pending_update_survives_restart(tmp_path: Path) -> None:
+    store = UpdateStore(tmp_path)
+    save_update(store, msgspec.structs.replace(UPDATE, round=6))
+    save_update(store, UPDATE)
+    assert UpdateStore(tmp_path).get() == UPDATE
+
+
+def test_no_pending_update_initially_or_after_clear(tmp_path: Path) -> None:
+    store = UpdateStore(tmp_path)
+    assert store.get() == Absent("there is no pending update")
+    save_update(store, UPDATE)
+    store.clear()
+    store.clear()
+    assert store.get() == Absent("there is no pending update")
+    assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize("offset", [0, 24, 25, 56, 57, 100, -1])
+def test_update_with_flipped_bit_is_quarantined(tmp_path: Path, offset: int) -> None:
+    store = UpdateStore(tmp_path)
+    save_update(store, UPDATE)
+    file = tmp_path / "update"
+    content = bytearray(file.read_bytes())
+    content[offset] ^= 1
+    file.write_bytes(content)
+    _assert_reported_corrupt_once(store, file)
+
+
+@pytest.mark.parametrize("length", [0, 1, 25, 57, 100])
+def test_truncated_update_is_quarantined(tmp_path: Path, length: int) -> None:
+    store = UpdateStore(tmp_path)
+    save_update(store, UPDATE)
+    file = tmp_path / "update"
+    file.write_bytes(file.read_bytes()[:length])
+    _assert_reported_corrupt_once(store, file)
+
+
+def test_update_with_valid_checksum_but_invalid_schema_is_quarantined(tmp_path: Path) -> None:
+    store = UpdateStore(tmp_path)
+    save_update(store, msgspec.structs.replace(UPDATE, update_id=b"short"))
+    file = tmp_path / "update"
+    _assert_reported_corrupt_once(store, file)
+
+
+@pytest.mark.parametrize("content", [b"", b"other weights"])
+def test_corrupt_weights_invalidate_pending_update(tmp_path: Path, content: bytes) -> None:
+    store = UpdateStore(tmp_path)
+    save_update(store, UPDATE)
+    (file,) = tmp_path.glob("*.safetensors")
+    file.write_bytes(content)
+    _assert_reported_corrupt_once(store, file)
+
+
+def test_update_from_other_version_is_quarantined_with_its_weights(tmp_path: Path) -> None:
+    """After reinstalling that version, an operator can rename both files back, so that no training is lost."""
+    store = UpdateStore(tmp_path)
+    save_update(store, UPDATE)
+    write_checksummed(tmp_path / "update", b"p2pfl-node kept update 3\n", b"unknown format")
+    assert isinstance(store.get(), Absent)
+    save_update(store, msgspec.structs.replace(UPDATE, round=8, weights=memoryview(b"others")))
+    store.clear()
+    weights = UPDATE.weights
+    assert {path.name for path in tmp_path.iterdir()} == {
+        "update.unreadable",
+        f"{compute_digest(weights).removeprefix('sha256:')}.safetensors.unreadable",
+    }
+
+
+def test_uncommitted_weights_leave_no_file(tmp_path: Path) -> None:
+    store = UpdateStore(tmp_path)
+    with store.weights.open_incoming() as incoming:
+        incoming.write(b"half")
+        assert bytes(incoming.content()) == b"half"
+    assert list(tmp_path.iterdir()) == []
+
+
+def _assert_reported_corrupt_once(store: UpdateStore, file: Path) -> None:
+    absent = store.get()
+    assert isinstance(absent, Absent)
+    assert absent.damaged
+    assert str(file) in absent.reason
+    assert not file.exists()
+    assert not (store._path).exists()
+    assert store.get() == Absent("there is no pending update")
+
+
+def test_put_cancels_pending_deletion(tmp_path: Path) -> None:
+    """An old model marked for deletion becomes a rollback target, and the node has acknowledged it (invariant 3)."""
+    store = ModelStore(tmp_path / "models")
+    old, older = store.put(b"old"), store.put(b"older")
+    store.mark_for_deletion({old, older})
+    store.put(b"old")
+    store.delete_marked()
+    assert store.digests() == {old}
+    store.delete_marked()
+    assert store.digests() == {old}
+
+
+RESIDUAL = Residual(b"i" * 16, "digits", b"k" * 32, memoryview(b"weights" * 100))
+NO_RESIDUAL = Absent("no residual is stored")
+
+
+def test_residual_takes_effect_only_after_its_update_is_aggregated(tmp_path: Path) -> None:
+    store = ResidualStore(tmp_path)
+    store.put_next(RESIDUAL)
+    assert ResidualStore(tmp_path).get() == NO_RESIDUAL
+    assert store.resolve_next(RESIDUAL.update_id, RESIDUAL.key_id) is None
+    assert ResidualStore(tmp_path).get() == RESIDUAL
+    assert store.resolve_next(RESIDUAL.update_id, RESIDUAL.key_id) is None
+    assert store.resolve_next(RESIDUAL.update_id, b"") is None
+    assert store.get() == RESIDUAL, "resolving again changes nothing"
+    store.clear()
+    assert store.get() == NO_RESIDUAL
+    assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize(
+    ("update_id", "key_id"), [(b"j" * 16, RESIDUAL.key_id), (RESIDUAL.update_id, b"l" * 32), (RESIDUAL.update_id, b"")]
+)
+def test_residual_of_unaggregated_update_is_discarded(tmp_path: Path, update_id: bytes, key_id: bytes) -> None:
+    store = ResidualStore(tmp_path)
+    store.put_next(RESIDUAL)
+    store.resolve_next(RESIDUAL.update_id, RESIDUAL.key_id)
+    store.put_next(msgspec.structs.replace(RESIDUAL, weights=b"next"))
+    assert store.resolve_next(update_id, key_id) is None
+    assert store.resolve_next(RESIDUAL.update_id, RESIDUAL.key_id) is None
+    assert store.get() == RESIDUAL
+
+
+def test_residual_from_other_version_is_quarantined(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    ResidualStore(tmp_path)
+    write_checksummed(tmp_path / "residual.next", b"p2pfl-node residual 2\n", b"unknown format")
+    store = ResidualStore(tmp_path)
+    store.put_next(RESIDUAL)
+    assert store.resolve_next(RESIDUAL.update_id, RESIDUAL.key_id) is None
+    assert {path.name for path in tmp_path.iterdir()} == {"residual", "residual.next.unreadable"}
+    assert "moved to residual.next.unreadable" in caplog.text
+
+
+@pytest.mark.parametrize("offset", [0, 21, 22, 53, 54, 100, -1])
+def test_residual_with_flipped_bit_is_quarantined(tmp_path: Path, offset: int) -> None:
+    store = ResidualStore(tmp_path)
+    store.put_next(RESIDUAL)
+    content = bytearray((tmp_path / "residual.next").read_bytes())
+    content[offset] ^= 1
+    (tmp_path / "residual.next").write_bytes(content)
+    (tmp_path / "residual").write_bytes(content)
+    for absent in (store.get(), store.resolve_next(RESIDUAL.update_id, RESIDUAL.key_id)):
+        assert absent is not None
+        assert isinstance(absent, Absent)
+        assert absent.damaged
+    assert store.get() == NO_RESIDUAL
+    assert {path.name for path in tmp_path.iterdir()} == {"residual.unreadable", "residual.next.unreadable"}

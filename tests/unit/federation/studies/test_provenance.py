@@ -1,0 +1,133 @@
+"""A model's privacy guarantee covers the studies before it, or says that it can't."""
+
+import msgspec
+import pytest
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from appliance.common.ids import compute_digest
+from appliance.federation.rounds.aggregator_state import RollbackTarget, RoundState
+from appliance.federation.studies.provenance import find_origins
+from appliance.federation.studies.state_machine import Studies
+from appliance.node.status.builder import lineage_view
+from appliance.protocol.messages import UpdateReady
+from appliance.protocol.operator_requests import StartStudy
+from appliance.protocol.settings import Privacy, Rounds, TaskSettings
+from appliance.protocol.study import InitialModel
+from tests.unit.federation.rounds.entries import STUDY, Log
+from tests.unit.federation.studies.test_state import SummedStudy
+
+
+class History(Log):
+    def __init__(self, protocol=3):
+        super().__init__()
+        self.studies.protocol = protocol
+
+    def request(self, name, budget, initial=None, last=9, **changes):
+        privacy = Privacy(trusted_sites=True, epsilon=budget)
+        study = replace(STUDY, name=name, initial=initial, privacy=privacy, rounds=Rounds(last=last), **changes)
+        first = InitialModel(compute_digest(name.encode()))
+        if source := self.studies.by_name.get((initial or "").removeprefix("study:")):
+            digest = source.lineage.head.digest
+            first = replace(first, source=digest) if self.studies.protocol >= 3 else InitialModel(digest)
+        return StartStudy(study, first)
+
+    def run(self, name, budget, initial=None, **changes):
+        """Start a study, and spend half of its budget in one round."""
+        assert self.submit("node0", self.request(name, budget, initial, **changes)) == ""
+        self.train(name, None)
+        self.report(name, (budget or 0) / 2)
+
+    def report(self, name, *epsilons):
+        plan = self.studies.build_plan(self.studies.by_name[name])
+        round_ = RoundState(plan, 0.0, 60.0, digest=self.next_proposal(name).digest)
+        for number, epsilon in enumerate(epsilons):
+            round_.record_status(f"node{number}", UpdateReady(1, plan.round, epsilon))
+        assert self.studies.apply_model(round_.build_global_model(1, "node0", 1.0))
+
+    def shown(self, name):
+        """Return the newest model as a node shows it that has restored a snapshot."""
+        studies = Studies.decode(self.studies.encode()).by_name
+        return lineage_view(studies[name].lineage, (), 1, None, studies[name], origin=find_origins(studies)[name])[0]
+
+
+@pytest.fixture(params=[1, 2, 3])
+def log(request):
+    return History(request.param)
+
+
+@pytest.mark.parametrize(("budget", "initial", "kind"), [(None, None, "none"), (1.0, "export.safetensors", "unknown")])
+def test_private_training_gives_no_epsilon_to_a_model_without_one(log, budget, initial, kind):
+    log.run("a", budget, initial)
+    log.run("b", 1.0, "study:a")
+    log.run("c", 1.0, "study:b")
+    log.run("d", 1.0, "study:c", last=0)
+    assert {(log.shown(name).epsilon, log.shown(name).guarantee.kind) for name in "bcd"} == {(None, kind)}
+    assert log.shown("c").epsilon_spent == 0.5
+
+
+@pytest.mark.parametrize("evaluation_budget", [None, 8.0])
+def test_private_studies_compose_and_an_evaluation_adds_nothing(log, evaluation_budget):
+    log.run("a", 1.0)
+    log.run("b", 2.0, "study:a")
+    log.run("c", evaluation_budget, "study:b", last=0)
+    log.run("d", 4.0, "study:c")
+    log.run("e", None, "study:d")
+    assert [log.shown(name).epsilon for name in "abcde"] == [0.5, 1.5, 1.5, 3.5, None]
+    assert log.shown("d").guarantee.delta == pytest.approx(3e-5)
+
+
+def test_deleted_origin_is_not_confused_with_a_study_of_its_name(log):
+    log.run("a", 8.0)
+    log.run("b", 1.0, "study:a")
+    log.set_state("a", "delete")
+    log.run("a", 1.0)
+    assert log.shown("b").epsilon == (4.5 if log.studies.protocol == 3 else None)
+
+
+def test_origin_replaced_before_the_start_is_committed_is_unknown(log):
+    log.run("a", None)
+    request = log.request("b", 1.0, "study:a")
+    log.set_state("a", "delete")
+    log.run("a", 1.0)
+    log.submit("node0", request)
+    log.train("b", None)
+    assert log.shown("b").guarantee.kind == "unknown"
+
+
+def test_epsilon_stays_when_the_site_that_spent_most_is_absent(log):
+    log.run("a", 1.0)
+    log.report("a", 0.6, 0.9)
+    log.report("a", 0.7)
+    assert log.shown("a").epsilon == 0.9
+
+
+@pytest.mark.parametrize("reported", [0.0, 1.5])
+def test_site_without_an_epsilon_within_the_budget_makes_the_guarantee_unknown(reported):
+    log = History()
+    log.run("a", 1.0)
+    log.report("a", 0.6, reported)
+    log.report("a", 0.7)
+    assert (log.shown("a").epsilon, log.shown("a").guarantee.kind) == (None, "unknown")
+
+
+def test_custom_network_has_an_epsilon_only_from_protocol_3(log):
+    log.run("a", 1.0, task=TaskSettings("own:task", code=compute_digest(b"code")))
+    assert log.shown("a").epsilon == (0.5 if log.studies.protocol == 3 else None)
+
+
+def test_protocol_2_records_nothing_new():
+    log = History(2)
+    log.run("a", 1.0, "file")
+    log.report("a", 0.0)
+    assert "progress" not in msgspec.msgpack.decode(log.studies.encode())["studies"][0]
+    assert log.studies.current.lineage.head.is_unaccounted is UNSET
+
+
+@pytest.mark.parametrize(("protocol", "spent"), [(2, 0.0), (3, 0.8)])
+def test_rollback_keeps_the_epsilon_of_its_discarded_sum(protocol, spent):
+    log = SummedStudy(protocol, epsilon=1.0)
+    log.commit_sum()
+    log.studies.masked_sum = replace(log.studies.masked_sum, epsilon=0.8)
+    round_ = RoundState(log.plan, 0.0, 60.0, rollback=RollbackTarget(log.plan.head, "invalid"))
+    assert round_.build_global_model(1, "node0", 1.0).epsilon == spent

@@ -1,0 +1,124 @@
+"""The sites' vote: no f sites can choose the best model or force a rollback, and a majority can."""
+
+import random
+import sys
+
+import pytest
+from msgspec.structs import replace
+
+from appliance.federation.studies.site_metrics import RETAINED_REPORTS, SiteHistory, Vote
+from appliance.protocol.model_metadata import MAX_SAMPLES, Metrics, SiteReport
+from appliance.protocol.settings import Rounds
+from appliance.protocol.study import Study
+
+STUDY = Study("s")
+BEST, BETTER, WORSE = Metrics(0.8, 0.5, 1000), Metrics(0.85, 0.4, 1000), Metrics(0.2, 2.0, 1000)
+
+
+def reports(*metrics: Metrics | None) -> dict[str, SiteReport]:
+    return {f"node{number}": SiteReport(100, each) for number, each in enumerate(metrics)}
+
+
+def history(*metrics: Metrics | None) -> SiteHistory:
+    return SiteHistory().with_best(reports(*metrics))
+
+
+@pytest.mark.parametrize(
+    ("metrics", "vote"),
+    [
+        ((BETTER, BETTER, BETTER, WORSE), Vote(True, False, 4, 1)),
+        ((BETTER, BETTER, WORSE, WORSE), Vote(False, False, 4, 2)),
+        ((BETTER, WORSE, WORSE, WORSE), Vote(False, True, 4, 3)),
+        ((BEST, BEST, BEST, BEST), Vote(False, False, 4, 0)),
+        ((BETTER, BETTER, None, None), Vote(True, False, 2, 0)),
+        ((WORSE, replace(WORSE, samples=1200), None, None), Vote(False, True, 2, 2)),
+        ((BETTER, None, None, None), None),
+    ],
+)
+def test_verdict_needs_a_majority_of_the_sites_that_can_compare_and_more_than_f(metrics, vote) -> None:
+    assert history(*[BEST] * 4).vote(reports(*metrics), STUDY, 4) == vote
+
+
+def test_loss_breaks_ties_if_some_site_improves() -> None:
+    tied, sites = replace(BEST, loss=0.4), history(*[BEST] * 4)
+    assert sites.vote(reports(BETTER, tied, tied, BEST), STUDY, 4).is_better
+    assert not sites.vote(reports(tied, tied, tied, tied), STUDY, 4).is_better
+
+
+def test_loss_decides_while_the_monitored_metric_is_constant() -> None:
+    tied, sites = replace(BEST, loss=0.4), history(*[BEST] * 4)
+    assert sites.vote(reports(*[tied] * 4), STUDY, 4, is_constant=True).is_better
+    assert not sites.vote(reports(tied, BEST, BEST, BEST), STUDY, 4, is_constant=True).is_better
+
+
+@pytest.mark.parametrize("current", [Metrics(0.8, 0.1, 1000), Metrics(0.8, 1e15, 1000, own={"dice": 1.0})])
+def test_model_with_a_nan_loses_to_one_without(current: Metrics) -> None:
+    study = Study("s", rounds=Rounds(watch="dice", better="higher"))
+    valid = replace(BEST, own={"dice": 0.9})
+    assert not history(*[valid] * 3).vote(reports(*[current] * 3), study, 3).is_better
+    assert history(*[current] * 3).vote(reports(*[valid] * 3), study, 3).is_better
+
+
+def test_monitored_metric_decides_if_the_loss_is_always_nan() -> None:
+    assert history(*[replace(BEST, loss=1e15)] * 3).vote(reports(*[replace(BETTER, loss=1e15)] * 3), STUDY, 3).is_better
+
+
+def test_site_without_the_monitored_metric_votes_by_the_loss() -> None:
+    study = Study("s", rounds=Rounds(watch="auroc"))
+    assert history(*[BEST] * 3).vote(reports(*[Metrics(0.1, 0.4, 1000)] * 3), study, 3).is_better
+
+
+@pytest.mark.parametrize("watch", ["accuracy", "loss", "auroc"])
+def test_f_sites_can_neither_choose_the_best_model_nor_force_a_rollback(watch: str) -> None:
+    rng, study = random.Random(0), Study("s", rounds=Rounds(watch=watch))
+
+    def lie() -> Metrics:
+        loss = rng.choice([-sys.float_info.max, 0.0, sys.float_info.max])
+        samples = rng.choice([0, MAX_SAMPLES, *[1000] * 8])
+        return Metrics(rng.choice([0.001, 1.0]), loss, samples, auroc=rng.choice([None, 0.0, 1.0]))
+
+    for _ in range(1000):
+        members = rng.randint(4, 13)
+        faulty = (members - 1) // 3
+        # The leader may leave honest sites out, and their validation sets may be missing or have changed.
+        honest = rng.randint(0, members - faulty)
+        slightly_worse = [Metrics(0.8 - rng.random() / 20, 0.5 + rng.random(), 1000), BEST]
+        current = [rng.choice([*slightly_worse, replace(BEST, samples=10), None]) for _ in range(honest)]
+        untrained = reports(*(lie() for _ in range(faulty)), *[WORSE] * honest)
+        sites = history(*(lie() for _ in range(faulty)), *[BEST] * honest)
+        sites = sites.with_untrained(untrained)
+        vote = sites.vote(reports(*(lie() for _ in range(faulty)), *current), study, members)
+        if any(current):
+            assert not vote.is_better
+            assert not vote.is_much_worse
+
+
+def test_f_sites_cannot_switch_off_the_vote_by_omitting_metrics() -> None:
+    sites = history(*[BEST] * 7)
+    assert sites.vote(reports(WORSE, WORSE, None, None), STUDY, 7) == Vote(False, True, 2, 2)
+    assert sites.vote(reports(BETTER, BETTER, None, None), STUDY, 7).is_better
+
+
+def test_site_that_missed_the_best_model_cannot_help_to_choose_a_worse_one() -> None:
+    sites = history(*[WORSE] * 4).with_best(reports(BEST, BEST, BEST))
+    poisoned = Metrics(0.35, 1.5, 1000)
+    assert not sites.vote(reports(BETTER, poisoned, None, poisoned), STUDY, 4).is_better
+
+
+@pytest.mark.parametrize(("current", "is_better"), [(BETTER, True), (Metrics(0.35, 1.5, 1000), False)])
+def test_new_sites_compare_with_a_typical_result_once_the_others_are_gone(current: Metrics, is_better: bool) -> None:
+    sites = history(WORSE, BEST, BEST)
+    vote = sites.vote(reports(BETTER, None, None, current, current), STUDY, 5)
+    assert vote == Vote(is_better, False, 3, 0)
+
+
+def test_another_evaluation_of_the_best_model_adds_to_the_references() -> None:
+    sites = history(BEST, BEST).with_best(reports(None, BETTER, BETTER), is_new=False)
+    assert sites.reference == {"node0": BEST, "node1": BETTER, "node2": BETTER}
+
+
+def test_reports_of_recent_rounds_and_of_the_best_model_are_retained() -> None:
+    sites = SiteHistory()
+    for version in range(30):
+        sites = sites.with_reports(version, reports(*[BEST] * (RETAINED_REPORTS // 5)), best=2)
+    assert [*sites.reports] == [2, *range(25, 30)]

@@ -1,0 +1,160 @@
+"""Metrics that a program reports by name, from the client's encoding to the pooled result."""
+
+import math
+
+import msgspec
+import numpy as np
+import pytest
+import torch
+
+from appliance.aggregation.counts import Counts
+from appliance.aggregation.site_reports import agrees_with, build_report, pool_reports
+from appliance.common.errors import OperatorError, RemoteError
+from appliance.node.api.reported_metrics import MetricsReport, complete_counts, convert_report, declared_metrics
+from appliance.protocol.metrics import display_metric_names, without_internal_metrics
+from appliance.protocol.model_metadata import Norms
+from appliance.protocol.settings import Privacy
+from appliance.protocol.study import Study
+from appliance.site.payloads import encode_metrics, to_count
+from appliance.site.work_orders import WorkOrder
+
+SHARED, HIDDEN = Privacy("sum", site_metrics="shared"), Privacy("sum")
+
+
+def report(metrics, samples=100):
+    return msgspec.json.decode(encode_metrics(metrics, samples), type=MetricsReport)
+
+
+def order_for(initial_metrics, privacy=SHARED):
+    return WorkOrder("train", 1, None, Study("s", privacy=privacy), metrics=declared_metrics(report(initial_metrics)))
+
+
+def shared_counts(order, metrics, samples=100):
+    empty = Counts.empty_for(order)
+    return empty.parsed(convert_report(report(metrics, samples), order).counts or empty.encode())
+
+
+def pooled(*sites, privacy=SHARED):
+    """Pool (metrics, samples) pairs in a study that the first site has started."""
+    order = order_for(sites[0][0], privacy)
+    return sum((shared_counts(order, *site) for site in sites), Counts.empty_for(order)).metrics(by_class=True)
+
+
+def test_metrics_are_weighted_by_samples_and_accuracy_is_not_rounded():
+    sites = (
+        ({"loss": 1, "accuracy": 0.85, "F1": 0.5, "auroc": 0.7, "average_precision": 0.1, "dice": 0.2}, 10),
+        ({"dice": 0.6, "loss": 2, "accuracy": 0.45, "F1": 0.9, "auroc": 0.7, "average_precision": 0.1}, 30),
+    )
+    result = pooled(*sites)
+    assert (result.loss, result.accuracy, result.f1, result.own["dice"]) == pytest.approx((1.75, 0.55, 0.8, 0.5))
+    assert (result.auroc, result.average_precision, result.samples) == pytest.approx((0.7, 0.1, 40))
+    order = order_for(sites[0][0])
+    assert "average_precision" in display_metric_names(order.metrics)
+    assert agrees_with(result, pool_reports(build_report(5, shared_counts(order, *site), Norms()) for site in sites))
+
+
+def test_protocol_1_gets_the_metrics_of_release_0_2():
+    counts = Counts.of(10, 5, 1.0).with_own({"f1": 0.3})
+    assert (counts.metrics().f1, counts.metrics().own) == (None, {"f1": 0.3})
+
+
+@pytest.mark.parametrize(
+    "value", [torch.tensor(0.5, requires_grad=True), torch.tensor([0.5]).bfloat16(), np.float32(0.5), np.array([0.5])]
+)
+def test_tensors_and_numpy_scalars_are_numbers(value):
+    assert pooled(({"loss": value, "accuracy": value}, 10)).accuracy == 0.5
+
+
+def test_sample_counts_may_be_tensors_but_not_fractions():
+    assert to_count("samples", torch.tensor(7)) == to_count("samples", np.int64(7)) == 7
+    with pytest.raises(OperatorError, match="samples"):
+        to_count("samples", 0.8)
+
+
+@pytest.mark.parametrize(
+    "names",
+    [("eval_loss", "eval_accuracy"), ("val/loss", "val_acc"), ("Loss", "acc"), ("val_loss_epoch", "val_acc_epoch")],
+)
+def test_usual_names_for_loss_and_accuracy_are_recognized(names):
+    result = pooled((dict(zip((*names, "train_loss"), (2.0, 0.25, 1.0), strict=True)), 10))
+    assert (result.loss, result.accuracy, result.own) == (2.0, 0.25, {"train loss": 1.0})
+
+
+@pytest.mark.parametrize(
+    ("metrics", "named"),
+    [
+        ({"dice": 0.5}, "loss"),
+        ({"loss": 1, "accuracy": 85.0}, "accuracy"),
+        ({"loss": 1, "f1": 85.0}, "f1"),
+        ({"loss": 1, "a_b": 1, "a b": 2}, "a b"),
+        ({"loss": 1, "recall@5": 1}, "recall@5"),
+        ({"loss": 1, "accuracy (exact)": 1}, "reserved"),
+        ({"loss": 1, "dice": torch.ones(3)}, "dice"),
+        ({"loss": 1, "dice": "high"}, "dice"),
+        ({"loss": 1} | {f"dice{number}": 1 for number in range(8)}, "dice7"),
+    ],
+)
+def test_invalid_metrics_are_rejected_by_name(metrics, named):
+    with pytest.raises((RemoteError, OperatorError), match=named):
+        order_for(metrics)
+
+
+def test_accuracy_of_zero_differs_from_no_accuracy():
+    assert pooled(({"loss": 1, "accuracy": 0}, 10)).has_accuracy
+    assert not pooled(({"loss": 1}, 10)).has_accuracy
+
+
+def test_accuracy_that_only_some_sites_report_is_never_diluted():
+    with_accuracy, without = ({"loss": 1, "accuracy": 0.8}, 10), ({"loss": 1}, 10)
+    assert pooled(with_accuracy, without).accuracy == 0.8
+    assert not pooled(without, with_accuracy).has_accuracy
+    for initial, other in ((with_accuracy, without), (without, with_accuracy)):
+        [warning] = convert_report(report(*other), order_for(initial[0])).warnings
+        assert "accuracy" in warning
+
+
+def test_custom_metric_is_averaged_over_the_sites_that_define_it():
+    sites = [({"loss": 1, **metrics}, 10) for metrics in ({"dice": 0.4}, {"dice": math.nan}, {"iou": 0.9})]
+    assert pooled(*sites).own == {"dice": 0.4}
+    [warning] = convert_report(report(*sites[2]), order_for(sites[0][0])).warnings
+    assert "iou" in warning
+
+
+def test_prefixed_f1_is_the_built_in_metric():
+    assert pooled(({"eval_loss": 1, "eval_f1": 0.5}, 10)).f1 == 0.5
+
+
+def test_accuracy_alone_gives_the_error_rate_as_loss():
+    assert pooled(({"accuracy": 0.9}, 10), ({"val_acc": 0.5}, 30)).loss == pytest.approx(0.4)
+    assert pooled(({"accuracy": math.nan}, 10)).loss > 1e14
+    assert convert_report(report({"accuracy": 0.9}), order_for({"accuracy": 0.9})).warnings
+
+
+@pytest.mark.parametrize("loss", [math.nan, math.inf])
+def test_diverged_model_has_the_worst_loss(loss):
+    assert pooled(({"loss": 1, "accuracy": 1}, 10), ({"loss": loss, "accuracy": math.nan}, 10)).loss > 1e14
+
+
+@pytest.mark.parametrize(
+    ("privacy", "samples", "shared"), [(HIDDEN, 100, 96), (HIDDEN, 11, 0), (SHARED, 11, 11), (SHARED, 9, 0)]
+)
+def test_shared_sample_count_is_rounded_and_has_a_minimum(privacy, samples, shared):
+    metrics = {"loss": 1, "accuracy": 0.5, "dice": 0.5}
+    order = order_for(metrics, privacy)
+    converted, empty = convert_report(report(metrics, samples), order), Counts.empty_for(order)
+    counts = empty.parsed(converted.counts)
+    assert {counts.cases, *counts.defined.values()} == {shared}
+    assert empty.parsed(converted.kept).cases == samples - shared
+    assert (counts == empty) == bool(converted.warnings) == (not shared)
+
+
+def test_custom_metrics_are_not_shared_with_differential_privacy():
+    assert pooled(({"loss": 1, "dice": 0.5}, 100), privacy=Privacy("sum", epsilon=1.0)).own == {}
+
+
+def test_site_that_submits_counts_joins_a_study_with_reported_metrics():
+    order = order_for({"loss": 1, "accuracy": 0.5, "dice": 0.5})
+    assert without_internal_metrics(order.metrics) == ("dice",)
+    content = complete_counts(Counts.of(20, 15, 2.0).with_own({"dice": 0.25}).encode(), order)
+    result = Counts.empty_for(order).parsed(content).metrics(by_class=True)
+    assert (result.accuracy, result.loss, result.own) == (0.75, 2.0, {"dice": 0.25})

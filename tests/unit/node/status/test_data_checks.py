@@ -1,0 +1,143 @@
+"""A site with wrong units or swapped labels finds that out from the totals, and the other sites find nothing."""
+
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+import numpy as np
+import pytest
+from numpy.typing import NDArray
+
+from appliance.aggregation.column_statistics import ColumnSums
+from appliance.aggregation.counts import Counts
+from appliance.node.status.data_checks import (
+    binary_class_totals,
+    class_totals,
+    compare_columns,
+    is_outlying,
+    low_recall_classes,
+)
+
+Values = NDArray[np.float64]
+DISTRIBUTIONS: dict[str, Callable[[np.random.Generator, int], Values]] = {
+    "normal": lambda rng, site: rng.normal(40 + 10 * site, 15, 1000),
+    "narrow": lambda rng, _: rng.normal(37, 0.4, 1000),
+    "negative": lambda rng, _: -rng.exponential(20, 1000),
+    "exponential": lambda rng, site: rng.exponential(20 + 3 * site, 1000),
+    "small rates": lambda rng, _: rng.exponential(0.02, 1000),
+    "log-normal": lambda rng, site: rng.lognormal(3 + site / 4, 1.5, 1000),
+    "zero-inflated": lambda rng, _: rng.lognormal(4, 1.2, 1000) * (rng.random(1000) < 0.7),
+}
+
+
+def sums_of(values: Values) -> ColumnSums:
+    return ColumnSums.from_table(np.column_stack([values, np.sign(values) * np.log1p(abs(values))]).astype(np.float32))
+
+
+def warned(sites: Sequence[Values]) -> list[int]:
+    sums = [sums_of(values) for values in sites]
+    pooled = sum(sums[1:], sums[0]).pooled_statistics()
+    comparisons = (compare_columns(own, pooled, is_included=True) for own in sums)
+    return [site for site, (values, logs) in enumerate(comparisons) if values and is_outlying(values, logs)]
+
+
+@pytest.mark.parametrize("factor", [1, 1000, 0.001])
+@pytest.mark.parametrize("name", DISTRIBUTIONS)
+def test_only_site_with_wrong_unit_is_warned(name: str, factor: float) -> None:
+    rng = np.random.default_rng(0)
+    for faulty in range(5):
+        sites = [DISTRIBUTIONS[name](rng, site) * (factor if site == faulty else 1) for site in range(5)]
+        assert warned(sites) == ([] if factor == 1 else [faulty])
+
+
+def test_site_is_not_warned_of_larger_site_with_wrong_unit() -> None:
+    rng = np.random.default_rng(0)
+    assert warned([rng.exponential(mean, rows) for mean, rows in ((20, 1024), (20, 384), (20_000, 1024))]) == [2]
+
+
+def test_missing_value_code_is_found() -> None:
+    sites = list(np.random.default_rng(0).normal(55, 9, (5, 500)))
+    sites[1][:50] = 999
+    assert warned(sites) == [1]
+
+
+@pytest.mark.parametrize("value", [0.0, 0.1, 1.7e9])
+def test_rounding_of_pooled_statistics_causes_no_warning(value: float) -> None:
+    assert warned([np.full(rows, value) for rows in (10, 12, 200_000)]) == []
+
+
+def test_indicator_that_only_one_site_sets_causes_no_warning() -> None:
+    assert warned([np.arange(100.0) % 2, np.zeros(100), np.zeros(100)]) == []
+
+
+def test_columns_with_too_few_values_are_not_compared() -> None:
+    assert warned([np.full(9, 1e6), np.arange(100.0), np.zeros(0)]) == []
+
+
+@pytest.mark.parametrize("is_included", [False, True])
+def test_site_outside_total_is_compared_with_whole_total(is_included: bool) -> None:
+    values = np.random.default_rng(0).normal(50, 5, 1000)
+    comparison, _ = compare_columns(
+        sums_of(1000 * values[:100]), sums_of(values).pooled_statistics(), is_included=is_included
+    )
+    assert comparison is not None
+    assert comparison.other_mean == pytest.approx(values.mean())
+    assert is_outlying(comparison)
+
+
+def test_hospitals_are_warned_only_if_cholesterol_is_recorded_as_zero() -> None:
+    files = sorted((Path(__file__).parents[4] / "bench" / "hospitals").glob("*.csv"))
+    tables = [np.genfromtxt(file, delimiter=",", skip_header=1, usecols=range(10)) for file in files]
+    assert [warned([table[:, column] for table in tables]) for column in range(10)] == [[]] * 10
+    cholesterol = [table[:, 2] for table in tables]
+    cholesterol[2:] = map(np.nan_to_num, cholesterol[2:])  # as Long Beach and Switzerland published it
+    assert [files[site].stem for site in warned(cholesterol)] == ["switzerland"]
+
+
+def counts_of(*classes: tuple[int, int]) -> Counts:
+    """Each class is given as its correct predictions and its rows. A wrong prediction names the next class."""
+    labels = np.repeat(np.arange(len(classes)), [rows for _, rows in classes])
+    is_wrong = np.concatenate([np.arange(rows) >= correct for correct, rows in classes])
+    logits = np.eye(len(classes))[(labels + is_wrong) % len(classes)]
+    return Counts.of_classes(logits, labels, int((~is_wrong).sum()), 1.0)
+
+
+@pytest.mark.parametrize(
+    ("own", "others", "expected"),
+    [
+        (((2, 50), (1, 30)), ((180, 200), (100, 120)), {0, 1}),
+        (((45, 50), (1, 30)), ((180, 200), (100, 120)), {1}),
+        (((45, 50), (0, 19)), ((180, 200), (100, 120)), set()),
+        (((45, 50), (0, 30)), ((180, 200), (19, 19)), set()),
+        (((50, 50), (0, 30)), ((900, 900), (10, 100)), set()),
+        (((45, 50), (3, 30)), ((180, 200), (100, 120)), set()),
+    ],
+)
+def test_low_recall_needs_enough_rows_and_high_recall_elsewhere(
+    own: Sequence[tuple[int, int]], others: Sequence[tuple[int, int]], expected: set[int]
+) -> None:
+    counts = counts_of(*own)
+    assert low_recall_classes(counts, class_totals(counts + counts_of(*others))) == expected
+
+
+def test_totals_derived_from_metrics_never_add_a_warning() -> None:
+    rng, found = np.random.default_rng(0), 0
+    for _ in range(200):
+        own, others = (
+            counts_of(*((int(rows * rng.choice(recalls)), rows) for rows in rng.integers(1, most, 2).tolist()))
+            for recalls, most in (([0.02, 0.9], 100), ([0.1, 0.65, 0.75, 0.95], 400))
+        )
+        metrics = (own + others).metrics()
+        assert metrics is not None
+        derived = binary_class_totals(metrics, own)
+        assert derived is not None
+        assert derived[0].tolist() == (own + others).answers[0].tolist()
+        assert low_recall_classes(own, derived) <= low_recall_classes(own, class_totals(own + others))
+        found += bool(low_recall_classes(own, derived))
+    assert found > 20
+
+
+def test_metrics_do_not_give_totals_of_three_classes() -> None:
+    counts = counts_of((1, 30), (20, 30), (20, 30))
+    metrics = counts.metrics()
+    assert metrics is not None
+    assert binary_class_totals(metrics, counts) is None

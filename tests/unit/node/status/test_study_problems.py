@@ -1,0 +1,125 @@
+"""The problems and notes of a study: from its replicated state, from the stall detector, and from local faults."""
+
+from msgspec.structs import replace
+
+from appliance.common.absence_reasons import ABSENCE_TEXTS
+from appliance.common.ids import Monotonic, compute_digest
+from appliance.federation.studies.site_metrics import SiteHistory
+from appliance.federation.studies.state import PAUSED_AFTER_FAILURES, Progress, StudyState
+from appliance.node.status.cluster_health import spare_sites
+from appliance.node.status.study_findings import study_findings
+from appliance.node.status.study_stalls import StudyStallDetector, stall_limit_s
+from appliance.protocol.model_metadata import GlobalModel, Metrics, Norms, SiteReport
+from appliance.protocol.settings import Rounds
+from appliance.protocol.study import InitialModel, Study
+from appliance.sdk.views import SiteView, StallView, Status
+from tests.end_to_end.browser.scenes import NODES, healthy, study
+
+ROUNDS = Rounds()
+METRICS = Metrics(0.9, 0.3, 100)
+
+
+def trained(rounds: Rounds = ROUNDS, judged: Metrics | None = METRICS, versions: int = 4, **last: object) -> StudyState:
+    digests = [compute_digest(bytes([version])) for version in range(versions)]
+    models = [
+        GlobalModel(
+            study="digits",
+            version=version,
+            round=version,
+            term=1,
+            leader="node0",
+            digest=digest,
+            base=digests[version - 1] if version else None,
+            members=3,
+            updates=3 if version else 0,
+            samples=300,
+            committed_at=0.0,
+            duration_s=1.0,
+            task="toy",
+            judged=judged if version else None,
+        )
+        for version, digest in enumerate(digests)
+    ]
+    models[-1] = replace(models[-1], **last)
+    initial = InitialModel(digest=digests[0], task="toy", model_bytes=100)
+    return StudyState(Study(name="digits", rounds=rounds), initial, "node0", 0.0, models=models)
+
+
+def kinds(state: StudyState) -> list[str]:
+    return [problem.kind for problem in study_findings(state, 3)[0]]
+
+
+def test_settings_without_effect_are_problems_after_three_rounds() -> None:
+    assert kinds(trained(Rounds(patience=2))) == []
+    assert kinds(trained(Rounds(patience=2), None, versions=3)) == []
+    assert kinds(trained(Rounds(patience=2), None)) == ["no-metrics"]
+    assert [len(each) for each in study_findings(trained(Rounds(), None), 3)] == [0, 1], "only a note without patience"
+    assert kinds(trained(Rounds(watch="auroc"))) == ["watch-undefined"]
+    assert kinds(trained(judged=Metrics(0.0, 1e15 / 3, 100))) == ["diverged"]
+    assert kinds(trained(judged=Metrics(0.0, 0.3, 100))) == [], "a task without an accuracy"
+
+
+def test_automatic_pause_is_problem_with_last_reason() -> None:
+    state = trained(rolled_back_to=2, because="the sum is not finite")
+    state.state, state.state_reason = "paused", "an operator at node1 paused it"
+    assert kinds(state) == []
+    state.state_reason = PAUSED_AFTER_FAILURES
+    [problem] = healthy(studies=[study(state="paused", problems=study_findings(state, 3)[0])]).problems
+    assert (problem.command, problem.stops) == ("p2pfl-node study resume digits", True)
+    assert "the sum is not finite" in problem.what
+
+
+def test_limited_site_is_problem_until_study_ends_and_heavy_site_is_note() -> None:
+    state = trained()
+    reports = {
+        "node0": SiteReport(900, METRICS, Norms(1.0)),
+        "node1": SiteReport(100, None, Norms(1.0)),
+        "node2": SiteReport(100, None, Norms(128.0)),
+    }
+    state.progress = Progress(sites=SiteHistory({2: reports}))
+    problems, notes = study_findings(state, 3)
+    assert ([(each.kind, each.node) for each in problems], len(notes)) == ([("update-limited", "node2")], 2)
+    state.state = "finished"
+    assert study_findings(state, 3) == ([], [problems[0].what, *notes])
+
+
+def stalls(status: Status) -> dict[str, StallView]:
+    detector = StudyStallDetector(Monotonic(0.0))
+    for now in (0.0, stall_limit_s(ROUNDS), stall_limit_s(ROUNDS) + 1):
+        assert not detector.stalls
+        detector.observe(status, {each.name: ROUNDS for each in status.studies}, Monotonic(now))
+    return detector.stalls
+
+
+def test_study_without_model_stalls_with_unknown_cause() -> None:
+    first = study(state="waiting", version=None)
+    stall = stalls(healthy(studies=[first, study("next", "waiting", version=None)]))
+    assert stall == {"digits": StallView(stall_limit_s(ROUNDS) + 1)}
+    status = healthy(studies=[replace(first, stall=stall["digits"])])
+    assert [(each.kind, each.waits_for, each.stops) for each in status.problems] == [("study-stalled", [], True)]
+
+
+def test_cohort_member_outside_training_hours_is_no_problem() -> None:
+    sites = {**healthy().sites, "node1": SiteView("missing", ABSENCE_TEXTS["hours"])}
+    status = healthy(sites=sites, studies=[study(needs=3, cohort=list(NODES))])
+    assert (stalls(status), status.problems, spare_sites(status)) == ({}, [], -1)
+
+
+def test_only_cohort_members_block_training() -> None:
+    peers = {**healthy().peers, "node4": "down"}
+    status = healthy(peers=peers, studies=[study(needs=3, cohort=list(NODES[:4]))])
+    assert (spare_sites(status), [each.stops for each in status.problems]) == (0, [False])
+
+
+def test_stalled_training_is_not_said_to_tolerate_failures() -> None:
+    assert healthy().outlook[0].startswith("Training")
+    status = healthy(studies=[study(rejection="the model is invalid")])
+    assert [each.kind for each in status.problems] == ["result-rejected"]
+    assert not status.outlook[0].startswith("Training")
+
+
+def test_data_fault_separates_findings_from_advice() -> None:
+    fault = "data: in the study a, x differs: check the unit; then restart; in the study b, y differs: check the labels"
+    [problem] = healthy(faults=[fault]).problems
+    assert [text in problem.what for text in ("x differs", "y differs", "unit", "labels")] == [True, True, False, False]
+    assert all(text in problem.todo for text in ("unit", "restart", "labels"))

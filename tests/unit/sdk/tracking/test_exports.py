@@ -1,0 +1,94 @@
+"""Results by round, and their exports, for lineages that a short real run does not produce."""
+
+import csv
+import io
+
+import pytest
+from mlflow.utils.validation import _validate_metric_name
+from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+
+from appliance.common.errors import OperatorError
+from appliance.protocol.model_metadata import Metrics
+from appliance.protocol.study import Study
+from appliance.sdk.tracking.csv_table import render_csv
+from appliance.sdk.tracking.mlflow_run import _key
+from appliance.sdk.tracking.results import study_results
+from appliance.sdk.tracking.tensorboard_runs import TensorBoardRuns
+from appliance.sdk.views import LineageEntry, SiteResultView, StudyDetails
+
+DIGEST = "sha256:" + "0" * 64
+DETAILS = StudyDetails(None, Study("s"), DIGEST, "a", 0.0)
+
+
+def entry(version, study_round=None, loss=None, *, rolled_back_to=None, own=None):
+    metrics = None if loss is None else Metrics(0.0, loss, 100, own=own or {})
+    sites = {"a": SiteResultView(40, 0.4, metrics, 1.0, limited=False)} if metrics else {}
+    fields = (
+        "s",
+        version,
+        version,
+        1,
+        "a",
+        DIGEST,
+        None,
+        3,
+        3,
+        500,
+        metrics,
+        {},
+        1e9,
+        2.0,
+        rolled_back_to,
+        "",
+        "",
+        True,
+    )
+    return LineageEntry(*fields, sites=sites, study_round=study_round)
+
+
+LINEAGE = [entry(0), entry(1, None, 9.0), entry(2, 1, 2.0), entry(3, 2, 50.0), entry(4, None, 2.0, rolled_back_to=2)]
+LINEAGE += [entry(5, 3, 1.0), entry(6, 4)]
+
+
+def test_a_rollback_is_in_the_table_but_on_no_curve():
+    rows = [*csv.DictReader(io.StringIO(render_csv([*study_results(LINEAGE, by_site=False)], {"s": 5})))]
+    assert [(row["round"], row["loss"]) for row in rows] == [
+        *[("", ""), ("0", "9.0"), ("1", "2.0"), ("2", "50.0"), ("", "2.0"), ("3", "1.0"), ("4", "")]
+    ]
+    assert (rows[4]["rolled_back_to"], rows[5]["best"]) == ("2", "True")
+    assert "accuracy" not in rows[0]
+
+
+def test_results_by_site_are_exported_only_on_request():
+    assert {each.site for each in study_results(LINEAGE, by_site=False)} == {None}
+    assert [each.values["samples"] for each in study_results(LINEAGE[:2], by_site=True) if each.site] == [40]
+
+
+def test_a_custom_metric_never_replaces_another_value():
+    (result,) = study_results([entry(0, None, 1.0, own={"samples": 7.0, "loss": 3.0, "dice": 0.5})], by_site=False)
+    expected = {"samples": 500, "own.samples": 7.0, "loss": 1.0, "own.loss": 3.0, "dice": 0.5}
+    assert {name: result.values[name] for name in expected} == expected
+
+
+def test_tensorboard_gets_each_point_once_and_a_run_for_each_site(tmp_path):
+    for known in (3, 3, len(LINEAGE)):
+        runs = TensorBoardRuns(tmp_path, DETAILS)
+        runs.update(DETAILS, study_results(LINEAGE[:known], by_site=known > 3))
+    for run in (runs.location, f"{runs.location}/a"):
+        points = EventAccumulator(run).Reload().Scalars("loss")
+        assert [(point.step, point.value) for point in points] == [(0, 9.0), (1, 2.0), (2, 50.0), (3, 1.0)]
+
+
+def test_an_unwritable_log_directory_is_named(tmp_path):
+    (tmp_path / "file").touch()
+    with pytest.raises(OperatorError, match="file"):
+        TensorBoardRuns(tmp_path / "file", DETAILS).update(DETAILS, ())
+
+
+def test_every_metric_name_gets_its_own_valid_mlflow_key():
+    names = ["hits (%)", "hits (/)", "a/../b", "a//b", "a/", "a.", "mAP 0.5", "absolute error"]
+    keys = [*map(_key, names)]
+    assert len(set(keys)) == len(names)
+    assert keys[-2:] == names[-2:]
+    for key in keys:
+        _validate_metric_name(key)

@@ -1,0 +1,193 @@
+"""An analysis at one site: what it refuses, and that its rows stay fixed."""
+
+import sys
+
+import msgspec
+import pytest
+
+from appliance.aggregation import exact_sums
+from appliance.analysis.result import decode_tables
+from appliance.common.errors import OperatorError
+from appliance.protocol.settings import Data, Privacy, TaskSettings
+from appliance.protocol.study import Study
+from appliance.protocol.transcript import Contribution, Transcript
+from appliance.site.work_orders import WorkOrder
+from appliance.trainer import task_loader
+from appliance.trainer.process.analysis_loader import load_analysis
+from appliance.trainer.process.analysis_session import RECORDS_DIR, AnalysisSession
+from appliance.trainer.task_code import code_digest
+
+PLUG_IN = """
+from pathlib import Path
+
+def analysis(rows, options):
+    (a,) = yield [rows.numbers("a").sum()]
+    if Path(__file__).with_name("fail").exists():
+        raise KeyError("once")
+    (b,) = yield [rows.numbers("b").sum()]
+    return {"sums": {"a": [a], "b": [b]}}
+
+def no_generator(rows, options):
+    return {}
+
+def factory(data, options, cache):
+    pass
+"""
+TABLE = "a,b,c\n1,10,x\n2,20,y\n"
+
+
+class Site:
+    def __init__(self, folder):
+        self.folder, self.file = folder, folder / "table.csv"
+        (folder / "two_sums.py").write_text(PLUG_IN)
+        self.file.write_text(TABLE)
+        self.study = Study("sums", task=self.task("analysis"), privacy=Privacy(exchange="sum"))
+        self.transcript = Transcript(self.study.digest)
+        self.restart()
+
+    def task(self, function):
+        name = f"two_sums:{function}"
+        return TaskSettings(name, "t", code_digest(name, self.folder), kind="analysis")
+
+    def restart(self, **data):
+        datasets = {"t": Data("table", self.file, **data)}
+        self.session = AnalysisSession(self.study, datasets, self.folder / "trainer", self.folder, "north")
+
+    def execute(self, kind="analyze", task="", started_at=0.0):
+        return self.session.execute(
+            WorkOrder(kind, 1, None, self.study, task, started_at=started_at), self.transcript.encode
+        )
+
+    def add(self):
+        each = Contribution.decode(self.execute())
+        self.transcript = exact_sums.extend_transcript(self.transcript, each.question, each.numbers, 1)
+
+    def finish(self):
+        while self.transcript.result is None:
+            self.add()
+        return decode_tables(self.transcript.result)["sums"].columns
+
+
+@pytest.fixture
+def site(tmp_path, monkeypatch):
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    yield Site(tmp_path)
+    sys.modules.pop("two_sums", None)
+
+
+@pytest.mark.parametrize("sums", [0, 1, 2])
+def test_restart_at_any_sum_gives_the_same_result(site, sums):
+    for _ in range(sums):
+        site.add()
+    site.restart()
+    assert site.finish() == {"a": [3], "b": [30]}
+
+
+@pytest.mark.parametrize("table", [TABLE + "3,30,z\n", TABLE.replace("20", "21")], ids=["used", "not-yet-used"])
+def test_changed_column_is_refused_until_the_file_is_restored(site, table):
+    site.add()
+    site.file.write_text(table)
+    site.restart()
+    with pytest.raises(OperatorError, match="restore the file"):
+        site.execute()
+    site.file.write_text(TABLE)
+    assert site.finish() == {"a": [3], "b": [30]}
+
+
+@pytest.mark.parametrize("data", [{"values": {"a": {"2": ""}}}, {"shards": 2}])
+def test_changed_settings_are_refused(site, data):
+    site.add()
+    site.restart(**data)
+    with pytest.raises(OperatorError, match=r"node\.toml"):
+        site.execute()
+
+
+def test_running_session_keeps_the_rows_of_its_first_sum(site):
+    site.add()
+    site.file.write_text(TABLE.replace("20", "21"))
+    assert site.finish() == {"a": [3], "b": [30]}
+
+
+def test_file_may_be_saved_again_once_all_columns_are_used(site):
+    site.add()
+    site.add()
+    site.file.write_text(TABLE.replace(",", ";"))
+    site.restart()
+    assert site.finish() == {"a": [3], "b": [30]}
+
+
+def test_rows_follow_the_file_until_the_first_sum_also_in_a_study_that_starts_again(site):
+    site.finish()
+    site.transcript = Transcript(site.study.digest)
+    site.execute("first")
+    site.execute()
+    site.file.write_text(TABLE + "3,30,z\n")
+    assert site.finish() == {"a": [6], "b": [60]}
+
+
+def test_missing_record_is_refused_after_the_first_sum(site):
+    site.add()
+    (record,) = (site.folder / "trainer" / RECORDS_DIR).iterdir()
+    record.unlink()
+    with pytest.raises(OperatorError, match="delete the study"):
+        site.execute()
+
+
+def test_restored_record_of_an_earlier_start_is_refused(site):
+    site.add()
+    site.restart()
+    with pytest.raises(OperatorError, match="can't tell which rows"):
+        site.execute(started_at=1.0)
+
+
+def test_run_that_raised_is_discarded(site):
+    site.add()
+    (site.folder / "fail").touch()
+    with pytest.raises(KeyError):
+        site.execute()
+    (site.folder / "fail").unlink()
+    assert site.finish() == {"a": [3], "b": [30]}
+
+
+def test_other_fingerprint_kind_or_transcript_is_refused(site):
+    site.execute(task=site.session.fingerprint)
+    with pytest.raises(OperatorError, match="same release"):
+        site.execute(task="statistics 0")
+    with pytest.raises(OperatorError, match="train"):
+        site.execute("train")
+    site.transcript = Transcript(Study("other").digest)
+    with pytest.raises(OperatorError, match="not those of"):
+        site.execute()
+
+
+def test_data_with_a_privacy_budget_is_refused(site):
+    with pytest.raises(OperatorError, match="privacy budget"):
+        site.restart(epsilon=8.0)
+
+
+def test_site_outside_the_study_never_contributes(site):
+    site.study = msgspec.structs.replace(site.study, privacy=Privacy(exchange="sum", sites=("a", "b", "c")))
+    with pytest.raises(OperatorError, match=r"privacy\.sites"):
+        site.restart()
+
+
+def test_analysis_that_fails_without_totals_does_not_start(site):
+    site.study = msgspec.structs.replace(site.study, task=site.task("no_generator"))
+    site.restart()
+    with pytest.raises(OperatorError, match="not a generator"):
+        site.execute("first")
+
+
+def test_changed_code_is_not_imported(site):
+    (site.folder / "two_sums.py").write_text(PLUG_IN + "\n")
+    with pytest.raises(OperatorError, match=r"task\.code"):
+        site.restart()
+
+
+def test_task_of_the_other_kind_names_the_key(site):
+    for task in (site.task("factory"), *(TaskSettings(name, kind="analysis") for name in ("tabular", "script"))):
+        with pytest.raises(OperatorError, match=r"remove task\.kind"):
+            load_analysis(task, site.folder)
+    for task in (TaskSettings("statistics"), msgspec.structs.replace(site.study.task, kind=msgspec.UNSET)):
+        with pytest.raises(OperatorError, match='kind = "analysis"'):
+            task_loader.load(task, Data(), site.folder, site.folder)

@@ -1,0 +1,273 @@
+"""``p2pfl-node trainer`` as a real process, driven through the site API."""
+
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from appliance.aggregation.counts import Counts
+from appliance.common.errors import OperatorError, PrivacyError
+from appliance.common.ids import Digest
+from appliance.config import template
+from appliance.config.approvals import Approvals
+from appliance.config.config import load
+from appliance.federation.storage.evaluations import LocalEvaluation
+from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
+from appliance.protocol.model_metadata import Gain
+from appliance.protocol.settings import Machine, Privacy, Rounds, StudiesSettings, TaskSettings, Training
+from appliance.protocol.study import Study
+from appliance.site.work_orders import WorkKind, WorkOrder, WorkResult
+from appliance.trainer.personalization.local_model import NEEDS_IDLE_CLUSTER, TURNED_OFF
+from appliance.trainer.task_code import code_digest
+from tests.end_to_end.process.cluster import cli
+from tests.end_to_end.process.waiting import pass_time, until
+from tests.ports import free_ports
+from tests.unit.site.server import Node
+
+TASK = """
+import os
+import pathlib
+import torch
+from appliance.trainer.task import Samples, Task
+
+(pathlib.Path(__file__).parent / "imported").touch()
+
+class Line(Task):
+    name, classes = "line", 2
+
+    def network(self):
+        return torch.nn.Linear(1, 2)
+
+class Wide(Line):
+    def network(self):
+        network = super().network()
+        network.backbone = torch.nn.Parameter(torch.zeros(5_000_000), requires_grad=False)
+        return network
+
+def make(data, options, cache):
+    rows = torch.linspace(-1, 1, 40).unsqueeze(1)
+    samples = Samples(rows, (rows[:, 0] > 0).long())
+    return (Wide if options.get("wide") else Line)(samples, samples)
+"""
+
+
+class TrainerProcess:
+    """A trainer process, and a fake node that sends it the test's work orders."""
+
+    def __init__(self, directory: Path, machine: Machine | None = None) -> None:
+        [file] = create_cluster(directory / "cluster", ClusterPlan(nodes=1, machine=machine or Machine()))
+        config = msgspec.structs.replace(load(file), studies=StudiesSettings(accept="ask", code=directory))
+        file.write_text(template.render(config))
+        (directory / "line_of_ours.py").write_text(TASK)
+        self.imported = directory / "imported"
+        self.approvals = Approvals(file.parent, "ask")
+        task = TaskSettings("line_of_ours:make", code=code_digest("line_of_ours:make", directory))
+        self.study = Study("line", task=task, training=Training(epochs=20, batch_size=10, learning_rate=0.1))
+        self.node = Node(config.state)
+        self.log = directory / "log"
+        self.directory = config.state / "trainer"
+        self._command = [sys.executable, "-m", "appliance.cli.main", "trainer", "--config", str(file)]
+        self._round = 0
+
+    def start(self) -> subprocess.Popen[bytes]:
+        with self.log.open("wb") as log:
+            self._process = subprocess.Popen(self._command, stdout=log, stderr=log)
+        return self._process
+
+    def execute(self, kind: WorkKind, base: Digest | None = None, study: Study | None = None) -> WorkResult:
+        self._round += 1
+        study = study or self.study
+        classes = 2 if study.privacy.epsilon is None else 0
+        result = self.node.wait_for_result(self.node.assign(WorkOrder(kind, self._round, base, study, "", classes)))
+        assert result is not None
+        return result
+
+    def store_model(self, result: WorkResult) -> Digest:
+        """Copy a submitted model into the node's model store, and return its digest."""
+        return self.node.models.put(self.node.updates.weights.require(result.digest, "the submitted model"))
+
+    @property
+    def task_pid(self) -> int:
+        """The PID of the current task process."""
+        children = Path(f"/proc/{self._process.pid}/task/{self._process.pid}/children")
+        return int(until(children.read_text, "the trainer has a process for the study"))
+
+
+@pytest.fixture
+def trainer(tmp_path: Path) -> Iterator[TrainerProcess]:
+    trainer = TrainerProcess(tmp_path)
+    with trainer.node, trainer.start() as process:
+        try:
+            yield trainer
+        finally:
+            process.kill()
+
+
+NOT_APPROVED = "this site has not approved the study line"
+
+
+def test_trainer_enforces_approval_independently_of_node(trainer: TrainerProcess) -> None:
+    """The node may be compromised, so the trainer does not trust its orders (invariant 16)."""
+    with pytest.raises(OperatorError, match=NOT_APPROVED):
+        trainer.execute("first")
+    assert not trainer.imported.exists(), "no code of the study ran"
+    trainer.approvals.add(trainer.study, "alice")
+    base = trainer.store_model(trainer.execute("first"))
+    assert trainer.imported.exists()
+    longer = msgspec.structs.replace(trainer.study, training=Training(epochs=10_000_000, batch_size=10))
+    with pytest.raises(OperatorError, match=NOT_APPROVED):
+        trainer.execute("train", base, longer)
+    trainer.approvals.add(longer, "alice")
+    assignment = trainer.node.assign(WorkOrder("train", 100, base, longer))
+    until(lambda: assignment.fraction_done > 0, "it trains")
+    trainer.approvals.remove(longer)
+    with pytest.raises(OperatorError, match=NOT_APPROVED):
+        trainer.node.wait_for_result(assignment)
+
+
+def test_trainer_runs_whole_study_and_uses_new_process_for_next(trainer: TrainerProcess) -> None:
+    trainer.approvals.add(trainer.study, "alice")
+    first = trainer.execute("first")
+    assert (first.task[:7], first.classes, first.samples) == ("line 1 ", 2, 0)
+    base = trainer.store_model(first)
+    trained = trainer.execute("train", base)
+    assert (trained.samples, Counts.parse(trained.counts, 2).cases) == (40, 40)
+    model = trainer.store_model(trained)
+    evaluated = trainer.execute("judge", model)
+    assert evaluated.samples == 40
+    assert Counts.parse(evaluated.counts, 2).right > Counts.parse(trained.counts, 2).right
+    child = trainer.task_pid
+    # The next study starts from that model, in a new process that never held the first study's data.
+    other = msgspec.structs.replace(trainer.study, name="line2")
+    trainer.approvals.add(other, "alice")
+    assert trainer.store_model(trainer.execute("first", model, other)) == model
+    assert trainer.task_pid != child
+
+
+def test_local_model_is_trained_between_rounds_and_stays_private(trainer: TrainerProcess) -> None:
+    study = msgspec.structs.replace(trainer.study, rounds=Rounds(last=20))
+    trainer.approvals.add(study, "alice")
+    trainer.node.set_idle_policy(studies={"line": study.digest})
+    base = trainer.store_model(trainer.execute("first", study=study))
+    trained = trainer.execute("train", base, study)
+    evaluation = until(
+        lambda: _evaluation_with_gain(trainer.node), "the site has compared the base with its local model", within_s=120
+    )
+    assert evaluation.gain is not None
+    assert evaluation.gain.model == base
+    assert evaluation.gain.alone is not None
+    assert evaluation.answers[base] == evaluation.gain.own
+    local_model = (trainer.directory / "own" / "line.safetensors").read_bytes()
+    parameters = local_model[-24:]  # weights and bias of a line
+    assert parameters not in trainer.node.updates.weights.require(trained.digest, "the submitted model")
+    state = trainer.directory.parent
+    assert [path.name for path in state.rglob("*") if path.is_file() and parameters in path.read_bytes()] == [
+        "line.safetensors"
+    ]
+
+
+def test_long_local_only_training_yields_to_rounds_and_needs_approval(trainer: TrainerProcess) -> None:
+    study = msgspec.structs.replace(
+        trainer.study, rounds=Rounds(last=10_000_000), training=Training(learning_rate=1e-5)
+    )
+    trainer.approvals.add(study, "alice")
+    trainer.node.set_idle_policy(studies={"line": study.digest})
+    base = trainer.store_model(trainer.execute("first", study=study))
+    attempt_marker = trainer.directory / "own" / "line.trying"
+    for _ in range(3):
+        assert trainer.execute("train", base, study).samples == 40
+        until(attempt_marker.exists, "local-only training starts")
+    child = trainer.task_pid
+    until(lambda: _is_busy(child), "local-only training continues")
+    trainer.approvals.remove(study)
+    until(lambda: not _is_busy(child), "local-only training stops")
+
+
+def test_large_model_reports_that_it_waits_and_is_personalized_when_idle(trainer: TrainerProcess) -> None:
+    task = msgspec.structs.replace(trainer.study.task, options={"wide": True})
+    study = msgspec.structs.replace(trainer.study, task=task, rounds=Rounds(last=1))
+    trainer.approvals.add(study, "alice")
+    trainer.node.set_idle_policy(studies={"line": study.digest}, is_idle=False)
+    base = trainer.store_model(trainer.execute("first", study=study))
+    trained = trainer.execute("train", base, study)
+    gain = until(lambda: _evaluation_with_gain(trainer.node), "the trainer reports that it waits").gain
+    assert gain == Gain(base, Counts.parse(trained.counts, 2).metrics(), why=NEEDS_IDLE_CLUSTER)
+    last = trainer.store_model(trained)
+    trainer.execute("judge", last, study)
+    assert [path.name for path in (trainer.directory / "own").iterdir() if path.suffix != ".tmp"] == ["line.json"]
+    trainer.node.set_idle_policy(studies={"line": study.digest})
+    until(lambda: trainer.node.evaluations.get("line").gain.own, "the local model is trained and compared")
+    gain = trainer.node.evaluations.get("line").gain
+    assert (gain.model, gain.why) == (last, "")
+
+
+def test_site_can_turn_personalization_off(tmp_path: Path) -> None:
+    trainer = TrainerProcess(tmp_path, Machine(personalization=False))
+    trainer.approvals.add(trainer.study, "alice")
+    with trainer.node, trainer.start() as process:
+        try:
+            trainer.node.set_idle_policy(studies={"line": trainer.study.digest})
+            base = trainer.store_model(trainer.execute("first"))
+            trainer.execute("train", base)
+            trainer.execute("judge", base)
+        finally:
+            process.kill()
+    assert trainer.node.evaluations.get("line").gain.why == TURNED_OFF
+    assert not (trainer.directory / "own").exists()
+
+
+def _evaluation_with_gain(node: Node) -> LocalEvaluation | None:
+    evaluation = node.evaluations.get("line")
+    return evaluation if evaluation is not None and evaluation.gain is not None else None
+
+
+def _is_busy(process: int) -> bool:
+    """Return whether a process is using CPU time, even at low priority."""
+
+    def used() -> int:
+        return sum(map(int, Path(f"/proc/{process}/stat").read_text().rsplit(")", 1)[1].split()[11:13]))
+
+    before = used()
+    pass_time(0.5)
+    return used() > before + 1
+
+
+def test_spent_privacy_budget_blocks_training_but_not_evaluation(trainer: TrainerProcess) -> None:
+    limited = msgspec.structs.replace(trainer.study, rounds=Rounds(last=1), privacy=Privacy(epsilon=8.0))
+    trainer.approvals.add(limited, "alice")
+    first = trainer.execute("first", study=limited)
+    assert (first.classes, first.metrics) == (0, ())
+    base = trainer.store_model(first)
+    trained = trainer.execute("train", base, limited)
+    assert 7 < trained.epsilon < 8
+    child = trainer.task_pid
+    with pytest.raises(PrivacyError, match="all 1 rounds are trained"):
+        trainer.execute("train", base, limited)
+    assert trainer.execute("judge", trainer.store_model(trained), limited).epsilon <= 8
+    assert trainer.task_pid == child, "the task process was not restarted"
+
+
+def test_missing_library_error_names_library_and_not_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "sitecustomize.py").write_text("import sys\nsys.modules['dp_accounting'] = None\n")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
+    trainer = TrainerProcess(tmp_path)
+    limited = msgspec.structs.replace(trainer.study, rounds=Rounds(last=1), privacy=Privacy(epsilon=8.0))
+    trainer.approvals.add(limited, "alice")
+    message = "the library dp-accounting is not installed; install it in the Python environment of the trainer"
+    with trainer.node, trainer.start() as process:
+        try:
+            with pytest.raises(OperatorError, match=f"^{message}$"):
+                trainer.execute("first", study=limited)
+        finally:
+            process.kill()
+    plan = ClusterPlan(
+        nodes=1, base_port=free_ports(10), rounds=limited.rounds, privacy=Privacy(epsilon=8.0, trusted_sites=True)
+    )
+    [file] = create_cluster(tmp_path / "checked", plan)
+    checked = subprocess.run(cli("check", "--config", file), capture_output=True, text=True, check=False)
+    assert checked.returncode == 1
+    assert message in checked.stderr
+    assert "this site's data" not in checked.stderr
