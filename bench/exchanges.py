@@ -32,7 +32,7 @@ from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.protocol.operator_requests import SetStudyState
 from appliance.protocol.settings import Data, Delivery, Privacy, Rounds
 from appliance.sdk.client import NodeApi
-from appliance.sdk.views import LineageEntry
+from appliance.sdk.views.models import LineageEntry
 from bench import unencrypted_node
 from bench.isolation import exit_on_sigterm
 from bench.rounds import NODES, POLL_INTERVAL_S

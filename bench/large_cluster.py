@@ -38,7 +38,7 @@ from appliance.federation.rounds.aggregator_state import AggregatorPhase
 from appliance.local.cluster import LocalCluster, NodeProcess, find_free_base_port
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.protocol.settings import Consensus, Envelopes, Rounds
-from appliance.sdk.views import Status
+from appliance.sdk.views.status import Status
 from bench import isolation, networks
 
 POLL_INTERVAL_S = 0.1

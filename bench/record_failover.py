@@ -22,7 +22,7 @@ from appliance.local.cluster_checks import agreed_leader, all_have_version, fetc
 from appliance.local.demo.scenario import PAPER_PRIVACY, demo_plan
 from appliance.node.membership.cluster_init import create_cluster
 from appliance.protocol.settings import Delivery
-from appliance.sdk.views import Status
+from appliance.sdk.views.status import Status
 from bench.failover_animation import Recording, render_svg
 
 NODES = 5

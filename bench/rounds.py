@@ -25,7 +25,7 @@ from pathlib import Path
 from appliance.local.cluster import LocalCluster, find_free_base_port
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.protocol.settings import Data, Delivery, Privacy, Rounds
-from appliance.sdk.views import LineageEntry
+from appliance.sdk.views.models import LineageEntry
 from bench.isolation import exit_on_sigterm, process_tree_pss_mb
 from bench.training_baseline import WorkerPool, load_shard
 

@@ -30,7 +30,8 @@ from appliance.node.status.formatting import (
     format_time_left,
 )
 from appliance.sdk.client import NodeApi
-from appliance.sdk.views import Status, StudyView
+from appliance.sdk.views.status import Status
+from appliance.sdk.views.studies import StudyView
 
 REFRESH_INTERVAL_S = 1.0
 MAX_FINISHED_STUDIES = 3

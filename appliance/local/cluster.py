@@ -17,7 +17,8 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName, StudyName
 from appliance.config.config import Config, load
 from appliance.sdk.client import NodeApi
-from appliance.sdk.views import LineageEntry, Status
+from appliance.sdk.views.models import LineageEntry
+from appliance.sdk.views.status import Status
 
 FIRST_PORT, LAST_PORT, PORT_STEP = 17_000, 32_000, 100
 PORTS_PER_NODE = 10

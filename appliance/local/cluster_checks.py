@@ -13,7 +13,8 @@ from appliance.common.ids import Digest, NodeName, Term, Version
 from appliance.local.cluster import LocalCluster, NodeProcess
 from appliance.node.status.history import RoleChange
 from appliance.sdk.client import NodeApi
-from appliance.sdk.views import LineageEntry, Status
+from appliance.sdk.views.models import LineageEntry
+from appliance.sdk.views.status import Status
 
 T = TypeVar("T")
 

@@ -15,7 +15,10 @@ from appliance.common.ids import StudyName, Version, compute_digest
 from appliance.protocol.operator_requests import Request
 from appliance.protocol.study import Study
 from appliance.sdk.model_versions import default_study, resolve_alias
-from appliance.sdk.views import LineageEntry, MembersView, ReloadedView, Status, StudyDetails
+from appliance.sdk.views.members import MembersView
+from appliance.sdk.views.models import LineageEntry
+from appliance.sdk.views.status import ReloadedView, Status
+from appliance.sdk.views.studies import StudyDetails
 from appliance.system.socket_auth import SOCKET_NAME, permission_hint
 from appliance.system.unix_sockets import UnixConnection
 

@@ -4,7 +4,8 @@ from typing import Literal, get_args
 
 from appliance.common.errors import OperatorError
 from appliance.common.ids import StudyName, Version
-from appliance.sdk.views import LineageEntry, StudyView
+from appliance.sdk.views.models import LineageEntry
+from appliance.sdk.views.studies import StudyView
 
 VersionAlias = Literal["best", "latest"]
 VERSION_ALIASES: tuple[str, ...] = get_args(VersionAlias)

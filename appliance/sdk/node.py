@@ -31,7 +31,8 @@ from appliance.protocol.operator_requests import SetStudyState
 from appliance.sdk import approval
 from appliance.sdk.client import NodeApi
 from appliance.sdk.model_versions import VersionAlias, describe_version, require_training
-from appliance.sdk.views import LineageEntry, StudyDetails, StudyView
+from appliance.sdk.views.models import LineageEntry
+from appliance.sdk.views.studies import StudyDetails, StudyView
 from appliance.site.client import network_in
 
 Row = dict[str, Any]

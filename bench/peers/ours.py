@@ -9,7 +9,7 @@ from appliance.common.errors import OperatorError
 from appliance.local.cluster import LocalCluster, NodeProcess, find_free_base_port
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.protocol.settings import Data, Privacy, Rounds, Training
-from appliance.sdk.views import Status
+from appliance.sdk.views.status import Status
 from bench import isolation
 from bench.peers.contender import BATCH_SIZE, LEARNING_RATE, PARTICIPANTS, ModelRecord, RunConfig
 

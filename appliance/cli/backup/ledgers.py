@@ -8,7 +8,7 @@ from appliance.common.absence_reasons import ABSENCE_TEXTS
 from appliance.common.errors import StateError
 from appliance.common.ids import DataName, Digest, NodeName, StudyName
 from appliance.protocol.privacy_limit import LIMIT_DELTA
-from appliance.sdk.views import StudyDetails
+from appliance.sdk.views.studies import StudyDetails
 from appliance.system.files import write_atomically
 from appliance.trainer.privacy.ledger import LedgerEntry, encode_entries, read_entries
 from appliance.trainer.privacy.restore_record import UNBOUNDED_EPSILON, RestoreRecord, read_record, write_record

@@ -19,7 +19,7 @@ from appliance.protocol.capacity import (
 )
 from appliance.protocol.study import Study
 from appliance.sdk.client import NodeApi
-from appliance.sdk.views import NetworkView
+from appliance.sdk.views.status import NetworkView
 
 
 def observed_network(config: Config) -> NetworkView | None:

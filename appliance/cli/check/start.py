@@ -19,7 +19,7 @@ from appliance.protocol.study import (
 )
 from appliance.protocol.versioning import PROTOCOL_VERSION, PULL_VERSION, required_features
 from appliance.sdk.client import NodeApi
-from appliance.sdk.views import StudyDetails
+from appliance.sdk.views.studies import StudyDetails
 
 
 @dataclass(frozen=True, slots=True)

@@ -35,7 +35,8 @@ from appliance.protocol.members import MemberRecord, member_fingerprint, parse_a
 from appliance.protocol.operator_requests import AddMember, AdmitMember, RemoveMember, UpdateMember
 from appliance.protocol.settings import Member, split_host_port
 from appliance.sdk.client import NodeApi
-from appliance.sdk.views import MemberRequestView, MembersView, Status
+from appliance.sdk.views.members import MemberRequestView, MembersView
+from appliance.sdk.views.status import Status
 
 CATCH_UP_TIMEOUT_S = 60.0
 COMMIT_TIMEOUT_S = 15.0

@@ -18,7 +18,7 @@ from appliance.node.status.formatting import format_member_change, format_member
 from appliance.protocol.operator_requests import EnableBft, Finalize
 from appliance.protocol.settings import Member
 from appliance.sdk.client import NodeApi
-from appliance.sdk.views import MembersView
+from appliance.sdk.views.members import MembersView
 
 
 @click.group(commands=[create, found, join, export, add, remove, update, recover])

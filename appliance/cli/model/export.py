@@ -15,7 +15,7 @@ from appliance.config.config import Config, load
 from appliance.config.initial_schema import model_schema
 from appliance.protocol.study import Study
 from appliance.sdk.model_versions import describe_version
-from appliance.sdk.views import LineageEntry
+from appliance.sdk.views.models import LineageEntry
 from appliance.system.files import write_atomically
 from appliance.tables.read_mode import read_mode
 

@@ -15,7 +15,7 @@ from appliance.node.status.formatting import metric_label
 from appliance.protocol.metric_noise import MARGIN_NOTE, Margins, format_interval
 from appliance.protocol.metrics import ACCURACY, LOSS, MetricSpec
 from appliance.protocol.model_metadata import Metrics
-from appliance.sdk.views import LineageEntry
+from appliance.sdk.views.models import LineageEntry
 
 BEST_MARK = "*"
 _COMMON_METRICS = (ACCURACY, MetricSpec("f1", "higher"), MetricSpec("auroc", "higher"))

@@ -15,7 +15,7 @@ from appliance.common.ids import StudyName, Version
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.config import Config, load
 from appliance.sdk.model_versions import describe_version
-from appliance.sdk.views import LineageEntry
+from appliance.sdk.views.models import LineageEntry
 from appliance.tables.read_mode import read_mode
 
 if TYPE_CHECKING:  # imports PyTorch (slow)

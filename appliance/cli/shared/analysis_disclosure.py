@@ -8,7 +8,7 @@ from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
 from appliance.protocol.settings import TaskSettings
-from appliance.sdk.views import StudyDetails
+from appliance.sdk.views.studies import StudyDetails
 from appliance.trainer.task_code import STATISTICS
 
 

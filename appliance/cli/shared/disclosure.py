@@ -11,7 +11,7 @@ from appliance.common.ids import NodeName
 from appliance.protocol.settings import MIN_UPDATES, Aggregation
 from appliance.protocol.study import STUDY_REF_PREFIX, Study
 from appliance.sdk.client import NodeApi
-from appliance.sdk.views import StudyDetails
+from appliance.sdk.views.studies import StudyDetails
 
 NOT_APPROVED = frozenset({ABSENCE_TEXTS["approval"], STUDY_REFUSED_TEXT})
 """The absence reasons of a site that has not approved a study."""

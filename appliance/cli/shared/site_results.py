@@ -10,7 +10,7 @@ from appliance.node.status.formatting import format_metric_value, format_percent
 from appliance.protocol.metric_noise import MARGIN_NOTE
 from appliance.protocol.metrics import ACCURACY, LOSS, MetricSpec
 from appliance.protocol.model_metadata import Metrics
-from appliance.sdk.views import SiteResultView
+from appliance.sdk.views.models import SiteResultView
 
 _LIMITED_NOTE = "* limited: the site's update exceeded the norm limit, and was scaled down"
 

@@ -52,7 +52,7 @@ from appliance.protocol.settings import MIN_UPDATES, Data
 from appliance.protocol.study import Study
 from appliance.sdk import approval
 from appliance.sdk.client import NodeApi
-from appliance.sdk.views import StudyDetails, StudyView
+from appliance.sdk.views.studies import StudyDetails, StudyView
 from appliance.tables.read_mode import read_mode
 from appliance.trainer.task_code import find_mismatches
 

@@ -19,7 +19,7 @@ from appliance.sdk.model_versions import require_training
 from appliance.sdk.node import Node
 from appliance.sdk.tracking.csv_table import render_csv
 from appliance.sdk.tracking.results import Result, study_results
-from appliance.sdk.views import StudyDetails
+from appliance.sdk.views.studies import StudyDetails
 
 _MLFLOW_DEFAULTS = {
     "MLFLOW_DISABLE_TELEMETRY": "true",

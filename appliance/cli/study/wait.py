@@ -27,7 +27,9 @@ from appliance.node.status.formatting import (
 )
 from appliance.protocol.study import Study
 from appliance.sdk.client import NodeApi
-from appliance.sdk.views import ProblemView, Status, StudyView
+from appliance.sdk.views.problems import ProblemView
+from appliance.sdk.views.status import Status
+from appliance.sdk.views.studies import StudyView
 
 POLL_INTERVAL_S = 0.5
 READY_TIMEOUT_S = 120.0

@@ -15,7 +15,8 @@ from rich.text import Text
 from appliance.common.ids import NodeName
 from appliance.local import paper_results
 from appliance.local.role_timeline import ROLE_LETTERS, TimelineRow
-from appliance.sdk.views import LineageEntry, Status, UpdateView
+from appliance.sdk.views.models import LineageEntry
+from appliance.sdk.views.status import Status, UpdateView
 
 _ROLE_STYLES = {"leader": "bold green", "follower": "", "candidate": "yellow", "dead": "red"}
 

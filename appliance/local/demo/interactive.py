@@ -22,7 +22,7 @@ from appliance.local.cluster import LocalCluster, NodeProcess
 from appliance.local.cluster_checks import fetch_statuses, wait_until
 from appliance.node.api.console import page_routes
 from appliance.node.api.operator_server import LOOPBACK, reject_cross_origin
-from appliance.sdk.views import Status
+from appliance.sdk.views.status import Status
 from appliance.system.http_server import serve_routes, tcp_listener
 
 RESTART_DELAY_S = 15.0

@@ -22,7 +22,8 @@ from appliance.local.role_timeline import Timeline
 from appliance.node.membership.cluster_init import ClusterPlan, default_privacy
 from appliance.protocol.settings import Data, Delivery, Privacy, Rounds, Training
 from appliance.sdk.client import NodeApi
-from appliance.sdk.views import LineageEntry, Status, UpdateView
+from appliance.sdk.views.models import LineageEntry
+from appliance.sdk.views.status import Status, UpdateView
 
 PAPER_PRIVACY = Privacy("sealed", trusted_sites=True)
 """The update exchange of Behera et al.: each update is encrypted to the aggregator, which can read it."""

@@ -16,7 +16,7 @@ from appliance.local.experiment.result import GanttChart, ReportTable, Result, S
 from appliance.local.experiment.runner import ExperimentRunner
 from appliance.node.status.history import RoleChange
 from appliance.protocol.settings import Consensus
-from appliance.sdk.views import LineageEntry
+from appliance.sdk.views.models import LineageEntry
 
 PERIOD_S = 5.0
 DIGITS_EPOCHS = 5

@@ -17,7 +17,8 @@ from appliance.node.membership.cluster_init import ClusterPlan
 from appliance.protocol.operator_requests import SetStudyState
 from appliance.protocol.settings import Aggregation, Delivery, Rounds, Training
 from appliance.sdk.client import NodeApi
-from appliance.sdk.views import LineageEntry, UpdateView
+from appliance.sdk.views.models import LineageEntry
+from appliance.sdk.views.status import UpdateView
 
 LEARNING_RATES = (1e-5, 3e-5, 1e-4, 3e-4, 1e-3, 3e-3, 1e-2, 3e-2, 1e-1)
 BATCH_SIZE, DIGITS_EPOCHS = 64, 5

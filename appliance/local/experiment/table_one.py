@@ -16,7 +16,8 @@ from appliance.local.experiment.runner import NODES, ExperimentRunner
 from appliance.local.experiment.statistics import SummaryStats
 from appliance.node.membership.cluster_init import ClusterPlan
 from appliance.protocol.settings import Rounds, Training
-from appliance.sdk.views import LineageEntry, UpdateView
+from appliance.sdk.views.models import LineageEntry
+from appliance.sdk.views.status import UpdateView
 
 TIMEOUT_S = 300.0
 COMPARABLE_ACCURACY_RANGE = (0.94, 0.95)

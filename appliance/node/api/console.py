@@ -8,7 +8,7 @@ import msgspec
 from aiohttp import web
 
 from appliance.node.api.node_interface import BackendSlot
-from appliance.sdk.views import Status
+from appliance.sdk.views.status import Status
 
 PAGE_DIR = Path(__file__).parent / "page"
 _CONTENT_TYPES = {".html": "text/html", ".css": "text/css", ".js": "text/javascript"}

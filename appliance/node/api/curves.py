@@ -6,7 +6,7 @@ from msgspec import Struct
 from appliance.common.ids import NodeName, StudyName, Version
 from appliance.node.api.node_interface import NodeBackend
 from appliance.protocol.model_metadata import MetricName, Metrics
-from appliance.sdk.views import LineageEntry
+from appliance.sdk.views.models import LineageEntry
 
 VERSIONS_WITH_ABSENCES = 100
 """Only this many recent versions name the absent sites, because that list grows with the cluster."""

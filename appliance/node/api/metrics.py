@@ -13,7 +13,8 @@ from prometheus_client.registry import Collector
 from appliance.node.api.node_interface import NodeBackend
 from appliance.node.status.cluster_health import count_quorum
 from appliance.node.status.host_diagnostics import compute_clock_skew
-from appliance.sdk.views import ProblemView, StudyPhase
+from appliance.sdk.views.problems import ProblemView
+from appliance.sdk.views.studies import StudyPhase
 
 
 class _NodeCollector(Collector):

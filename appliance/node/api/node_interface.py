@@ -11,7 +11,10 @@ from appliance.common.ids import Digest, StudyName
 from appliance.common.zero_copy import Buffer
 from appliance.protocol.operator_requests import Request
 from appliance.protocol.study import Study
-from appliance.sdk.views import EventView, LineageEntry, MembersView, ReloadedView, Status, StudyDetails
+from appliance.sdk.views.members import MembersView
+from appliance.sdk.views.models import LineageEntry
+from appliance.sdk.views.status import EventView, ReloadedView, Status
+from appliance.sdk.views.studies import StudyDetails
 
 
 class NodeBackend(Protocol):

@@ -10,7 +10,7 @@ from appliance.analysis.statistics.inference import with_inference
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName, StudyName, compute_digest
 from appliance.protocol.transcript import Transcript
-from appliance.sdk.views import StudyView
+from appliance.sdk.views.studies import StudyView
 
 msgspec.msgpack.Decoder(Transcript)  # as in ``result_view``: worker threads must not be the first to use the type
 

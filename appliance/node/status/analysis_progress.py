@@ -11,7 +11,8 @@ from appliance.federation.studies.state import StudyState
 from appliance.node.status.formatting import pause_command
 from appliance.node.status.study_findings import study_findings
 from appliance.node.status.study_progress import describe_approvals, unapproved_sites, wait_command
-from appliance.sdk.views import ProblemView, SiteView, StallView, StudyPhase, StudyView
+from appliance.sdk.views.problems import ProblemView
+from appliance.sdk.views.studies import SiteView, StallView, StudyPhase, StudyView
 
 _SITE_WIDE_REASONS = frozenset(
     ABSENCE_TEXTS[reason] for reason in ("down", "stopped", "unreachable", "disk", "storage", "trainer", "hours")

@@ -43,7 +43,8 @@ from appliance.node.status.remedies import (
     remedy_command,
 )
 from appliance.node.status.study_diagnostics import study_problems
-from appliance.sdk.views import ProblemView, Status
+from appliance.sdk.views.problems import ProblemView
+from appliance.sdk.views.status import Status
 
 EXPIRY_KINDS = frozenset({"certificate", "authority", "fault-revocation list"})
 """Problem kinds that concern an upcoming expiry, and therefore have no duration."""

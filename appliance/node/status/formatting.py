@@ -15,15 +15,11 @@ from appliance.common.sizes import format_rate, format_size
 from appliance.protocol.metric_noise import Margins, format_interval
 from appliance.protocol.metrics import ACCURACY, LOSS, MetricSpec, margin_of_error
 from appliance.protocol.model_metadata import Gain, MetricName, Metrics
-from appliance.sdk.views import (
-    MemberChangeView,
-    MemberRequestView,
-    ProblemView,
-    QualityView,
-    Status,
-    StudyView,
-    TransferView,
-)
+from appliance.sdk.views.members import MemberChangeView, MemberRequestView
+from appliance.sdk.views.models import QualityView
+from appliance.sdk.views.problems import ProblemView
+from appliance.sdk.views.status import Status, TransferView
+from appliance.sdk.views.studies import StudyView
 
 SECONDS_PER_DAY, SECONDS_PER_HOUR, SECONDS_PER_MINUTE = 86_400, 3600, 60
 MAX_NAMED_STUDIES = 3

@@ -9,7 +9,7 @@ from msgspec import Struct
 from appliance.common.absence_reasons import format_names
 from appliance.common.ids import NodeName, Term
 from appliance.federation.studies.state import StudyState
-from appliance.sdk.views import EventView
+from appliance.sdk.views.status import EventView
 
 MAX_EVENTS = 300
 

@@ -13,7 +13,8 @@ from appliance.common.absence_reasons import format_names
 from appliance.common.ids import NodeName
 from appliance.node.status.formatting import SECONDS_PER_DAY, format_duration, format_expiry
 from appliance.node.status.remedies import ABSENCE_REMEDIES, remedy_command
-from appliance.sdk.views import DiskView, ProblemView, Status
+from appliance.sdk.views.problems import ProblemView
+from appliance.sdk.views.status import DiskView, Status
 
 CERTIFICATE_WARNING_DAYS = 30.0
 CA_WARNING_DAYS = 90.0

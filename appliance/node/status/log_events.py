@@ -13,7 +13,8 @@ from appliance.node.status.builder import Component
 from appliance.node.status.diagnostics import EXPIRY_KINDS
 from appliance.protocol.metric_noise import with_margins
 from appliance.protocol.model_metadata import GlobalModel
-from appliance.sdk.views import ProblemView, Status
+from appliance.sdk.views.problems import ProblemView
+from appliance.sdk.views.status import Status
 
 PROBLEM_LOG_DELAY_S = 10.0
 """A problem is logged only after it has lasted this long. A restarted node is back within this time."""

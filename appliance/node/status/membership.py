@@ -10,7 +10,8 @@ from appliance.common.ids import NodeName
 from appliance.federation.studies.state_machine import Studies
 from appliance.federation.validation.membership import deciding_members, may_remove, requests_needed
 from appliance.protocol.members import member_fingerprint
-from appliance.sdk.views import MemberChangeView, MemberRequestKind, MemberRequestView, Status
+from appliance.sdk.views.members import MemberChangeView, MemberRequestKind, MemberRequestView
+from appliance.sdk.views.status import Status
 
 RECENT_S = 7 * 86_400.0
 """``status`` mentions a change for this long, so that an operator who looks once a week sees it."""

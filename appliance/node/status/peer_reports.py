@@ -25,7 +25,8 @@ from appliance.protocol.operator_requests import Change, Finalize, Request
 from appliance.protocol.settings import Member
 from appliance.protocol.study import Study
 from appliance.protocol.versioning import PROTOCOL_VERSION, required_features
-from appliance.sdk.views import DiskView, MembersView, NodeView
+from appliance.sdk.views.members import MembersView
+from appliance.sdk.views.status import DiskView, NodeView
 from appliance.site.client import INSTALLED
 
 REPORT_INTERVAL_S = 60.0

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from appliance.common.absence_reasons import Absence
 from appliance.common.ids import NodeName
-from appliance.sdk.views import Status
+from appliance.sdk.views.status import Status
 
 
 class Remedy(NamedTuple):

@@ -4,7 +4,7 @@ from appliance.aggregation.norm_limits import limited_sites, site_weights
 from appliance.common.ids import NodeName, Version
 from appliance.federation.studies.state import StudyState
 from appliance.protocol.metric_noise import with_margins
-from appliance.sdk.views import SiteResultView
+from appliance.sdk.views.models import SiteResultView
 
 
 def site_results(state: StudyState, version: Version | None) -> dict[NodeName, SiteResultView]:

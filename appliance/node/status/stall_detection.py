@@ -7,7 +7,7 @@ from appliance.common.ids import Monotonic
 from appliance.node.status.cluster_health import spare_sites
 from appliance.node.status.formatting import explain_idle
 from appliance.protocol.settings import Rounds
-from appliance.sdk.views import Status
+from appliance.sdk.views.status import Status
 
 CONSENSUS_HANG_TIMEOUT_S = 60.0
 """The consensus loop wakes on every heartbeat, so it is silent for this long only if a disk write hangs."""

@@ -9,7 +9,7 @@ from appliance.federation.storage.residuals import BinsByModel
 from appliance.federation.studies.lineage import Lineage
 from appliance.federation.studies.state import StudyState
 from appliance.protocol.study import Study
-from appliance.sdk.views import ResidualsView, StudyDetails, StudyView
+from appliance.sdk.views.studies import ResidualsView, StudyDetails, StudyView
 
 
 def study_details(view: StudyView, state: StudyState, residuals: BinsByModel) -> StudyDetails:

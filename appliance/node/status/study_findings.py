@@ -14,7 +14,7 @@ from appliance.protocol.metrics import ACCURACY
 from appliance.protocol.model_metadata import MAX_LOSS, GlobalModel
 from appliance.protocol.settings import Aggregation
 from appliance.protocol.stored_texts import display_text
-from appliance.sdk.views import ProblemView
+from appliance.sdk.views.problems import ProblemView
 
 RECENT_ROUNDS = 3
 """The number of rounds for which a limited update is reported, and after which missing metrics are."""

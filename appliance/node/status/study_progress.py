@@ -9,7 +9,7 @@ from appliance.common.ids import NodeName
 from appliance.federation.studies.state import StudyState
 from appliance.node.status.formatting import MAX_NAMED_STUDIES, pause_command
 from appliance.protocol.model_metadata import GlobalModel, WallTime
-from appliance.sdk.views import SiteView
+from appliance.sdk.views.studies import SiteView
 
 RECENT_ROUNDS = 5
 """The number of training rounds on which an estimate is based."""

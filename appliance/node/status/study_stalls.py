@@ -8,7 +8,8 @@ from appliance.common.ids import Monotonic, NodeName, StudyName
 from appliance.federation.rounds.participation import STALL_TIMEOUT_S
 from appliance.node.status.stall_detection import is_transferring, max_transfer_s
 from appliance.protocol.settings import Rounds
-from appliance.sdk.views import StallView, Status, StudyView
+from appliance.sdk.views.status import Status
+from appliance.sdk.views.studies import StallView, StudyView
 
 MARGIN_S = 15.0
 """Allows for elections, key generation and transfers if a study's deadline is very short."""

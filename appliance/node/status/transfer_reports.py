@@ -10,7 +10,7 @@ from appliance.common.ids import Monotonic, NodeName
 from appliance.common.timing import CongestionGrace
 from appliance.federation.runtime.handler import Context, Handler
 from appliance.protocol.transfer_messages import TransferReport
-from appliance.sdk.views import TransferView
+from appliance.sdk.views.status import TransferView
 
 REPORT_INTERVAL_S = 1.0
 """The interval of reports to the leader. Shorter transfers are not reported at all."""

@@ -16,7 +16,7 @@ from mlflow.exceptions import MlflowException
 from appliance.common.errors import OperatorError
 from appliance.protocol.metrics import MetricSpec
 from appliance.sdk.tracking.results import Result
-from appliance.sdk.views import StudyDetails
+from appliance.sdk.views.studies import StudyDetails
 
 _ID_TAG = "p2pfl.id"
 _MAX_PARAMETER_LENGTH = 6000

@@ -7,7 +7,7 @@ from appliance.common.ids import NodeName
 from appliance.protocol.metric_noise import Margins, margin_columns
 from appliance.protocol.metrics import BUILTIN_METRICS, MetricSpec
 from appliance.protocol.model_metadata import Metrics
-from appliance.sdk.views import LineageEntry
+from appliance.sdk.views.models import LineageEntry
 
 KEY_COLUMNS = ("study", "version", "round", "site", "best", "rolled_back_to", "committed_at")
 _ROUND_VALUES = (

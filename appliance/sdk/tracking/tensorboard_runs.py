@@ -15,7 +15,7 @@ from tensorboard.summary.writer.record_writer import RecordWriter
 
 from appliance.common.errors import OperatorError
 from appliance.sdk.tracking.results import Result
-from appliance.sdk.views import StudyDetails
+from appliance.sdk.views.studies import StudyDetails
 
 _FILE_PREFIX = "events.out.tfevents."
 _STARTED_NS = time.time_ns()

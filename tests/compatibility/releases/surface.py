@@ -44,14 +44,14 @@ INPUTS = {
 }
 """Inputs that users write."""
 RESPONSES = {
-    "GET /v1/status": "appliance.sdk.views:Status",
-    "GET /v1/studies []": "appliance.sdk.views:StudyDetails",
+    "GET /v1/status": "appliance.sdk.views.status:Status",
+    "GET /v1/studies []": "appliance.sdk.views.studies:StudyDetails",
     "GET /v1/studies/*/result": "appliance.analysis.result_view:ResultView",
-    "GET /v1/lineage []": "appliance.sdk.views:LineageEntry",
-    "GET /v1/members": "appliance.sdk.views:MembersView",
+    "GET /v1/lineage []": "appliance.sdk.views.models:LineageEntry",
+    "GET /v1/members": "appliance.sdk.views.members:MembersView",
     "GET /v1/elections []": "appliance.node.status.history:RoleChange",
-    "GET /v1/history []": "appliance.sdk.views:EventView",
-    "POST /v1/reload": "appliance.sdk.views:ReloadedView",
+    "GET /v1/history []": "appliance.sdk.views.status:EventView",
+    "POST /v1/reload": "appliance.sdk.views.status:ReloadedView",
     "GET /v1/work": "appliance.site.work_orders:WorkOrder",
     "GET /v1/spare-time": "appliance.site.work_orders:IdlePolicy",
     "POST /v1/work/*/progress": "appliance.node.api.site_server:ProgressResponse",

@@ -13,7 +13,8 @@ from axe_playwright_python.async_playwright import Axe
 from playwright.async_api import Browser, Page, async_playwright
 
 from appliance.common.ids import StudyName
-from appliance.sdk.views import LineageEntry, Status
+from appliance.sdk.views.models import LineageEntry
+from appliance.sdk.views.status import Status
 from tests.end_to_end.browser import scenes
 from tests.unit.node.api.fake import FakeNode, served
 

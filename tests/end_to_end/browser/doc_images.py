@@ -17,7 +17,7 @@ from playwright.sync_api import Page, sync_playwright
 
 from appliance.config.config import load
 from appliance.sdk.client import NodeApi
-from appliance.sdk.views import StudyView
+from appliance.sdk.views.studies import StudyView
 from tests.end_to_end.browser.conftest import CHROMIUM
 from tests.end_to_end.process.cluster import cli
 from tests.end_to_end.process.waiting import until

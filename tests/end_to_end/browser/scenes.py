@@ -10,24 +10,10 @@ from appliance.common.absence_reasons import ABSENCE_TEXTS, STUDY_REFUSED_TEXT, 
 from appliance.common.ids import Monotonic, compute_digest
 from appliance.node.status.diagnostics import FirstSeenTracker, diagnose
 from appliance.protocol.model_metadata import Gain, MetricName, Metrics
-from appliance.sdk.views import (
-    CertificateView,
-    DiskView,
-    EvaluationView,
-    EventView,
-    LineageEntry,
-    LocalEvaluationView,
-    ModelView,
-    NetworkView,
-    NodeView,
-    ProblemView,
-    SiteResultView,
-    SiteView,
-    StallView,
-    Status,
-    StudyPhase,
-    StudyView,
-)
+from appliance.sdk.views.models import EvaluationView, LineageEntry, LocalEvaluationView, ModelView, SiteResultView
+from appliance.sdk.views.problems import ProblemView
+from appliance.sdk.views.status import CertificateView, DiskView, EventView, NetworkView, NodeView, Status
+from appliance.sdk.views.studies import SiteView, StallView, StudyPhase, StudyView
 from tests.unit.node.api.entries import entry
 
 NODES = ("node0", "node1", "node2", "node3", "node4")

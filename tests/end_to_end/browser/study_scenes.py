@@ -11,16 +11,8 @@ from appliance.config.study_file import render_study
 from appliance.protocol.model_metadata import ROC_SCALE, ROC_STEPS, ClassResults, Metrics, ResidualBin
 from appliance.protocol.settings import Privacy, Rounds, TaskSettings, Training
 from appliance.protocol.study import Study
-from appliance.sdk.views import (
-    EvaluationView,
-    LineageEntry,
-    ModelView,
-    ResidualsView,
-    SiteResultView,
-    SiteView,
-    StudyDetails,
-    StudyView,
-)
+from appliance.sdk.views.models import EvaluationView, LineageEntry, ModelView, SiteResultView
+from appliance.sdk.views.studies import ResidualsView, SiteView, StudyDetails, StudyView
 from tests.end_to_end.browser import scenes
 from tests.unit.node.api import results
 from tests.unit.node.api.entries import LOANS, entry

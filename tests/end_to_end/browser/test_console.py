@@ -15,7 +15,7 @@ from playwright.async_api import Browser, Route, expect
 from appliance.node.api import console as console_module
 from appliance.node.api.operator_server import operator_api
 from appliance.protocol.settings import Operator
-from appliance.sdk.views import MemberChangeView, MemberRequestView
+from appliance.sdk.views.members import MemberChangeView, MemberRequestView
 from tests.end_to_end.browser.conftest import ConsolePage, open_console
 from tests.end_to_end.browser.scenes import MODELS, SCENES, healthy, lineage, missing, study
 from tests.ports import free_ports

@@ -21,7 +21,8 @@ from appliance.local import cluster as local
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.protocol.settings import Consensus, Delivery, Envelopes, ExchangeName, Privacy, Rounds
 from appliance.sdk.client import NodeApi
-from appliance.sdk.views import LineageEntry, Status
+from appliance.sdk.views.models import LineageEntry
+from appliance.sdk.views.status import Status
 from tests.end_to_end.process.waiting import until
 from tests.ports import free_ports
 

@@ -19,7 +19,11 @@ from appliance.common.absence_reasons import STUDY_REFUSED_TEXT
 from appliance.node.status.diagnostics import diagnose
 from appliance.protocol.model_metadata import Metrics
 from appliance.protocol.settings import Member
-from appliance.sdk.views import CertificateView, EvaluationView, MembersView, ProblemView, SiteView, StallView
+from appliance.sdk.views.members import MembersView
+from appliance.sdk.views.models import EvaluationView
+from appliance.sdk.views.problems import ProblemView
+from appliance.sdk.views.status import CertificateView
+from appliance.sdk.views.studies import SiteView, StallView
 from tests.end_to_end.browser.scenes import node_view, study
 from tests.ports import free_ports
 from tests.unit.node.api.fake import STATUS, FakeNode, served

@@ -7,7 +7,7 @@ import pytest
 from appliance.common.errors import OperatorError
 from appliance.node.node import HEALTH_CHECK_INTERVAL_S
 from appliance.protocol.settings import Rounds
-from appliance.sdk.views import LineageEntry
+from appliance.sdk.views.models import LineageEntry
 from tests.end_to_end.conftest import MakeCluster
 from tests.end_to_end.process.byzantine_node import ATTACK_FILE, ATTACKS, PERFORMED_FILE
 from tests.end_to_end.process.cluster import RELAXED_TIMEOUTS, Cluster, NodeProcess, plan

@@ -14,7 +14,7 @@ from appliance.local.cluster_checks import wait_until
 from appliance.local.demo.scenario import PAPER_PRIVACY
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster, default_privacy
 from appliance.protocol.settings import Privacy, Rounds
-from appliance.sdk.views import Status
+from appliance.sdk.views.status import Status
 from appliance.site.client import SOCKET
 from tests.end_to_end.conftest import MakeCluster
 from tests.end_to_end.process.cluster import PORTS_PER_NODE, cli, plan

@@ -2,7 +2,7 @@
 
 import msgspec
 
-from appliance.sdk.views import Status
+from appliance.sdk.views.status import Status
 from tests.end_to_end.conftest import MakeCluster
 from tests.end_to_end.process.cluster import Cluster, NodeProcess, plan
 from tests.end_to_end.process.waiting import until

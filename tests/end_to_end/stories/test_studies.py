@@ -12,7 +12,7 @@ from appliance.common.absence_reasons import ABSENCE_TEXTS
 from appliance.common.ids import NodeName, StudyName
 from appliance.protocol.settings import ExchangeName, Rounds, StudiesSettings, Training
 from appliance.protocol.study import Study
-from appliance.sdk.views import StudyView
+from appliance.sdk.views.studies import StudyView
 from tests.end_to_end.conftest import MakeCluster
 from tests.end_to_end.process.cluster import Cluster, NodeProcess, cli, plan
 from tests.end_to_end.process.waiting import pass_time, until

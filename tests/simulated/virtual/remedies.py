@@ -6,7 +6,8 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
 from appliance.federation.studies.state import StudyState
 from appliance.protocol.operator_requests import RollBack, SetStudyState
-from appliance.sdk.views import ProblemView, Status
+from appliance.sdk.views.problems import ProblemView
+from appliance.sdk.views.status import Status
 from tests.simulated.virtual import site_faults
 from tests.simulated.virtual.cluster import Cluster
 from tests.simulated.virtual.operators import remove_member, set_approval, submit_request

@@ -7,7 +7,7 @@ import msgspec
 
 from appliance.common.ids import NodeName
 from appliance.protocol.settings import Delivery, Rounds
-from appliance.sdk.views import SiteView
+from appliance.sdk.views.studies import SiteView
 from tests.simulated.virtual.cluster import TOY, Cluster, running
 from tests.simulated.virtual.loop import on_virtual_time
 from tests.simulated.virtual.operators import require_approval, set_approval

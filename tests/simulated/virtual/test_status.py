@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from appliance.common.errors import OperatorError
 from appliance.local.cluster_checks import is_retraining
 from appliance.protocol.operator_requests import SetStudyState
-from appliance.sdk.views import ProblemView
+from appliance.sdk.views.problems import ProblemView
 from tests.simulated.virtual.cluster import BACK_TO_BACK_ROUNDS, running
 from tests.simulated.virtual.loop import on_virtual_time
 

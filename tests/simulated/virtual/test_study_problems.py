@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from appliance.node.status.study_stalls import stall_limit_s
 from appliance.protocol.operator_requests import RemoveMember, RollBack, SetStudyState
 from appliance.protocol.settings import Privacy, Rounds, Training
-from appliance.sdk.views import ProblemView
+from appliance.sdk.views.problems import ProblemView
 from tests.simulated.virtual.cluster import TOY, Cluster, running
 from tests.simulated.virtual.loop import on_virtual_time
 from tests.simulated.virtual.operators import set_approval, start, submit_request, toy_study

@@ -23,7 +23,8 @@ from appliance.node.status.diagnostics import diagnose
 from appliance.node.status.formatting import format_duration
 from appliance.protocol.operator_requests import RemoveMember, Request
 from appliance.protocol.settings import Member
-from appliance.sdk.views import MembersView, Status, WaitingView
+from appliance.sdk.views.members import MembersView
+from appliance.sdk.views.status import Status, WaitingView
 from appliance.system.http_server import serve_routes, unix_listener
 from tests.end_to_end.browser.scenes import SCENES
 from tests.ports import free_ports

@@ -18,7 +18,8 @@ from appliance.local.cluster_checks import (
     wait_until,
 )
 from appliance.node.status.history import RoleChange
-from appliance.sdk.views import LineageEntry, ModelView, Status, UpdateView
+from appliance.sdk.views.models import LineageEntry, ModelView
+from appliance.sdk.views.status import Status, UpdateView
 from tests.unit.node.api.entries import entry
 from tests.unit.node.api.fake import DIGEST, STATUS
 

@@ -24,7 +24,7 @@ from appliance.protocol.model_metadata import Metrics
 from appliance.protocol.operator_requests import SetApproval, SetStudyState
 from appliance.protocol.settings import StudiesSettings, Training
 from appliance.protocol.study import Study
-from appliance.sdk.views import EvaluationView, SiteResultView
+from appliance.sdk.views.models import EvaluationView, SiteResultView
 from p2pfl_node import Node
 from tests.ports import free_ports
 from tests.unit.node.api.entries import LOANS, details, entry

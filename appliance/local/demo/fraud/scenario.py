@@ -24,7 +24,7 @@ from appliance.local.simulation.simulation import Simulation
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster, default_privacy
 from appliance.protocol.settings import Data, Rounds, TaskSettings, Training
 from appliance.protocol.study import Study
-from appliance.sdk.views import LineageEntry
+from appliance.sdk.views.models import LineageEntry
 
 ROUNDS = 10
 KILL_ROUNDS = (3, 7)

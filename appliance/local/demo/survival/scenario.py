@@ -20,7 +20,7 @@ from appliance.local.demo.survival.patients import STAGES, THERAPIES, Columns, d
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.protocol.settings import Data, Privacy, Rounds, TaskSettings
 from appliance.sdk.client import NodeApi
-from appliance.sdk.views import StudyView
+from appliance.sdk.views.studies import StudyView
 
 YEARS = 5
 KILL_AFTER_SUMS = 3

@@ -12,7 +12,7 @@ from appliance.common.errors import PrivacyError
 from appliance.config.config import load
 from appliance.protocol.settings import Privacy, Rounds
 from appliance.protocol.study import Study
-from appliance.sdk.views import SiteView
+from appliance.sdk.views.studies import SiteView
 from appliance.trainer.privacy.accounting import PrivacyPlan
 from appliance.trainer.privacy.ledger import Ledger, LedgerEntry, PrivacyAccount
 from appliance.trainer.privacy.restore_record import write_record

@@ -13,7 +13,7 @@ from appliance.config.study_file import render_study
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.protocol.settings import Aggregation, Envelopes, Privacy, Rounds
 from appliance.protocol.study import Study
-from appliance.sdk.views import NetworkView
+from appliance.sdk.views.status import NetworkView
 
 MODEL_BYTES = 750_000_000
 SHORT = Study("s", privacy=Privacy("sum"), rounds=Rounds(last=3))

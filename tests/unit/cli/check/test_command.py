@@ -17,7 +17,7 @@ from appliance.config.tabular_options import parse_options
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.protocol.settings import Data, Privacy, Rounds, TaskSettings
 from appliance.protocol.study import Study
-from appliance.sdk.views import EvaluationView
+from appliance.sdk.views.models import EvaluationView
 from appliance.trainer.tabular.task import build_network
 from tests.ports import free_ports
 from tests.unit.node.api.entries import details, entry

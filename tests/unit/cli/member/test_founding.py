@@ -24,7 +24,7 @@ from appliance.node.membership.identities import load_identities
 from appliance.node.membership.member_config import edit_document
 from appliance.protocol.versioning import PROTOCOL_VERSION
 from appliance.sdk.client import NodeApi
-from appliance.sdk.views import MembersView
+from appliance.sdk.views.members import MembersView
 from tests.corporate_ca import CorporateCA, pem
 
 PACKAGED = Path(__file__).parents[4] / "packaging/rpm/node.toml"

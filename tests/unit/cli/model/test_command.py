@@ -21,7 +21,7 @@ from appliance.config.tabular_options import parse_options
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.protocol.settings import Data, TaskSettings, Training
 from appliance.protocol.study import Study
-from appliance.sdk.views import LineageEntry
+from appliance.sdk.views.models import LineageEntry
 from appliance.trainer import datasets
 from appliance.trainer.image_tasks import AnnTask
 from appliance.trainer.personalization.ensemble_weights import EnsembleWeights

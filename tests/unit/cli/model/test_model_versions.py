@@ -18,7 +18,7 @@ from appliance.protocol.model_metadata import Metrics
 from appliance.protocol.operator_requests import RollBack
 from appliance.protocol.study import Study
 from appliance.sdk.node import Node
-from appliance.sdk.views import EvaluationView, ModelView
+from appliance.sdk.views.models import EvaluationView, ModelView
 from appliance.system.socket_auth import SOCKET_NAME
 from tests.ports import free_ports
 from tests.unit.node.api.entries import details, entry

@@ -14,7 +14,7 @@ from appliance.config.study_file import load_study, parse_study
 from appliance.protocol.settings import Privacy, TaskSettings
 from appliance.protocol.study import Study
 from appliance.sdk.client import NodeApi
-from appliance.sdk.views import SiteView
+from appliance.sdk.views.studies import SiteView
 from tests.unit.cli.study.test_new import CONFIG, ROWS, draw, make_cluster, run, write_table
 from tests.unit.cli.study.test_wait import ScriptedApi, _with
 from tests.unit.node.api.entries import details

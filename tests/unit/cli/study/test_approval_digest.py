@@ -13,7 +13,7 @@ from appliance.common.absence_reasons import ABSENCE_TEXTS
 from appliance.protocol.settings import Privacy, Rounds, Training
 from appliance.protocol.study import Study
 from appliance.sdk.client import NodeApi
-from appliance.sdk.views import SiteView
+from appliance.sdk.views.studies import SiteView
 from p2pfl_node import Node
 from tests.unit.cli.study.test_new import CONFIG, make_cluster, run, write_table
 from tests.unit.node.api.entries import details

@@ -19,7 +19,8 @@ from appliance.protocol.model_metadata import Metrics
 from appliance.protocol.operator_requests import SetApproval, SetStudyState
 from appliance.protocol.settings import Data, ExchangeName, Privacy, Rounds, StudiesSettings, TaskSettings
 from appliance.protocol.study import Study
-from appliance.sdk.views import EvaluationView, SiteResultView, StudyDetails
+from appliance.sdk.views.models import EvaluationView, SiteResultView
+from appliance.sdk.views.studies import StudyDetails
 from appliance.trainer.task_code import code_digest
 from tests.ports import free_ports
 from tests.unit.node.api.entries import LOANS, details, entry

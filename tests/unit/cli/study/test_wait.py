@@ -23,7 +23,9 @@ from appliance.config.study_file import render_study
 from appliance.local.cluster import cli_command
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.protocol.model_metadata import Metrics
-from appliance.sdk.views import EvaluationView, NodeView, ProblemView
+from appliance.sdk.views.models import EvaluationView
+from appliance.sdk.views.problems import ProblemView
+from appliance.sdk.views.status import NodeView
 from tests.ports import free_ports
 from tests.unit.node.api.entries import LOANS, details
 from tests.unit.node.api.fake import STATUS, FakeNode, served

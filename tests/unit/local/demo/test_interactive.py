@@ -17,7 +17,7 @@ from appliance.local.cluster import LocalCluster
 from appliance.local.demo import interactive
 from appliance.local.demo.interactive import NodeSupervisor, has_display, serve_console, startup_message
 from appliance.node.api.console import DEMO_META_TAG
-from appliance.sdk.views import Status
+from appliance.sdk.views.status import Status
 from tests.ports import free_ports
 from tests.unit.node.api.fake import STATUS, FakeNode, served
 

@@ -11,7 +11,7 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
 from appliance.local.demo import scenario
 from appliance.local.demo.scenario import DemoScenario
-from appliance.sdk.views import Status, UpdateView
+from appliance.sdk.views.status import Status, UpdateView
 from tests.unit.local.test_cluster_checks import Node, cluster
 from tests.unit.node.api.entries import entry
 from tests.unit.node.api.fake import STATUS

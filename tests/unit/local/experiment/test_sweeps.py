@@ -6,7 +6,7 @@ from appliance.local.experiment import failover, learning_rate
 from appliance.local.experiment.failover import FailoverSample
 from appliance.local.experiment.learning_rate import Trial
 from appliance.local.experiment.result import Chart
-from appliance.sdk.views import UpdateView
+from appliance.sdk.views.status import UpdateView
 from tests.unit.node.api.entries import entry
 
 KILLS = [FailoverSample(f"node{number % 5}", 0.5 + number / 10, 1.0 + number / 4) for number in range(10)]

@@ -7,7 +7,7 @@ import pytest
 from appliance.local.experiment.result import Chart
 from appliance.local.experiment.runner import NODES
 from appliance.local.experiment.table_one import DIGITS, MNIST, Run, Settings, build_result
-from appliance.sdk.views import UpdateView
+from appliance.sdk.views.status import UpdateView
 from tests.unit.node.api.entries import entry
 
 

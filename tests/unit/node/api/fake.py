@@ -16,19 +16,18 @@ from appliance.node.status.diagnostics import diagnose
 from appliance.protocol.operator_requests import AddMember, RemoveMember, Request, RollBack
 from appliance.protocol.settings import Member, Operator
 from appliance.protocol.study import Study
-from appliance.sdk.views import (
+from appliance.sdk.views.members import MembersView
+from appliance.sdk.views.models import LineageEntry, ModelView
+from appliance.sdk.views.status import (
     CertificateView,
     EventView,
-    LineageEntry,
-    MembersView,
-    ModelView,
     NetworkView,
     ReloadedView,
     Status,
-    StudyDetails,
     UpdateView,
     WaitingView,
 )
+from appliance.sdk.views.studies import StudyDetails
 from tests.ports import free_ports
 from tests.unit.node.api.entries import details, entry
 

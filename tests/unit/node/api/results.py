@@ -9,7 +9,7 @@ from appliance.config.study_file import render_study
 from appliance.node.api.results import build_result
 from appliance.protocol.settings import Privacy, TaskSettings
 from appliance.protocol.study import Study
-from appliance.sdk.views import SiteView, StudyDetails, StudyView
+from appliance.sdk.views.studies import SiteView, StudyDetails, StudyView
 from tests.unit.node.api.fake import FakeNode
 
 SITES = ("node0", "node1", "node2")

@@ -12,7 +12,10 @@ from appliance.node.api.metrics import render_metrics
 from appliance.node.status.diagnostics import diagnose
 from appliance.protocol.model_metadata import Metrics
 from appliance.protocol.settings import Member
-from appliance.sdk.views import EvaluationView, MembersView, NodeView, SiteView, TransferView
+from appliance.sdk.views.members import MembersView
+from appliance.sdk.views.models import EvaluationView
+from appliance.sdk.views.status import NodeView, TransferView
+from appliance.sdk.views.studies import SiteView
 from tests.end_to_end.browser.scenes import node_view, study
 from tests.unit.node.api.fake import NO_LEADER, FakeNode
 

@@ -8,7 +8,7 @@ from appliance.common.errors import OperatorError
 from appliance.node.handlers.operator_requests import check_addition, check_removal, is_cluster_member, members_view
 from appliance.protocol.settings import Aggregation, Cluster, Member, Privacy, Rounds
 from appliance.protocol.study import Study
-from appliance.sdk.views import MembersView
+from appliance.sdk.views.members import MembersView
 
 NODE0, NODE1, NODE2 = Member("10.0.0.1"), Member("10.0.0.2"), Member("10.0.0.3", 8000, 8001)
 TRUSTED_SITES = Privacy(trusted_sites=True)

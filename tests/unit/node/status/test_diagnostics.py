@@ -9,15 +9,9 @@ from appliance.common.absence_reasons import ABSENCE_TEXTS, Absence
 from appliance.common.ids import Monotonic
 from appliance.node.status.diagnostics import FirstSeenTracker, diagnose
 from appliance.protocol.model_metadata import Gain, Metrics
-from appliance.sdk.views import (
-    CertificateView,
-    DiskView,
-    EvaluationView,
-    LocalEvaluationView,
-    QualityView,
-    SiteView,
-    Status,
-)
+from appliance.sdk.views.models import EvaluationView, LocalEvaluationView, QualityView
+from appliance.sdk.views.status import CertificateView, DiskView, Status
+from appliance.sdk.views.studies import SiteView
 from tests.end_to_end.browser.scenes import (
     DAY,
     NODES,

@@ -4,7 +4,9 @@ import pytest
 from msgspec.structs import replace
 
 from appliance.common.absence_reasons import ABSENCE_TEXTS, STUDY_REFUSED_TEXT
-from appliance.sdk.views import ProblemView, SiteView, Status, StudyView
+from appliance.sdk.views.problems import ProblemView
+from appliance.sdk.views.status import Status
+from appliance.sdk.views.studies import SiteView, StudyView
 from tests.end_to_end.browser.scenes import NODES, healthy, study
 
 

@@ -12,7 +12,7 @@ from appliance.common.ids import Monotonic
 from appliance.node.status.peer_reports import REPORT_INTERVAL_S, PeerReports, is_service
 from appliance.protocol.messages import NodeReport, decode_mesh, encode
 from appliance.protocol.settings import Member
-from appliance.sdk.views import MembersView
+from appliance.sdk.views.members import MembersView
 from appliance.site.client import INSTALLED
 
 NOW = datetime(2026, 5, 4, 12, tzinfo=UTC)

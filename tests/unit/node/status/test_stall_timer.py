@@ -6,7 +6,8 @@ from appliance.common.absence_reasons import ABSENCE_TEXTS
 from appliance.common.ids import Monotonic
 from appliance.node.status.stall_detection import StallTimer, is_leader_stalled
 from appliance.protocol.settings import Rounds
-from appliance.sdk.views import SiteView, Status
+from appliance.sdk.views.status import Status
+from appliance.sdk.views.studies import SiteView
 from tests.end_to_end.browser.scenes import NODES, healthy, study
 
 HOUR = 3600

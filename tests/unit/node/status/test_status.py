@@ -9,18 +9,11 @@ from appliance.cluster.raft.ready import Role
 from appliance.common.ids import Monotonic
 from appliance.federation.rounds.actions import WaitReason
 from appliance.federation.rounds.core import NodeCore
-from appliance.node.status.builder import (
-    PeerLiveness,
-    build_status,
-    current_waits,
-    lineage_view,
-    summary,
-    waiting_view,
-)
+from appliance.node.status.builder import PeerLiveness, build_status, current_waits, lineage_view, summary, waiting_view
 from appliance.protocol.model_metadata import Metrics
 from appliance.protocol.operator_requests import SetApproval, SetStudyState, StartStudy
 from appliance.protocol.settings import Privacy, Rounds
-from appliance.sdk.views import NetworkView, Status, WaitingView
+from appliance.sdk.views.status import NetworkView, Status, WaitingView
 from tests.unit.federation.rounds.cores import START, STUDY, change_entry, commit, first_entry, follow, lead, new_core
 from tests.unit.federation.rounds.entries import INITIAL_MODEL, model
 

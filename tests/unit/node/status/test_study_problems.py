@@ -12,7 +12,8 @@ from appliance.node.status.study_stalls import StudyStallDetector, stall_limit_s
 from appliance.protocol.model_metadata import GlobalModel, Metrics, Norms, SiteReport
 from appliance.protocol.settings import Rounds
 from appliance.protocol.study import InitialModel, Study
-from appliance.sdk.views import SiteView, StallView, Status
+from appliance.sdk.views.status import Status
+from appliance.sdk.views.studies import SiteView, StallView
 from tests.end_to_end.browser.scenes import NODES, healthy, study
 
 ROUNDS = Rounds()

@@ -7,15 +7,10 @@ from msgspec.structs import replace
 from appliance.cli.status import render
 from appliance.common.absence_reasons import ABSENCE_TEXTS
 from appliance.node.status.diagnostics import diagnose
-from appliance.sdk.views import (
-    CertificateView,
-    DiskView,
-    ProblemView,
-    SiteResultView,
-    SiteView,
-    SlowRoundView,
-    StallView,
-)
+from appliance.sdk.views.models import SiteResultView
+from appliance.sdk.views.problems import ProblemView
+from appliance.sdk.views.status import CertificateView, DiskView
+from appliance.sdk.views.studies import SiteView, SlowRoundView, StallView
 from tests.end_to_end.browser.scenes import NODES, healthy, study
 
 HEALTHY = healthy()

@@ -14,7 +14,8 @@ from appliance.sdk.tracking.csv_table import render_csv
 from appliance.sdk.tracking.mlflow_run import _key
 from appliance.sdk.tracking.results import study_results
 from appliance.sdk.tracking.tensorboard_runs import TensorBoardRuns
-from appliance.sdk.views import LineageEntry, SiteResultView, StudyDetails
+from appliance.sdk.views.models import LineageEntry, SiteResultView
+from appliance.sdk.views.studies import StudyDetails
 
 DIGEST = "sha256:" + "0" * 64
 DETAILS = StudyDetails(None, Study("s"), DIGEST, "a", 0.0)
