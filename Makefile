@@ -80,6 +80,7 @@ demo: $(RUNTIME)
 lint: $(READY)
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
+	$(BIN)/lint-imports --no-cache
 	$(BIN)/mypy
 	$(BIN)/mypy --strict packaging/rpm
 
