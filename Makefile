@@ -1,5 +1,6 @@
 # make demo   five real nodes on this machine, a leader killed in mid-round, the paper's tables
-# make test   ruff, mypy --strict, and the tests of the code
+# make test   the linters, the quick tests of every package, and one real cluster; under five minutes on 2 cores
+# make test-slow   the other tests of the code: simulated clusters, real processes, the browser, attacks
 # make test-stories   end-to-end tests of the docs, the examples and the demos, on real clusters
 # make test-lowest   the tests that need no PyTorch, on the newest Python 3.11 with the lowest allowed libraries; needs micromamba
 # make test-newest   the same tests on the newest Python 3.14 with the newest libraries
@@ -7,6 +8,7 @@
 # make test-system-smoke   one pass through the guests: build, install, provision, kill the leader; as root
 # make test-system   the packages in five guests with systemd, dnf and firewalld; as root, a quarter of an hour or more
 # make nightly   long randomized simulations, fuzzing and mutation tests; about five hours on 2 cores
+# make docs   builds the manual in build/site
 # make rpm    the packages for RHEL 8 and 9, in dist/, and rpmlint on them; needs rpmbuild (packaging/rpm/README.md)
 # make repo KEY=...   a dnf repository of them in dist/repo, signed with that key of gpg
 
@@ -23,20 +25,24 @@ READY := $(VENV)/.ready
 FUZZER := $(VENV)/.fuzzer
 UPSTREAM := $(VENV)/upstream
 STORIES := tests/end_to_end/stories
+# Three workers on two cores, because many tests wait for their subprocesses. test-lowest and test-newest run the NumPy sites.
+# The order of sets is part of a seeded history, so the hash seed is fixed.
+PYTEST := PYTHONHASHSEED=0 $(BIN)/pytest -n 3 --dist worksteal --ignore $(STORIES) --ignore tests/end_to_end/process/test_numpy_sites.py
 KEY ?= $(P2PFL_SIGNING_KEY)
 PYTHONS := .pythons
 # The tests that run on other Python versions. Tests in these places that import PyTorch are skipped, and pytest lists them.
 # The tests that compare pages of docs/ with the code are slow, and the same on every Python.
 WITHOUT_TORCH := --ignore-glob '*_page.py' tests/end_to_end/process/test_numpy_sites.py \
 	tests/unit/cli/test_commands.py::test_every_command_and_option_has_help \
-	$(addprefix tests/unit/,common config cluster/crypto cluster/mesh cluster/pki node protocol sdk site system) \
+	$(addprefix tests/unit/,analysis/display cluster/crypto cluster/mesh cluster/pki common config) \
+	$(addprefix tests/unit/,federation node protocol sdk site system) \
 	tests/unit/tables/test_table.py tests/unit/trainer/tabular/test_boosting.py
 # These have no wheels, but are pure Python.
 SOURCE_ONLY := autograd-gamma sdnotify
 CPU_INDEX := https://download.pytorch.org/whl/cpu
 
 .DEFAULT_GOAL := help
-.PHONY: help setup setup-pythons setup-system demo test test-stories test-lowest test-newest test-system-smoke test-system
+.PHONY: help setup setup-pythons setup-system demo docs test test-slow test-stories test-lowest test-newest test-system-smoke test-system
 .PHONY: setup-fuzz test-wheels nightly lint lock rpm repo clean
 
 help:
@@ -70,6 +76,10 @@ $(FUZZER): $(READY)
 	$(INSTALL) --editable ".[fuzz]"
 	@touch $@
 
+$(BIN)/mkdocs: $(RUNTIME)
+	$(INSTALL) --editable ".[docs]"
+	@touch $@
+
 $(BIN)/uv: $(RUNTIME)
 	$(INSTALL) uv
 	@touch $@
@@ -77,10 +87,13 @@ $(BIN)/uv: $(RUNTIME)
 demo: $(RUNTIME)
 	@$(BIN)/p2pfl-node demo
 
+docs: $(BIN)/mkdocs
+	$(BIN)/mkdocs build --strict --site-dir build/site
+
 lint: $(READY)
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
-	$(BIN)/lint-imports --no-cache
+	$(BIN)/lint-imports --no-cache --no-logo
 	$(BIN)/mypy
 	$(BIN)/mypy --strict packaging/rpm
 
@@ -89,10 +102,11 @@ $(UPSTREAM)/raftos: | $(READY)
 	$(BIN)/python -m pip install --quiet --no-deps --target $(UPSTREAM) raftos==0.2.6 \
 		|| echo "make: raftos 0.2.6 is not available; the test that runs it is skipped" >&2
 
-# Three workers on two cores, because many tests wait for their subprocesses. test-lowest and test-newest run the NumPy sites.
-# The order of sets is part of a seeded history, so the hash seed is fixed.
-test: lint $(UPSTREAM)/raftos
-	PYTHONHASHSEED=0 $(BIN)/pytest -n 3 --dist worksteal -m "not nightly" --ignore $(STORIES) --ignore tests/end_to_end/process/test_numpy_sites.py
+test: lint
+	$(PYTEST) -m "not slow and not nightly"
+
+test-slow: $(READY) $(UPSTREAM)/raftos
+	$(PYTEST) -m "slow and not nightly"
 
 test-stories: $(READY)
 	$(BIN)/pytest -n 2 --dist worksteal -m "not alone and not nightly" $(STORIES)
@@ -164,7 +178,7 @@ setup-system: $(READY)
 	@$(BIN)/python -m tests.end_to_end.system --setup-only
 
 # Writes the installed versions to constraints.txt, then the lock files of the RPMs, and checks that they have wheels.
-lock: $(FUZZER) $(BIN)/uv
+lock: $(FUZZER) $(BIN)/mkdocs $(BIN)/uv
 	@{ sed -n '/^#/p' constraints.txt; $(BIN)/pip freeze --exclude-editable | sed 's/+cpu$$//'; } > constraints.new
 	@mv constraints.new constraints.txt
 	$(BIN)/python packaging/rpm/lock.py

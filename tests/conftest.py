@@ -4,6 +4,7 @@ import gc
 import importlib.util
 import signal
 from collections.abc import Generator
+from pathlib import Path
 
 import hypothesis
 import pytest
@@ -13,7 +14,9 @@ hypothesis.settings.register_profile("short", deadline=None, max_examples=25, de
 hypothesis.settings.register_profile("nightly", deadline=None, max_examples=2000, derandomize=False)
 hypothesis.settings.load_profile("short")
 
-NEEDS_TORCH = "needs PyTorch; make test runs it"
+NEEDS_TORCH = "needs PyTorch; make test or make test-slow runs it"
+SLOW = [Path(__file__).parent / name for name in ("end_to_end", "security", "simulated/raft", "simulated/virtual")]
+"""Tests in these directories are ``slow``, unless they are marked ``quick``."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -32,6 +35,11 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed an object")
     if config.getoption("--without-torch") and importlib.util.find_spec("torch"):
         raise pytest.UsageError("--without-torch is for an environment without PyTorch, and this one has it")
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    if any(map(item.path.is_relative_to, SLOW)) and not item.get_closest_marker("quick"):
+        item.add_marker(pytest.mark.slow)
 
 
 def pytest_collection_finish() -> None:

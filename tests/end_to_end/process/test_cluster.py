@@ -7,10 +7,14 @@ import json
 import signal
 from typing import Any
 
+import pytest
+
 from appliance.protocol.settings import Rounds
 from tests.end_to_end.conftest import MakeCluster
 from tests.end_to_end.process.cluster import Cluster, NodeProcess, digest, plan
 from tests.end_to_end.process.waiting import until
+
+pytestmark = pytest.mark.quick
 
 STATUS_KEYS = {
     "node",

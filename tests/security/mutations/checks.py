@@ -33,16 +33,12 @@ class Caught:
 
 def checks_for(file: str) -> tuple[str, ...]:
     """Return the checks for a mutated file, those most likely to fail quickly first."""
-    if file.startswith("appliance/raft/") or file == "appliance/common/quorum.py":
+    if file.startswith("appliance/cluster/raft/") or file == "appliance/common/quorum.py":
         return ("tests/unit/cluster/raft", *_SIMULATORS)
-    package = file.split("/")[1]
-    if package == "exchange" and file.endswith(("/aggregator.py", "/participant.py")):
-        return ("tests/simulated/scenarios", "tests/unit/rounds")
-    if file.endswith("/cohort_validation.py"):  # tested through NodeCore, which supplies the log's state
-        return ("tests/unit/node",)
-    if package == "rounds":
-        return ("tests/simulated/scenarios", "tests/unit/rounds", "tests/unit/node")
-    return (f"tests/unit/{package}",)
+    _, package, part, *_ = file.split("/")
+    if package == "federation":
+        return ("tests/simulated/scenarios", "tests/unit/federation", "tests/unit/node")
+    return (f"tests/unit/cluster/{part}" if package == "cluster" else f"tests/unit/{package}",)
 
 
 class Checks:

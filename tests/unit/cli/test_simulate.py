@@ -15,6 +15,8 @@ from appliance.local.simulation.simulation import Simulation
 from appliance.protocol.settings import Aggregation, Data, TaskSettings, Training
 from appliance.protocol.study import Study
 
+pytestmark = pytest.mark.slow
+
 OPTIONS: dict[str, object] = {"label": "paid", "classes": ["no", "yes"], "numbers": ["income", "debt"], "hidden": [8]}
 LOANS = Study("loans", task=TaskSettings("tabular", "table", options=OPTIONS), training=Training(learning_rate=0.02))
 

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[3]
-TESTS = ["test", "test-stories", "test-lowest", "test-newest", "test-system-smoke"]
-STEPS = ["setup-fuzz", *TESTS]
+TESTS = ["test", "test-slow", "test-stories", "test-lowest", "test-newest", "test-system-smoke"]
+STEPS = ["setup-fuzz", "docs", *TESTS]
 
 
 @pytest.fixture

@@ -22,6 +22,8 @@ from appliance.trainer.task import Task
 from tests.canary_search import found_in
 from tests.unit.trainer.test_any_model import CustomTask
 
+pytestmark = pytest.mark.slow
+
 FEATURES = torch.from_numpy(np.random.default_rng(0).uniform(1000, 9000, (60, 4)).astype(np.float32))
 ROWS = Samples(FEATURES, (FEATURES[:, 0] > 5000).long())
 CELLS: list[float] = FEATURES.flatten().tolist()

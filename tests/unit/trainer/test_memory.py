@@ -19,6 +19,8 @@ from appliance.trainer.process.study_session import Session
 from appliance.trainer.task import Samples, Task
 from appliance.trainer.trainer import Trainer
 
+pytestmark = pytest.mark.slow
+
 WIDTH = 3500
 MODEL_BYTES = 4 * WIDTH * WIDTH
 """Over 32 MiB, from which glibc returns freed memory to the kernel at once."""

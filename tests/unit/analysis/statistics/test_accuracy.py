@@ -17,7 +17,7 @@ from appliance.analysis.statistics.inference import with_inference
 from appliance.common.errors import OperatorError
 from tests.unit.analysis.statistics.sites import CURVES, DECLARED, OUTCOMES, analyze, model, patients, with_sites
 
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning:lifelines")
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::DeprecationWarning:lifelines")]
 FAMILIES = {"logistic": sm.families.Binomial(), "poisson": sm.families.Poisson()}
 PATIENTS = patients()
 

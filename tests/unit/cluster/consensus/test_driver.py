@@ -29,7 +29,7 @@ from tests.unit.cluster.consensus.loopback import (
     until,
 )
 
-pytestmark = pytest.mark.timeout(60)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(60)]
 
 
 async def test_three_nodes_elect_and_commit(tmp_path: Path) -> None:

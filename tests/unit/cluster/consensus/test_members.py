@@ -16,7 +16,7 @@ from appliance.protocol.settings import Cluster, Member
 from tests.udp_transport import UdpTransport
 from tests.unit.cluster.consensus.loopback import LoopbackCluster, Node, free_cluster, until
 
-pytestmark = pytest.mark.timeout(60)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(60)]
 
 
 async def commit_entries(node: Node, count: int) -> None:

@@ -25,6 +25,8 @@ from appliance.protocol.messages import (
 from tests.unit.cluster.mesh.loopback_cluster import MAX_MESSAGE_BYTES, TIMEOUT_S, LoopbackCluster, until
 from tests.unit.cluster.mesh.raw_connections import RawConnection, connect, count_logged, port, request, send_slowly
 
+pytestmark = pytest.mark.slow
+
 # --- members ---------------------------------------------------------------------------------------------------------
 
 

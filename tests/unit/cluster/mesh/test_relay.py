@@ -19,6 +19,8 @@ from tests.unit.cluster.mesh.loopback_cluster import MAX_MESSAGE_BYTES, Loopback
 from tests.unit.cluster.mesh.raw_connections import RawConnection, connect, count_logged, port
 from tests.unit.cluster.mesh.test_stream_manager import StreamRecorder, count_streams
 
+pytestmark = pytest.mark.slow
+
 LARGE = SnapshotReply(1, bytes(3 * 1024 * 1024))
 
 

@@ -19,6 +19,8 @@ from appliance.local.simulation.simulation import Events, Simulation
 from appliance.protocol.settings import Aggregation, Data, Privacy, TaskSettings, Training
 from appliance.protocol.study import Study
 
+pytestmark = pytest.mark.slow
+
 SHARED = Privacy("sum", site_metrics="shared")
 COLUMNS = [f"mean {name}" for name in ("radius", "texture", "smoothness", "compactness", "concavity", "symmetry")]
 OPTIONS: dict[str, object] = {

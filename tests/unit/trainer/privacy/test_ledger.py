@@ -14,6 +14,8 @@ from appliance.trainer.privacy.ledger import _STABLE_SPENT_KEY, Ledger, LedgerEn
 from appliance.trainer.trainer import Trainer, TrainingResult
 from tests.unit.trainer.privacy.points import account, study, trainer
 
+pytestmark = pytest.mark.slow
+
 NEVER_STOP = threading.Event()
 
 

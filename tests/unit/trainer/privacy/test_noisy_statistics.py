@@ -19,6 +19,8 @@ from appliance.trainer.tabular.task import tabular
 from appliance.trainer.task import Samples
 from tests.unit.trainer.privacy.points import Points, points, study, trainer
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def _seeded_noise(monkeypatch: pytest.MonkeyPatch) -> None:

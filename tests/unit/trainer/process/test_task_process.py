@@ -27,6 +27,8 @@ from tests.end_to_end.process.waiting import pass_time, until
 from tests.ports import free_ports
 from tests.unit.site.server import Node
 
+pytestmark = pytest.mark.slow
+
 TASK = """
 import os
 import pathlib

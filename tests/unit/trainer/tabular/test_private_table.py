@@ -25,6 +25,8 @@ from appliance.trainer.tabular.private_table import MAX_INVALID_ROWS
 from appliance.trainer.tabular.task import tabular
 from tests.unit.trainer.tabular.test_predict import run
 
+pytestmark = pytest.mark.slow
+
 OPTIONS = {"label": "y", "classes": ["0", "1"], "numbers": ["x"]}
 HEADER = ["town", "amount", "rate", "day", "code", "y"]
 ODD_TEXTS = [

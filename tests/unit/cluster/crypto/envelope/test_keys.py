@@ -31,6 +31,8 @@ from appliance.cluster.crypto.envelope.keys import (
 )
 from appliance.common.errors import ApplianceError, RemoteError
 
+pytestmark = pytest.mark.slow
+
 BITS = 2048
 
 
