@@ -1,6 +1,6 @@
 """Kills the leader of a real cluster in mid-round and renders the failover as the README's animation.
 
-    python -m bench.record_failover docs/kill-the-leader.svg
+    python -m bench.record_failover docs/images/kill-the-leader.svg
 
 Five node processes train on the embedded digits, as in ``p2pfl-node demo --stay``, but with the paper's sealed
 exchange. All times in the animation are measured in this run, and it plays in real time.

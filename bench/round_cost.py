@@ -1,7 +1,7 @@
 """Measures what a round costs a node besides training: CPU time, memory, traffic and disk writes.
 
     python -m bench.round_cost [--mb 100] [--nodes 5] [--keep 2] [--baseline OTHER/bin/p2pfl-node]
-    python -m bench.round_cost --suite      # the cases of docs/results.md
+    python -m bench.round_cost --suite      # the cases of docs/reference/results.md
 
 Real nodes with default settings run on the loopback interface, and their NumPy sites train nothing. The sites' own
 cost is not included. The floor is the CPU time of the work that no node can avoid, measured in the same run: one pass
@@ -176,7 +176,9 @@ def _parse_arguments() -> argparse.Namespace:
         help="the releases that get a max_message_mib for the model and an election timeout of 10 s, "
         "as release 0.2 needs them (default: baseline)",
     )
-    parser.add_argument("--suite", action="store_true", help="run the cases of docs/results.md instead of one case")
+    parser.add_argument(
+        "--suite", action="store_true", help="run the cases of docs/reference/results.md instead of one case"
+    )
     return parser.parse_args()
 
 

@@ -1,4 +1,4 @@
-"""The public Python API for scripts and custom tasks. It is stable across releases (see docs/api.md).
+"""The public Python API for scripts and custom tasks. It is stable across releases (docs/reference/python-api.md).
 
 Names are imported lazily, so a program that only talks to its node never imports PyTorch.
 """

@@ -27,8 +27,8 @@ p2pfl_node:
     p2pfl_node_repository_url: https://packages.example.com/p2pfl-node
     # The public key that make repo wrote next to the packages. Verify its fingerprint once: gpg --show-keys FILE
     p2pfl_node_repository_key: RPM-GPG-KEY-p2pfl-node
-    # The cluster's first study; by default it trains on the bundled digits. File format: docs/studies.md
+    # The cluster's first study; by default it trains on the bundled digits. File format: docs/guides/studies.md
     # p2pfl_node_study: /home/operator/mortgages.toml
-    # Sections of node.toml, the same on every node. Reference: docs/configuration.md
+    # Sections of node.toml, the same on every node. Reference: docs/reference/configuration.md
     p2pfl_node_settings:
       consensus: {period_s: 86400}

@@ -1,4 +1,4 @@
-"""The interface of an analysis (docs/analyses.md). Built-in analyses and plug-ins use the same one."""
+"""The interface of an analysis (docs/tutorials/statistics.md). Built-in analyses and plug-ins use the same one."""
 
 from collections.abc import Callable, Generator, Hashable, Mapping, Sequence
 from typing import Any, Protocol, TypeVar

@@ -58,7 +58,9 @@ class ClusterFile(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True)
         """Export a node's voter history, from its first membership with trust anchors on. Raises OperatorError."""
         memberships = [history.first, *(decode_membership(change.entry) for change in history.changes)]
         if not memberships[-1].is_anchored:
-            raise OperatorError("this cluster has a shared CA, and so no cluster file; see docs/consortium.md")
+            raise OperatorError(
+                "this cluster has a shared CA, and so no cluster file; see docs/operations/consortium.md"
+            )
         if any(record.accepts_shared_ca for record in memberships[-1].anchored_records.values()):
             raise OperatorError("the migration from the shared CA is not complete; see p2pfl-node status")
         start = next(position for position, membership in enumerate(memberships) if membership.is_anchored)

@@ -386,7 +386,7 @@ class Privacy(Section, frozen=True):
 
     Attributes:
         exchange: ``sealed``: the leader decrypts each update. ``sum``: secure aggregation, which reveals only the sum
-            of a round's updates (docs/privacy.md).
+            of a round's updates (docs/concepts/privacy.md).
         trusted_sites: the sites trust each other, so a round may close with one or two updates.
         colluding: with ``sum``, the number of members that may collude to recover another member's update. One of them
             may be the leader, and may equivocate.

@@ -1,4 +1,4 @@
-"""Reads and writes docs/results.json: each benchmark's latest results, with its command and machine."""
+"""Reads and writes docs/reference/results.json: each benchmark's latest results, with its command and machine."""
 
 import json
 import os
@@ -12,7 +12,7 @@ import torch
 from msgspec import Struct
 
 ROOT = Path(__file__).resolve().parents[2]
-RESULTS_FILE = ROOT / "docs" / "results.json"
+RESULTS_FILE = ROOT / "docs/reference/results.json"
 
 
 class Values(tuple[float, ...]):

@@ -3,7 +3,7 @@
     python -m bench.wan [--mb 10] [--mbit 50] [--nodes 5] [--flower fedavg secaggplus start_server]
     python -m bench.wan --mbit 50 5                     # the last site has a tenth of the rate
     python -m bench.wan --loss 3 --delay-ms 50
-    python -m bench.wan --suite [CASE ...]              # the cases of docs/results.md
+    python -m bench.wan --suite [CASE ...]              # the cases of docs/reference/results.md
 
 Each site is a network namespace behind a link that is limited in both directions (``bench.links``). With n sites, a
 model of M bits and a slowest link of B bit/s, there are two lower bounds on a round's time:

@@ -104,7 +104,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The {{ $labels.certificate }} certificate expires within 30 days, or has expired: {{ $labels.instance }}"
-          description: "Renew it (docs/operate.md, Renew a certificate). Peers reject a node whose certificate has expired."
+          description: "Renew it (docs/operations/shared-ca.md or docs/operations/consortium.md). Peers reject a node whose certificate has expired."
 
       - alert: P2pflDiskNearlyFull
         expr: p2pfl_state_free_bytes / p2pfl_state_size_bytes < 0.1

@@ -1,4 +1,4 @@
-"""docs/python-api.md lists exactly the public names of ``p2pfl_node``, with their signatures."""
+"""docs/reference/python-api.md lists exactly the public names of ``p2pfl_node``, with their signatures."""
 
 import inspect
 import re
@@ -10,7 +10,7 @@ import pytest
 import p2pfl_node
 from tests.compatibility.releases.surface import PUBLIC_MEMBERS
 
-DOCS = Path(__file__).parents[2] / "docs"
+DOCS = Path(__file__).parents[2] / "docs/reference"
 PAGE = (DOCS / "python-api.md").read_text(encoding="utf-8")
 RESTRICTED_MEMBERS = {"Counts": PUBLIC_MEMBERS["Counts"] | {"of_labels"}}
 
@@ -22,7 +22,7 @@ def _first_column(page, header):
 
 
 def _documented(page):
-    hooks = _first_column((DOCS / "task-reference.md").read_text(encoding="utf-8"), "Member")
+    hooks = _first_column((DOCS / "task-api.md").read_text(encoding="utf-8"), "Member")
     return {*_first_column(page, "Name"), *(f"Task.{hook}" for hook in hooks)}
 
 

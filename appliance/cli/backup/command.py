@@ -40,11 +40,12 @@ _trainer_option = click.option(
 _ONLY_VOTER = (
     "Warning: this node was the only voter at that time, so it will lead alone. If the cluster has gained members "
     "since, do NOT start it: it would begin a second history. Restore a newer backup, or rejoin with an empty state "
-    '(docs/operate.md, "Replace a disk or a damaged state directory").'
+    '(docs/operations/backup-and-recovery.md, "Replace a disk or a damaged state directory").'
 )
 _PROTOCOL_1 = (
     "The backup is from protocol 1. Unless the cluster has run member finalize since, the node will not vote, and must "
-    'be removed and added again: see docs/backup.md, "Protocol 1". Do not start release 0.2 on this state.'
+    'be removed and added again: see docs/operations/upgrade.md, "Restore under protocol 1". '
+    "Do not start release 0.2 on this state."
 )
 
 

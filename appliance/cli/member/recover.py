@@ -38,7 +38,7 @@ second sum without a site can reveal its update.
 
 """
 _NEXT_SHARED_TEXT = """\
-Start {me}. Then add the other surviving nodes, as docs/operate.md describes for a permanent loss of quorum.
+Start {me}. Then add the other surviving nodes: see docs/operations/backup-and-recovery.md.
 
 Tell your auditors: to verify later evidence, they must add --founders {me}."""
 _NEXT_ANCHORED_TEXT = """\

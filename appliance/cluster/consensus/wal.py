@@ -168,7 +168,7 @@ _log = logging.getLogger(__name__)
 _REMEDY = (
     "don't restore an old copy: remove this node from the cluster (p2pfl-node member remove, on another one), empty "
     "its state directory, set cluster.join = true, start it, and add it again (p2pfl-node member add) "
-    '(docs/operate.md, "Replace a disk or a damaged state directory")'
+    '(docs/operations/backup-and-recovery.md, "Replace a disk or a damaged state directory")'
 )
 
 

@@ -132,7 +132,7 @@ def trust_notice(membership: Membership) -> str:
     if len(membership.names) > 1 and not membership.is_anchored:
         return (
             "This cluster has a shared CA. Whoever holds its key can impersonate any member, and so take the cluster "
-            "over. Between organisations, give each its own CA: docs/consortium.md"
+            "over. Between organisations, give each its own CA: docs/operations/consortium.md"
         )
     if names := [name for name, record in membership.anchored_records.items() if record.accepts_shared_ca]:
         return (

@@ -130,4 +130,4 @@ def main(folder: Path) -> None:
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]) if sys.argv[1:] else ROOT / "docs")
+    main(Path(sys.argv[1]) if sys.argv[1:] else ROOT / "docs/images")

@@ -30,7 +30,7 @@ STATUS_KEYS = {
     "ready",
     "version",
 }
-"""What scripts rely on (docs/api.md)."""
+"""What scripts rely on (docs/reference/operator-api.md)."""
 LINEAGE_KEYS = {
     *("version", "round", "term", "leader", "digest", "updates", "members", "samples", "metrics", "committed_at")
 }

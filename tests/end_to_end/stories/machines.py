@@ -21,7 +21,7 @@ from tests.end_to_end.process.waiting import until
 ROOT = Path(__file__).parents[3]
 COMMANDS = Path(__file__).parent / "commands"
 EACH = "each"
-BLOCK = re.compile(r"^```sh (\S+)\n(.*?)^```", re.MULTILINE | re.DOTALL)
+BLOCK = re.compile(r"^```sh title=\"on (\S+)\"\n(.*?)^```", re.MULTILINE | re.DOTALL)
 
 _SETUP = """
 set -euo pipefail

@@ -1,4 +1,4 @@
-"""Every example in docs/api.md works on a real node, and the page documents every route."""
+"""Every example in docs/reference/operator-api.md works on a real node, and the page documents every route."""
 
 import json
 import os
@@ -20,7 +20,7 @@ from tests.end_to_end.process.cluster import NodeProcess, cli, plan
 from tests.end_to_end.process.test_cluster import LINEAGE_KEYS, STATUS_KEYS
 from tests.end_to_end.process.waiting import until
 
-PAGE = (Path(__file__).parents[3] / "docs" / "api.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).parents[3] / "docs/reference/operator-api.md").read_text(encoding="utf-8")
 SOCKET = "/var/lib/p2pfl-node/operator.sock"
 
 
@@ -65,7 +65,7 @@ def test_api_page_python_example_runs(make_cluster: MakeCluster) -> None:
     node = cluster.wait_leader()
     cluster.wait_version(0)
     node.api.submit_request(SetStudyState("ann", "pause"))
-    page = (Path(__file__).parents[3] / "docs" / "python-api.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[3] / "docs/reference/python-api.md").read_text(encoding="utf-8")
     [program] = re.findall(r"^```python\n(.*?)^```", page, re.MULTILINE | re.DOTALL)
     environment = {**os.environ, "P2PFL_CONFIG": str(node.config_path)}
     result = subprocess.run(

@@ -1,4 +1,6 @@
-"""With one Byzantine member of four, and real TLS, files and time, the others make progress (docs/security.md)."""
+"""With one Byzantine member of four, and real TLS, files and time, the others make progress
+(docs/concepts/security.md).
+"""
 
 import contextlib
 

@@ -1,4 +1,6 @@
-"""The commands of docs/consortium.md work on real processes. The test is the e-mail, the corporate CA and systemd."""
+"""The commands of docs/operations/consortium.md work on real processes. The test is the e-mail, the corporate CA and
+systemd.
+"""
 
 import re
 import shlex
@@ -22,7 +24,7 @@ from tests.end_to_end.process.cluster import cli
 from tests.end_to_end.process.waiting import until
 from tests.ports import free_ports
 
-PAGE = (Path(__file__).parents[3] / "docs" / "consortium.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).parents[3] / "docs/operations/consortium.md").read_text(encoding="utf-8")
 FOUNDERS = ("bank", "clinic", "insurer")
 GROUPS = {"each": FOUNDERS, "majority": ("bank", "insurer"), "survivors": ("bank", "insurer")}
 
@@ -58,7 +60,7 @@ class Sites:
 
     def follow(self, heading: str, part: slice = slice(None)) -> None:
         section = re.split(r"\n##+ ", PAGE.split(f"# {heading}\n")[1])[0]
-        blocks = re.findall(r"```sh (\w+)\n(.*?)```", section, re.DOTALL)[part]
+        blocks = re.findall(r"```sh title=\"on (\w+)\"\n(.*?)```", section, re.DOTALL)[part]
         assert blocks
         for where, commands in blocks:
             for site in GROUPS.get(where, [where]):

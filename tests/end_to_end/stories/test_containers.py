@@ -1,4 +1,5 @@
-"""docs/containers.md works as written, in real containers on three machines, and the containers are isolated.
+"""docs/operations/containers.md works as written, in real containers on three machines, and the containers are
+isolated.
 
 The images are built on a locally bootstrapped Debian, because a test can't rely on a registry. Their packages are
 wheels that pip downloads first. If pip does not know PyTorch's CPU index, set PIP_EXTRA_INDEX_URL as for
@@ -20,7 +21,7 @@ import pytest
 from tests.end_to_end.process.waiting import until
 from tests.end_to_end.stories.machines import EACH, ROOT, Machine, blocks, machines
 
-PAGE = "containers.md"
+PAGE = "operations/containers.md"
 HOSTS = ("10.0.0.11", "10.0.0.12", "10.0.0.13")
 TOOLS = ("podman", "runc", "mmdebstrap", "ip")
 MISSING = [tool for tool in TOOLS if shutil.which(tool) is None]

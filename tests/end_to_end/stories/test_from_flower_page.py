@@ -1,4 +1,4 @@
-"""The ported client of docs/from-flower.md runs with the page's commands."""
+"""The ported client of docs/tutorials/from-flower.md runs with the page's commands."""
 
 import ast
 import json
@@ -10,11 +10,11 @@ from tests.end_to_end.stories.test_tutorials import _blocks, _run_script
 
 def test_ported_client_runs_as_written(tmp_path):
     """Only the number of rounds is lowered."""
-    *originals, client = _blocks("from-flower.md", "python")
+    *originals, client = _blocks("tutorials/from-flower.md", "python")
     for original in originals:
         ast.parse(original)
     (tmp_path / "client.py").write_text(client)
-    [commands] = _blocks("from-flower.md")
+    [commands] = _blocks("tutorials/from-flower.md")
     shorten = "sed -i 's/^last = [0-9]*/last = 3/' digits.toml\n"
     _run_script(commands.replace("p2pfl-node run", shorten + "p2pfl-node run"), tmp_path, within_s=160)
     assert load_file(tmp_path / "best.safetensors")["0.weight"].shape == (16, 1, 3, 3)

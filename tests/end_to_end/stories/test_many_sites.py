@@ -1,4 +1,6 @@
-"""Forty sites, as full nodes on virtual time, because forty processes would need more cores (docs/results.md)."""
+"""Forty sites, as full nodes on virtual time, because forty processes would need more cores
+(docs/reference/results.md).
+"""
 
 from pathlib import Path
 

@@ -37,7 +37,7 @@ def _wait_until(machine: Machine, command: str, expected: str) -> str:
 def test_quick_start_page_runs_as_written(tmp_path: Path) -> None:
     with machines(tmp_path, NODES.values()) as hosts:
         outputs: list[str] = []
-        for host, commands in blocks("quick-start.md"):
+        for host, commands in blocks("tutorials/three-machines.md"):
             targets = list(hosts.values()) if host == EACH else [hosts[host]]
             if "p2pfl-node status" in commands:
                 _wait_until(targets[0], "p2pfl-node status", "is missing" if outputs else "Cluster is healthy")
@@ -103,7 +103,7 @@ def test_install_and_operate_pages_run_as_written(fleet: Fleet) -> None:
 
 
 def _install(fleet: Fleet) -> None:
-    for host, commands in blocks("install-rhel.md"):
+    for host, commands in blocks("operations/rhel.md"):
         if "pki issue" in commands:
             fleet.copy_csrs()
         elif "install -m 0644" in commands:
@@ -121,7 +121,7 @@ def _install(fleet: Fleet) -> None:
 
 def _operate(fleet: Fleet) -> None:
     first, fourth = fleet.nodes["node1"], fleet.nodes[NEW]
-    for host, commands in blocks("operate.md"):
+    for host, commands in blocks("operations/cluster-operation.md"):
         if "member recover" in commands or "consensus" in commands:
             continue  # test_recovery.py
         if "enable --now" in commands:
@@ -155,7 +155,7 @@ def _operate(fleet: Fleet) -> None:
 def _prepare(fleet: Fleet, name: str) -> None:
     """Install another node, up to and including its certificate, and configure it as in operate.md."""
     machine = fleet.nodes[name]
-    for commands in (commands for host, commands in blocks("install-rhel.md") if host == EACH):
+    for commands in (commands for host, commands in blocks("operations/rhel.md") if host == EACH):
         if "install -m 0644" in commands:
             fleet.copy_csrs()
             fleet.ca.run(f"p2pfl-node pki issue --ca authority --host {machine.address} {name}.csr")

@@ -1,4 +1,6 @@
-"""After two of five nodes are destroyed, the rest recover as a new cluster with the commands in docs/operate.md."""
+"""After two of five nodes are destroyed, the rest recover as a new cluster with the commands in
+docs/operations/cluster-operation.md.
+"""
 
 import re
 import shlex
@@ -37,7 +39,9 @@ def test_three_survivors_of_five_recover_as_new_cluster(make_cluster: MakeCluste
         cluster[name].kill()
         shutil.rmtree(cluster[name].folder)
 
-    each, on_one, on_others = (block for block in blocks("operate.md") if _is_recovery_block(block[1]))
+    each, on_one, on_others = (
+        block for block in blocks("operations/backup-and-recovery.md") if _is_recovery_block(block[1])
+    )
     assert each[0] == EACH
     positions = {node.name: _last_log_position(_run_block(cluster, node, each[1])) for node in survivors}
     first = cluster[max(positions, key=lambda name: positions[name])]

@@ -1,4 +1,4 @@
-"""The examples in docs/site-api.md work as written."""
+"""The examples in docs/guides/training-script.md work as written."""
 
 import os
 import re
@@ -16,7 +16,7 @@ from appliance.protocol.study import Study
 from appliance.site.work_orders import WorkKind, WorkOrder
 from tests.unit.site.server import Node
 
-PAGE = (Path(__file__).parents[3] / "docs" / "site-api.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).parents[3] / "docs/guides/training-script.md").read_text(encoding="utf-8")
 WEIGHTS = {"weight": np.ones((3, 4), np.float32)}
 EXISTING_SCRIPT = """
 import numpy

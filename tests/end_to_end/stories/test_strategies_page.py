@@ -1,4 +1,4 @@
-"""The command in docs/strategies.md prints the output shown there."""
+"""The command in docs/guides/strategies.md prints the output shown there."""
 
 import os
 import re
@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-PAGE = (Path(__file__).parents[3] / "docs" / "strategies.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).parents[3] / "docs/guides/strategies.md").read_text(encoding="utf-8")
 
 
 @pytest.mark.nightly

@@ -78,11 +78,11 @@ def _is_group_alive(group: int) -> bool:
 
 
 def test_five_commands_lead_from_three_tables_to_predictions(tmp_path: Path) -> None:
-    five_commands, *rest, example_data = _blocks("task-tabular.md")
+    five_commands, *rest, example_data = _blocks("tutorials/tabular-data.md")
     assert [line.split()[0] for line in five_commands.splitlines()] == ["p2pfl-node"] * 5
     printed = _run_script("".join([example_data, five_commands, *rest]), tmp_path, within_s=220)
     lines = [line.rstrip() for line in printed.replace(f"{tmp_path}/", "").splitlines()]
-    inferred, predicted = _blocks("task-tabular.md", "")
+    inferred, predicted = _blocks("tutorials/tabular-data.md", "")
     assert [line for line in inferred.splitlines() if line not in lines] == [], printed
     assert {re.sub(r"[\d. ]+", "", line) for line in predicted.splitlines()} <= {
         re.sub(r"[\d. ]+", "", line) for line in lines
@@ -98,7 +98,7 @@ def test_analysis_page_leads_from_three_tables_to_a_cox_table(tmp_path: Path) ->
     patients = load_gbsg2().rename(columns=names)
     for index, site in enumerate(("north", "south", "west")):
         patients[index::3].to_csv(tmp_path / f"{site}.csv", index=False)
-    _run_page("analyses.md", tmp_path)
+    _run_page("tutorials/statistics.md", tmp_path)
     with (tmp_path / "paper" / "cox.csv").open() as file:
         assert [row["term"] for row in csv.DictReader(file)] == ["hormon=yes", "age", "nodes"]
     assert (tmp_path / "paper" / "survival.pdf").exists()
@@ -108,7 +108,7 @@ def test_analysis_page_leads_from_three_tables_to_a_cox_table(tmp_path: Path) ->
 def test_custom_task_tutorial_runs_as_written(tmp_path: Path) -> None:
     """Only the number of rounds is lowered, which saves minutes."""
     shorten = r"sed -i 's/^last = 30/last = 3/' \2\n\1"
-    script = re.sub(r"(?m)^(p2pfl-node study start (\S+).*)", shorten, "\n".join(_blocks("task-own.md")))
+    script = re.sub(r"(?m)^(p2pfl-node study start (\S+).*)", shorten, "\n".join(_blocks("tutorials/pytorch-task.md")))
     printed = _run_script(script, tmp_path, within_s=380)
     for study in ("demo", "tuned", "own-loop"):
         assert _best_loss(study, printed) < 1, printed
@@ -160,7 +160,7 @@ def test_tutorial_of_release_0_2_still_runs(tmp_path: Path, page: str, finished:
 
 
 def test_studies_page_runs_as_written(tmp_path: Path) -> None:
-    printed = _run_page("studies.md", tmp_path, within_s=220)
+    printed = _run_page("guides/studies.md", tmp_path, within_s=220)
     for text in (
         "this site can run the study digits",
         "started the study digits; it is waiting for approvals: it has 1 of 3",

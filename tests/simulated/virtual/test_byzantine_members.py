@@ -1,4 +1,6 @@
-"""Limits on a Byzantine member (docs/security.md), with full nodes. test_hostile.py covers attacks on the mesh."""
+"""Limits on a Byzantine member (docs/concepts/security.md), with full nodes. test_hostile.py covers attacks on the
+mesh.
+"""
 
 from pathlib import Path
 

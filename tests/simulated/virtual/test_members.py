@@ -1,4 +1,6 @@
-"""Membership changes during training, by the steps in docs/operate.md. The other nodes' configuration is unchanged."""
+"""Membership changes during training, by the steps in docs/operations/cluster-operation.md. The other nodes'
+configuration is unchanged.
+"""
 
 from pathlib import Path
 

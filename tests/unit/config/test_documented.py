@@ -1,4 +1,6 @@
-"""docs/configuration.md lists exactly the keys of node.toml and of a study file, with their defaults and choices."""
+"""docs/reference/configuration.md lists exactly the keys of node.toml and of a study file, with their defaults and
+choices.
+"""
 
 import re
 import tomllib
@@ -11,7 +13,7 @@ import pytest
 from appliance.config.config import Config
 from appliance.protocol.study import Study
 
-PAGE = (Path(__file__).parents[3] / "docs" / "configuration.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).parents[3] / "docs/reference/configuration.md").read_text(encoding="utf-8")
 ROW = re.compile(r"\| `(\w+)` \| (.*?) ?\| (.*)")
 
 

@@ -1,4 +1,6 @@
-"""Container isolation: the node has the keys and the network, and the trainer has the data (docs/containers.md)."""
+"""Container isolation: the node has the keys and the network, and the trainer has the data
+(docs/operations/containers.md).
+"""
 
 import re
 import tomllib

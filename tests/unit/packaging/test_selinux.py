@@ -4,7 +4,7 @@ import re
 from pathlib import Path
 
 ROOT = Path(__file__).parents[3]
-PAGES = (ROOT / "packaging/rpm/README.md", *(ROOT / "docs").glob("*.md"))
+PAGES = (ROOT / "packaging/rpm/README.md", *(ROOT / "docs").rglob("*.md"))
 
 
 def test_policy_declares_all_documented_types() -> None:

@@ -13,4 +13,4 @@
     fail_msg: >-
       {{ inventory_hostname }} has its own trust anchor (cluster.file in {{ p2pfl_node_config }}). This playbook is for
       a shared CA and would replace that configuration, so it has changed nothing there. Use the commands of
-      docs/consortium.md; rolling_upgrade.yml and rolling_restart.yml keep working
+      docs/operations/consortium.md; rolling_upgrade.yml and rolling_restart.yml keep working

@@ -1,4 +1,4 @@
-"""The operator API over real sockets: the documented contract (docs/api.md) and access control."""
+"""The operator API over real sockets: the documented contract (docs/reference/operator-api.md) and access control."""
 
 import asyncio
 import json
@@ -28,7 +28,7 @@ DOCUMENTED_KEYS = {
     *("node", "role", "term", "leader", "participant", "aggregator", "round", "model", "peers", "period_left_s"),
     *("ready", "version"),
 }
-"""The keys of docs/api.md."""
+"""The keys of docs/reference/operator-api.md."""
 
 
 @pytest.fixture

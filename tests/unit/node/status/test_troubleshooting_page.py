@@ -1,4 +1,4 @@
-"""docs/troubleshooting.md explains every problem message, and quotes only messages that exist."""
+"""docs/operations/troubleshooting.md explains every problem message, and quotes only messages that exist."""
 
 import ast
 import itertools
@@ -13,12 +13,12 @@ from appliance.federation.rounds.aggregator_state import AggregatorPhase
 from appliance.federation.rounds.participant_state import ParticipantPhase
 
 ROOT = Path(__file__).parents[4]
-PAGE = (ROOT / "docs" / "troubleshooting.md").read_text(encoding="utf-8")
-PAGE += (ROOT / "docs" / "network.md").read_text(encoding="utf-8").partition("## Connection problems")[2]
+PAGE = (ROOT / "docs/operations/troubleshooting.md").read_text(encoding="utf-8")
+PAGE += (ROOT / "docs/operations/network.md").read_text(encoding="utf-8").partition("## Connection problems")[2]
 QUOTED_MESSAGES = [
     text for cell in re.findall(r"^\| (`.*?) \| ", PAGE, re.MULTILINE) for text in re.findall(r"`([^`]+)`", cell)
 ]
-STUDY_PROBLEMS = (ROOT / "docs" / "monitoring.md").read_text(encoding="utf-8").partition("## Study problems")[2]
+STUDY_PROBLEMS = (ROOT / "docs/operations/monitoring.md").read_text(encoding="utf-8").partition("## Study problems")[2]
 """The section to which the page refers for the problems of a study."""
 PAGE_TEXT = " ".join((PAGE + STUDY_PROBLEMS).split())
 EXAMPLE = re.compile(r"node\d|digits|DIGEST|\d+(?: MB)?|/var/lib/p2pfl-node")
