@@ -2,13 +2,19 @@
 
 import ipaddress
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from appliance.common.ids import DataName, Digest, NodeName
 from appliance.protocol.metrics import BUILTIN_METRICS, REGRESSION_METRICS, MetricDirection, MetricSpec
 from appliance.protocol.model_metadata import MAX_SAMPLES, Encoding, MetricName
+from appliance.protocol.study_kinds.registry import NAMED_KINDS
+
+if TYPE_CHECKING:
+    KindName = str
+else:  # msgspec accepts only the registered names
+    KindName = Literal[tuple(NAMED_KINDS)]
 
 Port = Annotated[int, Meta(ge=1, le=65535)]
 MAX_NUMBER = 1e9
@@ -301,7 +307,7 @@ class TaskSettings(Section, frozen=True):
     packages: dict[str, str] = {}
     files: dict[str, Digest] = {}
     options: dict[str, Any] = {}
-    kind: Literal["analysis"] | UnsetType = UNSET
+    kind: KindName | UnsetType = UNSET
 
 
 class Data(Section, frozen=True):

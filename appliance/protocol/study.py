@@ -10,7 +10,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 
 from appliance.common.absence_reasons import format_names
 from appliance.common.ids import Digest, NodeName, StudyName
-from appliance.protocol.metrics import BUILTIN_METRICS, REGRESSION_METRICS, display_metric_names
+from appliance.protocol.metrics import BUILTIN_METRICS, REGRESSION_METRICS
 from appliance.protocol.model_metadata import ClassCount, MetricNames
 from appliance.protocol.settings import (
     MIN_UPDATES,
@@ -24,28 +24,15 @@ from appliance.protocol.settings import (
     Training,
 )
 from appliance.protocol.stored_texts import display_text
-from appliance.protocol.transcript import Transcript
+from appliance.protocol.study_kinds.kind import TRUSTED_SITES_HINT, StudyKind
+from appliance.protocol.study_kinds.registry import DEFAULT_KIND, NAMED_KINDS
 
 STUDY_REF_PREFIX = "study:"
 """Prefix of ``Study.initial`` when it refers to another study instead of a file."""
 MAX_STUDY_BYTES = 16 * 1024
 """The size limit of an encoded study, which is stored in the consensus log and sent to each new member."""
-_TRUSTED_SITES_HINT = (
-    ": with fewer, one site could derive another's update. If the sites trust each other, set "
-    "privacy.trusted_sites = true"
-)
 MAX_OPTIONS_DEPTH = 8
 """The nesting limit for tables and lists in ``task.options``."""
-
-_ANALYSIS_KEYS = {
-    "rounds.deadline_s",
-    "rounds.interval_s",
-    "privacy.exchange",
-    "privacy.trusted_sites",
-    "privacy.colluding",
-    "privacy.sites",
-}
-"""The keys outside ``task`` that affect an analysis."""
 
 T = TypeVar("T")
 
@@ -76,6 +63,11 @@ class Study(Section, frozen=True):
         return "sha256:" + hashlib.sha256(msgspec.json.encode(self, order="sorted")).hexdigest()
 
     @property
+    def kind(self) -> StudyKind:
+        """The properties of the study's kind."""
+        return DEFAULT_KIND if self.task.kind is UNSET else NAMED_KINDS[self.task.kind]
+
+    @property
     def is_evaluation_only(self) -> bool:
         """Whether the sites only evaluate an existing model, without training."""
         return self.rounds.last == 0
@@ -87,8 +79,9 @@ class Study(Section, frozen=True):
 
     @property
     def interval_s(self) -> float:
-        """The minimum time between the starts of two rounds. An analysis ignores the default, which suits training."""
-        return 0.0 if self.is_analysis and self.rounds.interval_s == Rounds().interval_s else self.rounds.interval_s
+        """The minimum time between the starts of two rounds. The default applies only to a study with a model."""
+        interval_s = self.rounds.interval_s
+        return interval_s if self.kind.has_model or interval_s != Rounds().interval_s else 0.0
 
     def includes(self, site: NodeName) -> bool:
         """Return whether ``privacy.sites`` lets a site take part."""
@@ -101,7 +94,7 @@ class Study(Section, frozen=True):
     @property
     def is_endless(self) -> bool:
         """Whether the study trains until an operator stops it."""
-        return self.rounds.last is None and self.rounds.patience is None and not self.is_analysis
+        return self.rounds.last is None and self.rounds.patience is None and self.kind.has_model
 
     @property
     def validation_sites(self) -> tuple[NodeName, ...]:
@@ -127,7 +120,7 @@ class Study(Section, frozen=True):
         Args:
             members: the number of members, without the validation-only ones.
         """
-        if self.is_analysis:
+        if self.kind.needs_all_sites:
             return self.privacy.min_updates  # all of its sites must take part: see ``RoundPlan.required_cohort``
         return max(self.rounds.quorum or members // 2 + 1, self.aggregation.min_updates, self.privacy.min_updates)
 
@@ -181,10 +174,7 @@ def _study_errors(study: Study, members: int | None) -> Iterator[str]:
     # invalid study is committed, its error becomes replicated state, whose hash nodes of different releases compare.
     rounds, aggregation, privacy = study.rounds, study.aggregation, study.privacy
     min_updates = aggregation.min_updates
-    if study.is_analysis:
-        yield from _analysis_errors(study)
-    elif privacy.sites is not UNSET:
-        yield 'privacy.sites: has an effect only with task.kind = "analysis"; remove this key'
+    yield from study.kind.find_errors(study)
     if study.validation_sites:
         yield from _validation_site_errors(study)
     if members is not None:
@@ -218,29 +208,6 @@ def _study_errors(study: Study, members: int | None) -> Iterator[str]:
         yield f"is longer than {MAX_STUDY_BYTES // 1024} KiB: every member keeps it in its log; shorten task.options"
 
 
-def _analysis_errors(study: Study) -> Iterator[str]:
-    privacy = study.privacy
-    if privacy.exchange != "sum":
-        yield 'privacy.exchange: an analysis needs secure aggregation; set exchange = "sum" under [privacy]'
-    if privacy.epsilon is not None:
-        yield "privacy.epsilon: is not available in an analysis, where noise would invalidate the standard errors"
-    defaults = Study(study.name)
-    unused = [key for key in ("initial", "trial") if getattr(study, key) != getattr(defaults, key)]
-    for name in ("training", "aggregation", "delivery", "rounds", "privacy"):
-        section, default = getattr(study, name), getattr(defaults, name)
-        unused += [
-            f"{name}.{key}" for key in section.__struct_fields__ if getattr(section, key) != getattr(default, key)
-        ]
-    for key in unused:
-        if key not in _ANALYSIS_KEYS:
-            yield f"{key}: has no effect on an analysis; remove this key"
-    if privacy.sites is not UNSET:
-        if len(set(privacy.sites)) < len(privacy.sites):
-            yield "privacy.sites: names a site twice"
-        if len(privacy.sites) < privacy.min_updates:
-            yield f"privacy.sites: must name {privacy.min_updates} sites or more{_TRUSTED_SITES_HINT}"
-
-
 def _cluster_size_errors(study: Study, members: int) -> Iterator[str]:
     trainers = members - len(study.validation_sites)
     if trainers < 1 <= members:
@@ -250,7 +217,7 @@ def _cluster_size_errors(study: Study, members: int) -> Iterator[str]:
         if study.aggregation.min_updates > trainers:
             key = "aggregation.strategy"
         elif study.privacy.min_updates > trainers:
-            key, hint = "privacy", _TRUSTED_SITES_HINT
+            key, hint = "privacy", TRUSTED_SITES_HINT
         suffix = " outside rounds.validation_only" if study.validation_sites else ""
         yield f"{key}: a round needs {needed} updates, and the cluster has only {trainers} members{suffix}{hint}"
 
@@ -307,20 +274,7 @@ def _metric_errors(rounds: Rounds) -> Iterator[str]:
 
 def find_initial_model_error(study: Study, initial: InitialModel) -> str:
     """Return the error if the initial model does not suit the study or ``rounds.watch``; otherwise an empty string."""
-    if study.is_analysis:
-        # Totals that the starting site has made up could make the other sites sum cells with too few rows.
-        return "" if initial.digest == Transcript(study.digest).digest else "an analysis must begin without totals"
-    if study.is_evaluation_only and initial.columns:
-        return "initial: this model is untrained, so it can't be evaluated"
-    watch = study.rounds.watch
-    available = [
-        "loss",
-        *(BUILTIN_METRICS if initial.classes else ("accuracy",)),
-        *display_metric_names(initial.metrics),
-    ]
-    if watch in available:
-        return ""
-    return f"rounds.watch: the task {study.task.name} has no {watch}; it has {', '.join(dict.fromkeys(available))}"
+    return study.kind.find_initial_error(study, initial)
 
 
 def _privacy_budget_errors(rounds: Rounds) -> Iterator[str]:
