@@ -54,7 +54,7 @@ def _section(context: click.Context, level: str) -> Iterator[str]:
         # click's mark for a paragraph that must keep its line breaks
         yield f"```text{paragraph[1:]}\n```" if paragraph.startswith("\b") else _escape(paragraph)
     options = [each.get_help_record(context) for each in command.params if isinstance(each, click.Option)]
-    rows = [f"| `{usage.replace('|', ',')}` | {_escape(text)} |" for usage, text in filter(None, options)]
+    rows = [f"| `{usage.replace('|', ' or ')}` | {_escape(text)} |" for usage, text in filter(None, options)]
     if rows:
         yield "\n".join(["| Option | Meaning |", "|---|---|", *rows])
     if isinstance(command, click.Group):

@@ -11,6 +11,7 @@ from appliance.cli.main import main
 
 ROOT = Path(__file__).parents[3]
 PAGES = [ROOT / "README.md", ROOT / "ansible" / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
+PAGES.remove(ROOT / "docs/reference/commands.md")  # generated
 COMMAND_PATTERN = re.compile(r"(?<![\w.-])(?<!-aG )(?<!lib/)p2pfl-node ((?:--)?[a-z][^`\n|;&>]*)")
 
 
