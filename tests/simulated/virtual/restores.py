@@ -1,12 +1,14 @@
 """Backups and restores of virtual nodes."""
 
+import re
 import shutil
 from pathlib import Path
 
-from appliance.cli.backup.contents import is_backed_up
+from appliance.cli.backup.contents import ASIDE_PREFIX, is_backed_up
 from appliance.common.ids import NodeName
 from appliance.node.membership.handler import RESTORED_MARKER
 from appliance.protocol.operator_requests import Promote
+from appliance.trainer.process.analysis_session import RECORDS_DIR
 from tests.simulated.virtual.cluster import Cluster
 
 
@@ -33,10 +35,12 @@ async def restore(cluster: Cluster, site: NodeName, backup: Path, learner_s: flo
     models = (cluster.state_dirs[site] / "models").glob("*.safetensors")
     cluster.invariants.lost_models |= {(site, f"sha256:{path.stem}") for path in models}
     cluster.observer.finished.pop(site, None)
+    replaced = cluster.state_dirs[site]
     cluster.state_dirs[site] = state = cluster.copy(site, backup)
     for path in state.iterdir():
         if not is_backed_up("state", path.name):
             (shutil.rmtree if path.is_dir() else Path.unlink)(path)
+    _restore_analysis_records(backup / "trainer", replaced / "trainer", state / "trainer")
     (state / RESTORED_MARKER).touch()
     cluster.full_disks.discard(site)
     cluster.start(site)
@@ -44,6 +48,28 @@ async def restore(cluster: Cluster, site: NodeName, backup: Path, learner_s: flo
     handler, end = cluster[site]._dispatcher.handlers.membership, cluster.loop.time() + learner_s
     send = handler._send
     handler._send = lambda id_, change: (change == Promote() and cluster.loop.time() < end) or send(id_, change)
+
+
+def _restore_analysis_records(backup: Path, replaced: Path, trainer: Path) -> None:
+    """Install the backup's records of the rows that analyses have used, and move the replaced ones aside."""
+    earlier = sorted(replaced.glob(f"{ASIDE_PREFIX}*"))
+    targets = {path: trainer / path.name for path in earlier}
+    targets[replaced / RECORDS_DIR] = trainer / f"{ASIDE_PREFIX}{len(earlier):03}" / RECORDS_DIR
+    targets[backup / RECORDS_DIR] = trainer / RECORDS_DIR
+    for source, target in targets.items():
+        if source.exists():
+            shutil.copytree(source, target)
+
+
+def put_back_analysis_records(cluster: Cluster) -> None:
+    """Follow the remedy of each site whose status asks for a record that a restore has moved aside."""
+    for site, faults in cluster.faults().items():
+        trainer = cluster.state_dirs[site] / "trainer"
+        for record in re.findall(rf"({RECORDS_DIR}/\w+\.json).*put it back", "\n".join(faults)):
+            # After several restores, a later directory may hold only the older record from a backup.
+            if copies := sorted(trainer.glob(f"{ASIDE_PREFIX}*/{record}")):
+                (trainer / RECORDS_DIR).mkdir(exist_ok=True)
+                shutil.copy2(max(copies, key=lambda path: path.stat().st_mtime_ns), trainer / record)
 
 
 def is_demoted(cluster: Cluster, site: NodeName) -> bool:

@@ -12,6 +12,7 @@ from appliance.protocol.study import Study
 from tests.simulated.virtual.cluster import TOY, Cluster
 from tests.simulated.virtual.faults import NOTHING, ChaosAction
 from tests.simulated.virtual.operators import set_approval, start, submit_in_background, submit_request, toy_study
+from tests.simulated.virtual.restores import put_back_analysis_records
 
 FINISH_TIMEOUT_S = 300.0
 """The virtual time in which all runnable studies must end. A failing study takes 15 s, again after each minute."""
@@ -101,7 +102,12 @@ async def finish_all_studies(cluster: Cluster, random: Random) -> None:
     for name in [study.name for study in runnable if study.rounds.last is None and not study.is_analysis]:
         await _wait_for_progress(cluster, name)
         await submit_request(cluster, random.choice(sorted(cluster.up)), SetStudyState(name, "stop"))
-    await cluster.until(lambda: not _runnable_studies(cluster), FINISH_TIMEOUT_S)
+
+    def have_ended() -> bool:
+        put_back_analysis_records(cluster)
+        return not _runnable_studies(cluster)
+
+    await cluster.until(have_ended, FINISH_TIMEOUT_S)
     await _run_healthy_study(cluster, random)
 
 
