@@ -23,7 +23,10 @@ if TYPE_CHECKING:
     from tests.simulated.virtual.cluster import Cluster
 
 STEP_DOWN_TIMEOUTS = 3
-"""A leader that is cut off from the majority must step down within this many election timeouts."""
+"""A leader that is cut off from the majority must step down within this many election timeouts.
+
+After a long transfer, its ``CongestionGrace`` is added.
+"""
 
 StudyKey = tuple[StudyName, NodeName, WallTime]
 """Identifies a study. The name alone does not, because it can be reused after a deletion."""
@@ -54,7 +57,8 @@ class Invariants:
         """By cohort id: members may join before a masked sum is unmasked, and its quorum is not checked again."""
         self._sum_members: dict[tuple[NodeName, WallTime, Digest], tuple[NodeName, ...]] = {}
         self._memberships: dict[Index, Membership] = {}
-        self._isolated_since: dict[NodeName, float] = {}
+        self._isolated_since: dict[NodeName, tuple[float, float]] = {}
+        """For each leader that is cut off: since when, and its longest congestion grace in that time."""
         self._states: dict[Index, tuple[bytes, bytes]] = {}
         """By log index: the hashes of the committed entry and of the state of all studies after it."""
         self._state_hashes = {_hash(Studies().encode())}
@@ -135,8 +139,11 @@ class Invariants:
         if len(reached | {name}) > len(voters) // 2:
             self._isolated_since.pop(name, None)
             return
-        isolated_s = self._cluster.loop.time() - self._isolated_since.setdefault(name, self._cluster.loop.time())
-        limit_s = STEP_DOWN_TIMEOUTS * node._config.consensus.election_timeout_s
+        now = self._cluster.loop.time()
+        since, grace_s = self._isolated_since.get(name, (now, 0.0))
+        grace_s = max(grace_s, node._dispatcher.handlers.transfers.reporter.congestion.seconds(Monotonic(now)))
+        self._isolated_since[name] = since, grace_s
+        isolated_s, limit_s = now - since, STEP_DOWN_TIMEOUTS * node._config.consensus.election_timeout_s + grace_s
         assert isolated_s < limit_s, f"invariant 6: {name} still leads, {isolated_s:.1f} s after it was cut off"
 
     # --- committed state ----------------------------------------------------------------------------------------------

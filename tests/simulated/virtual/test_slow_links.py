@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from appliance.common.errors import OperatorError
+from appliance.common.timing import CongestionGrace
 from appliance.protocol.operator_requests import SetStudyState
 from appliance.protocol.settings import Aggregation, Delivery, Envelopes, Privacy, Rounds
 from tests.simulated.virtual.cluster import LARGE_TOY, running
@@ -270,3 +271,16 @@ async def test_disk_without_room_for_a_round_is_named_and_refuses_a_study(tmp_pa
         monkeypatch.undo()
         await cluster.run_rounds(2)
         assert cluster.lineage[-1].updates == 3
+
+
+@on_virtual_time
+async def test_leader_that_is_cut_off_after_a_long_transfer_steps_down_when_its_grace_ends(tmp_path):
+    async with slow_cluster(tmp_path, nodes=3, privacy=SEALED) as cluster:
+        limit(cluster)
+        await cluster.wait_for_round(1, within_s=400)
+        leader = cluster.leader
+        timeout_s = cluster.configs[leader].consensus.election_timeout_s
+        cluster.network.partition([leader], cluster.configs.keys() - {leader})
+        await cluster.run(CongestionGrace.MAX_S - timeout_s)
+        assert cluster[leader].status().leader == leader
+        await cluster.until(lambda: cluster[leader].status().leader != leader, within_s=3 * timeout_s)
