@@ -84,7 +84,7 @@ async def _wait_for_end_or_problem(cluster: Cluster) -> ProblemView | None:
         idle_s, state = cluster.loop.time() - since, study_state(cluster)
         if idle_s > 2 * state.study.rounds.deadline_s or state.state == "paused":
             awaited = _awaited_sites(cluster)
-            shown = {name: _explanation(cluster[name].status(), awaited) for name in _members(cluster)}
+            shown = {name: _explanation(cluster, name, awaited) for name in _members(cluster)}
             if all(shown.values()):
                 return shown[cluster.random.choice(sorted(shown))]
             silent = {name: cluster[name].status().problems for name, problem in shown.items() if problem is None}
@@ -109,11 +109,21 @@ def _awaited_sites(cluster: Cluster) -> set[NodeName]:
     return set(possible - cluster.up.keys())
 
 
-def _explanation(status: Status, awaited: set[NodeName]) -> ProblemView | None:
-    """Return the problem that says why the study is blocked. It must name the awaited sites."""
+def _explanation(cluster: Cluster, name: NodeName, awaited: set[NodeName]) -> ProblemView | None:
+    """Return the problem with which a node says why the study is blocked. It must name the awaited sites.
+
+    A stall without a known cause explains nothing. The leader may need one more attempt at the sum to find it.
+    """
+    status = cluster[name].status()
     ahead = next((each for each in status.problems if each.kind == "analysis-waiting" and each.stops), None)
     problems = (each for each in status.problems if each.study == STUDY and (each.stops or each.kind == "approvals"))
-    return next((problem for problem in problems if awaited <= set(problem.waits_for)), ahead)
+    causes = (each for each in problems if each.kind != "study-stalled" or _suspects(cluster, each))
+    return next((problem for problem in causes if awaited <= set(problem.waits_for)), ahead)
+
+
+def _suspects(cluster: Cluster, stall: ProblemView) -> list[NodeName]:
+    # Sealed updates are anonymous. The leader's log refers to the sites' logs, which show whose was rejected.
+    return stall.waits_for or sorted({line.node for line in cluster.find_logs("rejected our update")})
 
 
 async def _follow_remedy(cluster: Cluster, problem: ProblemView, earlier: list[str]) -> str:
@@ -123,10 +133,7 @@ async def _follow_remedy(cluster: Cluster, problem: ProblemView, earlier: list[s
         await submit_request(cluster, at, SetStudyState(problem.study, "stop"))
         return "stop the analysis"
     if problem.kind == "study-stalled":  # the awaited sites are gone or faulty, so the operators remove them
-        # Sealed updates are anonymous. The leader's log refers to the sites' logs, which show whose was rejected.
-        awaited = problem.waits_for or sorted({line.node for line in cluster.find_logs("rejected our update")})
-        assert awaited, f"no cause is known: {problem}"
-        for site in sorted(sites(cluster).intersection(awaited)):
+        for site in sorted(sites(cluster).intersection(_suspects(cluster, problem))):
             await remove_member(cluster, site)
         return "remove"
     if "study approve" in problem.command:
