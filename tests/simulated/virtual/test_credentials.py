@@ -24,7 +24,7 @@ def run_pki(*arguments: str | Path) -> None:
 
 
 def renew(cluster: Cluster, name: NodeName, authority: str = "ca") -> None:
-    """Renew a node's certificate by the steps in docs/operations/cluster-operation.md."""
+    """Renew a node's certificate by the steps in docs/operations/shared-ca.md."""
     certificate = cluster.configs[name].identity.certificate
     directory, fresh = certificate.parents[1], certificate.with_name("new.pem")
     run_pki("renew", "--config", directory / "node.toml")

@@ -1,4 +1,4 @@
-"""Membership changes during training, by the steps in docs/operations/cluster-operation.md. The other nodes'
+"""Membership changes during training, by the steps in docs/operations/shared-ca.md. The other nodes'
 configuration is unchanged.
 """
 
