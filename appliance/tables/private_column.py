@@ -78,7 +78,7 @@ class PrivateColumn(NumericColumn):
         if _Cell() in cells and "-" not in self._codes and not self.is_days and matches(text, r"^\s*-$").any():
             self.warnings.append(f"has dashes, which are read as missing; {self._dash_remedy}")
         if self._default and not self._mapping.decimal:
-            is_marked = matches(text, r"\d\.\d") & ~invalid & (units != _DAYS)[codes][indices]
+            is_marked = matches(text, r"\d\.\d") & ~invalid & ~np.isin(units, (_DAYS, _ANY_UNIT))[codes][indices]
             self._warn_of_thousands(pc.utf8_trim_whitespace(text.filter(is_marked)))
 
     def _warn_of_thousands(self, marked: pa.ChunkedArray) -> None:

@@ -9,15 +9,20 @@ from torch.autograd.function import BackwardCFunction
 
 from appliance.trainer.optimizers import Gradients
 
+_COMPILED = "CompiledFunctionBackward"
+"""The node of ``torch.compile``. All parameters that it uses are its inputs."""
+
 
 def compute_gradients(loss: Tensor, parameters: Sequence[Tensor]) -> Gradients:
     """Return each parameter's gradient, or None if the loss does not depend on it."""
-    if not _has_custom_function(loss):
+    functions = _custom_functions(loss)
+    if not functions - {_COMPILED}:
         # Unlike backward(), this skips the graphs of other tensors, such as a teacher's or precomputed features'.
         return torch.autograd.grad(loss, parameters, allow_unused=True)
     _clear_gradients(parameters)
     try:
-        torch.autograd.backward(loss, retain_graph=True)  # later batches may share the graph of precomputed tensors
+        # Later batches may share the graph of precomputed tensors. A compiled backward pass can't retain its graph.
+        torch.autograd.backward(loss, retain_graph=_COMPILED not in functions)
         return [parameter.grad for parameter in parameters]
     finally:
         _clear_gradients(parameters)
@@ -28,14 +33,12 @@ def _clear_gradients(parameters: Sequence[Tensor]) -> None:
         parameter.grad = None
 
 
-def _has_custom_function(loss: Tensor) -> bool:
-    """Return whether the graph has an ``autograd.Function``, whose own backward pass may reach further parameters."""
+def _custom_functions(loss: Tensor) -> set[str]:
+    """Return the names of the graph's ``autograd.Function`` nodes, whose backward pass may reach further parameters."""
     pending: list[Any] = [loss.grad_fn]
-    seen = {None}
+    seen: set[Any] = {None}
     while pending:
         if (node := pending.pop()) not in seen:
-            if isinstance(node, BackwardCFunction):
-                return True
             seen.add(node)
             pending += [child for child, _ in node.next_functions]
-    return False
+    return {type(node).__name__ for node in seen if isinstance(node, BackwardCFunction)}

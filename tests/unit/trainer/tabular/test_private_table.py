@@ -163,6 +163,11 @@ def test_default_point_causes_a_warning_if_it_may_separate_thousands(tmp_path, o
     assert any("decimal =" in note for note in dataset.notes) == is_warned
 
 
+def test_mapped_codes_do_not_confirm_the_default_point(tmp_path):
+    dataset = read(tmp_path, ["38.250", "-9.9", "-9.9"], ",", ReadMode.PRIVATE_STRICT, values={"x": {"-9.9": ""}})
+    assert any("decimal =" in note for note in dataset.notes)
+
+
 def test_split_of_a_tiny_table_is_unaffected_by_another_row(tmp_path):
     datasets = [read(tmp_path, map(str, range(size))) for size in (3, 4)]
     for seed in range(20):
