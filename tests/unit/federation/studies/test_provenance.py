@@ -131,3 +131,10 @@ def test_rollback_keeps_the_epsilon_of_its_discarded_sum(protocol, spent):
     log.studies.masked_sum = replace(log.studies.masked_sum, epsilon=0.8)
     round_ = RoundState(log.plan, 0.0, 60.0, rollback=RollbackTarget(log.plan.head, "invalid"))
     assert round_.build_global_model(1, "node0", 1.0).epsilon == spent
+
+
+@pytest.mark.parametrize(("task", "kind"), [("ann", "private"), ("cnn", "unknown")])
+def test_built_in_network_that_an_earlier_release_may_not_have_clipped_has_no_known_guarantee(task, kind):
+    log = History(protocol=2)
+    log.run("a", 1.0, task=TaskSettings(task))
+    assert log.shown("a").guarantee.kind == kind
