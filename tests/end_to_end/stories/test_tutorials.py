@@ -1,4 +1,4 @@
-"""The tutorials work as written."""
+"""The README and the tutorials work as written."""
 
 import contextlib
 import csv
@@ -20,7 +20,7 @@ ROOT = Path(__file__).parents[3]
 
 def _blocks(page: str, language: str = "sh") -> list[str]:
     text = (ROOT / "docs" / page).read_text(encoding="utf-8")
-    found = re.findall(r"^```(\w*)\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
+    found = re.findall(r"^```([^\n]*)\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
     return [content for each, content in found if each == language]
 
 
@@ -77,20 +77,36 @@ def _is_group_alive(group: int) -> bool:
     return True
 
 
+def test_readme_commands_run_in_order_and_stop_their_nodes(tmp_path: Path) -> None:
+    """The clone and ``make`` are replaced by links to this checkout and its environment."""
+    (tmp_path / "examples").symlink_to(ROOT / "examples")
+    (tmp_path / ".venv").symlink_to(sys.prefix)
+    lines = "".join(_blocks("../README.md")).splitlines()
+    commands = [line for line in lines if not line.startswith(("git clone ", "make "))]
+    # The README must put the program on the PATH itself. `wait` returns only if it also stops the nodes.
+    _run_script("\n".join(["PATH=/usr/bin:/bin", *commands, "wait"]), tmp_path, within_s=300)
+    _assert_accurate_predictions(tmp_path / "demo" / "predictions.csv")
+
+
+def _assert_accurate_predictions(path: Path) -> None:
+    with path.open() as file:
+        rows = list(csv.DictReader(file))
+    assert len(rows) == 1500
+    assert sum(row["repaid"] == row["repaid_predicted"] for row in rows) > 0.9 * len(rows)
+
+
 def test_five_commands_lead_from_three_tables_to_predictions(tmp_path: Path) -> None:
-    five_commands, *rest, example_data = _blocks("tutorials/tabular-data.md")
+    (tmp_path / "examples").symlink_to(ROOT / "examples")
+    example_data, five_commands, *rest = _blocks("tutorials/tabular-data.md")
     assert [line.split()[0] for line in five_commands.splitlines()] == ["p2pfl-node"] * 5
     printed = _run_script("".join([example_data, five_commands, *rest]), tmp_path, within_s=220)
-    lines = [line.rstrip() for line in printed.replace(f"{tmp_path}/", "").splitlines()]
+    lines = [line.rstrip() for line in printed.replace(f"{tmp_path}/demo/", "").splitlines()]
     inferred, predicted = _blocks("tutorials/tabular-data.md", "")
     assert [line for line in inferred.splitlines() if line not in lines] == [], printed
     assert {re.sub(r"[\d. ]+", "", line) for line in predicted.splitlines()} <= {
         re.sub(r"[\d. ]+", "", line) for line in lines
     }, printed
-    with (tmp_path / "predictions.csv").open() as file:
-        rows = list(csv.DictReader(file))
-    assert len(rows) == 1500
-    assert sum(row["repaid"] == row["repaid_predicted"] for row in rows) > 0.9 * len(rows)
+    _assert_accurate_predictions(tmp_path / "demo" / "predictions.csv")
 
 
 def test_analysis_page_leads_from_three_tables_to_a_cox_table(tmp_path: Path) -> None:
@@ -160,7 +176,11 @@ def test_tutorial_of_release_0_2_still_runs(tmp_path: Path, page: str, finished:
 
 
 def test_studies_page_runs_as_written(tmp_path: Path) -> None:
-    printed = _run_page("guides/studies.md", tmp_path, within_s=220)
+    """The guide to exports begins with a study of this page, which is exported before the last one starts."""
+    *studies, evaluation = _blocks("guides/studies.md")
+    export = _blocks("guides/prediction-and-export.md")[0]
+    printed = _run_script("".join([*studies, export, evaluation]), tmp_path, within_s=220)
+    assert (tmp_path / "slower.safetensors").exists()
     for text in (
         "this site can run the study digits",
         "started the study digits; it is waiting for approvals: it has 1 of 3",
