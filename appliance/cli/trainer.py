@@ -73,7 +73,7 @@ def _create_session(config: Config, folder: Path, study: Study) -> "Session | An
     from appliance.trainer.process.study_session import Session, create_trainer  # noqa: PLC0415 - as above
 
     log_setup.configure_logging(config.node, config.logging.level)
-    if study.is_analysis:
+    if not study.kind.has_model:
         return AnalysisSession(study, config.data, folder, config.studies.code, config.node)
     study_trainer = create_trainer(study, config.data, config.trainer, folder, config.studies.code, node=config.node)
     checkpoint_interval_s = config.trainer.checkpoint_s

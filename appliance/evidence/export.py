@@ -97,7 +97,7 @@ def export_evidence(request: ExportRequest, store: EvidenceStore) -> Generator[b
 def _analysis_fields(request: ExportRequest) -> Json:
     """Return an analysis's result if it has one, and its totals if they are requested."""
     name, head = request.study.name, request.lineage[-1] if request.lineage else None
-    if request.totals and not request.study.is_analysis:
+    if request.totals and request.study.kind.has_model:
         raise OperatorError(f"{name} is not an analysis, so it has no totals")
     if head is None or not head.version or not (request.totals or (head.question and head.question.is_final)):
         return {}
@@ -169,7 +169,7 @@ class _Export:
             return self._add_version(payload)
         change = payload.change
         if isinstance(change, SetStudyState):
-            return self._request.study.is_analysis
+            return not self._request.study.kind.has_model
         if index == self._start or (isinstance(change, SetApproval) and change.digest == self._digest):
             self._decided[payload.by] = not isinstance(change, SetApproval) or change.approves
             return True

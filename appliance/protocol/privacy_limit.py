@@ -17,7 +17,7 @@ def find_budget_conflict(study: Study, datasets: Mapping[DataName, Data]) -> str
     if limit is None:
         return ""
     key = f"[data.{name}] epsilon in node.toml"
-    if study.is_analysis:
+    if not study.kind.has_model:
         return (
             f"the data {name} has a privacy budget ({key}), and the exact sums of an analysis fit no budget; refuse "
             f"the study {study.name}, or remove that key"

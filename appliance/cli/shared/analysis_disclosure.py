@@ -18,7 +18,7 @@ def disclosure_sections(details: StudyDetails, studies: Iterable[StudyDetails], 
     others = [
         f"{each.study.name}: {_describe_rows(each.study.task)}; at {_describe_sites(each)}"
         for each in studies
-        if each.study.is_analysis and each.study.task.data == task.data and each.study.name != details.study.name
+        if not each.study.kind.has_model and each.study.task.data == task.data and each.study.name != details.study.name
     ]
     outside = "" if details.view.includes(site) else "; this site contributes nothing, and need not approve"
     return {

@@ -144,7 +144,7 @@ def _submit_study(file: Path, api: NodeApi, new_study: Study, initial: bytes | N
     origin = find_origin(api, initial) if initial and missing_schema_warning(new_study, initial, None) else None
     if warning := missing_schema_warning(new_study, initial, origin):
         click.echo(format_warning(warning), err=True)
-    suffix = "" if new_study.is_evaluation_only or new_study.is_analysis else " and creating the initial model"
+    suffix = " and creating the initial model" if new_study.kind.has_model and not new_study.is_evaluation_only else ""
     click.echo(f"testing the study on this site's trainer{suffix}", err=True)
     run_on_trainer(api, lambda: approval.approve_and_start(file, new_study, initial), gives_up=gives_up)
 
@@ -245,7 +245,7 @@ def _review_rows(details: StudyDetails, config: Config, studies: list[StudyDetai
     for index, line in enumerate(_column_report(details.study, data_config)):
         yield "" if index else "columns", line
     yield "task", f"{task.name}, {'built in' if task.code is None else f'code {short_digest(task.code)}'}"
-    yield from (_analysis_rows if details.study.is_analysis else _training_rows)(details, config.node, studies)
+    yield from (_training_rows if details.study.kind.has_model else _analysis_rows)(details, config.node, studies)
     unmet = find_mismatches(task, config.studies.code)
     if conflict := find_budget_conflict(details.study, config.data):
         unmet.append(conflict)
@@ -256,7 +256,7 @@ def _review_rows(details: StudyDetails, config: Config, studies: list[StudyDetai
     for index, (site, site_view) in enumerate(details.view.sites.items()):
         trains = details.study.trains_at(site) and not details.study.is_evaluation_only
         state_texts = _TRAINING_STATE_TEXTS if trains else _EVALUATION_STATE_TEXTS
-        state_texts = _ANALYSIS_STATE_TEXTS if details.study.is_analysis else state_texts
+        state_texts = state_texts if details.study.kind.has_model else _ANALYSIS_STATE_TEXTS
         yield "" if index else "sites", f"{site}: {site_view.reason or state_texts[site_view.state]}"
 
 
@@ -308,7 +308,7 @@ def approve(file: Path, name: str, digest: str) -> None:
     config = load(file)
     api = NodeApi(config.state)
     details = api.study(name)
-    if details.study.is_analysis and not digest:  # the digest comes from study show, which has printed this
+    if not details.study.kind.has_model and not digest:  # the digest comes from study show, which has printed this
         console().print(_render_rows(_analysis_rows(details, config.node, api.studies())))
     click.echo(escape_unprintable(f"this site approved {name}; it {details.view.text}"))
 
@@ -322,8 +322,8 @@ def refuse(file: Path, name: str) -> None:
     api = NodeApi(config.state)
     disclosure.warn_of_second_sum(api, config.node, name)
     approval.set_approval(file, name, approves=False)
-    is_analysis = api.study(name).study.is_analysis
-    kept = "the members keep any totals so far" if is_analysis else "updates already sent remain in the models"
+    has_model = api.study(name).study.kind.has_model
+    kept = "updates already sent remain in the models" if has_model else "the members keep any totals so far"
     click.echo(f"this site does not participate in {name}; {kept}")
 
 

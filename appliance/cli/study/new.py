@@ -117,7 +117,7 @@ def new(
     _require_no_other_code(draft.code)
     _print_report(draft, [*draft.warnings, *_setup_warnings(study, config, file)])
     if draft.copied:
-        remedy = "choose other columns with --term" if study.is_analysis else "use --hash-categories and --class"
+        remedy = "use --hash-categories and --class" if study.kind.has_model else "choose other columns with --term"
         _confirm_copy(out, draft.copied, remedy, asks=not yes and sys.stdin.isatty())
     for path, text in {**draft.code, out: draft.text}.items():
         _write(path, text)
@@ -235,7 +235,7 @@ def _setup_warnings(study: Study, config: Config | None, file: Path) -> list[str
         warnings.append(
             f'the leader reads each update: secure aggregation needs {MIN_UPDATES} sites, and exchange = "sum".'
         )
-    elif study.is_analysis and study.privacy.trusted_sites:
+    elif not study.kind.has_model and study.privacy.trusted_sites:
         warnings.append(f"with fewer than {MIN_UPDATES} sites, the totals reveal each site's own sums.")
     return warnings
 
@@ -297,5 +297,5 @@ def _print_next_steps(study: Study, out: Path, config: Config | None, file: Path
         click.echo(f"  {program} run --no-trainer{option} &  # at each site")
         click.echo(f"  P2PFL_SITE={socket} python {escape_unprintable(script)} {study.name} &  # at each site")
     click.echo(f"  {program} study start {out} --wait{option}")
-    if study.is_analysis:
+    if not study.kind.has_model:
         click.echo(f"  {program} study result {study.name}{option}")

@@ -192,7 +192,7 @@ class StudyState:
     @property
     def has_statistics_round(self) -> bool:
         """Whether the study begins with a statistics round, in which sites report column sums or row counts."""
-        if self.study.is_evaluation_only or self.study.is_analysis:
+        if self.study.is_evaluation_only or not self.study.kind.has_model:
             return False
         return bool(self.initial.columns) or self.study.privacy.exchange == "sum"
 
@@ -255,7 +255,7 @@ class StudyState:
     @property
     def next_round_kind(self) -> RoundKind:
         """The work that sites do in the study's next round."""
-        if self.study.is_analysis:
+        if not self.study.kind.has_model:
             return "analyze"
         head = self.lineage.head
         if head is not None and self._needs_statistics(head):

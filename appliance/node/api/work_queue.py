@@ -143,7 +143,7 @@ class WorkQueue:
         current, since = self.current, self._unclaimed_since
         if current is None or since is None or self._clock() <= since + timeout_s:
             return
-        if current.order.study.is_analysis:
+        if not current.order.study.kind.has_model:
             current.fail("this site's training program serves another study; an analysis needs p2pfl-node trainer")
         elif current.order.kind == "first":
             current.fail(f"this site's training program {reason}")
