@@ -11,7 +11,7 @@ SLOWEST_LINK_BYTES_PER_S = 10e6 / 8
 
 def global_model_bytes(study: Study, model_bytes: int) -> int:
     """Return the size of a trained global model, which includes the moments of a server optimizer."""
-    return model_bytes * {"fedavgm": 2, "fedadam": 3, "fedyogi": 3}.get(study.aggregation.strategy, 1)
+    return model_bytes * (1 + study.aggregation.spec.moments)
 
 
 def round_disk_bytes(study: Study, model_bytes: int) -> int:

@@ -9,12 +9,15 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from appliance.common.ids import DataName, Digest, NodeName
 from appliance.protocol.metrics import BUILTIN_METRICS, REGRESSION_METRICS, MetricDirection, MetricSpec
 from appliance.protocol.model_metadata import MAX_SAMPLES, Encoding, MetricName
+from appliance.protocol.strategies import OPTIMIZER_KEYS, STRATEGIES, StrategySpec
 from appliance.protocol.study_kinds.registry import NAMED_KINDS
 
 if TYPE_CHECKING:
     KindName = str
+    StrategyName = str
 else:  # msgspec accepts only the registered names
     KindName = Literal[tuple(NAMED_KINDS)]
+    StrategyName = Literal[tuple(STRATEGIES)]
 
 Port = Annotated[int, Meta(ge=1, le=65535)]
 MAX_NUMBER = 1e9
@@ -176,8 +179,7 @@ class Rounds(Section, frozen=True):
         return MetricSpec(self.watch, direction)
 
 
-StrategyName = Literal["mean", "median", "trimmed-mean", "krum", "norm-clipping", "fedavgm", "fedadam", "fedyogi"]
-SERVER_OPTIMIZERS = ("fedavgm", "fedadam", "fedyogi")
+SERVER_OPTIMIZERS = tuple(name for name, spec in STRATEGIES.items() if spec.moments)
 
 
 class Aggregation(Section, frozen=True):
@@ -207,9 +209,13 @@ class Aggregation(Section, frozen=True):
     most_drop: Annotated[float, Meta(ge=0, le=1)] = 0.1
 
     @property
+    def spec(self) -> StrategySpec:
+        return STRATEGIES[self.strategy]
+
+    @property
     def tolerated_attackers(self) -> int:
         """The number of poisoned updates per round that the strategy tolerates."""
-        return 0 if self.strategy in ("mean", *SERVER_OPTIMIZERS) else self.attackers
+        return self.attackers if self.spec.is_robust else 0
 
     @property
     def min_updates(self) -> int:
@@ -217,20 +223,18 @@ class Aggregation(Section, frozen=True):
 
         A majority must be honest; Krum requires n >= 2f + 3 (Blanchard et al. 2017).
         """
-        return 2 * self.tolerated_attackers + (3 if self.strategy == "krum" else 1)
+        return 2 * self.tolerated_attackers + self.spec.extra_updates
 
     @property
     def effective_server_learning_rate(self) -> float:
         """The server learning rate. Defaults to 1 for FedAvgM (as originally published), and to 0.01 otherwise."""
-        return self.server_learning_rate or (1.0 if self.strategy == "fedavgm" else 0.01)
+        return self.server_learning_rate or self.spec.server_learning_rate
 
     @property
     def unused_keys(self) -> tuple[str, ...]:
         """The server optimizer keys that differ from their defaults, but that the strategy ignores."""
-        keys = ("server_learning_rate", "momentum", "second_momentum", "tau")
-        used = {"fedavgm": keys[:2], "fedadam": keys, "fedyogi": keys}.get(self.strategy, ())
-        defaults = Aggregation()
-        return tuple(key for key in keys if key not in used and getattr(self, key) != getattr(defaults, key))
+        used, defaults = self.spec.optimizer_keys, Aggregation()
+        return tuple(key for key in OPTIMIZER_KEYS if key not in used and getattr(self, key) != getattr(defaults, key))
 
 
 class Models(Section, frozen=True):

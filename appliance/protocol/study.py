@@ -14,7 +14,6 @@ from appliance.protocol.metrics import BUILTIN_METRICS, REGRESSION_METRICS
 from appliance.protocol.model_metadata import ClassCount, MetricNames
 from appliance.protocol.settings import (
     MIN_UPDATES,
-    SERVER_OPTIMIZERS,
     Aggregation,
     Delivery,
     Privacy,
@@ -24,6 +23,7 @@ from appliance.protocol.settings import (
     Training,
 )
 from appliance.protocol.stored_texts import display_text
+from appliance.protocol.strategies import STRATEGIES
 from appliance.protocol.study_kinds.kind import TRUSTED_SITES_HINT, StudyKind
 from appliance.protocol.study_kinds.registry import DEFAULT_KIND, NAMED_KINDS
 
@@ -246,10 +246,12 @@ def find_unknown_site_error(study: Study, members: Collection[NodeName]) -> str:
 
 def _secagg_errors(study: Study, members: int | None) -> Iterator[str]:
     strategy, privacy = study.aggregation.strategy, study.privacy
-    if strategy not in ("mean", *SERVER_OPTIMIZERS):
+    if study.aggregation.spec.is_robust:
+        # A later strategy must not change the stored message.
+        *others, last = (name for name, spec in STRATEGIES.items() if not spec.is_robust and spec.protocol == 1)
         yield (
             f"aggregation.strategy: {strategy} compares single updates, and with privacy.exchange = "
-            f'"sum" nobody sees any; take mean, {", ".join(SERVER_OPTIMIZERS[:-1])} or {SERVER_OPTIMIZERS[-1]}'
+            f'"sum" nobody sees any; take {", ".join(others)} or {last}'
         )
     if study.delivery != Delivery():
         yield 'delivery: has no effect with privacy.exchange = "sum"; remove this section'

@@ -1,1 +1,1 @@
-"""One module for each aggregation strategy."""
+"""The aggregation strategies. ``appliance.protocol.strategies`` registers each under its name."""
