@@ -4,20 +4,12 @@ from dataclasses import dataclass
 
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName, compute_digest
-from appliance.common.sizes import format_size
 from appliance.config.config import Config
 from appliance.config.initial_schema import validate_initial_schema
-from appliance.config.start_rules import require_protocol, require_protocol_for_model, require_protocol_for_options
+from appliance.config.start_rules import ClusterFacts, find_membership_error, validate_start
 from appliance.federation.studies.state_machine import MAX_STUDIES
-from appliance.protocol.study import (
-    STUDY_REF_PREFIX,
-    InitialModel,
-    Study,
-    find_initial_model_error,
-    find_study_error,
-    find_unknown_site_error,
-)
-from appliance.protocol.versioning import PROTOCOL_VERSION, PULL_VERSION, required_features
+from appliance.protocol.study import STUDY_REF_PREFIX, InitialModel, Study
+from appliance.protocol.versioning import PROTOCOL_VERSION
 from appliance.sdk.client import NodeApi
 from appliance.sdk.views.studies import StudyDetails
 
@@ -57,23 +49,17 @@ class StartCheck:
             )
         if len(self.studies or ()) >= MAX_STUDIES:
             raise OperatorError(f"there are {MAX_STUDIES} studies; delete one: p2pfl-node study delete NAME")
-        if problem := find_study_error(study) if self._is_trial_node else self._membership_error(study):
-            raise OperatorError(problem)
-        for feature, needed in required_features(study).items():
-            require_protocol(feature, needed, self.protocol)
-        require_protocol_for_options(study, self.protocol)
+        validate_start(study, self._facts)
 
     def size_warning(self, study: Study) -> str:
         """Return why a single node, on which studies for larger clusters are tried, could not start this one."""
-        problem = self._is_trial_node and self._membership_error(study)
+        problem = self._facts.members is None and find_membership_error(study, self.members)
         return f"this single node can't start the study: {problem}" if problem else ""
 
     @property
-    def _is_trial_node(self) -> bool:
-        return len(self.members) == 1
-
-    def _membership_error(self, study: Study) -> str:
-        return find_unknown_site_error(study, self.members) or find_study_error(study, len(self.members))
+    def _facts(self) -> ClusterFacts:
+        members = None if len(self.members) == 1 else self.members  # see ``size_warning``
+        return ClusterFacts(members, self.protocol, self.config.max_message_bytes)
 
     def base_model(self, study: Study, from_file: bytes | None) -> tuple[bytes | None, Study | None]:
         """Return the model that a study starts from, if it is available, and the study that produced it, if known."""
@@ -95,11 +81,7 @@ class StartCheck:
 
     def validate_model(self, study: Study, model: InitialModel) -> None:
         """Check that the initial model suits the study and the cluster's protocol."""
-        if problem := find_initial_model_error(study, model):
-            raise OperatorError(problem)
-        require_protocol_for_model(model, self.protocol)
-        if model.model_bytes > self.config.max_message_bytes:
-            require_protocol(f"a model of {format_size(model.model_bytes)}", PULL_VERSION, self.protocol)
+        validate_start(study, self._facts, model)
 
     def _find(self, name: str) -> StudyDetails | None:
         return next((details for details in self.studies or () if details.study.name == name), None)
