@@ -22,7 +22,8 @@ from appliance.common.errors import ApplianceError
 from appliance.common.ids import Digest, NodeName
 from appliance.common.random import RandomBytes
 from appliance.common.zero_copy import Buffer
-from appliance.federation.secagg import analysis_sums, legacy_encoding
+from appliance.federation.compat import encoding as legacy_encoding
+from appliance.federation.secagg import analysis_sums
 from appliance.federation.secagg.decoding import DecodedSum, InvalidSumError, decode_sum
 from appliance.federation.secagg.encoding import InputEncoder, LocalResult, VectorLayout
 from appliance.federation.secagg.masking import MaskAgreement, Masks, RingVector

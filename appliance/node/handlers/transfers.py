@@ -7,7 +7,7 @@ from appliance.common.zero_copy import Buffer
 from appliance.federation.rounds.core import NodeCore
 from appliance.federation.runtime.service_interfaces import Mesh
 from appliance.federation.secagg.shard_handler import ShardHandler
-from appliance.node.handlers.model_downloads import ModelDownloader
+from appliance.node.handlers.model_downloader import ModelDownloader
 from appliance.node.status.transfer_reports import TransferReporter
 from appliance.protocol.transfer_messages import BlobRequest, Offer, OfferStatus, TransferReport
 

@@ -5,7 +5,7 @@ from tests.security.mutations.mutation import Mutation
 MASKING = "appliance/federation/secagg/masking.py"
 ENCODING = "appliance/federation/secagg/encoding.py"
 DECODING = "appliance/federation/secagg/decoding.py"
-LEGACY_ENCODING = "appliance/federation/secagg/legacy_encoding.py"
+LEGACY_ENCODING = "appliance/federation/compat/encoding.py"
 RANGES = "appliance/federation/secagg/ranges.py"
 SHARE_STORE = "appliance/federation/secagg/share_store.py"
 UNMASKING = "appliance/federation/secagg/unmasking.py"

@@ -11,8 +11,8 @@ from appliance.aggregation.count_rounding import round_down_count
 from appliance.aggregation.counts import Counts
 from appliance.aggregation.serialization import parse, serialize
 from appliance.common.errors import ApplianceError
+from appliance.federation.compat.encoding import read_max_samples
 from appliance.federation.secagg.decoding import InvalidSumError
-from appliance.federation.secagg.legacy_encoding import read_max_samples
 from appliance.federation.secagg.masking import Masks
 from appliance.protocol.settings import Aggregation
 from tests.unit.federation.secagg.sites import (

@@ -12,8 +12,8 @@ from appliance.aggregation.counts import Counts
 from appliance.aggregation.serialization import serialize
 from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
+from appliance.federation.compat.encoding import read_max_samples
 from appliance.federation.secagg.decoding import MAX_SAMPLES_KEY, InvalidSumError
-from appliance.federation.secagg.legacy_encoding import read_max_samples
 from appliance.federation.secagg.masking import Masks
 from appliance.protocol.model_metadata import MAX_SAMPLES
 from appliance.protocol.settings import Aggregation

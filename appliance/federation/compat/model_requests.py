@@ -12,7 +12,7 @@ from appliance.common.random import RandomBytes
 from appliance.federation.runtime.handler import Context, Handler
 from appliance.federation.sealed.handlers import EnvelopeSender
 from appliance.federation.sealed.participant_jobs import ParticipantJobs
-from appliance.node.handlers.model_downloads import ModelDownloader
+from appliance.node.handlers.model_downloader import ModelDownloader
 from appliance.protocol.messages import EnvelopeMessage
 from appliance.protocol.versioning import PULL_VERSION
 
