@@ -25,8 +25,8 @@ import numpy as np
 from appliance.aggregation.counts import Counts
 from appliance.aggregation.serialization import serialize
 from appliance.common.ids import Digest
+from appliance.federation.compat.jobs import CompatibleSecAggJobs
 from appliance.federation.secagg.decoding import MAX_SAMPLES_KEY
-from appliance.federation.secagg.jobs import SecAggJobs
 from appliance.federation.secagg.masking import MaskAgreement, Masks, RingVector
 from appliance.federation.secagg.ranges import level_of
 from appliance.federation.secagg.shards import VectorShape
@@ -88,7 +88,7 @@ class Node:
         base, names, is_exact = self._head.digest, self._names, protocol > 1
         study = Study("bench", privacy=Privacy("sum", site_metrics="shared") if is_exact else Privacy("sum"))
         plan = RoundPlan(study, InitialModel(base, classes=10), self._head, ROUND, protocol=protocol)
-        jobs = SecAggJobs(self._models, self._updates, self._spool, secrets.token_bytes)
+        jobs = CompatibleSecAggJobs(self._models, self._updates, self._spool, secrets.token_bytes)
         report_s, report = timed(lambda: jobs.report(plan)) if is_exact else (0.0, None)
         fields = {"encoding": EXACT_ENCODING, "reports": dict.fromkeys(names, report)} if is_exact else {}
         cohort = Cohort("c", "node00", 1, "bench", base, ROUND, 1, base, names, names, names, **fields)
@@ -99,7 +99,7 @@ class Node:
         ranges = Ranges(cohort.id, SAMPLES * len(names), bytes([level_of(CHANGE)] * TENSORS)) if is_exact else None
         mask_s, masked = timed(lambda: jobs.mask(agreement, plan, ranges))
         assert isinstance(masked, FileBuffer)
-        seeds, shape = [secrets.token_bytes(32) for _ in names], jobs.vector_shape(plan, is_exact=is_exact)
+        seeds, shape = [secrets.token_bytes(32) for _ in names], jobs.vector_shape(plan, cohort)
         digest = self._store_masked_sum(
             jobs.input_vector(jobs._pending_update(plan), plan, agreement, ranges), shape, seeds
         )

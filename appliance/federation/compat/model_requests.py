@@ -1,67 +1,132 @@
-"""Requests for models that this node lacks.
+"""Model transfers in protocol 1: a node asks one peer, which sends the whole model in an envelope.
 
-From protocol 2, they go to the ``ModelDownloader``. Before, a peer pushes the whole model in an envelope, which arrives
-at ``ParticipantHandler.on_reply``.
+The reply is opened like a receipt of the sealed exchange (``SealedParticipantJobs.open_reply``).
 """
 
 import functools
 import logging
+from collections import Counter
+from collections.abc import Callable
 
-from appliance.common.ids import Digest, NodeName, short_digest
+from appliance.cluster.crypto.envelope.keys import RecipientKey, Suite, load_recipient
+from appliance.cluster.crypto.envelope.padding import pad, padded_length
+from appliance.cluster.mesh.limits import KeyedRateLimiter
+from appliance.common.errors import RemoteError
+from appliance.common.ids import Digest, NodeName, Round, Term, short_digest
 from appliance.common.random import RandomBytes
+from appliance.federation.runtime.envelopes import seal_to_leader
 from appliance.federation.runtime.handler import Context, Handler
-from appliance.federation.sealed.handlers import EnvelopeSender
-from appliance.federation.sealed.participant_jobs import ParticipantJobs
-from appliance.node.handlers.model_downloader import ModelDownloader
-from appliance.protocol.messages import EnvelopeMessage
+from appliance.federation.sealed.aggregator_jobs import SealedAggregatorJobs, seal_reply
+from appliance.federation.sealed.envelope_sender import EnvelopeSender
+from appliance.federation.sealed.participant_jobs import SealedParticipantJobs
+from appliance.federation.storage.models import ModelStore
+from appliance.protocol.messages import (
+    DirectModelRequest,
+    EnvelopeMessage,
+    LeaderKeyAnnouncement,
+    ModelReply,
+    ModelRequest,
+    encode,
+)
 from appliance.protocol.versioning import PULL_VERSION
+from appliance.system.checksummed import Absent
+
+MODEL_BURST, MODELS_PER_S = 4.0, 0.1
+"""Rate limit on models served to a member, reset each round. An honest member needs one or two, and backs off."""
 
 log = logging.getLogger(__name__)
 
 
+def seal_model_request(
+    jobs: SealedParticipantJobs, digest: Digest, announcement: LeaderKeyAnnouncement
+) -> EnvelopeMessage:
+    """Seal a model request to the leader."""
+    reply_to = jobs.reply_keys.add(jobs.keys.acquire_reply_key(), announcement.key_id)
+    request = ModelRequest(digest, reply_to.encoding, reply_to.secret)
+    return seal_to_leader(pad(padded_length(0), encode(request)), announcement, 0, jobs.suite)
+
+
+def check_model_request(request: ModelRequest, length: int, suite: Suite) -> None:
+    """Raise RemoteError if a decrypted request has the wrong padded length or an invalid reply key."""
+    if length != padded_length(0):
+        raise RemoteError("the model request has the wrong length")  # relays tell it from an update by its length
+    load_recipient(request.reply_key, suite, request.reply_secret)
+
+
+def seal_model(
+    models: ModelStore, digest: Digest, recipient: RecipientKey, term: Term, round_: Round
+) -> EnvelopeMessage | None:
+    """Encrypt a model to a requester's key. Return None if it is not stored here."""
+    content = models.get(digest)
+    if isinstance(content, Absent):
+        return None
+    return seal_reply(ModelReply(digest, memoryview(content)), recipient, term, round_)
+
+
 class ModelRequester(Handler):
-    """Sends model requests for the participant and the aggregator. The core retries. Runs on the event loop."""
+    """Sends one request for each ``FetchModel``. The core retries. Runs on the event loop.
+
+    Args:
+        download: fetches a model in later protocols.
+    """
 
     def __init__(
         self,
         context: Context,
         sender: EnvelopeSender,
-        downloader: ModelDownloader,
+        download: Callable[[Digest], None],
         *,
-        jobs: ParticipantJobs,
+        jobs: SealedParticipantJobs,
         random: RandomBytes,
     ) -> None:
         super().__init__(context)
         self._jobs = jobs
         self._random = random
         self._sender = sender
-        self._downloader = downloader
+        self._download = download
+        self._attempts: Counter[tuple[Digest, Term, bool]] = Counter()
 
     def request(self, digest: Digest) -> None:
-        """Request a model from the leader, encrypted to its key. If it has announced no key yet, ask a live peer."""
+        """Request a model from the leader, encrypted to its key. Without that key, or as the leader, ask a peer."""
         announcement = self._core.participant.key_announcement
         if self._core.studies.protocol >= PULL_VERSION:
-            self._downloader.request(digest)
+            self._download(digest)
+        elif self._core.aggregator.key_id:
+            self._ask_next_peer(digest)
         elif announcement is not None:
             log.debug("requesting model %s from the leader", short_digest(digest))
-            request = functools.partial(self._jobs.seal_model_request, digest, announcement)
+            request = functools.partial(seal_model_request, self._jobs, digest, announcement)
             self._executor.run_in_pool(request, self._on_request_sealed, self._on_seal_failed)
         elif live := sorted(self._consensus.live_peers() & frozenset(self._mesh.peers)):
             # The leader has committed nothing yet, and may be unable to until this node has the model and signs.
             # Any node, even the leader, may lack the model, so each attempt goes to a random peer.
             self._send_direct_request(digest, live[self._random(1)[0] % len(live)])
 
-    def request_from_peer(self, digest: Digest, peer: NodeName) -> None:
-        """On the leader: request a committed model from a member."""
-        if self._core.studies.protocol >= PULL_VERSION:
-            self._downloader.request(digest)
-            return
-        log.debug("asking %s for the committed model %s", peer, short_digest(digest), extra={"peer": peer})
-        self._send_direct_request(digest, peer)
+    def _ask_next_peer(self, digest: Digest) -> None:
+        """On the leader: ask the live peers in turn, starting with the model's producer whenever it is live again."""
+        studies, peers = self._core.studies, self._core.aggregator.membership.live_peers
+        plans = map(studies.build_plan, studies.by_name.values())
+        producer = next((plan.producer for plan in plans if digest in plan.required_models), "")
+        if peers:
+            key = digest, self._core.term, producer in peers
+            peer = sorted(peers, key=lambda peer: (peer != producer, peer))[self._attempts[key] % len(peers)]
+            self._attempts[key] += 1
+            log.debug("asking %s for the committed model %s", peer, short_digest(digest), extra={"peer": peer})
+            self._send_direct_request(digest, peer)
 
     def _send_direct_request(self, digest: Digest, peer: NodeName) -> None:
-        request = functools.partial(self._jobs.build_direct_model_request, digest)
-        self._executor.run_in_pool(request, functools.partial(self._mesh.send, peer))
+        """Send an unencrypted request.
+
+        An ordinary reply key is short, and is strengthened by a secret sent inside the encrypted request. This request
+        cannot carry a secret, so it uses a full-size key.
+        """
+
+        def build() -> DirectModelRequest:
+            return DirectModelRequest(
+                digest, self._jobs.reply_keys.add(self._jobs.keys.acquire_long_key(), b"").encoding
+            )
+
+        self._executor.run_in_pool(build, functools.partial(self._mesh.send, peer))
 
     def _on_request_sealed(self, sealed: EnvelopeMessage) -> None:
         self._executor.clear_fault("envelopes")
@@ -70,3 +135,41 @@ class ModelRequester(Handler):
     def _on_seal_failed(self, error: Exception) -> None:
         """Report a fault: the leader may use a key type that this node does not allow."""
         self._executor.report_fault("envelopes", error)
+
+
+class ModelServer(Handler):
+    """Answers model requests. Runs on the event loop."""
+
+    def __init__(self, context: Context, sender: EnvelopeSender, *, jobs: SealedAggregatorJobs, suite: Suite) -> None:
+        super().__init__(context)
+        self._jobs = jobs
+        self._sender = sender
+        self._suite = suite
+        self._limiter_round: Round = 0
+        self._limiter = KeyedRateLimiter(MODELS_PER_S, MODEL_BURST)
+
+    def on_request(self, peer: NodeName, request: ModelRequest) -> None:
+        """On the leader: serve a decrypted request, within the peer's rate limit."""
+        if self._limiter_round != self._core.studies.next_round:
+            self._limiter_round = self._core.studies.next_round
+            self._limiter = KeyedRateLimiter(MODELS_PER_S, MODEL_BURST)
+        if not self._limiter.allow(peer, self._clock()):
+            self._executor.log_rejection(f"a model request from {peer}", "too many requests in this round")
+            return
+
+        def seal() -> EnvelopeMessage | None:
+            reply_to = load_recipient(request.reply_key, self._suite, request.reply_secret)
+            return seal_model(self._models, request.digest, reply_to, self._jobs.term, self._jobs.round)
+
+        self._executor.run_on_aggregator(seal, functools.partial(self._sender.send_reply, peer))
+
+    def on_direct_request(self, peer: NodeName, request: DirectModelRequest) -> None:
+        """Serve an unencrypted request if it is from the leader, or from any peer while no leader key exists."""
+        has_key, term = self._core.participant.key_announcement is not None, self._core.term
+
+        def seal() -> EnvelopeMessage | None:
+            return seal_model(self._models, request.digest, load_recipient(request.public_key, self._suite), term, 0)
+
+        if (peer == self._core.leader or not has_key) and request.digest in self._core.stored:
+            on_error = functools.partial(self._executor.on_envelope_error, peer)
+            self._executor.run_in_pool(seal, functools.partial(self._sender.send_reply, peer), on_error)

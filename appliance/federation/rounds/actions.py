@@ -51,14 +51,6 @@ class BroadcastStatement:
 
 
 @dataclass(frozen=True, slots=True)
-class FetchModelFromPeer:
-    """Fetch a model that the leader lacks from ``peer``. Completes with ``Aggregator.on_model_stored``."""
-
-    digest: Digest
-    peer: NodeName
-
-
-@dataclass(frozen=True, slots=True)
 class Aggregate:
     """Aggregate the round's updates, and store the result durably.
 
@@ -100,13 +92,6 @@ class ReleaseLeadership:
 
 
 # --- participant actions ----------------------------------------------------------------------------------------------
-
-
-@dataclass(frozen=True, slots=True)
-class FetchModel:
-    """Send the leader an encrypted request for a model. Completes with ``Participant.on_model_stored``."""
-
-    digest: Digest
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,6 +156,13 @@ class DiscardUpdate:
 
 
 @dataclass(frozen=True, slots=True)
+class FetchModel:
+    """Fetch a model that this node lacks from its peers. Completes with ``NodeCore.on_model_stored``."""
+
+    digest: Digest
+
+
+@dataclass(frozen=True, slots=True)
 class SubmitRequest:
     """Ask the leader, which may be this node, to commit a change. Retries use the same ``id``."""
 
@@ -200,18 +192,9 @@ class LogMessage:
 
 
 CommonAggregatorAction = (
-    GenerateLeaderKey
-    | BroadcastStatement
-    | FetchModelFromPeer
-    | Aggregate
-    | RestoreModel
-    | Propose
-    | ProposeSum
-    | ReleaseLeadership
+    GenerateLeaderKey | BroadcastStatement | Aggregate | RestoreModel | Propose | ProposeSum | ReleaseLeadership
 )
-CommonParticipantAction = (
-    FetchModel | StoreProposal | SendToLeader | Train | StopTraining | PauseTraining | DiscardUpdate
-)
-AggregatorAction = CommonAggregatorAction | ExchangeAction | LogMessage
-ParticipantAction = CommonParticipantAction | ExchangeAction | LogMessage
-Action = CommonAggregatorAction | ExchangeAction | CommonParticipantAction | SubmitRequest | RemoveModels | LogMessage
+CommonParticipantAction = StoreProposal | SendToLeader | Train | StopTraining | PauseTraining | DiscardUpdate
+AggregatorAction = CommonAggregatorAction | ExchangeAction | FetchModel | LogMessage
+ParticipantAction = CommonParticipantAction | ExchangeAction | FetchModel | LogMessage
+Action = AggregatorAction | ParticipantAction | SubmitRequest | RemoveModels

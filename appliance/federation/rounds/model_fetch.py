@@ -4,12 +4,12 @@ from collections.abc import Collection
 
 from appliance.common.ids import Digest, Monotonic, NodeName, short_digest
 from appliance.common.timing import Backoff, TransferActivity
-from appliance.federation.rounds.actions import FetchModelFromPeer
+from appliance.federation.rounds.actions import FetchModel
 from appliance.federation.studies.round_plan import RoundPlan
 
 
 class ModelFetcher:
-    """Asks the live peers in turn, with exponential backoff, starting with the node that produced the model."""
+    """Repeats the request with exponential backoff, and decides when the model counts as lost."""
 
     def __init__(self, transfer: TransferActivity) -> None:
         """``transfer`` extends the retry intervals, so that a model in transit is not requested again."""
@@ -26,15 +26,14 @@ class ModelFetcher:
 
     def request(
         self, plan: RoundPlan, missing: Digest, peers: Collection[NodeName], now: Monotonic
-    ) -> list[FetchModelFromPeer]:
-        """Ask the next peer if a request is due. The model's producer is asked as soon as it is live again."""
+    ) -> list[FetchModel]:
+        """Request the model if that is due, as it is when the model's producer is live again."""
         if not peers or not self._retry.try_attempt((missing, plan.producer in peers), now):
             return []
-        candidates = sorted(peers, key=lambda peer: (peer != plan.producer, peer))
-        return [FetchModelFromPeer(missing, candidates[(self._retry.attempts - 1) % len(peers)])]
+        return [FetchModel(missing)]
 
     def is_exhausted(self, peers: Collection[NodeName]) -> bool:
-        """Return whether all of these peers have been asked without success."""
+        """Return whether there have been more unsuccessful requests than there are peers."""
         return not peers or self._retry.attempts > len(peers)
 
     def describe_wait(self, plan: RoundPlan, peers: Collection[NodeName]) -> str:

@@ -1,11 +1,10 @@
-"""The aggregator's blocking work: decrypting, validating and aggregating updates, and encrypting replies.
+"""The aggregator's blocking work in the sealed exchange: validating and aggregating updates, and encrypting replies.
 
-It runs on the aggregator's worker thread, so it needs no locks. A term's keys and updates exist only here.
+It runs on the aggregator's worker thread, so it needs no locks. A round's keys and updates exist only here.
 """
 
 import functools
 import itertools
-from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -24,9 +23,8 @@ from appliance.aggregation.strategies.factory import create_strategy
 from appliance.aggregation.strategies.strategy import Strategy
 from appliance.aggregation.update_validation import check_samples
 from appliance.cluster.crypto.envelope.header import EnvelopeKind, parse_header
-from appliance.cluster.crypto.envelope.keys import PrivateKey, RecipientKey, Suite, load_recipient, public_der
-from appliance.cluster.crypto.envelope.padding import padded_length, unpad
-from appliance.cluster.crypto.envelope.seal import open_content, seal_parts, seal_under_key, unwrap_content_key
+from appliance.cluster.crypto.envelope.keys import RecipientKey, Suite, load_recipient, public_der
+from appliance.cluster.crypto.envelope.seal import seal_parts, seal_under_key
 from appliance.common.errors import ApplianceError, RemoteError
 from appliance.common.ids import Digest, NodeName, Round, Term
 from appliance.common.random import RandomBytes
@@ -39,29 +37,20 @@ from appliance.federation.sealed.compression import parse_encoded
 from appliance.federation.sealed.received_update_file import SealedUpdate
 from appliance.federation.storage.models import ModelStore
 from appliance.protocol.messages import (
-    DirectModelRequest,
     EnvelopeMessage,
-    ModelReply,
-    ModelRequest,
     Receipt,
     TokenReply,
     ToParticipant,
     Update,
-    decode_to_leader,
 )
 from appliance.protocol.model_metadata import MAX_SAMPLES, Encoding, ModelLayout, RoundKind
-from appliance.protocol.secagg_messages import UnmaskShares
 from appliance.protocol.settings import Aggregation
 from appliance.protocol.study import InitialModel, Study
 from appliance.protocol.versioning import EXACT_ROUNDS_VERSION, PROTOCOL_VERSION
-from appliance.system.checksummed import Absent
 from appliance.system.files import prepare_directory
 
 ROUND_KEY_BYTES = 32
 _NO_STATISTICS_METADATA = {"column_statistics": "none"}
-
-ExchangeInput = UpdateDecrypted | UnmaskShares
-"""The decrypted messages that go to an exchange protocol. The only other kind is a model request."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,8 +69,8 @@ class _DecryptedUpdate:
     statistics: Counts | ColumnSums
 
 
-class AggregatorJobs:
-    """Holds the aggregator's keys and updates, from ``begin_term`` to ``end_term``.
+class SealedAggregatorJobs:
+    """Holds a round's keys and updates, from ``start_round`` to the next round or ``end_term``.
 
     An update is fully in memory only during validation. It is then stored in ``directory``, still encrypted, and
     decrypted chunk by chunk during aggregation, so each update occupies one chunk of memory.
@@ -105,9 +94,8 @@ class AggregatorJobs:
         prepare_directory(directory)
         self._suite = suite
         self._handles = itertools.count(1)
-        self._term: Term = 0
-        self._round: Round = 0
-        self._private_key: PrivateKey | None = None
+        self.term: Term = 0
+        self.round: Round = 0
         self._round_key = random(ROUND_KEY_BYTES)
         self._token_issuer: TokenIssuer | None = None
         self._strategy: Strategy | None = None
@@ -123,21 +111,13 @@ class AggregatorJobs:
         self._empty_statistics: Counts | ColumnSums = Counts.none(0)
         self._site_statistics: list[Counts | ColumnSums] = []
 
-    def begin_term(self, term: Term) -> tuple[bytes, bytes]:
-        """Acquire a fresh leader key pair, to which sites encrypt their updates. Return its id and its public key."""
-        self._term = term
-        self._private_key = self._keys.acquire_long_key()
-        recipient = self._private_key.recipient
-        return recipient.id, recipient.encoding
-
     def end_term(self) -> None:
-        """Discard the term's keys and updates."""
-        self._private_key = None
+        """Discard the round's keys and updates."""
         for decrypted in self._decrypted.values():
             _close_update(decrypted)
         self._decrypted.clear()
         self._drop_updates()
-        self._round = 0
+        self.round = 0
         self._token_issuer = None
         self._base_weights = {}
         self._round_key = self._random(ROUND_KEY_BYTES)
@@ -162,7 +142,7 @@ class AggregatorJobs:
         Raises:
             ApplianceError: the base model is missing or corrupt. The round then cannot be aggregated.
         """
-        self._round, self._protocol = round_, protocol
+        self.round, self._protocol = round_, protocol
         self._round_key = self._random(ROUND_KEY_BYTES)
         self._drop_updates()
         counts = Counts.empty_for(initial_model)
@@ -188,34 +168,18 @@ class AggregatorJobs:
         """
         if self._token_issuer is None:
             raise RemoteError("token: no round is open")
-        return TokenReply(self._term, self._round, self._token_issuer.sign(member, blinded))
+        return TokenReply(self.term, self.round, self._token_issuer.sign(member, blinded))
 
-    def decrypt(self, envelope: BytesLike) -> ExchangeInput | ModelRequest:
-        """Decrypt and decode an envelope that is sealed to the term's key.
+    def receive_update(
+        self, update: Update, payload: bytes, envelope: BytesLike, content_key: bytes
+    ) -> UpdateDecrypted:
+        """Validate an update that was decrypted to ``payload``, and store its envelope until the round closes.
 
         Raises:
-            RemoteError: decryption fails, or the content is not a message to the aggregator.
-            StateError: the update cannot be stored.
+            RemoteError: its reply key is invalid.
+            StateError: it cannot be stored.
         """
-        if self._private_key is None:
-            raise RemoteError("it is sealed to a key that has been discarded")
-        header = parse_header(envelope)
-        content_key = unwrap_content_key(header, self._private_key)
-        payload = open_content(envelope, content_key, header)
-        message = decode_to_leader(unpad(payload))
-        if isinstance(message, ModelRequest) and len(payload) != padded_length(0):
-            raise RemoteError("the model request has the wrong length")  # relays tell it from an update by its length
-        if isinstance(message, UnmaskShares):
-            return message
-        reply_to = load_recipient(message.reply_key, self._suite, message.reply_secret)
-        if isinstance(message, ModelRequest):
-            return message
-        store = functools.partial(SealedUpdate, self._directory, envelope, content_key, header)
-        return self._validate_update(message, reply_to, payload, store)
-
-    def _validate_update(
-        self, update: Update, reply_to: RecipientKey, payload: bytes, store: Callable[[], SealedUpdate]
-    ) -> UpdateDecrypted:
+        reply_to = load_recipient(update.reply_key, self._suite, update.reply_secret)
         handle = next(self._handles)
         stored, statistics, rejection, token = None, self._empty_statistics, "", b""
         try:
@@ -225,7 +189,7 @@ class AggregatorJobs:
             if update.encoding != self._encoding:
                 raise RemoteError(f"it is encoded as {update.encoding}, but this round uses {self._encoding}")
             encoded = parse_encoded(update.weights, self._layout, self._encoding)
-            sealed = store()
+            sealed = SealedUpdate(self._directory, envelope, content_key, parse_header(envelope))
             stored = sealed, sealed.weights(encoded, payload, self._base_weights)
         except RemoteError as error:
             rejection = error.reason
@@ -270,28 +234,7 @@ class AggregatorJobs:
             return None
         _close_update(decrypted)
         receipt = Receipt(decrypted.update_id, accepted, reason, self._round_key)
-        return _seal_reply(receipt, decrypted.reply_to, self._term, self._round)
-
-    def serve_model(self, request: ModelRequest) -> EnvelopeMessage | None:
-        """Encrypt the requested model to the participant's reply key. Return None if it is not stored here."""
-        reply_to = load_recipient(request.reply_key, self._suite, request.reply_secret)
-        return self._seal_model(request.digest, reply_to, self._term, self._round)
-
-    def serve_model_directly(self, request: DirectModelRequest, term: Term) -> EnvelopeMessage | None:
-        """Answer an unencrypted model request with the encrypted model, or None if it is not stored here.
-
-        May run on any thread.
-
-        Raises:
-            RemoteError: the request's key does not use the cluster's encryption scheme (``envelopes.seal``).
-        """
-        return self._seal_model(request.digest, load_recipient(request.public_key, self._suite), term, 0)
-
-    def _seal_model(self, digest: Digest, recipient: RecipientKey, term: Term, round_: Round) -> EnvelopeMessage | None:
-        content = self._models.get(digest)
-        if isinstance(content, Absent):
-            return None
-        return _seal_reply(ModelReply(digest, memoryview(content)), recipient, term, round_)
+        return seal_reply(receipt, decrypted.reply_to, self.term, self.round)
 
     def aggregate(self) -> AggregationResult:
         """Aggregate the round's updates, store the result, and compute the base model's metrics. Call once per round.
@@ -332,14 +275,7 @@ class AggregatorJobs:
 
     def seal_proposed(self, digest: Digest) -> bytes:
         """Encrypt a proposed model under the round key, which participants get with their receipts."""
-        return seal_under_key(self._read_model(digest), self._round_key, term=self._term, round=self._round)
-
-    def restore_model(self, digest: Digest) -> AggregationResult:
-        """Verify that an earlier model is intact, and store it durably for a rollback."""
-        self._models.require_file(digest, "a model of this round")
-        if not self._models.keep(digest):
-            raise ApplianceError("a model of this round was just deleted")
-        return AggregationResult(digest)
+        return seal_under_key(self._read_model(digest), self._round_key, term=self.term, round=self.round)
 
     def _read_layout(self, base: Digest) -> ModelLayout:
         try:
@@ -357,6 +293,7 @@ def _close_update(decrypted: _DecryptedUpdate) -> None:
         decrypted.stored[0].close()
 
 
-def _seal_reply(message: ToParticipant, recipient: RecipientKey, term: Term, round_: Round) -> EnvelopeMessage:
+def seal_reply(message: ToParticipant, recipient: RecipientKey, term: Term, round_: Round) -> EnvelopeMessage:
+    """Seal a message to a participant's reply key."""
     envelope = seal_parts(encode_parts(message), recipient, kind=EnvelopeKind.TO_PARTICIPANT, term=term, round=round_)
     return EnvelopeMessage(memoryview(envelope))

@@ -1,4 +1,4 @@
-"""The aggregator's side of secure aggregation: sums masked updates and reconstructs the self-mask seeds."""
+"""The aggregator's side of secure aggregation: agrees on the ranges, and reconstructs the self-mask seeds."""
 
 import functools
 
@@ -11,22 +11,19 @@ from appliance.federation.rounds.aggregator_state import AggregationResult, Aggr
 from appliance.federation.runtime.handler import Context, Handler
 from appliance.federation.secagg.aggregator import (
     MaskedRangesReceived,
-    MaskedUpdateReceived,
     ShardReported,
     ShareStatus,
 )
 from appliance.federation.secagg.decoding import InvalidSumError
 from appliance.federation.secagg.jobs import SecAggJobs
-from appliance.federation.secagg.participant_handler import SecAggParticipantHandler
 from appliance.federation.secagg.ranges import agree_on_ranges, range_ring
 from appliance.federation.secagg.shard_handler import ShardHandler
 from appliance.federation.secagg.shards import VectorShape
+from appliance.federation.secagg.unmasker import Unmasker
 from appliance.federation.secagg.unmasking import SeedRecovery
 from appliance.protocol.secagg_messages import (
     Cohort,
     MaskedRanges,
-    MaskedUpdate,
-    MaskedUpdateAck,
     Ranges,
     SelfMaskSeeds,
     ShardStatus,
@@ -37,21 +34,17 @@ from appliance.protocol.secagg_messages import (
 
 
 class SecAggAggregatorHandler(Handler):
-    """Buffers the cohort's masked updates, then collects the shares that unmask their sum. Runs on the event loop."""
+    """Adds the cohort's masked ranges, then collects the shares that unmask its sum. Runs on the event loop."""
 
-    def __init__(
-        self, context: Context, participant: SecAggParticipantHandler, shards: ShardHandler, *, jobs: SecAggJobs
-    ) -> None:
-        """``participant``: this node's participant handler, which unmasks the sum as on every other node."""
+    def __init__(self, context: Context, unmasker: Unmasker, shards: ShardHandler, *, jobs: SecAggJobs) -> None:
         super().__init__(context)
         self._jobs = jobs
-        self._participant = participant
+        self._unmasker = unmasker
         self._shards = shards
         self._cohort_id = b""
         self._shape = VectorShape(0)
         self._masked_ranges: dict[NodeName, bytes] = {}
         self._ranges: Ranges | None = None
-        self._masked_updates: dict[NodeName, memoryview] = {}
         self._recovery: SeedRecovery | None = None
         self._reply_secrets: dict[NodeName, bytes] = {}
         self._seeds: list[bytes] = []
@@ -63,10 +56,10 @@ class SecAggAggregatorHandler(Handler):
             return None  # for an earlier cohort; the member will receive the current one
         if self._cohort_id != cohort_id:
             try:
-                self._shape = self._jobs.vector_shape(plan, is_exact=cohort.is_exact)
+                self._shape = self._jobs.vector_shape(plan, cohort)
             except ApplianceError:
                 return None  # the base model is missing and is being fetched
-            self._cohort_id, self._masked_ranges, self._ranges, self._masked_updates = cohort_id, {}, None, {}
+            self._cohort_id, self._masked_ranges, self._ranges = cohort_id, {}, None
         return cohort
 
     def on_masked_ranges(self, peer: NodeName, message: MaskedRanges) -> None:
@@ -77,7 +70,7 @@ class SecAggAggregatorHandler(Handler):
         if self._ranges is not None:
             self._mesh.send(peer, self._ranges)
             return
-        _check_length("masked range vector", len(message.numbers), WORD_BYTES * range_ring(self._shape.tensors).size)
+        check_length("masked range vector", len(message.numbers), WORD_BYTES * range_ring(self._shape.tensors).size)
         self._masked_ranges.setdefault(peer, message.numbers)
         if len(self._masked_ranges) == len(cohort.members):
             vectors = map(to_words, self._masked_ranges.values())
@@ -85,16 +78,6 @@ class SecAggAggregatorHandler(Handler):
             for member in cohort.members:
                 self._mesh.send(member, self._ranges)
         self._dispatch(self._core.on_collector_event(MaskedRangesReceived(peer, message.roster), self._clock()))
-
-    def on_masked_update(self, peer: NodeName, message: MaskedUpdate) -> None:
-        """Accept a cohort member's masked update, in protocol 1. Raises RemoteError if it has the wrong length."""
-        cohort = self._current_cohort(peer, message.roster)
-        if cohort is None or cohort.owners:
-            return
-        _check_length("masked update", len(message.numbers), self._shape.size)
-        self._masked_updates.setdefault(peer, message.numbers)
-        self._mesh.send(peer, MaskedUpdateAck(cohort.id))
-        self._dispatch(self._core.on_collector_event(MaskedUpdateReceived(peer, cohort.id), self._clock()))
 
     def on_status(self, peer: NodeName, message: SharesStored | SharesMissing | ShardStatus) -> None:
         """Handle a node's report on its shares, or on its shard."""
@@ -107,24 +90,13 @@ class SecAggAggregatorHandler(Handler):
         return plan is not None and plan.round == round_ and plan.uses_secagg
 
     def sum_updates(self, action: actions.Aggregate) -> None:
-        """Report the masked sum that this node has gathered or, in protocol 1, sum the updates that have arrived."""
-        updates, self._masked_updates, self._cohort_id = self._masked_updates, {}, b""
+        """Report the masked sum that this node has gathered."""
+        self._cohort_id = b""
+        self._on_summed(action, self._shards.masked_sum)
 
-        def on_done(digest: Digest) -> None:
-            self._dispatch(self._core.on_model_stored(digest, self._clock()))
-            self._dispatch(
-                self._core.on_aggregated(action.term, action.round, AggregationResult(digest), self._clock())
-            )
-
-        def on_error(error: Exception) -> None:
-            self._executor.report_fault("aggregation", error)
-            self._dispatch(self._core.on_aggregation_failed(action.term, action.round, str(error), self._clock()))
-
-        if updates:
-            sum_masked = functools.partial(self._jobs.sum_masked, updates, self._shape)
-            self._executor.run_on_aggregator(sum_masked, on_done, on_error)
-        else:
-            on_done(self._shards.masked_sum)
+    def _on_summed(self, action: actions.Aggregate, digest: Digest) -> None:
+        self._dispatch(self._core.on_model_stored(digest, self._clock()))
+        self._dispatch(self._core.on_aggregated(action.term, action.round, AggregationResult(digest), self._clock()))
 
     def on_unmask_shares(self, holder: NodeName, message: UnmaskShares) -> None:
         """Handle a share holder's shares for the committed masked sum."""
@@ -153,7 +125,7 @@ class SecAggAggregatorHandler(Handler):
                 for faulty_holder in sorted(recovery.faulty_holders):
                     self._executor.log_rejection(f"a seed share from {faulty_holder}", "the share is invalid")
                 self._send_seeds()
-                self._participant.unmask(masked_sum, self._seeds)
+                self._unmasker.unmask(masked_sum, self._seeds)
 
         self._executor.run_on_aggregator(functools.partial(recovery.add_shares, holder, message), on_shares_added)
 
@@ -173,10 +145,10 @@ class SecAggAggregatorHandler(Handler):
         if self._core.aggregator.phase is not AggregatorPhase.UNMASKING or masked_sum is None:
             return
         if self._seeds and self._recovery is not None and self._recovery.masked_sum == masked_sum:
-            self._participant.unmask(masked_sum, self._seeds)  # the masked sum may have arrived only after the seeds
-        if self._participant.last_result is None or self._participant.last_result[0] != masked_sum:
+            self._unmasker.unmask(masked_sum, self._seeds)  # the masked sum may have arrived only after the seeds
+        if self._unmasker.last_result is None or self._unmasker.last_result[0] != masked_sum:
             return
-        unmasked, term_and_round = self._participant.last_result[1], (self._core.term, masked_sum.round)
+        unmasked, term_and_round = self._unmasker.last_result[1], (self._core.term, masked_sum.round)
         if isinstance(unmasked, InvalidSumError):
             self._dispatch(self._core.on_invalid_sum(*term_and_round, str(unmasked), self._clock()))
         else:
@@ -184,6 +156,7 @@ class SecAggAggregatorHandler(Handler):
             self._dispatch(self._core.on_aggregated(*term_and_round, result, self._clock()))
 
 
-def _check_length(subject: str, length: int, expected: int) -> None:
+def check_length(subject: str, length: int, expected: int) -> None:
+    """Raise RemoteError if a member's vector has the wrong length."""
     if length != expected:
         raise RemoteError(f"sum: the {subject} has {length} bytes instead of {expected}")

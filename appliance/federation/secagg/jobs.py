@@ -1,28 +1,25 @@
-"""The blocking work of secure aggregation: masking an update, summing masked updates, and unmasking the sum.
+"""The blocking work of secure aggregation: masking an update, and unmasking the sum.
 
 Jobs may run on any thread.
 """
 
 import functools
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
-import msgspec
 import numpy as np
 
 from appliance.aggregation.counts import Counts
 from appliance.aggregation.lazy_arrays import chunk_slices
 from appliance.aggregation.update_size import CHUNK_SIZE, UpdateSize
-from appliance.aggregation.wide_ring import WORD_BYTES, WideRing, add_words, to_words
-from appliance.cluster.crypto.envelope.header import EnvelopeKind
-from appliance.cluster.crypto.envelope.keys import Suite, load_recipient
+from appliance.aggregation.wide_ring import WORD_BYTES, WideRing, to_words
+from appliance.cluster.crypto.envelope.keys import Suite
 from appliance.cluster.crypto.envelope.padding import pad, padded_length
-from appliance.cluster.crypto.envelope.seal import seal_parts
 from appliance.common.errors import ApplianceError
-from appliance.common.ids import Digest, NodeName
+from appliance.common.ids import Digest
 from appliance.common.random import RandomBytes
 from appliance.common.zero_copy import Buffer
-from appliance.federation.compat import encoding as legacy_encoding
+from appliance.federation.runtime.envelopes import seal_to_leader
 from appliance.federation.secagg import analysis_sums
 from appliance.federation.secagg.decoding import DecodedSum, InvalidSumError, decode_sum
 from appliance.federation.secagg.encoding import InputEncoder, LocalResult, VectorLayout
@@ -34,8 +31,7 @@ from appliance.federation.storage.models import ModelStore, PendingUpdate, Updat
 from appliance.federation.studies.round_plan import RoundPlan
 from appliance.protocol.messages import EnvelopeMessage, LeaderKeyAnnouncement, encode
 from appliance.protocol.model_metadata import MaskedSum, Metrics, SampleTotal, SiteReport
-from appliance.protocol.secagg_messages import Ranges, UnmaskShares
-from appliance.protocol.transcript import Question
+from appliance.protocol.secagg_messages import Cohort, Ranges, UnmaskShares
 from appliance.system.checksummed import Absent
 from appliance.system.file_buffer import FileBuffer
 from appliance.system.temp_files import SpoolFile
@@ -57,7 +53,7 @@ class UnmaskedSum:
 
 
 @dataclass(frozen=True, slots=True)
-class _Update:
+class OpenedUpdate:
     """The pending update, with its weights on disk."""
 
     record: PendingUpdate
@@ -65,7 +61,7 @@ class _Update:
 
 
 class SecAggJobs:
-    """Masks, sums and unmasks vectors. All state is on disk.
+    """Masks and unmasks vectors. All state is on disk.
 
     The methods that read the pending update return ``Absent`` if it is lost, and raise ApplianceError if it belongs to
     another round or the base model is missing.
@@ -108,7 +104,7 @@ class SecAggJobs:
         if isinstance(update, Absent):
             return update
         chunks = self.input_vector(update, plan, agreement, ranges)
-        shape = self.vector_shape(plan, is_exact=agreement.cohort.is_exact, question=agreement.cohort.question)
+        shape = self.vector_shape(plan, agreement.cohort)
         masks, file = agreement.create_masks(ranges), self._spool(shape.size)
         file.write(masks.apply(next(chunks), shape.header).tobytes())
         for chunk in chunks:
@@ -116,17 +112,12 @@ class SecAggJobs:
         return file.buffer()
 
     def input_vector(
-        self, update: _Update, plan: RoundPlan, agreement: MaskAgreement, ranges: Ranges | None
+        self, update: OpenedUpdate, plan: RoundPlan, agreement: MaskAgreement, ranges: Ranges | None
     ) -> Iterator[RingVector]:
         """Return an update's unmasked input: the header, then the rest chunk by chunk."""
         cohort, site = agreement.cohort, agreement.node
         if cohort.question is not None:
             return iter([analysis_sums.input_vector(update.weights.view(), cohort.question)])
-        if not cohort.is_exact:
-            record = msgspec.structs.replace(update.record, weights=update.weights.view())
-            base = self._models.require(plan.base, "the base model")
-            legacy_encoding.check_scale(record, plan, base, len(cohort.members))
-            return legacy_encoding.input_vector(record, plan, base, len(cohort.members))
         encoder, reports = self._encoder(update, plan), cohort.reports or {}
         if ranges is not None and not encoder.fits(site, reports, ranges):
             # Invalidate the sum. A refusal would tell a Byzantine leader the size of this update, and zeros would leave
@@ -142,19 +133,19 @@ class SecAggJobs:
         for chunk in chunk_slices(layout.words - layout.header.size, CHUNK_SIZE):
             yield noise.apply(np.zeros(chunk.stop - chunk.start, np.uint32))
 
-    def _pending_update(self, plan: RoundPlan) -> _Update | Absent:
+    def _pending_update(self, plan: RoundPlan) -> OpenedUpdate | Absent:
         opened = self._updates.open()
         if isinstance(opened, Absent):
             return opened
         record, weights = opened
         if (record.study, record.round, record.base) != (plan.study.name, plan.round, plan.base):
             raise ApplianceError("the finished update belongs to another round")
-        return _Update(record, weights)
+        return OpenedUpdate(record, weights)
 
     def _layout(self, plan: RoundPlan) -> VectorLayout:
         return VectorLayout(plan, self._models.require_file(plan.base, "the base model"))
 
-    def _encoder(self, update: _Update, plan: RoundPlan) -> InputEncoder:
+    def _encoder(self, update: OpenedUpdate, plan: RoundPlan) -> InputEncoder:
         record = update.record
         result = LocalResult(update.weights, record.samples, record.counts)
         encoder = InputEncoder(self._layout(plan), result, self._measured.get(record.update_id))
@@ -166,29 +157,15 @@ class SecAggJobs:
     ) -> EnvelopeMessage:
         """Seal this node's seed and shares to the aggregator, which encrypts its reply under ``secret``."""
         content = encode(UnmaskShares(secrets.roster, secrets.lock, secrets.shares, secret))
-        recipient = load_recipient(announcement.public_key, self._suite)
-        padded = pad(padded_length(len(content)), content)
-        envelope = seal_parts(
-            padded, recipient, kind=EnvelopeKind.TO_LEADER, term=announcement.term, round=secrets.round
-        )
-        return EnvelopeMessage(memoryview(envelope))
+        return seal_to_leader(pad(padded_length(len(content)), content), announcement, secrets.round, self._suite)
 
-    def vector_shape(self, plan: RoundPlan, *, is_exact: bool, question: Question | None = None) -> VectorShape:
+    def vector_shape(self, plan: RoundPlan, cohort: Cohort | MaskedSum) -> VectorShape:
         """Return the shape of a round's masked vectors. Raises ApplianceError if the base model is missing."""
-        if question is not None:
-            return analysis_sums.vector_shape(question)
+        if cohort.question is not None:
+            return analysis_sums.vector_shape(cohort.question)
         base = self._models.open_unverified(plan.base) if plan.kind == "train" else b""
-        if not is_exact:
-            return VectorShape(WORD_BYTES * legacy_encoding.vector_words(plan, base))
         layout = VectorLayout(plan, base)
         return VectorShape(WORD_BYTES * layout.words, layout.header, len(layout.tensors))
-
-    def sum_masked(self, masked: Mapping[NodeName, memoryview], shape: VectorShape) -> Digest:
-        """Sum the masked updates of protocol 1, and store the masked sum durably. Raises StateError."""
-        vectors = [to_words(content) for content in masked.values()]
-        chunks = chunk_slices(vectors[0].size, CHUNK_SIZE)
-        sums = (add_words([vector[chunk] for vector in vectors]).tobytes() for chunk in chunks)
-        return self._models.put_chunks(sums, shape.size)
 
     def unmask(self, masked_sum: MaskedSum, seeds: list[bytes], plan: RoundPlan) -> UnmaskedSum:
         """Remove the self-masks from a committed sum, and compute and durably store the resulting model.
@@ -199,28 +176,29 @@ class SecAggJobs:
             InvalidSumError: a member masked something other than a valid update.
             ApplianceError: the sum or the base model is missing.
         """
-        sites = len(masked_sum.members)
         content, layout = self._models.require_file(masked_sum.digest, "the masked sum"), self._layout(plan)
-        shape = self.vector_shape(plan, is_exact=masked_sum.is_exact, question=masked_sum.question)
+        shape = self.vector_shape(plan, masked_sum)
         if len(content) != shape.size:
             raise InvalidSumError("the sum has another length than its round's updates")
-        read = _UnmaskingReader(content, Masks(subtracted=seeds)).read
-        result: DecodedSum[Digest] | DecodedSum[bytes]
-        if masked_sum.question is not None:
-            total = read(shape.size // WORD_BYTES, shape.header)
-            result = DecodedSum(analysis_sums.next_transcript(layout.base[:], masked_sum.question, total, sites), 0)
-        elif masked_sum.is_exact:
-            store = functools.partial(self._models.put_chunks, size=len(layout.base))
-            header = read(layout.header.size, layout.header)
-            reports, validating = masked_sum.reports or {}, sites - len(plan.study.training_sites(masked_sum.members))
-            result = decode_sum(layout, header, read, sites, reports, store=store, validating=validating)
-        else:
-            result = legacy_encoding.decode_sum(plan, bytes(layout.base[:]), read, sites)
+        result = self._decode(masked_sum, plan, layout, UnmaskingReader(content, Masks(subtracted=seeds)))
         digest = self._models.put(result.model) if isinstance(result.model, bytes) else result.model or plan.base
         return UnmaskedSum(digest, result.samples, result.metrics, result.counts, result.has_invalid_statistics)
 
+    def _decode(
+        self, masked_sum: MaskedSum, plan: RoundPlan, layout: VectorLayout, reader: "UnmaskingReader"
+    ) -> DecodedSum[Digest] | DecodedSum[bytes]:
+        sites, question = len(masked_sum.members), masked_sum.question
+        if question is not None:
+            shape = analysis_sums.vector_shape(question)
+            total = reader.read(shape.size // WORD_BYTES, shape.header)
+            return DecodedSum(analysis_sums.next_transcript(layout.base[:], question, total, sites), 0)
+        store = functools.partial(self._models.put_chunks, size=len(layout.base))
+        header = reader.read(layout.header.size, layout.header)
+        reports, validating = masked_sum.reports or {}, sites - len(plan.study.training_sites(masked_sum.members))
+        return decode_sum(layout, header, reader.read, sites, reports, store=store, validating=validating)
 
-class _UnmaskingReader:
+
+class UnmaskingReader:
     """Reads and unmasks a vector sequentially."""
 
     def __init__(self, vector: Buffer, masks: Masks) -> None:

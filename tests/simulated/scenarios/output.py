@@ -36,8 +36,6 @@ def format_action(action: actions.Action, name: NameLookup) -> str:
             return (
                 f"sends to {recipients}: {_format_statement(statement, name)}{', with its body' if with_body else ''}"
             )
-        case actions.FetchModelFromPeer(digest, peer):
-            return f"requests {name(digest)} from {peer}"
         case sealed.StartCollecting(_, plan):
             return f"starts collecting round {plan.round}"
         case sealed.SignToken(member, _):
@@ -81,7 +79,7 @@ def format_action(action: actions.Action, name: NameLookup) -> str:
 def _format_participant_action(action: actions.Action, name: NameLookup) -> str:
     match action:
         case actions.FetchModel(digest):
-            return f"requests {name(digest)} from the leader"
+            return f"requests {name(digest)}"
         case actions.StoreProposal(digest):
             return f"decrypts the body of {name(digest)}"
         case actions.SendToLeader(to, ModelStoredAck() as ack):

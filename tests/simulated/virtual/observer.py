@@ -122,7 +122,7 @@ class Observer:
     def _watch_training(self, name: NodeName, node: RunningNode, random: Random) -> None:
         jobs, trainer = node._services.participant_jobs, node._services.trainer
         assert isinstance(trainer, VirtualTrainer)
-        train, seal, save, do = jobs.train, jobs.seal_update, jobs._updates.save, trainer._do
+        train, seal, save, do = jobs.train, node._services.sealed_jobs.seal_update, jobs._updates.save, trainer._do
         accepts_all = node._config.studies.accept == "all"
         batch_s = 0.0
 
@@ -166,7 +166,8 @@ class Observer:
         trainer.after_batch = after_batch
         _override(trainer, _do=watched_do)
         _override(jobs._updates, save=watched_save)
-        _override(jobs, train=watched_train, seal_update=watched_seal)
+        _override(jobs, train=watched_train)
+        _override(node._services.sealed_jobs, seal_update=watched_seal)
 
     # --- compression residuals ----------------------------------------------------------------------------------------
 
@@ -223,8 +224,9 @@ class Observer:
     # --- models ------------------------------------------------------------------------------------------------------
 
     def _watch_aggregator(self, name: NodeName, node: RunningNode) -> None:
-        jobs = node._services.aggregator_jobs
-        open_, start, count, aggregate = jobs.decrypt, jobs.start_round, jobs.add_update, jobs.aggregate
+        leader_jobs = node._services.aggregator_jobs
+        jobs = leader_jobs.sealed
+        open_, start, count, aggregate = leader_jobs.decrypt, jobs.start_round, jobs.add_update, jobs.aggregate
         opened: dict[int, UpdateDecrypted] = {}
         counted: list[bytes] = []
 
@@ -245,19 +247,19 @@ class Observer:
         def watched_count(handle: int) -> None:
             count(handle)
             update = opened[handle]
-            is_due = (update.round, update.base) == (jobs._round, base)
+            is_due = (update.round, update.base) == (jobs.round, base)
             self._expect(is_due, "invariant 4: aggregated an update for another round or base model")
             counted.append(update.update_id)
 
         def watched_aggregate() -> Any:
-            content = ModelInputs(jobs._round, base, tuple(counted), jobs._encoding)
+            content = ModelInputs(jobs.round, base, tuple(counted), jobs._encoding)
             made = aggregate()
             if jobs._kind != "judge":  # an evaluation round produces no model
                 self.aggregated[content.round, made.digest] = content
             return made
 
-        _override(jobs, decrypt=watched_open, start_round=watched_start)
-        _override(jobs, add_update=watched_count, aggregate=watched_aggregate)
+        _override(leader_jobs, decrypt=watched_open)
+        _override(jobs, start_round=watched_start, add_update=watched_count, aggregate=watched_aggregate)
 
     def check_model_inputs(self, model: GlobalModel) -> None:
         """Check the inputs of a committed model that is neither the initial model nor a rollback."""

@@ -245,7 +245,7 @@ async def test_member_that_withholds_its_ranges_is_excluded(tmp_path, instead):
         def change(_, message):
             if not isinstance(message, MaskedRanges):
                 return message
-            cohort = cluster[faulty]._dispatcher.handlers.secagg_participant._cohort
+            cohort = cluster[faulty]._dispatcher.handlers.secagg.participant._cohort
             fields, victim = (cohort.term, cohort.round, cohort.id), max({*cohort.members} - {faulty})
             return {"confirmation": SharesStored(*fields), "accusation": SharesMissing(*fields, (victim,))}.get(instead)
 
@@ -297,11 +297,11 @@ async def test_upgrade_in_each_phase_of_round_loses_no_round(tmp_path, phase):
 
         vars(core.aggregator)["_advance"] = advance_until_phase
         if phase == "unmasking":
-            vars(cluster[leader]._dispatcher.handlers.secagg_aggregator)["advance"] = lambda: None
+            vars(cluster[leader]._dispatcher.handlers.secagg.aggregator)["advance"] = lambda: None
         await cluster.until(lambda: _is_in(phase, core))
         await submit_request(cluster, leader, Finalize())
         is_held = False
-        vars(cluster[leader]._dispatcher.handlers.secagg_aggregator).pop("advance", None)
+        vars(cluster[leader]._dispatcher.handlers.secagg.aggregator).pop("advance", None)
         await wait_for_end(cluster)
         assert [model.updates for model in cluster.lineage] == [0, 4, 4, 4, 4, 4]
         assert (core.studies.protocol, len(cluster.invariants.leaders), cluster.faults()) == (3, 1, {})

@@ -85,7 +85,7 @@ async def test_node_without_shares_unmasks_sum_before_signing_model(tmp_path):
         late, holder, _ = sorted(cluster.configs.keys() - {leader})
         cluster.kill(late)
         await cluster.run_rounds(1)
-        handler = cluster[leader]._dispatcher.handlers.secagg_aggregator
+        handler = cluster[leader]._dispatcher.handlers.secagg.aggregator
         vars(handler)["advance"] = lambda: None
         await cluster.until(lambda: (masked := cluster[leader]._core.studies.masked_sum) and late not in masked.holders)
         await cluster.run(1)

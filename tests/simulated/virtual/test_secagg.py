@@ -18,7 +18,7 @@ from appliance.federation.rounds.actions import AggregatorAction
 from appliance.federation.rounds.aggregator_state import AggregationResult, AggregatorPhase
 from appliance.federation.secagg import decoding, jobs
 from appliance.federation.secagg.encoding import VectorLayout
-from appliance.federation.secagg.participant_handler import SecAggParticipantHandler
+from appliance.federation.secagg.unmasker import Unmasker
 from appliance.protocol.messages import MeshMessage
 from appliance.protocol.operator_requests import RollBack
 from appliance.protocol.secagg_messages import AdvertiseKeys, MaskedRanges, SeedShare, SharesStored
@@ -36,14 +36,14 @@ SUM = Privacy(exchange="sum")
 def withhold_unmask_shares(cluster: Cluster, *names: NodeName) -> None:
     """Stop these nodes from sending unmask shares."""
     for name in names:
-        vars(cluster[name]._dispatcher.handlers.secagg_participant)["_send_unmask_shares"] = lambda *_: None
+        vars(cluster[name]._dispatcher.handlers.secagg.participant.unmasker)["_send_unmask_shares"] = lambda *_: None
 
 
 def send_shares_until(is_over: Callable[[], bool]) -> Callable[..., None]:
     """Return a ``_send_unmask_shares`` that does nothing once ``is_over()`` is true."""
-    send = SecAggParticipantHandler._send_unmask_shares
+    send = Unmasker._send_unmask_shares
 
-    def send_unmask_shares(self: SecAggParticipantHandler, *args: Any) -> None:
+    def send_unmask_shares(self: Unmasker, *args: Any) -> None:
         if not is_over():
             send(self, *args)
 
@@ -153,7 +153,7 @@ async def test_committed_sum_is_unmasked_after_set_of_live_nodes_changes(tmp_pat
         cluster.kill(second)
         cluster.start(first)
         for name in (leader, *others):
-            del vars(cluster[name]._dispatcher.handlers.secagg_participant)["_send_unmask_shares"]
+            del vars(cluster[name]._dispatcher.handlers.secagg.participant.unmasker)["_send_unmask_shares"]
         await cluster.wait_for_round(round_, within_s=20.0)
         assert cluster.lineage[round_].updates == 4
 
@@ -199,9 +199,7 @@ async def test_study_finishes_if_final_evaluation_cannot_be_unmasked(tmp_path: P
         leader = await cluster.wait_for_leader()
         study = cluster[leader]._core.studies.by_name["toy"]
         first = next(name for name in cluster.configs if name != leader)
-        with mock.patch.object(
-            SecAggParticipantHandler, "_send_unmask_shares", send_shares_until(lambda: bool(study.stop_reason))
-        ):
+        with mock.patch.object(Unmasker, "_send_unmask_shares", send_shares_until(lambda: bool(study.stop_reason))):
             await cluster.until(
                 lambda: bool(study.stop_reason) and cluster[leader]._core.studies.masked_sum is not None
             )

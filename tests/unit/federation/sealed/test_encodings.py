@@ -31,11 +31,11 @@ def send_update(pair: Pair, update: FinishedUpdate) -> dict[str, Array]:
     """Deliver an update that must be accepted; return the tensors that the strategy receives."""
     decrypted = pair.deliver(update)
     assert decrypted.rejection == ""
-    stored = pair.leader._decrypted[decrypted.handle].stored
+    stored = pair.leader.sealed._decrypted[decrypted.handle].stored
     assert stored is not None
     arrays = materialize(stored[1], pair.layout)
-    pair.leader.add_update(decrypted.handle)
-    receipt = pair.open_reply(pair.leader.seal_receipt(decrypted.handle, accepted=True, reason=""))
+    pair.leader.sealed.add_update(decrypted.handle)
+    receipt = pair.open_reply(pair.leader.sealed.seal_receipt(decrypted.handle, accepted=True, reason=""))
     assert isinstance(receipt, OpenedReceipt)
     return arrays
 
@@ -106,7 +106,7 @@ def test_next_update_includes_previous_residual(int8: Pair) -> None:
 def test_update_that_was_not_aggregated_leaves_no_residual(int8: Pair, accepted: bool, key_id: bytes | None) -> None:
     update = pending_update(int8)
     decrypted = int8.deliver(update)
-    int8.open_reply(int8.leader.seal_receipt(decrypted.handle, accepted=accepted, reason=""))
+    int8.open_reply(int8.leader.sealed.seal_receipt(decrypted.handle, accepted=accepted, reason=""))
     int8.participant.discard_update(update.update_id, int8.announcement.key_id if key_id is None else key_id)
     assert stored_residual(int8) is None
     assert isinstance(int8.updates.get(), Absent)
@@ -234,12 +234,14 @@ def test_update_is_sent_when_residual_cannot_be_stored(
 
 def test_update_in_wrong_encoding_is_rejected_with_reason_in_receipt(int8: Pair) -> None:
     update = pending_update(int8)
-    sealed = int8.participant.seal_update(update.update_id, int8.announcement, int8.token_key, "float16")
+    sealed = int8.sealed.seal_update(update.update_id, int8.announcement, int8.token_key, "float16")
     assert isinstance(sealed, EnvelopeMessage)
     decrypted = int8.leader.decrypt(sealed.envelope)
     assert isinstance(decrypted, UpdateDecrypted)
     assert decrypted.rejection == "it is encoded as float16, but this round uses int8"
-    receipt = int8.open_reply(int8.leader.seal_receipt(decrypted.handle, accepted=False, reason=decrypted.rejection))
+    receipt = int8.open_reply(
+        int8.leader.sealed.seal_receipt(decrypted.handle, accepted=False, reason=decrypted.rejection)
+    )
     assert isinstance(receipt, OpenedReceipt)
     assert receipt.receipt.reason == decrypted.rejection
     send_update(int8, update)
@@ -250,7 +252,7 @@ def test_compression_fails_without_base_model(int8: Pair) -> None:
     int8.models.mark_for_deletion({int8.base})
     int8.models.delete_marked()
     with pytest.raises(ApplianceError, match="base model is missing"):
-        int8.participant.seal_update(update.update_id, int8.announcement, int8.token_key, "int8")
+        int8.sealed.seal_update(update.update_id, int8.announcement, int8.token_key, "int8")
     int8.study = msgspec.structs.replace(int8.study, delivery=Delivery())
     int8.start_round()
     send_update(int8, update)
@@ -260,7 +262,7 @@ def test_aggregator_without_base_model_cannot_start_compressed_round(int8: Pair)
     int8.leader_models.mark_for_deletion({int8.base})
     int8.leader_models.delete_marked()
     with pytest.raises(ApplianceError, match="is missing"):
-        int8.leader.start_round(2, int8.base, int8.study, int8.initial)
+        int8.leader.sealed.start_round(2, int8.base, int8.study, int8.initial)
 
 
 @pytest.mark.parametrize("encoding", ["float32", "float16", "int8"])
@@ -274,7 +276,7 @@ def test_envelope_length_depends_only_on_encoding(tmp_path: Path, keys: KeyPool,
         modified_base(pair, lambda array: array * np.float32(-1e30)),
     ):
         stored = pair.save_update(update, 10**12)
-        sealed = pair.participant.seal_update(stored.update_id, pair.announcement, pair.token_key, encoding)
+        sealed = pair.sealed.seal_update(stored.update_id, pair.announcement, pair.token_key, encoding)
         assert isinstance(sealed, EnvelopeMessage)
         lengths.add(len(sealed.envelope))
     assert len(lengths) == 1

@@ -13,7 +13,7 @@ from appliance.cluster.crypto.envelope.padding import padded_length
 from appliance.common.errors import RemoteError
 from appliance.common.ids import NodeName
 from appliance.federation.sealed.anonymous_routing import MAX_VISITS
-from appliance.federation.sealed.handlers import EnvelopeSender
+from appliance.federation.sealed.envelope_sender import EnvelopeSender
 from appliance.protocol.messages import EnvelopeMessage, MeshMessage, RelayedEnvelope
 from appliance.protocol.settings import Delivery
 from appliance.protocol.study import Study

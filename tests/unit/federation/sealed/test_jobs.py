@@ -14,19 +14,23 @@ from appliance.aggregation.column_statistics import column_count
 from appliance.aggregation.counts import Counts
 from appliance.aggregation.serialization import Array, parse, parse_model, serialize
 from appliance.cluster.crypto.envelope.header import parse_header
+from appliance.cluster.crypto.envelope.keys import load_recipient
 from appliance.common.clock import system_clock
 from appliance.common.errors import ApplianceError, RemoteError
 from appliance.common.ids import Digest
 from appliance.config.approvals import Approvals
+from appliance.federation.compat.model_requests import seal_model, seal_model_request
 from appliance.federation.rounds.exchange_interfaces import FinishedUpdate
 from appliance.federation.runtime.job_dependencies import KeyPool
 from appliance.federation.sealed.actions import UpdateDecrypted
-from appliance.federation.sealed.aggregator_jobs import AggregatorJobs
+from appliance.federation.sealed.aggregator_jobs import SealedAggregatorJobs
 from appliance.federation.sealed.blind_tokens import TokenClient
-from appliance.federation.sealed.participant_jobs import OpenedReceipt, ParticipantJobs
+from appliance.federation.sealed.participant_jobs import OpenedReceipt, SealedParticipantJobs
 from appliance.federation.sealed.update_compression import UpdateEncoder
 from appliance.federation.storage.evaluations import EvaluationStore
 from appliance.federation.storage.models import ModelStore, PendingUpdate, ResidualStore, UpdateStore
+from appliance.node.handlers.aggregator_jobs import AggregatorJobs
+from appliance.node.handlers.participant_jobs import ParticipantJobs
 from appliance.protocol.messages import EnvelopeMessage, LeaderKeyAnnouncement, ModelRequest
 from appliance.protocol.model_metadata import Encoding, RoundKind
 from appliance.protocol.settings import SERVER_OPTIMIZERS, Aggregation, Data, Delivery, Training
@@ -73,23 +77,25 @@ class Pair:
         self.announce(1)
 
     def new_aggregator_jobs(self) -> AggregatorJobs:
-        return AggregatorJobs(
-            self.leader_models, self.keys, secrets.token_bytes, directory=self.directory / "collected"
-        )
+        models = self.leader_models
+        sealed = SealedAggregatorJobs(models, self.keys, secrets.token_bytes, directory=self.directory / "collected")
+        return AggregatorJobs(models, self.keys, sealed)
 
     def new_participant_jobs(self) -> ParticipantJobs:
         """Return new participant jobs over the existing storage, as after a restart."""
+        encoder = UpdateEncoder(self.models, self.residuals)
+        self.sealed = SealedParticipantJobs(
+            self.models, self.updates, self.keys, encoder=encoder, wallet=self.token_client
+        )
         return ParticipantJobs(
             VirtualTrainer(
                 Approvals(self.directory, "all"), lambda _: self.session, self.models, self.updates, batches=1
             ),
             self.models,
             self.updates,
-            self.keys,
             secrets.token_bytes,
             evaluations=EvaluationStore(self.directory / "judgements"),
-            encoder=UpdateEncoder(self.models, self.residuals),
-            wallet=self.token_client,
+            encoder=encoder,
         )
 
     def work_order(self, kind: WorkKind = "train") -> WorkOrder:
@@ -121,21 +127,25 @@ class Pair:
     def start_round(self, term: int = 1, *, kind: RoundKind = "train") -> None:
         """Open round 1, and give the participant its token."""
         self.encoding: Encoding = self.study.delivery.compression if kind == "train" else "float32"
-        self.token_key = self.leader.start_round(1, self.base, self.study, self.initial, kind=kind)
-        request = self.participant.build_token_request(term, 1, self.token_key)
-        signed = self.leader.sign_token("node1", request.blinded)
+        self.token_key = self.leader.sealed.start_round(1, self.base, self.study, self.initial, kind=kind)
+        request = self.sealed.build_token_request(term, 1, self.token_key)
+        signed = self.leader.sealed.sign_token("node1", request.blinded)
         assert (signed.term, signed.round) == (term, 1)
-        self.participant.finalize_token(self.token_key, signed.signature)
+        self.sealed.finalize_token(self.token_key, signed.signature)
 
     def fetch_base(self) -> Digest:
-        request = self.leader.decrypt(self.participant.seal_model_request(self.base, self.announcement).envelope)
+        request = self.leader.decrypt(seal_model_request(self.sealed, self.base, self.announcement).envelope)
         assert isinstance(request, ModelRequest)
-        reply = self.open_reply(self.leader.serve_model(request))
+        reply = self.open_reply(self.serve_model(request))
         assert isinstance(reply, str)
         return reply
 
+    def serve_model(self, request: ModelRequest) -> EnvelopeMessage | None:
+        reply_to = load_recipient(request.reply_key, "rsa", request.reply_secret)
+        return seal_model(self.leader_models, request.digest, reply_to, self.announcement.term, 0)
+
     def deliver(self, update: FinishedUpdate) -> UpdateDecrypted:
-        sealed = self.participant.seal_update(update.update_id, self.announcement, self.token_key, self.encoding)
+        sealed = self.sealed.seal_update(update.update_id, self.announcement, self.token_key, self.encoding)
         assert isinstance(sealed, EnvelopeMessage)
         decrypted = self.leader.decrypt(sealed.envelope)
         assert isinstance(decrypted, UpdateDecrypted)
@@ -143,7 +153,7 @@ class Pair:
 
     def open_reply(self, sealed: EnvelopeMessage | None) -> OpenedReceipt | Digest:
         assert isinstance(sealed, EnvelopeMessage)
-        return self.participant.open_reply(sealed.envelope, parse_header(sealed.envelope).key_id)
+        return self.sealed.open_reply(sealed.envelope, parse_header(sealed.envelope).key_id)
 
     def save_update(self, weights: bytes, samples: int = 10) -> FinishedUpdate:
         update_id = secrets.token_bytes(16)
@@ -171,14 +181,14 @@ def test_full_round_from_model_fetch_to_stored_proposal(pair: Pair) -> None:
         pair.base,
         "",
     )
-    pair.leader.add_update(decrypted.handle)
-    receipt = pair.open_reply(pair.leader.seal_receipt(decrypted.handle, accepted=True, reason=""))
+    pair.leader.sealed.add_update(decrypted.handle)
+    receipt = pair.open_reply(pair.leader.sealed.seal_receipt(decrypted.handle, accepted=True, reason=""))
     assert isinstance(receipt, OpenedReceipt)
     assert receipt.receipt.accepted
     assert receipt.leader_key_id == pair.announcement.key_id
-    proposed = pair.leader.aggregate().digest
-    body = pair.leader.seal_proposed(proposed)
-    assert pair.participant.store_proposed(body, receipt.receipt.round_key, proposed) == proposed
+    proposed = pair.leader.sealed.aggregate().digest
+    body = pair.leader.sealed.seal_proposed(proposed)
+    assert pair.sealed.store_proposed(body, receipt.receipt.round_key, proposed) == proposed
     pending = pair.updates.get()
     assert isinstance(pending, PendingUpdate)
     assert pair.models.get(proposed) == bytes(pending.weights), "the average of one update is that update"
@@ -203,10 +213,10 @@ def test_invalid_updates_are_rejected_and_valid_one_is_aggregated(pair: Pair) ->
         decrypted = pair.deliver(pair.save_update(weights, samples))
         assert decrypted.rejection
         assert not reason or any(part in decrypted.rejection for part in reason.split("|"))
-        assert pair.leader.seal_receipt(decrypted.handle, accepted=False, reason=decrypted.rejection) is not None
+        assert pair.leader.sealed.seal_receipt(decrypted.handle, accepted=False, reason=decrypted.rejection) is not None
     decrypted = pair.deliver(pair.save_update(good))
-    pair.leader.add_update(decrypted.handle)
-    assert pair.leader.aggregate().digest == pair.base
+    pair.leader.sealed.add_update(decrypted.handle)
+    assert pair.leader.sealed.aggregate().digest == pair.base
 
 
 def test_update_from_ended_term_is_not_aggregated(pair: Pair) -> None:
@@ -214,9 +224,7 @@ def test_update_from_ended_term_is_not_aggregated(pair: Pair) -> None:
     good = pair.models.get(pair.base)
     assert isinstance(good, bytes)
     pair.start_round()
-    sealed = pair.participant.seal_update(
-        pair.save_update(good).update_id, pair.announcement, pair.token_key, "float32"
-    )
+    sealed = pair.sealed.seal_update(pair.save_update(good).update_id, pair.announcement, pair.token_key, "float32")
     decrypted = pair.deliver(pair.save_update(good))
     assert isinstance(sealed, EnvelopeMessage)
     pair.leader.end_term()
@@ -225,25 +233,25 @@ def test_update_from_ended_term_is_not_aggregated(pair: Pair) -> None:
     pair.announce(2)
     pair.start_round(term=2)
     with pytest.raises(ApplianceError, match="no longer available"):
-        pair.leader.add_update(decrypted.handle)
-    assert pair.leader.seal_receipt(decrypted.handle, accepted=True, reason="") is None
+        pair.leader.sealed.add_update(decrypted.handle)
+    assert pair.leader.sealed.seal_receipt(decrypted.handle, accepted=True, reason="") is None
     with pytest.raises(ApplianceError):
-        pair.leader.aggregate()
+        pair.leader.sealed.aggregate()
 
 
 def test_reply_key_is_single_use(pair: Pair) -> None:
-    request = pair.leader.decrypt(pair.participant.seal_model_request(pair.base, pair.announcement).envelope)
+    request = pair.leader.decrypt(seal_model_request(pair.sealed, pair.base, pair.announcement).envelope)
     assert isinstance(request, ModelRequest)
-    sealed = pair.leader.serve_model(request)
+    sealed = pair.serve_model(request)
     pair.open_reply(sealed)
     with pytest.raises(RemoteError, match="already been used"):
         pair.open_reply(sealed)
 
 
 def test_proposal_that_fails_decryption_is_not_stored(pair: Pair) -> None:
-    body = pair.leader.seal_proposed(pair.base)
+    body = pair.leader.sealed.seal_proposed(pair.base)
     with pytest.raises(RemoteError):
-        pair.participant.store_proposed(body, secrets.token_bytes(32), pair.base)
+        pair.sealed.store_proposed(body, secrets.token_bytes(32), pair.base)
     assert pair.models.digests() == frozenset()
 
 
@@ -277,8 +285,8 @@ def add_updates(pair: Pair, *updates: bytes, samples: int = 10) -> None:
     for weights in updates:
         decrypted = pair.deliver(pair.save_update(weights, samples))
         assert decrypted.rejection == ""
-        pair.leader.add_update(decrypted.handle)
-        assert pair.leader.seal_receipt(decrypted.handle, accepted=True, reason="") is not None
+        pair.leader.sealed.add_update(decrypted.handle)
+        assert pair.leader.sealed.seal_receipt(decrypted.handle, accepted=True, reason="") is not None
 
 
 @pytest.mark.parametrize("strategy", ["median", "trimmed-mean", "norm-clipping"])
@@ -290,7 +298,7 @@ def test_configured_robust_strategy_tolerates_one_attacker(
     honest = modified_base(pair, lambda array: array + np.float32(0.5))
     malicious = modified_base(pair, lambda array: array - np.float32(1e30))
     add_updates(pair, honest, malicious, honest)
-    model = pair.leader_models.get(pair.leader.aggregate().digest)
+    model = pair.leader_models.get(pair.leader.sealed.aggregate().digest)
     assert isinstance(model, bytes)
     expected = parse(honest, pair.layout)
     tolerance = 1.0 if strategy == "norm-clipping" else 0.0
@@ -304,9 +312,9 @@ def test_updates_do_not_carry_over_between_rounds(tmp_path: Path, keys: KeyPool)
         update = modified_base(pair, lambda array, step=step: array + np.float32(step))  # type: ignore[misc]
         pair.start_round()
         add_updates(pair, update, update, update)
-        assert pair.leader_models.get(pair.leader.aggregate().digest) == update
+        assert pair.leader_models.get(pair.leader.sealed.aggregate().digest) == update
         with pytest.raises(ApplianceError):
-            pair.leader.aggregate()
+            pair.leader.sealed.aggregate()
 
 
 def test_aggregation_fails_with_too_few_updates_for_strategy(tmp_path: Path, keys: KeyPool) -> None:
@@ -314,7 +322,7 @@ def test_aggregation_fails_with_too_few_updates_for_strategy(tmp_path: Path, key
     pair.start_round()
     add_updates(pair, *[modified_base(pair, lambda array: array)] * 2)
     with pytest.raises(ValueError, match="needs 3"):
-        pair.leader.aggregate()
+        pair.leader.sealed.aggregate()
 
 
 def test_round_fails_when_strategy_lacks_base_model(tmp_path: Path, keys: KeyPool) -> None:
@@ -324,12 +332,12 @@ def test_round_fails_when_strategy_lacks_base_model(tmp_path: Path, keys: KeyPoo
     pair.leader_models.mark_for_deletion({pair.base})
     pair.leader_models.delete_marked()
     with pytest.raises(ApplianceError, match="is missing"):
-        pair.leader.start_round(2, pair.base, pair.study, pair.initial)
+        pair.leader.sealed.start_round(2, pair.base, pair.study, pair.initial)
     decrypted = pair.deliver(pair.save_update(update))
     with pytest.raises(ApplianceError, match="could not start"):
-        pair.leader.add_update(decrypted.handle)
+        pair.leader.sealed.add_update(decrypted.handle)
     with pytest.raises(ApplianceError, match="could not start"):
-        pair.leader.aggregate()
+        pair.leader.sealed.aggregate()
 
 
 def test_base_model_metrics_come_from_accepted_updates_only(tmp_path: Path, keys: KeyPool) -> None:
@@ -340,7 +348,7 @@ def test_base_model_metrics_come_from_accepted_updates_only(tmp_path: Path, keys
     pair.counts = local_counts.encode()
     pair.start_round()
     add_updates(pair, modified_base(pair, lambda array: -array))
-    assert pair.leader.aggregate().metrics == local_counts.metrics(by_class=True)
+    assert pair.leader.sealed.aggregate().metrics == local_counts.metrics(by_class=True)
     # Rejected updates are not included, and each round starts with empty statistics.
     pair.start_round()
     pair.counts = b"no counts"
@@ -348,7 +356,7 @@ def test_base_model_metrics_come_from_accepted_updates_only(tmp_path: Path, keys
     assert re.search(r"statistics .*wrong length", rejected.rejection)
     pair.counts = pair.no_counts
     add_updates(pair, modified_base(pair, lambda array: array))
-    assert pair.leader.aggregate().metrics is None
+    assert pair.leader.sealed.aggregate().metrics is None
 
 
 def test_restore_rejects_corrupted_model(pair: Pair) -> None:
@@ -374,21 +382,21 @@ def test_update_with_token_from_other_round_is_rejected(pair: Pair) -> None:
     pair.start_round()
     pending = pair.save_update(good)
     assert pair.deliver(pending).token
-    pair.leader.start_round(1, pair.base, pair.study, pair.initial)
+    pair.leader.sealed.start_round(1, pair.base, pair.study, pair.initial)
     decrypted = pair.deliver(pending)
     assert decrypted.token == b""
     assert "signature is not valid" in decrypted.rejection
-    assert pair.participant.seal_update(pending.update_id, pair.announcement, b"another token key", "float32") is None
+    assert pair.sealed.seal_update(pending.update_id, pair.announcement, b"another token key", "float32") is None
     pair.leader.end_term()
     with pytest.raises(RemoteError, match="no round is open"):
-        pair.leader.sign_token("node1", bytes(256))
+        pair.leader.sealed.sign_token("node1", bytes(256))
 
 
 def run_round(pair: Pair, term: int, step: float) -> bytes:
     """Run a round with three updates that each add ``step`` to the base; return the new model's bytes."""
     pair.start_round(term)
     add_updates(pair, *[modified_base(pair, lambda array: array + np.float32(step))] * 3)
-    pair.base = pair.leader.aggregate().digest
+    pair.base = pair.leader.sealed.aggregate().digest
     model = pair.leader_models.get(pair.base)
     assert isinstance(model, bytes)
     return model
@@ -425,8 +433,8 @@ def test_evaluation_round_evaluates_base_and_creates_no_model(pair: Pair) -> Non
     assert finished is not None
     decrypted = pair.deliver(finished)
     assert (decrypted.rejection, decrypted.samples) == ("", pair.trainer.samples)
-    pair.leader.add_update(decrypted.handle)
-    result = pair.leader.aggregate()
+    pair.leader.sealed.add_update(decrypted.handle)
+    result = pair.leader.sealed.aggregate()
     base = pair.models.get(pair.base)
     assert isinstance(base, bytes)
     assert (result.digest, result.metrics) == (pair.base, pair.trainer.evaluate_shared(base).metrics(by_class=True))
@@ -455,7 +463,7 @@ def test_evaluation_round_envelopes_have_equal_length(pair: Pair) -> None:
     ):
         pair.counts = counts
         pending = pair.save_update(empty_model, samples)
-        sealed = pair.participant.seal_update(pending.update_id, pair.announcement, pair.token_key, "float32")
+        sealed = pair.sealed.seal_update(pending.update_id, pair.announcement, pair.token_key, "float32")
         assert isinstance(sealed, EnvelopeMessage)
         lengths.add(len(sealed.envelope))
     assert len(lengths) == 1

@@ -41,7 +41,7 @@ def test_update_files_are_released_after_aggregation(pair: Pair) -> None:
     weights = modified_base(pair, lambda array: array)
     add_updates(pair, weights, weights)
     assert len(update_files(pair)) == 2
-    assert pair.leader.aggregate().digest == pair.base
+    assert pair.leader.sealed.aggregate().digest == pair.base
     assert update_files(pair) == []
 
 
@@ -51,9 +51,9 @@ def test_update_file_is_released_if_update_is_never_aggregated(pair: Pair, outco
     assert len(update_files(pair)) == 1
     match outcome:
         case "rejected":
-            assert pair.leader.seal_receipt(decrypted.handle, accepted=False, reason="late") is not None
+            assert pair.leader.sealed.seal_receipt(decrypted.handle, accepted=False, reason="late") is not None
         case "round reopened":
-            pair.leader.add_update(decrypted.handle)
+            pair.leader.sealed.add_update(decrypted.handle)
             pair.start_round()
         case _:
             pair.leader.end_term()
@@ -79,13 +79,13 @@ def test_corrupted_update_file_fails_round_and_next_round_succeeds(
         damaged.seek(size // 2)
         damaged.write(b"damaged")
     with pytest.raises(StateError, match=r"damaged.*disk"):
-        pair.leader.aggregate()
+        pair.leader.sealed.aggregate()
     with pytest.raises(ApplianceError, match="could not be added"):
-        pair.leader.aggregate()
+        pair.leader.sealed.aggregate()
     assert update_files(pair) == []
     pair.start_round()
     add_updates(pair, weights, weights, weights)
-    assert pair.leader.aggregate().digest == pair.base
+    assert pair.leader.sealed.aggregate().digest == pair.base
 
 
 def test_full_disk_raises_and_same_update_succeeds_on_retry(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -98,8 +98,8 @@ def test_full_disk_raises_and_same_update_succeeds_on_retry(pair: Pair, monkeypa
         with pytest.raises(DiskFullError):
             pair.deliver(update)
     decrypted = pair.deliver(update)
-    pair.leader.add_update(decrypted.handle)
-    assert pair.leader.aggregate().digest == pair.base
+    pair.leader.sealed.add_update(decrypted.handle)
+    assert pair.leader.sealed.aggregate().digest == pair.base
 
 
 def test_memory_does_not_grow_with_number_of_updates(pair: Pair) -> None:
@@ -110,7 +110,7 @@ def test_memory_does_not_grow_with_number_of_updates(pair: Pair) -> None:
             add_updates(pair, weights)
         retained, _ = tracemalloc.get_traced_memory()
         tracemalloc.reset_peak()
-        pair.leader.aggregate()
+        pair.leader.sealed.aggregate()
         _, peak = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()

@@ -36,8 +36,8 @@ def test_aggregator_writes_pooled_column_statistics_into_model(pair: Pair) -> No
     second = pair.deliver(pair.save_update(serialize({}, ())))
     for decrypted in (first, second):
         assert decrypted.rejection == ""
-        pair.leader.add_update(decrypted.handle)
-    result = pair.leader.aggregate()
+        pair.leader.sealed.add_update(decrypted.handle)
+    result = pair.leader.sealed.aggregate()
     assert result.metrics is None
     base, model = pair.leader_models.require(pair.base, "it"), pair.leader_models.require(result.digest, "it")
     layout = read_network_layout(model)
@@ -65,7 +65,7 @@ def test_statistics_round_envelopes_have_equal_length(pair: Pair) -> None:
     ):
         pair.counts = counts.encode()
         pending = pair.save_update(serialize({}, ()), samples)
-        sealed = pair.participant.seal_update(pending.update_id, pair.announcement, pair.token_key, "float32")
+        sealed = pair.sealed.seal_update(pending.update_id, pair.announcement, pair.token_key, "float32")
         assert isinstance(sealed, EnvelopeMessage)
         lengths.add(len(sealed.envelope))
     assert len(lengths) == 1

@@ -1,0 +1,76 @@
+"""Masked updates in protocol 1, whose cohorts have no shard owners: each member sends its own to the leader."""
+
+import functools
+
+from appliance.common.ids import NodeName
+from appliance.federation.compat.jobs import CompatibleSecAggJobs
+from appliance.federation.rounds.actions import Aggregate
+from appliance.federation.runtime.handler import Context
+from appliance.federation.secagg.aggregator import MaskedUpdateReceived
+from appliance.federation.secagg.aggregator_handler import SecAggAggregatorHandler, check_length
+from appliance.federation.secagg.masking import MaskAgreement
+from appliance.federation.secagg.participant_handler import SecAggParticipantHandler
+from appliance.federation.secagg.shard_handler import ShardHandler
+from appliance.federation.secagg.unmasker import Unmasker
+from appliance.protocol.secagg_messages import Cohort, MaskedUpdate, MaskedUpdateAck
+from appliance.system.file_buffer import FileBuffer
+
+
+class CompatibleParticipantHandler(SecAggParticipantHandler):
+    """Sends the masked update to the leader if the cohort has no shard owners."""
+
+    def _deliver(self, agreement: MaskAgreement, masked: FileBuffer) -> None:
+        if agreement.cohort.owners:
+            super()._deliver(agreement, masked)
+        else:
+            self._submit(MaskedUpdate(agreement.cohort_id, masked.view()), self._core.transfer)
+
+    def on_ack(self, peer: NodeName, ack: MaskedUpdateAck) -> None:
+        """Stop resending the masked update once the leader has it."""
+        agreement = self._agreement
+        is_awaited = peer == self._core.leader and isinstance(self._outgoing, MaskedUpdate)
+        if agreement is not None and ack.roster == agreement.cohort_id and is_awaited:
+            self._outgoing = None
+            self._on_delivered(agreement)
+        self.advance()
+
+
+class CompatibleAggregatorHandler(SecAggAggregatorHandler):
+    """Buffers and adds the masked updates if the cohort has no shard owners."""
+
+    def __init__(
+        self, context: Context, unmasker: Unmasker, shards: ShardHandler, *, jobs: CompatibleSecAggJobs
+    ) -> None:
+        super().__init__(context, unmasker, shards, jobs=jobs)
+        self._sum_masked = jobs.sum_masked
+        self._masked_updates: dict[NodeName, memoryview] = {}
+
+    def _current_cohort(self, peer: NodeName, cohort_id: bytes) -> Cohort | None:
+        previous_id, cohort = self._cohort_id, super()._current_cohort(peer, cohort_id)
+        if self._cohort_id != previous_id:
+            self._masked_updates = {}
+        return cohort
+
+    def on_masked_update(self, peer: NodeName, message: MaskedUpdate) -> None:
+        """Accept a cohort member's masked update. Raises RemoteError if it has the wrong length."""
+        cohort = self._current_cohort(peer, message.roster)
+        if cohort is None or cohort.owners:
+            return
+        check_length("masked update", len(message.numbers), self._shape.size)
+        self._masked_updates.setdefault(peer, message.numbers)
+        self._mesh.send(peer, MaskedUpdateAck(cohort.id))
+        self._dispatch(self._core.on_collector_event(MaskedUpdateReceived(peer, cohort.id), self._clock()))
+
+    def sum_updates(self, action: Aggregate) -> None:
+        """Sum the masked updates that have arrived, if any."""
+        if not self._masked_updates:
+            super().sum_updates(action)
+            return
+        updates, self._masked_updates, self._cohort_id = self._masked_updates, {}, b""
+
+        def on_error(error: Exception) -> None:
+            self._executor.report_fault("aggregation", error)
+            self._dispatch(self._core.on_aggregation_failed(action.term, action.round, str(error), self._clock()))
+
+        sum_masked = functools.partial(self._sum_masked, updates, self._shape)
+        self._executor.run_on_aggregator(sum_masked, functools.partial(self._on_summed, action), on_error)

@@ -1,0 +1,218 @@
+"""Every node's work once the masked sum is committed: releasing its shares, and unmasking the sum itself."""
+
+import logging
+from collections import OrderedDict
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+from appliance.cluster.crypto.envelope.header import parse_header
+from appliance.cluster.crypto.envelope.keys import round_key_id
+from appliance.cluster.crypto.envelope.seal import open_under_key
+from appliance.common.errors import OperatorError, RemoteError
+from appliance.common.ids import Digest, Monotonic, NodeName
+from appliance.common.random import RandomBytes
+from appliance.common.timing import Backoff
+from appliance.federation.rounds.exchange_interfaces import REPLY_TIMEOUT_S
+from appliance.federation.runtime.handler import Context, Handler
+from appliance.federation.secagg.decoding import InvalidSumError
+from appliance.federation.secagg.jobs import SecAggJobs, UnmaskedSum
+from appliance.federation.secagg.masking import COMMITMENT_BYTES, seed_commitment
+from appliance.federation.secagg.shamir import SECRET_BYTES
+from appliance.federation.secagg.share_store import CohortSecrets, ShareStore
+from appliance.federation.studies.round_plan import RoundPlan
+from appliance.federation.validation.context import UnmaskResult
+from appliance.protocol.messages import EnvelopeMessage
+from appliance.protocol.model_metadata import MaskedSum
+from appliance.protocol.secagg_messages import (
+    SelfMaskSeeds,
+)
+
+MAX_REPLY_SECRETS = 8
+_INVALID_STATISTICS_TEXT = (
+    "a site sent invalid evaluation statistics, so metrics are missing; the sum does not show which site: "
+    "ask the operators to check their nodes and any custom training code"
+)
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(slots=True)
+class _CommittedSum:
+    """A committed masked sum, the plan of its round, and its self-mask seeds once they have arrived."""
+
+    sum: MaskedSum
+    plan: RoundPlan
+    since: Monotonic
+    seeds: Sequence[bytes] = ()
+
+    @property
+    def pins(self) -> tuple[Digest, Digest]:
+        return self.sum.digest, self.sum.base
+
+
+class Unmasker(Handler):
+    """Turns each committed masked sum into the round's result. Runs on the event loop."""
+
+    def __init__(
+        self,
+        context: Context,
+        *,
+        jobs: SecAggJobs,
+        share_store: ShareStore,
+        random: RandomBytes,
+        on_unmasked: Callable[[], None],
+    ) -> None:
+        """``on_unmasked``: called after a sum is unmasked, so that the leader need not wait for its next tick."""
+        super().__init__(context)
+        self._on_unmasked = on_unmasked
+        self._jobs = jobs
+        self._share_store = share_store
+        self._random = random
+        self._unmask_backoff = Backoff(initial_s=1.0, max_s=10.0)
+        self._reply_secrets: OrderedDict[bytes, bytes] = OrderedDict()
+        self._committed: _CommittedSum | None = None
+        self._unmasking_id: bytes = b""
+        self._unverified_id: bytes = b""
+        """The cohort id of a sum whose seeds this node could not verify: it is a share holder, but lacks the shares."""
+        self.last_result: tuple[MaskedSum, UnmaskedSum | InvalidSumError] | None = None
+        """The latest masked sum that this node has unmasked, and the result."""
+
+    def advance(self, now: Monotonic) -> None:
+        """Take the next step, or send this node's shares again if that is due."""
+        self._advance_unmasking(now)
+        if (masked_sum := self._core.studies.masked_sum) is not None:
+            self._send_unmask_shares(masked_sum, now)
+
+    def _advance_unmasking(self, now: Monotonic) -> None:
+        """Track the committed sum, and unmask it once its seeds and files are here.
+
+        A quorum may commit the round's model before that. This node still computes it, rather than download it.
+        """
+        core, committed, masked_sum = self._core, self._committed, self._core.studies.masked_sum
+        if committed is not None and self._unmasking_id != committed.sum.roster and self._is_obsolete(committed):
+            core.unpin_models(committed.pins)
+            self._dispatch(core.on_sum_obsolete(committed.sum.digest))
+            committed = self._committed = None
+        is_new = masked_sum is not None and (committed is None or committed.sum != masked_sum)
+        if masked_sum is not None and is_new and (plan := core.plan_for(masked_sum.study)) is not None:
+            core.unpin_models(() if committed is None else committed.pins)
+            committed = self._committed = _CommittedSum(masked_sum, plan, now)
+            for digest in committed.pins:
+                core.pin_model(digest)
+        if committed is not None and committed.seeds and core.stored.issuperset(committed.pins):
+            self._unmask(committed)
+
+    def _is_obsolete(self, committed: _CommittedSum) -> bool:
+        studies, masked_sum = self._core.studies, committed.sum
+        if studies.masked_sum == masked_sum:
+            return False
+        if not studies.has_committed_sum(masked_sum.study, masked_sum.roster) or self._has_unmasked(masked_sum):
+            return True
+        entry = studies.by_name[masked_sum.study].lineage.last_entry
+        return entry is None or entry.digest in self._core.stored
+
+    def may_produce(self, digest: Digest) -> bool:
+        """Return whether this node is about to compute a model that may be this one."""
+        committed = self._committed
+        if committed is None or digest in committed.pins or not self._core.stored.issuperset(committed.pins):
+            return False
+        awaits_seeds = self._clock() < committed.since + REPLY_TIMEOUT_S and not self._has_unmasked(committed.sum)
+        return awaits_seeds or bool(self._unmasking_id)
+
+    def _send_unmask_shares(self, masked_sum: MaskedSum, now: Monotonic) -> None:
+        """Send this node's shares to the leader, even after unmasking locally: a new leader may need them again."""
+        announcement = self._core.participant.key_announcement
+        if announcement is None or not self._unmask_backoff.try_attempt((masked_sum.roster, announcement.key_id), now):
+            return
+        secret = self._random(SECRET_BYTES)
+        self._reply_secrets[round_key_id(secret)] = secret
+        if len(self._reply_secrets) > MAX_REPLY_SECRETS:
+            self._reply_secrets.popitem(last=False)
+
+        def seal() -> EnvelopeMessage:
+            secrets = self._share_store.release_for_unmasking(masked_sum.round, masked_sum.roster, masked_sum.base)
+            # A node without shares still needs the seeds, because it signs only a model that it has computed.
+            secrets = secrets or CohortSecrets(masked_sum.roster, masked_sum.round, b"", ())
+            return self._jobs.seal_unmask_shares(secrets, secret, announcement)
+
+        def on_sealed(envelope: EnvelopeMessage) -> None:
+            if self._core.leader is not None:
+                self._mesh.send(self._core.leader, envelope)
+
+        self._executor.run_in_pool(seal, on_sealed)
+
+    def on_seeds(self, peer: NodeName, message: SelfMaskSeeds) -> None:
+        """Handle the self-mask seeds that the leader reconstructed for the committed sum."""
+        if peer != self._core.leader or self._committed is None or message.roster != self._committed.sum.roster:
+            return
+        masked_sum = self._committed.sum
+        secret = self._reply_secrets.get(parse_header(message.sealed).key_id)
+        if secret is None:
+            return
+        content = open_under_key(message.sealed, secret)
+        if len(content) != SECRET_BYTES * len(masked_sum.members):
+            raise RemoteError("sum: the number of self-mask seeds does not match the cohort size")
+        self.unmask(
+            masked_sum, [content[offset : offset + SECRET_BYTES] for offset in range(0, len(content), SECRET_BYTES)]
+        )
+
+    def unmask(self, masked_sum: MaskedSum, seeds: Sequence[bytes]) -> None:
+        """Unmask the committed sum with these seeds, as soon as the sum and its base model are on this node."""
+        if self._committed is not None and self._committed.sum == masked_sum:
+            self._committed.seeds = seeds
+            self._advance_unmasking(self._clock())
+
+    def _unmask(self, committed: _CommittedSum) -> None:
+        """Verify the seeds, unmask the sum, and compute the round's result."""
+        masked_sum, plan, seeds = committed.sum, committed.plan, committed.seeds
+        committed.seeds = ()  # after a failure, wait until they are sent again
+        if self._unmasking_id == masked_sum.roster or self._has_unmasked(masked_sum):
+            return
+        self._unmasking_id = masked_sum.roster
+
+        def verify_and_unmask() -> UnmaskedSum:
+            secrets = self._share_store.release_for_unmasking(masked_sum.round, masked_sum.roster, masked_sum.base)
+            if secrets is None and self._core.node in masked_sum.holders:
+                self._unverified_id = masked_sum.roster
+            for seed, share in zip(seeds, () if secrets is None else secrets.shares, strict=False):
+                if seed_commitment(seed) != share[:COMMITMENT_BYTES]:
+                    raise RemoteError("sum: a self-mask seed does not match the share that its owner sent")
+            return self._jobs.unmask(masked_sum, list(seeds), plan)
+
+        def on_done(result: UnmaskedSum) -> None:
+            self._unmasking_id = b""
+            self.last_result = masked_sum, result
+            if result.has_invalid_statistics:
+                self._executor.report_fault("metrics", OperatorError(_INVALID_STATISTICS_TEXT))
+            else:
+                self._executor.clear_fault("metrics")
+            if masked_sum.round == self._core.studies.next_round:
+                self._dispatch(self._core.on_sum_unmasked(result.digest, self._clock()))
+            self._dispatch(self._core.on_model_stored(result.digest, self._clock()))
+            self._on_unmasked()
+
+        def on_error(error: Exception) -> None:
+            self._unmasking_id = b""
+            if isinstance(error, InvalidSumError):
+                self.last_result = masked_sum, error
+                log.error("%s: the sum of the updates is invalid: %s", plan.name, error)
+                self._on_unmasked()
+            elif isinstance(error, RemoteError):
+                self._executor.log_rejection("the leader's self-mask seeds", error.reason)
+            else:
+                self._executor.report_fault("aggregation", error)
+
+        self._executor.run_in_pool(verify_and_unmask, on_done, on_error)
+
+    @property
+    def unmasked(self) -> UnmaskResult | None:
+        """This node's own result of unmasking the latest sum; None if it has none, or could not verify the seeds."""
+        if self.last_result is None or self.last_result[0].roster == self._unverified_id:
+            return None
+        masked_sum, result = self.last_result
+        if isinstance(result, InvalidSumError):
+            return UnmaskResult(masked_sum.roster, None)
+        return UnmaskResult(masked_sum.roster, result.digest, result.samples, result.metrics)
+
+    def _has_unmasked(self, masked_sum: MaskedSum) -> bool:
+        return self.last_result is not None and self.last_result[0].roster == masked_sum.roster
