@@ -5,11 +5,11 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import Literal
 
-import msgspec
 from msgspec import UNSET
+from msgspec.structs import replace
 
 from appliance.common.absence_reasons import Absence, format_names
-from appliance.common.ids import Digest, Monotonic, NodeName, RequestId, Term, Version
+from appliance.common.ids import Digest, Monotonic, NodeName, RequestId, Term
 from appliance.federation.rounds.exchange_interfaces import UpdateCollector
 from appliance.federation.rounds.participation import RoundParticipation
 from appliance.federation.studies.best_model import EvaluatedModel
@@ -19,7 +19,7 @@ from appliance.federation.studies.provenance import (
     unaccounted_epsilon,
     unaccounted_flag,
 )
-from appliance.federation.studies.round_plan import RoundPlan
+from appliance.federation.studies.round_plan import masked_sum_entry, with_masked_sum
 from appliance.protocol.messages import ModelProposal, ModelStoredAck, Participation, UpdateReady
 from appliance.protocol.model_metadata import GlobalModel, MaskedSum, Metrics, RoundTimes, SampleTotal
 
@@ -135,7 +135,7 @@ class RoundState(RoundParticipation):
     def progress(self) -> str:
         """The round's progress, for operators."""
         text = "" if self.collector is None else self.collector.describe_progress(self)
-        if self.absent and not self.plan.study.is_analysis:
+        if self.absent and not self.plan.has_fixed_sites:
             text += f"; {format_names(self.absent)} can't train now"
         if self.missed_deadlines:
             text += f", below the quorum at {self.missed_deadlines} deadline{'s' if self.missed_deadlines > 1 else ''}"
@@ -143,7 +143,7 @@ class RoundState(RoundParticipation):
 
     def describe_missed_quorum(self, quorum: int) -> str:
         """Return the log message for a round that missed its quorum at the deadline."""
-        if self.plan.study.is_analysis:
+        if self.plan.has_fixed_sites:
             return (
                 f"{self.plan.name} reached its deadline without all of its sites, and is reopened; see "
                 "p2pfl-node status"
@@ -170,12 +170,6 @@ class RoundState(RoundParticipation):
         if len(self.finished) > finished and is_awaited:
             self.trained_at = now
 
-    @property
-    def version(self) -> Version:
-        """The version that the round produces. A final evaluation produces none, and repeats the newest version."""
-        head = self.plan.head
-        return 0 if head is None else head.version + (0 if self.is_final_evaluation else 1)
-
     def build_proposal(self, cluster: str, leader: NodeName, term: Term) -> ModelProposal:
         """Build the leader statement that proposes the round's result."""
         kind: Literal["model", "sum", "opened", "earlier"] = "model"
@@ -183,73 +177,53 @@ class RoundState(RoundParticipation):
             kind = "earlier"
         elif self.plan.uses_secagg:
             kind = "sum" if self.produces_masked_sum else "opened"
-        return ModelProposal(cluster, leader, term, self.round, self.version, self.digest, kind)
+        version = self.plan.version(is_rollback=self.rollback is not None)
+        return ModelProposal(cluster, leader, term, self.round, version, self.digest, kind)
 
     def build_masked_sum(self, term: Term, leader: NodeName, now: Monotonic) -> MaskedSum:
         """Build the log entry that must be committed before the sum can be unmasked."""
         cohort = None if self.collector is None else self.collector.cohort
         assert cohort is not None  # noqa: S101 - a masked sum always has a cohort
-        return MaskedSum(
-            study=cohort.study,
-            round=cohort.round,
-            term=term,
-            leader=leader,
-            base=cohort.base,
-            roster=cohort.id,
+        epsilon = (self.is_unaccounted and unaccounted_epsilon(self.plan)) or self.epsilon
+        return masked_sum_entry(
+            cohort,
+            term,
+            leader,
             digest=self.digest,
-            members=cohort.members,
-            holders=cohort.holders,
-            voters=len(cohort.voters),
             absent=self.missing,
             duration_s=now - self.opened_at,
-            epsilon=(self.is_unaccounted and unaccounted_epsilon(self.plan)) or self.epsilon,
-            reports=cohort.committed_reports,
-        ).for_question(cohort.question)
+            epsilon=epsilon,
+        )
 
     def build_global_model(self, term: Term, leader: NodeName, now: Monotonic, key_id: bytes = b"") -> GlobalModel:
         """Build the next entry of the study's lineage. The I/O adapter fills in its wall time."""
         plan, rollback = self.plan, self.rollback
-        masked_sum = None if rollback else plan.masked_sum
-        model = GlobalModel(
-            study=plan.study.name,
-            version=self.version,
-            round=self.round,
-            term=term,
-            leader=leader,
+        model = replace(
+            plan.model_entry(term, leader, self.members, is_rollback=rollback is not None),
             digest=self.digest,
-            base=None if plan.head is None else plan.head.digest,
-            members=self.members,
-            updates=0 if rollback else self.accepted_count,
-            samples=0 if rollback or self.collector is None else self.collector.samples,
-            committed_at=0.0,
             duration_s=now - self.opened_at,
-            task=plan.initial.task,
-            classes=plan.initial.classes,
             judged=self.base_metrics,
-            absent={} if rollback else self.missing,
-            rolled_back_to=None if rollback is None else rollback.model.version,
-            because="" if rollback is None else rollback.reason,
-            request=None if rollback is None else rollback.request,
-            key_id=key_id if self.accepted_count and not rollback else b"",
-            is_tally=self.is_final_evaluation,
             epsilon=max(self.epsilon, committed_epsilon(plan)),
             is_unaccounted=unaccounted_flag(plan, is_reported=self.is_unaccounted),
-            is_better=UNSET if plan.vote is None or self.base_metrics is None else plan.vote.is_better,
-            times=UNSET if rollback else self.times(now) or UNSET,
+            is_better=plan.is_better(self.base_metrics),
         )
-        return model if masked_sum is None else _with_sum_metadata(model, plan, masked_sum, self.samples)
-
-
-def _with_sum_metadata(model: GlobalModel, plan: RoundPlan, masked_sum: MaskedSum, samples: SampleTotal) -> GlobalModel:
-    """Complete an entry with the data of the committed masked sum, which an earlier leader may have collected."""
-    return msgspec.structs.replace(
-        model,
-        members=masked_sum.site_count,
-        updates=len(masked_sum.members),
-        samples=samples,
-        duration_s=masked_sum.duration_s + model.duration_s,
-        absent=masked_sum.absent,
-        roster=masked_sum.roster,
-        epsilon=max(sum_epsilon(plan, masked_sum), model.epsilon),
-        question=masked_sum.question or UNSET,
-    )
+        if rollback is not None:
+            return replace(
+                model, rolled_back_to=rollback.model.version, because=rollback.reason, request=rollback.request
+            )
+        model = replace(
+            model,
+            updates=self.accepted_count,
+            samples=0 if self.collector is None else self.collector.samples,
+            absent=self.missing,
+            key_id=key_id if self.accepted_count else b"",
+            times=self.times(now) or UNSET,
+        )
+        if plan.masked_sum is None:
+            return model
+        return replace(
+            with_masked_sum(model, plan.masked_sum),
+            samples=self.samples,
+            duration_s=plan.masked_sum.duration_s + model.duration_s,
+            epsilon=max(sum_epsilon(plan, plan.masked_sum), model.epsilon),
+        )

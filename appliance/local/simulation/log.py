@@ -5,7 +5,6 @@ The state machine then decides, as in a cluster, on the best model, on rollbacks
 
 from collections.abc import Sequence
 
-from msgspec import UNSET
 from msgspec.structs import replace
 
 from appliance.common.ids import NodeName, compute_digest
@@ -68,8 +67,7 @@ class SimulatedLog:
             model: None if the round only evaluates.
         """
         plan, best = self.plan, self.state.lineage.tracker.best
-        is_better = UNSET if plan.vote is None or metrics is None else plan.vote.is_better
-        entry = replace(self._entry(plan), judged=metrics, is_better=is_better)
+        entry = replace(self._entry(plan), judged=metrics, is_better=plan.is_better(metrics))
         if metrics is not None and plan.kind == "train" and best is not None and best.digest in self._models:
             head = EvaluatedModel(entry.version - 1, plan.base, metrics, frozenset(), len(self._sites))
             if reason := self.state.rollback_reason(head, plan.vote):
@@ -88,22 +86,7 @@ class SimulatedLog:
 
     def _entry(self, plan: RoundPlan) -> GlobalModel:
         """Return the round's entry, as if it repeated its base model."""
-        is_final = plan.kind == "judge"
-        return GlobalModel(
-            study=plan.study.name,
-            version=self.state.lineage.next_version - is_final,
-            round=plan.round,
-            term=1,
-            leader=self._sites[0],
-            digest=plan.base,
-            base=None if plan.head is None else plan.base,
-            members=len(self._sites),
-            updates=0,
-            samples=0,
-            committed_at=0.0,
-            is_tally=is_final,
-            study_digest=self.state.digest,
-        )
+        return replace(plan.model_entry(1, self._sites[0], len(self._sites)), study_digest=self.state.digest)
 
     def _commit(self, entry: GlobalModel) -> None:
         is_applied = self._studies.apply_model(entry)
