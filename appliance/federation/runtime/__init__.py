@@ -1,1 +1,1 @@
-"""What every handler uses: the executor, and the interfaces of the node's services."""
+"""What the handlers of both exchanges share: their base class, the executor, and the node's service interfaces."""

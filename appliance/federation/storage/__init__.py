@@ -1,1 +1,1 @@
-"""Durable storage: atomic file writes, the consensus write-ahead log, and the stores for models and evaluations."""
+"""Durable stores for models, the pending update, evaluations and this site's statistics."""

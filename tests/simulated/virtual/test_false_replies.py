@@ -3,7 +3,7 @@
 import pytest
 
 from appliance.common.errors import OperatorError
-from appliance.node.handlers.operator_requests import RequestProcessor
+from appliance.node.handlers.request_processor import RequestProcessor
 from appliance.protocol.messages import ForwardedRequest
 from appliance.protocol.operator_requests import AddMember, Finalize, RemoveMember, RollBack, SetStudyState
 from appliance.protocol.settings import Rounds

@@ -5,7 +5,7 @@ import pytest
 from appliance.cluster.consensus.addresses import initial_membership
 from appliance.cluster.raft.membership import Membership, make_membership
 from appliance.common.errors import OperatorError
-from appliance.node.handlers.operator_requests import check_addition, check_removal, is_cluster_member, members_view
+from appliance.node.handlers.member_checks import check_addition, check_removal, is_cluster_member, members_view
 from appliance.protocol.settings import Aggregation, Cluster, Member, Privacy, Rounds
 from appliance.protocol.study import Study
 from appliance.sdk.views.members import MembersView

@@ -1,0 +1,35 @@
+"""Tracks the models on this node's disk, and decides which may be deleted."""
+
+from collections.abc import Collection
+
+from appliance.common.ids import Digest, Term
+
+
+class ModelInventory:
+    """The digests of the durably stored models.
+
+    Attributes:
+        stored: all of them. The aggregator and the participant read this set.
+        undecided: those that may yet be committed, each with the term in which it was stored or acknowledged.
+    """
+
+    def __init__(self, stored: Collection[Digest], term: Term) -> None:
+        self.stored = set(stored)
+        self.undecided: dict[Digest, Term] = dict.fromkeys(stored, term)
+
+    def mark_decided(self, term: Term, committed: Collection[Digest]) -> None:
+        """Stop tracking models that are committed, or were stored before ``term`` and so never will be.
+
+        A model stored in term T is proposed in term T. Once an entry of a later term is committed, an entry of T that
+        does not precede it can never be committed (Raft paper, section 5.4: terms in a log never decrease).
+        """
+        self.undecided = {d: t for d, t in self.undecided.items() if t >= term and d not in committed}
+
+    def obsolete(self, needed: Collection[Digest]) -> frozenset[Digest]:
+        """Return the models that are neither needed nor undecided."""
+        return frozenset(self.stored).difference(needed, self.undecided)
+
+    def remove(self, digests: frozenset[Digest]) -> None:
+        """Forget models that were removed from disk."""
+        self.stored -= digests
+        self.undecided = {digest: term for digest, term in self.undecided.items() if digest not in digests}
