@@ -134,7 +134,7 @@ def _render_member_requests(state: Status) -> Iterator[RenderableType]:
 def _render_nodes(state: Status) -> Table:
     grid = table("node", "role", "state")
     for name, node in state.nodes.items():
-        role = "leader" if name == state.leader else "" if node.text == "is down" else "follower"
+        role = "leader" if name == state.leader else "" if node.is_down else "follower"
         since = "" if node.since_s is None else f", for {format_duration(node.since_s)}"
         style = {"missing": "red", "resting": "dim"}.get(node.state, "")
         grid.add_row(Text(name), Text(role, style="bold" if role == "leader" else ""), Text(node.text + since, style))
@@ -191,7 +191,7 @@ def _add_model_rows(grid: Table, state: Status, *, brief: bool) -> None:
     if state.quality is not None:
         grid.add_row(state.quality.name.lower(), f"{state.quality.value}; {state.quality.detail}")
         if state.quality.here:
-            grid.add_row("", state.quality.here.partition(";")[0] if brief else state.quality.here)
+            grid.add_row("", state.quality.local_score if brief else state.quality.here)
     grid.add_row("trend", Text(state.trend))
 
 

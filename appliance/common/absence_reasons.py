@@ -19,6 +19,8 @@ Absence = Literal[
     "late",
     "repeated",
 ]
+SiteAbsence = Literal[Absence, "refused", "restoring"]
+"""The reasons in a status. ``refused`` refines ``approval``, and ``restoring`` is a demoted member that is up."""
 OFFLINE_REASONS: tuple[Absence, ...] = ("down", "stopped")
 """Absence reasons that end as soon as the node is reachable again."""
 
@@ -39,9 +41,11 @@ ABSENCE_TEXTS: dict[Absence, str] = {
     "repeated": "it was not in the first sum on this model",
 }
 STUDY_REFUSED_TEXT = "it has refused the study"
-"""Shown instead of the text for "approval" once the site's operator has refused the study."""
-RESTORING_TEXT = "it is catching up after a restore"
-"""Shown instead of the text for "down" while a demoted member is reachable."""
+SITE_ABSENCE_TEXTS: dict[SiteAbsence, str] = {
+    **dict(ABSENCE_TEXTS.items()),
+    "refused": STUDY_REFUSED_TEXT,
+    "restoring": "it is catching up after a restore",
+}
 
 
 def format_participation(members: int, updates: int, absent: Mapping[NodeName, Absence]) -> str:

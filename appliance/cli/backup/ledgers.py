@@ -4,7 +4,6 @@ import contextlib
 from collections.abc import Iterable
 from pathlib import Path
 
-from appliance.common.absence_reasons import ABSENCE_TEXTS
 from appliance.common.errors import StateError
 from appliance.common.ids import DataName, Digest, NodeName, StudyName
 from appliance.protocol.privacy_limit import LIMIT_DELTA
@@ -80,4 +79,4 @@ def reconcile(
 def _has_decided(node: NodeName, details: StudyDetails) -> bool:
     """Return whether a site has approved a study, or has refused it, perhaps after taking part."""
     site = details.view.sites.get(node)
-    return site is None or site.reason != ABSENCE_TEXTS["approval"]
+    return site is None or site.absence != "approval"

@@ -47,10 +47,10 @@ def capacity_warnings(config: Config, study: Study, model_bytes: int, network: N
             f"the retained models can grow to {format_size(needed)}, and {disk}; "
             "free some space, or lower models.keep, models.hourly and models.daily"
         )
-    bytes_per_s, routes = (None, []) if network is None else (network.bytes_per_s, list(network.ways.values()))
+    bytes_per_s, routes = (None, []) if network is None else (network.bytes_per_s, list(network.routes.values()))
     rate, sites = bytes_per_s or SLOWEST_LINK_BYTES_PER_S, len(routes) + 1 if routes else len(config.cluster.members)
-    outbound_only = sum(route.startswith(("it dials us", "through ")) for route in routes)
-    outbound_only += any(route.startswith("through ") for route in routes)  # then so is this node
+    outbound_only = sum(route.is_indirect for route in routes)
+    outbound_only += any(route.kind == "relayed" for route in routes)  # then so is this node
     transfer_s = bottleneck_bytes(study, model_bytes, sites, sites - outbound_only) / rate
     if transfer_s > study.rounds.deadline_s and not study.is_evaluation_only:
         links = f"at the measured {format_rate(rate)}" if bytes_per_s else f"if a link has only {format_rate(rate)}"

@@ -22,9 +22,10 @@ from appliance.cluster.mesh.tcp import TcpDialer
 from appliance.cluster.pki.identity import NodeIdentity
 from appliance.cluster.pki.trust_store import TrustStore
 from appliance.common.absence_reasons import format_names
-from appliance.common.connection_failures import REJECTED, find_cause
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
+from appliance.common.problems.connections import find_path_problem
+from appliance.common.routes import Cause, Route
 from appliance.config.cluster_file import ClusterFile
 from appliance.config.config import Config
 from appliance.node.membership.identities import load_identities
@@ -34,9 +35,9 @@ from appliance.sdk.client import NodeApi
 RETRY_INTERVAL_S = 2.0
 _MAX_LINGER_S = 30.0
 """Bounds the wait for a peer's test that is in progress when this one ends."""
-_INDIRECT_ROUTES = ("it dials us", "through ")
+_REJECTIONS: tuple[Cause, ...] = ("rejected", "broken")
 _NO_ANSWER_ADVICE = (
-    "{peer} answers only while its node or check --peers --wait runs. If one does, check its address, and the "
+    "{node} answers only while its node or check --peers --wait runs. If one does, check its address, and the "
     "firewalls at both sites."
 )
 
@@ -77,11 +78,11 @@ class _PeerCheck:
         self._config, self._identities = config, identities
         self._tcp = TcpDialer(load_proxy(config.network, os.environ), config.network.addresses)
         self._members: Mapping[NodeName, Member] = config.cluster.members
-        self._routes: Mapping[NodeName, str] | None = None
+        self._routes: Mapping[NodeName, Route] | None = None
         self._awaits_admission = config.cluster.join and config.cluster.file is not None
         with contextlib.suppress(OperatorError):
             api = NodeApi(config.state)
-            view, self._routes = api.members(), api.status().network.ways
+            view, self._routes = api.members(), api.status().network.routes
             self._members = {**view.voters, **view.learners} or self._members
             self._awaits_admission &= config.node not in {*view.voters, *view.learners}
         self._peers = sorted(self._members.keys() - {config.node})
@@ -95,8 +96,8 @@ class _PeerCheck:
         return [peer for peer, report in self._reports.items() if report.failure and not self._other_route(peer)]
 
     def _other_route(self, peer: NodeName) -> str:
-        route = (self._routes or {}).get(peer, "")
-        return route if route.startswith(_INDIRECT_ROUTES) else "it dials us" if peer in self._probed_by else ""
+        route = (self._routes or {}).get(peer, Route("none"))
+        return route.text if route.is_indirect else Route("inbound").text if peer in self._probed_by else ""
 
     def _is_unknown(self, peer: NodeName) -> bool:
         """Return whether a peer is a learner, or was admitted after a stopped node's cluster file was written."""
@@ -144,7 +145,7 @@ class _PeerCheck:
         while True:
             for dialer in dialers:
                 report = await PathProbe(dialer, peer, self._members[peer]).run(measuring)
-                if find_cause(report.failure) != REJECTED and "connection broke" not in report.failure:
+                if report.failure is None or report.failure.cause not in _REJECTIONS:
                     break
             if not report.failure or asyncio.get_running_loop().time() + RETRY_INTERVAL_S > deadline:
                 return report
@@ -170,12 +171,12 @@ class _PeerCheck:
         else:
             yield from report.steps.items()
         if report is not None and report.failure:
-            cause = find_cause(report.failure)
-            advice = _NO_ANSWER_ADVICE if cause is None or cause.fits_stopped_peer else cause.advice
-            if self._awaits_admission and (cause == REJECTED or "connection broke" in report.failure):
-                advice = "{peer} accepts {node} only once a majority has admitted it (member add). Repeat this then."
-            yield "failed" if route else "FAILED", report.failure
-            yield "remedy", advice.format(peer=peer, node=self._config.node)
+            problem = find_path_problem(report.failure)
+            advice = _NO_ANSWER_ADVICE if problem is None else problem.remedy
+            if self._awaits_admission and report.failure.cause in _REJECTIONS:
+                advice = "{node} accepts {local} only once a majority has admitted it (member add). Repeat this then."
+            yield "failed" if route else "FAILED", report.failure.text
+            yield "remedy", advice.format(node=peer, local=self._config.node)
         if peer in self._probed_by:
             yield "inbound", "its test has reached this site"
         elif route:

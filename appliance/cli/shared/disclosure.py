@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator
 
 import click
 
-from appliance.common.absence_reasons import ABSENCE_TEXTS, STUDY_REFUSED_TEXT, format_names
+from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
 from appliance.protocol.settings import MIN_UPDATES, Aggregation
@@ -13,7 +13,7 @@ from appliance.protocol.study import STUDY_REF_PREFIX, Study
 from appliance.sdk.client import NodeApi
 from appliance.sdk.views.studies import StudyDetails
 
-NOT_APPROVED = frozenset({ABSENCE_TEXTS["approval"], STUDY_REFUSED_TEXT})
+NOT_APPROVED = frozenset({"approval", "refused"})
 """The absence reasons of a site that has not approved a study."""
 
 
@@ -128,4 +128,4 @@ def _has_summed(details: StudyDetails, site: NodeName) -> bool:
         return False
     if view.state == "finished" or view.model is None or site not in view.sites or not study.trains_at(site):
         return False
-    return view.sites[site].reason != ABSENCE_TEXTS["approval"]
+    return view.sites[site].absence != "approval"

@@ -192,7 +192,7 @@ def show(file: Path, name: str) -> None:
         click.echo(line)
     console().print("", grid, "", sep="\n")
     here = view.sites.get(config.node)
-    if view.state != "finished" and here is not None and here.reason in disclosure.NOT_APPROVED:
+    if view.state != "finished" and here is not None and here.absence in disclosure.NOT_APPROVED:
         # Outside the table, whose cells wrap, so that the command can be copied.
         click.echo(f"to approve:\n  p2pfl-node study approve {name}{config_argument()} \\")
         click.echo(f"    --digest {short_digest(details.study.digest)}\n")

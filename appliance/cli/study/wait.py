@@ -12,7 +12,6 @@ import click
 
 from appliance.cli.shared.options import config_option, with_config
 from appliance.cli.shared.progress import ProgressReporter, show_progress
-from appliance.common.absence_reasons import ABSENCE_TEXTS
 from appliance.common.errors import NodeGoneError, OperatorError
 from appliance.common.ids import StudyName
 from appliance.common.text_sanitizing import escape_unprintable
@@ -24,6 +23,7 @@ from appliance.node.status.formatting import (
     format_duration,
     format_study_metric,
     format_time_left,
+    with_privacy,
 )
 from appliance.protocol.study import Study
 from appliance.sdk.client import NodeApi
@@ -147,8 +147,7 @@ def _why_no_trainer(status: Status) -> str:
 
 def _why_not_ready(status: Status) -> str:
     """Like ``_why_no_trainer``, but also wait for the first study, which is skipped if another precedes it."""
-    is_failing = any(fault.startswith("study: ") for fault in status.faults)
-    is_pending = status.is_member and status.is_beginning and not is_failing
+    is_pending = status.is_member and status.is_beginning and "study" not in status.fault_areas
     return _why_no_trainer(status) or ("the cluster to start its first study" if is_pending else "")
 
 
@@ -197,11 +196,10 @@ def follow_study(api: NodeApi, name: StudyName) -> None:
         view = _poll_until_finished(api, name, progress)
         if api.study(name).at != started_at:
             raise OperatorError(f"the study {name} was deleted, and another one with its name was started")
-    if view.is_analysis and (view.has_failed or not view.has_result):
-        cause = view.text.removeprefix("finished: ").removeprefix("it has failed: ")
+    if not view.kind.has_model and (view.has_failed or not view.has_result):
         hint = f"; {with_config(describe_result(view))}" if view.has_result else ""
         raise OperatorError(
-            f"the analysis {name} {'has failed' if view.has_failed else 'has no result'}: {cause}{hint}"
+            f"the analysis {name} {'has failed' if view.has_failed else 'has no result'}: {view.cause}{hint}"
         )
     click.echo(escape_unprintable(f"{name} {view.text}"))
     if view.has_result:
@@ -272,7 +270,7 @@ def _notices(status: Status, view: StudyView) -> Iterator[tuple[object, list[str
     if view.command:
         state = "; ".join(filter(None, (view.text, view.approvals if view.lacks else "")))
         yield state, [f"{view.name} {state}", f"  {describe_command(view)}"]
-    elif view.is_analysis and ABSENCE_TEXTS["hours"] in view.text:
+    elif view.kind.needs_all_sites and view.absent_sites("hours"):
         yield view.text, [f"{view.name} {view.text}", "  It continues within trainer.hours of that site's node.toml."]
     elif view.state == "training" and view.is_endless:
         yield "endless", [f"{view.name} has no last round; to end it: p2pfl-node study stop {view.name}"]
@@ -283,10 +281,9 @@ def _describe_problem(problem: ProblemView) -> list[str]:
 
 
 def _update_bar(progress: ProgressReporter, view: StudyView) -> None:
-    if view.state != "training" or view.is_analysis:
-        progress.update(view.text.removeprefix("is ").removeprefix("running: "))
+    if view.state != "training" or not view.kind.has_model:
+        progress.update(view.step or with_privacy(view.phrase, view.privacy))
         return
-    step = view.text.removeprefix("is training: ").partition(";")[0].removeprefix("is ")
-    step = "the final evaluation" if view.is_ending else step
+    step = "the final evaluation" if view.is_ending else view.step or view.phrase
     text = ", ".join(filter(None, (step, format_time_left(view), format_study_metric(view))))
     progress.update(text, view.trained_rounds, view.max_rounds or None)

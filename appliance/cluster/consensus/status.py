@@ -4,11 +4,12 @@ import logging
 from dataclasses import dataclass
 
 from appliance.cluster.raft.core import Raft
-from appliance.cluster.raft.fault_detection import LostEntries
 from appliance.cluster.raft.membership import Membership
 from appliance.cluster.raft.messages import Index
 from appliance.cluster.raft.ready import Role
+from appliance.common.fault_registry import Fault
 from appliance.common.ids import NodeName, Term
+from appliance.common.problems.faults import CONFLICTING_VOTES, LOST_ENTRIES
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,34 +56,22 @@ class LogFaultMonitor:
     """Tracks amnesia faults and equivocations for ``status``, and logs each when it appears and when it clears.
 
     Attributes:
-        faults: one message for operators per affected node, under the key "log of NODE".
+        faults: one for each affected node, by area.
     """
 
     def __init__(self) -> None:
-        self.faults: dict[str, str] = {}
+        self.faults: dict[str, Fault] = {}
 
     def update(self, raft: Raft) -> None:
         """Refresh ``faults`` from the Raft core, and log those that have appeared or cleared."""
-        faults = {f"log of {fault.node}": _describe_amnesia(fault) for fault in raft.amnesia_faults}
-        faults |= {
-            f"log of {node}": _EQUIVOCATION_FAULT for equivocation in raft.equivocations for node in equivocation.nodes
-        }
+        found = [
+            Fault(LOST_ENTRIES, node=lost.node, previous=lost.previous_index, current=lost.current_index)
+            for lost in raft.amnesia_faults
+        ]
+        found += [Fault(CONFLICTING_VOTES, node=node) for each in raft.equivocations for node in each.nodes]
+        faults = {fault.area: fault for fault in found}
         for subject in faults.keys() - self.faults.keys():
-            _log.warning("%s: %s", subject, faults[subject], extra={"is_news": True})
+            _log.warning("%s: %s", subject, faults[subject].text, extra={"is_news": True})
         for subject in self.faults.keys() - faults.keys():
             _log.info("%s: the fault has cleared", subject, extra={"is_news": True})
         self.faults = faults
-
-
-_EQUIVOCATION_FAULT = (
-    "the node has signed conflicting votes. Either it is Byzantine, or an old copy of its state directory was "
-    "started. Compare p2pfl-node model list on all nodes: if they differ, the lineage has forked"
-)
-
-
-def _describe_amnesia(fault: LostEntries) -> str:
-    return (
-        f"it was rolled back from entry {fault.previous_index} to entry {fault.current_index}: "
-        "its directory was erased, or restored from an "
-        f"old copy. The leader will replicate the missing entries. If there is no leader, start the nodes that are down"
-    )

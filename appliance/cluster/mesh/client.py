@@ -26,6 +26,7 @@ from appliance.cluster.mesh.meter import TransferMeter
 from appliance.cluster.mesh.stream_manager import StreamManager
 from appliance.cluster.pki.identity import ALPN_HTTP
 from appliance.common.ids import NodeName
+from appliance.common.routes import Failure
 from appliance.common.zero_copy import Parts
 from appliance.protocol.settings import Member, join_host_port
 from appliance.protocol.transfer_messages import BlobRequest
@@ -172,7 +173,7 @@ class PeerClient:
 
     Attributes:
         member: the peer's address.
-        last_error: the reason why the peer is unreachable; empty if it is reachable or has not been tried.
+        last_error: the reason why the peer is unreachable; None if it is reachable or has not been tried.
         failed: the number of failed deliveries so far.
         stalled: the number of messages and pulls so far that ended in silence.
     """
@@ -188,7 +189,7 @@ class PeerClient:
         meter: TransferMeter,
     ) -> None:
         self.member = member
-        self.last_error = ""
+        self.last_error: Failure | None = None
         self.failed = self.stalled = 0
         self._streams = streams
         self._peer = peer
@@ -284,8 +285,8 @@ class PeerClient:
         if failure and message.on_failure is not None:
             message.on_failure()
 
-    async def _deliver(self, session: aiohttp.ClientSession, message: OutboundMessage) -> str:
-        """Send one message. Return the reason for a failure, or an empty string on success."""
+    async def _deliver(self, session: aiohttp.ClientSession, message: OutboundMessage) -> Failure | None:
+        """Send one message. Return the failure, or None on success."""
         try:
             try:
                 is_small = message.size <= MAX_SMALL_MESSAGE_BYTES
@@ -305,11 +306,11 @@ class PeerClient:
                     await self._post(session, message, tls, PUSH_SILENCE_TIMEOUT_S)
             return self._describe_error(error.os_error)
         except TimeoutError:
-            return "it did not respond in time"
+            return Failure("it did not respond in time")
         except (aiohttp.ClientError, OSError) as error:
             return self._describe_error(error)
 
-    def _describe_error(self, error: BaseException) -> str:
+    def _describe_error(self, error: BaseException) -> Failure:
         return describe_connection_error(error, self._peer, self._dialer.get_host(self._peer, self.member))
 
     async def _post(
@@ -318,7 +319,7 @@ class PeerClient:
         message: OutboundMessage,
         tls: ssl.SSLContext,
         silence_s: float,
-    ) -> str:
+    ) -> Failure | None:
         def on_written(count: int) -> None:
             if message.size > MAX_SMALL_MESSAGE_BYTES:
                 self._meter.on_sent(self._peer, count)
@@ -338,17 +339,17 @@ class PeerClient:
             # A peer that rejects one message (400, 413) is still reachable, and logs the reason itself.
             status = response.status
         if status == 403:
-            return "it does not recognize this node as a member of the cluster"
+            return Failure("it does not recognize this node as a member of the cluster")
         if status == 507:
-            return "it has no space left for a message of this size"
+            return Failure("it has no space left for a message of this size")
         if status == 429:
             await asyncio.sleep(BAN_DURATION_S)
-            return f"this node exceeded its rate limit, and is rejected for {BAN_DURATION_S:g} s"
-        return ""
+            return Failure(f"this node exceeded its rate limit, and is rejected for {BAN_DURATION_S:g} s")
+        return None
 
-    def _log_reachability(self, failure: str) -> None:
+    def _log_reachability(self, failure: Failure | None) -> None:
         extra = {"peer": self._peer}
         if failure:
-            _log.debug("mesh: %s (%s) is unreachable: %s", self._peer, self._address, failure, extra=extra)
+            _log.debug("mesh: %s (%s) is unreachable: %s", self._peer, self._address, failure.text, extra=extra)
         else:
             _log.debug("mesh: %s (%s) is reachable again", self._peer, self._address, extra=extra)

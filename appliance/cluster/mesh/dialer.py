@@ -15,15 +15,10 @@ from typing import Any, Protocol
 from appliance.cluster.mesh.proxy import ProxyError
 from appliance.cluster.mesh.tcp import SLOW_TIMEOUT_S, OutboundOnlyError, TcpDialer, find_os_error_text
 from appliance.cluster.pki.identity import NodeIdentity
-from appliance.common.connection_failures import (
-    CERTIFICATE_HINT,
-    CRL_EXPIRED,
-    NO_HANDSHAKE,
-    UNRESOLVED,
-    WRONG_CERTIFICATE,
-)
 from appliance.common.errors import RemoteError
 from appliance.common.ids import NodeName
+from appliance.common.problems.connections import build_failure
+from appliance.common.routes import Failure
 from appliance.protocol.settings import Member
 
 HANDSHAKE_TIMEOUT_S = 5.0
@@ -73,6 +68,13 @@ class Dialer(Protocol):
 
 class HandshakeTimeoutError(TimeoutError):
     """TCP has connected, but the TLS handshake did not complete in time."""
+
+
+class OutdatedReleaseError(RemoteError):
+    """The peer's protocol version is lower than the committed one."""
+
+    def __init__(self) -> None:
+        super().__init__("runs a release from before the finalized upgrade")
 
 
 class TlsDialer:
@@ -151,27 +153,33 @@ _TLS_ALERTS = {
 }
 
 
-def describe_connection_error(error: BaseException | None, peer: str, host: str) -> str:
-    """Describe a connection failure for the operator, e.g. "connection refused", without a final full stop."""
+def describe_connection_error(error: BaseException | None, peer: str, host: str) -> Failure:
+    """Describe a connection failure for the operator, e.g. "connection refused"."""
     match error:
         case RemoteError():
-            return f"it {error.reason}"
+            return Failure(f"it {error.reason}", "release" if isinstance(error, OutdatedReleaseError) else None)
         case ProxyError() | OutboundOnlyError():
-            return str(error)
+            return error.failure if isinstance(error, ProxyError) else Failure(str(error))
         case ssl.SSLError():
             return _describe_tls_error(error, peer)
         case TimeoutError():
-            return NO_HANDSHAKE.text if isinstance(error, HandshakeTimeoutError) else "connection timed out"
+            is_connected = isinstance(error, HandshakeTimeoutError)
+            return build_failure("handshake") if is_connected else Failure("connection timed out")
         case socket.gaierror():
-            return f"the name {host} {UNRESOLVED.text}"
+            return build_failure("name", host=host)
     text = None if isinstance(error, ConnectionResetError | BrokenPipeError) else find_os_error_text(error)
-    return text or f"the connection broke ({str(error or '') or 'closed by the peer'}); {CERTIFICATE_HINT}"
+    return Failure(text) if text else _broken(str(error or "") or "closed by the peer")
 
 
-def _describe_tls_error(error: ssl.SSLError, peer: str) -> str:
+def _describe_tls_error(error: ssl.SSLError, peer: str) -> Failure:
     if not isinstance(error, ssl.SSLCertVerificationError):
-        descriptions = (text for alert, text in _TLS_ALERTS.items() if alert in str(error))
-        return next(descriptions, f"the connection broke ({error}); {CERTIFICATE_HINT}")
+        rejections = (Failure(text, "rejected") for alert, text in _TLS_ALERTS.items() if alert in str(error))
+        return next(rejections, _broken(str(error)))
     if error.verify_message == "CRL has expired":
-        return CRL_EXPIRED.text
-    return f"{WRONG_CERTIFICATE.text} {peer} by a trusted CA ({error.verify_message or error})"
+        return build_failure("crl")
+    return build_failure("peer-certificate", node=peer, detail=error.verify_message or error)
+
+
+def _broken(detail: str) -> Failure:
+    hint = "it may be rejecting this node's certificate: see p2pfl-node pki show"
+    return Failure(f"the connection broke ({detail}); {hint}", "broken")

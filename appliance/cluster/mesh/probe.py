@@ -18,9 +18,10 @@ from appliance.cluster.mesh.dialer import HandshakeTimeoutError, TlsDialer, desc
 from appliance.cluster.pki.certificates import X509_ERRORS
 from appliance.cluster.pki.identity import ALPN_HTTP
 from appliance.cluster.pki.tls import get_peer
-from appliance.common.connection_failures import BLACK_HOLE, FOREIGN_ISSUER, NO_HANDSHAKE, WRONG_CERTIFICATE
 from appliance.common.errors import RemoteError
 from appliance.common.ids import NodeName
+from appliance.common.problems.connections import build_failure
+from appliance.common.routes import Failure
 from appliance.common.sizes import format_rate
 from appliance.protocol.settings import Member
 
@@ -65,12 +66,12 @@ class PathReport:
 
     Attributes:
         steps: the steps that passed, each with what it found.
-        failure: why the next step failed; empty if the path works.
+        failure: why the next step failed; None if the path works.
         is_checking: whether ``check --peers`` has answered, rather than a running node.
     """
 
     steps: dict[str, str] = field(default_factory=dict)
-    failure: str = ""
+    failure: Failure | None = None
     is_checking: bool = False
 
 
@@ -158,7 +159,7 @@ class PathProbe:
             elif status == HTTPStatus.NOT_FOUND:
                 steps["throughput"] = "not measurable: it runs release 0.2"
             elif status != HTTPStatus.OK:
-                report.failure = f"it answers a probe with HTTP status {status}"
+                report.failure = Failure(f"it answers a probe with HTTP status {status}")
             else:
                 for sizes in ((_LARGE_BYTES, 0), (0, _LARGE_BYTES)):
                     await channel.exchange(*sizes, REPLY_TIMEOUT_S)
@@ -168,21 +169,21 @@ class PathProbe:
                         up, down = [format_rate(await channel.measure(is_upload=each)) for each in (True, False)]
                     steps["throughput"] = f"{up} to it, {down} from it; round trip {1000 * round_trip_s:.0f} ms"
 
-    async def _explain(self, error: OSError, report: PathReport) -> str:
+    async def _explain(self, error: OSError, report: PathReport) -> Failure:
         steps = report.steps
         is_connected = "TCP" in steps or "proxy" in steps
         is_rejected = isinstance(error, ssl.SSLError | ConnectionResetError)  # a TLS 1.2 server may send no alert
         if is_rejected or isinstance(error, HandshakeTimeoutError):
             self._note_connected(report)
         if is_rejected and not is_connected and (issuer := await self._find_foreign_issuer()):
-            return f"{WRONG_CERTIFICATE.text} {self._peer} by a trusted CA; {FOREIGN_ISSUER.text} {issuer}"
+            return build_failure("issuer", node=self._peer, issuer=issuer)
         if isinstance(error, HandshakeTimeoutError) or (isinstance(error, TimeoutError) and is_connected):
             if "large packets" in steps:
-                return "the transfer stalls"
+                return Failure("the transfer stalls")
             # Behind a proxy, the segment size of the second hop can't be chosen.
             if ("TLS" in steps and self._proxy is not None) or await self._works_with_small_segments():
-                return BLACK_HOLE.text
-            return "large packets get no answer" if "TLS" in steps else NO_HANDSHAKE.text
+                return build_failure("mtu")
+            return Failure("large packets get no answer") if "TLS" in steps else build_failure("handshake")
         return describe_connection_error(error, self._peer, self._host)
 
     async def _works_with_small_segments(self) -> bool:

@@ -8,7 +8,8 @@ import socket
 from dataclasses import dataclass, field
 from http import HTTPStatus
 
-from appliance.common.connection_failures import PROXY_CREDENTIALS, PROXY_FORBIDDEN, PROXY_GATEWAY, PROXY_INVALID, Cause
+from appliance.common.problems.connections import build_failure
+from appliance.common.routes import Cause
 from appliance.protocol.settings import join_host_port
 
 _MAX_REPLY_BYTES = 16 * 1024
@@ -19,7 +20,8 @@ class ProxyError(OSError):
     """A failure to open a tunnel. The message has no credentials, and no text from the proxy."""
 
     def __init__(self, cause: Cause, detail: str) -> None:
-        super().__init__(f"{cause.text} ({detail})")
+        self.failure = build_failure(cause, detail=detail)
+        super().__init__(self.failure.text)
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,13 +56,13 @@ class Proxy:
         status = await self._read_status(sock)
         detail = f"{self.address} answers CONNECT {target} with {status}"
         if status in {HTTPStatus.PROXY_AUTHENTICATION_REQUIRED, HTTPStatus.UNAUTHORIZED}:  # tinyproxy sends both
-            raise ProxyError(PROXY_CREDENTIALS, detail)
+            raise ProxyError("proxy-credentials", detail)
         if status in {HTTPStatus.BAD_REQUEST, HTTPStatus.METHOD_NOT_ALLOWED, HTTPStatus.NOT_IMPLEMENTED}:
-            raise ProxyError(PROXY_INVALID, detail)
+            raise ProxyError("proxy-invalid", detail)
         if status >= HTTPStatus.INTERNAL_SERVER_ERROR:
-            raise ProxyError(PROXY_GATEWAY, detail)
+            raise ProxyError("proxy-gateway", detail)
         if status >= HTTPStatus.MULTIPLE_CHOICES:
-            raise ProxyError(PROXY_FORBIDDEN, detail)
+            raise ProxyError("proxy-forbidden", detail)
 
     async def _read_status(self, sock: socket.socket) -> int:
         """Read the final reply. No byte of the tunnel can follow it, because a TLS client speaks first."""
@@ -71,7 +73,7 @@ class Proxy:
                 if received >= _MAX_REPLY_BYTES:
                     break
                 if not (data := await asyncio.get_running_loop().sock_recv(sock, _MAX_REPLY_BYTES - received)):
-                    raise ProxyError(PROXY_INVALID, f"{self.address} closes the connection")
+                    raise ProxyError("proxy-invalid", f"{self.address} closes the connection")
                 buffer, received = buffer + data, received + len(data)
             elif (match := _STATUS_LINE.match(head)) is None:
                 break
@@ -79,7 +81,7 @@ class Proxy:
                 return int(match[1])
             else:
                 buffer = rest[0]
-        raise ProxyError(PROXY_INVALID, f"{self.address} sends a malformed or oversized reply")
+        raise ProxyError("proxy-invalid", f"{self.address} sends a malformed or oversized reply")
 
 
 def _matches(entry: str, host: str, port: int) -> bool:

@@ -13,6 +13,7 @@ from appliance.cluster.mesh.stream import ConsensusStream, FrameKind
 from appliance.cluster.pki.identity import ALPN_STREAM
 from appliance.cluster.pki.trust_store import TrustStore
 from appliance.common.ids import NodeName
+from appliance.common.routes import Failure, Route
 from appliance.protocol.settings import Member
 
 _MessageCallback = Callable[[NodeName, bytes], None]
@@ -119,7 +120,7 @@ class StreamManager:
         return self._members[peer]
 
     @property
-    def routes(self) -> dict[NodeName, str]:
+    def routes(self) -> dict[NodeName, Route]:
         """The route to each peer, or the reason why there is none."""
         return {peer: peer_streams.route for peer, peer_streams in self._peers.items()}
 
@@ -163,11 +164,11 @@ class StreamManager:
         """Open a stream through a relay node."""
         (await self.relay.open_via(stream.via, peer, ALPN_STREAM)).hand_over(stream)
 
-    def describe_error(self, peer: NodeName, error: BaseException) -> str:
+    def describe_error(self, peer: NodeName, error: BaseException) -> Failure:
         """Describe a connection failure for the operator."""
         member = self._members.get(peer)
         if member is None:
-            return "it is no longer a member"
+            return Failure("it is no longer a member")
         return describe_connection_error(error, peer, self._dialer.get_host(peer, member))
 
     def on_connected(self, peer: NodeName) -> None:

@@ -13,7 +13,6 @@ from typing import Any
 import aiohappyeyeballs
 
 from appliance.cluster.mesh.proxy import Proxy, ProxyError
-from appliance.common.connection_failures import NOT_DIALED, PROXY_GATEWAY, PROXY_UNREACHABLE
 from appliance.common.ids import NodeName
 from appliance.protocol.settings import Member, split_host_port
 
@@ -30,7 +29,7 @@ class OutboundOnlyError(ConnectionRefusedError):
     """The peer has declared that it accepts no connections."""
 
     def __init__(self) -> None:
-        super().__init__(NOT_DIALED)
+        super().__init__("it is outbound only, and has not connected to this node")
 
 
 class OpenSockets:
@@ -110,14 +109,14 @@ class TcpDialer:
         try:
             sock = await self._connect(proxy.host, proxy.port, SLOW_TIMEOUT_S, max_segment)
         except OSError as error:
-            raise ProxyError(PROXY_UNREACHABLE, f"{proxy.address}: {_describe(error)}") from None
+            raise ProxyError("proxy-unreachable", f"{proxy.address}: {_describe(error)}") from None
         try:
             async with self.sockets.attempt(SLOW_TIMEOUT_S):
                 await proxy.open_tunnel(sock, host, port)
         except BaseException as error:
             sock.close()
             if isinstance(error, OSError) and not isinstance(error, ProxyError):
-                raise ProxyError(PROXY_GATEWAY, f"{proxy.address}: {_describe(error)}") from None
+                raise ProxyError("proxy-gateway", f"{proxy.address}: {_describe(error)}") from None
             raise
         return sock
 

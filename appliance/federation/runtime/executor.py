@@ -13,7 +13,8 @@ from pathlib import Path
 from typing import Generic, TypeVar
 
 from appliance.common.clock import Clock
-from appliance.common.errors import ApplianceError, RemoteError, StateError
+from appliance.common.errors import ApplianceError, RemoteError
+from appliance.common.fault_registry import Fault, FaultRegistry
 from appliance.common.ids import NodeName
 from appliance.common.log_throttle import Throttle
 from appliance.federation.runtime.service_interfaces import Worker
@@ -113,8 +114,7 @@ class Executor:
     """Runs jobs on the aggregator thread or in the thread pool, owns background tasks, and tracks local faults.
 
     Attributes:
-        faults: the message of each active local fault, by area (such as ``training``). ``status`` shows each until it
-            is cleared.
+        faults: this node's faults. ``status`` shows each until it is cleared.
     """
 
     def __init__(self, aggregator: Worker, clock: Clock) -> None:
@@ -124,7 +124,7 @@ class Executor:
         self._rejection_throttle = Throttle(REJECTION_LOG_INTERVAL_S)
         self._tasks: set[asyncio.Task[None]] = set()
         self._job_starts: list[float] = []
-        self.faults: dict[str, str] = {}
+        self.faults = FaultRegistry()
 
     @property
     def busy_s(self) -> float:
@@ -184,18 +184,8 @@ class Executor:
             loop.call_exception_handler({"message": "a background task failed", "exception": error})
 
     def report_fault(self, area: str, error: Exception) -> None:
-        """Record a local fault: log it once, and show it in ``status`` until it is cleared.
-
-        Storage errors are recorded under the area ``state``, which is cleared when a model is next stored. Those of
-        ``training`` and ``checkpoint`` keep their areas, because they concern other files than the models.
-        """
-        if isinstance(error, StateError) and area not in {"training", "checkpoint"}:
-            area = "state"
-        is_expected = isinstance(error, ApplianceError)
-        text = str(error) if is_expected else f"{type(error).__name__}: {error}"
-        if self.faults.get(area) != text:
-            self.faults[area] = text
-            log.error("%s: %s", area, text, exc_info=None if is_expected else error)
+        """Record an error as the fault of an area, such as ``training``."""
+        self.faults.report(Fault.from_error(area, error), None if isinstance(error, ApplianceError) else error)
 
     def log_rejection(self, subject: str, reason: str) -> None:
         """Log rejected input. Each message appears at most once a minute, so that a peer can't flood the log."""
@@ -212,8 +202,7 @@ class Executor:
 
     def clear_fault(self, area: str) -> None:
         """Clear the fault of an area, and log the recovery if there was one."""
-        if self.faults.pop(area, None) is not None:
-            log.info("%s: recovered", area)
+        self.faults.clear(area)
 
     async def close(self) -> None:
         """Cancel the background tasks and wait for them."""

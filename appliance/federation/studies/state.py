@@ -19,6 +19,7 @@ from appliance.federation.studies.site_metrics import MIN_RETAINED_ROUNDS, SiteH
 from appliance.protocol.guarantee import Guarantee
 from appliance.protocol.metric_noise import MetricNoise, metric_noise
 from appliance.protocol.model_metadata import GlobalModel, RoundKind, WallTime
+from appliance.protocol.stored_texts import PAUSED_FOR_STUDY, is_preemption
 from appliance.protocol.study import InitialModel, Study
 from appliance.protocol.transcript import Question
 
@@ -28,8 +29,6 @@ State = Literal["open", "paused", "finished"]
 PAUSED_AFTER_FAILURES = (
     f"{MAX_FAILED_ROUNDS} rounds failed without a better model, because of invalid sums or automatic rollbacks"
 )
-PAUSED_FOR_STUDY = "this trial gave way to the study "
-"""The start of the ``state_reason`` of a preempted trial study. The other study's name follows."""
 
 
 class AnalysisProgress(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -179,7 +178,7 @@ class StudyState:
     @property
     def is_preempted(self) -> bool:
         """Whether this trial study was paused because another study trained."""
-        return self.state == "paused" and self.state_reason.startswith(PAUSED_FOR_STUDY)
+        return self.state == "paused" and is_preemption(self.state_reason)
 
     def preempt(self, other: Study) -> None:
         """Pause this study if it is a trial and ``other``, which has committed a model, is not.

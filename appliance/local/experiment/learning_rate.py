@@ -7,7 +7,6 @@ from typing import Literal
 import msgspec
 from msgspec import Struct
 
-from appliance.common.absence_reasons import ABSENCE_TEXTS
 from appliance.common.ids import NodeName, Round, StudyName
 from appliance.local.cluster import LocalCluster
 from appliance.local.cluster_checks import fetch_statuses, most_complete_lineage, wait_until
@@ -91,7 +90,7 @@ def _wait_for_trial(cluster: LocalCluster, study: StudyName, rate: float, rounds
             if status.update is not None:
                 updates[status.update.round][status.node] = status.update
         views = [view for status in reports for view in status.studies if view.name == study]
-        task_failed = any(site.reason == ABSENCE_TEXTS["task"] for view in views for site in view.sites.values())
+        task_failed = any(view.absent_sites("task") for view in views)
         diverged = task_failed and any(DIVERGED in fault for status in reports for fault in status.faults)
         if not diverged and not any(view.state == "finished" for view in views):
             return None

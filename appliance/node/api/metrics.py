@@ -71,7 +71,7 @@ class _NodeCollector(Collector):
         yield _gauge("round", "Current round, or the next one if none is open", status.round)
         rounds = {study.name: study.study_round for study in status.studies if study.study_round}
         yield _labelled_gauge("study_round", "Open or next training round of each study, from 1", "study", rounds)
-        sums = {study.name: study.sums for study in status.studies if study.is_analysis and study.state != "finished"}
+        sums = {each.name: each.sums for each in status.studies if not each.kind.has_model and each.state != "finished"}
         yield _labelled_gauge("study_sums", "Committed sums of each unfinished analysis", "study", sums)
         overdue_help = "Time for which a new global model has been overdue"
         yield _gauge("overdue_seconds", overdue_help, status.overdue_s)
@@ -126,7 +126,7 @@ class _NodeCollector(Collector):
 
     def _host_metrics(self) -> Iterator[Metric]:
         status, disk = self._status, shutil.disk_usage(self._state)
-        faults = {fault.partition(":")[0]: 1.0 for fault in status.faults}
+        faults = dict.fromkeys(status.fault_areas, 1.0)
         expiry_times = {"node": status.certificate.expires_at, "authority": status.certificate.authority_expires_at}
         yield _labelled_gauge("build_info", "Running software version", "version", {status.version: 1.0})
         yield _labelled_gauge("fault", "1 for each component of the node that has a fault", "part", faults)

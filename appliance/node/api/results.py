@@ -18,14 +18,15 @@ msgspec.msgpack.Decoder(Transcript)  # as in ``result_view``: worker threads mus
 def require_result(study: StudyView) -> None:
     """Raise OperatorError unless the study is an analysis that has committed a result."""
     name = study.name
-    if not study.is_analysis:
+    if study.kind.has_model:
         raise OperatorError(f"the study {name} is not an analysis; see p2pfl-node model list --study {name}")
     if study.has_result:
         return
     if study.state == "finished":
-        raise OperatorError(f"the analysis {name} has no result: {study.text.removeprefix('finished: ')}")
+        failure = "it has failed: " if study.has_failed else ""
+        raise OperatorError(f"the analysis {name} has no result: {failure}{study.cause}")
     remedy = study.command if study.state == "paused" and study.command else f"p2pfl-node study wait {name}"
-    raise OperatorError(f"the analysis {name} has no result yet ({study.text.removeprefix('is ')}); run {remedy}")
+    raise OperatorError(f"the analysis {name} has no result yet ({study.phrase}); run {remedy}")
 
 
 def build_result(study: StudyName, sites: Iterable[NodeName], sums: int, content: bytes, error: str) -> ResultView:

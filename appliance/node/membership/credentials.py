@@ -13,8 +13,10 @@ from appliance.cluster.pki.identity import NodeIdentity
 from appliance.cluster.pki.trust_store import TrustStore, split_crls
 from appliance.cluster.raft.membership import Membership
 from appliance.common.errors import OperatorError, RemoteError, StateError
+from appliance.common.fault_registry import Fault
 from appliance.common.ids import Monotonic, NodeName
 from appliance.common.log_throttle import Throttle
+from appliance.common.problems import faults
 from appliance.federation.runtime.executor import Executor
 from appliance.node.membership.crl_expiry import find_crl_expiry
 from appliance.node.membership.identities import Identities, IdentityFiles
@@ -109,28 +111,20 @@ class Credentials:
             self._check_expiry()
             self._on_change()
 
-    def find_record_error(self, committed: Membership) -> str:
-        """Return why this node's keys do not fit the committed membership, with the remedy, or an empty string."""
+    def find_record_fault(self, committed: Membership) -> Fault | None:
+        """Return the fault if this node's keys do not fit the committed membership."""
         identities, record = self._identities, committed.anchored_records.get(self.identity.node)
         if record is None or record.anchor is None:
             is_shared = bool(committed.names) and not committed.is_anchored and self._shared is None
-            needs_shared = (
-                f"the cluster has a shared CA, but {identities.shared_error or 'node.toml has no [identity]'}"
-            )
-            return needs_shared if is_shared else ""
+            reason = identities.shared_error or "node.toml has no [identity]"
+            return Fault(faults.NO_SHARED_IDENTITY, reason=reason) if is_shared else None
         if self._own is None or identities.consensus_keys is None:
-            return "the members have their own trust anchors, but node.toml has no cluster.file: p2pfl-node member join"
+            return Fault(faults.NO_CLUSTER_FILE)
         if not find_chain(record.anchor, x509.load_der_x509_certificate(self._own.identity.certificate_der)):
-            return (
-                "the cluster has another one for this member, which does not certify this node's certificate. If you "
-                "had it replaced, join with a new export and restart: p2pfl-node member join FILE. Otherwise a "
-                "majority can replace it: p2pfl-node member add --replace FILE"
-            )
+            return Fault(faults.OTHER_ANCHOR)
         if any(len(crl.der) > MAX_CRL_BYTES for crl in self._own.identity.trust.all_crls):
-            return f"a CRL in its ca.pem is larger than {MAX_CRL_BYTES} bytes, so the other members do not receive it"
-        if identities.consensus_keys.find(record.consensus_key) is None:
-            return "this node lacks the member's consensus key, so it can't vote: p2pfl-node member update --new-key"
-        return ""
+            return Fault(faults.CRL_TOO_LARGE, limit=MAX_CRL_BYTES)
+        return Fault(faults.NO_CONSENSUS_KEY) if identities.consensus_keys.find(record.consensus_key) is None else None
 
     def install_crl(self, content: bytes, received_at: Monotonic | None = None) -> bool:
         """Install a CRL from an operator or, with ``received_at``, from a peer. Return whether it was installed.
@@ -226,14 +220,11 @@ class Credentials:
 
     def _check_expiry(self) -> None:
         if warning := find_crl_expiry(self.trust, self.identity.node, datetime.now(UTC)):
-            self._executor.report_fault("revocation list", OperatorError(warning))
+            self._executor.faults.report(warning)
         else:
             self._executor.clear_fault("revocation list")
         for owner, path, days in self.identity.days_until_expiry():
             if days < EXPIRY_WARNING_DAYS:
-                self._executor.report_fault(
-                    f"{owner} certificate",
-                    OperatorError(f"{path} expires in {days:.0f} days; see p2pfl-node pki renew --help"),
-                )
+                self._executor.faults.report(Fault(faults.FILE_EXPIRES, owner=owner, path=path, days=f"{days:.0f}"))
             else:
                 self._executor.clear_fault(f"{owner} certificate")

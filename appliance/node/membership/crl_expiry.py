@@ -6,32 +6,28 @@ from cryptography import x509
 
 from appliance.cluster.pki.anchors import parse_authorities
 from appliance.cluster.pki.trust_store import RevocationList, TrustStore
+from appliance.common.fault_registry import Fault
 from appliance.common.ids import NodeName
+from appliance.common.problems.faults import OWN_CRL_EXPIRES, SHARED_CRL_EXPIRES
 
 WARNING_PERIOD = timedelta(days=30)
 WARNING_FRACTION = 0.25
 """For a short-lived CRL, the warning begins when this part of its lifetime is left."""
 
 
-def find_crl_expiry(trust: TrustStore, node: NodeName, now: datetime) -> str:
-    """Return a warning with its remedy, to follow the words "the revocation list", or an empty string.
+def find_crl_expiry(trust: TrustStore, node: NodeName, now: datetime) -> Fault | None:
+    """Return the warning, if one is due.
 
     Only its owner can renew an anchor's CRL, so no other member is warned. A CRL that lasts as long as its CA is
     covered by the warning of the CA's expiry.
     """
     for ca, crl in zip(trust.authorities, trust.crls, strict=True):
         if expiry := _describe_expiry(ca, crl, now):
-            return (
-                f"of the shared CA {expiry}, and after that the nodes reject each other; "
-                "have the CA issue a new one, and put it into ca.pem on every node"
-            )
+            return Fault(SHARED_CRL_EXPIRES, expires=expiry)
     for ca in parse_authorities(trust.anchors[node]) if node in trust.anchors else ():
         if ca in trust.anchor_crls and (expiry := _describe_expiry(ca, trust.anchor_crls[ca], now)):
-            return (
-                f"of this member's CA {expiry}, but stays in effect; "
-                "to pass on later revocations, put the CA's current one into pki/member/ca.pem"
-            )
-    return ""
+            return Fault(OWN_CRL_EXPIRES, expires=expiry)
+    return None
 
 
 def _describe_expiry(ca: x509.Certificate, crl: RevocationList, now: datetime) -> str:

@@ -1,9 +1,12 @@
 """The warnings about this site's data (``aggregation.data_checks``), with the study's names of columns and classes."""
 
 from collections.abc import Collection, Sequence
+from typing import NamedTuple
 
 from appliance.aggregation.column_statistics import MIN_ROWS, ColumnSums
 from appliance.aggregation.serialization import Array
+from appliance.common.fault_registry import Fault
+from appliance.common.problems.faults import SUSPECT_DATA
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.node.status.data_checks import HIGH_RECALL, LOW_RECALL, compare_columns, is_outlying
 from appliance.protocol.study import Study
@@ -11,14 +14,31 @@ from appliance.protocol.study import Study
 MAX_NAMES = 3
 
 
-def column_warnings(study: Study, own: ColumnSums, pooled: Array, *, is_included: bool) -> list[str]:
+class DataWarning(NamedTuple):
+    finding: str
+    advice: str
+
+
+def data_fault(warnings: Sequence[DataWarning]) -> Fault:
+    """Return the one fault for all current warnings."""
+    return Fault(
+        SUSPECT_DATA,
+        reason="; ".join(f"{finding}: {advice}" for finding, advice in warnings),
+        findings=" ".join(_sentence(each.finding) for each in warnings),
+        advice=" ".join(dict.fromkeys(_sentence(each.advice) for each in warnings)),
+    )
+
+
+def _sentence(text: str) -> str:
+    return f"{text[0].upper()}{text[1:]}."
+
+
+def column_warnings(study: Study, own: ColumnSums, pooled: Array, *, is_included: bool) -> list[DataWarning]:
     """Return the warnings about columns that stand apart at this site, or that have no pooled statistics."""
     columns, warnings = _columns(study, pooled.shape[1]), []
     if empty := [name for name, index, _ in columns if not pooled[0, index]]:
-        warnings.append(
-            f"the study {study.name} can't standardize {_enumerate(empty)}: no site has reported {MIN_ROWS} values, "
-            "so the model may be poor; add rows and start a new study"
-        )
+        advice = f"no site has reported {MIN_ROWS} values, so the model may be poor; add rows and start a new study"
+        warnings.append(DataWarning(f"the study {study.name} can't standardize {_enumerate(empty)}", advice))
     if study.privacy.epsilon is not None:  # the noise can exceed any threshold
         return warnings
     comparisons = compare_columns(own, pooled, is_included=is_included)
@@ -28,21 +48,22 @@ def column_warnings(study: Study, own: ColumnSums, pooled: Array, *, is_included
         if (values := comparisons[index]) and is_outlying(values, None if logarithm is None else comparisons[logarithm])
     ]
     if outlying:
-        warnings.append(
-            f"in the study {study.name}, {_enumerate(outlying)}: check the unit, and whether a code such as 0 or 999 "
-            "stands for a missing value; after a correction, start a new study"
+        advice = (
+            "check the unit, and whether a code such as 0 or 999 stands for a missing value; after a correction, start "
+            "a new study"
         )
+        warnings.append(DataWarning(f"in the study {study.name}, {_enumerate(outlying)}", advice))
     return warnings
 
 
-def label_warning(study: Study, classes: Collection[int]) -> str:
+def label_warning(study: Study, classes: Collection[int]) -> DataWarning:
     """Return the warning about classes with a low recall at this site only."""
     names = _option(study, "classes")
     listed = _enumerate([names[index] if index < len(names) else str(index) for index in sorted(classes)])
-    return (
+    return DataWarning(
         f"in the study {study.name}, the recall of {'class' if len(classes) == 1 else 'the classes'} {listed} is below "
-        f"{100 * LOW_RECALL:.0f} % here and above {100 * HIGH_RECALL:.0f} % at the other sites: check whether this "
-        "site's labels are swapped or coded differently"
+        f"{100 * LOW_RECALL:.0f} % here and above {100 * HIGH_RECALL:.0f} % at the other sites",
+        "check whether this site's labels are swapped or coded differently",
     )
 
 

@@ -1,12 +1,9 @@
 """Human-readable text for durations, study and round progress, and model metrics."""
 
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 
 from appliance.common.absence_reasons import (
-    ABSENCE_TEXTS,
-    STUDY_REFUSED_TEXT,
-    format_any_of,
     format_names,
     format_training_progress,
 )
@@ -17,7 +14,6 @@ from appliance.protocol.metrics import ACCURACY, LOSS, MetricSpec, margin_of_err
 from appliance.protocol.model_metadata import Gain, MetricName, Metrics
 from appliance.sdk.views.members import MemberChangeView, MemberRequestView
 from appliance.sdk.views.models import QualityView
-from appliance.sdk.views.problems import ProblemView
 from appliance.sdk.views.status import Status, TransferView
 from appliance.sdk.views.studies import StudyView
 
@@ -46,8 +42,14 @@ def format_time_left(study: StudyView) -> str:
 
 def describe_study(study: StudyView) -> str:
     """Describe a study's state with its time left, e.g. "is training: round 7 of 30, about 12 min left"."""
-    state, separator, privacy = study.text.partition(";")
-    return ", ".join(filter(None, (state, format_time_left(study)))) + separator + privacy
+    if study.left_s is None:
+        return study.text
+    return with_privacy(f"is {study.phrase}, {format_time_left(study)}", study.privacy)
+
+
+def with_privacy(state: str, privacy: str) -> str:
+    """Append a study's privacy guarantee, if it has one, to a text about its state."""
+    return f"{state}; privacy: {privacy}" if privacy else state
 
 
 def describe_command(study: StudyView) -> str:
@@ -57,9 +59,8 @@ def describe_command(study: StudyView) -> str:
     if study.state == "paused":
         return f"to resume {study.name}: {study.command}"
     if not study.lacks:
-        return f"to {'run' if study.is_analysis else 'train'} {study.name} now: {study.command}"
-    is_approval = study.command.startswith("p2pfl-node study approve ")
-    return f"{'at each site that agrees' if is_approval else 'too few sites can approve it'}: {study.command}"
+        return f"to {study.kind.verb} {study.name} now: {study.command}"
+    return f"{'at each site that agrees' if study.awaits_approval else 'too few sites can approve it'}: {study.command}"
 
 
 def describe_result(study: StudyView) -> str:
@@ -119,45 +120,18 @@ def explain_idle(status: Status) -> tuple[str, str] | None:
     if queue and all(study.lacks for study in queue):
         waiting_text = f"{format_names([study.name for study in queue])} {'is' if len(queue) == 1 else 'are'} waiting"
         too_few_sites = all(study.needs > len(study.training_sites(status.site_names)) for study in queue)
-        headline = "Not running yet." if all(study.is_analysis for study in queue) else "Not training yet."
+        headline = "Not training yet." if any(study.kind.has_model for study in queue) else "Not running yet."
         return headline, f"{waiting_text} for {'more sites' if too_few_sites else 'approvals'}."
     if queue or (not status.studies and status.is_beginning):
         return None
     if paused:
         paused_text = f"{format_names(paused)} {'is' if len(paused) == 1 else 'are'} paused"
-        is_training = any(study.name in paused and not study.is_analysis for study in status.studies)
+        is_training = any(study.name in paused and study.kind.has_model for study in status.studies)
         headline = "Training is paused." if is_training else "The analysis is paused."
         return headline, f"{paused_text}. Run p2pfl-node study resume {paused[0]} to continue."
     if status.studies:
         return "All studies are finished.", f"No study is left to train. Run {_START_COMMAND} to start another."
     return "No studies yet.", f"There is nothing to train. Run {_START_COMMAND} to start a study."
-
-
-def approval_problems(status: Status) -> Iterator[ProblemView]:
-    """Yield a problem for each study with too few approvals, naming the sites that have not decided."""
-    for study in _queued_studies(status):
-        if not study.lacks or study.age_s < APPROVAL_GRACE_S:
-            continue
-        undecided = [node for node, site in study.sites.items() if site.reason == ABSENCE_TEXTS["approval"]]
-        undecided = sorted(study.training_sites(undecided))
-        if study.needs > len(study.training_sites(status.site_names)):  # members have been removed
-            advice, command = (
-                "Add nodes to the cluster, or stop the study, and start one that needs fewer sites.",
-                "stop",
-            )
-        elif len(undecided) < study.lacks:
-            advice, command = "Too many sites have refused it. Stop it, and start one that they approve.", "stop"
-            if study.is_analysis:
-                advice = (
-                    f"It needs all of its sites, but is {study.approvals}. Stop it, and choose others: privacy.sites."
-                )
-        else:
-            advice = f"Review it at each site (p2pfl-node study show {study.name}), then approve or refuse it."
-            command = "approve"
-        description = f"The study {study.name} {study.text}."
-        run_on = "any node" if command == "stop" else format_any_of(undecided, study.lacks)
-        command = f"p2pfl-node study {command} {study.name}"
-        yield ProblemView("approvals", description, advice, command, study=study.name, since_s=study.age_s, on=run_on)
 
 
 def describe_activity(status: Status) -> str:
@@ -168,7 +142,7 @@ def describe_activity(status: Status) -> str:
         return f"{f'Round {status.study_round}' if status.study_round else 'The next round'} is waiting for a leader."
     approved = [study for study in _queued_studies(status) if not study.lacks]
     current = next((study for study in approved if study.state == "training"), approved[0] if approved else None)
-    if current is not None and current.is_analysis:
+    if current is not None and not current.kind.has_model:
         return _describe_sum(current)
     if current is None or current.model is None:
         study_suffix = f" of {current.name}" if current and len(status.studies) > 1 else ""
@@ -185,25 +159,30 @@ def _describe_sum(study: StudyView) -> str:
 
 
 def _describe_round(status: Status, study: StudyView) -> str:
-    training = [node for node, site in status.sites.items() if site.state == "training"]
     if study.only_judges:
         # An evaluation-only round also waits for missing sites.
-        pending = [
-            node for node, site in study.sites.items() if site.state != "finished" and site.reason != STUDY_REFUSED_TEXT
-        ]
-        expected_sites = sum(site.reason != STUDY_REFUSED_TEXT for site in study.sites.values())
-        return f"{format_training_progress(expected_sites, pending, 'judge')}."
-    expected = len(training) + sum(site.state == "finished" for site in status.sites.values())
+        sites = {node: site for node, site in study.sites.items() if site.absence != "refused"}
+        pending = [node for node, site in sites.items() if site.state != "finished"]
+        return f"{format_training_progress(len(sites), pending, 'judge')}."
+    is_open = any(site.state in ("training", "finished") for site in status.sites.values())
     if study.is_ending:
-        return "The sites are evaluating the final model." if expected else "The final evaluation is next."
+        return "The sites are evaluating the final model." if is_open else "The final evaluation is next."
     if study.study_round is None:
-        return "The sites are computing statistics of their data." if expected else "The statistics round is next."
+        return "The sites are computing statistics of their data." if is_open else "The statistics round is next."
     name = f"Round {study.study_round}{f' of {study.max_rounds}' if study.max_rounds else ''}"
-    if not expected:
-        return f"{name} is next."
+    return f"{name}: {describe_round_progress(status)}" if is_open else f"{name} is next."
+
+
+def describe_round_progress(status: Status) -> str:
+    """Describe the open training round, e.g. "all 5 sites are training."; "" if there is none."""
+    study = next((study for study in status.studies if study.state == "training"), None)
+    if study is None or study.study_round is None or study.is_ending or study.only_judges or status.leader is None:
+        return ""
+    training = [node for node, site in status.sites.items() if site.state == "training"]
+    expected = len(training) + sum(site.state == "finished" for site in status.sites.values())
     if len(training) == expected > 1 and not study.validation_only:
-        return f"{name}: all {expected} sites are training."
-    return f"{name}: {format_training_progress(expected, training)}."
+        return f"all {expected} sites are training."
+    return f"{format_training_progress(expected, training)}." if expected else ""
 
 
 def describe_trend(status: Status) -> str:
@@ -255,21 +234,23 @@ def build_quality_view(status: Status) -> QualityView | None:
         metric_display_name(metric.name),
         _format_metric(metric, metrics, status.judged.margins),
         detail,
-        _describe_local_quality(status, noise_note),
+        *_describe_local_quality(status, noise_note),
     )
 
 
-def _describe_local_quality(status: Status, noise_note: str) -> str:
+def _describe_local_quality(status: Status, noise_note: str) -> tuple[str, str]:
+    """Return ``here`` and ``local_score`` of ``QualityView``."""
     if status.here is None or status.judged is None:
-        return ""
+        return "", ""
     watched, metrics = MetricSpec(status.watch, status.better), status.here.metrics
     metric = select_metric(metrics, watched)  # some metrics are undefined at a site that lacks a class
     prefix = "" if metric == select_metric(status.judged.metrics, watched) else f"{metric_display_name(metric.name)}: "
     version = "" if status.here.version == status.judged.version else f", version {status.here.version}"
     value = _format_metric(metric, metrics, status.here.margins)
     text = f"{prefix}{value} on this site's {metrics.samples:,} samples{version}"
-    # The comparison with the local model is computed without DP noise.
-    return text + (noise_note if status.here.gain is None else _describe_gain(status.here.gain, metric))
+    if status.here.gain is None:
+        return text + noise_note, text + noise_note
+    return text + _describe_gain(status.here.gain, metric), text  # the comparison is computed without DP noise
 
 
 def _describe_gain(gain: Gain, metric: MetricSpec) -> str:

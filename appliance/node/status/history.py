@@ -47,7 +47,7 @@ def _study_events(study: StudyState) -> Iterator[EventView]:
         if model.rolled_back_to is not None:
             text = f"{name} rolled back to version {model.rolled_back_to}: {model.because}"
             repeats = f"{name} repeats a sum: {model.because}"
-            yield EventView(model.committed_at, repeats if study.study.is_analysis else text)
+            yield EventView(model.committed_at, text if study.study.kind.has_model else repeats)
         elif model.question and model.question.is_final:
             yield EventView(model.committed_at, f"{name} finished: {study.state_reason}")
 

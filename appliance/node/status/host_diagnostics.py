@@ -11,8 +11,9 @@ from typing import NamedTuple
 
 from appliance.common.absence_reasons import format_names
 from appliance.common.ids import NodeName
+from appliance.common.problems import cluster as table
 from appliance.node.status.formatting import SECONDS_PER_DAY, format_duration, format_expiry
-from appliance.node.status.remedies import ABSENCE_REMEDIES, remedy_command
+from appliance.node.status.problem_views import for_host, report
 from appliance.sdk.views.problems import ProblemView
 from appliance.sdk.views.status import DiskView, Status
 
@@ -40,11 +41,7 @@ def host_problems(status: Status) -> Iterator[ProblemView]:
     for node, view in status.nodes.items():
         disk = status.disk if node == status.node else view.disk
         if disk is not None and is_disk_low(disk):
-            description = f"The disk of {node} has only {disk.free / 1e6:.0f} MB left."
-            advice = f"Free up disk space on {node} before it runs out."
-            yield ProblemView(
-                "low-disk", description, advice, remedy_command(status, node, ABSENCE_REMEDIES["disk"]), node, on=node
-            )
+            yield report(for_host(table.LOW_DISK, status, node), node=node, megabytes=round(disk.free / 1e6))
     yield from _clock_problems(status)
     yield from _certificate_problems(status)
 
@@ -57,13 +54,9 @@ def _cluster_name_problems(status: Status) -> Iterator[ProblemView]:
     (majority_name, count), *_ = Counter(names.values()).most_common()
     if 2 * count > len(names):
         for node in sorted(node for node, name in names.items() if name != majority_name):
-            description = f"{node} uses the cluster name {names[node]}, but the others use {majority_name}."
-            advice = "Correct cluster.name in its node.toml and restart it. Until then, the others reject its messages."
-            yield ProblemView("cluster-name", description, advice, "", node, on=node)
+            yield report(table.OTHER_CLUSTER_NAME, node=node, name=names[node], usual_name=majority_name)
         return
-    listing = ", ".join(f"{names[node]} on {node}" for node in sorted(names))
-    advice = "Set the same cluster.name in every node.toml, and restart the nodes that you change."
-    yield ProblemView("cluster-name", f"The nodes disagree on the cluster name: {listing}.", advice)
+    yield report(table.CLUSTER_NAMES_DIFFER, names=", ".join(f"{names[node]} on {node}" for node in sorted(names)))
 
 
 class ClockSkew(NamedTuple):
@@ -102,40 +95,19 @@ def _clock_problems(status: Status) -> Iterator[ProblemView]:
     skew = compute_clock_skew(status)
     if skew.majority_agrees:
         for node, offset in sorted(skew.skewed.items()):
-            description = (
-                f"The clock of {node} is {format_duration(abs(offset))} {'ahead of' if offset > 0 else 'behind'} "
-                "the others."
-            )
-            advice = "Correct it and enable time synchronization. Certificates and training hours depend on it."
-            yield ProblemView("clock", description, advice, "timedatectl", node, on=node)
+            direction = "ahead of" if offset > 0 else "behind"
+            yield report(table.CLOCK_SKEWED, node=node, offset=format_duration(abs(offset)), ahead_or_behind=direction)
     elif skew.skewed:
-        description = (
-            f"The clocks of {format_names(sorted(skew.skewed))} differ by {format_duration(max(skew.skewed.values()))}."
-        )
-        advice = "This node cannot tell which is correct. Compare them with a trusted time source."
-        yield ProblemView("clock", description, advice, "timedatectl", on="each of them")
+        spread = format_duration(max(skew.skewed.values()))
+        yield report(table.CLOCKS_DIFFER, nodes=format_names(skew.skewed), offset=spread)
 
 
 def _certificate_problems(status: Status) -> Iterator[ProblemView]:
     for node, view in status.nodes.items():
         days_left = status.certificate.expires_in_days if node == status.node else view.certificate_expires_in_days
         if days_left is not None and days_left < CERTIFICATE_WARNING_DAYS:
-            yield ProblemView(
-                "certificate",
-                f"The certificate of {node} {format_expiry(days_left)}.",
-                "Create a signing request, have the CA sign it, and install the certificate. No restart is needed.",
-                "p2pfl-node pki renew",
-                node,
-                stops=node == status.node and days_left <= 0,
-                on=node,
-            )
+            stops = node == status.node and days_left <= 0
+            yield report(table.CERTIFICATE_EXPIRES, node=node, stops=stops, expires=format_expiry(days_left))
     days_left = (status.certificate.authority_expires_at - status.at) / SECONDS_PER_DAY
     if days_left < CA_WARNING_DAYS:
-        yield ProblemView(
-            "authority",
-            f"The cluster's CA certificate {format_expiry(days_left)}. All node certificates expire with it.",
-            "Plan a CA rotation with all sites now.",
-            "p2pfl-node pki show",
-            stops=days_left <= 0,
-            on="any node",
-        )
+        yield report(table.AUTHORITY_EXPIRES, stops=days_left <= 0, expires=format_expiry(days_left))

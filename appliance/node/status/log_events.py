@@ -9,8 +9,8 @@ from appliance.common.ids import Monotonic, NodeName, StudyName, Term
 from appliance.federation.rounds.actions import WaitReason
 from appliance.federation.studies.rollback_reasons import OPERATOR_ROLLBACK_REASON
 from appliance.federation.studies.state import StudyState
-from appliance.node.status.builder import Component
 from appliance.node.status.diagnostics import EXPIRY_KINDS
+from appliance.node.status.waits import Component
 from appliance.protocol.metric_noise import with_margins
 from appliance.protocol.model_metadata import GlobalModel
 from appliance.sdk.views.problems import ProblemView
@@ -67,7 +67,7 @@ def log_committed_round(state: StudyState) -> None:
     if head is None:
         return
     fields = {"round": head.round}
-    if state.study.is_analysis:
+    if not state.study.kind.has_model:
         log.log(*_describe_sum(state, head), extra=fields)
         return
     if head.rolled_back_to is not None:

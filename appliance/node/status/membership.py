@@ -7,8 +7,10 @@ import msgspec
 from appliance.cluster.raft.membership import Membership
 from appliance.common.absence_reasons import format_names
 from appliance.common.ids import NodeName
+from appliance.common.problems.cluster import NOT_ADMITTED
 from appliance.federation.studies.state_machine import Studies
 from appliance.federation.validation.membership import deciding_members, may_remove, requests_needed
+from appliance.node.status.problem_views import report
 from appliance.protocol.members import member_fingerprint
 from appliance.sdk.views.members import MemberChangeView, MemberRequestKind, MemberRequestView
 from appliance.sdk.views.status import Status
@@ -116,13 +118,11 @@ def add_membership(status: Status, membership: Membership, studies: Studies) -> 
 
 def with_admission_remedy(status: Status) -> Status:
     """Return the status of a node with its own trust anchor, which is not added by its name and address."""
-    remedy = {
-        "todo": "If it should participate, a majority of the members must admit its member file.",
-        "command": f"p2pfl-node member {_COMMANDS['add'].format(node=status.node)}",
-        "on": "the other nodes",
-    }
     problems = [
-        msgspec.structs.replace(each, **remedy) if each.kind == "no-member" else each for each in status.problems
+        report(NOT_ADMITTED, stops=True, since_s=each.since_s, local=status.node)
+        if each.kind == NOT_ADMITTED.kind
+        else each
+        for each in status.problems
     ]
     return msgspec.structs.replace(status, problems=problems)
 

@@ -15,7 +15,9 @@ from msgspec.structs import replace
 from appliance import __version__
 from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
+from appliance.common.fault_registry import Fault
 from appliance.common.ids import Monotonic, NodeName
+from appliance.common.problems.faults import RUNNING_TWICE
 from appliance.federation.rounds.core import NodeCore
 from appliance.federation.runtime.executor import Executor
 from appliance.federation.runtime.service_interfaces import Mesh
@@ -145,9 +147,8 @@ def check_duplicate_identities(mesh: Mesh, executor: Executor) -> None:
     if not duplicates:
         executor.clear_fault("copy")
         return
-    problem = f"{' and '.join(duplicates)} {'is' if len(duplicates) == 1 else 'are'} running twice, causing disconnects"
-    remedy = "the node's directory was copied to another machine; stop the copy, and give it its own name and key"
-    executor.report_fault("copy", OperatorError(f"{problem}: {remedy}"))
+    are = "is" if len(duplicates) == 1 else "are"
+    executor.faults.report(Fault(RUNNING_TWICE, nodes=" and ".join(duplicates), are=are))
 
 
 class PeerVersions:

@@ -4,12 +4,14 @@ from collections.abc import Iterator
 from itertools import islice
 
 from appliance.aggregation.norm_limits import limited_sites, site_weights
+from appliance.common.problems import Problem
+from appliance.common.problems import studies as table
 from appliance.common.quorum import max_byzantine
 from appliance.federation.studies.site_metrics import MIN_VOTING_SITES
 from appliance.federation.studies.site_outliers import find_outliers
 from appliance.federation.studies.state import PAUSED_AFTER_FAILURES, StudyState
-from appliance.node.status.formatting import as_sentence, format_percent
-from appliance.node.status.remedies import CHECK_COMMAND
+from appliance.node.status.formatting import format_percent
+from appliance.node.status.problem_views import report
 from appliance.protocol.metrics import ACCURACY
 from appliance.protocol.model_metadata import MAX_LOSS, GlobalModel
 from appliance.protocol.settings import Aggregation
@@ -23,10 +25,8 @@ DIVERGED_LOSS = MAX_LOSS / 1000
 
 
 def study_findings(state: StudyState, members: int) -> tuple[list[ProblemView], list[str]]:
-    """Return a study's problems and notes. Once it has finished, nothing can be remedied, so all are notes."""
-    if state.study.is_analysis:
-        return [*_pause_problems(state)], []
-    problems = [*_pause_problems(state), *_site_problems(state), *_metric_problems(state)]
+    """Return a training study's problems and notes. Once it has finished, nothing can be remedied: all are notes."""
+    problems = [*pause_problems(state, table.TRAINING_PAUSED), *_site_problems(state), *_metric_problems(state)]
     notes = [*_report_notes(state, members), *_setting_notes(state)]
     if state.study.privacy.epsilon and state.noise is None and state.trained_rounds > 1:
         notes.append(f"{state.study.name} started before protocol 3, so DP noise can decide which model is its best.")
@@ -34,46 +34,29 @@ def study_findings(state: StudyState, members: int) -> tuple[list[ProblemView], 
     harmless = [
         problem
         for problem in problems
-        if state.state == "finished" or (problem.kind == "no-metrics" and not state.study.rounds.patience)
+        if state.state == "finished" or (problem.kind == table.NO_METRICS.kind and not state.study.rounds.patience)
     ]
     return [each for each in problems if each not in harmless], [*(problem.what for problem in harmless), *notes]
 
 
-def _pause_problems(state: StudyState) -> Iterator[ProblemView]:
-    if state.state != "paused" or state.state_reason != PAUSED_AFTER_FAILURES:
-        return
-    name = state.study.name
-    reason = next((each.because for each in reversed(state.lineage.models) if each.because), "")
-    failures = "invalid sums" if state.study.is_analysis else "rollbacks"
-    yield ProblemView(
-        "study-paused",
-        f"The study {name} was paused after repeated {failures}. The last one: {as_sentence(display_text(reason))}",
-        "Look for a faulty site in the nodes' logs. Then resume the study, or stop it."
-        if state.study.is_analysis
-        else "Look for a site with faulty data or code, or too high a learning rate. Then resume the study, or stop "
-        "it. Once resumed, it keeps its best model, but may train on from a worse one.",
-        f"p2pfl-node study resume {name}",
-        study=name,
-        on="any node",
-    )
+def pause_problems(state: StudyState, problem: Problem) -> Iterator[ProblemView]:
+    """Yield ``problem`` if the study has paused itself."""
+    if state.state == "paused" and state.state_reason == PAUSED_AFTER_FAILURES:
+        reason = next((each.because for each in reversed(state.lineage.models) if each.because), "")
+        yield report(problem, study=state.study.name, reason=display_text(reason))
 
 
 def _site_problems(state: StudyState) -> Iterator[ProblemView]:
     name, history = state.study.name, state.progress.sites
-    advice = "Ask its operator to check its data (units, labels) and its code. It can leave with study refuse."
     limited = {
         site: version
         for version in sorted(history.reports)[-RECENT_ROUNDS:]
         for site in limited_sites(state.study.of_training_sites(history.reports[version]), state.study.aggregation)
     }
     for site, version in sorted(limited.items()):
-        description = (
-            f"The update of {site} was scaled down: it exceeded the norm limit, on version {version} of {name}."
-        )
-        yield ProblemView("update-limited", description, advice, CHECK_COMMAND, site, name, on=site)
+        yield report(table.UPDATE_LIMITED, node=site, study=name, version=version)
     for site, reason in find_outliers(history, state.study).items():
-        description = f"The metrics of {site} stand apart in {name}: {reason}."
-        yield ProblemView("metrics-outlier", description, advice, CHECK_COMMAND, site, name, on=site)
+        yield report(table.METRICS_OUTLIER, node=site, study=name, reason=reason)
 
 
 def _recent_trained_rounds(state: StudyState) -> list[GlobalModel]:
@@ -95,31 +78,18 @@ def _metric_problems(state: StudyState) -> Iterator[ProblemView]:
     if recent and not evaluations:
         features = ["rounds.patience"] if study.rounds.patience else []
         features += ["automatic rollback"] if study.aggregation.most_drop < 1 else []
-        effect = f"{', '.join(features)} and best-model selection have" if features else "best-model selection has"
-        advice = "Give the sites more validation rows, and check that their task's evaluation works."
-        if study.privacy.hides_row_counts and study.privacy.epsilon is None:
-            advice += ' With privacy.site_metrics = "shared", a new study evaluates on all validation rows.'
-        description = f"The rounds of {name} bring no metrics: {effect} no effect."
-        yield ProblemView("no-metrics", description, advice, CHECK_COMMAND, study=name, on="each node")
-    elif evaluations and all(each.loss >= DIVERGED_LOSS for each in evaluations):
-        yield ProblemView(
-            "diverged",
-            f"The loss of {name} is NaN or infinite at one site or more, in every recent round.",
-            "Check the sites' data and evaluation code, or start a study with a lower learning rate.",
-            f"p2pfl-node model list --study {name}",
+        hides_counts = study.privacy.hides_row_counts and study.privacy.epsilon is None
+        yield report(
+            table.NO_METRICS_HIDDEN_COUNTS if hides_counts else table.NO_METRICS,
             study=name,
-            on="any node",
+            features=" and ".join(filter(None, (", ".join(features), "best-model selection"))),
+            have="have" if features else "has",
         )
+    elif evaluations and all(each.loss >= DIVERGED_LOSS for each in evaluations):
+        yield report(table.DIVERGED, study=name)
     # The default falls back to the loss by design, for tasks without an accuracy.
     elif evaluations and watched != ACCURACY and all(watched.get_value(each) is None for each in evaluations):
-        yield ProblemView(
-            "watch-undefined",
-            f"rounds.watch has no effect: no recent evaluation of {name} defines {watched.name}.",
-            "A class may have no validation rows. Add some, or start a study that watches another metric.",
-            CHECK_COMMAND,
-            study=name,
-            on="each node",
-        )
+        yield report(table.WATCH_UNDEFINED, study=name, metric=watched.name)
 
 
 def _report_notes(state: StudyState, members: int) -> Iterator[str]:

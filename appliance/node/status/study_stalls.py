@@ -3,7 +3,6 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from appliance.common.absence_reasons import ABSENCE_TEXTS, STUDY_REFUSED_TEXT
 from appliance.common.ids import Monotonic, NodeName, StudyName
 from appliance.federation.rounds.participation import STALL_TIMEOUT_S
 from appliance.node.status.stall_detection import is_transferring, max_transfer_s
@@ -83,14 +82,13 @@ class StudyStallDetector:
 
 def _yields(study: StudyView, due: StudyView | None) -> bool:
     """Return whether a training waits for an analysis, which comes first however long it takes."""
-    return due is not None and due.is_analysis and not study.is_analysis
+    return due is not None and due.kind.runs_between_rounds and not study.kind.runs_between_rounds
 
 
 def _eligible_sites(status: Status, study: StudyView) -> set[NodeName]:
     if study.cohort is not None:
         return set(study.cohort)
-    refused = {node for node, site in study.sites.items() if site.reason == STUDY_REFUSED_TEXT}
-    return study.training_sites(status.site_names) - refused
+    return study.training_sites(status.site_names).difference(study.absent_sites("refused"))
 
 
 def _sites_needed(study: StudyView) -> int:
@@ -100,8 +98,8 @@ def _sites_needed(study: StudyView) -> int:
 def _is_within_hours(status: Status, study: StudyView) -> bool:
     """Return False if the study must wait for the training hours of some sites."""
     eligible = _eligible_sites(status, study)
-    resting = {node for node, site in status.sites.items() if site.reason == ABSENCE_TEXTS["hours"]} & eligible
-    undecided = {node for node, site in study.sites.items() if site.reason == ABSENCE_TEXTS["approval"]}
+    resting = {node for node, site in status.sites.items() if site.absence == "hours"} & eligible
+    undecided = set(study.absent_sites("approval"))
     return not resting or len(eligible - resting - undecided) >= _sites_needed(study)
 
 

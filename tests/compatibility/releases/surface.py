@@ -18,10 +18,12 @@ from aiohttp import web
 from msgspec import inspect as kinds
 
 import p2pfl_node
+from appliance.common.absence_reasons import ABSENCE_TEXTS
 from appliance.node.api.admin_routes import admin_routes
 from appliance.node.api.metrics import render_metrics
 from appliance.node.api.read_routes import monitoring_routes, read_routes
 from appliance.node.api.site_server import _Handlers
+from docs.generate_problems import TOPICS, list_problems
 
 ROOT = Path(__file__).parents[3]
 
@@ -352,6 +354,7 @@ def files() -> dict[str, list[str]]:
         texts = [path.read_text() for place in places for path in ROOT.glob(place) if path.is_file()]
         return sorted({hit for text in texts for hit in re.findall(pattern, text, re.MULTILINE)})
 
+    problem_kinds = {problem.kind for topic in TOPICS.values() for problem in list_problems(topic)}
     variables = "ansible/roles/p2pfl_node/meta/argument_specs.yml"
     return {
         "ansible playbooks": sorted(path.name for path in ROOT.glob("ansible/*.yml")),
@@ -366,9 +369,16 @@ def files() -> dict[str, list[str]]:
         "built-in tasks": sorted(_resolve("appliance.trainer.task_code:BUILT_IN")),
         "entry points": [_resolve("appliance.trainer.task_code:ENTRY_POINT_GROUP")],
         "evidence formats": lines(r'"(p2pfl-node evidence \d+)"', "appliance/evidence/check.py"),
-        "problems": lines(r'ProblemView\(\s*f?"([a-z-]+)', "appliance/**/*.py"),
-        "problems: path-": lines(r'\bCause\(\s*"([a-z-]+)', "appliance/common/connection_failures.py"),
-        "problems: site-": sorted(_resolve("appliance.common.absence_reasons:ABSENCE_TEXTS")),
+        "problems": sorted({re.sub(r"^(fault-|path-|site-).*", r"\1", kind) for kind in problem_kinds}),
+        **{
+            f"problems: {prefix}": sorted(
+                kind.removeprefix(prefix) for kind in problem_kinds if kind.startswith(prefix)
+            )
+            for prefix in ("path-", "fault-")
+        },
+        "problems: site-": sorted(
+            {kind.removeprefix("site-") for kind in problem_kinds if kind.startswith("site-")}.union(ABSENCE_TEXTS)
+        ),
     }
 
 

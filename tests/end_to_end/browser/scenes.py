@@ -2,11 +2,13 @@
 
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import msgspec
 
 from appliance.common.absence_reasons import ABSENCE_TEXTS, STUDY_REFUSED_TEXT, Absence, format_names
+from appliance.common.errors import OperatorError
+from appliance.common.fault_registry import Fault
 from appliance.common.ids import Monotonic, compute_digest
 from appliance.node.status.diagnostics import FirstSeenTracker, diagnose
 from appliance.protocol.model_metadata import Gain, MetricName, Metrics
@@ -14,7 +16,7 @@ from appliance.sdk.views.models import EvaluationView, LineageEntry, LocalEvalua
 from appliance.sdk.views.problems import ProblemView
 from appliance.sdk.views.status import CertificateView, DiskView, EventView, NetworkView, NodeView, Status
 from appliance.sdk.views.studies import SiteView, StallView, StudyPhase, StudyView
-from tests.unit.node.api.entries import entry
+from tests.unit.node.api.entries import entry, with_state
 
 NODES = ("node0", "node1", "node2", "node3", "node4")
 DAY = 86_400.0
@@ -125,10 +127,14 @@ def study(
         age_s=7400.0,
         trained_rounds=version or 0,
     )
-    return msgspec.structs.replace(view, **changes)
+    return with_state(view, **changes)
 
 
-def healthy(**changes: object) -> Status:
+def error_fault(area: str, text: str) -> Fault:
+    return Fault.from_error(area, OperatorError(text))
+
+
+def healthy(faults: Sequence[Fault] = (), **changes: object) -> Status:
     """Return the status of node0 in a cluster of five that node2 leads, with a round under way."""
     now = time.time()
     status = Status(
@@ -154,7 +160,8 @@ def healthy(**changes: object) -> Status:
         certificate=CertificateView(now + 340 * DAY, 340.0, now + 3000 * DAY),
         uptime_s=9000.0,
         network=NetworkView({}, {}, {}),
-        faults=[],
+        faults=[f"{fault.area}: {fault.text}" for fault in faults],
+        fault_areas=[fault.area for fault in faults],
         judged=EvaluationView(MODELS - 2, classification_metrics(MODELS - 2)),
         here=_local_evaluation(),
         best=EvaluationView(MODELS - 2, classification_metrics(MODELS - 2)),
@@ -171,7 +178,7 @@ def healthy(**changes: object) -> Status:
         status = msgspec.structs.replace(status, voters=sorted((status.node, *status.peers)))
     if "nodes" not in changes:
         status = msgspec.structs.replace(status, nodes={node: node_view(node) for node in status.voters})
-    return with_diagnostics(status)
+    return with_diagnostics(status, faults=faults)
 
 
 def node_view(node: str, **changes: object) -> NodeView:
@@ -189,11 +196,11 @@ def node_view(node: str, **changes: object) -> NodeView:
     return msgspec.structs.replace(view, **changes)
 
 
-def with_diagnostics(status: Status, began_s_ago: float = 740.0) -> Status:
+def with_diagnostics(status: Status, began_s_ago: float = 740.0, faults: Sequence[Fault] = ()) -> Status:
     """Return the status with diagnostics, and with problems that began ``began_s_ago`` seconds ago."""
     tracker = FirstSeenTracker()
-    tracker.add_durations(diagnose(status), Monotonic(0.0))
-    return tracker.add_durations(diagnose(status), Monotonic(began_s_ago))
+    tracker.add_durations(diagnose(status, faults), Monotonic(0.0))
+    return tracker.add_durations(diagnose(status, faults), Monotonic(began_s_ago))
 
 
 def missing(absence: Absence, node: str = "node4") -> Status:
@@ -306,7 +313,7 @@ SCENES: dict[str, Callable[[], Status]] = {
     "closed-sites": lambda: healthy(network=NetworkView({}, {}, {}, {"node1": "direct", "node4": "through node1"})),
     "not-approved": lambda: missing("approval"),
     "hours": lambda: missing("hours"),
-    "own-fault": lambda: healthy(faults=["training: the data of this site has no column income"]),
+    "own-fault": lambda: healthy(faults=[error_fault("training", "the data of this site has no column income")]),
     "first-start": lambda: _without_a_model(studies=[], is_beginning=True, leader_since_s=2.0),
     "no-study": lambda: _without_a_model(studies=[]),
     "first-approvals": _first_approvals,

@@ -17,7 +17,7 @@ from appliance.node.api.operator_server import operator_api
 from appliance.protocol.settings import Operator
 from appliance.sdk.views.members import MemberChangeView, MemberRequestView
 from tests.end_to_end.browser.conftest import ConsolePage, open_console
-from tests.end_to_end.browser.scenes import MODELS, SCENES, healthy, lineage, missing, study
+from tests.end_to_end.browser.scenes import MODELS, SCENES, error_fault, healthy, lineage, missing, study
 from tests.ports import free_ports
 from tests.unit.node.api.fake import FakeNode
 
@@ -336,7 +336,7 @@ async def test_models_are_reachable_by_keyboard(console: ConsolePage) -> None:
 
 async def test_html_in_fault_text_is_escaped(console: ConsolePage) -> None:
     markup = "<img src=x onerror=\"document.title='taken'\">"
-    await console.show(healthy(faults=[f"training: {markup}"]))
+    await console.show(healthy(faults=[error_fault("training", markup)]))
     text = await console.text()
     assert f"{markup}. For" in text
     assert await console.page.locator("img").count() == 0

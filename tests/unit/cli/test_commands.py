@@ -26,7 +26,7 @@ from appliance.protocol.settings import Member
 from appliance.sdk.views.members import MembersView
 from appliance.sdk.views.status import Status, WaitingView
 from appliance.system.http_server import serve_routes, unix_listener
-from tests.end_to_end.browser.scenes import SCENES
+from tests.end_to_end.browser.scenes import SCENES, error_fault
 from tests.ports import free_ports
 from tests.unit.node.api.fake import NO_LEADER, STATUS, FakeNode, served
 
@@ -402,8 +402,8 @@ def _render_crowded_status() -> list[str]:
         WaitingView("participant", "update refused ([/red] is no [bold]markup[/x]), waiting", 1e6, None),
     ]
     many = {f"node{number}": "up" if number % 2 else "down" for number in range(30)}
-    faults = ["state: /var/lib/p2pfl-node/models: No space left on device [28]"]
-    return _render_lines(diagnose(msgspec.structs.replace(STATUS, waiting=waiting, peers=many, faults=faults)))
+    faults = [error_fault("state", "/var/lib/p2pfl-node/models: No space left on device [28]")]
+    return _render_lines(diagnose(msgspec.structs.replace(STATUS, waiting=waiting, peers=many), faults))
 
 
 def test_status_fits_80_columns() -> None:

@@ -12,10 +12,10 @@ import { timingCard } from "./timing.js";
 import { table } from "./tables.js";
 import { card, command, figures, note, pending, problemList, progress, relativeTime, stateBadge } from "./widgets.js";
 
-/** The reasons in `StudyView.sites` that stand for a decision (appliance/common/absence_reasons.py). */
+/** The absences in `StudyView.sites` that stand for a decision (appliance/common/absence_reasons.py). */
 const DECISIONS = new Map([
-  ["it has not approved the study", "not approved"],
-  ["it has refused the study", "refused"],
+  ["approval", "not approved"],
+  ["refused", "refused"],
 ]);
 const SHORT_DIGEST_LENGTH = 40; // as SHORT_DIGEST_DIGITS in common/ids.py
 const MAX_HEADLINE_METRICS = 5;
@@ -67,7 +67,7 @@ function curveCard(study, curves) {
 }
 
 function approvalCard(study, details) {
-  const sites = Object.entries(study.sites).map(([site, { reason }]) => ({ site, decision: DECISIONS.get(reason) ?? "approved" }));
+  const sites = Object.entries(study.sites).map(([site, { absence }]) => ({ site, decision: DECISIONS.get(absence) ?? "approved" }));
   const open = sites.filter(({ decision }) => decision !== "approved");
   const rows = [...open, ...sites.filter(({ decision }) => decision === "approved")].map(({ site, decision }) => ({
     key: site,

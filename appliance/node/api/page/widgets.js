@@ -68,8 +68,9 @@ export function timeLeft({ left_s, max_rounds, patience, state, is_analysis }) {
 }
 
 /** The node's description of a study's state, as a sentence with links to the studies ahead of it. */
-export function stateSentence({ text, behind, lacks }) {
-  const sentence = `${capitalize(text.replace(/^is /, ""))}${/[.!?]$/.test(text) ? "" : "."}`;
+export function stateSentence({ phrase, privacy, behind, lacks }) {
+  const text = privacy ? `${phrase}; privacy: ${privacy}` : phrase;
+  const sentence = `${capitalize(text)}${/[.!?]$/.test(text) ? "" : "."}`;
   if (lacks || !behind.length) return sentence;
   return sentence.split(/([\w.-]*\w)/).map((word) => (behind.includes(word) ? linkTo(word) : word));
 }
@@ -77,8 +78,8 @@ export function stateSentence({ text, behind, lacks }) {
 /** Mark the commands in a sentence from the node. */
 export const withCommands = (text) => text.split(/(p2pfl-node study \w+ \S*[^\s.,;)])/).map((part, index) => (index % 2 ? h("code", {}, part) : part));
 
-export function nextStep({ name, state, lacks, is_analysis, command: text }) {
-  if (text.startsWith("p2pfl-node study approve ")) return ["To review and approve it, at each site: ", command(`p2pfl-node study show ${name}`)];
+export function nextStep({ name, state, lacks, is_analysis, awaits_approval, command: text }) {
+  if (awaits_approval) return ["To review and approve it, at each site: ", command(`p2pfl-node study show ${name}`)];
   return [state === "paused" ? "To resume it: " : lacks ? "Too few sites can approve it: " : is_analysis ? "To end the wait: " : "To train it now: ", command(text)];
 }
 
@@ -92,7 +93,7 @@ export function progress(study) {
     { class: `progress ${study.state}` },
     h("p", { class: "rounds" }, h("b", {}, roundsText(study)), left && h("span", {}, left)),
     study.max_rounds > 0 && bar(study.trained_rounds / study.max_rounds),
-    note(isTraining && !study.stall && !study.is_analysis ? capitalize(status.underway.replace(/^Round [\w ]+: (?=all|\d)/, "")) : stateSentence(study)),
+    note(isTraining && !study.stall && !study.is_analysis ? capitalize(status.round_progress || status.underway) : stateSentence(study)),
     study.behind.length > 0 && study.lacks > 0 && note("Once approved, it is queued behind ", study.behind.map((name, index) => [index > 0 && ", ", linkTo(name)]), "."),
     study.command && note(nextStep(study)),
   );

@@ -27,15 +27,17 @@ from appliance.sdk.views.models import EvaluationView
 from appliance.sdk.views.problems import ProblemView
 from appliance.sdk.views.status import NodeView
 from tests.ports import free_ports
-from tests.unit.node.api.entries import LOANS, details
+from tests.unit.node.api.entries import LOANS, details, with_state
 from tests.unit.node.api.fake import STATUS, FakeNode, served
 
 READY = replace(STATUS, problems=[], leader_since_s=60.0)
-TRAINING = replace(details().view, text="is training: round 7 of 30", trained_rounds=6, max_rounds=30, left_s=300.0)
+TRAINING = with_state(details().view, text="is training: round 7 of 30", trained_rounds=6, max_rounds=30, left_s=300.0)
 BEST = EvaluationView(9, Metrics(0.9, 0.3, 800, auroc=0.96))
-FINISHED = replace(TRAINING, state="finished", text="finished: it has trained 30 rounds", best=BEST, left_s=None)
-QUEUED = replace(TRAINING, state="waiting", text="is queued behind a", behind=["a"], command="p2pfl-node study pause a")
-PAUSED = replace(TRAINING, state="paused", text="paused: by node1", command="p2pfl-node study resume loans")
+FINISHED = with_state(TRAINING, state="finished", text="finished: it has trained 30 rounds", best=BEST, left_s=None)
+QUEUED = with_state(
+    TRAINING, state="waiting", text="is queued behind a", behind=["a"], command="p2pfl-node study pause a"
+)
+PAUSED = with_state(TRAINING, state="paused", text="paused: by node1", command="p2pfl-node study resume loans")
 SELF_PAUSED = replace(PAUSED, problems=[ProblemView("study-paused", "It failed.", "Fix it.", PAUSED.command)])
 GONE = NodeGoneError("the node does not respond")
 

@@ -245,8 +245,8 @@ async def test_vote_of_wiped_node_counts_only_if_all_other_nodes_vote(
         leader, wiped, third = await commit_with_two_signers(cluster)
         await cluster.stop(leader)
         await wipe(cluster, wiped)
-        await until(lambda: bool(cluster.nodes[third].driver.faults))
-        assert cluster.nodes[third].driver.faults.keys() == {f"log of {wiped}"}
+        await until(lambda: any(cluster.nodes[third].driver.find_faults()))
+        assert {fault.area for fault in cluster.nodes[third].driver.find_faults()} == {f"log of {wiped}"}
         assert re.search(rf"log of {wiped}: .*rolled back .*entry 3 .*entry 0", caplog.text)
         started_at = time.monotonic()
         await until(lambda: time.monotonic() - started_at > 3 * RELAXED_SETTINGS.election_timeout_s)
@@ -263,7 +263,7 @@ async def test_wiped_node_is_reported_and_catches_up(tmp_path: Path, caplog: pyt
         await until(lambda: cluster.nodes[wiped].data == [b"one"])
         await until(lambda: f"log of {wiped}: the fault has cleared" in caplog.text)
         assert re.search(rf"log of {wiped}: .*rolled back .*entry 3 .*entry 0", caplog.text)
-        await until(lambda: not cluster.nodes[leader].driver.faults)
+        await until(lambda: not any(cluster.nodes[leader].driver.find_faults()))
 
 
 async def test_node_in_later_term_reports_signing_fault_until_next_election(tmp_path: Path) -> None:
@@ -275,6 +275,6 @@ async def test_node_in_later_term_reports_signing_fault_until_next_election(tmp_
             term = leader.driver.status().term + 1
             log.save(msgspec.structs.replace(log.hard_state, term=term, voted_for=other, risen=None), None, None, ())
         node = await cluster.start(ahead)
-        await until(lambda: "signs nothing until the next election" in node.driver.faults.get("signing", ""))
+        await until(lambda: any(fault.area == "signing" for fault in node.driver.find_faults()))
         assert await leader.driver.resign()
-        await until(lambda: node.driver.status().leader is not None and not node.driver.faults)
+        await until(lambda: node.driver.status().leader is not None and not any(node.driver.find_faults()))

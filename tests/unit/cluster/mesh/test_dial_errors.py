@@ -32,4 +32,4 @@ def _unknown_issuer_error() -> ssl.SSLCertVerificationError:
     ],
 )
 def test_each_connection_error_has_specific_description(error: BaseException | None, reason: str) -> None:
-    assert describe_connection_error(error, "b", "b.example").startswith(reason)
+    assert describe_connection_error(error, "b", "b.example").text.startswith(reason)

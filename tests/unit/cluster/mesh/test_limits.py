@@ -13,6 +13,7 @@ from appliance.cluster.mesh import client, listener, server
 from appliance.cluster.mesh.headers import MAX_SMALL_MESSAGE_BYTES, MessageHeaders, build_headers
 from appliance.cluster.mesh.limits import RateLimits
 from appliance.common.errors import RemoteError
+from appliance.common.routes import Failure
 from appliance.protocol.messages import (
     EnvelopeMessage,
     LeaderKeyAnnouncement,
@@ -322,7 +323,7 @@ async def test_unresponsive_peer_does_not_affect_other_peers(
         await cluster.inboxes["node2"].wait_for(8)
         assert not sender.unreachable or set(sender.unreachable) == {"node1"}
         assert sender.lost["node2"] == 0
-        await until(lambda: sender.unreachable.get("node1") == "it did not respond in time")
+        await until(lambda: sender.unreachable.get("node1") == Failure("it did not respond in time"))
         assert time.monotonic() - start < 10
         # One message is in flight, one is queued, and the others were dropped.
         assert sender._clients["node1"].dropped >= 1

@@ -10,6 +10,7 @@ import pytest
 from appliance.cluster.mesh import message_body
 from appliance.cluster.mesh.message_body import BodyBuffer, Spool
 from appliance.common.errors import DiskFullError
+from appliance.common.routes import Failure
 from appliance.protocol.messages import EnvelopeMessage, RelayedEnvelope, ResignRequest
 from appliance.system.temp_files import SpoolFile
 from tests.unit.cluster.mesh.loopback_cluster import LoopbackCluster, until
@@ -89,7 +90,7 @@ async def test_full_disk_at_receiver_is_logged_and_reported_to_sender(
             "node0", EnvelopeMessage(memoryview(cluster.envelope(bytes(THRESHOLD)))), lambda: undelivered.append(1)
         )
         await until(lambda: undelivered == [1])
-        assert sender.unreachable == {"node0": "it has no space left for a message of this size"}
+        assert sender.unreachable == {"node0": Failure("it has no space left for a message of this size")}
         sender.send("node0", ResignRequest(1))
         assert await cluster.inboxes["node0"].wait_for(1) == [("node1", ResignRequest(1))]
     assert re.search(r"this node: .*write to /state", caplog.text)

@@ -17,6 +17,7 @@ from appliance.cluster.mesh.peer_streams import DUPLICATE_THRESHOLD
 from appliance.cluster.pki.authority import Authority
 from appliance.cluster.pki.trust_store import revoke
 from appliance.common.errors import OperatorError
+from appliance.common.routes import Failure
 from appliance.protocol.base import wire_tag
 from appliance.protocol.messages import MeshMessage, ResignRequest, Revocations, SnapshotReply, encode
 from appliance.protocol.settings import Member
@@ -73,7 +74,7 @@ async def test_peer_outage_and_recovery_are_each_logged_once(
             sender.send("node1", ResignRequest(term))
         await until(lambda: sender.lost["node1"] == 5)
         assert count_logged("is unreachable") == 1
-        assert sender.unreachable == {"node1": "connection refused"}
+        assert sender.unreachable == {"node1": Failure("connection refused")}
         identity = cluster.identity("node1")
         async with cluster.mesh("node1", identity):
             sender.send("node1", ResignRequest(7))
@@ -109,14 +110,14 @@ async def test_node_from_foreign_ca_is_rejected_in_both_directions(
         theirs.send("node0", ResignRequest(1))
         await until(lambda: ours.lost["node1"] == 1 and theirs.lost["node0"] == 1)
         assert cluster.inboxes["node0"].messages == cluster.inboxes["node1"].messages == []
-        assert "not issued to node1" in ours.unreachable["node1"]
+        assert "not issued to node1" in ours.unreachable["node1"].text
 
 
 async def test_does_not_send_to_peer_with_other_members_certificate(cluster: LoopbackCluster) -> None:
     async with cluster.mesh("node0") as sender, cluster.mesh("node1", cluster.identity("node2")):
         sender.send("node1", ResignRequest(1))
         await until(lambda: sender.lost["node1"] == 1)
-        assert "not issued to node1" in sender.unreachable["node1"]
+        assert "not issued to node1" in sender.unreachable["node1"].text
         assert cluster.inboxes["node1"].messages == []
 
 
@@ -133,7 +134,7 @@ async def test_rejects_non_member_with_certificate_from_cluster_ca(
     async with cluster.mesh("node0"), non_member:
         non_member.send("node0", ResignRequest(1))
         await until(lambda: non_member.lost["node0"] == 1)
-        assert "member of the cluster" in non_member.unreachable["node0"]
+        assert "member of the cluster" in non_member.unreachable["node0"].text
     assert cluster.inboxes["node0"].messages == []
     assert re.search(r"guest: .*not a member", caplog.text)
 
@@ -232,7 +233,7 @@ async def test_removed_member_can_neither_send_nor_receive(cluster: LoopbackClus
         assert set(remaining.peers) == {"node2"}
         remaining.send("node1", ResignRequest(1))
         removed.send("node0", ResignRequest(2))
-        await until(lambda: "does not recognize this node" in removed.unreachable.get("node0", ""))
+        await until(lambda: "does not recognize this node" in removed.unreachable.get("node0", Failure("")).text)
         remaining.set_members(cluster.members)
         removed.send("node0", ResignRequest(3))
         assert await cluster.inboxes["node0"].wait_for(1) == [("node1", ResignRequest(3))]
@@ -248,7 +249,7 @@ async def test_revoked_node_receives_only_crl(cluster: LoopbackCluster) -> None:
             sender.send("node1", message)
         assert await cluster.inboxes["node1"].wait_for(1) == [("node0", Revocations(crl.der))]
         await until(lambda: sender.lost["node1"] == 3)
-        assert "revoked" in sender.unreachable["node1"]
+        assert "revoked" in sender.unreachable["node1"].text
     assert len(cluster.inboxes["node1"].messages) == 1
 
 

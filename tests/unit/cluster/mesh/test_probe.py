@@ -18,8 +18,7 @@ from msgspec.structs import replace
 from appliance.cluster.mesh import path_diagnosis, server
 from appliance.cluster.mesh.dialer import TlsDialer
 from appliance.cluster.mesh.probe import MAX_PROBE_BYTES, PROBE_PATH, PathProbe
-from appliance.common import connection_failures as causes
-from appliance.common.connection_failures import find_cause
+from appliance.common.routes import Failure
 from tests.proxies import inspector
 from tests.unit.cluster.mesh.loopback_cluster import until
 from tests.unit.cluster.mesh.test_proxy import resolve_with
@@ -36,7 +35,7 @@ async def probe(cluster, member=None, identity=None):
 async def test_running_node_answers_all_steps(cluster):
     async with cluster.mesh("node1"):
         report = await probe(cluster)
-    assert (list(report.steps), report.failure) == (["name", "TCP", "TLS", "large packets", "throughput"], "")
+    assert (list(report.steps), report.failure) == (["name", "TCP", "TLS", "large packets", "throughput"], None)
 
 
 async def test_peer_without_probes_is_not_measurable(cluster, monkeypatch):
@@ -49,7 +48,7 @@ async def test_peer_without_probes_is_not_measurable(cluster, monkeypatch):
 
 async def test_other_members_certificate_is_not_taken_for_inspection(cluster):
     async with cluster.mesh("node2"):
-        assert find_cause((await probe(cluster, cluster.members["node2"])).failure) == causes.WRONG_CERTIFICATE
+        assert (await probe(cluster, cluster.members["node2"])).failure.cause == "peer-certificate"
 
 
 async def test_expired_crl_is_named(cluster):
@@ -58,7 +57,7 @@ async def test_expired_crl_is_named(cluster):
     crl = builder.add_extension(x509.CRLNumber(9), critical=False).sign(ca.key, SHA256())
     identity.use_trust_store(identity.trust.with_crl(crl.public_bytes(Encoding.DER)), cluster.directory / "trust.pem")
     async with cluster.mesh("node1"):
-        assert find_cause((await probe(cluster, identity=identity)).failure) == causes.CRL_EXPIRED
+        assert (await probe(cluster, identity=identity)).failure.cause == "crl"
 
 
 @pytest.mark.parametrize("wanted", [str(MAX_PROBE_BYTES + 1), "-1", ""])
@@ -81,8 +80,8 @@ async def test_mesh_names_issuer_of_inspector_and_sends_host_as_sni(cluster, mon
     resolve_with(monkeypatch, {"fl.example.": ["127.0.0.1"]})
     member = cluster.members["node1"] = replace(cluster.members["node1"], host=host)
     async with inspector(cluster.directory, member.mesh_port, version) as names, cluster.mesh("node0") as mesh:
-        await until(lambda: find_cause(mesh.unreachable.get("node1", "")) == causes.FOREIGN_ISSUER)
-        assert "inspection" in mesh.unreachable["node1"]
+        await until(lambda: mesh.unreachable.get("node1", Failure("")).cause == "issuer")
+        assert "inspection" in mesh.unreachable["node1"].text
     assert set(names) == {name}
 
 
@@ -104,7 +103,7 @@ async def main():
     cluster = LoopbackCluster(pathlib.Path(sys.argv[1]), ("node0", "node1"))
     async with cluster.mesh("node0") as mesh, cluster.mesh("node1"):
         await until(lambda: mesh.unreachable)
-        print(mesh.unreachable["node1"])
+        print(mesh.unreachable["node1"].cause)
 
 asyncio.run(main())
 """
@@ -114,4 +113,4 @@ asyncio.run(main())
 def test_mesh_finds_black_hole_in_network_namespace(tmp_path):
     command = ["unshare", "--net", sys.executable, "-c", BLACK_HOLE, tmp_path]
     result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
-    assert find_cause(result.stdout) == causes.BLACK_HOLE, result.stderr
+    assert result.stdout.strip() == "mtu", result.stderr

@@ -8,8 +8,7 @@ from msgspec.structs import replace
 
 from appliance.cluster.mesh.proxy import Proxy, ProxyError
 from appliance.cluster.mesh.tcp import TcpDialer
-from appliance.common import connection_failures as causes
-from appliance.common.connection_failures import find_cause
+from appliance.common.routes import Route
 from appliance.protocol.messages import ResignRequest
 from appliance.protocol.settings import Member
 from tests.ports import free_ports
@@ -47,8 +46,8 @@ async def test_outbound_only_sites_behind_proxy_use_it_for_every_connection(clus
             cluster.mesh("node1", tcp=TcpDialer(proxy)) as one,
             cluster.mesh("node2", tcp=TcpDialer(proxy)) as two,
         ):
-            await until(lambda: one.routes == {"node0": "direct", "node2": "through node0"})
-            await until(lambda: set(hub.routes.values()) == {"it dials us"} and "through" in two.routes["node1"])
+            await until(lambda: one.routes == {"node0": Route("direct"), "node2": Route("relayed", ("node0",))})
+            await until(lambda: set(hub.routes.values()) == {Route("inbound")} and two.routes["node1"].relays)
             await until(lambda: one.streams.relays_to("node2") and two.streams.relays_to("node1"))
             for mesh in (hub, one, two):
                 mesh.broadcast(ResignRequest(1))
@@ -63,17 +62,17 @@ async def failure(proxy, member):
     with pytest.raises(ProxyError) as raised:
         await TcpDialer(proxy).connect("node0", member)
     assert PASSWORD not in f"{raised.value} {proxy!r}"
-    return find_cause(str(raised.value))
+    return raised.value.failure.cause
 
 
 async def test_each_refusal_of_real_proxy_has_its_own_cause(cluster, tmp_path):
     member, other = cluster.members["node0"], cluster.members["node1"]
     with tinyproxy(tmp_path, [member.mesh_port]) as port:
-        assert await failure(Proxy("127.0.0.1", port), member) == causes.PROXY_CREDENTIALS
-        assert await failure(Proxy("127.0.0.1", port, CREDENTIALS + b"x"), member) == causes.PROXY_CREDENTIALS
-        assert await failure(Proxy("127.0.0.1", port, CREDENTIALS), other) == causes.PROXY_FORBIDDEN
-        assert await failure(Proxy("127.0.0.1", port, CREDENTIALS), member) == causes.PROXY_GATEWAY
-    assert await failure(Proxy("127.0.0.1", port, CREDENTIALS), member) == causes.PROXY_UNREACHABLE
+        assert await failure(Proxy("127.0.0.1", port), member) == "proxy-credentials"
+        assert await failure(Proxy("127.0.0.1", port, CREDENTIALS + b"x"), member) == "proxy-credentials"
+        assert await failure(Proxy("127.0.0.1", port, CREDENTIALS), other) == "proxy-forbidden"
+        assert await failure(Proxy("127.0.0.1", port, CREDENTIALS), member) == "proxy-gateway"
+    assert await failure(Proxy("127.0.0.1", port, CREDENTIALS), member) == "proxy-unreachable"
 
 
 @pytest.mark.parametrize(
@@ -81,13 +80,13 @@ async def test_each_refusal_of_real_proxy_has_its_own_cause(cluster, tmp_path):
     [
         (b"HTTP/1.0 200 OK\n\n", None),
         (b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 204\r\nVia: x\r\n\r\n", None),
-        (b"HTTP/1.1 302 Found\r\nLocation: /login\r\n\r\n", causes.PROXY_FORBIDDEN),
-        (b"HTTP/1.1 502 Bad Gateway\r\n\r\n" + bytes(50_000), causes.PROXY_GATEWAY),
-        (b"HTTP/1.1 503 Unavailable\r\n\r\n", causes.PROXY_GATEWAY),
-        (b"HTTP/1.1 200 OK\r\n" + b"X: y\r\n" * 5000, causes.PROXY_INVALID),
-        (b"HTTP/1.1 100 Continue\r\n\r\n" * 1000, causes.PROXY_INVALID),
-        (b"SSH-2.0-server\r\n", causes.PROXY_INVALID),
-        (b"", causes.PROXY_INVALID),
+        (b"HTTP/1.1 302 Found\r\nLocation: /login\r\n\r\n", "proxy-forbidden"),
+        (b"HTTP/1.1 502 Bad Gateway\r\n\r\n" + bytes(50_000), "proxy-gateway"),
+        (b"HTTP/1.1 503 Unavailable\r\n\r\n", "proxy-gateway"),
+        (b"HTTP/1.1 200 OK\r\n" + b"X: y\r\n" * 5000, "proxy-invalid"),
+        (b"HTTP/1.1 100 Continue\r\n\r\n" * 1000, "proxy-invalid"),
+        (b"SSH-2.0-server\r\n", "proxy-invalid"),
+        (b"", "proxy-invalid"),
     ],
     ids=range(9),
 )
@@ -99,10 +98,10 @@ async def test_proxy_reply_is_parsed_within_bounds(reply, cause):
         theirs.shutdown(socket.SHUT_WR)
         try:
             await Proxy("proxy", 3128).open_tunnel(ours, "2001:db8::1", 443)
-            reason = ""
+            found = None
         except ProxyError as error:
-            reason = str(error)
-        assert find_cause(reason) == cause
+            found = error.failure.cause
+        assert found == cause
         assert theirs.recv(1000).startswith(b"CONNECT [2001:db8::1]:443 HTTP/1.1\r\n")
 
 

@@ -13,6 +13,10 @@ from appliance.federation.runtime.executor import Executor, WorkerThread
 from tests.unit.cluster.consensus.loopback import until
 
 
+def faults(executor):
+    return {fault.area: fault.text for fault in executor.faults.active()}
+
+
 @pytest.fixture
 async def executor() -> AsyncIterator[Executor]:
     """An executor with an aggregator thread, closed after the test."""
@@ -49,8 +53,8 @@ async def test_results_reach_callback(executor: Executor) -> None:
 async def test_failure_without_error_callback_becomes_fault(executor: Executor) -> None:
     executor.run_in_pool(_fail, _bug)
     executor.run_on_aggregator(_fail, _bug)
-    await until(lambda: len(executor.faults) == 2)
-    assert executor.faults == dict.fromkeys(("state", "aggregation"), "it does not work")
+    await until(lambda: len(faults(executor)) == 2)
+    assert faults(executor) == dict.fromkeys(("state", "aggregation"), "it does not work")
 
 
 async def test_storage_errors_share_one_fault_except_in_training(executor: Executor) -> None:
@@ -59,7 +63,7 @@ async def test_storage_errors_share_one_fault_except_in_training(executor: Execu
     executor.report_fault("training", StateError("can't store the update"))
     executor.report_fault("checkpoint", StateError("can't store the checkpoint"))
     separate = {"training": "can't store the update", "checkpoint": "can't store the checkpoint"}
-    assert executor.faults == {"state": "disk full", **separate}
+    assert faults(executor) == {"state": "disk full", **separate}
 
 
 async def test_rejections_are_logged_once_per_peer_and_reason(
@@ -70,9 +74,9 @@ async def test_rejections_are_logged_once_per_peer_and_reason(
     executor.on_envelope_error("node2", RemoteError("truncated"))
     assert len(caplog.records) == 2
     assert "node1" in caplog.text
-    assert executor.faults == {}, "a peer's invalid input is not a local fault"
+    assert faults(executor) == {}, "a peer's invalid input is not a local fault"
     executor.on_envelope_error("node1", ValueError("a bug of ours"))
-    assert executor.faults == {"mesh": "ValueError: a bug of ours"}
+    assert faults(executor) == {"mesh": "ValueError: a bug of ours"}
 
 
 async def test_failure_reaches_error_callback(executor: Executor) -> None:
@@ -80,7 +84,7 @@ async def test_failure_reaches_error_callback(executor: Executor) -> None:
     executor.run_in_pool(_fail, _bug, failures.append)
     executor.run_on_aggregator(_fail, _bug, failures.append)
     await until(lambda: len(failures) == 2)
-    assert executor.faults == {}
+    assert faults(executor) == {}
 
 
 @pytest.mark.parametrize("method", ["run_in_pool", "run_on_aggregator"])
@@ -89,7 +93,7 @@ async def test_bug_in_result_callback_reaches_loop_exception_handler(executor: E
     getattr(executor, method)(lambda: None, _bug)
     await until(lambda: bool(bugs))
     assert isinstance(bugs[0]["exception"], KeyError)
-    assert executor.faults == {}
+    assert faults(executor) == {}
 
 
 async def test_bug_in_error_callback_reaches_loop_exception_handler(executor: Executor) -> None:
@@ -116,12 +120,12 @@ async def test_fault_and_recovery_are_each_logged_once(executor: Executor, caplo
         executor.report_fault("training", StateError("no data"))
     assert [record.message for record in caplog.records] == ["training: no data"]
     executor.report_fault("training", ValueError("shape"))
-    assert executor.faults == {"training": "ValueError: shape"}
+    assert faults(executor) == {"training": "ValueError: shape"}
     executor.clear_fault("training")
     executor.clear_fault("training")
     assert caplog.records[-1].message == "training: recovered"
     assert len(caplog.records) == 3
-    assert executor.faults == {}
+    assert faults(executor) == {}
 
 
 async def test_only_unexpected_failure_is_logged_with_traceback(

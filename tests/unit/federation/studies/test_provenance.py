@@ -9,7 +9,7 @@ from appliance.common.ids import compute_digest
 from appliance.federation.rounds.aggregator_state import RollbackTarget, RoundState
 from appliance.federation.studies.provenance import find_origins
 from appliance.federation.studies.state_machine import Studies
-from appliance.node.status.builder import lineage_view
+from appliance.node.status.model_views import lineage_view
 from appliance.protocol.messages import UpdateReady
 from appliance.protocol.operator_requests import StartStudy
 from appliance.protocol.settings import Privacy, Rounds, TaskSettings

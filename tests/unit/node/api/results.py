@@ -10,6 +10,7 @@ from appliance.node.api.results import build_result
 from appliance.protocol.settings import Privacy, TaskSettings
 from appliance.protocol.study import Study
 from appliance.sdk.views.studies import SiteView, StudyDetails, StudyView
+from tests.unit.node.api.entries import with_state
 from tests.unit.node.api.fake import FakeNode
 
 SITES = ("node0", "node1", "node2")
@@ -100,7 +101,7 @@ def add_analysis(node: FakeNode, name="breast", tables=None, error="", **changes
     if tables is not None:
         error = error or "; ".join(table.error for table in tables.values() if table.error)
         text = f"finished: it has failed: {error}" if error else "finished: it has its result after 9 sums"
-        view = replace(view, state="finished", text=text, sums=9, has_result=True, has_failed=bool(error))
+        view = with_state(view, state="finished", text=text, sums=9, has_result=True, has_failed=bool(error))
         node.results[name] = build_result(name, SITES, 9, encode_tables(tables), error)
     else:
         node.results[name] = None

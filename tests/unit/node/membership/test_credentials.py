@@ -3,7 +3,6 @@
 import shutil
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
@@ -12,6 +11,7 @@ from appliance.cluster.pki.authority import NODE_LIFETIME, Authority
 from appliance.cluster.pki.trust_store import TrustStore, revoke
 from appliance.common.errors import OperatorError, RemoteError, StateError
 from appliance.common.ids import Monotonic
+from appliance.federation.runtime.executor import Executor
 from appliance.node.membership.credentials import CRL_BROADCAST_INTERVAL_S, POLL_INTERVAL_S, Credentials
 from appliance.node.membership.identities import Identities, IdentityFiles
 from appliance.protocol.settings import Identity
@@ -28,17 +28,17 @@ class Harness:
         self.directory = directory
         self.files = write_identity(directory, AUTHORITY, "node0", now=now)
         self.changes = 0
-        self.faults: dict[str, str] = {}
+        self.executor = Executor(cast(Any, None), lambda: self.now)
         self.now = 100.0
         self.credentials = self.start()
 
+    @property
+    def faults(self) -> dict[str, str]:
+        return {fault.area: fault.text for fault in self.executor.faults.active()}
+
     def start(self) -> Credentials:
-        executor = SimpleNamespace(
-            report_fault=lambda area, error: self.faults.__setitem__(area, str(error)),
-            clear_fault=lambda area: self.faults.pop(area, None),
-        )
         identities = Identities(IdentityFiles(self.files, "node0"))
-        return Credentials(identities, self.directory, cast(Any, executor), on_change=self._changed)
+        return Credentials(identities, self.directory, self.executor, on_change=self._changed)
 
     def _changed(self) -> None:
         """Load the current credentials into a TLS context, as the mesh does."""

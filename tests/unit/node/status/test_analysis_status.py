@@ -3,7 +3,7 @@
 from msgspec.structs import replace
 
 from appliance.federation.studies.state import StudyState
-from appliance.node.status.builder import PeerLiveness
+from appliance.node.status.peer_liveness import PeerLiveness
 from appliance.protocol.settings import Privacy, TaskSettings
 from appliance.protocol.study import Study
 from tests.unit.federation.rounds.cores import START, commit, follow, new_core

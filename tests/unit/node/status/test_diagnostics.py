@@ -6,7 +6,10 @@ import pytest
 from msgspec.structs import replace
 
 from appliance.common.absence_reasons import ABSENCE_TEXTS, Absence
+from appliance.common.errors import DiskFullError, StateError
+from appliance.common.fault_registry import Fault
 from appliance.common.ids import Monotonic
+from appliance.common.problems import faults
 from appliance.node.status.diagnostics import FirstSeenTracker, diagnose
 from appliance.protocol.model_metadata import Gain, Metrics
 from appliance.sdk.views.models import EvaluationView, LocalEvaluationView, QualityView
@@ -17,6 +20,7 @@ from tests.end_to_end.browser.scenes import (
     NODES,
     SCENES,
     classification_metrics,
+    error_fault,
     healthy,
     missing,
     node_view,
@@ -130,7 +134,7 @@ def test_lost_quorum_is_reported_as_single_problem() -> None:
 
 
 def test_problems_that_stop_cluster_are_listed_first() -> None:
-    status = healthy(faults=["training: no data"], leader=None, leader_since_s=60.0)
+    status = healthy(faults=[error_fault("training", "no data")], leader=None, leader_since_s=60.0)
     assert _kinds(status) == ["no-leader", "fault-training"]
 
 
@@ -147,7 +151,7 @@ def test_removed_node_gets_member_add_command() -> None:
 
 
 def test_joining_node_with_wrong_member_list_gets_config_remedy() -> None:
-    fault = "members: node1 reports voters that differ from cluster.members"
+    fault = Fault(faults.OTHER_VOTERS, leader="node1")
     [problem] = healthy(is_member=False, leader=None, faults=[fault]).problems
     assert problem.what == "node0: node1 reports voters that differ from cluster.members."
     assert "p2pfl-node member list" in problem.todo
@@ -155,7 +159,7 @@ def test_joining_node_with_wrong_member_list_gets_config_remedy() -> None:
 
 def test_local_fault_is_not_duplicated_as_absence() -> None:
     sites = {**dict.fromkeys(NODES, SiteView("finished")), "node0": SiteView("missing", ABSENCE_TEXTS["task"])}
-    status = healthy(sites=sites, faults=["training: no column income"])
+    status = healthy(sites=sites, faults=[error_fault("training", "no column income")])
     assert _kinds(status) == ["fault-training"]
     assert status.nodes["node0"].text == "is missing: its task failed"
 
@@ -331,24 +335,21 @@ def test_learner_does_not_count_toward_fault_tolerance() -> None:
     assert status.outlook[0] == "One more failure stops the cluster: node0 or node1."
 
 
-@pytest.mark.parametrize(
-    ("fault", "what", "todo"),
-    [
-        (
-            "it regressed from entry 120 to entry 40, as seen by node1: its state was wiped. Wait",
-            "The log of node2: it regressed from entry 120 to entry 40, as seen by node1.",
-            "Its state was wiped. Wait.",
-        ),
-        (
-            "it and this node's log hold different committed entries, for a reason. Of the two, keep one: do it",
-            "The log of node2: it and node0's log hold different committed entries, for a reason.",
-            "Of the two, keep one: do it.",
-        ),
-    ],
-)
-def test_log_rollback_fault_is_attributed_to_affected_node(fault: str, what: str, todo: str) -> None:
-    [problem] = healthy(faults=[f"log of node2: {fault}"]).problems
-    assert (problem.what, problem.todo, problem.node, problem.command) == (what, todo, "node2", "")
+@pytest.mark.parametrize("entry", [faults.LOST_ENTRIES, faults.CONFLICTING_VOTES])
+def test_log_fault_is_attributed_to_affected_node(entry) -> None:
+    status = healthy(faults=[Fault(entry, node="node2", previous=120, current=40)])
+    [problem] = status.problems
+    assert (problem.kind, problem.node, problem.command) == ("fault-log of node2", "node2", "")
+    finding = problem.what.removeprefix("The log of node2: ").removesuffix(".")
+    assert status.faults[0].startswith(f"log of node2: {finding}")
+    assert status.faults[0].endswith(problem.todo[1:-1])
+
+
+@pytest.mark.parametrize(("error", "command"), [(DiskFullError, "df -h"), (StateError, "journalctl")])
+def test_training_fault_points_to_the_disk_only_if_that_is_full(error, command) -> None:
+    [problem] = healthy(faults=[Fault.from_error("training", error("can't store the update"))]).problems
+    assert problem.kind == "fault-training"
+    assert problem.command.startswith(command)
 
 
 def test_node_unreachable_only_from_leader_is_not_reported_as_down() -> None:
@@ -369,8 +370,8 @@ def test_node_down_with_full_disk_is_reported_as_disk_problem() -> None:
     assert (problem.kind, problem.what) == ("site-disk", "node4 is missing: its disk is full.")
 
 
-@pytest.mark.parametrize("text", ["no trainer is polling for work", "no trainer is polling for work: start one"])
+@pytest.mark.parametrize("text", ["no trainer is connected", "no trainer is connected: start one"])
 def test_trainer_fault_gets_standard_remedy_with_or_without_its_own(text: str) -> None:
-    [problem] = healthy(faults=[f"trainer: {text}"]).problems
-    assert (problem.what, problem.on) == ("no trainer is polling for work.", "node0")
+    [problem] = healthy(faults=[error_fault("trainer", text)]).problems
+    assert (problem.what, problem.on) == ("no trainer is connected.", "node0")
     assert problem.todo.startswith("Start the trainer on node0.")

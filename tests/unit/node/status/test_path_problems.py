@@ -3,29 +3,30 @@
 import pytest
 from msgspec.structs import replace
 
-from appliance.common import connection_failures as causes
+from appliance.common.fault_registry import Fault
+from appliance.common.problems import faults
+from appliance.common.problems.connections import CAUSES
+from appliance.common.routes import Failure, Route
 from appliance.node.status.diagnostics import diagnose
 from tests.end_to_end.browser.scenes import healthy, missing
 
 
-def _with_reason(status, peers, reason):
-    network = replace(status.network, ways=dict.fromkeys(peers, reason))
+def _with_reason(status, peers, cause):
+    network = replace(status.network, routes=dict.fromkeys(peers, Route("none", failure=Failure("it fails", cause))))
     return diagnose(replace(status, peers=status.peers | dict.fromkeys(peers, "down"), network=network))
 
 
-@pytest.mark.parametrize(
-    "cause", [causes.FOREIGN_ISSUER, causes.PROXY_CREDENTIALS, causes.BLACK_HOLE, causes.CRL_EXPIRED]
-)
+@pytest.mark.parametrize("cause", ["issuer", "proxy-credentials", "mtu", "crl"])
 def test_cause_is_shown_without_quorum_and_nobody_is_told_to_start_a_node(cause):
     status = replace(healthy(), leader=None)
-    first, *others = _with_reason(status, status.peers, cause.text).problems
+    first, *others = _with_reason(status, status.peers, cause).problems
     assert (first.kind, first.command) == ("no-majority", "")
-    assert [(each.kind, each.node) for each in others] == [(f"path-{cause.kind}", peer) for peer in status.peers]
+    assert [(each.kind, each.node) for each in others] == [(CAUSES[cause].kind, peer) for peer in status.peers]
 
 
 @pytest.mark.parametrize(
     ("reason", "kinds"),
-    [(causes.CRL_EXPIRED.text, ["path-crl", "site-down"]), (causes.PROXY_GATEWAY.text, ["site-stopped"])],
+    [("crl", ["path-crl", "site-down"]), ("proxy-gateway", ["site-stopped"])],
 )
 def test_peer_that_answers_is_not_called_stopped(reason, kinds):
     assert [each.kind for each in _with_reason(missing("stopped"), ["node4"], reason).problems] == kinds
@@ -34,19 +35,16 @@ def test_peer_that_answers_is_not_called_stopped(reason, kinds):
 @pytest.mark.parametrize(
     ("fault", "command"),
     [
-        (
-            "restore: it was restored. That needs a leader; if there is none, see p2pfl-node member recover --help",
-            "recover",
-        ),
-        ("trust anchor: it differs; a majority can replace it: p2pfl-node member add --replace FILE", "--replace FILE"),
-        ("trust anchor: this node lacks the key: p2pfl-node member update --new-key", "--new-key"),
-        ("migration: the move to own trust anchors waits for: p2pfl-node member guard", "guard"),
-        ("migration: node1 joined with another cluster file; compare the fingerprints", "list"),
-        ("membership: a requested membership change can't take effect: too few are up", "list"),
+        (Fault(faults.RESTORED), "recover"),
+        (Fault(faults.RESTORE_LIMIT_OWN_ANCHOR, node="node0", limit=8), "create --replace"),
+        (Fault(faults.NO_CONSENSUS_KEY), "--new-key"),
+        (Fault(faults.MIGRATION_WAITS, step="guard"), "guard"),
+        (Fault(faults.MIGRATION_OTHER_FILE, nodes="node1"), "list"),
+        (Fault(faults.CHANGE_BLOCKED, reason="too few are up"), "list"),
     ],
 )
 def test_membership_fault_has_description_advice_and_command(fault, command):
-    [problem] = diagnose(replace(healthy(), faults=[fault])).problems
+    [problem] = healthy(faults=[fault]).problems
     assert command in problem.command
     assert "p2pfl-node" not in problem.what + problem.todo
     assert problem.todo

@@ -4,8 +4,8 @@ import itertools
 
 from appliance.common.ids import Monotonic
 from appliance.federation.rounds.actions import WaitReason
-from appliance.node.status.builder import Component
 from appliance.node.status.log_events import MAX_LOG_INTERVAL_S, SLOW_WAIT_MARGIN_S, SlowWaitLogger
+from appliance.node.status.waits import Component
 
 NO_USUAL_WAIT: dict[Component, float] = {"node": 0.0, "participant": 0.0, "aggregator": 0.0}
 WAIT = WaitReason("waiting for a leader", Monotonic(100.0), None)

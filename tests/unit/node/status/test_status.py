@@ -9,11 +9,15 @@ from appliance.cluster.raft.ready import Role
 from appliance.common.ids import Monotonic
 from appliance.federation.rounds.actions import WaitReason
 from appliance.federation.rounds.core import NodeCore
-from appliance.node.status.builder import PeerLiveness, build_status, current_waits, lineage_view, summary, waiting_view
+from appliance.node.status.builder import build_status, summary
+from appliance.node.status.model_views import lineage_view
+from appliance.node.status.peer_liveness import PeerLiveness
+from appliance.node.status.waits import current_waits, waiting_view
 from appliance.protocol.model_metadata import Metrics
 from appliance.protocol.operator_requests import SetApproval, SetStudyState, StartStudy
 from appliance.protocol.settings import Privacy, Rounds
 from appliance.sdk.views.status import NetworkView, Status, WaitingView
+from tests.end_to_end.browser.scenes import error_fault
 from tests.unit.federation.rounds.cores import START, STUDY, change_entry, commit, first_entry, follow, lead, new_core
 from tests.unit.federation.rounds.entries import INITIAL_MODEL, model
 
@@ -42,7 +46,7 @@ def _status(core: NodeCore, peers: PeerLiveness, **changes: object) -> Status:
         progress=0.5,
         update=None,
         network=NetworkView({}, {}, {}),
-        faults={"training": "no data", "state": "disk full"},
+        faults=[error_fault("training", "no data"), error_fault("state", "disk full")],
         disk=None,
     )
     return msgspec.structs.replace(status, **changes)

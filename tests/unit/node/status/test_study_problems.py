@@ -7,6 +7,7 @@ from appliance.common.ids import Monotonic, compute_digest
 from appliance.federation.studies.site_metrics import SiteHistory
 from appliance.federation.studies.state import PAUSED_AFTER_FAILURES, Progress, StudyState
 from appliance.node.status.cluster_health import spare_sites
+from appliance.node.status.data_warnings import DataWarning, data_fault
 from appliance.node.status.study_findings import study_findings
 from appliance.node.status.study_stalls import StudyStallDetector, stall_limit_s
 from appliance.protocol.model_metadata import GlobalModel, Metrics, Norms, SiteReport
@@ -120,7 +121,8 @@ def test_stalled_training_is_not_said_to_tolerate_failures() -> None:
 
 
 def test_data_fault_separates_findings_from_advice() -> None:
-    fault = "data: in the study a, x differs: check the unit; then restart; in the study b, y differs: check the labels"
+    first = DataWarning("in the study a, x differs", "check the unit; then restart")
+    fault = data_fault([first, DataWarning("in the study b, y differs", "check the labels")])
     [problem] = healthy(faults=[fault]).problems
     assert [text in problem.what for text in ("x differs", "y differs", "unit", "labels")] == [True, True, False, False]
     assert all(text in problem.todo for text in ("unit", "restart", "labels"))

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from appliance.federation.studies.state import StudyState
 from appliance.node.status.formatting import describe_study, format_time_left
-from appliance.node.status.study_progress import estimate_left_s
+from appliance.node.status.time_left import estimate_left_s
 from appliance.protocol.operator_requests import SetApproval, StartStudy
 from appliance.protocol.settings import Rounds
 from tests.end_to_end.browser.scenes import study

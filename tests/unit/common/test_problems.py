@@ -1,0 +1,23 @@
+"""The table of problems, and the page that is generated from it."""
+
+from string import Formatter
+
+import pytest
+
+from appliance.node.status.problem_views import report
+from docs.generate_problems import PAGE, TOPICS, list_problems, render
+
+PROBLEMS = [problem for topic in TOPICS.values() for problem in list_problems(topic)]
+
+
+def test_page_is_current():
+    page = PAGE.read_text(encoding="utf-8")
+    assert page == render(page), "run: python docs/generate_problems.py"
+
+
+@pytest.mark.parametrize("problem", PROBLEMS, ids=lambda problem: problem.kind)
+def test_problem_has_a_remedy_and_leaves_its_facts_unchanged(problem):
+    names = {name for text in problem for _, name, _, _ in Formatter().parse(text) if name}
+    view = report(problem, **dict.fromkeys(names, "{x}"))
+    assert view.todo
+    assert view.what.count("{x}") == problem.message.count("{")
