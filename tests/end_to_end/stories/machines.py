@@ -165,6 +165,15 @@ def _ip(*arguments: str) -> None:
     subprocess.run(["ip", *arguments], check=True, capture_output=True)
 
 
-def blocks(page: str) -> list[tuple[str, str]]:
-    """Return a page's shell blocks in order, each with the address of its machine, or ``EACH``."""
-    return BLOCK.findall((ROOT / "docs" / page).read_text(encoding="utf-8"))
+def blocks(page: str, *headings: str) -> list[tuple[str, str]]:
+    """Return shell blocks, each with the name or address of its machine, or ``EACH``.
+
+    With ``headings``, only the blocks directly under them are returned, in that order.
+    """
+    text = (ROOT / "docs" / page).read_text(encoding="utf-8")
+    if not headings:
+        return BLOCK.findall(text)
+    sections = dict(section.split("\n", 1) for section in re.split(r"\n##+ ", text))
+    selected = [BLOCK.findall(sections[heading]) for heading in headings]
+    assert all(selected), f"{page}: one of {headings} has no commands"
+    return [block for section in selected for block in section]

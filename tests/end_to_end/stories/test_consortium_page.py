@@ -1,8 +1,7 @@
-"""The commands of docs/operations/consortium.md work on real processes. The test is the e-mail, the corporate CA and
+"""The documented commands for a consortium work on real processes. The test is the e-mail, the corporate CA and
 systemd.
 """
 
-import re
 import shlex
 import shutil
 import subprocess
@@ -22,9 +21,10 @@ from appliance.sdk.node import Node
 from tests.corporate_ca import CorporateCA
 from tests.end_to_end.process.cluster import cli
 from tests.end_to_end.process.waiting import until
+from tests.end_to_end.stories.machines import blocks
 from tests.ports import free_ports
 
-PAGE = (Path(__file__).parents[3] / "docs/operations/consortium.md").read_text(encoding="utf-8")
+PAGE, RECOVERY_PAGE = "operations/consortium.md", "operations/backup-and-recovery.md"
 FOUNDERS = ("bank", "clinic", "insurer")
 GROUPS = {"each": FOUNDERS, "majority": ("bank", "insurer"), "survivors": ("bank", "insurer")}
 
@@ -58,11 +58,10 @@ class Sites:
             shutil.copy(path, self.mail)
         return result.output
 
-    def follow(self, heading: str, part: slice = slice(None)) -> None:
-        section = re.split(r"\n##+ ", PAGE.split(f"# {heading}\n")[1])[0]
-        blocks = re.findall(r"```sh title=\"on (\w+)\"\n(.*?)```", section, re.DOTALL)[part]
-        assert blocks
-        for where, commands in blocks:
+    def follow(self, heading: str, part: slice = slice(None), page: str = PAGE) -> None:
+        selected = blocks(page, heading)[part]
+        assert selected
+        for where, commands in selected:
             for site in GROUPS.get(where, [where]):
                 for line in commands.splitlines():
                     self.run(site, line)
@@ -158,7 +157,8 @@ def test_consortium_page_runs_as_written(sites: Sites) -> None:
     assert members.fingerprints == files
 
     sites.stop("clinic")
-    sites.follow("Recover")
+    sites.follow("Recover from a permanent loss of quorum", page=RECOVERY_PAGE)
+    sites.follow("Recover with own trust anchors", page=RECOVERY_PAGE)
     sites.wait_for_voters("bank", "insurer")
     members = sites.api("insurer").members()
     assert members.cluster_fingerprint not in ("", fingerprint)

@@ -34,10 +34,10 @@ def _wait_until(machine: Machine, command: str, expected: str) -> str:
 
 
 @pytest.mark.timeout(400)
-def test_quick_start_page_runs_as_written(tmp_path: Path) -> None:
+def test_three_machines_tutorial_runs_as_written(tmp_path: Path) -> None:
     with machines(tmp_path, NODES.values()) as hosts:
         outputs: list[str] = []
-        for host, commands in blocks("tutorials/three-machines.md"):
+        for host, commands in (*blocks("tutorials/installation.md"), *blocks("tutorials/three-machines.md")):
             targets = list(hosts.values()) if host == EACH else [hosts[host]]
             if "p2pfl-node status" in commands:
                 _wait_until(targets[0], "p2pfl-node status", "is missing" if outputs else "Cluster is healthy")
@@ -97,7 +97,7 @@ def fleet(tmp_path: Path) -> Iterator[Fleet]:
         yield Fleet(hosts)
 
 
-def test_install_and_operate_pages_run_as_written(fleet: Fleet) -> None:
+def test_installation_and_operation_pages_run_as_written(fleet: Fleet) -> None:
     _install(fleet)
     _operate(fleet)
 
@@ -112,24 +112,32 @@ def _install(fleet: Fleet) -> None:
             _wait_until(fleet.nodes["node2"], "p2pfl-node status", "No studies yet")
         elif "loans.csv" in commands:
             (fleet.nodes["node1"].home / "loans.csv").touch()
-        # The page's study runs one round per minute. With faster rounds, keep the versions that operate.md uses.
+        # The page's study runs one round per minute. With faster rounds, keep the versions that are exported.
         quicker = commands.replace('data = "digits"\n', 'data = "digits"\n[rounds]\ninterval_s = 10\n')
         fleet.run(host, quicker.replace("[identity]\n", "[models]\nkeep = 100\n\n[identity]\n"))
     fleet.nodes["node3"].run("p2pfl-node study approve digits")
     _wait_until(fleet.nodes["node3"], "p2pfl-node model list", " 3/3 ")
 
 
+def _operation_blocks() -> list[tuple[str, str]]:
+    """Return the blocks for a running cluster with a shared CA. test_recovery.py runs those for a lost quorum."""
+    membership = blocks("operations/shared-ca.md", "Add a node", "Remove a node")
+    models = blocks("guides/prediction-and-export.md")
+    assert any("model rollback" in commands for _, commands in models)
+    return [
+        *blocks("operations/cluster-operation.md"),
+        *membership,
+        *blocks("operations/backup-and-recovery.md", "Replace a disk or a damaged state directory"),
+        *models,
+        *blocks("operations/shared-ca.md")[len(membership) :],
+    ]
+
+
 def _operate(fleet: Fleet) -> None:
     first, fourth = fleet.nodes["node1"], fleet.nodes[NEW]
-    for host, commands in blocks("operations/cluster-operation.md"):
-        if "member recover" in commands or "consensus" in commands:
-            continue  # test_recovery.py
+    for host, commands in _operation_blocks():
         if "enable --now" in commands:
             _prepare(fleet, NEW)
-        elif "model rollback" in commands:
-            fourth.run("systemctl start p2pfl-node")
-            assert "node4 is now a voter" in first.run("p2pfl-node member add node4 --host 10.0.0.14")
-            fourth.run("p2pfl-node study approve digits")
         elif "pki issue" in commands:
             shutil.copy(first.path(f"{PKI}/node.csr"), fleet.ca.home)
         elif "pki install" in commands:
@@ -147,13 +155,17 @@ def _operate(fleet: Fleet) -> None:
         elif "install -m 0644 ca.pem" in commands:
             _renew_all(fleet)
         fleet.run(host, commands)
+        if "-delete" in commands:
+            fourth.run("systemctl start p2pfl-node")
+            assert "node4 is now a voter" in first.run("p2pfl-node member add node4 --host 10.0.0.14")
+            fourth.run("p2pfl-node study approve digits")
     _wait_until(first, "p2pfl-node status", "Cluster is healthy")
     newest = re.findall(r"^ {0,6}(\d+) ", first.run("p2pfl-node model list"), re.MULTILINE)[-1]
     _wait_until(fleet.nodes["node3"], "p2pfl-node model list", f"\n{int(newest) + 1:7} ")
 
 
 def _prepare(fleet: Fleet, name: str) -> None:
-    """Install another node, up to and including its certificate, and configure it as in operate.md."""
+    """Install another node, up to and including its certificate, and configure it as in shared-ca.md."""
     machine = fleet.nodes[name]
     for commands in (commands for host, commands in blocks("operations/rhel.md") if host == EACH):
         if "install -m 0644" in commands:

@@ -1,5 +1,5 @@
 """After two of five nodes are destroyed, the rest recover as a new cluster with the commands in
-docs/operations/cluster-operation.md.
+docs/operations/backup-and-recovery.md.
 """
 
 import re
@@ -15,7 +15,7 @@ from appliance.protocol.settings import ExchangeName, Models, Rounds, StudiesSet
 from tests.end_to_end.conftest import MakeCluster
 from tests.end_to_end.process.cluster import Cluster, NodeProcess, cli, plan
 from tests.end_to_end.process.waiting import until
-from tests.end_to_end.stories.machines import EACH, blocks
+from tests.end_to_end.stories.machines import blocks
 
 SURVIVORS, LOST = ("node0", "node1", "node2"), ("node3", "node4")
 MANUAL_APPROVER = "node2"
@@ -39,10 +39,10 @@ def test_three_survivors_of_five_recover_as_new_cluster(make_cluster: MakeCluste
         cluster[name].kill()
         shutil.rmtree(cluster[name].folder)
 
-    each, on_one, on_others = (
-        block for block in blocks("operations/backup-and-recovery.md") if _is_recovery_block(block[1])
+    each, on_one, on_others = blocks(
+        "operations/backup-and-recovery.md", "Recover from a permanent loss of quorum", "Recover with a shared CA"
     )
-    assert each[0] == EACH
+    assert each[0] == "survivors"
     positions = {node.name: _last_log_position(_run_block(cluster, node, each[1])) for node in survivors}
     first = cluster[max(positions, key=lambda name: positions[name])]
     files = {node.name: _models(node) for node in survivors}
@@ -71,10 +71,6 @@ def test_three_survivors_of_five_recover_as_new_cluster(make_cluster: MakeCluste
         assert kept <= _models(node).items(), "a model was downloaded again"
         assert "Traceback" not in node.log()
     assert current[-1].updates == 3
-
-
-def _is_recovery_block(commands: str) -> bool:
-    return "member recover" in commands or "consensus" in commands
 
 
 def _call(node: NodeProcess, *args: str) -> str:
