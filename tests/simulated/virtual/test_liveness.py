@@ -4,7 +4,7 @@ import pytest
 
 from tests.simulated.virtual.liveness import run_history
 
-SEEDS = [*range(6), 7, 560055]
+SEEDS = [*range(6), 7, 560055, 560326]
 """In history 7, a site starts an analysis while its final evaluation is pending.
 
 In 560055, a site can't mask its update, and the study counts as stalled before the leader has found out which.
