@@ -1,1 +1,1 @@
-"""Aggregation strategies, model serialization, update compression and evaluation statistics. No I/O."""
+"""The arithmetic on updates: strategies, model serialization and evaluation statistics. No I/O."""

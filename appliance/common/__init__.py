@@ -1,1 +1,1 @@
-"""Shared value types and utilities: ids, settings, model metadata, errors. Imports no other ``appliance`` package."""
+"""Small shared types: ids, errors, clocks, and the table of problems. Imports no other ``appliance`` package."""

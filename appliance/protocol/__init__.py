@@ -1,1 +1,1 @@
-"""Wire messages, requests, log entries and protocol versions."""
+"""What nodes must agree on: studies, settings, messages and log entries. A change here changes a format."""

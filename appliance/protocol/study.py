@@ -73,11 +73,6 @@ class Study(Section, frozen=True):
         return self.rounds.last == 0
 
     @property
-    def is_analysis(self) -> bool:
-        """Whether the sites compute statistics from sums (``appliance.analysis``), rather than train a model."""
-        return self.task.kind == "analysis"
-
-    @property
     def interval_s(self) -> float:
         """The minimum time between the starts of two rounds. The default applies only to a study with a model."""
         interval_s = self.rounds.interval_s

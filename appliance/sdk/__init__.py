@@ -1,1 +1,1 @@
-"""Study operations shared by the CLI and the Python API."""
+"""The client of the operator API and its response types, for the CLI and the Python API."""

@@ -1,1 +1,1 @@
-"""Cryptographic primitives: hybrid encryption, blind RSA signatures and Shamir secret sharing."""
+"""Cryptographic primitives: hybrid encryption of messages and of blobs."""

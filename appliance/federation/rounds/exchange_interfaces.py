@@ -1,7 +1,7 @@
 """The interfaces between the round state machines and an exchange (sealed updates, or secure aggregation).
 
 An exchange implements ``UpdateCollector`` for the aggregator and ``UpdateSubmitter`` for the participant. The
-implementations are in ``appliance.exchange``.
+implementations are in ``secagg`` and ``sealed``.
 """
 
 from collections.abc import Iterator, Sequence

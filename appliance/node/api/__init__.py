@@ -1,1 +1,1 @@
-"""The operator API: status, diagnostics, administration, Prometheus metrics and the web console."""
+"""The node's local servers: the operator API with its metrics and web console, and the site API."""

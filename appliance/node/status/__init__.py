@@ -1,1 +1,1 @@
-"""Status, event history, peer reports and stall detection of a running node."""
+"""What the cluster is doing, what is wrong, and the remedy: status, diagnostics, history and stall detection."""

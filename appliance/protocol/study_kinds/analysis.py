@@ -57,7 +57,6 @@ ANALYSIS = StudyKind(
     needs_all_sites=True,
     runs_between_rounds=True,
     verb="run",
-    participle="running",
     version_noun="sum",
     find_errors=_find_errors,
     find_initial_error=_find_initial_error,

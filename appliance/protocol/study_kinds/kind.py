@@ -25,7 +25,7 @@ class StudyKind:
             study with a result.
         needs_all_sites: whether every sum needs the same sites, and all of them. Otherwise a quorum closes a round.
         runs_between_rounds: whether it goes ahead of other studies at the end of their round, and they resume after it.
-        verb, participle: what it does, in messages: "train" and "training".
+        verb: what it does, in messages: "train".
         version_noun: what a round commits, in messages: "model".
         find_errors: yields the errors in a study's keys that are specific to this kind. The replicated state stores
             them, so their wording must never change.
@@ -38,7 +38,6 @@ class StudyKind:
     needs_all_sites: bool
     runs_between_rounds: bool
     verb: str
-    participle: str
     version_noun: str
     find_errors: Callable[["Study"], Iterator[str]]
     find_initial_error: Callable[["Study", "InitialModel"], str]

@@ -38,7 +38,6 @@ TRAINING = StudyKind(
     needs_all_sites=False,
     runs_between_rounds=False,
     verb="train",
-    participle="training",
     version_noun="model",
     find_errors=_find_errors,
     find_initial_error=_find_initial_error,

@@ -183,7 +183,7 @@ class Invariants:
         sites = self._sum_members.setdefault((state.started_by, state.started_at, masked_sum.base), masked_sum.members)
         if sites is not masked_sum.members and studies.protocol >= EXACT_ROUNDS_VERSION:
             sites = tuple(site for site in sites if site in members and state.approvals.get(site) is not False)
-        if state.study.is_analysis:
+        if not state.study.kind.has_model:
             first = tuple(sorted(state.study.privacy.sites or members))
             sites = self._sum_members.setdefault((state.started_by, state.started_at, ""), first)
             assert sites == masked_sum.members, f"an analysis of {sites} has a sum over {masked_sum.members}"

@@ -99,7 +99,7 @@ async def finish_all_studies(cluster: Cluster, random: Random) -> None:
         cluster.note(f"{name} is {state.state}, and approved by {sorted(_approvers(cluster, state))}")
     await cluster.until(lambda: _all_decided(cluster))  # including the sites that accept all studies
     runnable = [state.study for state in _runnable_studies(cluster)]
-    for name in [study.name for study in runnable if study.rounds.last is None and not study.is_analysis]:
+    for name in [study.name for study in runnable if study.rounds.last is None and study.kind.has_model]:
         await _wait_for_progress(cluster, name)
         await submit_request(cluster, random.choice(sorted(cluster.up)), SetStudyState(name, "stop"))
 

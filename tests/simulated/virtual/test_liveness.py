@@ -8,6 +8,7 @@ SEEDS = [*range(6), 7, 560055, 560326]
 """In history 7, a site starts an analysis while its final evaluation is pending.
 
 In 560055, a site can't mask its update, and the study counts as stalled before the leader has found out which.
+In 560326, a site finishes a round once, and never its repetition.
 """
 
 
