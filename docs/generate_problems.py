@@ -49,7 +49,7 @@ def render(page: str) -> str:
 
 
 def _row(problem: Problem) -> str:
-    message = problem.message.replace("{reason}", problem.line)
+    message = problem.message if problem.line in problem.message else problem.message.replace("{reason}", problem.line)
     commands = [f"`{problem.command}`"] if problem.command else []
     commands += [f"as a service: `{problem.service_command}`"] if problem.service_command else []
     row = f"| `{problem.kind}` | `{message}` | {problem.remedy} | {'; '.join(commands)} |"

@@ -6,7 +6,7 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName, compute_digest
 from appliance.config.config import Config
 from appliance.config.initial_schema import validate_initial_schema
-from appliance.config.start_rules import ClusterFacts, find_membership_error, validate_start
+from appliance.config.start_rules import ClusterFacts, find_membership_error, validate_initial_model, validate_start
 from appliance.federation.studies.state_machine import MAX_STUDIES
 from appliance.protocol.study import STUDY_REF_PREFIX, InitialModel, Study
 from appliance.protocol.versioning import PROTOCOL_VERSION
@@ -81,7 +81,7 @@ class StartCheck:
 
     def validate_model(self, study: Study, model: InitialModel) -> None:
         """Check that the initial model suits the study and the cluster's protocol."""
-        validate_start(study, self._facts, model)
+        validate_initial_model(study, self._facts, model)
 
     def _find(self, name: str) -> StudyDetails | None:
         return next((details for details in self.studies or () if details.study.name == name), None)

@@ -5,7 +5,6 @@ The reply is opened like a receipt of the sealed exchange (``SealedParticipantJo
 
 import functools
 import logging
-from collections import Counter
 from collections.abc import Callable
 
 from appliance.cluster.crypto.envelope.keys import RecipientKey, Suite, load_recipient
@@ -84,15 +83,15 @@ class ModelRequester(Handler):
         self._random = random
         self._sender = sender
         self._download = download
-        self._attempts: Counter[tuple[Digest, Term, bool]] = Counter()
 
-    def request(self, digest: Digest) -> None:
-        """Request a model from the leader, encrypted to its key. Without that key, or as the leader, ask a peer."""
+    def request(self, digest: Digest, peer: NodeName | None = None) -> None:
+        """Request a model from ``peer``, or from the leader, encrypted to its key. Without that key, ask any peer."""
         announcement = self._core.participant.key_announcement
         if self._core.studies.protocol >= PULL_VERSION:
             self._download(digest)
-        elif self._core.aggregator.key_id:
-            self._ask_next_peer(digest)
+        elif peer is not None:
+            log.debug("asking %s for the committed model %s", peer, short_digest(digest), extra={"peer": peer})
+            self._send_direct_request(digest, peer)
         elif announcement is not None:
             log.debug("requesting model %s from the leader", short_digest(digest))
             request = functools.partial(seal_model_request, self._jobs, digest, announcement)
@@ -101,18 +100,6 @@ class ModelRequester(Handler):
             # The leader has committed nothing yet, and may be unable to until this node has the model and signs.
             # Any node, even the leader, may lack the model, so each attempt goes to a random peer.
             self._send_direct_request(digest, live[self._random(1)[0] % len(live)])
-
-    def _ask_next_peer(self, digest: Digest) -> None:
-        """On the leader: ask the live peers in turn, starting with the model's producer whenever it is live again."""
-        studies, peers = self._core.studies, self._core.aggregator.membership.live_peers
-        plans = map(studies.build_plan, studies.by_name.values())
-        producer = next((plan.producer for plan in plans if digest in plan.required_models), "")
-        if peers:
-            key = digest, self._core.term, producer in peers
-            peer = sorted(peers, key=lambda peer: (peer != producer, peer))[self._attempts[key] % len(peers)]
-            self._attempts[key] += 1
-            log.debug("asking %s for the committed model %s", peer, short_digest(digest), extra={"peer": peer})
-            self._send_direct_request(digest, peer)
 
     def _send_direct_request(self, digest: Digest, peer: NodeName) -> None:
         """Send an unencrypted request.

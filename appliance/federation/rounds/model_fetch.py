@@ -9,7 +9,7 @@ from appliance.federation.studies.round_plan import RoundPlan
 
 
 class ModelFetcher:
-    """Repeats the request with exponential backoff, and decides when the model counts as lost."""
+    """Asks the live peers in turn, with exponential backoff, starting with the node that produced the model."""
 
     def __init__(self, transfer: TransferActivity) -> None:
         """``transfer`` extends the retry intervals, so that a model in transit is not requested again."""
@@ -27,13 +27,14 @@ class ModelFetcher:
     def request(
         self, plan: RoundPlan, missing: Digest, peers: Collection[NodeName], now: Monotonic
     ) -> list[FetchModel]:
-        """Request the model if that is due, as it is when the model's producer is live again."""
+        """Ask the next peer if a request is due. The model's producer is asked as soon as it is live again."""
         if not peers or not self._retry.try_attempt((missing, plan.producer in peers), now):
             return []
-        return [FetchModel(missing)]
+        candidates = sorted(peers, key=lambda peer: (peer != plan.producer, peer))
+        return [FetchModel(missing, candidates[(self._retry.attempts - 1) % len(peers)])]
 
     def is_exhausted(self, peers: Collection[NodeName]) -> bool:
-        """Return whether there have been more unsuccessful requests than there are peers."""
+        """Return whether all of these peers have been asked without success."""
         return not peers or self._retry.attempts > len(peers)
 
     def describe_wait(self, plan: RoundPlan, peers: Collection[NodeName]) -> str:

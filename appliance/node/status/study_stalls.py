@@ -30,8 +30,8 @@ class _Wait:
         model: identifies its latest model.
         elapsed_s: the time in which it could have trained.
         transfer_s: the part of that in which sites were receiving data.
-        training: the sites that were seen training.
-        finished: for each site, the ``elapsed_s`` at which it was last seen to have finished.
+        training, finished: the sites that were seen in these states.
+        training_s: for each site, the time for which it has been training since it last finished.
     """
 
     model: object
@@ -39,7 +39,8 @@ class _Wait:
     transfer_s: float = 0.0
     is_passed_over: bool = False
     training: set[NodeName] = field(default_factory=set)
-    finished: dict[NodeName, float] = field(default_factory=dict)
+    finished: set[NodeName] = field(default_factory=set)
+    training_s: dict[NodeName, float] = field(default_factory=dict)
     waits_for: list[NodeName] = field(default_factory=list)
 
 
@@ -75,7 +76,7 @@ class StudyStallDetector:
             if wait.is_passed_over and wait.elapsed_s < min(STALL_TIMEOUT_S, rounds.deadline_s) / 2:
                 continue
             if study.state == "training":
-                _record_sites(wait, status, study, stall_limit_s(rounds))
+                _record_sites(wait, status, study, elapsed_s, stall_limit_s(rounds))
             self._waits[study.name] = wait
             if wait.elapsed_s > stall_limit_s(rounds) + min(wait.transfer_s, max_transfer_s(status, rounds)):
                 self.stalls[study.name] = StallView(wait.elapsed_s, wait.waits_for, wait.is_passed_over)
@@ -104,16 +105,17 @@ def _is_within_hours(status: Status, study: StudyView) -> bool:
     return not resting or len(eligible - resting - undecided) >= _sites_needed(study)
 
 
-def _record_sites(wait: _Wait, status: Status, study: StudyView, limit_s: float) -> None:
+def _record_sites(wait: _Wait, status: Status, study: StudyView, elapsed_s: float, limit_s: float) -> None:
     """Update the sites that the study waits for: none if enough have finished, since the cause is then another."""
     states = {node: study.sites[node].state for node in _eligible_sites(status, study) & study.sites.keys()}
     missing = {node for node, state in states.items() if state == "missing"}
     wait.training |= {node for node, state in states.items() if state == "training"}
-    wait.finished |= {node: wait.elapsed_s for node, state in states.items() if state == "finished"}
+    wait.finished |= {node for node, state in states.items() if state == "finished"}
+    for node, state in states.items():
+        earlier_s = 0.0 if state == "finished" else wait.training_s.get(node, 0.0)
+        wait.training_s[node] = earlier_s + (elapsed_s if state == "training" else 0.0)
     # A site that finished an earlier attempt at the round may be unable to finish the later ones.
-    wait.finished = {
-        node: at for node, at in wait.finished.items() if node not in missing and wait.elapsed_s - at <= limit_s
-    }
-    unfinished = (wait.training - wait.finished.keys()) & states.keys()
+    wait.finished -= missing | {node for node, seconds in wait.training_s.items() if seconds > limit_s}
+    unfinished = (wait.training - wait.finished) & states.keys()
     is_short = len(states) - len(missing | unfinished) < _sites_needed(study)
     wait.waits_for = sorted(missing | unfinished) if is_short else []

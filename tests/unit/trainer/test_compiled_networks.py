@@ -16,8 +16,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::DeprecationW
 def test_compiled_network_trains_with_a_shorter_last_batch(has_checkpoint):
     torch.compiler.reset()
     plain, head = nn.Sequential(nn.Linear(4, 8), nn.LayerNorm(8), nn.ReLU(), nn.Linear(8, 4)), nn.Linear(4, 1)
-    compiled = copy.deepcopy(plain)
-    compiled.compile(backend="aot_eager")
+    compiled = torch.compile(copy.deepcopy(plain), backend="aot_eager")
     for batch in torch.randn(13, 4).split(10):
         features = compiled(batch)
         loss = (checkpoint(head, features, use_reentrant=True) if has_checkpoint else head(features)).sum()

@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 
 from appliance.common.clock import system_clock
-from appliance.common.errors import ApplianceError, RemoteError, StateError
+from appliance.common.errors import ApplianceError, OperatorError, RemoteError, StateError
+from appliance.common.problems.faults import TRAINING_DISK_FULL
 from appliance.federation.runtime.executor import Executor, WorkerThread
 from tests.unit.cluster.consensus.loopback import until
 
@@ -154,3 +155,8 @@ async def test_close_cancels_background_tasks() -> None:
     assert ended.is_set()
     assert bugs == []
     assert await worker.close(20.0)
+
+
+async def test_full_disk_that_the_trainer_reports_gets_the_disk_remedy(executor):
+    executor.report_fault("training", OperatorError("can't write layers: the disk is full; free some space"))
+    assert [fault.problem for fault in executor.faults.active()] == [TRAINING_DISK_FULL]

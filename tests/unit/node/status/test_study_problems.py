@@ -1,5 +1,6 @@
 """The problems and notes of a study: from its replicated state, from the stall detector, and from local faults."""
 
+import pytest
 from msgspec.structs import replace
 
 from appliance.common.absence_reasons import ABSENCE_TEXTS
@@ -126,3 +127,13 @@ def test_data_fault_separates_findings_from_advice() -> None:
     [problem] = healthy(faults=[fault]).problems
     assert [text in problem.what for text in ("x differs", "y differs", "unit", "labels")] == [True, True, False, False]
     assert all(text in problem.todo for text in ("unit", "restart", "labels"))
+
+
+@pytest.mark.parametrize(("later", "named"), [("waiting", []), ("training", ["node1"])])
+def test_site_that_finished_once_is_awaited_only_if_it_trains_again_without_end(later, named):
+    detector, limit_s = StudyStallDetector(Monotonic(0.0)), stall_limit_s(ROUNDS)
+    for now, (one, others) in enumerate([("training",) * 2, ("finished",) * 2, (later, "waiting"), (later, "waiting")]):
+        sites = {node: SiteView(one if node == "node1" else others) for node in NODES}
+        status = healthy(studies=[replace(study(needs=len(NODES)), sites=sites)])
+        detector.observe(status, {"digits": ROUNDS}, Monotonic(now * limit_s))
+    assert detector.stalls["digits"].waits_for == named
