@@ -17,7 +17,7 @@ from appliance.sdk.client import NodeApi
 from appliance.sdk.views.studies import SiteView
 from tests.unit.cli.study.test_new import CONFIG, ROWS, draw, make_cluster, run, write_table
 from tests.unit.cli.study.test_wait import ScriptedApi, _with
-from tests.unit.node.api.entries import details
+from tests.unit.node.api.entries import details, with_state
 
 TABLE = {
     "patient_id": [f"P{row:05}" for row in range(ROWS)],
@@ -107,7 +107,7 @@ def test_analysis_template_pins_code_that_passes_check():
 def analysis_details(study, sites=("node0", "node1", "node2"), **changes):
     found = details(study)
     views = dict.fromkeys(sites, SiteView("waiting"))
-    return replace(found, view=replace(found.view, is_analysis=True, model=None, best=None, sites=views, **changes))
+    return replace(found, view=with_state(found.view, is_analysis=True, model=None, best=None, sites=views, **changes))
 
 
 def show(monkeypatch, *studies):

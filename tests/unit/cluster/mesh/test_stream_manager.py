@@ -78,7 +78,7 @@ async def test_member_removed_while_dialling_is_handled_cleanly(cluster: Loopbac
     async with cluster.mesh("node0") as mesh:
         dialled = mesh.streams._peers["node1"]
         mesh.streams.set_members({})
-        assert mesh.streams.describe_error("node1", ConnectionRefusedError()) == "it is no longer a member"
+        assert mesh.streams.describe_error("node1", ConnectionRefusedError()).text == "it is no longer a member"
         with pytest.raises(ConnectionAbortedError):
             await mesh.streams.dial("node1", stream.ConsensusStream(dialled, slot=0))
 

@@ -107,5 +107,5 @@ def add_analysis(node: FakeNode, name="breast", tables=None, error="", **changes
         node.results[name] = None
     node.details = [each for each in node.details if each.study.name != name]
     node.details.append(
-        StudyDetails(replace(view, **changes), study, study.digest, "node1", 1.79e9, file=render_study(study))
+        StudyDetails(with_state(view, **changes), study, study.digest, "node1", 1.79e9, file=render_study(study))
     )
