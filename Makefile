@@ -1,5 +1,5 @@
 # make demo   five real nodes on this machine, a leader killed in mid-round, the paper's tables
-# make test   the linters, the quick tests of every package, and one real cluster; under five minutes on 2 cores
+# make test   the linters, the quick tests of every package, and one real cluster
 # make test-slow   the other tests of the code: simulated clusters, real processes, the browser, attacks
 # make test-stories   end-to-end tests of the docs, the examples and the demos, on real clusters
 # make test-lowest   the tests that need no PyTorch, on the newest Python 3.11 with the lowest allowed libraries; needs micromamba
