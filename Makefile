@@ -125,7 +125,7 @@ endef
 define test_without_torch
 	$(<D)/bin/python -m pip install --quiet --root-user-action ignore --no-deps --editable .
 	$(<D)/bin/python --version
-	$(<D)/bin/python -m pytest -n 3 --dist worksteal --without-torch $(WITHOUT_TORCH)
+	$(<D)/bin/python -m pytest -n 3 --dist worksteal -m "not nightly" --without-torch $(WITHOUT_TORCH)
 endef
 
 setup-pythons: $(PYTHONS)/lowest/.ready $(PYTHONS)/newest/.ready
