@@ -77,36 +77,29 @@ def _is_group_alive(group: int) -> bool:
     return True
 
 
-def test_readme_commands_run_in_order_and_stop_their_nodes(tmp_path: Path) -> None:
-    """The clone and ``make`` are replaced by links to this checkout and its environment."""
+def test_readme_and_tabular_tutorial_lead_from_three_tables_to_predictions(tmp_path: Path) -> None:
+    """The pages share their commands. The clone and ``make`` are replaced by links to this checkout and its venv."""
     (tmp_path / "examples").symlink_to(ROOT / "examples")
     (tmp_path / ".venv").symlink_to(sys.prefix)
-    lines = "".join(_blocks("../README.md")).splitlines()
-    commands = [line for line in lines if not line.startswith(("git clone ", "make "))]
-    # The README must put the program on the PATH itself. `wait` returns only if it also stops the nodes.
-    _run_script("\n".join(["PATH=/usr/bin:/bin", *commands, "wait"]), tmp_path, within_s=300)
-    _assert_accurate_predictions(tmp_path / "demo" / "predictions.csv")
-
-
-def _assert_accurate_predictions(path: Path) -> None:
-    with path.open() as file:
-        rows = list(csv.DictReader(file))
-    assert len(rows) == 1500
-    assert sum(row["repaid"] == row["repaid_predicted"] for row in rows) > 0.9 * len(rows)
-
-
-def test_five_commands_lead_from_three_tables_to_predictions(tmp_path: Path) -> None:
-    (tmp_path / "examples").symlink_to(ROOT / "examples")
-    example_data, five_commands, *rest = _blocks("tutorials/tabular-data.md")
+    readme = "".join(_blocks("../README.md")).splitlines(keepends=True)
+    activate, *commands = (line for line in readme if not line.startswith(("git clone ", "export PIP_", "make ")))
+    example_data, five_commands, *inspection, stop = _blocks("tutorials/tabular-data.md")
+    assert "".join(commands) == example_data + five_commands + stop, "the README's commands differ from the tutorial's"
     assert [line.split()[0] for line in five_commands.splitlines()] == ["p2pfl-node"] * 5
-    printed = _run_script("".join([example_data, five_commands, *rest]), tmp_path, within_s=220)
+    # The README must put the program on the PATH itself. `wait` returns only if it also stops the nodes.
+    script = ["PATH=/usr/bin:/bin\n", activate, example_data, five_commands, *inspection, stop, "wait"]
+    printed = _run_script("".join(script), tmp_path, within_s=300)
+
     lines = [line.rstrip() for line in printed.replace(f"{tmp_path}/demo/", "").splitlines()]
     inferred, predicted = _blocks("tutorials/tabular-data.md", "")
     assert [line for line in inferred.splitlines() if line not in lines] == [], printed
     assert {re.sub(r"[\d. ]+", "", line) for line in predicted.splitlines()} <= {
         re.sub(r"[\d. ]+", "", line) for line in lines
     }, printed
-    _assert_accurate_predictions(tmp_path / "demo" / "predictions.csv")
+    with (tmp_path / "demo" / "predictions.csv").open() as file:
+        rows = list(csv.DictReader(file))
+    assert len(rows) == 1500
+    assert sum(row["repaid"] == row["repaid_predicted"] for row in rows) > 0.9 * len(rows)
 
 
 def test_analysis_page_leads_from_three_tables_to_a_cox_table(tmp_path: Path) -> None:
