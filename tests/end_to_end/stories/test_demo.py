@@ -1,4 +1,4 @@
-"""The demo, the README's first command, does what the README shows and leaves no process behind."""
+"""The demo can be interrupted and operated, and leaves no process behind. test_install.py runs it to its end."""
 
 import http.client
 import json
@@ -34,18 +34,6 @@ def find_processes(folder: Path) -> list[int]:
             if str(folder).encode() in command and b"demo" not in command.split(b"\0"):
                 pids.append(int(entry.name))
     return pids
-
-
-def test_demo_kills_leader_and_prints_both_tables(tmp_path: Path) -> None:
-    folder = tmp_path / "kept"
-    result = subprocess.run([*COMMAND, str(folder)], capture_output=True, text=True, timeout=170, check=False)
-    assert result.returncode == 0, result.stdout + result.stderr
-    for expected in ("kill -9", "nothing is lost", "is asked to resign", "Table I:", "Table II:", "the same models"):
-        assert expected in " ".join(result.stdout.split())
-    assert result.stdout.splitlines()[-1].endswith(":  p2pfl-node demo --stay")
-    assert "\x1b" not in result.stdout, "escape sequences are only for terminals"
-    assert max(len(line) for line in result.stdout.splitlines()) <= 80
-    until(lambda: not find_processes(folder), "all processes exit", within_s=2)
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])

@@ -20,6 +20,8 @@ import safetensors.numpy
 
 from appliance.protocol.study import Study
 from appliance.site.work_orders import WorkOrder
+from tests.end_to_end.process.waiting import until
+from tests.end_to_end.stories.test_demo import find_processes
 from tests.unit.site.server import Node
 
 ROOT = Path(__file__).parents[3]
@@ -78,6 +80,18 @@ def environment(folder: Path, borrowed: Path) -> Path:
     return python
 
 
+def check_demo(command: Path, folder: Path, cwd: Path) -> None:
+    """Check that the demo, the README's first command, kills the leader, prints both tables and leaves no process."""
+    path = f"{command.parent}:{os.environ['PATH']}"
+    output = run(command, "demo", "--nodes", "3", "--rounds", "5", "--keep", folder, cwd=cwd, PATH=path)
+    for expected in ("kill -9", "nothing is lost", "is asked to resign", "Table I:", "Table II:", "the same models"):
+        assert expected in " ".join(output.split())
+    assert output.splitlines()[-1].endswith(":  p2pfl-node demo --stay")
+    assert "\x1b" not in output, "escape sequences are only for terminals"
+    assert max(len(line) for line in output.splitlines()) <= 80
+    until(lambda: not find_processes(folder), "all processes exit", within_s=2)
+
+
 @pytest.mark.parametrize("form", ["wheel", pytest.param("git", marks=pytest.mark.nightly)])
 def test_pip_installs_working_node(form: str, address: str, tmp_path: Path, empty: Path) -> None:
     python = environment(tmp_path / "new", INSTALLED)
@@ -93,8 +107,7 @@ def test_pip_installs_working_node(form: str, address: str, tmp_path: Path, empt
     assert all(Path(home).is_relative_to(tmp_path / "new") for home in module_paths.split())
     command = python.with_name("p2pfl-node")
     if form == "wheel":
-        output = run(command, "demo", "--nodes", "3", "--rounds", "5", cwd=empty)
-        assert "the same models" in " ".join(output.split())
+        check_demo(command, tmp_path / "kept", cwd=empty)
     else:  # pip has built the same wheel
         assert "p2pfl-node, version" in run(command, "--version", cwd=empty)
 
