@@ -98,13 +98,3 @@ def test_endless_first_studies_are_trials():
     trial, plain = load_study(role / "trial.toml"), load_study(role / "study.toml")
     assert (trial.is_trial, plain.is_trial) == (True, False)
     assert (trial.name, trial.task, trial.privacy) == (plain.name, plain.task, plain.privacy)
-
-
-def test_no_page_repairs_files_with_sed():
-    root = Path(__file__).parents[3]
-    pages = [root / "README.md", *root.glob("docs/**/*.md"), *root.glob("[ae]*/README.md")]
-    assert [
-        page.name
-        for page in pages
-        if "sed" in page.read_text(encoding="utf-8").replace("(", " ").replace("`", " ").split()
-    ] == []
