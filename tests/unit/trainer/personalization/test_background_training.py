@@ -85,7 +85,7 @@ def test_local_model_of_earlier_release_is_retrained_when_cluster_is_idle(proces
     digest = process.node.models.put(Trainer(STUDY.training, Sums(samples(120), samples(40, 1))).initial_model())
     store_as_earlier_release(process.directory, digest)
     process.node.set_idle_policy(studies={STUDY.name: STUDY.digest})
-    until(lambda: not (record := process.store.get(STUDY.name)).is_outdated and record.parts, "it is retrained")
+    until(lambda: not (record := process.store.get(STUDY.name)).is_outdated and not record.waiting, "retrained")
     assert load_personalized(process.directory, STUDY.name, digest).weights != OLD_WEIGHTS
 
 
