@@ -111,7 +111,12 @@ def load(path: Path) -> Config:
         ConfigurationError: the message names the file, the key and the allowed values.
     """
     text = read_config_text(path, "; specify the file with --config or P2PFL_CONFIG")
-    content, base_dir = parse_toml(text, path), path.parent.resolve()
+    return parse_config(text, path, path.parent.resolve())
+
+
+def parse_config(text: str, path: Path, base_dir: Path) -> Config:
+    """Like ``load``, for a text whose paths are relative to ``base_dir``. ``path`` is only used in error messages."""
+    content = parse_toml(text, path)
     _add_cluster_file(content, base_dir, path)
     config: Config = _resolve_paths(convert_typed(content, Config, path), base_dir)
     studies = config.studies

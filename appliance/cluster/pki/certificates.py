@@ -3,6 +3,7 @@
 import ipaddress
 import re
 from datetime import datetime
+from pathlib import Path
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
@@ -10,6 +11,8 @@ from cryptography.hazmat.primitives.asymmetric.ec import ECDSA
 from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePublicKey as PublicKey
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.x509.oid import NameOID
+
+from appliance.common.errors import OperatorError
 
 X509_ERRORS = (
     ValueError,
@@ -24,6 +27,14 @@ X509_ERRORS = (
 """Exceptions that ``cryptography`` raises for an untrusted certificate or CSR. They have no common base class."""
 
 _DNS_LABEL = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
+
+
+class CertificateError(OperatorError):
+    """A file's certificate is unusable. ``hint`` is a command that helps only if this product runs the CA."""
+
+    def __init__(self, path: Path, problem: str, hint: str = "") -> None:
+        super().__init__(f"{path}: {problem} ({hint})" if hint else f"{path}: {problem}")
+        self.path, self.problem = path, problem
 
 
 def node_name_error(name: str) -> str:

@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, load_pem_priv
 
 from appliance.cluster.pki.anchors import find_chain, parse_authorities
 from appliance.cluster.pki.authority import certificate_pem, key_pem
-from appliance.cluster.pki.certificates import X509_ERRORS, get_node_name
+from appliance.cluster.pki.certificates import X509_ERRORS, CertificateError, get_node_name
 from appliance.cluster.pki.leader_statements import signed_content
 from appliance.cluster.pki.tls import MeshContext, shake_hands
 from appliance.cluster.pki.trust_store import TrustStore
@@ -99,9 +99,10 @@ class NodeIdentity:
         try:
             identity._load_cert_chain(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
         except ssl.SSLError as error:
-            raise OperatorError(
-                f"{cert_path}: TLS can't use this certificate and its key ({error.reason}); have a new one issued "
-                "(p2pfl-node pki renew)"
+            raise CertificateError(
+                cert_path,
+                f"TLS can't use this certificate and its key ({error.reason}); have a new one issued "
+                "(p2pfl-node pki renew)",
             ) from None
         if is_anchored:
             identity._check_handshake()
@@ -113,9 +114,10 @@ class NodeIdentity:
             shake_hands(self.client_context(self.node, allow_revoked=True), self.server_context(allow_revoked=True))
         except ssl.SSLError as error:
             reason = error.verify_message if isinstance(error, ssl.SSLCertVerificationError) else error.reason
-            raise OperatorError(
-                f"{self._files.certificate}: peers would reject this certificate ({reason}); "
-                "it must allow digital signatures, and both server and client authentication"
+            raise CertificateError(
+                self._files.certificate,
+                f"peers would reject this certificate ({reason}); "
+                "it must allow digital signatures, and both server and client authentication",
             ) from None
 
     def sign(self, payload: bytes) -> bytes:
@@ -223,7 +225,7 @@ def _read_private_key(path: Path) -> EllipticCurvePrivateKey:
 def _check_validity_period(path: Path, certificate: x509.Certificate, now: datetime) -> None:
     if now > certificate.not_valid_after_utc:
         end = certificate.not_valid_after_utc
-        raise OperatorError(f"{path}: this certificate expired on {end:%Y-%m-%d}; have a new one issued (pki issue)")
+        raise CertificateError(path, f"this certificate expired on {end:%Y-%m-%d}; have a new one issued", "pki issue")
     if now < certificate.not_valid_before_utc:
         begin = certificate.not_valid_before_utc
-        raise OperatorError(f"{path}: this certificate is valid only from {begin:%Y-%m-%d %H:%M} UTC; check the clock")
+        raise CertificateError(path, f"this certificate is valid only from {begin:%Y-%m-%d %H:%M} UTC; check the clock")

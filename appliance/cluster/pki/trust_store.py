@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from appliance.cluster.pki.anchors import build_anchor, find_chain, parse_authorities
 from appliance.cluster.pki.authority import Authority, certificate_pem
-from appliance.cluster.pki.certificates import X509_ERRORS, get_node_name, is_issued_by
+from appliance.cluster.pki.certificates import X509_ERRORS, CertificateError, get_node_name, is_issued_by
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.common.ids import NodeName
 from appliance.protocol.members import Anchor
@@ -152,7 +152,7 @@ class TrustStore:
         try:
             anchor = build_anchor(certificate, authorities)
         except OperatorError as error:
-            raise OperatorError(f"{path}: {error}") from None
+            raise CertificateError(path, str(error)) from None
         return cls((), (), {node: anchor}).with_crls(split_crls(content))
 
     @property
@@ -255,7 +255,7 @@ def _parse_bundle(content: bytes, path: Path) -> tuple[x509.Certificate, ...]:
         for each in authorities:
             each.public_key()  # force parsing, which is lazy
     except X509_ERRORS:
-        raise OperatorError(f"{path}: is not a PEM certificate; install the CA's ca.pem") from None
+        raise CertificateError(path, "is not a PEM certificate; install the CA's ca.pem") from None
     return authorities
 
 

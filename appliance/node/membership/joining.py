@@ -18,7 +18,7 @@ from appliance.common.absence_reasons import format_names
 from appliance.common.errors import NodeGoneError, OperatorError
 from appliance.common.ids import NodeName
 from appliance.config.cluster_file import ClusterFile, encode_file, read_cluster_file, read_member_file
-from appliance.config.config import DEFAULT_PATH, load
+from appliance.config.config import DEFAULT_PATH, load, parse_config
 from appliance.config.template import Value
 from appliance.config.toml import parse_toml, read_config_text
 from appliance.node.membership.disaster_recovery import open_for_recovery
@@ -206,11 +206,7 @@ class Join:
             content = with_values(parse_toml(self._new_text, self._path), {("cluster", "file"): CLUSTER_FILE})
             (directory / CLUSTER_FILE).write_bytes(encode_file(self._file))
             MemberIdentity(directory, self.own.name).save_record(self.own.record)
-            (directory / "node.toml").write_text(render_document(content), encoding="utf-8")
-            try:
-                self.has_data = bool(load(directory / "node.toml").data)
-            except OperatorError as error:
-                raise OperatorError(str(error).replace(str(directory / "node.toml"), str(self._path))) from None
+            self.has_data = bool(parse_config(render_document(content), self._path, directory.resolve()).data)
 
     def apply(self) -> list[str]:
         """Write the files, and return a line for each change."""

@@ -19,7 +19,7 @@ from appliance.cluster.pki.anchors import build_anchor, encode_consensus_key, fi
 from appliance.cluster.pki.authority import Authority, certificate_pem, generate_key, key_pem
 from appliance.cluster.pki.ca_store import CaStore
 from appliance.cluster.pki.certificate_files import build_csr, host_name, select_certificate
-from appliance.cluster.pki.certificates import X509_ERRORS
+from appliance.cluster.pki.certificates import X509_ERRORS, CertificateError
 from appliance.cluster.pki.consensus_keys import read_consensus_keys
 from appliance.cluster.pki.identity import NodeIdentity, read_certificate
 from appliance.cluster.pki.trust_store import TrustStore
@@ -163,9 +163,9 @@ def verify_chain(
         files.certificate.write_bytes(certificate_pem(certificate))
         try:
             NodeIdentity.load(files, name, is_anchored=True)
-        except OperatorError as error:
-            text = str(error).replace(str(files.ca), "a CA in the chain").replace(f"{files.certificate}: ", "")
-            raise OperatorError(text.removesuffix(" (pki issue)")) from None
+        except CertificateError as error:  # its message names a temporary file
+            subject = "a CA in the chain: " if error.path == files.ca else ""
+            raise OperatorError(subject + error.problem) from None
     return anchor, certificate, chain
 
 
