@@ -31,6 +31,7 @@ STUDY_REF_PREFIX = "study:"
 """Prefix of ``Study.initial`` when it refers to another study instead of a file."""
 MAX_STUDY_BYTES = 16 * 1024
 """The size limit of an encoded study, which is stored in the consensus log and sent to each new member."""
+MAX_STUDIES = 1000
 MAX_OPTIONS_DEPTH = 8
 """The nesting limit for tables and lists in ``task.options``."""
 
@@ -227,6 +228,17 @@ def _validation_site_errors(study: Study) -> Iterator[str]:
             'rounds.validation_only: needs privacy.exchange = "sum": sealed updates are anonymous, so the leader '
             "can't tell which sites have trained"
         )
+
+
+def find_name_error(name: StudyName, started_by: Mapping[StudyName, NodeName]) -> str:
+    """Return why no study with this name can be added to these; otherwise an empty string."""
+    # The replicated state stores these texts, so they must stay byte for byte.
+    if name in started_by:
+        by = started_by[name]
+        return f"there is a study {name} already, started at {by}; give this one another name, or delete that one"
+    if len(started_by) >= MAX_STUDIES:
+        return f"there are {MAX_STUDIES} studies; delete one that nobody needs: p2pfl-node study delete NAME"
+    return ""
 
 
 def find_unknown_site_error(study: Study, members: Collection[NodeName]) -> str:

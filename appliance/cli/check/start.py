@@ -3,14 +3,20 @@
 from dataclasses import dataclass
 
 from appliance.common.errors import OperatorError
-from appliance.common.ids import NodeName, compute_digest
+from appliance.common.ids import NodeName, StudyName, compute_digest
 from appliance.config.config import Config
 from appliance.config.initial_schema import validate_initial_schema
-from appliance.config.start_rules import ClusterFacts, find_membership_error, validate_initial_model, validate_start
-from appliance.federation.studies.state_machine import MAX_STUDIES
-from appliance.protocol.study import STUDY_REF_PREFIX, InitialModel, Study
+from appliance.config.start_rules import (
+    ClusterFacts,
+    find_membership_error,
+    resolve_initial,
+    validate_initial_model,
+    validate_start,
+)
+from appliance.protocol.study import InitialModel, Study
 from appliance.protocol.versioning import PROTOCOL_VERSION
 from appliance.sdk.client import NodeApi
+from appliance.sdk.views.models import LineageEntry
 from appliance.sdk.views.studies import StudyDetails
 
 
@@ -43,12 +49,6 @@ class StartCheck:
 
     def validate_study(self, study: Study) -> None:
         """Check the study's name, its settings for a cluster of this size, and the protocol that it needs."""
-        if self._find(study.name):
-            raise OperatorError(
-                f"there is a study {study.name} already; give this one another name, or delete that one"
-            )
-        if len(self.studies or ()) >= MAX_STUDIES:
-            raise OperatorError(f"there are {MAX_STUDIES} studies; delete one: p2pfl-node study delete NAME")
         validate_start(study, self._facts)
 
     def size_warning(self, study: Study) -> str:
@@ -59,7 +59,8 @@ class StartCheck:
     @property
     def _facts(self) -> ClusterFacts:
         members = None if len(self.members) == 1 else self.members  # see ``size_warning``
-        return ClusterFacts(members, self.protocol, self.config.max_message_bytes)
+        started_by = {name: details.by for name, details in self._by_name.items()}
+        return ClusterFacts(members, self.protocol, self.config.max_message_bytes, started_by)
 
     def base_model(self, study: Study, from_file: bytes | None) -> tuple[bytes | None, Study | None]:
         """Return the model that a study starts from, if it is available, and the study that produced it, if known."""
@@ -67,14 +68,8 @@ class StartCheck:
         if from_file is not None:
             origin = None if self.studies is None else find_origin(api, from_file)
         elif study.initial is not None and self.studies is not None:
-            name = study.initial.removeprefix(STUDY_REF_PREFIX)
-            other = self._find(name)
-            if other is None or (best := other.view.best or other.view.model) is None:
-                raise OperatorError(f"initial: there is no study {name} that has a model; see p2pfl-node study list")
-            entry = api.lineage_entry(best.version, name)
-            if not entry.here:
-                raise OperatorError(f"initial: the best model of {name} is not on this node; use another node")
-            model, origin = api.model(entry), other.study
+            name, entry = resolve_initial(study.initial, self._find_best, lambda entry: entry.here)
+            model, origin = api.model(entry), self._by_name[name].study
         if model is not None:
             validate_initial_schema(study, model, origin)
         return model, origin
@@ -83,8 +78,15 @@ class StartCheck:
         """Check that the initial model suits the study and the cluster's protocol."""
         validate_initial_model(study, self._facts, model)
 
-    def _find(self, name: str) -> StudyDetails | None:
-        return next((details for details in self.studies or () if details.study.name == name), None)
+    @property
+    def _by_name(self) -> dict[StudyName, StudyDetails]:
+        return {details.study.name: details for details in self.studies or ()}
+
+    def _find_best(self, name: StudyName) -> LineageEntry | None:
+        other = self._by_name.get(name)
+        if other is None or (best := other.view.best or other.view.model) is None:
+            return None
+        return NodeApi(self.config.state).lineage_entry(best.version, name)
 
 
 def find_origin(api: NodeApi, model: bytes) -> Study | None:
