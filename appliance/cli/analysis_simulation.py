@@ -16,6 +16,7 @@ from appliance.common.text_sanitizing import escape_unprintable
 from appliance.node.api.results import build_result
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
+from appliance.tables.report_lines import warning_line
 from appliance.trainer.process.analysis_loader import load_analysis, load_rows
 
 
@@ -36,7 +37,7 @@ def simulate_analysis(
         transcript, error = run_locally(analysis, task.options, sites)
     for name, rows in tables.items():
         for text in rows.warnings:
-            click.echo(wrap_warning(escape_unprintable(text.replace(": ", f": {name}: ", 1))), err=True)
+            click.echo(wrap_warning(warning_line(escape_unprintable(f"{name}: {text}"))), err=True)
     result = build_result(study.name, sites, len(transcript.sums), transcript.result or b"{}", error)
     origin = "one for each table" if len(tables) > 1 else "random shards of one table"
     sums = f"{result.sums} sum{'s' * (result.sums != 1)}"

@@ -15,6 +15,7 @@ from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.config import load
 from appliance.sdk.client import NodeApi
+from appliance.tables.report_lines import warning_line
 
 
 @click.group()
@@ -68,7 +69,7 @@ def describe(file: Path, name: str | None) -> None:
             f"unsupported columns (neither text nor numeric): {escape_unprintable(', '.join(content.unreadable))}"
         )
     for warning in content.warnings:
-        click.echo(wrap_warning(warning))
+        click.echo(wrap_warning(warning_line(warning)))
 
 
 @data.command(short_help="Show column statistics pooled across all sites.")

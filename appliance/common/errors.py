@@ -30,10 +30,17 @@ class StateError(OperatorError, OSError):
 class DiskFullError(StateError):
     """The state directory's disk or quota is full. The condition clears when space is freed."""
 
+    PHRASE = "the disk is full"
+    """Part of the site API: a trainer reports this error to its node as a text with these words."""
+
     @staticmethod
     def is_cause_of(error: OSError) -> bool:
         """Return whether an OS error indicates a full disk or an exceeded quota."""
         return error.errno in (errno.ENOSPC, errno.EDQUOT)
+
+
+class TrainerDiskFullError(OperatorError):
+    """The trainer has reported a full disk. Other sites see a failed task, so it is no ``DiskFullError``."""
 
 
 class RemoteError(ApplianceError, ValueError):

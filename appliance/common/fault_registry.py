@@ -4,7 +4,7 @@ import logging
 from collections.abc import Callable, Iterable
 from typing import Any, Self
 
-from appliance.common.errors import ApplianceError, DiskFullError, StateError
+from appliance.common.errors import ApplianceError, DiskFullError, StateError, TrainerDiskFullError
 from appliance.common.problems import Problem, faults
 
 log = logging.getLogger(__name__)
@@ -33,8 +33,8 @@ class Fault:
         if isinstance(error, StateError) and area not in {"training", "checkpoint"}:
             area = "state"
         problem = faults.ERRORS.get(area, faults.OTHER_ERROR)
-        if area == "training" and isinstance(error, DiskFullError):  # the trainer's log does not show the node's disk
-            problem = faults.TRAINING_DISK_FULL
+        if area == "training" and isinstance(error, DiskFullError | TrainerDiskFullError):
+            problem = faults.TRAINING_DISK_FULL  # the trainer's log does not show the node's disk
         reason = str(error) if isinstance(error, ApplianceError) else f"{type(error).__name__}: {error}"
         return cls(problem, area=area, reason=reason)
 

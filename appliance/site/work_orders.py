@@ -5,10 +5,11 @@ from typing import Literal
 
 from msgspec import Struct
 
-from appliance.common.errors import OperatorError, PrivacyError
+from appliance.common.errors import OperatorError, PrivacyError, TrainerDiskFullError
 from appliance.common.ids import Digest, Round, StudyName
 from appliance.protocol.model_metadata import Accuracy, ClassCount, Loss, MetricNames, RoundKind, SampleCount
 from appliance.protocol.settings import NonNegative
+from appliance.protocol.stored_texts import is_disk_full
 from appliance.protocol.study import Study
 from appliance.site.client import Ending, FailureKind
 
@@ -146,4 +147,5 @@ class Assignment:
 
     def fail(self, reason: str, kind: FailureKind = "task") -> None:
         """Make ``wait`` raise PrivacyError if the privacy budget is spent, else OperatorError."""
-        self._result.set_exception(PrivacyError(reason) if kind == "privacy" else OperatorError(reason))
+        task_error = TrainerDiskFullError if is_disk_full(reason) else OperatorError
+        self._result.set_exception(PrivacyError(reason) if kind == "privacy" else task_error(reason))

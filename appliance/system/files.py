@@ -131,7 +131,7 @@ def require_space(directory: Path, size: int) -> None:
     if free < size + RESERVED_BYTES:
         needed, lacking = format_size(size + RESERVED_BYTES), format_size(size + RESERVED_BYTES - free)
         raise DiskFullError(
-            f"can't write in {directory}: the disk is full ({needed} needed, {lacking} more than is free); "
+            f"can't write in {directory}: {DiskFullError.PHRASE} ({needed} needed, {lacking} more than is free); "
             "free some space, or retain fewer models (models.keep, models.hourly, models.daily)"
         )
 
@@ -159,7 +159,7 @@ def read_if_exists(path: Path) -> bytes | None:
 
 
 _REMEDIES = {
-    errno.ENOSPC: "the disk is full; free some space",
+    errno.ENOSPC: f"{DiskFullError.PHRASE}; free some space",
     errno.EDQUOT: "the disk quota is exceeded; free some space",
     errno.EACCES: "permission denied; chown the directory and its files to the user that runs the node",
     errno.EPERM: "permission denied; chown the directory and its files to the user that runs the node",

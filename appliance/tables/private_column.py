@@ -1,6 +1,5 @@
 """Converts a column to numbers so that each value depends only on its cell and on node.toml."""
 
-from collections.abc import Iterator
 from decimal import Decimal
 from typing import Any, NamedTuple
 
@@ -13,7 +12,7 @@ from appliance.common.text_sanitizing import escape_unprintable
 from appliance.tables.column_mapping import ColumnMapping
 from appliance.tables.column_types import decoded, is_number, is_text, matches
 from appliance.tables.date_parsing import has_format, is_numeric_format, looks_like_date, parse_day
-from appliance.tables.number_parsing import number_readings
+from appliance.tables.number_parsing import NotANumberError, number_readings
 from appliance.tables.numeric_column import THOUSANDS, NumericColumn, require_text
 from appliance.tables.total_rows import Mask
 from appliance.tables.value_matching import MISSING_MARKERS, code_value
@@ -28,13 +27,14 @@ class _Cell(NamedTuple):
     number: str | None = None
     unit: str = _ANY_UNIT
     problem: str = ""
+    needs_format: bool = False
 
 
 class PrivateColumn(NumericColumn):
     """A numeric column in which an invalid cell is missing. The constructor raises UnsupportedTypeError.
 
     Attributes:
-        problems: masks of invalid rows, each with a sentence about its first row, to follow the column's name.
+        problems: masks of invalid rows, each with its first cell, whose problem is to follow the column's name.
     """
 
     def __init__(self, name: str, column: pa.ChunkedArray, mapping: ColumnMapping, default: str, typed: Mask) -> None:
@@ -50,7 +50,7 @@ class PrivateColumn(NumericColumn):
             if isinstance(number := code_value(code), Decimal)
         }
         self._numeric_format = mapping.date_format if is_numeric_format(mapping.date_format) else ""
-        self.problems: list[tuple[Mask, str]] = []
+        self.problems: list[tuple[Mask, _Cell]] = []
         if has_text or (is_number(column.type) and (self._codes or self._numeric_format)):
             self._read_cells(require_text(column).fill_null(""), typed | (not has_text))
         elif self._codes and not pa.types.is_null(column.type):
@@ -71,10 +71,10 @@ class PrivateColumn(NumericColumn):
         plain = pc.replace_substring(text, ",", ".") if self._mapping.decimal == "," else text
         self._values = pc.if_else(is_plain, plain, pa.array([cell.number for cell in cells], pa.string()).take(indices))
         invalid = np.array([bool(cell.problem) for cell in cells])[indices]
-        self.problems = [(invalid, cells[indices[invalid.argmax()]].problem)]
+        self.problems = [(invalid, cells[indices[invalid.argmax()]])]
         units, codes = np.unique([cell.unit for cell in cells], return_inverse=True)
         if {*units} - {"", _ANY_UNIT}:
-            self.problems += self._compare_units(text, units, codes[indices])
+            self.problems.append(self._compare_units(text, units, codes[indices]))
         if _Cell() in cells and "-" not in self._codes and not self.is_days and matches(text, r"^\s*-$").any():
             self.warnings.append(f"has dashes, which are read as missing; {self._dash_remedy}")
         if self._default and not self._mapping.decimal:
@@ -126,8 +126,8 @@ class PrivateColumn(NumericColumn):
             return _Cell(problem=f"is not a number: {text[:40]!r}; {remedy}")
         try:
             days = parse_day(text, date_format)
-        except ValueError as error:
-            return _Cell(problem=str(error))
+        except NotANumberError as error:
+            return _Cell(problem=str(error), needs_format=error.needs_format)
         if is_date and "%y" in date_format and not self.warnings:
             self._warn_of_two_digit_years()
         return _Cell() if days is None else _Cell(repr(days), _DAYS)
@@ -136,19 +136,16 @@ class PrivateColumn(NumericColumn):
         mark = decimal or self._default
         if not decimal and len({*readings.values()}) > 1 and not (mark and mark in text and unit in {"", "%"}):
             choices = ", or ".join(f'decimal = "{each}" for {float(number):g}' for each, number in readings.items())
-            return _Cell(problem=f"has {text[:40]!r}, which needs a declared decimal mark; {_SETTING}, set {choices}")
+            problem = f"has {text[:40]!r}, which needs a declared decimal mark; {_SETTING}, set {choices}"
+            return _Cell(problem=problem, needs_format=True)
         other = next(iter(readings))
         if mark and mark not in readings:
-            return _Cell(
-                problem=f'has {text[:40]!r}, but the decimal mark is "{mark}"; correct the value, or {_SETTING}, set '
-                f'decimal = "{other}"'
-            )
+            remedy = f'correct the value, or {_SETTING}, set decimal = "{other}"'
+            return _Cell(problem=f'has {text[:40]!r}, but the decimal mark is "{mark}"; {remedy}', needs_format=True)
         return _Cell(readings[mark or other], unit)
 
-    def _compare_units(
-        self, text: pa.ChunkedArray, units: NDArray[Any], codes: NDArray[np.intp]
-    ) -> Iterator[tuple[Mask, str]]:
-        """Yield the rows that conflict with the unit that fits most rows. This changes no value."""
+    def _compare_units(self, text: pa.ChunkedArray, units: NDArray[Any], codes: NDArray[np.intp]) -> tuple[Mask, _Cell]:
+        """Return the rows that conflict with the unit that fits most rows. This changes no value."""
         is_zero = pc.equal(self._convert(pa.float64()), 0).fill_null(False).to_numpy()
         has_unit, is_bare = (units != _ANY_UNIT)[codes], (units == "")[codes]
         conflicts = {
@@ -160,11 +157,12 @@ class PrivateColumn(NumericColumn):
         self.is_days, rows = unit == _DAYS, conflicts[unit]
         value = text[int(rows.argmax())].as_py().strip()[:40]
         if self.is_days:
-            yield rows, f"has {value!r} among dates; correct it, or {_SETTING}, set {self._as_missing(value)}"
+            problem = f"has {value!r} among dates; correct it, or {_SETTING}, set {self._as_missing(value)}"
         elif self._numeric_format and has_format(value, self._numeric_format):
-            yield rows, f"has {value!r}, which date_format makes a date; write dates as 2024-03-17, and remove that key"
+            problem = f"has {value!r}, which date_format makes a date; write dates as 2024-03-17, and remove that key"
         else:
-            yield rows, f"has {value!r} among values in another unit; write all values in one unit"
+            problem = f"has {value!r} among values in another unit; write all values in one unit"
+        return rows, _Cell(problem=problem)
 
     def _as_missing(self, code: str) -> str:
         return escape_unprintable(f'values."{self._name}" = {{ "{code[:40]}" = "" }}')

@@ -7,7 +7,7 @@ import hashlib
 import importlib.metadata
 import importlib.util
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from appliance.common.errors import OperatorError
@@ -22,6 +22,10 @@ BUILT_IN = {
     "tabular": "appliance.trainer.tabular.task:tabular",
 }
 STATISTICS = "statistics"
+
+
+class CodeMismatchError(OperatorError):
+    """This site's code is not the one that ``task.code`` pins."""
 
 
 def is_statistics(task: TaskSettings) -> bool:
@@ -86,28 +90,31 @@ def _find_source(module: str, code_dir: Path | None) -> Path:
 
 def find_mismatches(task: TaskSettings, code_dir: Path | None) -> list[str]:
     """Return one message for each of the study's requirements that this site does not meet."""
+    return [*map(str, _find_errors(task, code_dir))]
+
+
+def _find_errors(task: TaskSettings, code_dir: Path | None) -> Iterator[OperatorError]:
     if task.kind == "analysis" and task.name in {*BUILT_IN, SCRIPT_TASK}:
-        return [f'task.name: {task.name} trains a model; remove task.kind, or use the analysis "{STATISTICS}"']
-    if task.name == SCRIPT_TASK:  # only the script can verify its code
-        return _resource_mismatches(task, code_dir)
-    try:
-        actual = None if is_statistics(task) else code_digest(task.name, code_dir)
-    except OperatorError as error:
-        return [str(error)]
-    mismatches = []
-    if actual is not None and task.code is None:
-        mismatches.append(
-            f'task.code is missing: a study must pin the code that it runs. Add to [task]: code = "{actual}"'
+        yield OperatorError(
+            f'task.name: {task.name} trains a model; remove task.kind, or use the analysis "{STATISTICS}"'
         )
-    elif actual != task.code:
-        mismatches.append(
-            f"task.code: the study needs {task.code}, but the code of {task.name} here is {actual or 'built in'}"
-        )
-    return [*mismatches, *_resource_mismatches(task, code_dir)]
-
-
-def _resource_mismatches(task: TaskSettings, code_dir: Path | None) -> list[str]:
-    return [*_package_mismatches(task.packages.items()), *_file_mismatches(task.files.items(), code_dir)]
+        return
+    if task.name != SCRIPT_TASK:  # only the script can verify its code
+        try:
+            actual = None if is_statistics(task) else code_digest(task.name, code_dir)
+        except OperatorError as error:
+            yield error
+            return
+        if actual is not None and task.code is None:
+            yield CodeMismatchError(
+                f'task.code is missing: a study must pin the code that it runs. Add to [task]: code = "{actual}"'
+            )
+        elif actual != task.code:
+            yield CodeMismatchError(
+                f"task.code: the study needs {task.code}, but the code of {task.name} here is {actual or 'built in'}"
+            )
+    yield from map(OperatorError, _package_mismatches(task.packages.items()))
+    yield from map(OperatorError, _file_mismatches(task.files.items(), code_dir))
 
 
 def _package_mismatches(required: Iterable[tuple[str, str]]) -> Iterable[str]:
@@ -138,6 +145,5 @@ def _file_mismatches(required: Iterable[tuple[str, Digest]], code_dir: Path | No
 
 def verify_requirements(task: TaskSettings, code_dir: Path | None) -> None:
     """Raise OperatorError unless this site has exactly the code, files and packages that the study pins."""
-    mismatches = find_mismatches(task, code_dir)
-    if mismatches:
-        raise OperatorError("; ".join(mismatches))
+    if errors := [*_find_errors(task, code_dir)]:
+        raise type(errors[0])("; ".join(map(str, errors)))

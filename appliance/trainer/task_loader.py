@@ -8,7 +8,9 @@ from pathlib import Path
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.protocol.settings import Data, TaskSettings
+from appliance.protocol.stored_texts import is_warning_note
 from appliance.tables.read_mode import ReadMode
+from appliance.tables.report_lines import WarningLine
 from appliance.trainer import task_code
 from appliance.trainer.import_errors import describe_import_error
 from appliance.trainer.seeding import seeded
@@ -37,12 +39,12 @@ def load(
     if settings.code is not None:  # a plug-in
         declare_operators()
     module, _, factory = task_code.resolve_factory(settings.name).partition(":")
+    is_tabular = f"{module}:{factory}" == task_code.BUILT_IN["tabular"]
     try:
         with seeded(data.seed):  # a random split must stay the same after a restart
             create = getattr(importlib.import_module(module), factory)
             if inspect.isgeneratorfunction(create):
                 raise OperatorError(f'task.name: {settings.name} is an analysis; add to [task]: kind = "analysis"')
-            is_tabular = f"{module}:{factory}" == task_code.BUILT_IN["tabular"]
             task = create(data, settings.options, cache, *([mode] if is_tabular else []))
     except OperatorError:
         raise
@@ -61,6 +63,9 @@ def load(
             raise OperatorError(f"the task {task.name} has {task.classes} classes, but its class_names are: {names}")
         log.info("classes of the task %s at this site: %s", task.name, names)
     for note in task.notes:
-        is_warning = mode is ReadMode.PRIVATE and "WARNING" in note  # it may stand for an error
+        # In private training, a warning may stand for an error.
+        is_warning = mode is ReadMode.PRIVATE and (
+            isinstance(note, WarningLine) if is_tabular else is_warning_note(note)
+        )
         log.log(logging.WARNING if is_warning else logging.INFO, "data %s: %s", settings.data, note)
     return task

@@ -29,7 +29,8 @@ def dry_run_analysis(config: Config, study: Study) -> dict[str, list[str]]:
         transcript, error = run_locally(_with_error_as_table(analysis), task.options, {config.node: rows})
     tables, sums = decode_tables(transcript.result or b"{}"), len(transcript.sums)
     if error and not (tables and sums):
-        raise OperatorError(f"the analysis {task.name} fails: {error.removeprefix(f'{_ENDED}: ')}")
+        reason = escape_unprintable(tables[_ENDED].error) if _ENDED in tables else error
+        raise OperatorError(f"the analysis {task.name} fails: {reason}")
     lines = [f"{sums} sum{'s' * (sums != 1)}; a replay without rows gives the same result"]
     if error:
         lines.append("With this site's rows alone, these fail; the totals of all sites decide:")

@@ -17,6 +17,7 @@ from appliance.config.config import Config, load
 from appliance.sdk.model_versions import describe_version
 from appliance.sdk.views.models import LineageEntry
 from appliance.tables.read_mode import read_mode
+from appliance.tables.report_lines import WarningLine
 
 if TYPE_CHECKING:  # imports PyTorch (slow)
     from appliance.trainer.personalization.ensemble import PersonalizedModel
@@ -92,7 +93,7 @@ def predict(
     for name, value in summary.items():
         click.echo(f"{value:8.15g} {escape_unprintable(name)}")
     for line in lines:
-        click.echo(wrap_warning(line), err=line.startswith("WARNING"))
+        click.echo(wrap_warning(line), err=isinstance(line, WarningLine))
     if model_description:
         click.echo(f"predicted by {model_description}")
 

@@ -86,7 +86,7 @@ class _Columns:
         counts = value_counts(self.table, file_name, as_text=summary.minimum is None)
         if column.kind not in {Kind.CATEGORY, Kind.CONSTANT} or len(counts) > MAX_LISTED_VALUES:
             reason = f"over {MAX_LISTED_VALUES} values" if column.kind == Kind.CATEGORY else column.kind
-            raise OperatorError("; ".join([f"{column.name} can't be a term ({reason})", *self._reader_warnings]))
+            raise OperatorError("; ".join([f"{column.name} can't be a term ({reason})", *self.table.warnings]))
         if rare := sort_values([value for value, count in counts.items() if count < MIN_VALUE_ROWS]):
             self.warnings.append(
                 f"fewer than {MIN_VALUE_ROWS} rows here have {column.name} = {', '.join(rare)}. A rare value can "
@@ -123,7 +123,7 @@ class _Columns:
         column, summary = self.infer(file_name), self.table.summary(file_name)
         if summary.minimum is None or summary.minimum < 0 or not summary.mean or len(summary.values) < MIN_VALUE_ROWS:
             problem = f"the time {column.name} must be a duration of 0 or more, in {MIN_VALUE_ROWS} rows or more"
-            raise OperatorError("; ".join([problem, *self._reader_warnings]))
+            raise OperatorError("; ".join([problem, *self.table.warnings]))
         if summary.is_days:
             self.warnings.append(f"{column.name} must be the duration of follow-up. A date gives a wrong result.")
         exponent = math.floor(math.log10(2 * summary.mean))
@@ -131,12 +131,8 @@ class _Columns:
         grid = {"step": float(f"{until / _TIME_STEPS:g}"), "until": until}
         return Column(column.name, Kind.NUMBER), {key: int(x) if x.is_integer() else x for key, x in grid.items()}
 
-    @property
-    def _reader_warnings(self) -> list[str]:
-        return [each.removeprefix("WARNING: ") for each in self.table.warnings]
-
     def draft(self, text: str) -> Draft:
-        return Draft(text, self.report, [*self._reader_warnings, *self.warnings])
+        return Draft(text, self.report, [*self.table.warnings, *self.warnings])
 
 
 def _is_usable(column: Column) -> bool:

@@ -21,6 +21,7 @@ from appliance.config.tabular_options import MAX_TARGET
 from appliance.protocol.settings import Data, Training
 from appliance.protocol.study import MAX_STUDY_BYTES
 from appliance.tables.column_mapping import ColumnMapping
+from appliance.tables.report_lines import warning_line
 from appliance.tables.table import Table
 from appliance.tables.value_matching import is_missing, normalize_value
 
@@ -71,9 +72,8 @@ def draft_from_table(name: str, data: Data, choices: TableChoices, target: Targe
     columns = _fit_size_limit(columns, label)
     features = _select(columns, *FEATURE_KINDS)
     if not features:
-        reasons = "; ".join(
-            [*(f"{kind}: {format_columns(each)}" for kind, each in _left_out(columns)), *table.warnings]
-        )
+        left_out = (f"{kind}: {format_columns(each)}" for kind, each in _left_out(columns))
+        reasons = "; ".join([*left_out, *map(warning_line, table.warnings)])
         raise OperatorError(
             f"{data.path} has no usable column besides {label.name}{f' ({reasons})' if reasons else ''}"
         )
@@ -85,7 +85,7 @@ def draft_from_table(name: str, data: Data, choices: TableChoices, target: Targe
     return Draft(
         render(name, task, training, "auroc" if label.classes else "R2", target),
         [("table", f"{short_path(data.path)}, {table.num_rows} rows"), *_report(label, columns)],
-        [*(each.removeprefix("WARNING: ") for each in table.warnings), *_warnings(label, columns, leaks, target)],
+        [*table.warnings, *_warnings(label, columns, leaks, target)],
         copied | {column.name: column.values for column in features if column.values},
     )
 

@@ -8,11 +8,12 @@ from appliance.aggregation.count_rounding import round_down_count
 from appliance.aggregation.counts import MAX_EVALUATED_SAMPLES
 from appliance.cli.shared.disclosure import format_warning
 from appliance.protocol.settings import Privacy
+from appliance.tables.report_lines import WarningLine
 
 
 def wrap_warning(line: str, indent: str = "") -> str:
     """Wrap a line of a table's report to the terminal if it is a warning. The result's first line is not indented."""
-    if not line.startswith("WARNING"):
+    if not isinstance(line, WarningLine) or line.file:
         return line
     # A setting to be copied stays in one piece.
     text = re.sub(r'\S+ = (\{.*?\}|".*?")', lambda setting: setting[0].replace(" ", "\0"), line)

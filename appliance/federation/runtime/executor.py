@@ -13,12 +13,11 @@ from pathlib import Path
 from typing import Generic, TypeVar
 
 from appliance.common.clock import Clock
-from appliance.common.errors import ApplianceError, DiskFullError, OperatorError, RemoteError
+from appliance.common.errors import ApplianceError, RemoteError
 from appliance.common.fault_registry import Fault, FaultRegistry
 from appliance.common.ids import NodeName
 from appliance.common.log_throttle import Throttle
 from appliance.federation.runtime.service_interfaces import Worker
-from appliance.protocol.stored_texts import is_disk_full
 
 T = TypeVar("T")
 
@@ -186,8 +185,6 @@ class Executor:
 
     def report_fault(self, area: str, error: Exception) -> None:
         """Record an error as the fault of an area, such as ``training``."""
-        if area == "training" and isinstance(error, OperatorError) and is_disk_full(str(error)):
-            error = DiskFullError(str(error))
         self.faults.report(Fault.from_error(area, error), None if isinstance(error, ApplianceError) else error)
 
     def log_rejection(self, subject: str, reason: str) -> None:

@@ -120,7 +120,7 @@ class AnalysisSession:
         for text in (*rows.warnings, *changed):
             if text not in self._logged:
                 self._logged.add(text)
-                log.warning("data %s: %s", self._study.task.data, text.removeprefix("WARNING: "))
+                log.warning("data %s: %s", self._study.task.data, text)
 
     def _load_record(self, order: WorkOrder) -> _RowsRecord:
         with contextlib.suppress(msgspec.MsgspecError, UnicodeDecodeError):

@@ -19,6 +19,7 @@ from appliance.tables.csv_reader import CsvFile
 from appliance.tables.file_formats import read_errors
 from appliance.tables.number_parsing import NotANumberError
 from appliance.tables.parquet_reader import visible_files
+from appliance.tables.report_lines import warning_line
 from appliance.tables.table import Table
 from appliance.tables.value_matching import is_missing, normalize_value
 from appliance.trainer.shards import partition
@@ -85,7 +86,7 @@ class TableRows:
     @property
     def report(self) -> list[str]:
         """The warnings, then a line for each column that was read so far."""
-        return self.warnings + [
+        return [*map(warning_line, self.warnings)] + [
             f"{escape_unprintable(column)}: {self.count - missing} values" + f", {missing} missing" * bool(missing)
             for column, missing in self._missing.items()
         ]

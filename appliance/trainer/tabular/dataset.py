@@ -12,6 +12,7 @@ from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.tabular_options import MAX_TARGET, Options, Split
 from appliance.tables.column_mapping import ColumnMapping, value_mapping_hint
 from appliance.tables.read_mode import ReadMode
+from appliance.tables.report_lines import warning_line
 from appliance.tables.table import Table
 from appliance.tables.value_matching import is_missing, normalize_value
 from appliance.trainer.tabular import holdout_split
@@ -61,14 +62,13 @@ def read_dataset(path: Path, options: Options, mapping: ColumnMapping, mode: Rea
             name, keep = escape_unprintable(column), keep & is_known
             if not keep.any():
                 raise OperatorError(f"{path}: no row has a value of {name}, which task.options.split needs")
-            notes.append(
-                f"WARNING: {unknown.sum()} rows without {name} can't be split, and are left out; the first is "
-                f"{table.location(int(unknown.argmax()))}"
-            )
+            first = table.location(int(unknown.argmax()))
+            text = f"{unknown.sum()} rows without {name} can't be split, and are left out; the first is {first}"
+            notes.append(warning_line(text))
     rows = slice(None) if keep.all() else keep
     labels = labels[rows]
     if not options.classes:
-        notes += _range_notes(labels, options)
+        notes += map(warning_line, _range_warnings(labels, options))
         labels = _clip(labels, options)
     groups, times = None if groups is None else groups[rows], None if times is None else times[rows]
     return Dataset(path, features[rows], labels, notes, names, groups, times)
@@ -105,7 +105,7 @@ def overlap_warnings(training: Dataset, validation: Dataset, options: Options) -
         last = _split_times(training.times, training.groups).max()
         if early := int((_split_times(validation.times, validation.groups) <= last).sum()):
             warnings.append(f"{early} rows are no later in {split.time} than the training file")
-    return [f"WARNING: {escape_unprintable(text)}, so the metrics may be too optimistic" for text in warnings]
+    return [f"{escape_unprintable(text)}, so the metrics may be too optimistic" for text in warnings]
 
 
 def _split_times(times: NDArray[np.float64], groups: NDArray[np.int64] | None) -> NDArray[np.float64]:
@@ -117,7 +117,7 @@ def _clip(targets: NDArray[np.float32], options: Options) -> NDArray[np.float32]
     return targets.clip(-np.inf if low is None else low, np.inf if high is None else high)
 
 
-def _range_notes(targets: NDArray[np.float32], options: Options) -> list[str]:
+def _range_warnings(targets: NDArray[np.float32], options: Options) -> list[str]:
     (low, high), label = options.bounds, escape_unprintable(options.label)
     outside = sum(
         int(compare(targets, np.float32(bound)).sum())
@@ -125,9 +125,9 @@ def _range_notes(targets: NDArray[np.float32], options: Options) -> list[str]:
         if bound is not None
     )
     if outside:
-        return [f"WARNING: {label}: {outside} of {len(targets)} targets are outside the range, and are clipped to it"]
+        return [f"{label}: {outside} of {len(targets)} targets are outside the range, and are clipped to it"]
     if low is None and 0 <= targets.min() < targets.std():
-        return [f"WARNING: {label} is never negative, but predictions may be; set range = {{ min = 0 }} in the study"]
+        return [f"{label} is never negative, but predictions may be; set range = {{ min = 0 }} in the study"]
     return []
 
 

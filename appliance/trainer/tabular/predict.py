@@ -19,6 +19,7 @@ from appliance.protocol.settings import Data
 from appliance.tables.column_mapping import ColumnMapping
 from appliance.tables.file_formats import read_errors
 from appliance.tables.read_mode import ReadMode
+from appliance.tables.report_lines import warning_line
 from appliance.tables.table import Table
 from appliance.tables.table_writer import write_table
 from appliance.tables.value_matching import is_missing, normalize_value
@@ -57,7 +58,7 @@ def predict(
         data: provides this site's mapping of column names and values.
         personalized: this site's local model, which is ensembled with ``model``.
         threshold: for two classes, the probability from which the last class is predicted.
-        report: receives each warning, which begins with "WARNING", and the results on the table's own labels.
+        report: receives each ``WarningLine``, and the results on the table's own labels.
 
     Returns:
         The number of rows, and a summary: the number of rows per predicted class, or the sum and the mean of the
@@ -78,7 +79,7 @@ def predict(
             raise
         # Predictions stay at the site, so the rows may settle what node.toml does not.
         table = read_table(source, settings, mapping, needs_label=False)
-        report(f"WARNING: the format was inferred from the rows, unlike in private training: {error}")
+        report(warning_line(f"the format was inferred from the rows, unlike in private training: {error}"))
     rows = torch.from_numpy(feature_matrix(table, settings))
     network = _load_network(settings, model)
     if personalized is not None:
@@ -104,7 +105,7 @@ def predict(
     wanted = [f"{settings.label}_{name}" for name in names]
     names = _unused_names(wanted, table.file.names)
     lines += [
-        escape_unprintable(f"WARNING: the name {old} is taken, so the new column is {new}")
+        warning_line(escape_unprintable(f"the name {old} is taken, so the new column is {new}"))
         for old, new in zip(wanted, names, strict=True)
         if old != new
     ]
@@ -146,13 +147,13 @@ def _binary_results(table: Table, settings: Options, predicted: NDArray[np.int64
     try:
         values, indices = table.categorical_column(settings.label, settings.classes)
     except OperatorError as error:  # prediction does not need the labels
-        yield f"WARNING: the labels are not compared with the predictions: {error}"
+        yield warning_line(f"the labels are not compared with the predictions: {error}")
         return
     classes = {normalize_value(name): index for index, name in enumerate(settings.classes)}
     labels = np.array([classes.get(value, -1) for value in values])[indices]
     if unknown := np.array([value not in classes and not is_missing(value) for value in values])[indices].sum():
         label = escape_unprintable(settings.label)
-        yield f"WARNING: {unknown} values of {label} are not classes of the study, and count as missing"
+        yield warning_line(f"{unknown} values of {label} are not classes of the study, and count as missing")
     if (labels < 0).all():
         return
     yield f"at the threshold {threshold:g}:"

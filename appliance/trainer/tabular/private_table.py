@@ -16,6 +16,7 @@ from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.tabular_options import Options
 from appliance.tables.column_mapping import ColumnMapping
 from appliance.tables.column_types import as_text, is_blank, is_text
+from appliance.tables.errors import InvalidValueError
 from appliance.tables.file_formats import open_table
 from appliance.tables.non_data_rows import find_data_rows, leave_out_headers, probe_columns
 from appliance.tables.numeric_column import NumericColumn
@@ -97,10 +98,10 @@ class PrivateTable(Table):
         typed = np.zeros(len(self.is_data), bool)
         typed[self.file.typed_rows(index)] = True
         result = PrivateColumn(name, column, self._mapping, self.file.default_decimal, typed[self.is_data])
-        for rows, reason in result.problems:
+        for rows, cell in result.problems:
             if rows.any() and name != self._optional:
                 where = f"{self.location(int(rows.argmax()))}: {escape_unprintable(self._unique_names[index])}"
-                self.report_invalid(int(rows.sum()), f"{where} {reason}")
+                self.report_invalid(int(rows.sum()), f"{where} {cell.problem}", needs_format=cell.needs_format)
         return result
 
     def _validate_encoding(self, cells: Sequence[str], unlisted: Sequence[int], indices: NDArray[np.int64]) -> None:
@@ -111,13 +112,13 @@ class PrivateTable(Table):
         if rows.any():
             self.report_invalid(int(rows.sum()), str(encoding_error(self.location(int(rows.argmax())))))
 
-    def report_invalid(self, count: int, message: str) -> None:
+    def report_invalid(self, count: int, message: str, *, needs_format: bool = False) -> None:
         """Warn of a few invalid rows, or raise OperatorError; see ``MAX_INVALID_ROWS``."""
         is_error = self._is_strict or count > min(MAX_INVALID_ROWS, self.num_rows / 2)
-        self._report(message + f" ({count} invalid rows)" * (count > 1), is_error=is_error)
+        self._report(message + f" ({count} invalid rows)" * (count > 1), is_error=is_error, needs_format=needs_format)
 
-    def _report(self, message: str, *, is_error: bool) -> None:
+    def _report(self, message: str, *, is_error: bool, needs_format: bool = False) -> None:
         if is_error:
-            raise OperatorError(message)
+            raise InvalidValueError(message, needs_format=needs_format)
         if message not in self.file.warnings:
             self.file.warnings.append(message)

@@ -13,6 +13,7 @@ from appliance.config.tabular_options import Options, parse_options
 from appliance.protocol.settings import Data, TaskSettings
 from appliance.tables.column_mapping import ColumnMapping, truncate_value, value_mapping_hint
 from appliance.tables.read_mode import ReadMode
+from appliance.tables.report_lines import warning_line
 from appliance.tables.table import Table
 from appliance.tables.value_matching import is_missing, normalize_value
 from appliance.trainer.process.analysis_loader import load_rows
@@ -106,37 +107,37 @@ def _labelled_mask(table: Table, options: Options) -> NDArray[np.bool_]:
 
 def format_report(table: Table, options: Options) -> list[str]:
     """Return the report's lines: the reader's warnings, then the columns of the labelled rows, worst matches first."""
-    results = [*check_columns(table, options, _labelled_mask(table, options))]
+    labelled = _labelled_mask(table, options)
+    results = [*check_columns(table, options, labelled)]
     rest = sorted((match for match in results if not match.is_poor), key=lambda match: match.matching)
-    lines = [*_class_like_target_warning(table, options), *_match_warnings(results), *map(str, rest)]
+    warnings = [*_class_like_target_warning(table, options, labelled), *_match_warnings(results)]
+    lines = [*map(warning_line, warnings), *map(str, rest)]
     if (omitted := len(lines) - _MAX_LINES) > 1:
         lines = [*lines[:_MAX_LINES], f"{omitted} more columns match as well or better"]
-    return [*table.warnings, *lines]
+    return [*map(warning_line, table.warnings), *lines]
 
 
 def prediction_warnings(table: Table, options: Options) -> list[str]:
     """Return the warnings of ``format_report`` for a table whose rows need no label."""
-    return [*table.warnings, *_match_warnings(check_columns(table, options, np.ones(table.num_rows, bool)))]
+    results = check_columns(table, options, np.ones(table.num_rows, bool))
+    return [warning_line(text) for text in (*table.warnings, *_match_warnings(results))]
 
 
 def _match_warnings(results: Iterable[ColumnMatch]) -> list[str]:
-    return [f"WARNING: {match}. {match.remedy}" for match in results if match.is_poor]
+    return [f"{match}. {match.remedy}" for match in results if match.is_poor]
 
 
-def _class_like_target_warning(table: Table, options: Options) -> list[str]:
+def _class_like_target_warning(table: Table, options: Options, labelled: NDArray[np.bool_]) -> Iterator[str]:
     """Warn if a regression target has so few distinct values that ``classes`` was probably forgotten."""
-    if (
-        options.classes
-        or len(distinct := np.unique(table.numeric_column(options.label)[_labelled_mask(table, options)]))
-        > _MAX_CLASS_LIKE_VALUES
-    ):
-        return []
-    values = ", ".join(f"{value:g}" for value in distinct)
-    return [
-        f"WARNING: {escape_unprintable(options.label)} has only the values {values}. If they are classes, "
-        "the study must list "
-        f"them: classes = [{values}] in task.options"
-    ]
+    if options.classes:
+        return
+    distinct = np.unique(table.numeric_column(options.label)[labelled])
+    if len(distinct) <= _MAX_CLASS_LIKE_VALUES:
+        values = ", ".join(f"{value:g}" for value in distinct)
+        yield (
+            f"{escape_unprintable(options.label)} has only the values {values}. If they are classes, the study must "
+            f"list them: classes = [{values}] in task.options"
+        )
 
 
 def match_report(task: TaskSettings, data: Data | None, mode: ReadMode = ReadMode.INFERRED) -> list[str]:

@@ -149,7 +149,7 @@ def test_windows_1252_is_accepted_only_when_unambiguous(tmp_path: Path) -> None:
         table.categorical_column("town", ["Lyon"])
     described = Table(tmp_path / "t.csv")
     assert [described.summary(name).distinct for name in described.names] == [2, 2, 2]
-    assert [line.split()[1] for line in described.warnings if "not UTF-8" in line] == ["town", "name"]
+    assert [line.split()[0] for line in described.warnings if "not UTF-8" in line] == ["town", "name"]
 
 
 def test_unreadable_path_error_names_cause(tmp_path: Path) -> None:

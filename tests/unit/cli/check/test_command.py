@@ -18,7 +18,7 @@ from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.protocol.settings import Data, Privacy, Rounds, TaskSettings
 from appliance.protocol.study import Study
 from appliance.sdk.views.models import EvaluationView
-from appliance.trainer.tabular.task import build_network
+from appliance.trainer.tabular.task import TabularTask, build_network
 from tests.ports import free_ports
 from tests.unit.node.api.entries import details, entry
 from tests.unit.node.api.fake import FakeNode, served
@@ -71,6 +71,20 @@ def test_study_for_a_larger_cluster_is_refused_except_on_a_single_node(config, t
     plan = ClusterPlan(nodes=2, base_port=free_ports(20), data=Data("table", tmp_path / "t.csv"))
     result = check(create_cluster(tmp_path / "two", plan)[0], replace(STUDY, **changes))
     assert (result.exit_code, result.stderr.split(": ")[1]) == (1, key)
+
+
+def test_failure_on_a_batch_is_reported_before_the_cluster_is_found_too_small(config, tmp_path, monkeypatch):
+    def fail(*_):
+        raise RuntimeError("the batch has the wrong shape")
+
+    plan = ClusterPlan(nodes=2, base_port=free_ports(20), data=Data("table", tmp_path / "t.csv"))
+    two_nodes, study = create_cluster(tmp_path / "two", plan)[0], replace(STUDY, rounds=Rounds(quorum=3))
+    assert "rounds.quorum" in check(two_nodes, study).stderr
+    monkeypatch.setattr(TabularTask, "loss", fail)
+    result = check(two_nodes, study)
+    assert result.exit_code == 1
+    assert "the batch has the wrong shape" in result.stderr
+    assert "rounds.quorum" not in result.stderr
 
 
 def test_small_site_is_warned_of_noisy_column_statistics(config):

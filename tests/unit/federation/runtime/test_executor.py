@@ -1,8 +1,10 @@
 """``Executor``: results and failures reach their callbacks, and bugs reach the event loop's exception handler."""
 
 import asyncio
+import errno
 import logging
 from collections.abc import AsyncIterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -10,7 +12,11 @@ import pytest
 from appliance.common.clock import system_clock
 from appliance.common.errors import ApplianceError, OperatorError, RemoteError, StateError
 from appliance.common.problems.faults import TRAINING_DISK_FULL
+from appliance.federation.runtime.callbacks import absence_reason
 from appliance.federation.runtime.executor import Executor, WorkerThread
+from appliance.protocol.study import Study
+from appliance.site.work_orders import Assignment, WorkOrder
+from appliance.system.files import state_error
 from tests.unit.cluster.consensus.loopback import until
 
 
@@ -158,5 +164,10 @@ async def test_close_cancels_background_tasks() -> None:
 
 
 async def test_full_disk_that_the_trainer_reports_gets_the_disk_remedy(executor):
-    executor.report_fault("training", OperatorError("can't write layers: the disk is full; free some space"))
+    assignment = Assignment(WorkOrder("train", 1, None, Study("s")))
+    assignment.fail(str(state_error("write", Path("layers"), OSError(errno.ENOSPC, "No space left on device"))))
+    with pytest.raises(OperatorError) as raised:
+        assignment.wait()
+    assert absence_reason(raised.value) == "task"
+    executor.report_fault("training", raised.value)
     assert [fault.problem for fault in executor.faults.active()] == [TRAINING_DISK_FULL]

@@ -1,0 +1,19 @@
+"""The warnings among the lines of a report on a table. They are strings, because ``Task.notes`` holds strings."""
+
+from pathlib import Path
+
+
+class WarningLine(str):
+    """A line that is a warning. ``file`` is set if it begins with a file's name."""
+
+    file: Path | None = None
+
+
+def warning_line(text: str) -> WarningLine:
+    return WarningLine(f"WARNING: {text}")
+
+
+def with_file(warning: WarningLine, file: Path) -> WarningLine:
+    line = WarningLine(f"{file}: {warning}")
+    line.file = file
+    return line
