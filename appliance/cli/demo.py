@@ -47,15 +47,13 @@ def demo(*, story: str, stay: bool, nodes: int, rounds: int, data: tuple[str, Pa
     """
     console = Console()
     mnist_path = data[1]
-    if story == "fraud":
-        with _working_directory(keep) as folder, exit_on_interrupt():
-            _run_fraud_demo(console, folder)
-        return
-    if story == "survival":
-        with _working_directory(keep) as folder, exit_on_interrupt():
-            _run_survival_demo(console, folder, is_kept=keep is not None)
-        return
     with _working_directory(keep) as folder, exit_on_interrupt():
+        if story == "fraud":
+            _run_fraud_demo(console, folder)
+            return
+        if story == "survival":
+            _run_survival_demo(console, folder, is_kept=keep is not None)
+            return
         files = create_cluster(folder / "cluster", demo_plan(nodes, mnist_path, interactive=stay))
         with LocalCluster.running(files) as cluster:
             if stay:
@@ -71,9 +69,7 @@ def demo(*, story: str, stay: bool, nodes: int, rounds: int, data: tuple[str, Pa
 def _run_fraud_demo(console: Console, folder: Path) -> None:
     from appliance.local.demo.fraud import payments, scenario  # noqa: PLC0415 - imports PyTorch (slow)
 
-    def echo(text: str) -> None:
-        console.print(text, highlight=False, soft_wrap=True)
-
+    echo = functools.partial(console.print, highlight=False, soft_wrap=True)
     echo("generating payment data for five banks")
     banks = scenario.write_datasets(folder / "payments", payments.SEEDS[0])
     lineage = scenario.train_federated(folder / "cluster", banks, echo)

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import click
 
+from appliance.cli.shared.model_options import check_overwrite
 from appliance.cli.shared.options import config_option
 from appliance.cli.shared.progress import show_progress
 from appliance.common.errors import OperatorError
@@ -84,8 +85,7 @@ def evidence(
     if not founders and (allow_majority or (revoked and config.cluster.file is None)):
         raise click.UsageError("--revoked and --allow-majority need --founders")
     path = out or Path(f"{study}-evidence.json")
-    if path.exists() and not force:
-        raise OperatorError(f"{path} already exists; use --force to overwrite it")
+    check_overwrite(path, force=force)
     with show_progress("collecting the signed entries"):
         write_stream(path, NodeApi(config.state).evidence_chunks(study, totals=totals), 0o600 if totals else 0o644)
     if totals:

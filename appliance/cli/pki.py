@@ -10,7 +10,7 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from appliance.cli.pki_anchor import install_renewed, renewal_csr
 from appliance.cli.shared.member_options import echo_step, reporting_file_errors
-from appliance.cli.shared.options import config_option
+from appliance.cli.shared.options import FILE, config_option
 from appliance.cluster.pki.anchors import format_name, parse_authorities
 from appliance.cluster.pki.authority import Authority, certificate_pem, csr_pem, generate_key, key_pem
 from appliance.cluster.pki.ca_store import CaStore
@@ -28,9 +28,8 @@ from appliance.sdk.client import NodeApi
 from appliance.system.files import read_if_exists, write_atomically
 from appliance.system.secret_files import read_file, read_secret
 
-_FILE = click.Path(path_type=Path)
 _RENEW_WARNING_DAYS = 30
-_ca_option = click.option("--ca", "folder", type=_FILE, required=True, help="CA directory, with ca.pem and ca.key.")
+_ca_option = click.option("--ca", "folder", type=FILE, required=True, help="CA directory, with ca.pem and ca.key.")
 
 
 @click.group()
@@ -90,8 +89,8 @@ def _show_shared(config: Config, files: Identity) -> None:
 
 @pki.command()
 @click.argument("cluster")
-@click.argument("folder", metavar="DIR", type=_FILE)
-@click.option("--after", type=_FILE, help="The ca.pem of the CA to replace. The rotation needs no downtime.")
+@click.argument("folder", metavar="DIR", type=FILE)
+@click.option("--after", type=FILE, help="The ca.pem of the CA to replace. The rotation needs no downtime.")
 def create(cluster: str, folder: Path, after: Path | None) -> None:
     """Create a CA for CLUSTER in DIR (ca.pem, ca.key). Keep ca.key off the nodes."""
     key, certificate, bundle = (folder / name for name in ("ca.key", "ca.pem", "both.pem"))
@@ -115,7 +114,7 @@ def create(cluster: str, folder: Path, after: Path | None) -> None:
 
 @pki.command(short_help="Generate a private key and a signing request.")
 @click.argument("node")
-@click.argument("folder", metavar="DIR", type=_FILE)
+@click.argument("folder", metavar="DIR", type=FILE)
 def csr(node: str, folder: Path) -> None:
     """Generate a private key (node.key) and a certificate signing request (node.csr) for NODE in DIR."""
     key, request = folder / "node.key", folder / "node.csr"
@@ -131,9 +130,9 @@ def csr(node: str, folder: Path) -> None:
 @pki.command()
 @_ca_option
 @click.option("--host", default="", help="The node's IP address, to include in the certificate.")
-@click.option("--out", type=_FILE, help="Output file.  [default: REQUEST with the suffix .pem]")
+@click.option("--out", type=FILE, help="Output file.  [default: REQUEST with the suffix .pem]")
 @click.option("--renew", is_flag=True, help="Issue it even though the node already has a valid certificate.")
-@click.argument("request", type=_FILE)
+@click.argument("request", type=FILE)
 def issue(folder: Path, host: str, out: Path | None, request: Path, *, renew: bool) -> None:
     """Issue a certificate for the signing request in REQUEST."""
     out = out or request.with_suffix(".pem")
@@ -184,7 +183,7 @@ def revoke(folder: Path, what: tuple[str, ...]) -> None:
 
 @pki.command(short_help="Send the CA's revocation list to all nodes.")
 @config_option
-@click.argument("revoked", type=_FILE)
+@click.argument("revoked", type=FILE)
 def distribute(file: Path, revoked: Path) -> None:
     """Load the CA's latest CRL (revoked.pem) into the running node, which forwards it to all other nodes."""
     content = read_file(revoked)
@@ -199,7 +198,7 @@ def distribute(file: Path, revoked: Path) -> None:
 
 @pki.command()
 @config_option
-@click.option("--ca", "folder", type=_FILE, help="CA directory. With it, the certificate is also issued and installed.")
+@click.option("--ca", "folder", type=FILE, help="CA directory. With it, the certificate is also issued and installed.")
 @reporting_file_errors()
 def renew(file: Path, folder: Path | None) -> None:
     """Generate a new key and signing request. The current key and certificate stay in use until pki install."""
@@ -237,8 +236,8 @@ def _renew_with_ca(config: Config, ca_store: CaStore) -> None:
 
 @pki.command()
 @config_option
-@click.argument("certificate", type=_FILE)
-@click.argument("chain", type=_FILE, nargs=-1)
+@click.argument("certificate", type=FILE)
+@click.argument("chain", type=FILE, nargs=-1)
 @reporting_file_errors()
 def install(file: Path, certificate: Path, chain: tuple[Path, ...]) -> None:
     """Install the renewed CERTIFICATE and its key. The running node reloads them automatically.

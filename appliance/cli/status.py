@@ -1,6 +1,7 @@
 """``p2pfl-node status`` and ``resign``."""
 
 import contextlib
+import sys
 import textwrap
 import time
 from collections import Counter
@@ -16,7 +17,7 @@ from rich.table import Table
 from rich.text import Text
 
 from appliance.cli.shared.options import config_option, with_config
-from appliance.cli.shared.rendering import console, stdout_is_tty, table
+from appliance.cli.shared.rendering import console, details_grid, table
 from appliance.common.errors import OperatorError
 from appliance.config.config import load
 from appliance.node.status.formatting import (
@@ -62,7 +63,7 @@ def status(file: Path, *, as_json: bool, watch: bool) -> None:
 def _watch(api: NodeApi) -> None:
     """Print the status every second: updated in place on a terminal, appended otherwise."""
     out = console()
-    with Live(console=out, auto_refresh=False) if stdout_is_tty() else contextlib.nullcontext() as live:
+    with Live(console=out, auto_refresh=False) if sys.stdout.isatty() else contextlib.nullcontext() as live:
         while True:
             rendered = _render_status_or_error(api)
             if live is None:
@@ -196,9 +197,7 @@ def _add_model_rows(grid: Table, state: Status, *, brief: bool) -> None:
 
 
 def _render_details(state: Status, *, brief: bool) -> Table:
-    grid = Table.grid(padding=(0, 2))
-    grid.add_column(style="dim", no_wrap=True)
-    grid.add_column(overflow="fold")
+    grid = details_grid()
     if not state.studies or not all(study.is_analysis for study in state.studies):
         _add_model_rows(grid, state, brief=brief)
     time_left = "".join(

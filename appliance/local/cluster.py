@@ -22,9 +22,10 @@ from appliance.sdk.views.status import Status
 
 FIRST_PORT, LAST_PORT, PORT_STEP = 17_000, 32_000, 100
 PORTS_PER_NODE = 10
+_HOST = "127.0.0.1"
 
 
-def find_free_base_port(nodes: int, host: str = "127.0.0.1") -> int:
+def find_free_base_port(nodes: int) -> int:
     """Return a base port such that the ports derived from it for ``nodes`` nodes are all free.
 
     The choice is random to avoid collisions: until the nodes bind them, the ports look free to other processes too.
@@ -36,16 +37,16 @@ def find_free_base_port(nodes: int, host: str = "127.0.0.1") -> int:
     random.SystemRandom().shuffle(bases)
     for base in bases:
         ports = [base + PORTS_PER_NODE * node + offset for node in range(nodes) for offset in range(3)]
-        if all(_is_port_free(host, port) for port in ports):
+        if all(map(_is_port_free, ports)):
             return base
-    raise OperatorError(f"no free ports for {nodes} nodes between {FIRST_PORT} and {LAST_PORT} on {host}")
+    raise OperatorError(f"no free ports for {nodes} nodes between {FIRST_PORT} and {LAST_PORT} on {_HOST}")
 
 
-def _is_port_free(host: str, port: int) -> bool:
+def _is_port_free(port: int) -> bool:
     for socket_type in (socket.SOCK_STREAM, socket.SOCK_DGRAM):
-        with contextlib.closing(socket.socket(socket.AF_INET, socket_type)) as probe:
+        with socket.socket(socket.AF_INET, socket_type) as probe:
             try:
-                probe.bind((host, port))
+                probe.bind((_HOST, port))
             except OSError:
                 return False
     return True
@@ -189,16 +190,17 @@ class LocalCluster:
 
     @classmethod
     @contextlib.contextmanager
-    def running(cls, files: Sequence[Path], *, in_terminal: bool = False) -> Iterator[Self]:
+    def running(cls, files: Sequence[Path], *, in_terminal: bool = False, with_trainer: bool = True) -> Iterator[Self]:
         """Start a node for each configuration file. On exit from the context, kill any that are still running."""
         cluster = cls([NodeProcess.from_config(file) for file in files])
         try:
             for node in cluster.nodes:
                 node.start(in_terminal=in_terminal)
-            config_args = [part for file in files for part in ("--config", file)]
-            log = None if in_terminal else files[0].parent.with_name("trainer.log")
-            with _defer_signals():
-                cluster.trainer = _spawn(cli_command("trainer", *config_args, "--parent", os.getpid()), log)
+            if with_trainer:
+                config_args = [part for file in files for part in ("--config", file)]
+                log = None if in_terminal else files[0].parent.with_name("trainer.log")
+                with _defer_signals():
+                    cluster.trainer = _spawn(cli_command("trainer", *config_args, "--parent", os.getpid()), log)
             yield cluster
         finally:
             for node in cluster.nodes:

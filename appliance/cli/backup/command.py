@@ -4,7 +4,6 @@ import contextlib
 import os
 import stat
 import sys
-import textwrap
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
@@ -18,8 +17,9 @@ from appliance.cli.backup.contents import site_owned_paths
 from appliance.cli.backup.creation import create_backup
 from appliance.cli.backup.restoration import Outcome, Restoration
 from appliance.cli.shared.model_options import TRAINER_SERVICE_DIR, check_overwrite, trainer_dir
-from appliance.cli.shared.options import config_option
+from appliance.cli.shared.options import FILE, config_option
 from appliance.cli.shared.stdout_errors import BrokenPipeExit
+from appliance.cli.shared.wrapping import wrap
 from appliance.common.clock import wall_clock
 from appliance.common.errors import OperatorError
 from appliance.common.sizes import format_size
@@ -32,10 +32,9 @@ from appliance.sdk.client import NodeApi
 from appliance.system.secret_files import read_secret
 from appliance.trainer.privacy.restore_record import RECONCILE_COMMAND, read_record, write_record
 
-_PATH = click.Path(path_type=Path)
 _FILE_OR_PIPE = click.Path(allow_dash=True)  # a string, because Path turns ./- into -
 _trainer_option = click.option(
-    "--trainer-folder", metavar="DIR", type=_PATH, help="The trainer's directory, if it runs with its own --folder."
+    "--trainer-folder", metavar="DIR", type=FILE, help="The trainer's directory, if it runs with its own --folder."
 )
 _ONLY_VOTER = (
     "Warning: this node was the only voter at that time, so it will lead alone. If the cluster has gained members "
@@ -93,7 +92,7 @@ def backup(file: Path, target: str, trainer_folder: Path | None, *, force: bool)
 @click.command(short_help="Restore a backup on a stopped node or a new machine.")
 @config_option
 @click.argument("source", metavar="[FILE]", type=_FILE_OR_PIPE, required=False)
-@click.option("--state", metavar="DIR", type=_PATH, help="Confirm an unusual state directory that the backup names.")
+@click.option("--state", metavar="DIR", type=FILE, help="Confirm an unusual state directory that the backup names.")
 @_trainer_option
 @click.option("--reconcile", is_flag=True, help="Update the restored privacy ledgers, once the node has rejoined.")
 @click.option("--yes", is_flag=True, help="With --reconcile: do not ask for confirmation.")
@@ -183,5 +182,4 @@ def _reconcile(file: Path, trainer_folder: Path | None, *, is_confirmed: bool) -
 
 
 def _say(text: str, *, err: bool = False) -> None:
-    lines = textwrap.fill(escape_unprintable(text), 80, break_long_words=False, break_on_hyphens=False)
-    click.echo(lines, err=err)
+    click.echo(wrap(escape_unprintable(text), width=80), err=err)

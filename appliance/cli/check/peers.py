@@ -5,7 +5,6 @@ import contextlib
 import logging
 import os
 import tempfile
-import textwrap
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -13,6 +12,7 @@ from pathlib import Path
 import click
 import msgspec
 
+from appliance.cli.shared.wrapping import wrap
 from appliance.cluster.mesh.dialer import TlsDialer
 from appliance.cluster.mesh.listen_address import find_listen_address
 from appliance.cluster.mesh.probe import PathProbe, PathReport
@@ -134,7 +134,7 @@ class _PeerCheck:
         try:
             await listener.listen(address.host, address.port)
         except OSError as error:
-            click.echo(_wrap("Warning: ", f"the peers can't test their paths here: {address.describe_error(error)}"))
+            click.echo(wrap(f"the peers can't test their paths here: {address.describe_error(error)}", "Warning: "))
         else:
             self._is_listening = True
             click.echo(f"Answering the peers' tests on port {address.port}.")
@@ -157,11 +157,11 @@ class _PeerCheck:
             member = self._members[peer]
             address = join_host_port(*self._tcp.get_address(peer, member))
             yield f"\n{peer} ({'outbound only' if member.is_outbound_only else address})"
-            yield from (_wrap(f"  {step:15}", text) for step, text in self._rows(peer))
+            yield from (wrap(text, f"  {step:15}") for step, text in self._rows(peer))
         variable = find_proxy_variable(os.environ)
         if self.failed and variable and self._config.network.proxy is None:
             hint = 'the node ignores it. To use that proxy, set proxy = "environment" under [network] in node.toml.'
-            yield "\n" + _wrap("", f"{variable} is set, but {hint}")
+            yield "\n" + wrap(f"{variable} is set, but {hint}")
 
     def _rows(self, peer: NodeName) -> Iterator[tuple[str, str]]:
         report, route = self._reports.get(peer), self._other_route(peer)
@@ -183,10 +183,3 @@ class _PeerCheck:
             yield "route", route
         elif self._is_listening:
             yield "inbound", "no test from it has arrived, so that direction is untested"
-
-
-def _wrap(prefix: str, text: str) -> str:
-    indent = " " * len(prefix)
-    return textwrap.fill(
-        text, 79, initial_indent=prefix, subsequent_indent=indent, break_on_hyphens=False, break_long_words=False
-    )

@@ -5,7 +5,6 @@ from pathlib import Path
 
 import click
 import msgspec
-from click.core import ParameterSource
 
 from appliance.cli.shared.disclosure import warn_of_second_sum
 from appliance.cli.shared.member_options import (
@@ -22,7 +21,7 @@ from appliance.cli.shared.member_options import (
     reporting_file_errors,
     validate_host,
 )
-from appliance.cli.shared.options import config_option
+from appliance.cli.shared.options import config_option, is_given
 from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
@@ -90,16 +89,13 @@ def add(
     With a shared CA, give NODE and --host instead. That adds NODE and waits until it is a voter. Start it first, with
     cluster.join = true.
     """
-    timeout_s, source = (
-        _timeout_s(timeout, wait=wait, take_back=take_back),
-        click.get_current_context().get_parameter_source,
-    )
+    timeout_s = _timeout_s(timeout, wait=wait, take_back=take_back)
     if host is not None:
         if fingerprint or replace or take_back or wait or node.endswith(".member.json"):
             raise click.UsageError("--host is for a shared CA, and goes with a node's name and ports only")
         _add_with_shared_ca(NodeApi(load(file).state), AddMember(node, host, mesh_port, consensus_port))
         return
-    has_ports = any(source(name) is not ParameterSource.DEFAULT for name in ("mesh_port", "consensus_port"))
+    has_ports = is_given("mesh_port") or is_given("consensus_port")
     if has_ports or not (take_back or node.endswith(".json") or Path(node).is_file()):
         raise click.UsageError("give a member file, which has the address; or, with a shared CA, NODE and --host")
     config = load(file)

@@ -8,7 +8,6 @@ from cryptography.x509.oid import NameOID
 
 from appliance.cli.shared.disclosure import format_warning
 from appliance.cli.shared.member_options import (
-    FILE,
     PORT,
     echo_members,
     echo_step,
@@ -18,7 +17,7 @@ from appliance.cli.shared.member_options import (
     outbound_option,
     reporting_file_errors,
 )
-from appliance.cli.shared.options import config_option
+from appliance.cli.shared.options import FILE, config_option
 from appliance.cluster.pki.certificate_files import read_certificates
 from appliance.cluster.pki.certificates import node_name_error
 from appliance.common.errors import OperatorError
@@ -76,10 +75,8 @@ def create(
         raise click.UsageError("--subject needs --csr")
     if problem := node_name_error(name):
         raise OperatorError(f"the name {name!r} {problem}")
-    identity, address = (
-        MemberIdentity(file.parent, name, replace),
-        Member(host or outbound_host(name), mesh_port or 7000),
-    )
+    identity = MemberIdentity(file.parent, name, replace)
+    address = Member(host or outbound_host(name), mesh_port or 7000)
     _check_existing(file, identity, makes_certificate=bool(ca or csr or certificates))
     if csr:
         request = identity.request_certificate(_parse_subject(subject, host or name, name), host or name)

@@ -8,14 +8,13 @@ import msgspec
 
 from appliance.cli.shared.disclosure import format_warning
 from appliance.cli.shared.member_options import (
-    FILE,
     confirm_fingerprint,
     echo_members,
     echo_step,
     fingerprint_option,
     reporting_file_errors,
 )
-from appliance.cli.shared.options import DataSource, config_option
+from appliance.cli.shared.options import FILE, DataSource, config_option
 from appliance.cluster.mesh.proxy_settings import load_proxy
 from appliance.cluster.raft.membership import Membership, check_size
 from appliance.common.errors import OperatorError

@@ -17,16 +17,10 @@ def configure_logging(node: NodeName, level: str) -> JournalHandler | None:
     """Configure logging for this process. Return the journal handler, or None if logging to standard error."""
     handler, journal = _create_handler(node)
     handler.addFilter(DuplicateFilter(system_clock))
-    logging.basicConfig(handlers=[handler], force=True)
-    set_level(level)
+    logging.basicConfig(handlers=[handler], level=level.upper(), force=True)
     # Below WARNING, asyncio's messages are only useful for debugging asyncio itself.
     logging.getLogger("asyncio").setLevel(logging.WARNING)
     return journal
-
-
-def set_level(level: str) -> None:
-    """Set the root log level (``logging.level``)."""
-    logging.getLogger().setLevel(level.upper())
 
 
 def _create_handler(node: NodeName) -> tuple[logging.Handler, JournalHandler | None]:
@@ -58,10 +52,10 @@ class DuplicateFilter(logging.Filter):
     should be logged.
     """
 
-    def __init__(self, clock: Clock, interval_s: float = REPEAT_INTERVAL_S) -> None:
+    def __init__(self, clock: Clock) -> None:
         super().__init__()
         self._clock = clock
-        self._throttle = Throttle(interval_s)
+        self._throttle = Throttle(REPEAT_INTERVAL_S)
         self._lock = threading.Lock()  # records come from several threads
 
     def filter(self, record: logging.LogRecord) -> bool:

@@ -5,12 +5,11 @@ import re
 import shlex
 import textwrap
 from collections.abc import Iterator, Mapping
-from pathlib import Path
 
 import click
-from click.core import ParameterSource
 
-from appliance.cli.shared.options import PROGRAM
+from appliance.cli.shared.options import PROGRAM, config_argument
+from appliance.cli.shared.wrapping import WIDTH, wrap
 from appliance.cluster.pki.anchors import format_name, parse_authorities
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
@@ -19,8 +18,6 @@ from appliance.protocol.members import MemberRecord, member_fingerprint, parse_a
 from appliance.protocol.settings import OUTBOUND_ONLY_SUFFIX, Member, join_host_port
 
 PORT = click.IntRange(1, 65535)
-FILE = click.Path(path_type=Path)
-_WIDTH = 79
 
 
 def validate_host(_: click.Context, __: click.Parameter, host: str | None) -> str | None:
@@ -48,17 +45,13 @@ def format_address(address: Member) -> str:
 
 def echo_wrapped(text: str, indent: str = "", *, err: bool = False) -> None:
     """Print a paragraph, wrapped for a terminal."""
-    lines = textwrap.wrap(text, _WIDTH - len(indent), break_on_hyphens=False, break_long_words=False)
-    click.echo("\n".join(indent + line for line in lines), err=err)
+    click.echo(wrap(text, indent), err=err)
 
 
 def echo_step(text: str, *arguments: object, is_local: bool = True) -> None:
     """Print the next step and its command. A command for this machine gets the current ``--config``."""
-    context = click.get_current_context()
-    if is_local and context.get_parameter_source("file") is ParameterSource.COMMANDLINE:
-        arguments = (*arguments, "--config", context.params["file"])
     echo_wrapped(text)
-    click.echo(f"  {PROGRAM} {shlex.join(map(str, arguments))}")
+    click.echo(f"  {PROGRAM} {shlex.join(map(str, arguments))}{config_argument() if is_local else ''}")
 
 
 def echo_members(records: Mapping[NodeName, MemberRecord], own: NodeName = "") -> None:
@@ -80,7 +73,7 @@ def confirm_fingerprint(actual: str, given: str | None, question: str) -> None:
             )
         return
     with contextlib.suppress(click.Abort):
-        if click.confirm(textwrap.fill(question, _WIDTH - 8)):
+        if click.confirm(textwrap.fill(question, WIDTH - 8)):
             click.echo()
             return
     raise OperatorError("not confirmed, so nothing was changed; in a script, pass --fingerprint")

@@ -13,11 +13,12 @@ from click.core import ParameterSource
 from appliance.config.config import DEFAULT_PATH
 
 PROGRAM = "p2pfl-node"
+FILE = click.Path(path_type=Path)
 
 config_option = click.option(
     "--config",
     "file",
-    type=click.Path(path_type=Path),
+    type=FILE,
     default=DEFAULT_PATH,
     show_default=True,
     envvar="P2PFL_CONFIG",
@@ -26,10 +27,15 @@ config_option = click.option(
 )
 
 
+def is_given(parameter: str) -> bool:
+    """Return whether the command line sets a parameter of the current command."""
+    return click.get_current_context().get_parameter_source(parameter) is ParameterSource.COMMANDLINE
+
+
 def config_argument() -> str:
     """Return the current command's ``--config`` after a space, or an empty string if it has none."""
     context = click.get_current_context(silent=True)
-    if context is None or context.get_parameter_source("file") is not ParameterSource.COMMANDLINE:
+    if context is None or not is_given("file"):
         return ""
     return f" --config {shlex.quote(str(context.params['file']))}"
 

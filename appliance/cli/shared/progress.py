@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import click
 from rich.console import Console
-from rich.progress import BarColumn, Progress, TaskID, TextColumn, TimeElapsedColumn
+from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 from rich.table import Column
 
 from appliance.common.text_sanitizing import escape_unprintable
@@ -23,16 +23,15 @@ class ProgressReporter:
     def __init__(self, bar: Progress | None, text: str, *, prints_lines: bool = False) -> None:
         self._bar = bar
         self._prints_lines = prints_lines
-        self._task: TaskID | None = None if bar is None else bar.add_task(escape_unprintable(text), total=None)
         self._printed_text, self._printed_at = text, time.monotonic()
 
     def update(self, text: str, done: float = 0, total: float | None = None) -> None:
         """Set the text and the bar. Without ``total``, the bar only shows activity."""
         text, now = escape_unprintable(text), time.monotonic()
-        if self._bar is not None and self._task is not None:
+        if self._bar is not None:
             task = self._bar.tasks[0]
             task.total, task.finished_time = total, None  # ``Progress.update`` can reset neither
-            self._bar.update(self._task, description=text, completed=done)
+            self._bar.update(task.id, description=text, completed=done)
         elif self._prints_lines and text != self._printed_text and now >= self._printed_at + LINE_INTERVAL_S:
             self._printed_text, self._printed_at = text, now
             click.echo(text, err=True)
@@ -62,4 +61,5 @@ def show_progress(text: str, *, prints_lines: bool = False) -> Iterator[Progress
     with Progress(
         *columns, console=console, transient=True, expand=True, redirect_stdout=False, refresh_per_second=4
     ) as bar:
+        bar.add_task(escape_unprintable(text), total=None)
         yield ProgressReporter(bar, text)

@@ -6,17 +6,12 @@ from collections.abc import Iterable
 from rich.box import SIMPLE_HEAD
 from rich.console import Console, ConsoleOptions, RenderableType
 from rich.segment import Segment
-from rich.table import Table
+from rich.table import Column, Table
 from rich.text import Text
 
 from appliance.common.text_sanitizing import escape_unprintable
 
 _UNLIMITED_WIDTH = 1_000_000
-
-
-def stdout_is_tty() -> bool:
-    """Return whether standard output is a terminal."""
-    return sys.stdout.isatty()
 
 
 class _SanitizingConsole(Console):
@@ -34,7 +29,7 @@ def _sanitize_lines(text: str) -> str:
 
 def console() -> Console:
     """Return the console for standard output."""
-    return _SanitizingConsole(highlight=False, width=None if stdout_is_tty() else _UNLIMITED_WIDTH)
+    return _SanitizingConsole(highlight=False, width=None if sys.stdout.isatty() else _UNLIMITED_WIDTH)
 
 
 def table(*headings: str, right: tuple[str, ...] = ()) -> Table:
@@ -43,3 +38,8 @@ def table(*headings: str, right: tuple[str, ...] = ()) -> Table:
     for heading in headings:
         result.add_column(heading, justify="right" if heading in right else "left", overflow="fold")
     return result
+
+
+def details_grid() -> Table:
+    """Return an empty grid for rows of a heading and a text."""
+    return Table.grid(Column(style="dim", no_wrap=True), Column(overflow="fold"), padding=(0, 2))

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import click
 import msgspec
-from click.core import ParameterSource
 from rich.table import Table
 from rich.text import Text
 
@@ -17,8 +16,8 @@ from appliance.cli.check.start import find_origin
 from appliance.cli.shared import disclosure
 from appliance.cli.shared.analysis_disclosure import disclosure_sections
 from appliance.cli.shared.disclosure import format_warning
-from appliance.cli.shared.options import config_argument, config_option, with_config
-from appliance.cli.shared.rendering import console, table
+from appliance.cli.shared.options import config_argument, config_option, is_given, with_config
+from appliance.cli.shared.rendering import console, details_grid, table
 from appliance.cli.shared.site_results import print_site_results
 from appliance.cli.study.metrics import metrics
 from appliance.cli.study.new import new
@@ -73,14 +72,9 @@ _TEXT_WIDTH = 64
 """Redirected output is not wrapped, and all rows are padded to the longest."""
 
 
-@click.group(short_help="Start, approve, inspect and control studies.")
+@click.group(commands=[metrics, new, result, wait], short_help="Start, approve, inspect and control studies.")
 def study() -> None:
     """Start, approve, inspect and control studies (training or analyses). Every command works on any node."""
-
-
-study.add_command(metrics)
-study.add_command(new)
-study.add_command(result)
 
 
 @study.command()
@@ -116,9 +110,6 @@ def start(file: Path, study_file: Path, *, follows: bool) -> None:
         click.echo(with_config(describe_command(view)))
     for line in _describe_wait(view):
         click.echo(line)
-
-
-study.add_command(wait)
 
 
 def _first_is_trial(config: Config) -> bool:
@@ -205,9 +196,7 @@ def show(file: Path, name: str) -> None:
 
 
 def _render_rows(rows: Iterable[tuple[str, str]]) -> Table:
-    grid = Table.grid(padding=(0, 2))
-    grid.add_column(style="dim", no_wrap=True)
-    grid.add_column(overflow="fold")
+    grid = details_grid()
     for heading, text in rows:
         grid.add_row(heading, Text(text))  # so that strings from a peer are not interpreted as markup
     return grid
@@ -300,7 +289,7 @@ def _column_report(settings: Study, data_config: Data | None) -> list[str]:
 @click.option("--digest", default="", help="Approve only if the study has this digest, as printed by study show.")
 def approve(file: Path, name: str, digest: str) -> None:
     """Allow a study to use this site's data. Review it first: p2pfl-node study show NAME."""
-    if not digest and click.get_current_context().get_parameter_source("digest") is ParameterSource.COMMANDLINE:
+    if not digest and is_given("digest"):
         click.echo(format_warning("--digest is empty, so the study is approved without comparing it."), err=True)
     if warning := approval.short_prefix_warning(digest):
         click.echo(format_warning(warning), err=True)

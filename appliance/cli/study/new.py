@@ -3,7 +3,6 @@
 import os
 import shlex
 import sys
-import textwrap
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
@@ -16,7 +15,8 @@ from appliance.cli.scaffold.draft import Draft
 from appliance.cli.scaffold.from_code import TEMPLATES, draft_from_study, draft_from_task, draft_from_template
 from appliance.cli.scaffold.study_text import Target
 from appliance.cli.shared.disclosure import format_warning
-from appliance.cli.shared.options import config_option, program_command
+from appliance.cli.shared.options import FILE, config_argument, config_option, is_given, program_command
+from appliance.cli.shared.wrapping import wrap
 from appliance.common.errors import OperatorError
 from appliance.common.ids import StudyName
 from appliance.common.text_sanitizing import escape_unprintable
@@ -43,13 +43,7 @@ _MAX_SHOWN_VALUES = 20
 @click.option("--time", metavar="COLUMN", help="Statistics: the follow-up time, for survival curves and Cox.")
 @click.option("--term", "terms", metavar="COLUMN", multiple=True, help="Statistics: repeat for each.  [default: all]")
 @click.option("--task", metavar="TASK", help="Use an existing task: ann, cnn, script or MODULE:FACTORY.")
-@click.option(
-    "--from",
-    "source",
-    metavar="FILE",
-    type=click.Path(path_type=Path),
-    help="Copy a study file, and pin the code as it is now.",
-)
+@click.option("--from", "source", metavar="FILE", type=FILE, help="Copy a study file, and pin the code as it is now.")
 @click.option("--data", metavar="NAME|FILE", help="A dataset in node.toml, or a table.  [default: the only dataset]")
 @click.option("--class", "classes", metavar="VALUE", multiple=True, help="Repeat for all classes, the positive last.")
 @click.option("--regression/--classification", "is_regression", default=None, help="[default: inferred]")
@@ -121,19 +115,15 @@ def new(
         _confirm_copy(out, draft.copied, remedy, asks=not yes and sys.stdin.isatty())
     for path, text in {**draft.code, out: draft.text}.items():
         _write(path, text)
-    _print_next_steps(study, out, config, file)
-
-
-def _is_given(option: str) -> bool:
-    return click.get_current_context().get_parameter_source(option) is ParameterSource.COMMANDLINE
+    _print_next_steps(study, out, config)
 
 
 def _validate_statistics_options(template: str | None, *, label: str | None, time: str | None) -> None:
-    if template != "statistics" and (time is not None or _is_given("terms")):
+    if template != "statistics" and (time is not None or is_given("terms")):
         raise click.UsageError("--time and --term need --template statistics")
     if time is not None and label is None:
         raise click.UsageError("--time needs the column of the event: add --label COLUMN")
-    if template == "statistics" and _is_given("hash_categories"):
+    if template == "statistics" and is_given("hash_categories"):
         raise click.UsageError("an analysis lists the values of its categories; remove --hash-categories")
 
 
@@ -142,9 +132,9 @@ def _validate_options(sources: Sequence[object], *, label: str | None, task: str
         raise click.UsageError("give one of --label COLUMN (for a table), --template, --task and --from")
     if task == "tabular":
         raise click.UsageError("for the task tabular, give --label COLUMN instead of --task")
-    if label is None and any(map(_is_given, _TABLE_OPTIONS)):
+    if label is None and any(map(is_given, _TABLE_OPTIONS)):
         raise click.UsageError("--class, --regression, --classification and --hash-categories need --label")
-    if _is_given("classes") and click.get_current_context().params["is_regression"]:
+    if is_given("classes") and click.get_current_context().params["is_regression"]:
         raise click.UsageError("regression has no classes; remove --class or --regression")
     if has_data:
         raise click.UsageError("--from keeps the study's dataset; remove --data")
@@ -249,15 +239,7 @@ def _require_no_other_code(code: Mapping[Path, str]) -> None:
 
 
 def _wrap(heading: str, text: str) -> str:
-    first = f"{escape_unprintable(heading):11} "
-    return textwrap.fill(
-        escape_unprintable(text),
-        79,
-        initial_indent=first,
-        subsequent_indent=" " * 12,
-        break_on_hyphens=False,
-        break_long_words=False,
-    )
+    return wrap(escape_unprintable(text), f"{escape_unprintable(heading):11} ", indent=12)
 
 
 def _print_report(draft: Draft, warnings: list[str]) -> None:
@@ -286,9 +268,8 @@ def _write(path: Path, text: str) -> None:
         raise OperatorError(f"{path}: can't be written ({error.strerror})") from None
 
 
-def _print_next_steps(study: Study, out: Path, config: Config | None, file: Path) -> None:
-    program = program_command()
-    option = f" --config {shlex.quote(str(file))}" if _is_given("file") else ""
+def _print_next_steps(study: Study, out: Path, config: Config | None) -> None:
+    program, option = program_command(), config_argument()
     click.echo(f"Wrote {out}. Review it, and then:")
     click.echo(f"  {program} check {out}{option}")
     if study.task.name == SCRIPT_TASK:

@@ -1,7 +1,6 @@
 """Demo output: a live table on a terminal, plain lines otherwise."""
 
 import time
-from types import TracebackType
 from typing import Self
 
 from rich.box import SIMPLE_HEAD
@@ -35,9 +34,7 @@ class ConsoleDisplay:
             self._live.start()
         return self
 
-    def __exit__(
-        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         if self._live is not None:
             self._live.stop()
 

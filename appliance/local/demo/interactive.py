@@ -102,10 +102,8 @@ class NodeSupervisor:
 
     def _find_successor(self, term: int) -> NodeName | None:
         """Return the leader of a term after ``term``, if there is one."""
-        return next(
-            (status.leader for status in fetch_statuses(self.running_nodes()) if status.term > term and status.leader),
-            None,
-        )
+        statuses = fetch_statuses(self.running_nodes())
+        return next((status.leader for status in statuses if status.term > term and status.leader), None)
 
 
 PORT = 7070

@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import TypeVar
 
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName, Round
@@ -18,6 +18,7 @@ from appliance.local.cluster_checks import (
     most_complete_lineage,
     wait_until,
 )
+from appliance.local.demo.display import ConsoleDisplay
 from appliance.local.role_timeline import Timeline
 from appliance.node.membership.cluster_init import ClusterPlan, default_privacy
 from appliance.protocol.settings import Data, Delivery, Privacy, Rounds, Training
@@ -71,26 +72,15 @@ ROUNDS_BEFORE_KILL = 2
 _WAITING_FOR_UPDATES = re.compile(r"waiting for updates of round (\d+): (\d+) of \d+")
 
 
-class Display(Protocol):
-    """Output interface of the demo."""
-
-    def log(self, text: str, *, important: bool = False) -> None:
-        """Print a permanent event line, emphasized if ``important``."""
-
-    def show_statuses(self, states: dict[NodeName, Status | None]) -> None:
-        """Replace the displayed node statuses."""
-
-
 class DemoScenario:
     """One run of the scripted demo. ``run`` raises OperatorError as soon as a step fails."""
 
-    def __init__(self, cluster: LocalCluster, rounds: int, display: Display) -> None:
+    def __init__(self, cluster: LocalCluster, rounds: int, display: ConsoleDisplay) -> None:
         """``rounds`` is the total number of rounds, including those in which a leader is killed or resigns."""
         self._cluster = cluster
         self._rounds = rounds
         self._display = display
         self._pool = ThreadPoolExecutor(len(cluster.nodes), "poll")
-        self._started = time.monotonic()
         self._statuses: dict[NodeName, Status | None] = {}
         self._version = -1
         self.timeline = Timeline([node.name for node in cluster.nodes], time.time())

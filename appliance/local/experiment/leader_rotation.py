@@ -12,7 +12,7 @@ from msgspec import Struct
 from appliance.common.ids import NodeName, Term
 from appliance.local import paper_results
 from appliance.local.cluster_checks import agreed_leader, fetch_elections, most_complete_lineage, wait_until
-from appliance.local.experiment.result import GanttChart, ReportTable, Result, Span
+from appliance.local.experiment.result import Cell, GanttChart, ReportTable, Result, Span
 from appliance.local.experiment.runner import ExperimentRunner
 from appliance.node.status.history import RoleChange
 from appliance.protocol.settings import Consensus
@@ -152,20 +152,16 @@ def build_result(
 
 def _format_range(counts: Mapping[NodeName, int]) -> str:
     min_count, max_count = min(counts.values()), max(counts.values())
-    return (
-        str(min_count)
-        if min_count == max_count
-        else f"{min_count} or {max_count}"
-        if max_count - min_count == 1
-        else f"{min_count} to {max_count}"
-    )
+    if min_count == max_count:
+        return str(min_count)
+    return f"{min_count} {'or' if max_count - min_count == 1 else 'to'} {max_count}"
 
 
 def _end_time(tenure: Tenure) -> float:
     return tenure.begin if tenure.end is None else tenure.end
 
 
-def _rows(tenures: Sequence[Tenure], models: Mapping[Term, int]) -> list[dict[str, str | int | float | None]]:
+def _rows(tenures: Sequence[Tenure], models: Mapping[Term, int]) -> list[dict[str, Cell]]:
     return [
         {
             "turn": number,

@@ -151,10 +151,7 @@ def build_result(trials: Sequence[Trial], rounds: int, epochs: int, *, is_mnist:
             for model in trial.models
         ],
         tables=[_table(trials, rounds)],
-        figures=[
-            _chart(trials, rounds, name="learning-rate-loss", metric="loss", data=data),
-            _chart(trials, rounds, name="learning-rate-accuracy", metric="accuracy", data=data),
-        ],
+        figures=[_chart(trials, rounds, "loss", data), _chart(trials, rounds, "accuracy", data)],
     )
 
 
@@ -174,11 +171,8 @@ def _model_at_round(trial: Trial, round_: int) -> LineageEntry | None:
 
 def _table(trials: Sequence[Trial], rounds: int) -> ReportTable:
     def row(trial: Trial) -> tuple[str, ...]:
-        model, loss, accuracy = (
-            _model_at_round(trial, rounds),
-            _participant_mean(trial, "loss"),
-            _participant_mean(trial, "accuracy"),
-        )
+        model = _model_at_round(trial, rounds)
+        loss, accuracy = _participant_mean(trial, "loss"), _participant_mean(trial, "accuracy")
         return (
             f"{trial.rate:g}",
             DIVERGED if model is None else f"{model.loss:.4f}",
@@ -191,7 +185,7 @@ def _table(trials: Sequence[Trial], rounds: int) -> ReportTable:
     return ReportTable(f"Round {rounds} by learning rate", headings, [row(trial) for trial in trials])
 
 
-def _chart(trials: Sequence[Trial], rounds: int, *, name: str, metric: Literal["accuracy", "loss"], data: str) -> Chart:
+def _chart(trials: Sequence[Trial], rounds: int, metric: Literal["accuracy", "loss"], data: str) -> Chart:
     rates = [trial.rate for trial in trials]
     is_loss = metric == "loss"
 
@@ -203,7 +197,7 @@ def _chart(trials: Sequence[Trial], rounds: int, *, name: str, metric: Literal["
         return [None if model is None else scale(getattr(model, metric)) for model in models]
 
     return Chart(
-        name=name,
+        name=f"learning-rate-{metric}",
         title=f"Figure {5 if is_loss else 6}: {metric} against the learning rate, {data}",
         x_label="learning rate (Adam)",
         y_label="loss (mean cross entropy)" if is_loss else "accuracy, %",

@@ -106,9 +106,8 @@ def to_markdown(result: Result, environment: Mapping[str, Cell], now: datetime, 
     if not plot_names:
         parts.append(NO_PLOTS + ".")
     parts += ["## Method", *result.method]
-    facts = [f"{_humanize_key(key)} {value}" for key, value in environment.items()]
-    settings = [f"{_humanize_key(key)} {value}" for key, value in result.settings.items()]
-    parts.append(f"Run by p2pfl-node, {_format_time(now)}: {', '.join(facts)}. Settings: {', '.join(settings)}.")
+    facts, settings = _format_values(environment), _format_values(result.settings)
+    parts.append(f"Run by p2pfl-node, {_format_time(now)}: {facts}. Settings: {settings}.")
     parts.append(f"All measurements are in `{result.name}.csv` and `{result.name}.json`.")
     return "\n\n".join(parts) + "\n"
 
@@ -123,8 +122,8 @@ def _markdown_row(cells: Sequence[str]) -> str:
     return "| " + " | ".join(cell.replace("|", "\\|") for cell in cells) + " |"
 
 
-def _humanize_key(key: str) -> str:
-    return key.replace("_", " ")
+def _format_values(values: Mapping[str, Cell]) -> str:
+    return ", ".join(f"{key.replace('_', ' ')} {value}" for key, value in values.items())
 
 
 def _format_time(now: datetime) -> str:

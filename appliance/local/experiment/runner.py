@@ -5,7 +5,6 @@ import tempfile
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from types import TracebackType
 from typing import Self
 
 import msgspec
@@ -44,9 +43,7 @@ class ProgressReporter:
         self._progress.start()
         return self
 
-    def __exit__(
-        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self._progress.stop()
 
     def log(self, text: str) -> None:
@@ -61,7 +58,6 @@ class ProgressReporter:
 
 NODES = 5
 LOG_LINES_ON_FAILURE = 8
-START_TIMEOUT_S = 120.0
 
 
 class ExperimentRunner:
@@ -93,10 +89,6 @@ class ExperimentRunner:
         """Whether the dataset is MNIST, as in Behera et al."""
         return self.data.source == "mnist"
 
-    def shards(self, *, first: int, count: int, seed: int) -> Data:
-        """Return data settings that split the dataset into ``count`` shards, of which node i gets ``first`` + i."""
-        return msgspec.structs.replace(self.data, shard=first, shards=count, seed=seed)
-
     def continuous_training_plan(self, digits_epochs: int = 30) -> ClusterPlan:
         """Return a plan for five nodes that train in back-to-back rounds, with default consensus settings.
 
@@ -124,7 +116,7 @@ class ExperimentRunner:
             OperatorError: a node failed to start. The message includes its last log line.
         """
         with LocalCluster.running(files) as cluster:
-            wait_until(lambda: _all_nodes_respond(cluster), "all nodes to respond", START_TIMEOUT_S)
+            wait_until(lambda: _all_nodes_respond(cluster), "all nodes to respond")
             try:
                 yield cluster
             except OperatorError:

@@ -3,15 +3,15 @@
 from collections.abc import Sequence
 from pathlib import Path
 
-import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from appliance.common.ids import NodeName
 from appliance.local import paper_results
 from appliance.local.cluster import LocalCluster
 from appliance.local.cluster_checks import fetch_statuses, wait_until
 from appliance.local.experiment.pretraining import pretrain_initial_model
-from appliance.local.experiment.result import Chart, Line, ReportTable, Result
+from appliance.local.experiment.result import Cell, Chart, Line, ReportTable, Result
 from appliance.local.experiment.runner import NODES, ExperimentRunner
 from appliance.local.experiment.statistics import SummaryStats
 from appliance.node.membership.cluster_init import ClusterPlan
@@ -97,15 +97,15 @@ def table_one(runner: ExperimentRunner, seeds: int) -> Result:
 
 
 def _pretrain(runner: ExperimentRunner, settings: Settings, seed: int) -> Path:
-    last_shard = runner.shards(first=settings.start_shards - 1, count=settings.start_shards, seed=seed)
-    return pretrain_initial_model(runner, last_shard, msgspec.structs.replace(settings.start_training, seed=seed))
+    last_shard = replace(runner.data, shard=settings.start_shards - 1, shards=settings.start_shards, seed=seed)
+    return pretrain_initial_model(runner, last_shard, replace(settings.start_training, seed=seed))
 
 
 def _run_seed(runner: ExperimentRunner, settings: Settings, seed: int, start: Path) -> Run:
-    training = msgspec.structs.replace(settings.training, seed=seed)
+    training = replace(settings.training, seed=seed)
     plan = ClusterPlan(
         nodes=NODES,
-        data=runner.shards(first=0, count=settings.shards, seed=seed),
+        data=replace(runner.data, shard=0, shards=settings.shards, seed=seed),
         training=training,
         initial=start,
         rounds=Rounds(last=1, quorum=NODES),
@@ -138,10 +138,8 @@ def _collect_updates(cluster: LocalCluster) -> dict[NodeName, UpdateView] | None
 
 def build_result(runs: Sequence[Run], settings: Settings, *, is_mnist: bool) -> Result:
     """Summarize the runs of all seeds."""
-    accuracy, gain = (
-        SummaryStats.from_values([run.aggregated.accuracy for run in runs]),
-        SummaryStats.from_values([run.gain for run in runs]),
-    )
+    accuracy = SummaryStats.from_values([run.aggregated.accuracy for run in runs])
+    gain = SummaryStats.from_values([run.gain for run in runs])
     local = SummaryStats.from_values([run.accuracy for run in runs])
     return Result(
         name="table1",
@@ -162,7 +160,7 @@ def build_result(runs: Sequence[Run], settings: Settings, *, is_mnist: bool) -> 
             "start_learning_rate": settings.start_training.learning_rate,
         },
         rows=[row for run in runs for row in _rows(run)],
-        tables=[_table(runs)],
+        tables=[_table(runs, gain)],
         figures=[_chart(runs, is_mnist=is_mnist)],
     )
 
@@ -219,8 +217,8 @@ def _findings(accuracy: SummaryStats, local: SummaryStats, gain: SummaryStats, *
     return [*findings, f"The target, {target}, is {'' if reached else 'NOT '}reached."]
 
 
-def _rows(run: Run) -> list[dict[str, str | int | float | None]]:
-    def row(model: str, samples: int, accuracy: float, loss: float) -> dict[str, str | int | float | None]:
+def _rows(run: Run) -> list[dict[str, Cell]]:
+    def row(model: str, samples: int, accuracy: float, loss: float) -> dict[str, Cell]:
         return {"seed": run.seed, "model": model, "samples": samples, "accuracy": accuracy, "loss": loss}
 
     return [
@@ -230,59 +228,30 @@ def _rows(run: Run) -> list[dict[str, str | int | float | None]]:
     ]
 
 
-def _table(runs: Sequence[Run]) -> ReportTable:
-    def row(model: str, accuracies: list[float], losses: list[float], *paper_values: str) -> tuple[str, ...]:
-        accuracy, loss = SummaryStats.from_values(accuracies), SummaryStats.from_values(losses)
+def _table(runs: Sequence[Run], gain: SummaryStats) -> ReportTable:
+    def row(
+        model: str, by_seed: Sequence[Run | LineageEntry | UpdateView], paper_accuracy: float, paper_loss: str = ""
+    ) -> tuple[str, ...]:
+        accuracy = SummaryStats.from_values([each.accuracy for each in by_seed])
+        loss = SummaryStats.from_values([each.loss for each in by_seed])
         cells = f"{accuracy.mean:.2%}", _format_points(accuracy.deviation), f"{loss.mean:.4f}", f"{loss.deviation:.4f}"
-        return (model, *cells, *paper_values)
+        return (model, *cells, f"{paper_accuracy:.2%}", paper_loss)
 
-    names = sorted(runs[0].updates)
+    initial, aggregated = [run.start for run in runs], [run.aggregated for run in runs]
     participants = [
-        row(
-            name,
-            [run.updates[name].accuracy for run in runs],
-            [run.updates[name].loss for run in runs],
-            f"{paper_accuracy:.2%}",
-            "",
-        )
-        for name, paper_accuracy in zip(names, paper_results.PARTICIPANTS, strict=True)
+        row(name, [run.updates[name] for run in runs], paper_accuracy)
+        for name, paper_accuracy in zip(sorted(runs[0].updates), paper_results.PARTICIPANTS, strict=True)
     ]
-    gain = SummaryStats.from_values([run.gain for run in runs])
+    gain_cells = _format_points(gain.mean), _format_points(gain.deviation)
     return ReportTable(
         f"Table I, mean of {len(runs)} seeds",
         ("model", "accuracy", "± sd", "loss", "± sd", "paper", "loss"),
         [
-            row(
-                "initial global model",
-                [run.start.accuracy for run in runs],
-                [run.start.loss for run in runs],
-                f"{paper_results.INITIAL_ACCURACY:.2%}",
-                f"{paper_results.INITIAL_LOSS}",
-            ),
+            row("initial global model", initial, paper_results.INITIAL_ACCURACY, str(paper_results.INITIAL_LOSS)),
             *participants,
-            row(
-                "participants, mean",
-                [run.accuracy for run in runs],
-                [run.loss for run in runs],
-                f"{paper_results.PARTICIPANTS_MEAN:.2%}",
-                "",
-            ),
-            row(
-                "aggregated",
-                [run.aggregated.accuracy for run in runs],
-                [run.aggregated.loss for run in runs],
-                f"{paper_results.AGGREGATED_ACCURACY:.2%}",
-                f"{paper_results.AGGREGATED_LOSS}",
-            ),
-            (
-                "gain, points",
-                _format_points(gain.mean),
-                _format_points(gain.deviation),
-                "",
-                "",
-                _format_points(paper_results.GAIN),
-                "",
-            ),
+            row("participants, mean", runs, paper_results.PARTICIPANTS_MEAN),
+            row("aggregated", aggregated, paper_results.AGGREGATED_ACCURACY, str(paper_results.AGGREGATED_LOSS)),
+            ("gain, points", *gain_cells, "", "", _format_points(paper_results.GAIN), ""),
         ],
     )
 

@@ -1,8 +1,8 @@
-"""Summary statistics, quantiles and text histograms of measurements."""
+"""Summary statistics and quantiles of measurements."""
 
 import pytest
 
-from appliance.local.experiment.statistics import MAX_BAR_WIDTH, DurationStats, SummaryStats, text_histogram
+from appliance.local.experiment.statistics import DurationStats, SummaryStats
 
 
 def test_summary_uses_sample_standard_deviation() -> None:
@@ -18,27 +18,12 @@ def test_single_value_has_zero_deviation() -> None:
 @pytest.mark.parametrize(
     ("seconds", "expected"),
     [
-        ([0.5], DurationStats(0.5, 0.5, 0.5, 0.5, 0.5)),
-        ([float(number) for number in range(100, 0, -1)], DurationStats(1.0, 50.5, 90.0, 99.0, 100.0)),
+        ([0.5], DurationStats(0.5, 0.5, 0.5, 0.5)),
+        ([float(number) for number in range(100, 0, -1)], DurationStats(1.0, 50.5, 90.0, 100.0)),
         # Nearest rank: p90 is the 9th of ten values and the 10th of eleven, never an interpolated value.
-        ([float(number) for number in range(1, 11)], DurationStats(1.0, 5.5, 9.0, 10.0, 10.0)),
-        ([float(number) for number in range(1, 12)], DurationStats(1.0, 6.0, 10.0, 11.0, 11.0)),
+        ([float(number) for number in range(1, 11)], DurationStats(1.0, 5.5, 9.0, 10.0)),
+        ([float(number) for number in range(1, 12)], DurationStats(1.0, 6.0, 10.0, 11.0)),
     ],
 )
 def test_quantiles_use_nearest_rank(seconds: list[float], expected: DurationStats) -> None:
     assert DurationStats.from_values(seconds) == expected
-
-
-def test_histogram_includes_empty_bins() -> None:
-    assert text_histogram([0.55, 0.58, 0.81], 0.1) == [
-        "  0.50 to  0.60    2 ##",
-        "  0.60 to  0.70    0",
-        "  0.70 to  0.80    0",
-        "  0.80 to  0.90    1 #",
-    ]
-
-
-def test_histogram_bars_are_scaled_to_fit_terminal() -> None:
-    lines = text_histogram([0.55] * 1000 + [0.75] * 500, 0.1)
-    assert [line.count("#") for line in lines] == [MAX_BAR_WIDTH, 0, MAX_BAR_WIDTH // 2]
-    assert max(map(len, lines)) <= 80

@@ -46,7 +46,7 @@ def test_class_weighted_study_detects_rare_class(tmp_path: Path) -> None:
     with joblib.parallel_config("threading"):
         run = Simulation(study, sites, tmp_path)
         *_, last = run.run(30, Aggregation())
-    assert not run.rollbacks
+    assert not run.events.rollbacks
     assert last.f1 is not None
     assert last.f1 > 0.6
 
@@ -120,7 +120,7 @@ def test_oversized_update_is_limited_and_its_site_named(tmp_path: Path) -> None:
 def test_much_worse_model_is_rolled_back_and_that_round_does_not_count(tmp_path: Path, privacy: Privacy) -> None:
     run = _digits(privacy, tmp_path)
     curve = list(run.run(4, Aggregation(), _ScaledUpdates(tuple(run.names))))
-    assert len(run.rollbacks) == 1
+    assert len(run.events.rollbacks) == 1
     assert len(curve) == 6
     assert curve[4] == curve[2]
     assert run.trained_rounds == [0, 1, 2, 3, 3, 4]
@@ -135,5 +135,5 @@ class _Garbage(SiteBehavior):
 def test_invalid_sums_pause_study(tmp_path: Path) -> None:
     run = _digits(SHARED, tmp_path)
     assert len(list(run.run(10, Aggregation(), _Garbage()))) == 5
-    assert len(run.rollbacks) == 3
+    assert len(run.events.rollbacks) == 3
     assert run.events.pause

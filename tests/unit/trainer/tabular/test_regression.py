@@ -102,7 +102,7 @@ def test_federated_regression_reaches_noise_floor(tmp_path: Path) -> None:
     with joblib.parallel_config("threading"):
         simulation = Simulation(study, sites, tmp_path)
         first, *_, last = simulation.run(12, Aggregation())
-    assert not simulation.rollbacks
+    assert not simulation.events.rollbacks
     assert first.own["R2"] < 0.2
     assert last.own["R2"] > 0.9
     assert last.own["RMSE"] == pytest.approx(100, rel=0.25)
