@@ -54,11 +54,7 @@ def describe(file: Path, name: str | None) -> None:
         summary, study_name = summaries[column], mapping.study_name(column)
         days += [column] * summary.is_days
         values = [_format_number(item) for item in (summary.minimum, summary.mean, summary.maximum) if item is not None]
-        display_name = (
-            escape_unprintable(column)
-            if study_name == column
-            else f"{escape_unprintable(column)} = {escape_unprintable(study_name)}"
-        )
+        display_name = escape_unprintable(column if study_name == column else f"{column} = {study_name}")
         columns.add_row(Text(display_name), str(summary.missing), str(summary.distinct), *values)
     click.echo(f"{source.path}: {content.num_rows} rows")
     console().print(columns)

@@ -50,21 +50,21 @@ def trainer(files: Sequence[Path], folder: Path | None, parent: int | None) -> N
     configs = [load(file) for file in files]
     log_setup.configure_logging(configs[0].node, configs[0].logging.level)
     from appliance.trainer.process.supervisor import SupervisedProcess, Supervisor, exit_with_parent  # noqa: PLC0415 - imports PyTorch
+    from appliance.trainer.process.task_process import ProcessSetup  # noqa: PLC0415 - as above
 
     if parent is not None:
         exit_with_parent(parent)
-    Supervisor(
-        [
-            SupervisedProcess(
-                Approvals(file.parent, config.studies.accept),
-                functools.partial(_create_session, config, folder or config.state / "trainer"),
-                config.state / SOCKET,
-                folder or config.state / "trainer",
-                personalization=config.trainer.personalization,
-            )
-            for file, config in zip(files, configs, strict=True)
-        ]
-    ).run()
+    setups = [
+        ProcessSetup(
+            Approvals(file.parent, config.studies.accept),
+            functools.partial(_create_session, config, folder or config.state / "trainer"),
+            config.state / SOCKET,
+            folder or config.state / "trainer",
+            personalization=config.trainer.personalization,
+        )
+        for file, config in zip(files, configs, strict=True)
+    ]
+    Supervisor([SupervisedProcess(setup) for setup in setups]).run()
 
 
 def _create_session(config: Config, folder: Path, study: Study) -> "Session | AnalysisSession":

@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import pyarrow as pa
-import pyarrow.parquet
 
 from appliance.common.errors import OperatorError
 from appliance.tables.column_types import is_number, readable_text

@@ -19,16 +19,13 @@ from torch import Tensor
 
 from appliance.aggregation.serialization import Array, parse, read_layout, serialize_parts
 from appliance.common.errors import OperatorError, RemoteError
-from appliance.common.ids import Digest, Round, compute_digest
+from appliance.common.ids import Digest, Round
 from appliance.common.zero_copy import Parts, join
 from appliance.protocol.model_metadata import TensorLayout
-from appliance.protocol.settings import Training
 from appliance.system.checksummed import Absent, read_checksummed, write_checksummed
 from appliance.system.files import prepare_directory, remove_durably
 from appliance.trainer.optimizers import LocalOptimizer
-from appliance.trainer.privacy.accounting import PrivacyPlan
 from appliance.trainer.shared_tensors import Network
-from appliance.trainer.task import Task
 
 
 class TrainingState(Struct, frozen=True):
@@ -67,38 +64,18 @@ CheckpointCallback = Callable[[Callable[[], StateView]], None]
 may be used only during the call."""
 
 
-def config_digest(
-    settings: Training, threads: int, device: str, samples: Digest, plan: PrivacyPlan | None = None
-) -> Digest:
-    """Return a digest of all inputs that determine a run's result, except the round and the base model.
-
-    Args:
-        samples: the digest of the task and the training set (``samples_digest``).
-        plan: the privacy plan, if the study has a privacy budget.
-    """
-    return compute_digest(msgspec.json.encode((settings, threads, device, samples, plan)))
-
-
-def samples_digest(task: Task, fingerprint: str) -> Digest:
-    """Return a digest of the task and this site's training set."""
-    hasher = hashlib.sha256(msgspec.json.encode((fingerprint, task.shard)))
-    hasher.update(task.training.digest())
-    return f"sha256:{hasher.hexdigest()}"
-
-
 def view_state(network: Network, optimizer: LocalOptimizer, epoch: int, batches: int) -> StateView:
     """Return the state of the network and the optimizer, without copying the tensors that are on the CPU."""
     tensors = {
         **{f"{_MODEL_PREFIX}{name}": tensor for name, tensor in network.state_dict().items()},
         **{f"{_OPTIMIZER_PREFIX}{name}": tensor for name, tensor in optimizer.state_dict().items()},
     }
-    arrays = dict(_pack_tensor(name, tensor.detach().cpu()) for name, tensor in tensors.items())
-    return StateView(epoch, batches, _serialize_parts(arrays))
+    return StateView(epoch, batches, _serialize_parts(tensors))
 
 
 def serialize_tensors(tensors: Mapping[str, Tensor]) -> bytes:
     """Return tensors of any dtype as safetensors bytes, exactly."""
-    return b"".join(_serialize_parts(dict(_pack_tensor(name, each.detach().cpu()) for name, each in tensors.items())))
+    return b"".join(_serialize_parts(tensors))
 
 
 def parse_tensors(content: bytes) -> Mapping[str, Tensor]:
@@ -106,7 +83,8 @@ def parse_tensors(content: bytes) -> Mapping[str, Tensor]:
     return _LazyTensors(parse(content, read_layout(content)), "")
 
 
-def _serialize_parts(arrays: Mapping[str, Array]) -> Parts:
+def _serialize_parts(tensors: Mapping[str, Tensor]) -> Parts:
+    arrays = dict(_pack_tensor(name, tensor.detach().cpu()) for name, tensor in tensors.items())
     return serialize_parts(arrays, tuple(TensorLayout(name, "F32", arrays[name].shape) for name in sorted(arrays)))
 
 
@@ -177,7 +155,7 @@ class TrainingId(Struct, frozen=True, forbid_unknown_fields=True):
     Attributes:
         round: the round number.
         base: the digest of the base model, which is the global model that training starts from.
-        origin: a digest of the settings and the training data (``config_digest``).
+        origin: a digest of the settings and the training data (``Trainer.config_digest``).
     """
 
     round: Round

@@ -7,6 +7,7 @@ missing value in a table, is therefore valid. Rounds come here only after a fail
 import contextlib
 import functools
 from collections.abc import Callable, Hashable, Iterator
+from dataclasses import KW_ONLY, dataclass
 from typing import Literal, NoReturn
 
 import torch
@@ -53,34 +54,30 @@ class BadSampleError(OperatorError):
     """A sample is unusable. The message has its set and index, but none of its values."""
 
 
+@dataclass(eq=False)
 class SampleChecker:
-    """Examines the samples of a task's training set or validation set."""
+    """Examines the samples of a task's training set or validation set.
 
-    def __init__(
-        self,
-        task: Task,
-        device: torch.device,
-        network: nn.Module,
-        *,
-        is_training: bool,
-        is_untrained: bool = False,
-        is_private: bool = False,
-    ) -> None:
-        """``network`` is the one in use. Unless it ``is_untrained``, a second one is built when it is needed."""
-        self._task = task
-        self._device = device
-        self._network = network
-        self._is_training = is_training
-        self._is_untrained = is_untrained
-        self._is_private = is_private
-        self._dataset = task.training if is_training else task.held_out
+    ``network`` is the one in use. Unless it ``is_untrained``, a second one is built when it is needed.
+    """
+
+    task: Task
+    device: torch.device
+    network: nn.Module
+    _: KW_ONLY
+    is_training: bool
+    is_untrained: bool = False
+    is_private: bool = False
+
+    def __post_init__(self) -> None:
+        self._dataset = self.task.training if self.is_training else self.task.held_out
 
     @functools.cached_property
     def _reference(self) -> nn.Module:
-        if self._is_untrained:
-            return self._network
-        reference = Network(self._task, 0, self._device, is_private=self._is_private).module
-        buffers = dict(self._network.named_buffers())
+        if self.is_untrained:
+            return self.network
+        reference = Network(self.task, 0, self.device, is_private=self.is_private).module
+        buffers = dict(self.network.named_buffers())
         for name, buffer in reference.named_buffers():
             if name.rpartition(".")[2] == POOLED_BUFFER and name in buffers and buffers[name].isfinite().all():
                 buffer.copy_(buffers[name])
@@ -88,7 +85,7 @@ class SampleChecker:
 
     @functools.cached_property
     def _snapshot(self) -> ModuleSnapshot:
-        return ModuleSnapshot(self._task, self._reference)
+        return ModuleSnapshot(self.task, self._reference)
 
     def is_bad(self, sample: Batch) -> bool:
         """Return whether a batch of one sample has a defect, regardless of the samples examined before."""
@@ -123,7 +120,7 @@ class SampleChecker:
 
     def _check_head(self, features: Nested) -> None:
         """Raise OperatorError if the network has the wrong number of logits, so that no label is blamed for it."""
-        task, shape = self._task, torch.Size()
+        task, shape = self.task, torch.Size()
         with contextlib.suppress(Exception), torch.no_grad():
             shape = require_logits(run_network(task, self._reference, features)).shape
         if task.classes and len(shape) == 2 and shape[1] != task.classes:
@@ -142,14 +139,14 @@ class SampleChecker:
 
     def _check_outliers(self, batch: Batch, indices: Tensor) -> None:
         """Reject a validation sample that alone would raise the loss to that of a diverged model."""
-        if not self._is_training:
+        if not self.is_training:
             outcomes = [self._as_batch(sample)[1] for sample in self.split(batch, indices)]
             outliers = indices[torch.tensor([outcome != "passes" for outcome in outcomes])]
             if 0 < 2 * len(outliers) < len(indices):
                 self._reject(int(outliers[0]), _OUTLIER)
 
     def _reject(self, index: int, defect: str) -> NoReturn:
-        name = "training" if self._is_training else "validation"
+        name = "training" if self.is_training else "validation"
         # Without the cause, whose text may quote a value.
         raise BadSampleError(defect.replace("{sample}", f"sample {index} of the {name} set")) from None
 
@@ -157,7 +154,7 @@ class SampleChecker:
         """Yield each sample of a batch as a batch of its own."""
         if is_stacked(batch, len(indices)):
             return (select(batch, slice(index, index + 1)) for index in range(len(indices)))
-        return (to_device(sample, self._device) for sample in self._dataset.batches(split_indices(indices, 1)))
+        return (to_device(sample, self.device) for sample in self._dataset.batches(split_indices(indices, 1)))
 
     def find_defect(self, sample: Batch) -> str:
         """Return what is wrong with a batch of one sample, with the placeholder {sample}; empty if nothing is."""
@@ -178,12 +175,12 @@ class SampleChecker:
 
     @property
     def _unlabelled_hint(self) -> str:
-        if self._task.multi_label:
+        if self.task.multi_label:
             return "; a loss that masks missing labels needs classes = 0, without multi_label"
-        return f"; mark an unlabelled sample with {IGNORE_INDEX}, or set classes = 0" if self._task.classes else ""
+        return f"; mark an unlabelled sample with {IGNORE_INDEX}, or set classes = 0" if self.task.classes else ""
 
     def _explain_exception(self, features: Nested, targets: Nested) -> str:
-        task, no_targets = self._task, map_tensors(torch.zeros_like, targets)
+        task, no_targets = self.task, map_tensors(torch.zeros_like, targets)
         if self._run((features, no_targets)) == "passes":
             expected = (
                 "multi_label needs labels of 0 or 1, but "
@@ -204,17 +201,17 @@ class SampleChecker:
         return ""
 
     def _run(self, batch: Batch) -> _Outcome:
-        task, (features, targets) = self._task, batch
+        task, (features, targets) = self.task, batch
         reference = self._reference.train(mode=False)
         # NaN may reach the gradients although the loss is finite. cuDNN has no RNN gradients in evaluation mode.
-        needs_gradients = self._is_training and _has_gaps(batch)
+        needs_gradients = self.is_training and _has_gaps(batch)
         try:
             with torch.set_grad_enabled(needs_gradients), torch.backends.cudnn.flags(enabled=False):
                 with _watch_running_statistics(reference if needs_gradients else nn.Identity()) as overflows:
                     outputs = run_network(task, reference, features)
                 if any(overflows):
                     return "not finite"
-                if task.classes and not self._is_training:
+                if task.classes and not self.is_training:
                     logits = main_output(outputs)
                     _ = binary_labels(targets) if task.multi_label else class_indices(logits, targets)
                     if logits.isnan().any():
@@ -247,7 +244,7 @@ class SampleChecker:
         while start < len(self._dataset) and clock() < deadline:
             indices = torch.arange(start, min(start + step, len(self._dataset)))
             try:
-                features, targets = to_device(next(iter(self._dataset.batches([indices]))), self._device)
+                features, targets = to_device(next(iter(self._dataset.batches([indices]))), self.device)
             except UnevenSamplesError:
                 if needs_one_shape:
                     raise
@@ -260,7 +257,7 @@ class SampleChecker:
             if seen.add(features, targets):
                 parts = split_indices(indices, batch_size)
                 for part, batch in zip(parts, self._dataset.batches(parts), strict=True):
-                    self.check_batch(to_device(batch, self._device), part)
+                    self.check_batch(to_device(batch, self.device), part)
                     if heartbeat is not None:
                         heartbeat()
             if not start:

@@ -13,7 +13,7 @@ import msgspec
 from appliance.cli.scaffold.draft import Draft, short_path
 from appliance.cli.scaffold.study_text import Target, comment, pair, render
 from appliance.common.errors import OperatorError
-from appliance.common.ids import Digest
+from appliance.common.ids import Digest, compute_digest
 from appliance.config.study_file import load_study, parse_study
 from appliance.config.template import format_value
 from appliance.config.toml import read_config_text
@@ -30,7 +30,7 @@ def draft_from_template(name: str, template: str, code_dir: Path, target: Target
     if template == "script":
         file, source = _render_code(name, template, code_dir, "train")
         task = pair("name", SCRIPT_TASK, "each site runs its own training program")
-        task += _render_pin(name, _script_digest(source.encode()))
+        task += _render_pin(name, compute_digest(source.encode()))
         task += comment("Remove the key code if the sites' scripts differ.")
         task += f"\n[task.options]\n{pair('script', file.name, 'the file that code pins, beside this one')}"
     else:
@@ -89,11 +89,7 @@ def _render_pin(name: str, digest: Digest) -> str:
 
 def _module_digest(file_name: str, source: bytes) -> Digest:
     """Return what ``code_digest`` will return once the module is written."""
-    return _script_digest(f"{hashlib.sha256(source).hexdigest()}  {file_name}\n".encode())
-
-
-def _script_digest(source: bytes) -> Digest:
-    return f"sha256:{hashlib.sha256(source).hexdigest()}"
+    return compute_digest(f"{hashlib.sha256(source).hexdigest()}  {file_name}\n".encode())
 
 
 def draft_from_study(name: str, file: Path, code_dir: Path | None) -> Draft:
@@ -143,6 +139,6 @@ def script_digest(task: TaskSettings, study_file: Path) -> Digest:
     """Return the hash of the script that a study names, which is beside the study file. Raises OperatorError."""
     path = study_file.parent / str(task.options.get("script", ""))
     try:
-        return _script_digest(path.read_bytes())
+        return compute_digest(path.read_bytes())
     except OSError as error:
         raise OperatorError(f"task.options.script: {path} can't be read ({error.strerror})") from None

@@ -7,6 +7,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import dataclass
 from pathlib import Path
 
 import msgspec
@@ -42,36 +43,30 @@ node that has lost its disk to recover the list."""
 log = logging.getLogger(__name__)
 
 
+@dataclass(eq=False)
 class BackgroundTrainer:
-    """A thread that trains the local model in otherwise idle CPU time."""
+    """A thread that trains the local model in otherwise idle CPU time.
 
-    def __init__(
-        self,
-        approvals: Approvals,
-        load_study: Callable[[Study], object],
-        socket: Path,
-        directory: Path,
-        exit_process: Callable[[], object],
-        *,
-        enabled: bool = True,
-    ) -> None:
-        """
-        Args:
-            load_study: loads a study's data and calls ``on_study_loaded``.
-            socket: the node's site API socket.
-            directory: the trainer's state directory.
-            exit_process: exits this process, which is needed to switch studies: a process loads only one study's data.
-            enabled: ``trainer.personalization``. If false, the thread only removes the local models of deleted studies.
-        """
-        self._enabled = enabled
+    Attributes:
+        load_study: loads a study's data and calls ``on_study_loaded``.
+        socket: the node's site API socket.
+        directory: the trainer's state directory.
+        exit_process: exits this process, which is needed to switch studies: a process loads only one study's data.
+        enabled: ``trainer.personalization``. If false, the thread only removes the local models of deleted studies.
+    """
+
+    approvals: Approvals
+    load_study: Callable[[Study], object]
+    socket: Path
+    directory: Path
+    exit_process: Callable[[], object]
+    enabled: bool = True
+
+    def __post_init__(self) -> None:
         self._study: Study | None = None
         self._local_model: LocalModel | None = None
-        self._approvals = approvals
-        self._load_study = load_study
-        self._socket = socket
-        self._store = LocalModelStore(directory)
-        self._layer_pruner = LocalLayerPruner(directory)
-        self._exit_process = exit_process
+        self._store = LocalModelStore(self.directory)
+        self._layer_pruner = LocalLayerPruner(self.directory)
         self._executor = ThreadPoolExecutor(1, "local-model")
         self._preempted = threading.Event()
         self._future: Future[None] | None = None
@@ -109,7 +104,7 @@ class BackgroundTrainer:
         return self._local_model is not None and self._local_model.needs_idle_cluster
 
     def _run(self, preempted: threading.Event) -> None:
-        with Site(self._socket) as site:
+        with Site(self.socket) as site:
             while not preempted.is_set():
                 polled = False
                 try:
@@ -128,7 +123,7 @@ class BackgroundTrainer:
             return False
         self._prune_deleted_studies(policy.studies)
         self._layer_pruner.prune(policy.studies.values(), system_clock())
-        if not self._enabled or not policy.may_train:
+        if not self.enabled or not policy.may_train:
             return True
         if self._needs_idle_cluster and not policy.is_idle:
             return False
@@ -143,12 +138,12 @@ class BackgroundTrainer:
             )
         must_switch_study = unfinished is not None and self._study not in (None, unfinished.study)
         if must_switch_study and not preempted.is_set():
-            self._exit_process()
+            self.exit_process()
         return True
 
     def _is_approved(self, study: Study) -> bool:
         try:
-            self._approvals.require(study)
+            self.approvals.require(study)
         except OperatorError:
             return False
         return True
@@ -170,7 +165,7 @@ class BackgroundTrainer:
 
     def _resume_study(self, unfinished: LocalModelRecord) -> None:
         try:
-            self._load_study(unfinished.study)
+            self.load_study(unfinished.study)
         except OperatorError as error:
             log.info("study %s: local-only training can't continue: %s", unfinished.study.name, error)
             self._store.put(msgspec.structs.replace(unfinished, waiting=()))

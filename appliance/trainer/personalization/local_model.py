@@ -4,6 +4,7 @@ import contextlib
 import functools
 import logging
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from threading import Event
 from typing import TypeVar
@@ -49,64 +50,54 @@ _T = TypeVar("_T")
 log = logging.getLogger(__name__)
 
 
+@dataclass(eq=False)
 class LocalModel:
     """The local model of one study. It shares the trainer's ``Network``, so it must not run during a work order.
 
     Attributes:
+        directory: the trainer's state directory.
+        save_interval_s: the minimum time between periodic checkpoints (``trainer.checkpoint_s``); 0 disables them.
+        enabled: ``trainer.personalization``. If false, nothing is queued.
         needs_idle_cluster: whether the model is so large that ``run`` must wait until no study is training.
     """
 
-    def __init__(
-        self,
-        trainer: Trainer,
-        study: Study,
-        directory: Path,
-        *,
-        save_interval_s: float,
-        clock: Clock,
-        enabled: bool = True,
-    ) -> None:
-        """
-        Args:
-            directory: the trainer's state directory.
-            save_interval_s: the minimum time between periodic checkpoints (``trainer.checkpoint_s``); 0 disables them.
-            enabled: ``trainer.personalization``. If false, nothing is queued.
-        """
-        self.needs_idle_cluster = is_large(trainer)
-        self._enabled = enabled
-        self._trainer = trainer
-        self._study = study
-        self._store = LocalModelStore(directory)
-        self._training_dir = self._store.training_dir(study.name, is_large=self.needs_idle_cluster)
-        self._save_interval_s = save_interval_s or float("inf")
-        self._clock = clock
+    trainer: Trainer
+    study: Study
+    directory: Path
+    save_interval_s: float
+    clock: Clock
+    enabled: bool = True
+
+    def __post_init__(self) -> None:
+        self.needs_idle_cluster = is_large(self.trainer)
+        self._store = LocalModelStore(self.directory)
         self._training: LocalTraining | None = None
         self._record: LocalModelRecord | None = None
 
     def enqueue(self, global_digest: Digest) -> None:
         """Queue a round's base model for comparison with the local model."""
-        if not self._enabled:
+        if not self.enabled:
             return
         try:
             record = self._load_record()
             if global_digest not in record.global_digests:
                 self._save_record(replace(record, waiting=(*record.waiting, global_digest)[-MAX_STORED_WEIGHTS:]))
         except StateError as error:
-            log.warning("study %s: can't save the local model: %s", self._study.name, error)
+            log.warning("study %s: can't save the local model: %s", self.study.name, error)
 
     @property
     def inactive_reason(self) -> str:
         """The reason why the model is not trained between rounds, or an empty string if it is."""
-        if not self._enabled:
+        if not self.enabled:
             return TURNED_OFF
-        return (_skip_reason(self._trainer) or NEEDS_IDLE_CLUSTER) if self.needs_idle_cluster else ""
+        return (_skip_reason(self.trainer) or NEEDS_IDLE_CLUSTER) if self.needs_idle_cluster else ""
 
     def run(self, stop: Event, fetch: _FetchModel, report: _ReportGain) -> None:
         """Train the local model and compare it with the queued global models, until done or ``stop`` is set.
 
         A failure discards the local model, but does not affect the study's rounds.
         """
-        name = self._study.name
+        name = self.study.name
         try:
             record = self._load_record()
             if self._is_up_to_date(record) and not record.waiting:
@@ -136,7 +127,7 @@ class LocalModel:
             except Exception as error:  # a plug-in may raise anything, and rounds must continue
                 is_expected = isinstance(error, ApplianceError)
                 log.warning(
-                    "study %s: local-only training failed", self._study.name, exc_info=None if is_expected else error
+                    "study %s: local-only training failed", self.study.name, exc_info=None if is_expected else error
                 )
                 if record.why and self._is_up_to_date(record):  # even evaluating the global model fails
                     record = self._save_record(replace(record, waiting=()))
@@ -149,15 +140,13 @@ class LocalModel:
     @functools.cached_property
     def _data_digest(self) -> Digest:
         """A digest of the task and its data. It covers the validation set, whose logits are stored."""
-        return compute_digest(self._trainer.data_digest.encode() + self._trainer.task.held_out.digest())
+        return compute_digest(self.trainer.data_digest.encode() + self.trainer.task.held_out.digest())
 
     def _load_record(self) -> LocalModelRecord:
         """Return the stored record if it matches the study's settings exactly, otherwise an empty one."""
         if self._record is None:
-            stored = self._store.get(self._study.name)
-            self._record = (
-                stored if stored is not None and stored.study == self._study else LocalModelRecord(self._study)
-            )
+            stored = self._store.get(self.study.name)
+            self._record = stored if stored is not None and stored.study == self.study else LocalModelRecord(self.study)
         return self._record
 
     def _save_record(self, record: LocalModelRecord) -> LocalModelRecord:
@@ -173,26 +162,25 @@ class LocalModel:
 
     def _train(self, record: LocalModelRecord, fetch: _FetchModel, stop: Event) -> LocalModelRecord:
         """Train the local model. Until this finishes, versions that are already personalized keep the previous one."""
-        if reason := _skip_reason(self._trainer):
+        if reason := _skip_reason(self.trainer):
             return self._disable(record, reason)
-        name, global_digests = self._study.name, record.global_digests[-MAX_STORED_WEIGHTS:]
+        name, global_digests = self.study.name, record.global_digests[-MAX_STORED_WEIGHTS:]
         trained = self._fit_trees(stop) or self._train_network(global_digests, fetch, stop)
         if trained is None:
             return self._disable(record, DID_NOT_TRAIN)
         kind, content, logits = trained
         self._store.retain_outdated(record)
-        model, logits_digest = self._store.put_model(name, content), None
-        if logits:
-            logits_digest = self._store.put_logits(name, logits)
+        model = self._store.put_model(name, content)
+        logits_digest = self._store.put_logits(name, logits) if logits else None
         log.info("study %s: the local model is trained", name)
         return self._save_record(
-            LocalModelRecord(self._study, self._data_digest, model, kind, waiting=global_digests, logits=logits_digest)
+            LocalModelRecord(self.study, self._data_digest, model, kind, waiting=global_digests, logits=logits_digest)
         )
 
     def _fit_trees(self, stop: Event) -> _Trained | None:
         """Fit gradient-boosted trees, which beat a network on tables; None if the task or site can't use them."""
-        task = self._trainer.task
-        if self._study.task.name != "tabular" or not task.classes:
+        task = self.trainer.task
+        if self.study.task.name != "tabular" or not task.classes:
             return None
         from appliance.trainer.tabular import boosting  # noqa: PLC0415 - needs PyArrow: other tasks don't
         from appliance.trainer.tabular.task import TabularTask  # noqa: PLC0415 - needs PyArrow, too
@@ -202,7 +190,7 @@ class LocalModel:
         out_of_fold, indices = OutOfFoldLogits(StudyLoss(task)), sample_indices(task.held_out, task.classes)
         trees = boosting.fit_trees(
             task,
-            seed=self._study.training.seed,
+            seed=self.study.training.seed,
             threads=torch.get_num_threads(),
             should_stop=stop.is_set,
             on_round=lambda logits: out_of_fold.add_epoch(logits[indices], task.held_out.targets[indices]),
@@ -218,16 +206,16 @@ class LocalModel:
         """Train the study's network on this site's data alone; None if it has learned nothing."""
         if self._training is None:
             if self.needs_idle_cluster:
-                log.info("study %s: the cluster is idle; training the local model", self._study.name)
+                log.info("study %s: the cluster is idle; training the local model", self.study.name)
             # Regression targets are scaled by the pooled standard deviation; losses are comparable only on that scale.
-            global_model = None if self._trainer.task.classes or not global_digests else fetch(global_digests[-1])
+            global_model = None if self.trainer.task.classes or not global_digests else fetch(global_digests[-1])
             self._training = LocalTraining(
-                self._trainer,
-                self._study.digest,
-                self._training_dir,
-                rounds=self._study.rounds.last,
-                save_interval_s=self._save_interval_s,
-                clock=self._clock,
+                self.trainer,
+                self.study.digest,
+                self._store.training_dir(self.study.name, is_large=self.needs_idle_cluster),
+                rounds=self.study.rounds.last,
+                save_interval_s=self.save_interval_s or float("inf"),
+                clock=self.clock,
                 columns=None if global_model is None else read_statistics(global_model),
             )
         if not self._training.run(stop):
@@ -246,9 +234,9 @@ class LocalModel:
         if global_model is None:
             return self._save_record(record)
         if record.why:
-            report(Gain(digest, self._trainer.evaluate(global_model), why=record.why))
+            report(Gain(digest, self.trainer.evaluate(global_model), why=record.why))
             return self._save_record(record)
-        trainer, content, logits = self._trainer, self._store.get_model(record), self._store.get_logits(record)
+        trainer, content, logits = self.trainer, self._store.get_model(record), self._store.get_logits(record)
         if content is None or (logits is None and record.logits is not None):  # missing or corrupt
             return self._save_record(LocalModelRecord(record.study, waiting=(*record.global_digests, digest)))
         load = functools.partial(load_local_network, record.kind, content, trainer.network.load, trainer.device)
@@ -256,7 +244,7 @@ class LocalModel:
             weights, gain = None, compare_without_ensemble(trainer, global_model, load, stop)
         else:
             out_of_fold = OutOfFoldLogits(StudyLoss(trainer.task), logits).logits
-            watched = self._study.rounds.monitored_metric
+            watched = self.study.rounds.monitored_metric
             weights, gain = compare_classifiers(trainer, global_model, load, out_of_fold, stop, watched=watched)
         report(gain)
         if weights is None:

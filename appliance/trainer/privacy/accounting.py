@@ -7,7 +7,6 @@ evaluation statistics. Gaussian queries compose by adding 1 / sigma^2, so their 
 
 import functools
 import math
-from collections.abc import Iterable
 from typing import Any
 
 from msgspec import Struct
@@ -140,27 +139,18 @@ def compute_epsilon(
 
 
 def _compose(all_spent: tuple[PrivacySpent, ...], relation: Any, delta: float) -> float:
-    from dp_accounting import pld  # noqa: PLC0415 - as above
+    import dp_accounting  # noqa: PLC0415 - as above
 
     if not all_spent:
         return 0.0
     steps = sum(spent.rounds * spent.plan.steps for spent in all_spent)
     # The result is always an upper bound. A coarse discretization is fast, but very loose over many steps.
-    accountant = pld.PLDAccountant(relation, min(max(2 / (steps + 1), 1e-4), 3e-3))
-    for event in _dp_events(all_spent):
-        accountant.compose(event)
-    return float(accountant.get_epsilon(delta))
-
-
-def _dp_events(all_spent: Iterable[PrivacySpent]) -> list[Any]:
-    import dp_accounting  # noqa: PLC0415 - as above
-
-    events: list[Any] = []
+    accountant = dp_accounting.pld.PLDAccountant(relation, min(max(2 / (steps + 1), 1e-4), 3e-3))
     for spent in all_spent:
         plan = spent.plan
         if spent.shares > 0:
-            events.append(dp_accounting.GaussianDpEvent(plan.sigma_for(spent.shares)))
+            accountant.compose(dp_accounting.GaussianDpEvent(plan.sigma_for(spent.shares)))
         if spent.rounds:
             step = dp_accounting.PoissonSampledDpEvent(plan.rate, dp_accounting.GaussianDpEvent(plan.noise))
-            events.append(dp_accounting.SelfComposedDpEvent(step, spent.rounds * plan.steps))
-    return events
+            accountant.compose(dp_accounting.SelfComposedDpEvent(step, spent.rounds * plan.steps))
+    return float(accountant.get_epsilon(delta))

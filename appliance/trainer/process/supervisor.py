@@ -13,16 +13,14 @@ import select
 import signal
 import socket
 from collections.abc import Sequence
-from pathlib import Path
 
 from appliance.common.clock import system_clock
 from appliance.common.errors import OperatorError
 from appliance.common.ids import Monotonic
 from appliance.common.timing import Backoff
-from appliance.config.approvals import Approvals
 from appliance.site.client import Site
 from appliance.system.sd_notify import Notifier
-from appliance.trainer.process.task_process import SessionFactory, SharedStatus, serve
+from appliance.trainer.process.task_process import ProcessSetup, SharedStatus, serve
 
 HANG_TIMEOUT_S = 300.0
 """Time without a heartbeat after which a busy task process is killed. It is longer than any single step: a mini-batch,
@@ -83,29 +81,9 @@ class Supervisor:
 class SupervisedProcess:
     """The task process of one node. If it fails, the reason is reported to the node and the process is restarted."""
 
-    def __init__(
-        self,
-        approvals: Approvals,
-        create_session: SessionFactory,
-        socket: Path,
-        directory: Path,
-        *,
-        personalization: bool = True,
-    ) -> None:
-        """
-        Args:
-            approvals: the site's approvals; unapproved studies are rejected.
-            create_session: loads a study's data and creates its session; called in the task process.
-            socket: the node's site API socket.
-            directory: the trainer's state directory.
-            personalization: whether to train local models between work orders.
-        """
-        self._personalization = personalization
-        self._approvals = approvals
-        self._create_session = create_session
-        self._socket = socket
-        self._directory = directory
-        self._status = SharedStatus()
+    def __init__(self, setup: ProcessSetup) -> None:
+        self._setup = setup
+        self._status = SharedStatus.create()
         self._pid: int | None = None
         self._kill_at = self._last_heartbeat_at = 0.0
         self._heartbeats = -1
@@ -148,14 +126,7 @@ class SupervisedProcess:
             return
         os.setpgid(0, 0)
         exit_with_parent(parent)
-        serve(
-            self._approvals,
-            self._create_session,
-            self._socket,
-            self._directory,
-            self._status,
-            personalization=self._personalization,
-        )
+        serve(self._setup, self._status)
 
     def _record_heartbeats(self, now: float) -> bool:
         """Return whether the process has sent a heartbeat since the last call."""
@@ -182,7 +153,7 @@ class SupervisedProcess:
         self._backoff.record_attempt(now)
         log.warning("the task process exited: %s; restarting it in %g s", reason, self._backoff.next_at - now)
         try:
-            with Site(self._socket, REPORT_TIMEOUT_S) as site:
+            with Site(self._setup.socket, REPORT_TIMEOUT_S) as site:
                 site.fail(reason, work_number)
         except OperatorError as error:
             log.debug("can't report the failure to the node: %s", error)

@@ -53,7 +53,7 @@ class PrivateTable(Table):
         super().__init__(path, numeric_columns, text_columns, mapping, times=times, optional=optional)
 
     def _open(self) -> TableFile:
-        return open_table(self._path, [*filter(None, map(self._mapping.site_name, self._required))])
+        return open_table(self._path, [*filter(None, map(self.mapping.site_name, self._required))])
 
     def _select_rows(self, *, keep_empty: bool) -> None:
         probe = self.file.read(probe_columns(self.file))
@@ -67,7 +67,7 @@ class PrivateTable(Table):
         if is_text(probe[0].type) and (first := as_text(probe[0])):
             leave_out_headers(self.file, first, self.is_data, limit=None)
         del self.file.warnings[earlier:]  # the next call repeats them
-        is_summary = ~find_data_rows(self.file, probe, self._mapping, keep_empty=True)
+        is_summary = ~find_data_rows(self.file, probe, self.mapping, keep_empty=True)
         self.num_rows = int(self.is_data.sum())
         if not self.num_rows:
             raise OperatorError(f"{self._path}: no row has a value of {escape_unprintable(self._options.label)}")
@@ -84,7 +84,7 @@ class PrivateTable(Table):
         label = self._options.label
         index = self._column_index(label)
         if index is None or {"", "nan"} & {
-            *self._mapping.value_map(label),
+            *self.mapping.value_map(label),
             *map(normalize_value, self._options.classes),
         }:
             return np.ones(self.num_rows, bool)
@@ -97,7 +97,7 @@ class PrivateTable(Table):
     def _convert(self, name: str, index: int, column: pa.ChunkedArray) -> NumericColumn:
         typed = np.zeros(len(self.is_data), bool)
         typed[self.file.typed_rows(index)] = True
-        result = PrivateColumn(name, column, self._mapping, self.file.default_decimal, typed[self.is_data])
+        result = PrivateColumn(name, column, self.mapping, self.file.default_decimal, typed[self.is_data])
         for rows, cell in result.problems:
             if rows.any() and name != self._optional:
                 where = f"{self.location(int(rows.argmax()))}: {escape_unprintable(self._unique_names[index])}"

@@ -79,7 +79,7 @@ def set_learning_rate(cluster: Cluster, rate: float) -> None:
         assert isinstance(site, VirtualTrainer)
         assert site._present is not None
         trainer = site._present[1].trainer
-        trainer._settings = msgspec.structs.replace(trainer._settings, learning_rate=rate)
+        trainer.settings = msgspec.structs.replace(trainer.settings, learning_rate=rate)
 
 
 @on_virtual_time

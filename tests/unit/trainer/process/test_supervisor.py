@@ -15,6 +15,7 @@ from appliance.config.approvals import Approvals
 from appliance.protocol.study import Study
 from appliance.trainer.process import supervisor
 from appliance.trainer.process.study_session import Session
+from appliance.trainer.process.task_process import ProcessSetup
 from tests.end_to_end.process.waiting import pass_time
 
 
@@ -30,7 +31,8 @@ def test_exit_report_to_unresponsive_node_times_out(tmp_path: Path, monkeypatch:
         hanging.bind(str(path))
         hanging.listen()  # connections succeed, but never get a response
         started = time.monotonic()
-        supervisor.SupervisedProcess(Approvals(tmp_path, "ask"), _never, path, tmp_path)._report_exit(0, system_clock())
+        setup = ProcessSetup(Approvals(tmp_path, "ask"), _never, path, tmp_path)
+        supervisor.SupervisedProcess(setup)._report_exit(0, system_clock())
     assert 0.2 <= time.monotonic() - started < 5
 
 
@@ -40,7 +42,9 @@ def test_stopping_task_gets_more_time_only_if_it_sends_heartbeat(
 ) -> None:
     killed: list[int] = []
     monkeypatch.setattr(supervisor, "_kill_group", killed.append)
-    task = supervisor.SupervisedProcess(Approvals(tmp_path, "ask"), _never, tmp_path / "site.sock", tmp_path)
+    task = supervisor.SupervisedProcess(
+        ProcessSetup(Approvals(tmp_path, "ask"), _never, tmp_path / "site.sock", tmp_path)
+    )
     code = "import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN); print(flush=True); input()"
     with subprocess.Popen([sys.executable, "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
         try:
