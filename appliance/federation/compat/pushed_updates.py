@@ -59,7 +59,7 @@ class CompatibleAggregatorHandler(SecAggAggregatorHandler):
         check_length("masked update", len(message.numbers), self._shape.size)
         self._masked_updates.setdefault(peer, message.numbers)
         self._mesh.send(peer, MaskedUpdateAck(cohort.id))
-        self._dispatch(self._core.on_collector_event(MaskedUpdateReceived(peer, cohort.id), self._clock()))
+        self._dispatch(self._core.aggregator.on_collector_event(MaskedUpdateReceived(peer, cohort.id), self._clock()))
 
     def sum_updates(self, action: Aggregate) -> None:
         """Sum the masked updates that have arrived, if any."""
@@ -70,7 +70,9 @@ class CompatibleAggregatorHandler(SecAggAggregatorHandler):
 
         def on_error(error: Exception) -> None:
             self._executor.report_fault("aggregation", error)
-            self._dispatch(self._core.on_aggregation_failed(action.term, action.round, str(error), self._clock()))
+            self._dispatch(
+                self._core.aggregator.on_aggregation_failed(action.term, action.round, str(error), self._clock())
+            )
 
         sum_masked = functools.partial(self._sum_masked, updates, self._shape)
         self._executor.run_on_aggregator(sum_masked, functools.partial(self._on_summed, action), on_error)

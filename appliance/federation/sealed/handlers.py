@@ -32,13 +32,13 @@ class SealedAggregatorHandler(Handler):
         if update.rejection and update.round >= self._core.studies.next_round:
             # Omit the delivering peer: the log must not reveal an update's author.
             self._executor.log_rejection("an update", update.rejection)
-        self._dispatch(self._core.on_collector_event(update, self._clock()))
+        self._dispatch(self._core.aggregator.on_collector_event(update, self._clock()))
 
     def on_token_request(self, member: NodeName, request: TokenRequest) -> None:
         """Handle a member's request for a blind token."""
         if member in self._core.aggregator.membership.members:
             event, term_and_round = actions.TokenRequested(member, request.blinded), (request.term, request.round)
-            self._dispatch(self._core.on_collector_event(event, self._clock(), for_round=term_and_round))
+            self._dispatch(self._core.aggregator.on_collector_event(event, self._clock(), for_round=term_and_round))
 
     def execute(
         self, action: actions.StartCollecting | actions.SignToken | actions.AddUpdate | actions.SendReceipt
@@ -62,7 +62,7 @@ class SealedAggregatorHandler(Handler):
 
         def on_started(token_key: bytes) -> None:
             self._dispatch(
-                self._core.on_collector_event(
+                self._core.aggregator.on_collector_event(
                     actions.TokenKeyCreated(token_key), self._clock(), for_round=(term, round_)
                 )
             )
@@ -70,7 +70,7 @@ class SealedAggregatorHandler(Handler):
         def on_error(error: Exception) -> None:
             self._executor.report_fault("aggregation", error)
             check_model_lost(plan.base, self._core, self._models)
-            self._dispatch(self._core.on_aggregation_failed(term, round_, str(error), self._clock()))
+            self._dispatch(self._core.aggregator.on_aggregation_failed(term, round_, str(error), self._clock()))
 
         args = (round_, plan.base, plan.study, plan.initial)
         start = functools.partial(self._jobs.start_round, *args, kind=plan.kind, protocol=plan.protocol)
@@ -122,7 +122,7 @@ class SealedParticipantHandler(Handler):
             return
 
         def on_done(_: None) -> None:
-            self._dispatch(self._core.on_submitter_event(TokenReceived(request.token_key), self._clock()))
+            self._dispatch(self._core.participant.on_submitter_event(TokenReceived(request.token_key), self._clock()))
 
         unblind = functools.partial(self._jobs.finalize_token, request.token_key, message.signature)
         self._executor.run_in_pool(unblind, on_done, self._on_token_failed)
@@ -144,7 +144,7 @@ class SealedParticipantHandler(Handler):
     def _on_update_sealed(self, action: SendUpdate, sealed: EnvelopeMessage | Absent | None) -> None:
         self._executor.clear_fault("envelopes")
         if isinstance(sealed, Absent):
-            lost = self._core.on_update_lost(action.update_id, sealed.reason, self._clock())
+            lost = self._core.participant.on_update_lost(action.update_id, sealed.reason, self._clock())
             self._dispatch(lost)
         else:
             self._sender.send_update(action.max_delay_s, sealed)

@@ -77,12 +77,16 @@ class SecAggAggregatorHandler(Handler):
             self._ranges = agree_on_ranges(message.roster, vectors, self._shape.tensors)
             for member in cohort.members:
                 self._mesh.send(member, self._ranges)
-        self._dispatch(self._core.on_collector_event(MaskedRangesReceived(peer, message.roster), self._clock()))
+        self._dispatch(
+            self._core.aggregator.on_collector_event(MaskedRangesReceived(peer, message.roster), self._clock())
+        )
 
     def on_status(self, peer: NodeName, message: SharesStored | SharesMissing | ShardStatus) -> None:
         """Handle a node's report on its shares, or on its shard."""
         event = ShardReported(peer, message) if isinstance(message, ShardStatus) else ShareStatus(peer, message)
-        self._dispatch(self._core.on_collector_event(event, self._clock(), for_round=(message.term, message.round)))
+        self._dispatch(
+            self._core.aggregator.on_collector_event(event, self._clock(), for_round=(message.term, message.round))
+        )
 
     def handles_round(self, round_: Round) -> bool:
         """Return whether a round is the current one and uses secure aggregation."""
@@ -96,7 +100,9 @@ class SecAggAggregatorHandler(Handler):
 
     def _on_summed(self, action: actions.Aggregate, digest: Digest) -> None:
         self._dispatch(self._core.on_model_stored(digest, self._clock()))
-        self._dispatch(self._core.on_aggregated(action.term, action.round, AggregationResult(digest), self._clock()))
+        self._dispatch(
+            self._core.aggregator.on_aggregated(action.term, action.round, AggregationResult(digest), self._clock())
+        )
 
     def on_unmask_shares(self, holder: NodeName, message: UnmaskShares) -> None:
         """Handle a share holder's shares for the committed masked sum."""
@@ -150,10 +156,10 @@ class SecAggAggregatorHandler(Handler):
             return
         unmasked, term_and_round = self._unmasker.last_result[1], (self._core.term, masked_sum.round)
         if isinstance(unmasked, InvalidSumError):
-            self._dispatch(self._core.on_invalid_sum(*term_and_round, str(unmasked), self._clock()))
+            self._dispatch(self._core.aggregator.on_invalid_sum(*term_and_round, str(unmasked), self._clock()))
         else:
             result = AggregationResult(unmasked.digest, unmasked.metrics, unmasked.samples)
-            self._dispatch(self._core.on_aggregated(*term_and_round, result, self._clock()))
+            self._dispatch(self._core.aggregator.on_aggregated(*term_and_round, result, self._clock()))
 
 
 def check_length(subject: str, length: int, expected: int) -> None:

@@ -41,7 +41,7 @@ class _Wait(NamedTuple):
 def analysis_view(context: StudyContext, state: StudyState) -> StudyView:
     """Build the view of an analysis."""
     core, progress, is_open = context.core, state.progress.analysis, state.state == "open"
-    names, needed = state.analysis_sites(core.aggregator.membership.sites), core.required_sites(state)
+    names, needed = state.analysis_sites(core.aggregator.membership.sites), core.scheduler.sites_needed(state)
     sites = _site_views(names, context.sites if is_open else {}, is_current=state is context.current)
     sites |= {} if progress.has_result else unapproved_sites(state, names)
     phase: StudyPhase = "waiting"
@@ -50,7 +50,7 @@ def analysis_view(context: StudyContext, state: StudyState) -> StudyView:
         wait = _Wait(f"{phase}: {state.state_reason}", problems=(*pause_problems(state, table.ANALYSIS_PAUSED),))
     elif needed > len(names):
         wait = _Wait(f"waiting for more sites: it needs {needed}, but the cluster has {len(names)}")
-    elif lacks := core.missing_approvals(state):
+    elif lacks := core.scheduler.missing_approvals(state):
         wait = _Wait(f"waiting for approvals: it has {needed - lacks} of {needed}")
     else:
         phase = "training" if state is context.current else "waiting"

@@ -44,7 +44,7 @@ def base_view(
 ) -> StudyView:
     """Return a view with the fields that every kind has. ``members``: the sites that may approve the study."""
     core, name, is_open = context.core, state.study.name, state.state == "open"
-    lacks = core.missing_approvals(state) if is_open else 0
+    lacks = core.scheduler.missing_approvals(state) if is_open else 0
     awaits_approval = 0 < lacks <= len(state.study.training_sites(members).difference(state.approvals))
     command = pause_command([other.study.name for other in ahead])
     if state.state == "paused" or lacks:
@@ -61,7 +61,7 @@ def base_view(
         best=None,
         sites=sites,
         approvals="" if phase == "finished" else describe_approvals(sites),
-        needs=core.required_sites(state),
+        needs=core.scheduler.sites_needed(state),
         lacks=lacks,
         awaits_approval=awaits_approval,
         age_s=max(0.0, context.wall_now.timestamp() - state.started_at),

@@ -162,7 +162,7 @@ def _runnable_studies(cluster: Cluster) -> list[StudyState]:
     return [
         state
         for state in core.studies.queue()
-        if len(_approvers(cluster, state)) >= core.required_sites(state) and not is_broken(state.study)
+        if len(_approvers(cluster, state)) >= core.scheduler.sites_needed(state) and not is_broken(state.study)
     ]
 
 
