@@ -281,11 +281,6 @@ def _metric_errors(rounds: Rounds) -> Iterator[str]:
         )
 
 
-def find_initial_model_error(study: Study, initial: InitialModel) -> str:
-    """Return the error if the initial model does not suit the study or ``rounds.watch``; otherwise an empty string."""
-    return study.kind.find_initial_error(study, initial)
-
-
 def _privacy_budget_errors(rounds: Rounds) -> Iterator[str]:
     if rounds.last is None:
         yield "rounds.last: is missing; with privacy.epsilon the noise follows from the number of rounds"

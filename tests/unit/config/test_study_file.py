@@ -17,7 +17,7 @@ from appliance.config.study_file import (
     render_study,
 )
 from appliance.protocol.settings import Aggregation, Delivery, Privacy, Rounds, StrategyName, TaskSettings, Training
-from appliance.protocol.study import InitialModel, Study, find_initial_model_error, find_study_error
+from appliance.protocol.study import InitialModel, Study, find_study_error
 
 OPTIONS_ERROR = "task.options: must hold "
 
@@ -192,11 +192,12 @@ def test_unset_exchange_means_sealed_and_has_stable_digest() -> None:
 
 def test_evaluation_only_study_rejects_untrained_tabular_model() -> None:
     evaluation_only = Study("s", initial="m", rounds=Rounds(last=0))
-    assert find_initial_model_error(evaluation_only, InitialModel("", columns=2)).startswith(
+    assert evaluation_only.kind.find_initial_error(evaluation_only, InitialModel("", columns=2)).startswith(
         "initial: this model is untrained"
     )
-    assert find_initial_model_error(evaluation_only, InitialModel("")) == ""
-    assert find_initial_model_error(Study("s", initial="m"), InitialModel("", columns=2)) == ""
+    assert evaluation_only.kind.find_initial_error(evaluation_only, InitialModel("")) == ""
+    continued = Study("s", initial="m")
+    assert continued.kind.find_initial_error(continued, InitialModel("", columns=2)) == ""
 
 
 @pytest.mark.parametrize(
