@@ -19,7 +19,7 @@ from appliance.cli.scaffold.study_text import Target, comment, pair, render
 from appliance.common.errors import OperatorError
 from appliance.config.tabular_options import MAX_TARGET
 from appliance.protocol.settings import Data, Training
-from appliance.protocol.study import MAX_STUDY_BYTES
+from appliance.protocol.study_validation import MAX_STUDY_BYTES
 from appliance.tables.column_mapping import ColumnMapping
 from appliance.tables.report_lines import warning_line
 from appliance.tables.table import Table

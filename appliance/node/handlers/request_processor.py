@@ -30,7 +30,7 @@ from appliance.protocol.operator_requests import (
 )
 from appliance.protocol.settings import Cluster
 from appliance.protocol.stored_texts import display_text
-from appliance.protocol.study import find_study_error, find_unknown_site_error
+from appliance.protocol.study_validation import find_study_error, find_unknown_site_error
 from appliance.protocol.versioning import PROTOCOL_VERSION
 
 POLL_INTERVAL_S = 0.05

@@ -17,7 +17,8 @@ from appliance.config.study_file import (
     render_study,
 )
 from appliance.protocol.settings import Aggregation, Delivery, Privacy, Rounds, StrategyName, TaskSettings, Training
-from appliance.protocol.study import InitialModel, Study, find_study_error
+from appliance.protocol.study import InitialModel, Study
+from appliance.protocol.study_validation import find_study_error
 
 OPTIONS_ERROR = "task.options: must hold "
 

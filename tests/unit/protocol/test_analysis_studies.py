@@ -3,7 +3,8 @@
 import msgspec
 import pytest
 
-from appliance.protocol.study import Study, find_study_error, find_unknown_site_error
+from appliance.protocol.study import Study
+from appliance.protocol.study_validation import find_study_error, find_unknown_site_error
 
 
 def study(privacy=(), **sections):

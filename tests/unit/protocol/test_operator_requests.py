@@ -10,7 +10,8 @@ from appliance.federation.studies.state_machine import MAX_PARTIAL_ENTRIES, Stud
 from appliance.protocol.model_metadata import GlobalModel
 from appliance.protocol.operator_requests import CommittedChange, StartStudy
 from appliance.protocol.settings import TaskSettings
-from appliance.protocol.study import MAX_STUDY_BYTES, InitialModel, Study, find_study_error
+from appliance.protocol.study import InitialModel, Study
+from appliance.protocol.study_validation import MAX_STUDY_BYTES, find_study_error
 from tests.legacy_entries import split_into_parts
 
 MODEL = GlobalModel("s", 1, 1, 1, "node0", compute_digest(b"m"), compute_digest(b"b"), 101, 51, 10, 0.0)

@@ -13,7 +13,8 @@ from appliance.protocol.metrics import (
     display_metric_names,
 )
 from appliance.protocol.settings import Rounds
-from appliance.protocol.study import InitialModel, Study, find_study_error
+from appliance.protocol.study import InitialModel, Study
+from appliance.protocol.study_validation import find_study_error
 
 RNG = np.random.default_rng(0)
 

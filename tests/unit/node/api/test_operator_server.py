@@ -17,7 +17,7 @@ from appliance.node.api.admin_routes import MAX_DOCUMENT_BYTES
 from appliance.node.api.operator_server import operator_api
 from appliance.protocol.operator_requests import RemoveMember, Request, RollBack
 from appliance.protocol.settings import Operator
-from appliance.protocol.study import MAX_STUDY_BYTES
+from appliance.protocol.study_validation import MAX_STUDY_BYTES
 from tests.compatibility.vectors.make_messages import DIGEST as DECIDED
 from tests.compatibility.vectors.make_messages import REQUESTS
 from tests.ports import free_ports
