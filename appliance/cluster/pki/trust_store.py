@@ -27,8 +27,12 @@ from appliance.protocol.members import Anchor
 from appliance.system.secret_files import read_file
 
 _CLOCK_SKEW = timedelta(hours=1)
-_FOREIGN_CRL = "revocation list: is not signed by this cluster's CA"
 _CRL_PEM_HEADER = b"-----BEGIN X509 CRL-----"
+
+
+class _ForeignCrlError(RemoteError):
+    def __init__(self) -> None:
+        super().__init__("revocation list: is not signed by this cluster's CA")
 
 
 @dataclass(frozen=True)
@@ -75,7 +79,7 @@ def parse_crl(content: bytes, ca: x509.Certificate) -> RevocationList:
     except X509_ERRORS:
         raise RemoteError("revocation list: not a valid CRL") from None
     if not is_trusted:
-        raise RemoteError(_FOREIGN_CRL)
+        raise _ForeignCrlError
     if is_delta:
         raise RemoteError("revocation list: is a delta CRL; use the CA's complete one")
     return RevocationList(number, serials, crl.public_bytes(Encoding.DER), crl.next_update_utc)
@@ -211,12 +215,12 @@ class TrustStore:
         Raises:
             RemoteError: the content is not a CRL from a trusted CA.
         """
-        last_error = RemoteError(_FOREIGN_CRL)
+        last_error: RemoteError = _ForeignCrlError()
         for ca in (*self.authorities, *(ca for anchor in self.anchors.values() for ca in parse_authorities(anchor))):
             try:
                 crl = parse_crl(content, ca)
             except RemoteError as error:
-                last_error = last_error if error.reason == _FOREIGN_CRL else error
+                last_error = last_error if isinstance(error, _ForeignCrlError) else error
                 continue
             if ca in self.authorities:
                 return self._with_newer_crls({self.authorities.index(ca): crl})
