@@ -169,7 +169,7 @@ class _Connector(aiohttp.BaseConnector):
 class PeerClient:
     """Sends messages to one peer, in order. A message may be lost, or delivered twice after a broken connection.
 
-    The caller of ``open`` must also call ``close``. Only changes of reachability are logged, not each failed message.
+    Create it on the event loop, and call ``close``. Only changes of reachability are logged, not each failed message.
 
     Attributes:
         member: the peer's address.
@@ -198,9 +198,8 @@ class PeerClient:
         self._meter = meter
         self._dialer = dialer
         self._queue = SendQueue(queue_bytes)
-        self._session: aiohttp.ClientSession | None = None
-        self._pull_session: aiohttp.ClientSession | None = None
-        self._task: asyncio.Task[None] | None = None
+        self._session, self._pull_session = self._create_session(1), self._create_session(MAX_PULLS)
+        self._task = asyncio.create_task(self._send_loop(), name=f"mesh-link-{peer}")
 
     @property
     def dropped(self) -> int:
@@ -216,11 +215,6 @@ class PeerClient:
         """The current TLS context. aiohttp pools connections by context, so a new identity gets new connections."""
         return self._dialer.get_context(self._peer, ALPN_HTTP)
 
-    def open(self) -> None:
-        """Start the sender task. Must be called on the event loop."""
-        self._session, self._pull_session = self._create_session(1), self._create_session(MAX_PULLS)
-        self._task = asyncio.create_task(self._send_loop(self._session), name=f"mesh-link-{self._peer}")
-
     def _create_session(self, connections: int) -> aiohttp.ClientSession:
         return aiohttp.ClientSession(
             connector=_Connector(self._peer, self.member, self._dialer, self._streams, connections),
@@ -233,7 +227,7 @@ class PeerClient:
 
     async def pull(self, request: BlobRequest) -> Response:
         """Send a blob request, and yield the response in pieces. Raises OSError."""
-        if self._pull_session is None or self._pull_session.closed:
+        if self._pull_session.closed:
             raise ConnectionAbortedError("it is no longer a member")
         loop = asyncio.get_running_loop()
         moved_at = loop.time()
@@ -257,11 +251,10 @@ class PeerClient:
 
     async def close(self) -> None:
         """Stop sending and close the connection."""
-        if self._task is not None:
-            self._task.cancel()
-            with contextlib.suppress(asyncio.CancelledError):
-                await self._task
-        for session in filter(None, (self._session, self._pull_session)):
+        self._task.cancel()
+        with contextlib.suppress(asyncio.CancelledError):
+            await self._task
+        for session in (self._session, self._pull_session):
             if session.connector is not None:
                 await session.connector.close(abort_ssl=True)
             await session.close()
@@ -271,13 +264,13 @@ class PeerClient:
         if not self.last_error:
             await self._queue.drained()
 
-    async def _send_loop(self, session: aiohttp.ClientSession) -> None:
+    async def _send_loop(self) -> None:
         while True:
             # Don't bind the message to a variable: it can be as large as a model, and would live until the next one.
-            await self._send(session, await self._queue.get())
+            await self._send(await self._queue.get())
 
-    async def _send(self, session: aiohttp.ClientSession, message: OutboundMessage) -> None:
-        failure = await self._deliver(session, message)
+    async def _send(self, message: OutboundMessage) -> None:
+        failure = await self._deliver(message)
         self.failed += bool(failure)
         if bool(failure) != bool(self.last_error):
             self._log_reachability(failure)
@@ -285,25 +278,25 @@ class PeerClient:
         if failure and message.on_failure is not None:
             message.on_failure()
 
-    async def _deliver(self, session: aiohttp.ClientSession, message: OutboundMessage) -> Failure | None:
+    async def _deliver(self, message: OutboundMessage) -> Failure | None:
         """Send one message. Return the failure, or None on success."""
         try:
             try:
                 is_small = message.size <= MAX_SMALL_MESSAGE_BYTES
                 timeout_s = _FIRST_RESPONSE_TIMEOUT_S if is_small else PUSH_SILENCE_TIMEOUT_S
-                return await self._post(session, message, self._tls, timeout_s)
+                return await self._post(message, self._tls, timeout_s)
             except (aiohttp.ServerDisconnectedError, aiohttp.ClientOSError, TimeoutError) as error:
                 # An idle connection may have broken since its last use, so retry once on a new one. A failed connection
                 # attempt (ClientConnectorError) means that the peer is down, and is not retried.
                 if isinstance(error, aiohttp.ClientConnectorError):
                     raise
                 self.stalled += isinstance(error, TimeoutError)
-                return await self._post(session, message, self._tls, PUSH_SILENCE_TIMEOUT_S)
+                return await self._post(message, self._tls, PUSH_SILENCE_TIMEOUT_S)
         except aiohttp.ClientConnectorError as error:
             if message.allow_revoked and isinstance(error.os_error, ssl.SSLCertVerificationError):
                 tls = self._dialer.get_context(self._peer, ALPN_HTTP, allow_revoked=True)
                 with contextlib.suppress(aiohttp.ClientError, OSError):
-                    await self._post(session, message, tls, PUSH_SILENCE_TIMEOUT_S)
+                    await self._post(message, tls, PUSH_SILENCE_TIMEOUT_S)
             return self._describe_error(error.os_error)
         except TimeoutError:
             return Failure("it did not respond in time")
@@ -313,13 +306,7 @@ class PeerClient:
     def _describe_error(self, error: BaseException) -> Failure:
         return describe_connection_error(error, self._peer, self._dialer.get_host(self._peer, self.member))
 
-    async def _post(
-        self,
-        session: aiohttp.ClientSession,
-        message: OutboundMessage,
-        tls: ssl.SSLContext,
-        silence_s: float,
-    ) -> Failure | None:
+    async def _post(self, message: OutboundMessage, tls: ssl.SSLContext, silence_s: float) -> Failure | None:
         def on_written(count: int) -> None:
             if message.size > MAX_SMALL_MESSAGE_BYTES:
                 self._meter.on_sent(self._peer, count)
@@ -328,7 +315,7 @@ class PeerClient:
 
         async with (
             asyncio.timeout(silence_s) as timeout,
-            session.post(
+            self._session.post(
                 self._origin + MESSAGES_PATH,
                 data=_ChunkedPayload(message, on_written),
                 headers=message.headers,

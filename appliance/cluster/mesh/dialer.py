@@ -48,9 +48,6 @@ if _ABORT_IS_BROKEN:
 class Dialer(Protocol):
     """Opens connections to peers. Tests substitute a virtual network."""
 
-    def set_identity(self, identity: NodeIdentity) -> None:
-        """Use this identity for new connections."""
-
     def get_host(self, peer: NodeName, member: Member) -> str:
         """Return the host at which this site reaches a member."""
 

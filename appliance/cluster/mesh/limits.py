@@ -165,9 +165,6 @@ class EvictingSet(Generic[Item]):
         self._items: dict[Item, tuple[Hashable, int]] = {}
         self._groups: dict[Hashable, dict[Item, int]] = {}
 
-    def __len__(self) -> int:
-        return len(self._items)
-
     def __iter__(self) -> Iterator[Item]:
         """Iterate over a copy of the items, oldest first, so that items can be removed during iteration."""
         return iter(tuple(self._items))
@@ -214,9 +211,6 @@ class DedupCache:
         self._capacity = capacity
         self._size = 0
         self._ids_by_peer: dict[NodeName, dict[bytes, None]] = {}
-
-    def __len__(self) -> int:
-        return self._size
 
     def add_if_new(self, peer: NodeName, identifier: bytes) -> bool:
         """Record an ID, and return whether it is new, i.e. not cached for any peer."""

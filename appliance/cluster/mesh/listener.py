@@ -29,6 +29,8 @@ _MAX_HEADERS = 32
 class ConnectionObserver(Protocol):
     """Receives connection events."""
 
+    fault_log: PeerFaultLog
+
     def on_authenticated(self, connection: "Connection") -> None:
         """Handle a completed TLS handshake. ``connection.names`` identifies the client."""
 
@@ -40,9 +42,6 @@ class ConnectionObserver(Protocol):
 
     def on_bad_request(self, connection: "Connection", reason: str) -> None:
         """Handle a request that is not valid HTTP or has oversized headers."""
-
-    def on_internal_error(self, error: BaseException) -> None:
-        """Handle an unexpected exception in a request handler."""
 
 
 class Connection(web.RequestHandler):
@@ -139,7 +138,7 @@ class Connection(web.RequestHandler):
         if status < web.HTTPInternalServerError.status_code:
             self._observer.on_bad_request(self, "sent a malformed HTTP request or oversized headers")
         else:
-            self._observer.on_internal_error(exc or RuntimeError(message))
+            self._observer.fault_log.log_internal_error(exc or RuntimeError(message))
         response = web.Response(status=status)
         response.force_close()
         return response

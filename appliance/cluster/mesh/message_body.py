@@ -6,13 +6,13 @@ exceed the node's memory. The kernel caches a file's pages only while memory is 
 
 import asyncio
 from collections.abc import Callable
-from typing import Protocol
 
 from appliance.cluster.mesh.headers import LARGE_MESSAGE_TYPES, MAX_SMALL_MESSAGE_BYTES, MessageHeaders, build_headers
 from appliance.common.errors import RemoteError
 from appliance.common.ids import NodeName
 from appliance.common.zero_copy import BytesLike
 from appliance.protocol.messages import MeshMessage, decode_mesh
+from appliance.system.temp_files import SpoolFile
 
 SPOOL_THRESHOLD_BYTES = 16 * 1024 * 1024
 """Messages of at least this size are spooled to a file."""
@@ -26,18 +26,8 @@ would see which node an encrypted envelope is meant for. Raising RemoteError rej
 """
 
 
-class BodyFile(Protocol):
-    """A private temporary file that is deleted once it is unreferenced."""
-
-    def write(self, chunk: BytesLike) -> None:
-        """Append a chunk. Blocks; raises StateError."""
-
-    def content(self) -> memoryview:
-        """Return a memory-mapped view of the content. Raises StateError."""
-
-
-Spool = Callable[[int], BodyFile]
-"""Creates a ``BodyFile`` for this many bytes. Blocks; raises StateError."""
+Spool = Callable[[int], SpoolFile]
+"""Creates a ``SpoolFile`` for this many bytes. Blocks; raises StateError."""
 
 
 class BodyBuffer:
@@ -47,7 +37,7 @@ class BodyBuffer:
         """If ``spool`` is None, the body stays in memory regardless of its length."""
         self._length = length
         self._spool = spool if length >= SPOOL_THRESHOLD_BYTES else None
-        self._file: BodyFile | None = None
+        self._file: SpoolFile | None = None
         self._memory = memoryview(bytearray(length if self._spool is None else 0))
         self._filled = 0
 

@@ -34,10 +34,10 @@ class ProbeListener:
         self._connections: EvictingSet[Connection] = EvictingSet(per_group=_MAX_CONNECTIONS_PER_MEMBER)
         self._probing: set[Connection] = set()
         self._downloaded: set[Connection] = set()
-        self._fault_log = PeerFaultLog(system_clock)
+        self.fault_log = PeerFaultLog(system_clock)
         self._http = web.Server(self._handle_request, handler_cancellation=True)
         self._acceptor = TlsAcceptor(
-            identity.server_context(), len(members), self._create_connection, self._fault_log, system_clock
+            identity.server_context(), len(members), self._create_connection, self.fault_log, system_clock
         )
 
     async def __aenter__(self) -> Self:
@@ -100,7 +100,4 @@ class ProbeListener:
         self._downloaded.discard(connection)
 
     def on_bad_request(self, connection: Connection, reason: str) -> None:
-        self._fault_log.warn(connection.names[0], reason)
-
-    def on_internal_error(self, error: BaseException) -> None:
-        self._fault_log.log_internal_error(error)
+        self.fault_log.warn(connection.names[0], reason)

@@ -5,7 +5,6 @@ import contextlib
 import logging
 import socket
 import ssl
-from collections import Counter
 from collections.abc import Collection
 
 from aiohttp import web
@@ -65,7 +64,6 @@ class Server:
 
     Attributes:
         certificates: the certificate (DER) that each member last connected with.
-        throttled: the number of messages per member that were delayed or rejected by the rate limit.
     """
 
     def __init__(
@@ -75,10 +73,12 @@ class Server:
         on_message: OnMessage,
         clock: Clock,
         *,
+        tls: ssl.SSLContext,
+        sockets: OpenSockets,
         blobs: Blobs,
         fault_log: PeerFaultLog,
-        wants: MessageFilter | None = None,
-        spool: Spool | None = None,
+        wants: MessageFilter | None,
+        spool: Spool | None,
     ) -> None:
         self._members = frozenset(members)
         self._max_message_bytes = max_message_bytes
@@ -87,26 +87,21 @@ class Server:
         self._spool = spool
         self._clock = clock
         self._blobs = blobs
-        self._fault_log = fault_log
+        self.fault_log = fault_log
         self._connections: EvictingSet[Connection] = EvictingSet(per_group=_MAX_CONNECTIONS_PER_MEMBER)
         self._in_flight: EvictingSet[Connection] = EvictingSet(per_group=max_message_bytes)
         self._quotas: dict[str, PeerQuota] = {}
-        self._http: web.Server | None = None
-        self._acceptor: TlsAcceptor | None = None
-        self._streams: StreamManager | None = None
-        self.throttled: Counter[NodeName] = Counter()
+        self._sockets = sockets
+        # Cancel a handler when its client disconnects; otherwise throttled handlers would pile up.
+        self._http = web.Server(self._handle_request, handler_cancellation=True)
+        self._acceptor = TlsAcceptor(tls, len(self._members), self._create_connection, fault_log, clock)
+        self._streams: StreamManager
         self.certificates: dict[NodeName, bytes] = {}
         self._trust: TrustStore | None = None
 
     # --- lifecycle ---------------------------------------------------------------------------------------------------
 
-    async def start(
-        self,
-        address: ListenAddress | None,
-        tls: ssl.SSLContext,
-        streams: StreamManager | None = None,
-        sockets: OpenSockets | None = None,
-    ) -> None:
+    async def start(self, address: ListenAddress | None, streams: StreamManager) -> None:
         """Start serving. Connections that are not HTTP are passed to ``streams``.
 
         Without an address, only reverse and relayed connections are served.
@@ -115,15 +110,6 @@ class Server:
             OperatorError: the port is in use or privileged, or the address is not local to this machine.
         """
         self._streams = streams
-        # Cancel a handler when its client disconnects; otherwise throttled handlers would pile up.
-        self._http = http = web.Server(self._handle_request, handler_cancellation=True)
-
-        def create_connection(sock: socket.socket, source: str) -> Connection:
-            if sockets is not None:
-                sockets.add(sock)
-            return Connection(http, sock, source, self)
-
-        self._acceptor = TlsAcceptor(tls, len(self._members), create_connection, self._fault_log, self._clock)
         if address is not None:
             try:
                 await self._acceptor.open(address.host, address.port)
@@ -132,8 +118,7 @@ class Server:
 
     def set_tls(self, tls: ssl.SSLContext) -> None:
         """Use this TLS context for new connections."""
-        if self._acceptor is not None:
-            self._acceptor.tls = tls
+        self._acceptor.tls = tls
 
     def reauthenticate(self, trust: TrustStore) -> None:
         """Abort the connections whose certificate is no longer trusted, including those still in their handshake."""
@@ -146,21 +131,22 @@ class Server:
         """Replace the set of nodes from which messages are accepted."""
         if len(members) != len(self._members):
             self._quotas.clear()  # the limits have changed
-            if self._acceptor is not None:
-                self._acceptor.set_cluster_size(len(members))
+            self._acceptor.set_cluster_size(len(members))
         self._members = frozenset(members)
 
     async def stop(self) -> None:
         """Stop listening, and give running handlers a second to finish."""
-        if self._acceptor is not None:
-            await self._acceptor.close()
-        if self._http is not None:
-            self._http.pre_shutdown()
-            await self._http.shutdown(_STOP_TIMEOUT_S)
+        await self._acceptor.close()
+        self._http.pre_shutdown()
+        await self._http.shutdown(_STOP_TIMEOUT_S)
         for connection in self._connections:
             connection.abort()
 
     # --- connections -------------------------------------------------------------------------------------------------
+
+    def _create_connection(self, sock: socket.socket, source: str) -> Connection:
+        self._sockets.add(sock)
+        return Connection(self._http, sock, source, self)
 
     def on_authenticated(self, connection: Connection) -> None:
         """Count a connection towards its member's limit. A non-member's connection stays unauthenticated."""
@@ -168,19 +154,19 @@ class Server:
             connection.abort()
             return
         peer = self._identify_member(connection)
-        if peer is None or connection.peer is None or self._acceptor is None:
+        if peer is None or connection.peer is None:
             return
         self._acceptor.release(connection)
         self.certificates[peer] = connection.peer.certificate
         for oldest in self._connections.add(connection, peer):
-            self._fault_log.warn(peer, "has too many connections; closing the oldest")
+            self.fault_log.warn(peer, "has too many connections; closing the oldest")
             oldest.abort()
 
     def on_protocol_switch(self, connection: Connection, transport: asyncio.Transport, alpn: str) -> None:
         """Hand a non-HTTP connection over to the stream manager or its ``Relay``."""
         self.on_closed(connection)
         peer = self._identify_member(connection)
-        if self._streams is None or not self._is_trusted(connection):
+        if not self._is_trusted(connection):
             transport.abort()
         elif alpn == ALPN_STREAM:
             if peer is not None and connection.peer is not None:
@@ -189,31 +175,25 @@ class Server:
         elif peer is not None:
             self._streams.relay.accept(peer, transport)
         else:
-            self._fault_log.warn(UNAUTHENTICATED, "is not a member of this cluster", connection.source)
+            self.fault_log.warn(UNAUTHENTICATED, "is not a member of this cluster", connection.source)
             transport.abort()
 
     def serve(self, connection: BufferedConnection, via: NodeName) -> None:
         """Serve requests on a reverse connection that this node dialed, or on a relayed one."""
-        if self._http is not None:
-            connection.hand_over(Connection(self._http, None, via or "reverse connection", self, via))
+        connection.hand_over(Connection(self._http, None, via or "reverse connection", self, via))
 
     def on_closed(self, connection: Connection) -> None:
         """Stop tracking a connection."""
         self._connections.discard(connection)
-        if self._acceptor is not None:
-            self._acceptor.release(connection)
+        self._acceptor.release(connection)
 
     def on_bad_request(self, connection: Connection, reason: str) -> None:
         """Log a client's malformed request."""
         peer = self._identify_member(connection)
         if peer is None:
-            self._fault_log.warn(UNAUTHENTICATED, reason, connection.source)
+            self.fault_log.warn(UNAUTHENTICATED, reason, connection.source)
         else:
-            self._fault_log.warn(peer, reason)
-
-    def on_internal_error(self, error: BaseException) -> None:
-        """Log an unexpected exception in a request handler."""
-        self._fault_log.log_internal_error(error)
+            self.fault_log.warn(peer, reason)
 
     def _is_trusted(self, connection: Connection) -> bool:
         return self._trust is None or connection.peer is None or connection.peer.is_trusted_by(self._trust)
@@ -240,10 +220,10 @@ class Server:
             await self._receive_message(request, connection, peer)
         except _Rejection as rejection:
             client = peer or ", ".join(connection.names) or "an unnamed client"
-            self._fault_log.warn(rejection.at_fault or client, rejection.reason)
+            self.fault_log.warn(rejection.at_fault or client, rejection.reason)
             return await self._reject(request, peer or UNAUTHENTICATED, rejection.status)
         except RemoteError as error:
-            self._fault_log.warn(peer or UNAUTHENTICATED, error.reason)
+            self.fault_log.warn(peer or UNAUTHENTICATED, error.reason)
             return await self._reject(request, peer or UNAUTHENTICATED, 400)
         except (ConnectionError, web.RequestPayloadError):
             # The client disconnected mid-message. If it is still running, it resends on a new connection.
@@ -261,7 +241,7 @@ class Server:
                     await response.prepare(request)
                     await response.write(piece)
         except StateError as error:
-            self._fault_log.warn(THIS_NODE, str(error))
+            self.fault_log.warn(THIS_NODE, str(error))
             connection.abort()
         return response
 
@@ -296,11 +276,9 @@ class Server:
         if not quota.ban_remaining_s(now):
             wait_s = quota.spend(min(length, self._max_message_bytes), now)
         if quota.ban_remaining_s(now):
-            self.throttled[peer] += 1
             raise _Rejection(429, f"keeps exceeding its rate limit; rejecting its requests for {BAN_DURATION_S:g} s")
         if wait_s > 0:
-            self.throttled[peer] += 1
-            self._fault_log.warn(peer, "exceeds its rate limit; delaying its requests")
+            self.fault_log.warn(peer, "exceeds its rate limit; delaying its requests")
             await asyncio.sleep(wait_s)
 
     async def _read_message(self, request: web.BaseRequest, peer: NodeName, length: int) -> MeshMessage | None:

@@ -32,38 +32,31 @@ class StreamManager:
         self.committed_protocol = 1
         self.boot_id = secrets.token_bytes(8)
         self.relay = Relay(self, dialer, fault_log, serve)
+        self.fault_log = fault_log
         self._node = node
         self._dialer = dialer
-        self._fault_log = fault_log
         self._members: dict[NodeName, Member] = {}
         self._peers: dict[NodeName, PeerStreams] = {}
         self._closing: set[asyncio.Task[None]] = set()
-        self._message_callback: _MessageCallback = lambda *_: None
-        self._connect_callback: _PeerCallback = lambda _: None
-        self._disconnect_callback: _PeerCallback = lambda _: None
+        self.on_message: _MessageCallback = lambda *_: None
+        self.on_connected: _PeerCallback = lambda _: None
+        self.on_disconnected: _PeerCallback = lambda _: None
 
     def attach(self, on_message: _MessageCallback, on_connected: _PeerCallback, on_disconnected: _PeerCallback) -> None:
         """Register callbacks for a received message, a peer's first stream opening, and its last stream closing."""
-        self._message_callback, self._connect_callback, self._disconnect_callback = (
-            on_message,
-            on_connected,
-            on_disconnected,
-        )
+        self.on_message, self.on_connected, self.on_disconnected = on_message, on_connected, on_disconnected
 
     def set_members(self, members: Mapping[NodeName, Member]) -> None:
         """Update the membership: maintain streams to exactly these nodes."""
         for peer, peer_streams in list(self._peers.items()):
             if members.get(peer) != self._members[peer]:  # removed, or its address has changed
                 del self._peers[peer]
-                self._close_peer(peer_streams)
+                task = asyncio.get_running_loop().create_task(peer_streams.close())
+                self._closing.add(task)
+                task.add_done_callback(self._closing.discard)
         self._members = dict(members)
         for peer in sorted(members.keys() - self._peers.keys() - {self._node}):
             self._peers[peer] = PeerStreams(self._node, peer, self)
-
-    def _close_peer(self, peer_streams: PeerStreams) -> None:
-        task = asyncio.get_running_loop().create_task(peer_streams.close())
-        self._closing.add(task)
-        task.add_done_callback(self._closing.discard)
 
     async def close(self) -> None:
         """Close all streams and relayed connections."""
@@ -157,12 +150,11 @@ class StreamManager:
         return sorted(relays, key=lambda relay: zlib.crc32(f"{relay} {first} {second}".encode()))
 
     async def dial(self, peer: NodeName, stream: ConsensusStream) -> None:
-        """Open a direct stream."""
-        await self._dialer.dial(peer, self.get_member(peer), ALPN_STREAM, stream)
-
-    async def dial_via_relay(self, peer: NodeName, stream: ConsensusStream) -> None:
-        """Open a stream through a relay node."""
-        (await self.relay.open_via(stream.via, peer, ALPN_STREAM)).hand_over(stream)
+        """Open a stream, directly or through its relay node."""
+        if stream.via:
+            (await self.relay.open_via(stream.via, peer, ALPN_STREAM)).hand_over(stream)
+        else:
+            await self._dialer.dial(peer, self.get_member(peer), ALPN_STREAM, stream)
 
     def describe_error(self, peer: NodeName, error: BaseException) -> Failure:
         """Describe a connection failure for the operator."""
@@ -170,23 +162,3 @@ class StreamManager:
         if member is None:
             return Failure("it is no longer a member")
         return describe_connection_error(error, peer, self._dialer.get_host(peer, member))
-
-    def on_connected(self, peer: NodeName) -> None:
-        """Notify consensus that the first stream to a peer has opened."""
-        self._connect_callback(peer)
-
-    def on_disconnected(self, peer: NodeName) -> None:
-        """Notify consensus that the last stream to a peer has closed."""
-        self._disconnect_callback(peer)
-
-    def on_message(self, peer: NodeName, content: bytes) -> None:
-        """Pass a peer's message to consensus."""
-        self._message_callback(peer, content)
-
-    def on_dial_back_request(self, peer: NodeName, content: bytes) -> None:
-        """Pass a peer's dial-back request to this node's ``Relay`` object."""
-        self.relay.on_dial_back_request(peer, content)
-
-    def on_protocol_error(self, peer: NodeName, reason: str) -> None:
-        """Log a protocol violation by a peer."""
-        self._fault_log.warn(peer, reason)

@@ -22,7 +22,7 @@ def test_full_cache_evicts_oldest_id() -> None:
     cache = DedupCache(10)
     for number in range(11):
         assert cache.add_if_new("node1", identifier(number))
-    assert len(cache) == 10
+    assert cache._size == 10
     assert not cache.add_if_new("node1", identifier(10))
     assert cache.add_if_new("node1", identifier(0))
 
@@ -33,7 +33,7 @@ def test_flood_evicts_only_ids_of_flooding_peer() -> None:
         cache.add_if_new("node1", identifier(number))
     for number in range(1000, 11_000):
         cache.add_if_new("hostile", identifier(number))
-    assert len(cache) == 100
+    assert cache._size == 100
     assert not any(cache.add_if_new("node1", identifier(number)) for number in range(20))
 
 
@@ -54,5 +54,5 @@ def test_cache_is_bounded_and_has_no_false_duplicates(deliveries: list[tuple[str
         is_new = cache.add_if_new(peer, identifier(number))
         assert is_new or number in delivered
         delivered.add(number)
-        assert len(cache) <= capacity
+        assert cache._size <= capacity
         assert not cache.add_if_new(peer, identifier(number)) or capacity < 3

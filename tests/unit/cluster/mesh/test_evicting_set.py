@@ -43,7 +43,7 @@ def test_add_and_discard_are_idempotent() -> None:
     items.add("a1", "a")
     items.add("a1", "a")
     items.add("a2", "a")
-    assert len(items) == 2
+    assert len(list(items)) == 2
     items.discard("a1")
     items.discard("a1")
     assert items.add("a3", "a") == []
