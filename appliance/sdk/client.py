@@ -55,23 +55,17 @@ class NodeApi:
 
     def get(self, path: str, timeout_s: float = TIMEOUT_S) -> bytes:
         """Send a GET request and return the response body."""
-        code, body = self._request("GET", path, timeout_s=timeout_s)
-        if code == http.client.SERVICE_UNAVAILABLE:
-            raise NodeGoneError(_error_message(code, body))
-        if code != http.client.OK:
-            raise OperatorError(_error_message(code, body))
-        return body
+        with self._open("GET", path, None, timeout_s) as response:
+            _require_ok(response)
+            return response.read()
 
     def resign(self) -> None:
         """Ask the leader to resign."""
-        self._checked_request("POST", "/v1/resign")
+        self._post("/v1/resign")
 
     def reload(self) -> ReloadedView:
         """Make the node reload its configuration file. Raises OperatorError if the file is invalid."""
-        code, body = self._request("POST", "/v1/reload")
-        if code != http.client.OK:
-            raise OperatorError(_error_message(code, body))
-        return _reloaded_decoder.decode(body)
+        return _reloaded_decoder.decode(self._post("/v1/reload"))
 
     def members(self) -> MembersView:
         """Fetch and decode ``/v1/members``."""
@@ -120,17 +114,11 @@ class NodeApi:
         name = urllib.parse.quote(self.study(study).study.name, safe="")
         return decode_result(self.get(f"/v1/studies/{name}/result", LONG_TIMEOUT_S))
 
-    def evidence(self, study: StudyName) -> bytes:
-        """Return a study's audit evidence."""
-        return self.get(f"/v1/evidence{_study_query(study)}", LONG_TIMEOUT_S)
-
     def evidence_chunks(self, study: StudyName, *, totals: bool = False) -> Iterator[bytes]:
         """Yield a study's audit evidence, which may be too large for memory. Raises if it ends prematurely."""
         path = f"/v1/evidence{_study_query(study)}{'&totals=true' * totals}"
         with self._open("GET", path, None, LONG_TIMEOUT_S) as response:
-            if response.status != http.client.OK:
-                error = NodeGoneError if response.status == http.client.SERVICE_UNAVAILABLE else OperatorError
-                raise error(_error_message(response.status, response.read()))
+            _require_ok(response)
             try:
                 yield from iter(lambda: response.read(2**20), b"")
             except http.client.IncompleteRead:
@@ -140,30 +128,22 @@ class NodeApi:
         """Start a study on the cluster. ``initial`` is its initial model, if the study names a file."""
         query = ""
         if initial is not None:
-            query = f"?initial={self._checked_request('POST', '/v1/models', initial, LONG_TIMEOUT_S).decode()}"
-        self._checked_request("POST", f"/v1/studies{query}", msgspec.json.encode(study), LONG_TIMEOUT_S)
+            query = f"?initial={self._post('/v1/models', initial, LONG_TIMEOUT_S).decode()}"
+        self._post(f"/v1/studies{query}", msgspec.json.encode(study), LONG_TIMEOUT_S)
 
     def submit_request(self, request: Request) -> None:
         """Send a request to the leader through this node, and wait for it to complete."""
-        self._checked_request("POST", "/v1/requests", msgspec.json.encode(request), LONG_TIMEOUT_S)
+        self._post("/v1/requests", msgspec.json.encode(request), LONG_TIMEOUT_S)
 
     def revoke(self, content: bytes) -> None:
         """Upload a CRL to the node."""
-        self._checked_request("POST", "/v1/revocations", content)
+        self._post("/v1/revocations", content)
 
-    def _checked_request(
-        self, method: str, path: str, content: bytes | None = None, timeout_s: float = TIMEOUT_S
-    ) -> bytes:
-        code, body = self._request(method, path, content, timeout_s)
-        if code >= http.client.BAD_REQUEST:
-            raise OperatorError(_error_message(code, body))
-        return body
-
-    def _request(
-        self, method: str, path: str, content: bytes | None = None, timeout_s: float = TIMEOUT_S
-    ) -> tuple[int, bytes]:
-        with self._open(method, path, content, timeout_s) as response:
-            return response.status, response.read()
+    def _post(self, path: str, content: bytes | None = None, timeout_s: float = TIMEOUT_S) -> bytes:
+        with self._open("POST", path, content, timeout_s) as response:
+            if response.status >= http.client.BAD_REQUEST:
+                raise OperatorError(_error_message(response))
+            return response.read()
 
     @contextlib.contextmanager
     def _open(
@@ -191,5 +171,11 @@ def _study_query(study: StudyName | None) -> str:
     return "" if study is None else f"?study={urllib.parse.quote(study, safe='')}"
 
 
-def _error_message(code: int, body: bytes) -> str:
-    return body.decode(errors="replace").strip() or f"the node responded with status {code}"
+def _require_ok(response: http.client.HTTPResponse) -> None:
+    if response.status != http.client.OK:
+        error = NodeGoneError if response.status == http.client.SERVICE_UNAVAILABLE else OperatorError
+        raise error(_error_message(response))
+
+
+def _error_message(response: http.client.HTTPResponse) -> str:
+    return response.read().decode(errors="replace").strip() or f"the node responded with status {response.status}"

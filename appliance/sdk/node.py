@@ -14,7 +14,7 @@ import warnings
 from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 import msgspec
 from msgspec import UNSET
@@ -33,7 +33,7 @@ from appliance.sdk.client import NodeApi
 from appliance.sdk.model_versions import VersionAlias, describe_version, require_training
 from appliance.sdk.views.models import LineageEntry
 from appliance.sdk.views.studies import StudyDetails, StudyView
-from appliance.site.client import network_in
+from appliance.site.payloads import network_in
 
 Row = dict[str, Any]
 """A flat record whose values are numbers, strings, timezone-aware datetimes or None."""
@@ -233,18 +233,15 @@ class Node:
 
     def pause(self, study: str) -> None:
         """Pause a study. The next study in the queue trains meanwhile."""
-        self._set_state(study, "pause")
+        self._api.submit_request(SetStudyState(study, "pause"))
 
     def resume(self, study: str) -> None:
         """Return a paused study to the queue."""
-        self._set_state(study, "resume")
+        self._api.submit_request(SetStudyState(study, "resume"))
 
     def stop(self, study: str) -> None:
         """Stop a study permanently. Its models are kept."""
-        self._set_state(study, "stop")
-
-    def _set_state(self, study: str, action: Literal["pause", "resume", "stop"]) -> None:
-        self._api.submit_request(SetStudyState(study, action))
+        self._api.submit_request(SetStudyState(study, "stop"))
 
     def watch(self, study: str) -> Iterator[Row]:
         """Yield each row of ``models`` as soon as the model has been evaluated, until the study is finished.

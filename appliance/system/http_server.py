@@ -51,24 +51,15 @@ def unix_listener(socket_path: Path) -> Iterator[socket.socket]:
 
     The caller must hold the lock on the node's state directory, so an existing socket file is stale and is replaced.
     """
-    listener = socket.socket(socket.AF_UNIX)
-    try:
-        with short_socket_path(socket_path) as path:
-            _remove(path)
-            listener.bind(path)
-            os.chmod(path, 0o660)
-            listener.listen(_BACKLOG)
-            try:
-                yield listener
-            finally:
-                _remove(path)
-    finally:
-        listener.close()
-
-
-def _remove(path: str) -> None:
-    with contextlib.suppress(FileNotFoundError):
-        os.unlink(path)
+    with socket.socket(socket.AF_UNIX) as listener, short_socket_path(socket_path) as path:
+        Path(path).unlink(missing_ok=True)
+        listener.bind(path)
+        os.chmod(path, 0o660)
+        listener.listen(_BACKLOG)
+        try:
+            yield listener
+        finally:
+            Path(path).unlink(missing_ok=True)
 
 
 @contextlib.asynccontextmanager

@@ -1,4 +1,4 @@
-"""The interfaces that consensus depends on: the replicated state machine, the signer and the transport."""
+"""The interfaces that consensus depends on: the replicated state machine and the transport."""
 
 from collections.abc import Callable, Mapping, Sequence
 from typing import Protocol
@@ -6,7 +6,6 @@ from typing import Protocol
 from appliance.cluster.raft.fault_detection import Equivocation
 from appliance.cluster.raft.hard_state import VoterHistory
 from appliance.cluster.raft.messages import Entry
-from appliance.cluster.raft.quorum_certificates import SigningKeys
 from appliance.cluster.raft.ready import CertifiedEntries, Role
 from appliance.cluster.raft.validator_interface import Objection, Proposal
 from appliance.common.ids import NodeName, Term
@@ -58,20 +57,6 @@ class StateMachine(Protocol):
 
     def fetch_snapshot(self, nodes: Sequence[NodeName]) -> None:
         """Request these nodes' latest snapshots, and pass the responses to the consensus driver."""
-
-
-class Signer(SigningKeys, Protocol):
-    """Signs as this node, and verifies other nodes' signatures against their X.509 certificates."""
-
-    needs_certificates: bool
-    """Set when a signature could not be verified, possibly because a certificate is missing."""
-
-    @property
-    def trusted_certificates(self) -> list[bytes]:
-        """The known certificates (DER) of the CAs that are still trusted, to send to peers."""
-
-    def add_certificate(self, certificate: bytes) -> None:
-        """Add a certificate from a peer. Raises RemoteError if it is not a node certificate of this cluster."""
 
 
 class Transport(Protocol):

@@ -6,7 +6,6 @@ from dataclasses import dataclass
 from appliance.cluster.raft.core import Raft
 from appliance.cluster.raft.membership import Membership
 from appliance.cluster.raft.messages import Index
-from appliance.cluster.raft.ready import Role
 from appliance.common.fault_registry import Fault
 from appliance.common.ids import NodeName, Term
 from appliance.common.problems.faults import CONFLICTING_VOTES, LOST_ENTRIES
@@ -17,19 +16,13 @@ class ConsensusStatus:
     """A point-in-time view of consensus on this node.
 
     Attributes:
-        first_index: the index of the first entry that is not compacted.
-        is_established_leader: this node leads and has committed an entry of its term, so it may act as the leader.
         membership: the latest committed membership.
         turns: the number of terms that each member has led.
     """
 
-    role: Role
     term: Term
-    leader: NodeName | None
     commit_index: Index
     last_index: Index
-    first_index: Index
-    is_established_leader: bool
     membership: Membership
     turns: dict[NodeName, int]
 
@@ -37,13 +30,9 @@ class ConsensusStatus:
 def build_status(raft: Raft) -> ConsensusStatus:
     log = raft.log
     return ConsensusStatus(
-        role=raft.role,
         term=raft.term,
-        leader=raft.leader,
         commit_index=log.commit,
         last_index=log.last_index,
-        first_index=log.compacted_index + 1,
-        is_established_leader=raft.is_established_leader,
         membership=raft.committed_members,
         turns={node: log.turns.terms_led(node) for node in sorted(raft.members.names)},
     )

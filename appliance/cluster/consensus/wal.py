@@ -29,7 +29,6 @@ import struct
 import zlib
 from collections.abc import Sequence
 from pathlib import Path
-from types import TracebackType
 
 import msgspec
 from msgspec import Struct
@@ -41,7 +40,14 @@ from appliance.cluster.raft.messages import Entry, EntryId, Hash, Index, LogPoin
 from appliance.cluster.raft.snapshot import Compaction, PersistedLog, Snapshot, decode_snapshot, encode_snapshot
 from appliance.common.errors import RemoteError, StateError
 from appliance.common.ids import NodeName, Term
-from appliance.system.files import lock_directory, quarantine_path, state_error, write_atomically, write_fully
+from appliance.system.files import (
+    lock_directory,
+    quarantine_path,
+    read_if_exists,
+    state_error,
+    write_atomically,
+    write_fully,
+)
 
 _HEADER = struct.Struct("<4sII")
 _MAGIC = b"P2L1"
@@ -262,16 +268,14 @@ class ConsensusLog:
     def __enter__(self) -> "ConsensusLog":
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
     def _read_vote(self) -> _VoteRecord:
         path = self._directory / "vote"
-        content = _read(path)
+        content = read_if_exists(path)
         if not content:
-            if _read(self._directory / "log"):
+            if read_if_exists(self._directory / "log"):
                 raise StateError(f"{path} is missing or empty, but a log exists; {_REMEDY}")
             return _VoteRecord(0, None)
         match _decode_records(path, content, 0):
@@ -384,7 +388,7 @@ class _Replay:
         self._length = 0
         if has_snapshot and not path.exists():
             raise StateError(f"{path} is missing, but a snapshot exists; {_REMEDY}")
-        content = _read(path)
+        content = read_if_exists(path) or b""
         while self._length < len(content):
             records, end = _decode_records(path, content, self._length)
             may_be_torn = self._length > 0 or not has_snapshot
@@ -476,7 +480,7 @@ def _read_frame(path: Path) -> bytes | None:
 
     Raises StateError if it is corrupt.
     """
-    content = _read(path)
+    content = read_if_exists(path)
     if not content:
         return None
     payload, end = decode_frame(content, 0)
@@ -496,12 +500,3 @@ def _unsupported_error(path: Path, position: int) -> StateError:
         f"this version can't read the record at byte {position} of {path}: if a newer version of p2pfl-node ran here, "
         "reinstall that version; nothing was changed"
     )
-
-
-def _read(path: Path) -> bytes:
-    try:
-        return path.read_bytes()
-    except FileNotFoundError:
-        return b""
-    except OSError as error:
-        raise state_error("read", path, error) from error

@@ -23,7 +23,7 @@ _MAX_CERTIFICATES_PER_NODE = 8
 
 
 class ConsensusSigner:
-    """Implements the ``Signer`` interface of consensus, and persists the node certificates that it receives from peers.
+    """Implements the ``SigningKeys`` of consensus, and persists the node certificates that it receives from peers.
 
     Expiry and revocation are deliberately ignored: nodes would otherwise disagree on whether a quorum certificate is
     valid. Revoking a node closes its connections; it loses its vote when it is removed from the cluster.
@@ -52,6 +52,7 @@ class ConsensusSigner:
         self._renewals = 0
         self._file = file
         self.needs_certificates = False
+        """Set when a signature could not be verified, possibly because a certificate is missing."""
         self._by_node: dict[NodeName, dict[bytes, x509.Certificate]] = {}
         for certificate in _load_certificates(file):
             self._add(get_node_name(certificate) or "", certificate.public_bytes(Encoding.DER), certificate)

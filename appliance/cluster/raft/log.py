@@ -272,14 +272,9 @@ class Log:
     def drain_unstable(self) -> tuple[Compaction | None, Index | None, tuple[Entry, ...]]:
         """Return the changes to persist: either a compaction, or a truncation index and the entries to append."""
         truncate_from, self._truncate_from = self._truncate_from, None
-        unstable = (
-            tuple(self._entries[self._stable_index - self.compacted_index :])
-            if not self._has_pending_compaction
-            else ()
-        )
-        self._stable_index = self.last_index
+        stable_index, self._stable_index = self._stable_index, self.last_index
         if not self._has_pending_compaction:
-            return None, truncate_from, unstable
+            return None, truncate_from, tuple(self._entries[stable_index - self.compacted_index :])
         self._has_pending_compaction = False
         assert self.snapshot is not None  # noqa: S101 - a compaction always has a snapshot
         return Compaction(self.snapshot, self._points[0], tuple(self._entries)), None, ()

@@ -82,7 +82,7 @@ def test_canary_values_appear_in_no_message_export_or_peer_log(
     assert any(entry.absent.get(failing.name) == ABSENCE_TEXTS["task"] for entry in healthy[0].lineage())
     api_outputs = {f"{source}, answer {number}": content for number, (content, source) in enumerate(responses.items())}
     api_outputs["the failing site's /healthz"] = failing.api.get("/healthz")
-    api_outputs["the failing site's evidence"] = failing.api.evidence("tabular")
+    api_outputs["the failing site's evidence"] = b"".join(failing.api.evidence_chunks("tabular"))
     exports = dict(_exports(healthy[0], healthy[0].lineage()[-1].version, tmp_path / "exports"))
     cluster.close()
 

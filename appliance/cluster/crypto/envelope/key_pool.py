@@ -10,9 +10,7 @@ import os
 import subprocess
 import sys
 import threading
-import time
 from collections import deque
-from types import TracebackType
 from typing import IO, Self
 
 from cryptography.hazmat.primitives.asymmetric.rsa import RSAPrivateKey
@@ -54,12 +52,10 @@ class RsaKeyPool:
     (11.3) at 10, and more than a minute at 19.
 
     Attributes:
-        longest_wait_s: the longest time that any caller has waited for a key.
         fault: the reason why key generation is failing, with a remedy; empty while it works.
     """
 
     def __init__(self, size: int, bits: int, suite: Suite = "rsa") -> None:
-        self.longest_wait_s = 0.0
         self.fault = ""
         self._bits = bits
         self._suite = suite
@@ -75,9 +71,7 @@ class RsaKeyPool:
         self._thread.start()
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
     @property
@@ -103,11 +97,9 @@ class RsaKeyPool:
 
     def _acquire(self, kind: bytes) -> RSAPrivateKey:
         keys = self._keys[kind]
-        started = time.monotonic()
         with self._filled:
             self._request_keys(kind.upper() if len(keys) <= _LOW_WATERMARK[kind] else kind)
             is_ready = self._filled.wait_for(lambda: keys or self._closed.is_set(), ACQUIRE_TIMEOUT_S)
-            self.longest_wait_s = max(self.longest_wait_s, time.monotonic() - started)
             if not is_ready or not keys:
                 reason = self.fault or "this machine is too busy; give the node more CPU time"
                 raise ApplianceError(f"no key was generated in {ACQUIRE_TIMEOUT_S:g} s: {reason}")

@@ -8,7 +8,8 @@ from pathlib import Path
 import msgspec
 
 from appliance.cluster.consensus.driver import SNAPSHOT_INTERVAL_ENTRIES, ConsensusDriver
-from appliance.cluster.consensus.driver_dependencies import Signer
+from appliance.cluster.pki.consensus_signer import ConsensusSigner
+from appliance.cluster.raft.core import Raft
 from appliance.cluster.raft.fault_detection import Equivocation
 from appliance.cluster.raft.hard_state import VoterHistory
 from appliance.cluster.raft.hash_chain import GENESIS
@@ -52,7 +53,7 @@ async def until(condition: Callable[[], bool], timeout_s: float = 20.0) -> None:
 
 
 class CertificateFreeKeys(VirtualKeys):
-    """Keys that need no certificates. Implements ``appliance.cluster.consensus.driver_dependencies.Signer``."""
+    """Keys that need no certificates. Replaces ``ConsensusSigner``."""
 
     needs_certificates = False
 
@@ -89,7 +90,7 @@ class Node:
         compact_after: int = SNAPSHOT_INTERVAL_ENTRIES,
         *,
         joins: bool = False,
-        signer: Signer | None = None,
+        signer: ConsensusSigner | None = None,
     ) -> None:
         self.name = name
         self.data: list[bytes] = []
@@ -163,7 +164,14 @@ class Node:
 
     @property
     def is_established_leader(self) -> bool:
-        return self.driver.status().is_established_leader
+        return self.raft.is_established_leader
+
+    @property
+    def raft(self) -> Raft:
+        return self.driver._raft
+
+    async def transfer_leadership(self) -> bool:
+        return await self.driver._call(self.raft.transfer_leadership)
 
 
 class LoopbackCluster:

@@ -58,14 +58,14 @@ async def test_stopped_leader_is_replaced_and_catches_up_after_restart(tmp_path:
         second = await cluster.leader()
         print(f"new leader after {time.monotonic() - start:.2f} s")
         third = ({*cluster.nodes} - {first, second}).pop()
-        await until(lambda: cluster.nodes[third].driver.status().leader == second)
+        await until(lambda: cluster.nodes[third].raft.leader == second)
         assert time.monotonic() - start > LIVENESS_INTERVALS * PING_INTERVAL_RANGE_S[0] or all(
             first not in cluster.nodes[node].driver.live_peers() for node in (second, third)
         )
         await cluster.nodes[second].driver.propose(b"two")
         restarted = await cluster.start(first)
         await until(lambda: restarted.data == [b"one", b"two"])
-        assert restarted.driver.status().leader == second
+        assert restarted.raft.leader == second
         await until(lambda: first in cluster.nodes[second].driver.live_peers())
 
 
@@ -147,7 +147,7 @@ async def test_single_node_leads_and_cannot_resign(tmp_path: Path) -> None:
         node = cluster.nodes[await cluster.leader()]
         assert await node.driver.propose(b"x") == (3, 1)
         assert not await node.driver.resign()
-        assert not await node.driver.transfer_leadership()
+        assert not await node.transfer_leadership()
         assert node.data == [b"x"]
     async with LoopbackCluster(1, tmp_path) as cluster:
         await until(lambda: cluster.nodes["node0"].data == [b"x"])
@@ -250,7 +250,7 @@ async def test_vote_of_wiped_node_counts_only_if_all_other_nodes_vote(
         assert re.search(rf"log of {wiped}: .*rolled back .*entry 3 .*entry 0", caplog.text)
         started_at = time.monotonic()
         await until(lambda: time.monotonic() - started_at > 3 * RELAXED_SETTINGS.election_timeout_s)
-        assert all(node.driver.status().leader is None for node in cluster.nodes.values())
+        assert all(node.raft.leader is None for node in cluster.nodes.values())
         await cluster.start(leader)
         await until(lambda: all(node.data == [b"one"] for node in cluster.nodes.values()))
 
@@ -277,4 +277,4 @@ async def test_node_in_later_term_reports_signing_fault_until_next_election(tmp_
         node = await cluster.start(ahead)
         await until(lambda: any(fault.area == "signing" for fault in node.driver.find_faults()))
         assert await leader.driver.resign()
-        await until(lambda: node.driver.status().leader is not None and not any(node.driver.find_faults()))
+        await until(lambda: node.raft.leader is not None and not any(node.driver.find_faults()))

@@ -28,7 +28,7 @@ async def test_cluster_from_version_0_1_resumes_and_can_enable_bft(
         await leader.driver.enable_bft()
         await until(lambda: all(node.driver.status().membership.guarded for node in cluster.nodes.values()))
         # The unsigned entries are compacted into a snapshot, so a new node can verify the rest of the log.
-        await until(lambda: leader.driver.status().first_index > 4400)
+        await until(lambda: leader.raft.log.compacted_index >= 4400)
         member = free_cluster(1).members["node0"]
         joined = await cluster.join("node3", member)
         await leader.driver.add_member("node3", member)

@@ -31,7 +31,7 @@ async def test_node_joins_catches_up_by_snapshot_and_is_removed(tmp_path: Path) 
     async with LoopbackCluster(3, tmp_path, compact_after=50) as cluster:
         leader = cluster.nodes[await cluster.leader()]
         await commit_entries(leader, 200)
-        assert leader.driver.status().first_index > 100
+        assert leader.raft.log.compacted_index >= 100
         member = free_cluster(1).members["node0"]
         # The new node is configured with the members' addresses. They learn its address from the log.
         joined = await cluster.join("node3", member)
@@ -73,7 +73,7 @@ async def test_leader_without_majority_commits_nothing(tmp_path: Path) -> None:
         for name in [name for name in cluster.nodes if name != first]:
             await cluster.stop(name)
         assert await leader.driver.propose(b"x") is not None
-        await until(lambda: leader.driver.status().leader is None)
+        await until(lambda: leader.raft.leader is None)
         assert await leader.driver.propose(b"y") is None
         assert leader.data == []
 

@@ -104,7 +104,7 @@ async def test_nothing_is_sent_or_applied_before_it_is_durable(tmp_path: Path, m
             leader = cluster.nodes[await cluster.leader()]
             await asyncio.gather(*[leader.driver.propose(b"x") for _ in range(15)])
             await until(lambda: len({node.driver.status().commit_index for node in cluster.nodes.values()}) == 1)
-            await leader.driver.transfer_leadership()
+            await leader.transfer_leadership()
             await until(lambda leader=leader: not leader.is_established_leader)  # type: ignore[misc]
         await until(lambda: min(one.applied for one in watched) > 20)
         assert [each for one in watched for each in one.violations] == []

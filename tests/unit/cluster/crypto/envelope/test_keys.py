@@ -193,7 +193,6 @@ def test_acquire_from_empty_pool_waits_for_child() -> None:
     with RsaKeyPool(1, BITS) as pool:
         acquired = [pool.acquire_long_key() for _ in range(4)]
         assert len({key.recipient.id for key in acquired}) == 4
-        assert pool.longest_wait_s > 0.0
 
 
 def test_closing_pool_wakes_waiting_threads() -> None:
