@@ -11,7 +11,7 @@ from appliance.protocol.model_metadata import Accuracy, ClassCount, Loss, Metric
 from appliance.protocol.settings import NonNegative
 from appliance.protocol.stored_texts import is_disk_full
 from appliance.protocol.study import Study
-from appliance.site.client import Ending, FailureKind
+from appliance.site.connection import Ending, FailureKind
 
 WorkKind = Literal["first"] | RoundKind
 

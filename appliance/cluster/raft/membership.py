@@ -8,7 +8,6 @@ node.
 import functools
 import hashlib
 import zlib
-from collections.abc import Iterable
 
 import msgspec
 from msgspec import field
@@ -164,11 +163,6 @@ class Membership(Record, frozen=True, dict=True):
 
 _encoder = msgspec.msgpack.Encoder(order="deterministic")
 _decoder = msgspec.msgpack.Decoder(Membership)
-
-
-def make_membership(names: Iterable[NodeName], *, bft_mode: bool = True) -> Membership:
-    """Return a membership of voters whose addresses are their names."""
-    return Membership({name: name for name in sorted(names)}, {}, bft_mode)
 
 
 def bootstrap_alternatives(configured: Membership, node: NodeName, address: Address) -> list[Membership]:

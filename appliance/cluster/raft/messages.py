@@ -24,8 +24,6 @@ MAX_BATCH_ENTRIES = 1024
 MAX_MEMBERS = 1000
 """The maximum number of signatures in a QC."""
 
-MAX_MESSAGE_BYTES = MAX_ENTRY_BYTES + 256 * 1024
-"""The maximum size of an encoded message: the largest entry, plus a QC with 1,000 signatures."""
 
 Index = Annotated[int, Meta(ge=0, lt=2**62)]
 """A log index. The first entry has index 1."""

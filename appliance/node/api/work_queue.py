@@ -9,7 +9,7 @@ from appliance.common.clock import Clock
 from appliance.common.ids import StudyName
 from appliance.federation.rounds.participant_state import TrainerStatus
 from appliance.federation.storage.evaluations import EvaluationStore
-from appliance.site.client import Ending, FailureKind
+from appliance.site.connection import Ending, FailureKind
 from appliance.site.work_orders import Assignment, IdlePolicy, ValidationMetrics, WorkOrder, WorkResult
 
 IDLE_TRAINER_TIMEOUT_S = 20.0

@@ -15,12 +15,12 @@ from appliance.cluster.consensus import wal
 from appliance.cluster.consensus.wal import ConsensusLog
 from appliance.cluster.pki.consensus_signer import ConsensusSigner
 from appliance.cluster.pki.identity import NodeIdentity
-from appliance.cluster.raft import membership
 from appliance.cluster.raft.core import Raft
 from appliance.cluster.raft.messages import decode
 from appliance.common.errors import RemoteError, StateError
 from appliance.common.ids import Monotonic
 from appliance.protocol.settings import Consensus
+from tests.memberships import make_membership
 from tests.simulated.raft.keys import VirtualKeys
 from tests.unit.cluster.raft.harness import HEARTBEAT, TIMEOUT, RaftCluster
 
@@ -61,7 +61,7 @@ def begin(log: ConsensusLog) -> Raft:
     """Start a Raft core from the recovered log."""
     return Raft(
         node="node1",
-        bootstrap=membership.make_membership(MEMBERS),
+        bootstrap=make_membership(MEMBERS),
         settings=Consensus(),
         hard_state=log.hard_state,
         persisted=log.recovered,

@@ -38,7 +38,6 @@ from appliance.cluster.pki.certificates import (
 from appliance.cluster.pki.identity import NodeIdentity, read_certificate
 from appliance.cluster.pki.leader_statements import StatementVerifier
 from appliance.cluster.pki.trust_store import TrustStore, parse_crl
-from appliance.cluster.raft import membership
 from appliance.cluster.raft import messages as consensus_messages
 from appliance.cluster.raft.snapshot import Snapshot, decode_snapshot, encode_snapshot
 from appliance.common.errors import OperatorError, RemoteError, StateError
@@ -52,6 +51,7 @@ from appliance.protocol.model_metadata import Encoding, TensorLayout
 from appliance.protocol.settings import Identity
 from appliance.protocol.study import Study
 from tests.compatibility.vectors import make_envelopes as vectors
+from tests.memberships import make_membership
 from tests.security.fuzz import inner_targets as inner
 from tests.security.fuzz import member_targets as members
 from tests.security.fuzz import raft_targets as rafts
@@ -73,7 +73,7 @@ VALID_TIME = datetime(2026, 6, 1, tzinfo=UTC)
 WITH_SNAPSHOT = 0x40
 """Flag in the first byte of an input for ``log``: the directory also contains a snapshot."""
 
-_SNAPSHOT = Snapshot(2, 2, membership.make_membership(MEMBERS), {}, None, {}, b"")
+_SNAPSHOT = Snapshot(2, 2, make_membership(MEMBERS), {}, None, {}, b"")
 _AUTHORITY = Path(__file__).with_name("authority.pem")
 _SCRATCH = tempfile.TemporaryDirectory(
     prefix="p2pfl-fuzz-",

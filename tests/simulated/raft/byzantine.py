@@ -17,7 +17,6 @@ from dataclasses import dataclass, field, fields
 
 import msgspec
 
-from appliance.cluster.raft import membership
 from appliance.cluster.raft.core import Raft
 from appliance.cluster.raft.follower import EntryPredicate
 from appliance.cluster.raft.hash_chain import GENESIS
@@ -44,6 +43,7 @@ from appliance.cluster.raft.snapshot import Snapshot
 from appliance.common.errors import RemoteError
 from appliance.common.ids import MAX_TERM, Monotonic, NodeName, Term
 from appliance.protocol.settings import Consensus
+from tests.memberships import make_membership
 from tests.simulated.raft.consortium import Consortium, count_transitions, has_consortium, starts_anchored
 from tests.simulated.raft.disk import Disk
 from tests.simulated.raft.invariants import InvariantChecker, require
@@ -348,7 +348,7 @@ class ByzantineSimulator(Simulator):
                 for old in list(attacker.signatures.values())[-3:]:
                     votes |= old
                 data = rng.choice([UNREADABLE, b"forged %d" % rng.randrange(100)])
-                alone = encode_membership(membership.make_membership([attacker.name]))
+                alone = encode_membership(make_membership([attacker.name]))
                 entry = Entry(
                     previous + 1, max(1, term), *(("members", alone) if rng.random() < 0.3 else ("data", data))
                 )

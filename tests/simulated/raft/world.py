@@ -10,20 +10,23 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from appliance.cluster.raft import membership
 from appliance.cluster.raft.core import Raft
 from appliance.cluster.raft.follower import EntryPredicate
 from appliance.cluster.raft.membership import Membership, bootstrap_alternatives
-from appliance.cluster.raft.messages import MAX_MESSAGE_BYTES, CertifiedConfigChange, Index, RaftMessage, decode, encode
+from appliance.cluster.raft.messages import MAX_ENTRY_BYTES, CertifiedConfigChange, Index, RaftMessage, decode, encode
 from appliance.cluster.raft.ready import Ready, Role
 from appliance.cluster.raft.snapshot import Snapshot, decode_snapshot, encode_snapshot
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.common.ids import Monotonic, NodeName
 from appliance.protocol.settings import Consensus
+from tests.memberships import make_membership
 from tests.simulated.raft.disk import Disk
 from tests.simulated.raft.invariants import InvariantChecker, require
 from tests.simulated.raft.keys import VirtualKeys
 from tests.simulated.raft.validation import Requests, validator
+
+MAX_MESSAGE_BYTES = MAX_ENTRY_BYTES + 256 * 1024
+"""The maximum size of an encoded message: the largest entry, plus a QC with 1,000 signatures."""
 
 MAX_EVENTS = 100_000
 """Event limit per run. It is many times what the longest runs need, so reaching it means an endless loop."""
@@ -114,7 +117,7 @@ class Simulator:
         self.requests = Requests()
         self.missing_keys: defaultdict[NodeName, set[bytes]] = defaultdict(set)
         self.exported_changes: dict[NodeName, tuple[CertifiedConfigChange, ...]] = {}
-        initial = membership.make_membership(self.names)
+        initial = make_membership(self.names)
         if is_anchored:
             initial = Membership({name: self.requests.new_record(name) for name in self.names}, {}, True)
         self.disks = {name: Disk(initial) for name in self.names}

@@ -5,7 +5,6 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from appliance.cluster.consensus.wal import ConsensusLog
-from appliance.cluster.raft import membership
 from appliance.cluster.raft.hash_chain import GENESIS
 from appliance.cluster.raft.log import Log
 from appliance.cluster.raft.messages import (
@@ -22,6 +21,7 @@ from appliance.common.ids import NodeName
 from appliance.federation.storage.models import ModelStore, UpdateStore
 from appliance.node.node import RunningNode
 from appliance.system.checksummed import Absent
+from tests.memberships import make_membership
 
 
 class DurabilityChecker:
@@ -75,7 +75,7 @@ class DurabilityChecker:
         with ConsensusLog(copy) as file:
             vote, log = (
                 file.hard_state,
-                Log(file.recovered, file.hard_state.commit, membership.make_membership([self._name])),
+                Log(file.recovered, file.hard_state.commit, make_membership([self._name])),
             )
         shutil.rmtree(copy)
         (voted_in, candidate), (term, index) = self._vote, self._appended

@@ -13,12 +13,13 @@ from appliance.cluster.pki.authority import generate_key
 from appliance.cluster.pki.consensus_keys import VoteVerifier, vote_label
 from appliance.cluster.raft.hard_state import VoterHistory
 from appliance.cluster.raft.hash_chain import next_point
-from appliance.cluster.raft.membership import Membership, encode_membership, make_membership
+from appliance.cluster.raft.membership import Membership, encode_membership
 from appliance.cluster.raft.messages import CertifiedConfigChange, Entry, LogPoint, QuorumCertificate, Vote
 from appliance.cluster.raft.quorum_certificates import encode_vote
 from appliance.common.errors import ConfigurationError, OperatorError
 from appliance.config.cluster_file import ClusterFile, MemberFile, encode_file, read_cluster_file, read_member_file
 from appliance.protocol.members import Anchor, MemberRecord
+from tests.memberships import make_membership
 
 KEYS = {}
 

@@ -10,7 +10,6 @@ from click.testing import CliRunner
 from msgspec.structs import replace
 
 from appliance.cli.main import main
-from appliance.cluster.raft.membership import make_membership
 from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
 from appliance.evidence.check import RootOfTrust, VerificationError, check
@@ -19,6 +18,7 @@ from appliance.protocol.settings import Privacy, TaskSettings
 from appliance.protocol.study import InitialModel, Study
 from appliance.protocol.transcript import Question, Totals, Transcript
 from appliance.trainer.task_code import code_digest
+from tests.memberships import make_membership
 from tests.unit.evidence.test_check import FIVE_NODES, FOUR_NODES, EvidenceBuilder, to_base64
 
 PLUGIN = """

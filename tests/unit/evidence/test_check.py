@@ -23,7 +23,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from appliance.cli.main import main
 from appliance.cluster.pki.authority import NODE_LIFETIME, Authority, certificate_pem, generate_key
 from appliance.cluster.pki.trust_store import revoke
-from appliance.cluster.raft.membership import Membership, make_membership
+from appliance.cluster.raft.membership import Membership
 from appliance.cluster.raft.messages import LogPoint, Vote
 from appliance.cluster.raft.quorum_certificates import encode_vote
 from appliance.evidence.check import RootOfTrust, VerificationError, check
@@ -42,6 +42,7 @@ from appliance.protocol.study import InitialModel, Study
 from appliance.sdk.client import NodeApi
 from tests.archives import DATA_FILTER
 from tests.compatibility.releases.stored import HERE
+from tests.memberships import make_membership
 
 pack, unpack = msgspec.msgpack.encode, msgspec.msgpack.decode
 FOUR_NODES = ["node0", "node1", "node2", "node3"]

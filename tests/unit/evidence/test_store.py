@@ -9,7 +9,6 @@ import pytest
 
 from appliance.cluster.raft.hard_state import VoterHistory
 from appliance.cluster.raft.hash_chain import GENESIS, next_point
-from appliance.cluster.raft.membership import make_membership
 from appliance.cluster.raft.messages import Entry, QuorumCertificate, Vote
 from appliance.cluster.raft.ready import CertifiedEntries
 from appliance.common.errors import DiskFullError, StateError
@@ -17,6 +16,7 @@ from appliance.common.ids import compute_digest
 from appliance.evidence import store
 from appliance.evidence.store import EvidenceStore
 from appliance.protocol.model_metadata import GlobalModel
+from tests.memberships import make_membership
 
 HISTORY = VoterHistory(make_membership("abc"))
 

@@ -15,7 +15,8 @@ from appliance.federation.storage.evaluations import EvaluationStore
 from appliance.federation.storage.models import ModelStore, UpdateStore
 from appliance.node.api.site_server import serve_site_api
 from appliance.node.api.work_queue import WorkQueue
-from appliance.site.client import SOCKET, Ending
+from appliance.site.client import SOCKET
+from appliance.site.connection import Ending
 from appliance.site.work_orders import Assignment, IdlePolicy, WorkOrder, WorkResult
 
 MAX_BYTES = 4_000_000

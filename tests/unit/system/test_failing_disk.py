@@ -6,7 +6,6 @@ from pathlib import Path
 import pytest
 
 from appliance.cluster.consensus.wal import ConsensusLog
-from appliance.cluster.raft import membership
 from appliance.cluster.raft.hard_state import HardState
 from appliance.cluster.raft.messages import Entry
 from appliance.cluster.raft.snapshot import Compaction, Snapshot
@@ -16,6 +15,7 @@ from appliance.config.approvals import APPROVALS_DIR, Approvals
 from appliance.federation.secagg.share_store import CohortSecrets, ShareStore
 from appliance.federation.storage.models import ModelStore, PendingUpdate, Residual, ResidualStore, UpdateStore
 from appliance.protocol.study import Study
+from tests.memberships import make_membership
 from tests.unit.system.failing_disk import FailingDisk, failing_disk
 
 LARGE = bytes(range(256)) * 400
@@ -53,7 +53,7 @@ def _save_vote(directory: Path) -> None:
 
 
 def _save_snapshot(directory: Path) -> None:
-    snapshot = Snapshot(4, 2, membership.make_membership("ab"), {"a": 1}, "a", {}, LARGE)
+    snapshot = Snapshot(4, 2, make_membership("ab"), {"a": 1}, "a", {}, LARGE)
     with ConsensusLog(directory) as log:
         log.save(HardState(2, None, commit=4), Compaction(snapshot, snapshot.point, ()), None, [])
 

@@ -20,7 +20,7 @@ from appliance.common.clock import system_clock
 from appliance.common.errors import OperatorError
 from appliance.protocol.settings import SERVER_OPTIMIZERS, Aggregation, Training
 from appliance.protocol.study import Study
-from appliance.site.client import Ending
+from appliance.site.connection import Ending
 from appliance.site.work_orders import WorkOrder
 from appliance.trainer.checkpoint import StateView, TrainingState
 from appliance.trainer.process.study_session import Session

@@ -11,7 +11,7 @@ from appliance.common.errors import ApplianceError
 from appliance.common.ids import Monotonic, compute_digest
 from appliance.protocol.settings import Data, Training
 from appliance.protocol.study import Study
-from appliance.site.client import Ending
+from appliance.site.connection import Ending
 from appliance.site.work_orders import WorkOrder
 from appliance.system.checksummed import Absent
 from appliance.trainer import datasets

@@ -16,6 +16,7 @@ from appliance.cluster.raft.hash_chain import unchained_point
 from appliance.cluster.raft.messages import Entry
 from appliance.cluster.raft.snapshot import Compaction, Snapshot
 from appliance.common.errors import StateError
+from tests.memberships import make_membership
 
 
 def entry(index: int, term: int = 1) -> Entry:
@@ -203,7 +204,7 @@ def test_term_and_vote_are_synced_before_entries_of_that_term(tmp_path: Path, mo
 
 
 def compaction(index: int, term: int, start: int, *entries: Entry) -> Compaction:
-    snapshot = Snapshot(index, term, membership.make_membership("ab"), {"a": 1}, "a", {}, b"state")
+    snapshot = Snapshot(index, term, make_membership("ab"), {"a": 1}, "a", {}, b"state")
     return Compaction(snapshot, unchained_point((term, start)), entries)
 
 

@@ -13,7 +13,6 @@ from msgspec.structs import replace
 
 from appliance.cluster.consensus import wal
 from appliance.cluster.consensus.wal import ConsensusLog
-from appliance.cluster.raft import membership
 from appliance.cluster.raft.core import Raft
 from appliance.cluster.raft.hard_state import HardState, VoterHistory
 from appliance.cluster.raft.hash_chain import GENESIS, is_unchained, next_point, unchained_point
@@ -25,9 +24,10 @@ from appliance.common.errors import StateError
 from appliance.common.ids import Monotonic
 from appliance.protocol.settings import Consensus
 from tests.compatibility.releases.stored import NODES, unpack
+from tests.memberships import make_membership
 from tests.simulated.raft.keys import VirtualKeys
 
-VOTERS = membership.make_membership("abc")
+VOTERS = make_membership("abc")
 MORE_VOTERS = VOTERS.with_learner("d", "d").with_promoted("d")
 ENTRIES = (Entry(1, 1, "leads", b"a"), Entry(2, 1, "data", b"two"), Entry(3, 1, "data", b"three"))
 POINTS = tuple(accumulate(ENTRIES, next_point, initial=GENESIS))

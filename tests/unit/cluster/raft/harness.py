@@ -3,7 +3,6 @@
 import random
 from collections.abc import Callable, Mapping, Sequence
 
-from appliance.cluster.raft import membership
 from appliance.cluster.raft.core import Raft
 from appliance.cluster.raft.hard_state import HardState
 from appliance.cluster.raft.hash_chain import GENESIS
@@ -29,6 +28,7 @@ from appliance.cluster.raft.validator_interface import Objection
 from appliance.common.errors import RemoteError
 from appliance.common.ids import Monotonic, NodeName, Term
 from appliance.protocol.settings import Consensus
+from tests.memberships import make_membership
 from tests.simulated.raft.disk import Disk
 from tests.simulated.raft.keys import VirtualKeys
 
@@ -44,7 +44,7 @@ def make_entries(*terms: Term) -> list[Entry]:
 
 def make_voters(size: int, *, bft_mode: bool = False) -> Membership:
     """Return the voters a, b, c, ... By default the quorum is a simple majority, as in the Raft paper."""
-    return membership.make_membership("abcdefg"[:size], bft_mode=bft_mode)
+    return make_membership("abcdefg"[:size], bft_mode=bft_mode)
 
 
 def make_raft(name: NodeName, size: int, log: Sequence[Entry] = (), state: HardState | None = None) -> Raft:
@@ -235,7 +235,7 @@ class RaftCluster:
 
     def join(self, name: NodeName) -> None:
         """Start a node that is not a member yet, configured with the current members."""
-        self.disks[name] = Disk(membership.make_membership(self.nodes.keys() - {name}, bft_mode=False))
+        self.disks[name] = Disk(make_membership(self.nodes.keys() - {name}, bft_mode=False))
         self.start(name)
 
     def ping_all(self) -> None:

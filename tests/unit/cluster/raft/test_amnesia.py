@@ -4,10 +4,10 @@ import copy
 
 import pytest
 
-from appliance.cluster.raft import membership
 from appliance.cluster.raft.election import ElectionOutcome, Tally
 from appliance.cluster.raft.fault_detection import AmnesiaDetector, LostEntries
 from appliance.cluster.raft.messages import NULL_ENTRY_ID, Ping, QuorumCertificate, Vote
+from tests.memberships import make_membership
 from tests.simulated.raft.disk import Disk
 from tests.unit.cluster.raft.harness import (
     HEARTBEAT,
@@ -169,7 +169,7 @@ def test_tally_counts_amnesiac_voters_as_faulty_unless_vote_is_unanimous(
 
 def wipe_and_join(cluster: RaftCluster, name: str) -> None:
     """Restart a node with an empty disk and ``join = true``."""
-    cluster.replace_disk(name, Disk(membership.make_membership(cluster.nodes.keys() - {name})))
+    cluster.replace_disk(name, Disk(make_membership(cluster.nodes.keys() - {name})))
 
 
 def test_wiped_joining_node_does_not_vote_based_on_old_certificate() -> None:

@@ -5,7 +5,6 @@ from typing import Literal
 import msgspec
 import pytest
 
-from appliance.cluster.raft import membership
 from appliance.cluster.raft.core import Raft
 from appliance.cluster.raft.hard_state import HardState
 from appliance.cluster.raft.hash_chain import GENESIS, next_point
@@ -26,6 +25,7 @@ from appliance.cluster.raft.timers import MAX_LEASE_PERIODS
 from appliance.common.errors import RemoteError
 from appliance.common.ids import Monotonic
 from appliance.protocol.settings import Consensus
+from tests.memberships import make_membership
 from tests.unit.cluster.raft.harness import (
     HEARTBEAT,
     T0,
@@ -92,7 +92,7 @@ def test_vote_is_persisted_even_if_term_is_unchanged() -> None:
 def test_pre_vote_is_rejected_if_candidate_uses_stale_membership() -> None:
     cluster = DurableCluster("abcd")
     pre_vote_qc, _ = cluster.elect(1)
-    after = membership.make_membership("abce")
+    after = make_membership("abce")
     point = cluster.append(1, GENESIS, leader_entry(1), Entry(2, 1, "members", encode_membership(after)))
     cluster.commit(point, "abcd", "abcd")
     qc = cluster.collect_qc(Vote("sure", cluster.key, point))

@@ -5,7 +5,6 @@ from collections.abc import Iterable
 
 import pytest
 
-from appliance.cluster.raft import membership
 from appliance.cluster.raft.certified_state import CertifiedState
 from appliance.cluster.raft.core import Raft
 from appliance.cluster.raft.hard_state import HardState
@@ -28,6 +27,7 @@ from appliance.cluster.raft.snapshot import PersistedLog
 from appliance.common.errors import RemoteError
 from appliance.common.ids import MAX_TERM, Monotonic, NodeName
 from appliance.protocol.settings import Consensus
+from tests.memberships import make_membership
 from tests.simulated.raft.byzantine import UNREADABLE, is_well_formed
 from tests.simulated.raft.disk import Disk
 from tests.simulated.raft.invariants import InvariantChecker
@@ -36,7 +36,7 @@ from tests.simulated.raft.world import Simulator
 from tests.unit.cluster.raft.harness import deferring_validator
 
 ATTACKER_KEYS = VirtualKeys("e")
-KEY = membership.make_membership("abcde").key
+KEY = make_membership("abcde").key
 FIRST = Entry(1, 1, "leads", b"e")
 FIRST_POINT = next_point(GENESIS, FIRST)
 
@@ -52,7 +52,7 @@ class AttackedCluster:
         self.nodes = {name: self._start(name) for name in "abcd"}
 
     def _start(self, name: NodeName) -> Raft:
-        disk = Disk(membership.make_membership("abcde"))
+        disk = Disk(make_membership("abcde"))
         return Raft(
             node=name,
             bootstrap=disk.bootstrap,
@@ -204,12 +204,12 @@ def test_entries_committed_by_version_0_1_survive_upgrade(seed: int, monkeypatch
     """Nothing is prepared after an upgrade, so the first election compares logs. The nodes start in different terms."""
     monkeypatch.setattr(InvariantChecker, "_require_safe", lambda *_: None)  # that check compares prepared points
     sim, rng = Simulator(seed, 5), random.Random(seed)
-    members = membership.make_membership(sim.names, bft_mode=False)
+    members = make_membership(sim.names, bft_mode=False)
     entries = [Entry(1, 1, "no-op", b"node0"), Entry(2, 1, "members", encode_membership(members))]
     entries += [Entry(index, 1 + index // 4, "data", b"%d" % index) for index in range(3, 9)]
     for position, name in enumerate(sim.names):
         sim.crash(name)
-        disk = sim.disks[name] = Disk(membership.make_membership(sim.names))
+        disk = sim.disks[name] = Disk(make_membership(sim.names))
         disk.entries = entries[: 8 if (position + seed) % 5 < 3 else rng.randint(0, 7)]
         disk.state = HardState(3 + rng.randint(0, 4), None, None, min(4, len(disk.entries)))
     for name in sim.names:

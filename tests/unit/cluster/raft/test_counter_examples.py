@@ -6,7 +6,6 @@ from contextlib import suppress
 
 import pytest
 
-from appliance.cluster.raft import membership
 from appliance.cluster.raft.core import Raft
 from appliance.cluster.raft.hash_chain import GENESIS, next_point
 from appliance.cluster.raft.membership import encode_membership
@@ -25,6 +24,7 @@ from appliance.cluster.raft.ready import Role
 from appliance.common.errors import RemoteError
 from appliance.common.ids import Monotonic, NodeName, Term
 from appliance.protocol.settings import Consensus
+from tests.memberships import make_membership
 from tests.simulated.raft.disk import Disk
 from tests.simulated.raft.keys import VirtualKeys
 from tests.unit.cluster.raft.test_byzantine import ATTACKER_KEYS, AttackedCluster
@@ -35,13 +35,13 @@ class DurableCluster(AttackedCluster):
 
     def __init__(self, honest: str) -> None:
         self.honest = honest
-        self.key = membership.make_membership(honest + "e").key
+        self.key = make_membership(honest + "e").key
         self.now = Monotonic(0.0)
         self.cut: set[NodeName] = set()
         self.attacker_inbox: list[tuple[NodeName, RaftMessage]] = []
         self.queue: list[tuple[NodeName, NodeName, RaftMessage]] = []
         self.committed: dict[NodeName, list[Entry]] = {name: [] for name in honest}
-        self.disks = {name: Disk(membership.make_membership(honest + "e")) for name in honest}
+        self.disks = {name: Disk(make_membership(honest + "e")) for name in honest}
         self.nodes = {name: self._start(name) for name in honest}
 
     def _start(self, name: NodeName) -> Raft:
@@ -133,7 +133,7 @@ def test_restarted_node_does_not_drop_signed_entries_for_earlier_leader() -> Non
     assert cluster.committed["a"] in ([], [leader_entry(2), one]), "FORK"
 
 
-SIX = membership.make_membership("abcdge")
+SIX = make_membership("abcdge")
 FIVE = SIX.without("g")
 FOUR = FIVE.without("d")
 

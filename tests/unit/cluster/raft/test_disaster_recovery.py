@@ -5,7 +5,6 @@ from itertools import accumulate
 
 import pytest
 
-from appliance.cluster.raft import membership
 from appliance.cluster.raft.core import Raft
 from appliance.cluster.raft.disaster_recovery import (
     RECOVERY_TERM_STEP,
@@ -22,10 +21,11 @@ from appliance.cluster.raft.quorum_certificates import encode_vote
 from appliance.cluster.raft.ready import Role
 from appliance.cluster.raft.snapshot import Compaction, PersistedLog
 from appliance.protocol.settings import Consensus
+from tests.memberships import make_membership
 from tests.simulated.raft.keys import VirtualKeys
 from tests.unit.cluster.raft.harness import T0
 
-OLD = membership.make_membership("abcde")
+OLD = make_membership("abcde")
 ENTRIES = (Entry(1, 3, "leads", b"a"), *(Entry(index, 3, "data", b"%d" % index) for index in range(2, 6)))
 POINTS = tuple(accumulate(ENTRIES, next_point, initial=GENESIS))
 LATER = Entry(4, 4, "leads", b"b")
@@ -89,7 +89,7 @@ def start_node(name: str, state: HardState, compaction: Compaction) -> Raft:
 
 
 def test_single_member_of_new_cluster_leads_and_commits_immediately() -> None:
-    raft = start_node("a", *recovered_state(membership.make_membership("a")))
+    raft = start_node("a", *recovered_state(make_membership("a")))
     raft.tick(T0)
     assert (raft.role, raft.term) == (Role.LEADER, RECOVERY_TERM_STEP + 1)
     raft.propose(b"6", T0)
@@ -99,9 +99,7 @@ def test_single_member_of_new_cluster_leads_and_commits_immediately() -> None:
     assert [entry.data for entry in ready.committed] == [b"a", b"6"]
 
 
-@pytest.mark.parametrize(
-    "members", [membership.make_membership("abc"), OLD], ids=["others", "the same names as before"]
-)
+@pytest.mark.parametrize("members", [make_membership("abc"), OLD], ids=["others", "the same names as before"])
 @pytest.mark.parametrize("kind", ["trial", "vote", "held", "sure"])
 def test_new_cluster_ignores_qcs_of_old_cluster(members: Membership, kind: str) -> None:
     """This holds even if nodes with the old names have joined, so that the voters are the same."""
@@ -117,8 +115,8 @@ def test_new_cluster_ignores_qcs_of_old_cluster(members: Membership, kind: str) 
 
 
 def test_each_recovery_starts_at_higher_term() -> None:
-    state, compaction = recovered_state(membership.make_membership("a"))
+    state, compaction = recovered_state(make_membership("a"))
     log = recover_log(state, PersistedLog(compaction.entries, compaction.start, compaction.snapshot))
-    force_new_cluster(log, state.term + 12, membership.make_membership("a"))
+    force_new_cluster(log, state.term + 12, make_membership("a"))
     assert log.last_term == 2 * RECOVERY_TERM_STEP
-    assert state.roll == VoterHistory(membership.make_membership("a"))
+    assert state.roll == VoterHistory(make_membership("a"))

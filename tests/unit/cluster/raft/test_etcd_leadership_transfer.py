@@ -17,12 +17,12 @@ Not applicable:
 
 import pytest
 
-from appliance.cluster.raft import membership
 from appliance.cluster.raft.election import COOLDOWN_TIMEOUTS
 from appliance.cluster.raft.membership import Membership, encode_membership
 from appliance.cluster.raft.messages import Entry, TimeoutNow
 from appliance.cluster.raft.ready import Role
 from appliance.common.errors import OperatorError
+from tests.memberships import make_membership
 from tests.unit.cluster.raft.harness import (
     HEARTBEAT,
     T0,
@@ -96,7 +96,7 @@ def test_repeated_transfer_request_does_not_extend_timeout() -> None:
 
 def test_non_member_ignores_timeout_now() -> None:
     """etcd ``TestTransferNonMember``: a removed node does not campaign, even if it is sent votes."""
-    raft = make_raft("a", 0, [Entry(1, 1, "members", encode_membership(membership.make_membership("bcd")))])
+    raft = make_raft("a", 0, [Entry(1, 1, "members", encode_membership(make_membership("bcd")))])
     follow(raft, "b", 2)
     raft.step("b", TimeoutNow(2, "a"), T0)
     grant_votes(raft, "b", "c")

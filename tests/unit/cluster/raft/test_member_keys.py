@@ -3,10 +3,11 @@
 import pytest
 
 from appliance.cluster.raft.hash_chain import GENESIS
-from appliance.cluster.raft.membership import Membership, make_membership
+from appliance.cluster.raft.membership import Membership
 from appliance.cluster.raft.messages import QuorumCertificate, RequestVote, RequestVoteReply, SignedVote, Vote
 from appliance.cluster.raft.quorum_certificates import encode_vote, verify_qc
 from appliance.protocol.members import Anchor, MemberRecord
+from tests.memberships import make_membership
 from tests.simulated.raft.disk import Disk
 from tests.simulated.raft.keys import VirtualKeys
 from tests.unit.cluster.raft.harness import HEARTBEAT, TIMEOUT, RaftCluster

@@ -7,7 +7,6 @@ from collections.abc import Callable
 import msgspec
 import pytest
 
-from appliance.cluster.raft import membership
 from appliance.cluster.raft.core import Raft
 from appliance.cluster.raft.hard_state import HardState
 from appliance.cluster.raft.hash_chain import GENESIS, next_point
@@ -28,6 +27,7 @@ from appliance.cluster.raft.snapshot import PersistedLog
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.common.ids import Monotonic, NodeName
 from appliance.protocol.settings import Consensus
+from tests.memberships import make_membership
 from tests.simulated.raft.disk import Disk
 from tests.simulated.raft.keys import VirtualKeys
 from tests.unit.cluster.raft.harness import (
@@ -303,9 +303,7 @@ def test_follower_does_not_sign_second_change_before_first_is_committed() -> Non
     assert signed_indices(raft) == [6]
 
 
-@pytest.mark.parametrize(
-    "to", [membership.make_membership("abcde", bft_mode=False), membership.make_membership("a", bft_mode=False)]
-)
+@pytest.mark.parametrize("to", [make_membership("abcde", bft_mode=False), make_membership("a", bft_mode=False)])
 def test_follower_does_not_sign_change_of_two_members_at_once(to: Membership) -> None:
     leader, raft = make_leader(3), make_raft("b", 3)
     follow(raft, "a", 1)
@@ -507,7 +505,7 @@ def test_node_that_missed_membership_changes_catches_up(restart: bool) -> None:
     assert any(to == "g" and isinstance(message, CertifiedConfigChange) for _, to, message in cluster.sent)
     (leader,) = cluster.leaders()
     cluster.propose(leader, b"x")
-    assert (cluster.nodes["g"].voters, cluster.data("g")) == (membership.make_membership("aefg"), [b"x"])
+    assert (cluster.nodes["g"].voters, cluster.data("g")) == (make_membership("aefg"), [b"x"])
 
 
 @pytest.mark.parametrize("configured_bft", [False, True])
@@ -520,7 +518,7 @@ def test_joining_node_trusts_only_quorum_of_configured_members(configured_bft: b
         (key, "a"),
         (key, "axyz"),
         (make_voters(1).key, "a"),
-        (membership.make_membership("xyz").key, "xyz"),
+        (make_membership("xyz").key, "xyz"),
     ):
         d.step("a", make_qc(Vote("vote", claimed, GENESIS, 9, "a"), *signers), cluster.now)
         assert d.leader is None
@@ -599,7 +597,7 @@ def certified_change(kind: EntryKind, new: Membership, by: Membership) -> Certif
         ("no-op", make_voters(3, bft_mode=True)),
         ("leads", make_voters(3, bft_mode=True)),
         ("members", make_voters(2, bft_mode=True)),
-        ("members", membership.make_membership("abce")),
+        ("members", make_membership("abce")),
         ("members", make_voters(4, bft_mode=False)),
     ],
 )

@@ -8,7 +8,6 @@ from appliance.cluster.raft.hash_chain import GENESIS
 from appliance.cluster.raft.membership import encode_membership
 from appliance.cluster.raft.messages import (
     MAX_ENTRY_BYTES,
-    MAX_MESSAGE_BYTES,
     AppendEntries,
     AppendEntriesReply,
     Entry,
@@ -25,7 +24,7 @@ from appliance.cluster.raft.messages import (
 from appliance.cluster.raft.ready import Role
 from appliance.common.errors import RemoteError
 from appliance.common.ids import Monotonic
-from tests.simulated.raft.world import Faults, Simulator
+from tests.simulated.raft.world import MAX_MESSAGE_BYTES, Faults, Simulator
 from tests.unit.cluster.raft.harness import (
     HEARTBEAT,
     T0,

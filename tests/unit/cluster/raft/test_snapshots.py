@@ -6,7 +6,6 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 
-from appliance.cluster.raft import membership
 from appliance.cluster.raft.core import Raft
 from appliance.cluster.raft.hard_state import HardState
 from appliance.cluster.raft.hash_chain import GENESIS, unchained_point
@@ -26,6 +25,7 @@ from appliance.cluster.raft.snapshot import PersistedLog, Snapshot, decode_snaps
 from appliance.cluster.raft.snapshot_fetch import FetchedSnapshots
 from appliance.common.errors import RemoteError
 from appliance.common.ids import MAX_TERM, Monotonic, Term
+from tests.memberships import make_membership
 from tests.unit.cluster.raft.harness import (
     T0,
     TIMEOUT,
@@ -266,9 +266,7 @@ def test_crash_between_snapshot_and_log_write_is_repaired(persisted: PersistedLo
 
 
 def test_snapshot_round_trips_and_truncated_encoding_is_rejected() -> None:
-    encoded = encode_snapshot(
-        Snapshot(9, 2, membership.make_membership("ab"), {"a": 3}, None, {}, b"\x00" * 50, bytes(32))
-    )
+    encoded = encode_snapshot(Snapshot(9, 2, make_membership("ab"), {"a": 3}, None, {}, b"\x00" * 50, bytes(32)))
     assert encode_snapshot(decode_snapshot(encoded)) == encoded
     for cut in range(len(encoded)):
         with pytest.raises(RemoteError):

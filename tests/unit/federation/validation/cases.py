@@ -7,7 +7,7 @@ import zlib
 import msgspec
 from msgspec.structs import replace
 
-from appliance.cluster.raft.membership import Membership, encode_membership, make_membership
+from appliance.cluster.raft.membership import Membership, encode_membership
 from appliance.cluster.raft.messages import Entry
 from appliance.cluster.raft.validator_interface import Proposal
 from appliance.common.ids import compute_digest
@@ -51,6 +51,7 @@ from appliance.protocol.secagg_messages import Cohort
 from appliance.protocol.settings import Privacy, Rounds, TaskSettings
 from appliance.protocol.study import InitialModel, Study
 from appliance.protocol.transcript import Question, Transcript
+from tests.memberships import make_membership
 from tests.unit.federation.validation.anchored_log import (
     anchored,
     find_anchor_error,

@@ -7,7 +7,6 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
-from appliance.cluster.raft.membership import make_membership
 from appliance.federation.studies.membership_requests import MAX_ADMISSIONS, MAX_DEMOTIONS, MAX_UPDATES
 from appliance.federation.studies.state_machine import Studies
 from appliance.federation.validation.membership import requested_changes
@@ -20,6 +19,7 @@ from appliance.protocol.operator_requests import (
     RemoveMember,
     UpdateMember,
 )
+from tests.memberships import make_membership
 from tests.unit.federation.validation.anchored_log import AnchoredLog, anchored, record, signed_under
 
 NEWCOMER = AdmitMember("x", record("x"))

@@ -14,7 +14,6 @@ from msgspec.structs import replace
 
 from appliance.cli.main import main
 from appliance.cluster.consensus.wal import ConsensusLog
-from appliance.cluster.raft import membership
 from appliance.cluster.raft.core import Raft
 from appliance.cluster.raft.disaster_recovery import RECOVERY_TERM_STEP
 from appliance.cluster.raft.ready import Role
@@ -25,6 +24,7 @@ from appliance.federation.studies.state_machine import Studies
 from appliance.protocol.settings import Consensus
 from appliance.system.files import lock_directory
 from tests.compatibility.releases.stored import unpack
+from tests.memberships import make_membership
 from tests.simulated.raft.keys import VirtualKeys
 
 NODE = "node1"
@@ -62,7 +62,7 @@ def start_raft(home: Path) -> tuple[Raft, Studies]:
     with ConsensusLog(home / "state/consensus") as log:
         raft = Raft(
             node=NODE,
-            bootstrap=membership.make_membership("abc"),
+            bootstrap=make_membership("abc"),
             settings=Consensus(),
             hard_state=log.hard_state,
             persisted=log.recovered,

@@ -3,12 +3,13 @@
 import pytest
 
 from appliance.cluster.consensus.addresses import initial_membership
-from appliance.cluster.raft.membership import Membership, make_membership
+from appliance.cluster.raft.membership import Membership
 from appliance.common.errors import OperatorError
 from appliance.node.handlers.member_checks import check_addition, check_removal, is_cluster_member, members_view
 from appliance.protocol.settings import Aggregation, Cluster, Member, Privacy, Rounds
 from appliance.protocol.study import Study
 from appliance.sdk.views.members import MembersView
+from tests.memberships import make_membership
 
 NODE0, NODE1, NODE2 = Member("10.0.0.1"), Member("10.0.0.2"), Member("10.0.0.3", 8000, 8001)
 TRUSTED_SITES = Privacy(trusted_sites=True)

@@ -2,10 +2,10 @@
 
 import msgspec
 
-from appliance.cluster.raft.membership import make_membership
 from appliance.federation.studies.state_machine import Studies
 from appliance.node.status.membership import RECENT_S, add_membership
 from tests.end_to_end.browser.scenes import healthy
+from tests.memberships import make_membership
 
 MEMBERS = make_membership("abcd")
 
