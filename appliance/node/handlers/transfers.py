@@ -54,6 +54,6 @@ class TransferHandlers:
         self._mesh.transfers.puller.max_bytes = self._max_model_bytes or needed
 
     def tick(self) -> None:
-        self._core.on_routes_changed(self._mesh.outbound_only)
+        self._core.on_routes_changed(self._mesh.streams.outbound_only)
         self.reporter.tick()
         self.downloader.advance()

@@ -143,7 +143,7 @@ def _address(member: Member) -> str:
 
 def check_duplicate_identities(mesh: Mesh, executor: Executor) -> None:
     """Report a fault for as long as two machines use the same node identity."""
-    duplicates = sorted(mesh.duplicate_identities)
+    duplicates = sorted(mesh.streams.duplicate_nodes)
     if not duplicates:
         executor.clear_fault("copy")
         return
@@ -166,7 +166,9 @@ class PeerVersions:
         for feature, min_protocol in required.items():
             if min_protocol <= self._core.studies.protocol:
                 continue
-            if outdated := {peer for peer in self._mesh.peers if self._mesh.peer_protocols.get(peer, 1) < min_protocol}:
+            if outdated := {
+                peer for peer in self._mesh.peers if self._mesh.streams.protocols.get(peer, 1) < min_protocol
+            }:
                 raise OperatorError(self._describe_outdated(feature, outdated))
             if not is_finalize:
                 raise OperatorError(f"{feature} needs protocol {min_protocol}: p2pfl-node member finalize")

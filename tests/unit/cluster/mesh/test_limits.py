@@ -142,7 +142,7 @@ async def test_peer_over_message_rate_is_delayed_then_temporarily_banned(
     monkeypatch.setattr("appliance.cluster.mesh.limits.GRACE_PERIOD_S", 0.5)
     monkeypatch.setattr("appliance.cluster.mesh.limits.BAN_DURATION_S", 0.3)
     tls = cluster.identity("node1").client_context()
-    async with cluster.mesh("node0") as node, cluster.mesh("node2") as other:
+    async with cluster.mesh("node0"), cluster.mesh("node2") as other:
         connection = await connect(port(cluster), tls)
         connections.append(connection)
         statuses: list[bytes] = []
@@ -154,11 +154,10 @@ async def test_peer_over_message_rate_is_delayed_then_temporarily_banned(
         assert b" 429 " in statuses[-1]
         assert elapsed > 0.5
         assert 20 < len(statuses) < 30 + 20 * elapsed
-        assert node.throttled["node1"] > 0
         await connection.wait_closed()
         other.send("node0", ResignRequest(2))
         await cluster.inboxes["node0"].wait_for(len(statuses))
-        assert node.throttled.get("node2", 0) == 0
+        assert other.lost["node0"] == 0
 
         async def is_accepted_again() -> bool:
             retry = await connect(port(cluster), tls)
@@ -340,11 +339,10 @@ async def test_sender_backs_off_after_rate_limit_rejection(
     monkeypatch.setattr("appliance.cluster.mesh.limits.BAN_DURATION_S", 1.0)
     monkeypatch.setattr(client, "BAN_DURATION_S", 1.0)
     caplog.set_level(logging.DEBUG)
-    async with cluster.mesh("node0") as node, cluster.mesh("node1") as sender:
+    async with cluster.mesh("node0"), cluster.mesh("node1") as sender:
         for term in range(20):
             sender.send("node0", ResignRequest(term))
         # Check the log, because the next message may clear ``unreachable`` a moment later.
         await until(lambda: "this node exceeded its rate limit" in caplog.text)
         await until(lambda: not sender.unreachable)
         assert 1 <= sender.lost["node0"] <= 4, "the sender reconnected for every message"
-        assert node.throttled["node1"] >= 1

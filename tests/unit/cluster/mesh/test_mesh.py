@@ -258,9 +258,9 @@ async def test_duplicate_identity_is_detected_by_both_copies_and_peers(cluster: 
     async with cluster.mesh("node0") as peer:
         for _ in range(2 * DUPLICATE_THRESHOLD):
             async with cluster.mesh("node1") as again:
-                await until(lambda again=again: "node0" in again.peer_protocols)  # type: ignore[misc]
-                assert not again.duplicate_identities
-        assert not peer.duplicate_identities
+                await until(lambda again=again: "node0" in again.streams.protocols)  # type: ignore[misc]
+                assert not again.streams.duplicate_nodes
+        assert not peer.streams.duplicate_nodes
         elsewhere = {**cluster.members, "node1": Member(host="127.0.0.1", mesh_port=free_ports())}
         copy = HttpMesh(
             "node1", elsewhere, cluster.identity("node1"), max_message_bytes=MAX_MESSAGE_BYTES, on_message=Inbox()
@@ -268,9 +268,9 @@ async def test_duplicate_identity_is_detected_by_both_copies_and_peers(cluster: 
         async with cluster.mesh("node1") as original, copy:
             await until(
                 lambda: (
-                    list(peer.duplicate_identities)
-                    == list(original.duplicate_identities)
-                    == list(copy.duplicate_identities)
+                    list(peer.streams.duplicate_nodes)
+                    == list(original.streams.duplicate_nodes)
+                    == list(copy.streams.duplicate_nodes)
                     == ["node1"]
                 )
             )

@@ -46,8 +46,10 @@ async def test_outbound_only_sites_behind_proxy_use_it_for_every_connection(clus
             cluster.mesh("node1", tcp=TcpDialer(proxy)) as one,
             cluster.mesh("node2", tcp=TcpDialer(proxy)) as two,
         ):
-            await until(lambda: one.routes == {"node0": Route("direct"), "node2": Route("relayed", ("node0",))})
-            await until(lambda: set(hub.routes.values()) == {Route("inbound")} and two.routes["node1"].relays)
+            await until(lambda: one.streams.routes == {"node0": Route("direct"), "node2": Route("relayed", ("node0",))})
+            await until(
+                lambda: set(hub.streams.routes.values()) == {Route("inbound")} and two.streams.routes["node1"].relays
+            )
             await until(lambda: one.streams.relays_to("node2") and two.streams.relays_to("node1"))
             for mesh in (hub, one, two):
                 mesh.broadcast(ResignRequest(1))

@@ -47,8 +47,8 @@ async def test_outbound_only_site_is_reached_by_dial_back(cluster: LoopbackClust
     async with meshes(cluster, "node1") as nodes:
         reachable, outbound_only = nodes["node0"], nodes["node1"]
         await until(lambda: count_streams(reachable, "node1") == 2)
-        assert reachable.routes == {"node1": Route("inbound"), "node2": Route("direct")}
-        assert outbound_only.routes == {"node0": Route("direct"), "node2": Route("direct")}
+        assert reachable.streams.routes == {"node1": Route("inbound"), "node2": Route("direct")}
+        assert outbound_only.streams.routes == {"node0": Route("direct"), "node2": Route("direct")}
         for message in (ResignRequest(1), LARGE):
             reachable.send("node1", message)
             outbound_only.send("node0", message)
@@ -94,7 +94,10 @@ async def test_two_outbound_only_sites_connect_through_relay(
         one, other = nodes["node1"], nodes["node2"]
         consensus = StreamRecorder(other)
         await until(lambda: count_streams(one, "node2") == count_streams(other, "node1") == 2)
-        assert (one.routes["node2"].text, other.routes["node1"].text) == ("through node0", "through node0")
+        assert (one.streams.routes["node2"].text, other.streams.routes["node1"].text) == (
+            "through node0",
+            "through node0",
+        )
         one.streams.send("node2", b"something private")
         await until(lambda: ("node1", b"something private") in consensus.received)
         one.send("node2", LARGE)

@@ -35,7 +35,7 @@ async def test_stopping_during_dial_backs_and_relays_closes_all_sockets(cluster,
     for name in ("node1", "node2"):
         cluster.members[name] = replace(cluster.members[name], host=f"{name}.invalid")
     before, meshes = open_sockets(), [await cluster.mesh(name).__aenter__() for name in cluster.members]
-    await until(lambda: "through" in meshes[1].routes["node2"].text)
+    await until(lambda: "through" in meshes[1].streams.routes["node2"].text)
     requests = [asyncio.create_task(mesh.streams.relay.open("node2")) for mesh in meshes[:2]]
     for _ in range(iterations):
         await asyncio.sleep(0)

@@ -58,8 +58,8 @@ async def test_each_side_opens_stream_and_messages_are_sent_on_both(cluster: Loo
         await until(lambda: count_streams(one, "node1") == count_streams(other, "node0") == 2)
         one.streams.send("node1", b"a message")
         await until(lambda: recorder.received == 2 * [("node0", b"a message")])
-        assert one.peer_protocols == {"node1": PROTOCOL_VERSION}
-        assert (one.routes["node1"].text, one.routes["node2"].text) == ("direct", "connection refused")
+        assert one.streams.protocols == {"node1": PROTOCOL_VERSION}
+        assert (one.streams.routes["node1"].text, one.streams.routes["node2"].text) == ("direct", "connection refused")
         assert recorder.events == [("connected", "node0")]
 
 
@@ -89,7 +89,7 @@ async def test_accepts_peer_with_newer_protocol_version(
     recorder, connection = StreamRecorder(node), await open_stream(cluster, connections)
     connection.writer.write(HELLO + b"\0\0\0\2\xee?" + encode_frame(FrameKind.CONSENSUS, b"a message"))
     await until(lambda: recorder.received == [("node1", b"a message")])
-    assert node.peer_protocols == {"node1": PROTOCOL_VERSION + 1}
+    assert node.streams.protocols == {"node1": PROTOCOL_VERSION + 1}
 
 
 @pytest.mark.parametrize(
@@ -231,14 +231,14 @@ async def test_revocation_closes_streams_immediately(cluster: LoopbackCluster) -
         ours.use_trust_store(ours.trust.with_crl(crl.der), cluster.directory / "trust.pem")
         mesh.set_identity(ours)
         assert count_streams(mesh, "node1") == 0
-        await until(lambda: "revoked" in mesh.routes["node1"].text)
-        await until(lambda: "certificate" in other.routes["node0"].text)
+        await until(lambda: "revoked" in mesh.streams.routes["node1"].text)
+        await until(lambda: "certificate" in other.streams.routes["node0"].text)
 
 
 async def test_route_status_reports_certificate_from_foreign_ca(cluster: LoopbackCluster) -> None:
     foreign = cluster.identity("node1", Authority.create("test"))
     async with cluster.mesh("node0") as mesh, cluster.mesh("node1", foreign):
-        await until(lambda: "not issued to node1" in mesh.routes["node1"].text)
+        await until(lambda: "not issued to node1" in mesh.streams.routes["node1"].text)
 
 
 async def test_new_certificate_is_used_immediately_without_disconnect_event(cluster: LoopbackCluster) -> None:
