@@ -42,7 +42,7 @@ from appliance.protocol.operator_requests import (
     UpdateMember,
     decode_site_request,
 )
-from appliance.system.files import quarantine, require_space, state_error, write_fully
+from appliance.system.files import quarantine, require_space, state_errors, write_fully
 
 MIN_TRIM_BYTES = 2**20
 TRIM_FRACTION = 0.25
@@ -247,11 +247,8 @@ class EvidenceStore:
 
     @contextlib.contextmanager
     def _open(self) -> Iterator[BinaryIO]:
-        try:
-            with self._path.open("rb") as stream:
-                yield stream
-        except OSError as error:
-            raise state_error("read", self._path, error) from error
+        with state_errors("read", self._path), self._path.open("rb") as stream:
+            yield stream
 
     def _load(self) -> tuple[_Summary, CertificateArchive]:
         if self._loaded is None:
@@ -301,7 +298,7 @@ class EvidenceStore:
 
     def _append(self, frame: _Frame, summary: _Summary) -> None:
         content = wal.encode_frame(_encoder.encode(frame))
-        try:
+        with state_errors("write", self._path):
             fd = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
             try:
                 size = os.fstat(fd).st_size
@@ -313,8 +310,6 @@ class EvidenceStore:
                     raise
             finally:
                 os.close(fd)
-        except OSError as error:
-            raise state_error("write", self._path, error) from error
         summary.add(frame, len(content))
 
     def _trim(self, summary: _Summary, studies: Mapping[StudyName, Start]) -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from appliance.common.errors import StateError
 from appliance.common.zero_copy import EMPTY_VIEW
-from appliance.system.files import state_error
+from appliance.system.files import state_errors
 
 
 class FileBuffer:
@@ -29,12 +29,10 @@ class FileBuffer:
         if not self._finalizer.alive:
             raise ValueError("read from a closed buffer")
         pieces = []
-        try:
+        with state_errors("read in", self._directory):
             while start < stop and (piece := os.pread(self._fd, stop - start, start)):  # Linux reads under 2 GiB
                 pieces.append(piece)
                 start += len(piece)
-        except OSError as error:
-            raise state_error("read in", self._directory, error) from error
         if start < stop and not os.fstat(self._fd).st_nlink:
             raise ConnectionAbortedError("the data was discarded")  # a peer was still pulling it
         if start < stop:
@@ -43,10 +41,8 @@ class FileBuffer:
 
     def view(self) -> memoryview:
         """Return the content as a memory map."""
-        try:
+        with state_errors("read in", self._directory):
             return memoryview(mmap.mmap(self._fd, 0, access=mmap.ACCESS_READ)) if len(self) else EMPTY_VIEW
-        except OSError as error:
-            raise state_error("read in", self._directory, error) from error
 
     def discard(self) -> None:
         """Free an anonymous file's space at once. A cancelled task's traceback can keep the file open for long."""

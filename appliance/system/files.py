@@ -12,7 +12,7 @@ import itertools
 import os
 import shutil
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from appliance.common.errors import DiskFullError, StateError
@@ -64,19 +64,15 @@ def _chown_to_directory_owner(directory: Path, fd: int) -> None:
 
 def remove_durably(path: Path) -> None:
     """Remove ``path`` if it exists, so that it stays removed after power loss. Raises StateError."""
-    try:
+    with state_errors("remove", path):
         path.unlink(missing_ok=True)
-    except OSError as error:
-        raise state_error("remove", path, error) from error
     fsync_directory(path.parent)
 
 
 def replace_durably(source: Path, target: Path) -> None:
     """Rename a durable file over another one in the same directory, durably. Raises StateError."""
-    try:
+    with state_errors("replace", target):
         os.replace(source, target)
-    except OSError as error:
-        raise state_error("replace", target, error) from error
     fsync_directory(target.parent)
 
 
@@ -103,14 +99,12 @@ def unused_path(path: Path) -> Path:
 
 def fsync_directory(path: Path) -> None:
     """Make a directory's entries durable: fsync of a file does not cover its name. Raises StateError."""
-    try:
+    with state_errors("fsync", path):
         fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
         try:
             os.fsync(fd)
         finally:
             os.close(fd)
-    except OSError as error:
-        raise state_error("fsync", path, error) from error
 
 
 def write_fully(fd: int, content: BytesLike) -> None:
@@ -124,10 +118,8 @@ def require_space(directory: Path, size: int) -> None:
     """Raise DiskFullError unless ``size`` more bytes fit on a directory's disk, with room for the consensus log."""
     if not size:
         return
-    try:
+    with state_errors("open", directory):
         free = shutil.disk_usage(directory).free
-    except OSError as error:
-        raise state_error("open", directory, error) from error
     if free < size + RESERVED_BYTES:
         needed, lacking = format_size(size + RESERVED_BYTES), format_size(size + RESERVED_BYTES - free)
         raise DiskFullError(
@@ -138,14 +130,12 @@ def require_space(directory: Path, size: int) -> None:
 
 def prepare_directory(directory: Path) -> None:
     """Create a directory (mode 0700) if missing, and remove temporary files left by a crash. Raises StateError."""
-    try:
+    with state_errors("open", directory):
         if not directory.is_dir():
             directory.mkdir(mode=0o700, parents=True)
             fsync_directory(directory.parent)
         for leftover in directory.glob(".*.tmp"):
             leftover.unlink()
-    except OSError as error:
-        raise state_error("open", directory, error) from error
 
 
 def read_if_exists(path: Path) -> bytes | None:
@@ -178,6 +168,15 @@ def state_error(verb: str, path: Path, error: OSError) -> StateError:
     return error_type(f"can't {verb} {path}: {remedy}")
 
 
+@contextlib.contextmanager
+def state_errors(verb: str, path: Path) -> Iterator[None]:
+    """Raise an OSError of the block as a ``state_error``."""
+    try:
+        yield
+    except OSError as error:
+        raise state_error(verb, path, error) from error
+
+
 _AT_FDCWD = -100
 """Resolves relative paths against the working directory (Linux, fcntl.h)."""
 _RENAME_EXCHANGE = 2
@@ -205,11 +204,9 @@ def chown_like(directory: Path, reference: Path) -> None:
     owner = reference.stat()
     if os.geteuid() != 0:
         return
-    try:
+    with state_errors("chown", directory):
         for path in (directory, *directory.iterdir()):
             os.chown(path, owner.st_uid, owner.st_gid)
-    except OSError as error:
-        raise state_error("chown", directory, error) from error
 
 
 def lock_directory(directory: Path) -> int:
@@ -218,11 +215,9 @@ def lock_directory(directory: Path) -> int:
     Two processes that write the same state files would break all guarantees.
     """
     path = directory / "lock"
-    try:
+    with state_errors("open", path):
         directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-    except OSError as error:
-        raise state_error("open", path, error) from error
     try:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:

@@ -44,7 +44,7 @@ from appliance.system.files import (
     lock_directory,
     quarantine_path,
     read_if_exists,
-    state_error,
+    state_errors,
     write_atomically,
     write_fully,
 )
@@ -351,21 +351,17 @@ class ConsensusLog:
     def _replace(self, content: bytes) -> None:
         path = self._directory / "log"
         write_atomically(path, content)
-        try:
+        with state_errors("open", path):
             fd = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC)
-        except OSError as error:
-            raise state_error("open", path, error) from error
         if self._fd is not None:
             os.close(self._fd)
         self._fd = fd
 
     def _append(self, content: bytes) -> None:
         assert self._fd is not None  # noqa: S101 - open from __init__ until close
-        try:
+        with state_errors("write", self._directory / "log"):
             write_fully(self._fd, content)
             os.fdatasync(self._fd)
-        except OSError as error:
-            raise state_error("write", self._directory / "log", error) from error
 
 
 class _Replay:
