@@ -116,13 +116,9 @@ class Server:
             except OSError as error:
                 raise OperatorError(address.describe_error(error)) from None
 
-    def set_tls(self, tls: ssl.SSLContext) -> None:
-        """Use this TLS context for new connections."""
-        self._acceptor.tls = tls
-
-    def reauthenticate(self, trust: TrustStore) -> None:
-        """Abort the connections whose certificate is no longer trusted, including those still in their handshake."""
-        self._trust = trust
+    def reauthenticate(self, tls: ssl.SSLContext, trust: TrustStore) -> None:
+        """Use ``tls`` for new connections. Abort those that are no longer trusted, even during their handshake."""
+        self._acceptor.tls, self._trust = tls, trust
         for connection in list(self._connections):
             if not self._is_trusted(connection):
                 connection.abort()

@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePublicKey 
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.x509.oid import NameOID
 
-from appliance.common.errors import OperatorError
+from appliance.common.errors import OperatorError, RemoteError
 
 X509_ERRORS = (
     ValueError,
@@ -35,6 +35,14 @@ class CertificateError(OperatorError):
     def __init__(self, path: Path, problem: str, hint: str = "") -> None:
         super().__init__(f"{path}: {problem} ({hint})" if hint else f"{path}: {problem}")
         self.path, self.problem = path, problem
+
+
+def parse_peer_certificate(der: bytes, reason: str) -> x509.Certificate:
+    """Parse a certificate from a peer. Raises RemoteError with this reason if it is malformed."""
+    try:
+        return x509.load_der_x509_certificate(der)
+    except X509_ERRORS:
+        raise RemoteError(reason) from None
 
 
 def node_name_error(name: str) -> str:

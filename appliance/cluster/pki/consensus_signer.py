@@ -10,7 +10,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from appliance.cluster.pki.authority import certificate_pem
-from appliance.cluster.pki.certificates import X509_ERRORS, get_node_name, verify_signature
+from appliance.cluster.pki.certificates import X509_ERRORS, get_node_name, parse_peer_certificate, verify_signature
 from appliance.cluster.pki.consensus_keys import ConsensusKeys, VoteVerifier, vote_label
 from appliance.cluster.pki.identity import NodeIdentity
 from appliance.cluster.pki.trust_store import TrustStore
@@ -106,10 +106,7 @@ class ConsensusSigner:
         """Add a certificate received from a peer. Raises RemoteError unless the cluster's CA issued it to a node."""
         if not self._trust().authorities or any(certificate in certs for certs in self._by_node.values()):
             return  # without a shared CA, it is from a member that has yet to complete the migration
-        try:
-            parsed = x509.load_der_x509_certificate(certificate)
-        except X509_ERRORS:
-            raise RemoteError("a malformed certificate") from None
+        parsed = parse_peer_certificate(certificate, "a malformed certificate")
         name = get_node_name(parsed)
         if name is None or self._trust().find_issuer(parsed) is None:
             raise RemoteError("a certificate that this cluster's CA did not issue to a node")

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 
 from cryptography import x509
 
-from appliance.cluster.pki.certificates import X509_ERRORS, is_valid_at, verify_signature
+from appliance.cluster.pki.certificates import is_valid_at, parse_peer_certificate, verify_signature
 from appliance.cluster.pki.trust_store import TrustStore
 from appliance.common.clock import WallClock, wall_clock
 from appliance.common.errors import RemoteError
@@ -91,10 +91,7 @@ class StatementVerifier:
         if cached is not None:
             self._cache.move_to_end(der)
             return cached
-        try:
-            certificate = x509.load_der_x509_certificate(der)
-        except X509_ERRORS:
-            raise RemoteError("statement: its certificate is not valid DER") from None
+        certificate = parse_peer_certificate(der, "statement: its certificate is not valid DER")
         if self._trust.is_revoked(certificate):
             raise RemoteError("statement: its certificate is revoked")
         name = self._trust.identify(certificate)

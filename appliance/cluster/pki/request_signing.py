@@ -6,7 +6,7 @@ import msgspec
 from cryptography import x509
 
 from appliance.cluster.pki.anchors import find_chain
-from appliance.cluster.pki.certificates import X509_ERRORS, get_node_name, verify_signature
+from appliance.cluster.pki.certificates import get_node_name, parse_peer_certificate, verify_signature
 from appliance.cluster.pki.identity import NodeIdentity
 from appliance.cluster.pki.trust_store import TrustStore
 from appliance.common.errors import RemoteError
@@ -29,10 +29,7 @@ def verify_request(signed: SignedRequest, trust: TrustStore | Anchor | None, clu
     Expiry and revocation are deliberately ignored, so that all nodes accept the same entries into their logs.
     """
     request = decode_site_request(signed)
-    try:
-        certificate = x509.load_der_x509_certificate(signed.certificate)
-    except X509_ERRORS:
-        raise RemoteError("a request with a malformed certificate") from None
+    certificate = parse_peer_certificate(signed.certificate, "a request with a malformed certificate")
     if isinstance(trust, TrustStore):
         is_certified = get_node_name(certificate) == request.by and trust.find_issuer(certificate) is not None
     else:

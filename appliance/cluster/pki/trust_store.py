@@ -20,7 +20,13 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from appliance.cluster.pki.anchors import build_anchor, find_chain, parse_authorities
 from appliance.cluster.pki.authority import Authority, certificate_pem
-from appliance.cluster.pki.certificates import X509_ERRORS, CertificateError, get_node_name, is_issued_by
+from appliance.cluster.pki.certificates import (
+    X509_ERRORS,
+    CertificateError,
+    get_node_name,
+    is_issued_by,
+    parse_peer_certificate,
+)
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.common.ids import NodeName
 from appliance.protocol.members import Anchor
@@ -193,10 +199,7 @@ class TrustStore:
 
     def authenticate(self, der: bytes, *, allow_revoked: bool = False) -> NodeName:
         """Return the node that a peer's certificate stands for. Raises RemoteError if it is untrusted or revoked."""
-        try:
-            certificate = x509.load_der_x509_certificate(der)
-        except X509_ERRORS:
-            raise RemoteError("malformed certificate") from None
+        certificate = parse_peer_certificate(der, "malformed certificate")
         name = self.identify(certificate)
         if name is None:
             raise RemoteError("no trusted CA issued it to a node")

@@ -26,7 +26,7 @@ from appliance.cluster.raft.quorum_certificates import SigningKeys, VoteCollecto
 from appliance.cluster.raft.validator_interface import Proposal, Validate
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.common.ids import Monotonic, NodeName, Term
-from appliance.common.quorum import Number, quorum_value
+from appliance.common.quorum import quorum_value
 from appliance.protocol.settings import Consensus
 
 MAX_INFLIGHT_ENTRIES = 64
@@ -177,15 +177,9 @@ class LeaderState:
         def last_contact(follower: FollowerProgress) -> float:
             return self.elected_at if follower.last_reply_at is None or follower.is_ahead else follower.last_reply_at
 
-        timeout_s = self._settings.election_timeout_s + self.grace_s
-        return Monotonic(self._quorum_value(float("inf"), last_contact) + timeout_s)
-
-    def _quorum_value(self, own_value: Number, get_value: Callable[[FollowerProgress], Number]) -> Number:
-        """Return the largest value that a quorum of the voters has reached."""
-        voters = self._voters.latest
-        return quorum_value(
-            [own_value if n == self._node else get_value(self._followers[n]) for n in voters.voters], voters.quorum
-        )
+        voters, timeout_s = self._voters.latest, self._settings.election_timeout_s + self.grace_s
+        contacts = [float("inf") if n == self._node else last_contact(self._followers[n]) for n in voters.voters]
+        return Monotonic(quorum_value(contacts, voters.quorum) + timeout_s)
 
     def _live_followers(self, now: Monotonic) -> frozenset[NodeName]:
         """Return the followers that replied within the last two election timeouts."""
