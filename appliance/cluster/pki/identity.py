@@ -57,6 +57,7 @@ class NodeIdentity:
         """The expiry time of the certificate (timezone-aware, UTC)."""
         self.ca_expires_at = ca.not_valid_after_utc
         """The expiry time of the issuing CA's certificate."""
+        self.serial = certificate.serial_number
         self._ca_file = files.ca
         self._files = files
         self._key = key

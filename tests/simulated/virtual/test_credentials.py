@@ -61,9 +61,9 @@ async def test_certificate_is_renewed_without_restart(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=3) as cluster:
         await cluster.wait_for_round(1)
         mesh = cluster.network.meshes["node1"]
-        before = mesh.identity.certificate_der
+        before = mesh.identity.serial
         renew(cluster, "node1")
-        await cluster.until(lambda: mesh.identity.certificate_der != before)
+        await cluster.until(lambda: mesh.identity.serial != before)
         assert cluster.find_logs("certificate renewed", "node1")
         await cluster.run_rounds(2)
         assert cluster.lineage[-1].updates == 3
