@@ -166,9 +166,8 @@ class PeerVersions:
         for feature, min_protocol in required.items():
             if min_protocol <= self._core.studies.protocol:
                 continue
-            if outdated := {
-                peer for peer in self._mesh.peers if self._mesh.streams.protocols.get(peer, 1) < min_protocol
-            }:
+            protocols = self._mesh.streams.protocols
+            if outdated := {peer for peer in self._mesh.peers if protocols.get(peer, 1) < min_protocol}:
                 raise OperatorError(self._describe_outdated(feature, outdated))
             if not is_finalize:
                 raise OperatorError(f"{feature} needs protocol {min_protocol}: p2pfl-node member finalize")

@@ -120,13 +120,14 @@ async def test_descriptor_exhaustion_is_logged_and_accept_is_retried(
 
 async def test_only_new_connections_use_updated_tls_context(cluster: LoopbackCluster) -> None:
     foreign = cluster.identity("node0", Authority.create("test")).server_context()
-    node = cluster.mesh("node0")._server
-    await node.start(ListenAddress("127.0.0.1", port(cluster), "", ""), cluster.identity("node0").server_context())
+    mesh = cluster.mesh("node0")
+    node = mesh._server
+    await node.start(ListenAddress("127.0.0.1", port(cluster), "", ""), mesh.streams)
     try:
         async with cluster.mesh("node1") as old, cluster.mesh("node2") as new:
             old.send("node0", ResignRequest(1))
             await cluster.inboxes["node0"].wait_for(1)
-            node.set_tls(foreign)
+            node.reauthenticate(foreign, cluster.identity("node0").peer_trust)
             new.send("node0", ResignRequest(2))
             await until(lambda: new.lost["node0"] == 1)
             old.send("node0", ResignRequest(3))  # on its old connection
@@ -150,8 +151,9 @@ def test_rate_limit_key_is_ipv4_address_or_ipv6_prefix(one: str, other: str, sam
 
 
 async def test_server_listens_on_resolved_host_name(cluster: LoopbackCluster) -> None:
-    node = cluster.mesh("node0")._server
-    await node.start(ListenAddress("localhost", port(cluster), "", ""), cluster.identity("node0").server_context())
+    mesh = cluster.mesh("node0")
+    node = mesh._server
+    await node.start(ListenAddress("localhost", port(cluster), "", ""), mesh.streams)
     try:
         async with cluster.mesh("node1") as sender:
             sender.send("node0", ResignRequest(1))

@@ -29,7 +29,7 @@ def cluster(protocols: dict[NodeName, int], *silent: NodeName, committed: int = 
         reports.on_report(peer, NodeReport("c", f"0.{number}.0", at=0.0, certificate_ends=0.0), NOW)
     core, mesh = (
         SimpleNamespace(studies=SimpleNamespace(protocol=committed)),
-        SimpleNamespace(peers={*protocols, *silent}, peer_protocols=protocols),
+        SimpleNamespace(peers={*protocols, *silent}, streams=SimpleNamespace(protocols=protocols)),
     )
     return PeerVersions(cast(Any, core), cast(Any, mesh), reports)
 
