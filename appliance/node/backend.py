@@ -9,7 +9,6 @@ import msgspec
 
 from appliance.analysis.result_view import ResultView
 from appliance.common.errors import OperatorError, RemoteError
-from appliance.common.fault_registry import FaultRegistry
 from appliance.common.ids import Digest, StudyName
 from appliance.common.zero_copy import Buffer
 from appliance.config.cluster_file import ClusterFile, encode_file
@@ -17,16 +16,15 @@ from appliance.config.config import Config
 from appliance.config.reload import merge_reloadable
 from appliance.evidence.export import ExportRequest, export_evidence, report_membership
 from appliance.federation.rounds.core import NodeCore
-from appliance.federation.runtime.job_dependencies import KeyPool
 from appliance.federation.studies.lineage import Lineage
 from appliance.federation.studies.provenance import find_origins
+from appliance.federation.studies.state import StudyState
 from appliance.federation.validation.membership import requests_needed
 from appliance.node.api.results import build_result, require_result
 from appliance.node.dispatcher import Dispatcher
 from appliance.node.handlers.member_checks import members_view
 from appliance.node.monitor import Monitor
 from appliance.node.services import Services
-from appliance.node.status.history import ElectionHistory
 from appliance.node.status.membership import (
     past_changes,
     pending_requests,
@@ -61,9 +59,6 @@ class Backend:
         services: Services,
         dispatcher: Dispatcher,
         study_starter: StudyStarter,
-        faults: FaultRegistry,
-        elections: ElectionHistory,
-        key_pool: KeyPool,
         load_config: Callable[[], Config],
     ) -> None:
         """``load_config``: reads the configuration file again; raises ConfigurationError."""
@@ -73,16 +68,7 @@ class Backend:
         self._services = services
         self._dispatcher = dispatcher
         self._study_starter = study_starter
-        self._elections = elections
-        self._monitor = Monitor(
-            config,
-            core=core,
-            services=services,
-            dispatcher=dispatcher,
-            study_starter=study_starter,
-            faults=faults,
-            key_pool=key_pool,
-        )
+        self._monitor = Monitor(config, core, services, dispatcher, study_starter)
 
     def status(self) -> Status:
         return self._monitor.status()
@@ -92,30 +78,29 @@ class Backend:
 
         Raises OperatorError if the study does not exist.
         """
-        evaluation = self._services.participant_jobs.evaluations.get(study or self._default_study or "")
-        state = self._core.studies.by_name.get(study or self._default_study or "")
-        origin = None if state is None else find_origins(self._core.studies.by_name)[state.study.name]
-        return lineage_view(self._get_lineage(study), self._core.stored, newest, evaluation, state, origin=origin)
+        if (state := self._get_state(study)) is None:
+            return []
+        name = state.study.name
+        evaluation = self._services.participant_jobs.evaluations.get(name)
+        origin = find_origins(self._core.studies.by_name)[name]
+        return lineage_view(state.lineage, self._core.stored, newest, evaluation, state, origin=origin)
 
-    @property
-    def _default_study(self) -> StudyName | None:
-        state = self._core.studies.latest_training
-        return None if state is None else state.study.name
+    def _get_state(self, study: StudyName | None) -> StudyState | None:
+        return self._core.studies.latest_training if study is None else self._require_state(study)
 
-    def _get_lineage(self, study: StudyName | None) -> Lineage:
-        if (study := self._default_study if study is None else study) is None:
-            return Lineage()
+    def _require_state(self, study: StudyName) -> StudyState:
         state = self._core.studies.by_name.get(study)
         if state is None:
             raise OperatorError(f"there is no study {study[:100]}; see p2pfl-node study list")
-        return state.lineage
+        return state
 
     def _get_model_lineage(self, study: StudyName | None) -> Lineage:
-        """Like ``_get_lineage``, but reject an analysis: its versions hold totals, which can have counts of 1."""
-        lineage = self._get_lineage(study)
-        if study is not None and not self._core.studies.by_name[study].study.kind.has_model:
-            require_training(self._study_view(study))
-        return lineage
+        """Return a study's lineage, but reject an analysis: its versions hold totals, which can have counts of 1."""
+        if (state := self._get_state(study)) is None:
+            return Lineage()
+        if not state.study.kind.has_model:
+            require_training(self._study_view(state.study.name))
+        return state.lineage
 
     def _study_view(self, study: StudyName) -> StudyView:
         return next(view for view in self._monitor.study_views() if view.name == study)
@@ -156,7 +141,7 @@ class Backend:
 
     def elections(self) -> bytes:
         """Return the observed role changes as a JSON array."""
-        return self._elections.encode()
+        return self._dispatcher.elections.encode()
 
     async def model(self, study: StudyName | None = None) -> tuple[Digest, Buffer] | None:
         """Return the best evaluated model, or else the latest one stored on this node; None if there is none."""
@@ -187,7 +172,7 @@ class Backend:
 
     async def result(self, study: StudyName) -> ResultView:
         """Return the result of an analysis. Raises OperatorError if there is none, or it is not stored here."""
-        lineage, view = self._get_lineage(study), self._study_view(study)
+        lineage, view = self._require_state(study).lineage, self._study_view(study)
         require_result(view)
         head = lineage.models[-1]
         digest, error = head.digest, head.question.error if head.question else ""
@@ -203,15 +188,9 @@ class Backend:
 
         return await asyncio.to_thread(read)
 
-    async def evidence(self, study: StudyName) -> bytes:
-        """Return all of ``evidence_chunks`` at once."""
-        return await asyncio.to_thread(b"".join, self.evidence_chunks(study))
-
     def evidence_chunks(self, study: StudyName, *, totals: bool = False) -> Iterator[bytes]:
         """Export a study's audit evidence. Iterate on another thread. Raises OperatorError if there is none."""
-        state = self._core.studies.by_name.get(study)
-        if state is None:
-            raise OperatorError(f"there is no study {study[:100]}; see p2pfl-node study list")
+        state = self._require_state(study)
         if self._config.consensus.engine == "raftos":
             raise OperatorError('there is no evidence: with consensus.engine = "raftos", entries are not signed')
         request = ExportRequest(

@@ -8,69 +8,16 @@ import os
 from collections.abc import Callable, Mapping
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
-from pathlib import Path
 from random import Random, SystemRandom
-from typing import Protocol
 
 from appliance.cluster.crypto.envelope import key_pool
 from appliance.cluster.crypto.envelope.keys import Suite
-from appliance.cluster.mesh import mesh
-from appliance.cluster.mesh.blobs import OpenBlob
-from appliance.cluster.mesh.message_body import MessageFilter, OnMessage, Spool
-from appliance.cluster.mesh.tcp import TcpDialer
-from appliance.cluster.pki.identity import NodeIdentity
+from appliance.cluster.mesh.mesh import HttpMesh
 from appliance.common.clock import Clock, WallClock, system_clock, wall_clock
-from appliance.common.ids import NodeName
-from appliance.federation.runtime import service_interfaces
 from appliance.federation.runtime.executor import WorkerThread
 from appliance.federation.runtime.job_dependencies import KeyPool, SiteTrainer
-from appliance.federation.storage.evaluations import EvaluationStore
-from appliance.federation.storage.models import ModelStore, UpdateStore
-from appliance.node.api import site_server as server
-from appliance.protocol.settings import Member
-
-
-class MeshFactory(Protocol):
-    """Creates a node's mesh endpoint. Implemented by ``appliance.cluster.mesh.mesh.HttpMesh``."""
-
-    def __call__(
-        self,
-        node: NodeName,
-        members: Mapping[NodeName, Member],
-        identity: NodeIdentity,
-        *,
-        max_message_bytes: int,
-        on_message: OnMessage,
-        clock: Clock,
-        wants: MessageFilter,
-        spool: Spool,
-        open_blob: OpenBlob,
-        post_quantum: bool,
-        cluster: str,
-        tcp: TcpDialer,
-        listen: str | None,
-    ) -> service_interfaces.Mesh: ...
-
-
-class TrainerFactory(Protocol):
-    """Serves the API that this site's trainer connects to. Implemented by ``api.site_server.serve_site_api``."""
-
-    def __call__(
-        self,
-        models: ModelStore,
-        updates: UpdateStore,
-        evaluations: EvaluationStore,
-        *,
-        state: Path,
-        max_bytes: int | None,
-        clock: Clock,
-    ) -> AbstractAsyncContextManager[SiteTrainer]: ...
-
-
-class WorkerFactory(Protocol):
-    """Starts a worker thread. Implemented by ``appliance.federation.runtime.executor.WorkerThread``."""
-
-    def __call__(self, name: str) -> service_interfaces.Worker: ...
+from appliance.federation.runtime.service_interfaces import Mesh, Worker
+from appliance.node.api.site_server import serve_site_api
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,9 +29,9 @@ class Environment:
         variables: the environment variables with which the process started.
     """
 
-    mesh: MeshFactory = mesh.HttpMesh
-    worker: WorkerFactory = WorkerThread
-    trainer: TrainerFactory = server.serve_site_api
+    mesh: Callable[..., Mesh] = HttpMesh
+    worker: Callable[[str], Worker] = WorkerThread
+    trainer: Callable[..., AbstractAsyncContextManager[SiteTrainer]] = serve_site_api
     keys: Callable[[int, int, Suite], KeyPool] = key_pool.RsaKeyPool
     clock: Clock = system_clock
     wall: WallClock = wall_clock

@@ -7,9 +7,8 @@ import msgspec
 
 from appliance.common.clock import WallClock
 from appliance.common.errors import OperatorError
-from appliance.common.ids import NodeName, RequestId, Version
-from appliance.federation.rounds.core import NodeCore
-from appliance.federation.runtime.service_interfaces import ConsensusEngine
+from appliance.common.ids import NodeName, RequestId
+from appliance.federation.runtime.handler import Context, Handler
 from appliance.federation.validation.membership import may_remove
 from appliance.node.handlers.entry_validation import ValidationHandler
 from appliance.node.handlers.member_checks import check_addition, check_removal, members_view
@@ -36,31 +35,23 @@ from appliance.protocol.versioning import PROTOCOL_VERSION
 POLL_INTERVAL_S = 0.05
 
 
-class RequestProcessor:
-    """Validates and executes requests on the leader. Runs on the event loop.
-
-    Args:
-        roll_back: starts a rollback to an earlier model; raises OperatorError.
-    """
+class RequestProcessor(Handler):
+    """Validates and executes requests on the leader. Runs on the event loop."""
 
     def __init__(
         self,
-        core: NodeCore,
+        context: Context,
         cluster: Cluster,
         *,
-        consensus: ConsensusEngine,
         wall_clock: WallClock,
         peer_versions: PeerVersions,
-        roll_back: Callable[[Version, RequestId], None],
         validation: ValidationHandler,
         upgrade: ProtocolUpgradeHandler,
     ) -> None:
-        self._core = core
+        super().__init__(context)
         self._cluster = cluster
-        self._consensus = consensus
         self._wall_clock = wall_clock
         self._peer_versions = peer_versions
-        self._roll_back = roll_back
         self._validation = validation
         self._upgrade = upgrade
         self._removal_lock = asyncio.Lock()
@@ -86,7 +77,7 @@ class RequestProcessor:
         match request:
             case RollBack(version):
                 if is_new:
-                    self._roll_back(version, id_)
+                    self._dispatch(self._core.roll_back(version, self._clock(), id_))
                 return await self._wait_for_result(lambda: self._rollback_result(id_))
             case AddMember():
                 return await self._add(request)

@@ -1,39 +1,38 @@
 """Groups the handlers of model-sized transfers: shards, model downloads and progress reports."""
 
+from collections.abc import Callable
+
 from appliance.common.errors import RemoteError
-from appliance.common.ids import NodeName
+from appliance.common.ids import Digest, NodeName
 from appliance.common.sizes import DEFAULT_MESSAGE_BYTES, MAX_MODEL_GROWTH
 from appliance.common.zero_copy import Buffer
-from appliance.federation.rounds.core import NodeCore
-from appliance.federation.runtime.service_interfaces import Mesh
+from appliance.federation.runtime.handler import Context, Handler
 from appliance.federation.secagg.shard_handler import ShardHandler
 from appliance.node.handlers.model_downloader import ModelDownloader
 from appliance.node.status.transfer_reports import TransferReporter
 from appliance.protocol.transfer_messages import BlobRequest, Offer, OfferStatus, TransferReport
 
 
-class TransferHandlers:
+class TransferHandlers(Handler):
     """Routes blob requests, and runs the periodic work of the three handlers. Runs on the event loop.
 
     Args:
+        is_expected: see ``ModelDownloader``.
         max_model_bytes: the operator's size limit, if any.
     """
 
     def __init__(
         self,
-        core: NodeCore,
-        mesh: Mesh,
-        *,
+        context: Context,
         shards: ShardHandler,
-        downloader: ModelDownloader,
-        reporter: TransferReporter,
+        *,
+        is_expected: Callable[[Digest], bool],
         max_model_bytes: int | None,
     ) -> None:
+        super().__init__(context)
         self.shards = shards
-        self.downloader = downloader
-        self.reporter = reporter
-        self._core = core
-        self._mesh = mesh
+        self.downloader = ModelDownloader(context, is_expected=is_expected)
+        self.reporter = TransferReporter(context)
         self._max_model_bytes = max_model_bytes
 
     async def open_blob(self, peer: NodeName, request: BlobRequest) -> Buffer | None:

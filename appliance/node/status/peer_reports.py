@@ -12,7 +12,6 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from appliance import __version__
 from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
 from appliance.common.fault_registry import Fault
@@ -41,28 +40,6 @@ def is_service(state: Path) -> bool:
     and a shell may have inherited one of the variables.
     """
     return state == INSTALLED and {"NOTIFY_SOCKET", "INVOCATION_ID"} <= os.environ.keys()
-
-
-def build_node_report(
-    cluster: str,
-    state: Path,
-    *,
-    now: datetime,
-    certificate_expires_at: datetime,
-    disk: DiskView | None,
-    missing: str | None,
-) -> NodeReport:
-    """Build this node's report. ``missing``: the reason why its trainer can't train, if any."""
-    return NodeReport(
-        cluster,
-        __version__,
-        at=max(0.0, now.timestamp()),
-        certificate_ends=certificate_expires_at.timestamp(),
-        disk_free=0 if disk is None else disk.free,
-        disk_total=0 if disk is None else disk.total,
-        lacks="trainer" if missing == "trainer" else "task" if missing == "task" else None,
-        is_service=is_service(state),
-    )
 
 
 @dataclass(frozen=True, slots=True)

@@ -83,7 +83,7 @@ class Invariants:
 
     def watch(self, name: NodeName, node: RunningNode) -> None:
         """Hook a node's role changes and applied entries, which periodic checks could miss."""
-        observe, core = node._elections.observe, node._core
+        observe, core = node._dispatcher.elections.observe, node._core
         commit, change, restore, all_committed = (
             core._apply_entry,
             core._apply_change,
@@ -126,7 +126,7 @@ class Invariants:
                 self._cluster.bugs.append(AssertionError(text))
             return restore(state, now)
 
-        vars(node._elections)["observe"] = watched
+        vars(node._dispatcher.elections)["observe"] = watched
         vars(core).update(_apply_entry=watched_commit, _apply_change=watched_change)
         vars(core).update(restore=watched_restore, on_entries_committed=watched_entries)
 

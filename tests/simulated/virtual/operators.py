@@ -86,6 +86,10 @@ async def start(cluster: Cluster, name: NodeName, study: Study, initial: Digest 
     await _run_at_node(cluster, name, cluster[name].start_study(study, initial))
 
 
+async def read_evidence(cluster: Cluster, name: NodeName, study: StudyName) -> bytes:
+    return await asyncio.to_thread(b"".join, cluster[name].evidence_chunks(study))
+
+
 async def set_approval(cluster: Cluster, name: NodeName, study: StudyName, *, approves: bool) -> None:
     """Approve or refuse a study at a site. Raises OperatorError."""
     definition = next((each.study for each in cluster[name].studies() if each.study.name == study), None)

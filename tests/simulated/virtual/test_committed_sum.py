@@ -9,7 +9,7 @@ from appliance.protocol.operator_requests import SetStudyState
 from appliance.protocol.settings import Privacy, Rounds
 from tests.simulated.virtual.cluster import Cluster, running
 from tests.simulated.virtual.loop import on_virtual_time
-from tests.simulated.virtual.operators import set_approval, start, submit_request, toy_study
+from tests.simulated.virtual.operators import read_evidence, set_approval, start, submit_request, toy_study
 
 SETTINGS = {"privacy": Privacy("sum"), "rounds": Rounds(interval_s=0.0, deadline_s=10.0)}
 
@@ -72,5 +72,5 @@ async def test_evidence_verifies_if_a_site_refuses_after_contributing(tmp_path):
         await cluster.run_rounds(2)
         await cluster.run(2)
         file = tmp_path / "evidence.json"
-        file.write_bytes(await cluster[leader].evidence("toy"))
+        file.write_bytes(await read_evidence(cluster, leader, "toy"))
         assert check.check(file, tmp_path / "c/node0/tls/ca.pem", [], root=check.RootOfTrust([list(cluster.configs)]))

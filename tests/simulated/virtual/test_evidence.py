@@ -27,7 +27,14 @@ from tests.archives import DATA_FILTER
 from tests.compatibility.releases.stored import HERE
 from tests.simulated.virtual.cluster import Cluster, running
 from tests.simulated.virtual.loop import on_virtual_time
-from tests.simulated.virtual.operators import require_approval, set_approval, start, submit_request, toy_study
+from tests.simulated.virtual.operators import (
+    read_evidence,
+    require_approval,
+    set_approval,
+    start,
+    submit_request,
+    toy_study,
+)
 
 Payload = dict[str, Any]
 pack, unpack = msgspec.msgpack.encode, msgspec.msgpack.decode
@@ -122,7 +129,7 @@ async def test_checker_detects_tampered_evidence(tmp_path: Path) -> None:
         await cluster.stop("node3")
         cluster["node1"]._dispatcher.on_equivocation(make_equivocation(cluster, "node0", "node2"))
         await cluster.run_rounds(2)
-        content = await cluster["node1"].evidence("toy")
+        content = await read_evidence(cluster, "node1", "toy")
         models = cluster["node1"].lineage(study="toy")
         newest = tmp_path / "model.safetensors"
         newest.write_bytes((await cluster["node1"].find_model("3", "toy"))[1][:])
@@ -209,7 +216,7 @@ async def test_evidence_forged_with_one_members_key_is_rejected(tmp_path: Path) 
     async with running(tmp_path, nodes=4, rounds=Rounds(last=2, interval_s=0.0)) as cluster:
         await cluster.wait_for_round(3)
         await cluster.run(1)
-        genuine = json.loads(await cluster["node1"].evidence("toy"))
+        genuine = json.loads(await read_evidence(cluster, "node1", "toy"))
         sign = cluster["node3"]._services.signer.sign
     alone = Membership({"node3": "x 1 2"}, {}, True)
 
@@ -252,12 +259,12 @@ async def test_evidence_with_versions_of_another_study_is_rejected(
     async with running(tmp_path, nodes=4, privacy=private, rounds=rounds, protocol=protocol) as cluster:
         await cluster.wait_for_round(3)
         await cluster.run(1)
-        first = json.loads(await cluster["node1"].evidence("toy"))
+        first = json.loads(await read_evidence(cluster, "node1", "toy"))
         await submit_request(cluster, "node0", SetStudyState("toy", "delete"))
         await start(cluster, "node0", toy_study(name, last=2))
         await cluster.wait_for_round(7)
         await cluster.run(1)
-        second = json.loads(await cluster["node1"].evidence(name))
+        second = json.loads(await read_evidence(cluster, "node1", name))
     assert verify(tmp_path, first)
     assert verify(tmp_path, second)
 
@@ -286,7 +293,7 @@ async def test_approvals_of_deleted_study_with_same_settings_are_not_exported(tm
         await cluster.run(1)
         await set_approval(cluster, "node1", "again", approves=False)
         await cluster.run(5)
-        evidence = json.loads(await cluster["node1"].evidence("again"))
+        evidence = json.loads(await read_evidence(cluster, "node1", "again"))
     shown = [b64decode(each["entry"]) for step in evidence["steps"] for each in step["entries"] if "entry" in each]
     assert sum(b"StartStudy" in each for each in shown) == 1
     assert verify(tmp_path, evidence)[2:4] == ["verified: approved by: node0, node2", "verified: refused by: node1"]

@@ -21,7 +21,7 @@ from tests.anchors import found as found_with
 from tests.simulated.virtual.cluster import Cluster, running
 from tests.simulated.virtual.consortium import Consortium
 from tests.simulated.virtual.loop import on_virtual_time
-from tests.simulated.virtual.operators import start, submit_request, toy_study
+from tests.simulated.virtual.operators import read_evidence, start, submit_request, toy_study
 from tests.simulated.virtual.test_credentials import renew, run_pki
 from tests.simulated.virtual.test_long_study import allow_gaps, reduce_limits
 from tests.simulated.virtual.test_trust_anchors import (
@@ -35,7 +35,7 @@ from tests.simulated.virtual.test_trust_anchors import (
 
 async def export(cluster: Cluster, name: NodeName, study: str = "toy") -> Path:
     path = cluster.folder / f"{name}-{study}-{len(list(cluster.folder.glob('*.json')))}.json"
-    path.write_bytes(await cluster[name].evidence(study))
+    path.write_bytes(await read_evidence(cluster, name, study))
     return path
 
 

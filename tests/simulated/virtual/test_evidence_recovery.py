@@ -29,7 +29,7 @@ from tests.anchors import create_member
 from tests.simulated.virtual.cluster import SLOW_HEARTBEATS, running
 from tests.simulated.virtual.consortium import Consortium
 from tests.simulated.virtual.loop import on_virtual_time
-from tests.simulated.virtual.operators import submit_request
+from tests.simulated.virtual.operators import read_evidence, submit_request
 from tests.simulated.virtual.test_evidence_history import export, report, run_command, save
 from tests.simulated.virtual.test_recovery import recover
 from tests.simulated.virtual.test_trust_anchors import FOUNDERS, found, membership
@@ -89,7 +89,7 @@ async def recover_alone(cluster, consortium, running_nodes, label):
     recover(cluster, "node0")
     cluster.start("node0")
     await cluster.wait_for_leader()
-    digest = compute_digest(json.loads(await cluster["node0"].evidence("toy"))["study"].encode())
+    digest = compute_digest(json.loads(await read_evidence(cluster, "node0", "toy"))["study"].encode())
     await submit_request(cluster, "node0", SetApproval("toy", digest, True))
     return save(cluster, consortium.export("node0"), label)
 

@@ -17,7 +17,7 @@ from appliance.protocol.operator_requests import AddMember
 from appliance.protocol.settings import Privacy, Rounds
 from tests.simulated.virtual.cluster import Cluster, running
 from tests.simulated.virtual.loop import on_virtual_time
-from tests.simulated.virtual.operators import submit_request
+from tests.simulated.virtual.operators import read_evidence, submit_request
 
 
 def recover(cluster: Cluster, *survivors: NodeName) -> NodeName:
@@ -117,7 +117,7 @@ async def test_survivors_form_new_cluster_and_lost_nodes_rejoin(tmp_path: Path) 
         assert cluster.lineage[-1].updates == 5
 
         evidence = tmp_path / "evidence.json"
-        evidence.write_bytes(await cluster[first].evidence("toy"))
+        evidence.write_bytes(await read_evidence(cluster, first, "toy"))
         model = tmp_path / "model.safetensors"
         model.write_bytes((await cluster[first].find_model(str(committed - 1), "toy"))[1][:])
         _, *members, unsigned, _, _, model_line, _ = check.check(evidence, tmp_path / "c/node0/tls/ca.pem", [model])
