@@ -3,19 +3,14 @@
 import time
 from collections.abc import Callable
 from datetime import UTC, datetime
-from typing import Protocol
 
 from appliance.common.ids import Monotonic
 
 WallClock = Callable[[], datetime]
 """Returns timezone-aware wall time, for display and certificates. It can jump, so never measure durations with it."""
 
-
-class Clock(Protocol):
-    """A monotonic clock, in seconds. Timeouts use it, so that adjusting the system time does not affect them."""
-
-    def __call__(self) -> Monotonic:
-        """Return the current time, which never decreases."""
+Clock = Callable[[], Monotonic]
+"""A monotonic clock, in seconds. Timeouts use it, so that adjusting the system time does not affect them."""
 
 
 def system_clock() -> Monotonic:

@@ -1,10 +1,6 @@
 """An injectable source of randomness."""
 
-from typing import Protocol
+from collections.abc import Callable
 
-
-class RandomBytes(Protocol):
-    """A cryptographically secure source of random bytes; ``secrets.token_bytes`` in production."""
-
-    def __call__(self, count: int, /) -> bytes:
-        """Return ``count`` random bytes."""
+RandomBytes = Callable[[int], bytes]
+"""Returns that many bytes from a cryptographically secure source; ``secrets.token_bytes`` in production."""

@@ -30,11 +30,6 @@ def read_config_text(path: Path, hint: str = "") -> str:
         raise ConfigurationError(f"{path}: is not UTF-8 text") from None
 
 
-def parse_typed(text: str, target_type: type[T], path: Path | str) -> T:
-    """Parse TOML text into a typed value. Raises ConfigurationError; ``path`` is only used in its message."""
-    return convert_typed(parse_toml(text, path), target_type, path)
-
-
 def convert_typed(content: dict[str, object], target_type: type[T], path: Path | str) -> T:
     """Convert parsed TOML to a typed value. Raises ConfigurationError; ``path`` is only used in its message."""
     try:

@@ -260,7 +260,7 @@ class Backend:
             members_view(membership, self._config.cluster),
             removals=dict(studies.removals),
             askers_needed=requests_needed(membership, studies.member_requests.demoted),
-            requests=pending_requests(membership, studies),
+            requests=list(pending_requests(membership, studies)),
             changes=past_changes(studies),
             fingerprints={name: member_fingerprint(name, record) for name, record in records.items()},
             cluster_fingerprint=cluster_fingerprint,

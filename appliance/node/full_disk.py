@@ -29,7 +29,6 @@ async def run_with_full_disk_retry(
     set_unavailable: Callable[[str], None],
     stop: asyncio.Event,
     notifier: Notifier,
-    probe_interval_s: float = PROBE_INTERVAL_S,
 ) -> None:
     """Run the node until ``stop`` is set. Whenever its disk fills up, wait for space and run it again.
 
@@ -46,18 +45,18 @@ async def run_with_full_disk_retry(
         # Report readiness, or systemd would kill the process when its start timeout expires.
         notifier.ready()
         set_unavailable(f"{reason}; this node is waiting for space and will resume automatically")
-        await _wait_for_space(state, stop, notifier, probe_interval_s)
+        await _wait_for_space(state, stop, notifier)
         if stop.is_set():
             return None
         log.info("disk space is available again: starting")
         set_unavailable("the node is starting")
 
 
-async def _wait_for_space(state: Path, stop: asyncio.Event, notifier: Notifier, probe_interval_s: float) -> None:
+async def _wait_for_space(state: Path, stop: asyncio.Event, notifier: Notifier) -> None:
     while not stop.is_set() and not await asyncio.to_thread(has_space, state):
         notifier.ping_watchdog()
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(min(probe_interval_s, notifier.watchdog_interval_s or probe_interval_s)):
+            async with asyncio.timeout(min(PROBE_INTERVAL_S, notifier.watchdog_interval_s or PROBE_INTERVAL_S)):
                 await stop.wait()
 
 

@@ -13,7 +13,7 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest, StudyName, Version
 from appliance.common.zero_copy import CHUNK_BYTES, Buffer, read_chunks
 from appliance.node.api.node_interface import BackendSlot, NodeBackend
-from appliance.node.api.read_routes import json_response
+from appliance.node.api.read_routes import json_response, on_operator_error
 from appliance.protocol.members import member_fingerprint
 from appliance.protocol.messages import MAX_CRL_BYTES
 from appliance.protocol.operator_requests import (
@@ -43,10 +43,8 @@ def admin_routes(backend: BackendSlot) -> list[web.RouteDef]:
     """Return the privileged routes."""
 
     async def get_served_model(request: web.Request) -> web.Response:
-        try:
+        with on_operator_error(web.HTTPNotFound):
             latest = await backend.node.model(request.query.get("study"))
-        except OperatorError as error:
-            return web.Response(status=404, text=f"{error}\n")
         if latest is None:
             return web.Response(status=404, text="no global model is committed, or this node has not received it yet\n")
         if request.headers.get("If-None-Match") == f'"{latest[0]}"':
@@ -55,13 +53,11 @@ def admin_routes(backend: BackendSlot) -> list[web.RouteDef]:
 
     async def get_model(request: web.Request) -> web.Response:
         which, study, headers = request.match_info["which"], request.query.get("study"), {}
-        try:
+        with on_operator_error(web.HTTPNotFound):
             if which in VERSION_ALIASES:
                 study, version = _resolve_alias(backend.node, which, study)
                 which, headers = str(version), {"Content-Location": f"/v1/models/{version}?study={study}"}
             response = await _model_response(request, *await backend.node.find_model(which, study))
-        except OperatorError as error:
-            return web.Response(status=404, text=f"{error}\n")
         response.headers.update(headers)
         return response
 
@@ -139,10 +135,8 @@ def _parse_request(content: bytes, node: NodeBackend) -> Request:
     except (msgspec.MsgspecError, UnicodeDecodeError):
         request: Request = _parse_body(content, Request, "a request")
         return request
-    try:
+    with on_operator_error(web.HTTPConflict):
         return RollBack(_resolve_alias(node, alias, None)[1])
-    except OperatorError as error:
-        raise web.HTTPConflict(text=f"{error}\n") from None
 
 
 def _resolve_alias(node: NodeBackend, alias: str, study: StudyName | None) -> tuple[StudyName, Version]:

@@ -1,11 +1,11 @@
 """The web console: its static files, and the server-sent event stream that keeps it up to date."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import msgspec
 from aiohttp import web
+from aiohttp.typedefs import Handler
 
 from appliance.node.api.node_interface import BackendSlot
 from appliance.sdk.views.status import Status
@@ -172,7 +172,7 @@ def page_routes(*, is_demo: bool = False) -> list[web.RouteDef]:
     return [web.get(f"/{path}", _static_handler(*content)) for path, content in contents.items()]
 
 
-def _static_handler(content: bytes, content_type: str) -> Callable[[web.Request], Awaitable[web.Response]]:
+def _static_handler(content: bytes, content_type: str) -> Handler:
     async def handle(_: web.Request) -> web.Response:
         response = web.Response(body=content, content_type=content_type, charset="utf-8", headers=_HEADERS)
         response.enable_compression()

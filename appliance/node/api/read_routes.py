@@ -1,7 +1,8 @@
 """Read-only routes, open to every local user: cluster state, metrics and results of analyses, but no model weights."""
 
 import asyncio
-from collections.abc import Callable
+import contextlib
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import msgspec
@@ -28,19 +29,15 @@ def read_routes(backend: BackendSlot, state: Path) -> list[web.RouteDef]:
         return json_response(msgspec.json.encode(backend.node.status()))
 
     async def lineage(request: web.Request) -> web.Response:
-        try:
+        with on_operator_error(web.HTTPNotFound):
             return json_response(msgspec.json.encode(backend.node.lineage(study=request.query.get("study"))))
-        except OperatorError as error:
-            return web.Response(status=404, text=f"{error}\n")
 
     async def curves(request: web.Request) -> web.Response:
         since = request.query.get("since", "0")
         if not since.isdecimal() or len(since) > _MAX_VERSION_DIGITS:
             return web.Response(status=400, text="since must be a version number\n")
-        try:
+        with on_operator_error(web.HTTPNotFound):
             entries = lineage_since(backend.node, request.query.get("study"), int(since))
-        except OperatorError as error:
-            return web.Response(status=404, text=f"{error}\n")
         body = await asyncio.to_thread(encode_curves, entries)  # a long lineage must not delay heartbeats
         response = web.Response(
             body=body, content_type="application/json", zlib_executor_size=_COMPRESS_IN_THREAD_BYTES
@@ -69,10 +66,8 @@ def read_routes(backend: BackendSlot, state: Path) -> list[web.RouteDef]:
         return json_response(msgspec.json.encode(backend.node.members()))
 
     async def cluster_file(_: web.Request) -> web.Response:
-        try:
+        with on_operator_error(web.HTTPNotFound):
             return json_response(backend.node.cluster_file())
-        except OperatorError as error:
-            return web.Response(status=404, text=f"{error}\n")
 
     return [
         web.get("/v1/status", status),
@@ -91,14 +86,10 @@ def read_routes(backend: BackendSlot, state: Path) -> list[web.RouteDef]:
 
 
 async def _result_response(node: NodeBackend, study: str, encode: Callable[[ResultView], bytes]) -> web.Response:
-    try:
+    with on_operator_error(web.HTTPNotFound):
         node.lineage(newest=1, study=study)
-    except OperatorError as error:
-        return web.Response(status=404, text=f"{error}\n")
-    try:
+    with on_operator_error(web.HTTPConflict):
         return json_response(await asyncio.to_thread(encode, await node.result(study)))
-    except OperatorError as error:
-        return web.Response(status=409, text=f"{error}\n")
 
 
 def monitoring_routes(backend: BackendSlot, state: Path) -> list[web.RouteDef]:
@@ -112,6 +103,15 @@ def monitoring_routes(backend: BackendSlot, state: Path) -> list[web.RouteDef]:
         return web.Response(body=render_metrics(backend.node, state), headers={"Content-Type": CONTENT_TYPE_LATEST})
 
     return [web.get("/healthz", healthz), web.get("/metrics", metrics)]
+
+
+@contextlib.contextmanager
+def on_operator_error(response: type[web.HTTPNotFound | web.HTTPConflict]) -> Iterator[None]:
+    """Answer an OperatorError in the context with this status, and the error's message."""
+    try:
+        yield
+    except OperatorError as error:
+        raise response(text=f"{error}\n") from None
 
 
 def json_response(body: bytes) -> web.Response:

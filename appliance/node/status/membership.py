@@ -44,12 +44,8 @@ _COMMANDS = {
 }
 
 
-def pending_requests(membership: Membership, studies: Studies) -> list[MemberRequestView]:
-    """Return the requested membership changes that have not taken effect."""
-    return list(_pending_requests(membership, studies))
-
-
-def _pending_requests(membership: Membership, studies: Studies) -> Iterator[MemberRequestView]:
+def pending_requests(membership: Membership, studies: Studies) -> Iterator[MemberRequestView]:
+    """Yield the requested membership changes that have not taken effect."""
     requests = studies.member_requests
     voters, needed = deciding_members(membership, requests.demoted), requests_needed(membership, requests.demoted)
     for request, requesters in requests.admission_requesters().items():
@@ -97,7 +93,7 @@ def past_changes(studies: Studies) -> list[MemberChangeView]:
 
 def add_membership(status: Status, membership: Membership, studies: Studies) -> Status:
     """Return the status with the pending requests and recent changes. Its verdict mentions them."""
-    requests, events = pending_requests(membership, studies), studies.member_requests.events
+    requests, events = list(pending_requests(membership, studies)), studies.member_requests.events
     is_recent = bool(events) and events[-1].at > status.at - RECENT_S
     recent = [change for change in past_changes(studies) if change.at > status.at - RECENT_S] if is_recent else []
     # A member can change its own record often, which must not hide a removal or a recovery.

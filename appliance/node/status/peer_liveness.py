@@ -3,6 +3,7 @@
 from collections.abc import Collection
 from typing import Literal
 
+from appliance.common.absence_reasons import format_names
 from appliance.common.ids import Monotonic, NodeName
 
 
@@ -12,17 +13,13 @@ class PeerLiveness:
     def __init__(self, peers: tuple[NodeName, ...], now: Monotonic) -> None:
         """All peers start as down."""
         self._since = dict.fromkeys(peers, now)
-        self._live: frozenset[NodeName] = frozenset()
-
-    @property
-    def live(self) -> frozenset[NodeName]:
+        self.live: frozenset[NodeName] = frozenset()
         """The peers that are up."""
-        return self._live
 
     def set_peers(self, peers: Collection[NodeName], now: Monotonic) -> None:
         """Replace the set of tracked peers. A new peer starts as down."""
         self._since = {peer: self._since.get(peer, now) for peer in peers}
-        self._live &= self._since.keys()
+        self.live &= self._since.keys()
 
     def observe(self, live: frozenset[NodeName], now: Monotonic) -> tuple[frozenset[NodeName], frozenset[NodeName]]:
         """Record the live peers; return those that came up and those that went down.
@@ -30,20 +27,19 @@ class PeerLiveness:
         Untracked peers are ignored: consensus still hears briefly from a node that is being removed.
         """
         live &= self._since.keys()
-        came_up, went_down = live - self._live, self._live - live
+        came_up, went_down = live - self.live, self.live - live
         for peer in came_up | went_down:
             self._since[peer] = now
-        self._live = live
+        self.live = live
         return came_up, went_down
 
     def describe_down(self, now: Monotonic) -> str:
         """Return a text such as "node3 and node4 down for 40 s", or "" if all peers are up."""
-        down = [peer for peer in sorted(self._since) if peer not in self._live]
+        down = [peer for peer in sorted(self._since) if peer not in self.live]
         if not down:
             return ""
         longest = max(now - self._since[peer] for peer in down)
-        names = down[0] if len(down) == 1 else f"{', '.join(down[:-1])} and {down[-1]}"
-        return f"{names} down for {longest:.0f} s"
+        return f"{format_names(down)} down for {longest:.0f} s"
 
     def states(self) -> dict[NodeName, Literal["up", "down"]]:
-        return {peer: "up" if peer in self._live else "down" for peer in sorted(self._since)}
+        return {peer: "up" if peer in self.live else "down" for peer in sorted(self._since)}

@@ -29,6 +29,7 @@ from appliance.federation.sealed.participant_jobs import OpenedReceipt, SealedPa
 from appliance.federation.sealed.update_compression import UpdateEncoder
 from appliance.federation.storage.evaluations import EvaluationStore
 from appliance.federation.storage.models import ModelStore, PendingUpdate, ResidualStore, UpdateStore
+from appliance.federation.storage.site_statistics import ColumnSumsStore
 from appliance.node.handlers.aggregator_jobs import AggregatorJobs
 from appliance.node.handlers.participant_jobs import ParticipantJobs
 from appliance.protocol.messages import EnvelopeMessage, LeaderKeyAnnouncement, ModelRequest
@@ -96,6 +97,8 @@ class Pair:
             secrets.token_bytes,
             evaluations=EvaluationStore(self.directory / "judgements"),
             encoder=encoder,
+            column_sums=ColumnSumsStore(self.directory / "column-sums"),
+            datasets={},
         )
 
     def work_order(self, kind: WorkKind = "train") -> WorkOrder:
