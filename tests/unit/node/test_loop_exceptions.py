@@ -8,7 +8,7 @@ import socket
 import pytest
 
 from appliance.common.clock import system_clock
-from appliance.node.wiring import stop_on_bugs
+from appliance.node.process import stop_on_bugs
 
 
 async def test_unexpected_exception_stops_node(caplog: pytest.LogCaptureFixture) -> None:

@@ -13,7 +13,7 @@ from appliance.cluster.pki.anchors import build_anchor
 from appliance.cluster.pki.authority import Authority, generate_key
 from appliance.cluster.pki.trust_store import TrustStore
 from appliance.common.errors import OperatorError
-from appliance.node import wiring
+from appliance.node import process
 from appliance.node.membership.crl_expiry import find_crl_expiry
 from appliance.protocol.settings import Network
 
@@ -57,7 +57,7 @@ def test_credentials_file_wins_and_must_be_private(tmp_path):
 
 def test_child_processes_inherit_no_proxy_credentials(monkeypatch):
     monkeypatch.setattr(os, "environ", {**VARIABLES, "http_proxy": "u:p@h", "PATH": "a@b"})
-    wiring._hide_proxy_credentials()
+    process._hide_proxy_credentials()
     assert os.environ.keys() == {"NO_PROXY", "PATH"}
 
 
