@@ -83,7 +83,7 @@ class Backend:
         name = state.study.name
         evaluation = self._services.participant_jobs.evaluations.get(name)
         origin = find_origins(self._core.studies.by_name)[name]
-        return lineage_view(state.lineage, self._core.stored, newest, evaluation, state, origin=origin)
+        return lineage_view(state, origin, self._core.stored, newest, evaluation)
 
     def _get_state(self, study: StudyName | None) -> StudyState | None:
         return self._core.studies.latest_training if study is None else self._require_state(study)

@@ -7,7 +7,6 @@ from itertools import islice
 from appliance.common.absence_reasons import ABSENCE_TEXTS
 from appliance.common.ids import Digest
 from appliance.federation.storage.evaluations import LocalEvaluation
-from appliance.federation.studies.lineage import Lineage
 from appliance.federation.studies.state import Origin, StudyState
 from appliance.node.status.privacy_views import (
     guarantee_view,
@@ -46,25 +45,18 @@ def local_evaluation_view(state: StudyState | None, evaluation: LocalEvaluation 
 
 
 def lineage_view(
-    lineage: Lineage,
-    stored: Collection[Digest],
-    limit: int,
-    evaluation: LocalEvaluation | None = None,
-    study_state: StudyState | None = None,
-    *,
-    origin: Origin | None = None,
+    state: StudyState, origin: Origin, stored: Collection[Digest], limit: int, evaluation: LocalEvaluation | None
 ) -> list[LineageEntry]:
     """Return the latest ``limit`` models of a lineage in their operator API form; 0 returns all."""
     answers = {} if evaluation is None else evaluation.answers
-    models = lineage.models[-limit:]
-    has_model = study_state is None or study_state.study.kind.has_model
-    study_rounds = dict(islice(study_state.study_rounds(), len(models))) if study_state and has_model else {}
+    models, has_model = state.lineage.models[-limit:], state.study.kind.has_model
+    study_rounds = dict(islice(state.study_rounds(), len(models))) if has_model else {}
 
     def entry(model: GlobalModel) -> LineageEntry:
-        metrics, answer = lineage.get_metrics(model.version), answers.get(model.digest)
-        metrics, margins = (None, {}) if metrics is None else pooled_metrics(study_state, model, metrics)
-        answer, answer_margins = (None, {}) if answer is None else local_metrics(study_state, answer)
-        guarantee = guarantee_view(study_state, origin, model) if study_state and origin else None
+        metrics, answer = state.lineage.get_metrics(model.version), answers.get(model.digest)
+        metrics, margins = (None, {}) if metrics is None else pooled_metrics(state, model, metrics)
+        answer, answer_margins = (None, {}) if answer is None else local_metrics(state, answer)
+        guarantee = guarantee_view(state, origin, model)
         return LineageEntry(
             study=model.study,
             version=model.version,
@@ -90,7 +82,7 @@ def lineage_view(
             epsilon_spent=model.epsilon or None,
             answer=answer,
             answer_margins=answer_margins,
-            sites={} if study_state is None else site_results(study_state, model.version),
+            sites=site_results(state, model.version),
             training_s=model.times.training_s if model.times else None,
             transfer_s=model.times.transfer_s if model.times else None,
             waiting_s=model.waiting_s,

@@ -37,7 +37,7 @@ def pooled_metrics(state: StudyState | None, model: GlobalModel, metrics: Metric
     return (metrics, {}) if state is None else with_margins(state.study, metrics, state.lineage.evaluating_sites(model))
 
 
-def local_metrics(state: StudyState | None, metrics: Metrics) -> tuple[Metrics, Margins]:
+def local_metrics(state: StudyState, metrics: Metrics) -> tuple[Metrics, Margins]:
     """Return this site's metrics for display. Only exact ones have more than an accuracy and a loss."""
     is_exact = metrics.usual is not None or bool(metrics.own)
-    return (metrics, {}) if state is None or is_exact else with_margins(state.study, metrics)
+    return (metrics, {}) if is_exact else with_margins(state.study, metrics)

@@ -48,7 +48,7 @@ class History(Log):
     def shown(self, name):
         """Return the newest model as a node shows it that has restored a snapshot."""
         studies = Studies.decode(self.studies.encode()).by_name
-        return lineage_view(studies[name].lineage, (), 1, None, studies[name], origin=find_origins(studies)[name])[0]
+        return lineage_view(studies[name], find_origins(studies)[name], (), 1, None)[0]
 
 
 @pytest.fixture(params=[1, 2, 3])

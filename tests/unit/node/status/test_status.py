@@ -9,6 +9,7 @@ from appliance.cluster.raft.ready import Role
 from appliance.common.ids import Monotonic
 from appliance.federation.rounds.actions import WaitReason
 from appliance.federation.rounds.core import NodeCore
+from appliance.federation.studies.provenance import find_origins
 from appliance.node.status.builder import build_status, summary
 from appliance.node.status.model_views import lineage_view
 from appliance.node.status.peer_liveness import PeerLiveness
@@ -216,7 +217,8 @@ def test_study_view_reports_spent_privacy_budget() -> None:
     core.on_entries_committed([commit(model(0)), commit(model(1, epsilon=2.2941))], START)
     [study] = _status(core, _liveness("node1", "node2")).studies
     assert (study.text, study.epsilon) == ("is training: round 2 of 9; privacy: epsilon 2.3 of 8", 2.2941)
-    assert [entry.epsilon_spent for entry in lineage_view(core.lineage, (), 0)] == [None, 2.2941]
+    [state], [origin] = core.studies.by_name.values(), find_origins(core.studies.by_name).values()
+    assert [entry.epsilon_spent for entry in lineage_view(state, origin, (), 0, None)] == [None, 2.2941]
 
 
 def test_study_view_names_sites_without_approval() -> None:
