@@ -1,9 +1,11 @@
 """What only protocol 1 needs. A cluster that was upgraded from release 0.2 uses it until ``member finalize``.
 
 - ``encoding``: its arithmetic of secure aggregation, without range agreement, wide integers or site reports.
+- ``wide_integers``: the digits in which that encoding adds statistics.
 - ``jobs``: uses that encoding for the cohorts and sums of protocol 1.
 - ``pushed_updates``: members send their masked updates to the leader, which adds them. There are no shards.
 - ``model_requests``: a node asks one peer for a model, and receives it whole in an envelope.
+- ``rollbacks``: a study returns to an earlier model if a site of its cohort is gone.
 
 A running cluster changes its protocol, so each class here decides for each round or request, and leaves those of later
 protocols to the code that it extends. Only the node's wiring and dispatcher choose these classes.

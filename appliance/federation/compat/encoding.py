@@ -12,7 +12,6 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from appliance.aggregation import wide_integers
 from appliance.aggregation.column_statistics import ColumnSums
 from appliance.aggregation.count_rounding import round_down_count
 from appliance.aggregation.counts import Counts
@@ -22,6 +21,7 @@ from appliance.aggregation.update_size import CHUNK_SIZE
 from appliance.aggregation.update_validation import parse_update
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.common.zero_copy import Buffer
+from appliance.federation.compat import wide_integers
 from appliance.federation.secagg.decoding import (
     MAX_SAMPLES_KEY,
     DecodedSum,
@@ -153,7 +153,7 @@ def decode_sum(plan: RoundPlan, base: bytes, read: ReadWords, sites: int) -> Dec
     if plan.kind == "train":
         model = apply_strategy(plan, base, _decode_mean(base, read, Quantizer(sites, read_max_samples(base)), samples))
     try:
-        counts = Counts.summed(statistics, _empty_counts(plan), sites)
+        counts = wide_integers.decode_counts(statistics, _empty_counts(plan), sites)
     except RemoteError:
         return DecodedSum(model, samples, has_invalid_statistics=True)
     return DecodedSum(model, samples, counts.metrics(), counts)
@@ -183,7 +183,7 @@ def _apply_statistics(base: bytes, statistics: RingVector, plan: RoundPlan) -> b
     """Return the base model with the results of a statistics round: column statistics and maximum sample count."""
     magnitudes = np.flatnonzero(statistics[:_MAGNITUDES])
     reported_max = 10 ** int(magnitudes.max()) if magnitudes.size else MAX_SAMPLES
-    sums = ColumnSums.from_digit_sums(statistics[_MAGNITUDES:], plan.initial.columns)
+    sums = wide_integers.decode_column_sums(statistics[_MAGNITUDES:], plan.initial.columns)
     return b"".join(with_column_sums(base, sums, min(reported_max, plan.study.aggregation.most_samples)))
 
 

@@ -5,13 +5,13 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from appliance.aggregation import wide_integers
 from appliance.aggregation.column_statistics import ColumnSums
 from appliance.aggregation.count_rounding import round_down_count
 from appliance.aggregation.counts import Counts
 from appliance.aggregation.serialization import serialize
 from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
+from appliance.federation.compat import wide_integers
 from appliance.federation.compat.encoding import read_max_samples
 from appliance.federation.secagg.decoding import MAX_SAMPLES_KEY, InvalidSumError
 from appliance.federation.secagg.masking import Masks
@@ -85,7 +85,7 @@ def test_column_sums_added_as_digits_equal_plain_sum() -> None:
     tables = [np.random.default_rng(seed).normal(-50, 1e6, (40, 3)) for seed in range(3)]
     reported = [ColumnSums.from_table(table) for table in tables]
     added = np.stack([wide_integers.to_digits(each.encode()) for each in reported]).sum(0, np.uint32)
-    assert ColumnSums.from_digit_sums(added, 3) == reported[0] + reported[1] + reported[2]
+    assert wide_integers.decode_column_sums(added, 3) == reported[0] + reported[1] + reported[2]
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,30 @@
+"""The rollback with which protocol 1 continues a study without a site."""
+
+from collections.abc import Collection
+
+from appliance.common.absence_reasons import format_names
+from appliance.common.ids import Digest, NodeName
+from appliance.federation.rounds.aggregator_state import RollbackTarget
+from appliance.federation.studies.round_plan import RoundPlan
+from appliance.federation.studies.state_machine import Studies
+
+
+def rollback_for_missing_sites(
+    studies: Studies, plan: RoundPlan | None, stored: Collection[Digest], available: Collection[NodeName]
+) -> RollbackTarget | None:
+    """Return a rollback target if missing sites keep secure aggregation from continuing with the latest model.
+
+    Every sum on one base model must have the same sites: two sums, with and without a site, would reveal its
+    update. The target is the newest stored model whose earlier cohort, if it had one, is fully available.
+    Only protocol 1 does this, because it can undo an operator's rollback.
+    """
+    missing = set() if plan is None else set(plan.first_cohort or ()) - set(available)
+    if plan is None or plan.head is None or plan.kind == "judge" or plan.has_exact_rules or not missing:
+        return None
+    state = studies.by_name[plan.study.name]
+    for model in reversed(state.lineage.models):
+        is_candidate = model.digest in stored and model.digest != plan.base
+        if is_candidate and set(available).issuperset(state.cohorts.get(model.digest, ())):
+            reason = f"on version {plan.head.version}, nobody can train again without {format_names(missing)}"
+            return RollbackTarget(model, reason[:300])
+    return None
