@@ -24,10 +24,11 @@ import numpy as np
 
 from appliance.aggregation.counts import Counts
 from appliance.aggregation.serialization import serialize
+from appliance.aggregation.wide_ring import Words
 from appliance.common.ids import Digest
 from appliance.federation.compat.jobs import CompatibleSecAggJobs
 from appliance.federation.secagg.decoding import MAX_SAMPLES_KEY
-from appliance.federation.secagg.masking import MaskAgreement, Masks, RingVector
+from appliance.federation.secagg.masking import MaskAgreement, Masks
 from appliance.federation.secagg.ranges import level_of
 from appliance.federation.secagg.shards import VectorShape
 from appliance.federation.storage.models import ModelStore, PendingUpdate, UpdateStore
@@ -132,7 +133,7 @@ class Node:
             agreement.handle_share(peer.cohort.members[1 + peers.index(peer)], reply)
         return agreement
 
-    def _store_masked_sum(self, chunks: Iterator[RingVector], shape: VectorShape, seeds: list[bytes]) -> Digest:
+    def _store_masked_sum(self, chunks: Iterator[Words], shape: VectorShape, seeds: list[bytes]) -> Digest:
         """Store the masked sum of identical inputs from all sites, in which the pairwise masks have cancelled out."""
         masks = Masks(added=seeds)
         with self._models.open_incoming() as file:

@@ -26,7 +26,9 @@ class SiteChecks(SiteBehavior):
     def result(self, site: str, plan: RoundPlan, base: bytes, result: LocalResult) -> LocalResult:
         result = self._behavior.result(site, plan, base, result)
         if plan.kind != "describe":
-            self.counts[plan.round][site] = Counts.parse(result.statistics, plan.initial.classes, plan.initial.metrics)
+            self.counts[plan.round][site] = Counts.none(plan.initial.classes, plan.initial.metrics).parsed(
+                result.statistics
+            )
         elif plan.initial.columns:
             self.column_sums[site] = ColumnSums.parse(result.statistics, plan.initial.columns)
         return result

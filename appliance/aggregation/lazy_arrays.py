@@ -1,6 +1,7 @@
 """Flat arrays that are read chunk by chunk, so that a model need not be in memory as a whole."""
 
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
 from typing import Any, Protocol
 
 import numpy as np
@@ -31,28 +32,23 @@ class LazyFloatArray(LazyArray, Protocol):
         """See ``LazyArray``."""
 
 
+@dataclass(frozen=True, slots=True, eq=False)
 class CombinedArray:
     """An array that is computed on access from a base array and an update.
 
-    Args:
+    Attributes:
         combine: computes a chunk from the corresponding chunks of both.
     """
 
-    def __init__(
-        self,
-        base: LazyFloatArray,
-        update: LazyArray,
-        combine: Callable[[NDArray[np.float32], NDArray[Any]], NDArray[np.float32]],
-    ) -> None:
-        self._base = base
-        self._update = update
-        self._combine = combine
+    base: LazyFloatArray
+    update: LazyArray
+    combine: Callable[[NDArray[np.float32], NDArray[Any]], NDArray[np.float32]]
 
     def __len__(self) -> int:
-        return len(self._update)
+        return len(self.update)
 
     def __getitem__(self, chunk: slice, /) -> NDArray[np.float32]:
-        return self._combine(self._base[chunk], self._update[chunk])
+        return self.combine(self.base[chunk], self.update[chunk])
 
 
 Weights = Mapping[str, LazyFloatArray]

@@ -10,6 +10,7 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 Words = NDArray[np.uint32]
+"""A vector of integers modulo 2**32: addition wraps around."""
 WORD_BYTES = 4
 _WORD_BITS = 32
 

@@ -29,12 +29,12 @@ def wire_tag(struct_type: type[Struct]) -> str:
     return str(struct_type.__struct_config__.tag)
 
 
-def decode_with(decoder: msgspec.msgpack.Decoder[T], content: BytesLike) -> T:
-    """Decode a peer's message. Raises RemoteError if it is malformed."""
+def decode_with(decoder: msgspec.msgpack.Decoder[T], content: BytesLike, reason: str = "") -> T:
+    """Decode a peer's message. Raises RemoteError if it is malformed, with ``reason`` if one is given."""
     try:
         return decoder.decode(content)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise RemoteError(f"malformed message{_safe_error_detail(str(error))}") from None
+        raise RemoteError(reason or f"malformed message{_safe_error_detail(str(error))}") from None
 
 
 def _safe_error_detail(problem: str) -> str:

@@ -2,7 +2,7 @@
 
 import msgspec
 
-from appliance.common.errors import RemoteError
+from appliance.protocol.base import decode_with
 from appliance.protocol.model_metadata import AnalysisSum, GlobalModel, MaskedSum
 from appliance.protocol.operator_requests import CommittedChange, LegacyEntryPart, ProtocolUpgrade, SignedRequest
 
@@ -17,15 +17,9 @@ _reassembled_decoder = msgspec.msgpack.Decoder(GlobalModel | MaskedSum | Committ
 
 def decode_entry_payload(data: bytes) -> EntryPayload:
     """Decode an entry's payload. Raises RemoteError if this release can't read it."""
-    try:
-        return _decoder.decode(data)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-        raise RemoteError("malformed or unknown log entry") from None
+    return decode_with(_decoder, data, "malformed or unknown log entry")
 
 
 def decode_reassembled(data: bytes) -> GlobalModel | MaskedSum | CommittedChange:
     """Decode a payload reassembled from ``LegacyEntryPart``s. Raises RemoteError if this release can't read it."""
-    try:
-        return _reassembled_decoder.decode(data)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-        raise RemoteError("malformed or unknown multi-part log entry") from None
+    return decode_with(_reassembled_decoder, data, "malformed or unknown multi-part log entry")

@@ -5,14 +5,12 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
 
-from appliance.common.errors import RemoteError
 from appliance.common.ids import Digest, NodeName, RequestId, StudyName, Term, Version
+from appliance.protocol.base import decode_with
 from appliance.protocol.members import MemberRecord
 from appliance.protocol.model_metadata import WallTime
 from appliance.protocol.settings import Host, Member, Port
 from appliance.protocol.study import InitialModel, Study
-
-ReasonText = Annotated[str, Meta(max_length=300)]
 
 
 class _Request(Struct, frozen=True, forbid_unknown_fields=True, tag=True):
@@ -188,10 +186,7 @@ class SignedRequest(Struct, frozen=True, forbid_unknown_fields=True, tag="Demand
 
 def decode_site_request(signed: SignedRequest) -> SiteRequest:
     """Decode the request without verifying its signature. Raises RemoteError if it is malformed."""
-    try:
-        return _site_request_decoder.decode(signed.content)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-        raise RemoteError("malformed signed request") from None
+    return decode_with(_site_request_decoder, signed.content, "malformed signed request")
 
 
 class ProtocolUpgrade(Struct, frozen=True, forbid_unknown_fields=True, tag="ProtocolUpgrade"):

@@ -8,8 +8,8 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta, Struct
 
-from appliance.common.errors import RemoteError
 from appliance.common.ids import Digest, compute_digest
+from appliance.protocol.base import decode_with
 
 MAX_SUMS = 200
 MAX_QUESTION_BYTES = 8 * 2**20
@@ -64,10 +64,8 @@ class Contribution(Struct, frozen=True, forbid_unknown_fields=True):
     @classmethod
     def decode(cls, content: bytes | memoryview) -> "Contribution":
         """Raises RemoteError."""
-        try:
-            return msgspec.msgpack.decode(content, type=cls)
-        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-            raise RemoteError("this study is an analysis, which only the built-in trainer can run") from None
+        reason = "this study is an analysis, which only the built-in trainer can run"
+        return decode_with(msgspec.msgpack.Decoder(cls), content, reason)
 
 
 class Totals(Struct, frozen=True, forbid_unknown_fields=True):
@@ -115,7 +113,4 @@ class Transcript(Struct, frozen=True, forbid_unknown_fields=True):
     @classmethod
     def decode(cls, content: bytes | memoryview) -> "Transcript":
         """Raises RemoteError."""
-        try:
-            return msgspec.msgpack.decode(content, type=cls)
-        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-            raise RemoteError("not the transcript of an analysis") from None
+        return decode_with(msgspec.msgpack.Decoder(cls), content, "not the transcript of an analysis")

@@ -11,28 +11,23 @@ Sample counts are ignored. The cost is quadratic in the number of updates.
 
 import math
 
-from appliance.aggregation.lazy_arrays import Weights
 from appliance.aggregation.serialization import Arrays
 from appliance.aggregation.strategies.fedavg import FedAvg
 from appliance.aggregation.strategies.strategy import UpdateBuffer, squared_distances
 from appliance.protocol.model_metadata import ModelLayout
 
 
-class Krum:
+class Krum(UpdateBuffer):
     """The mean of the n - f - 2 updates with the lowest Krum scores."""
 
     def __init__(self, layout: ModelLayout, attackers: int) -> None:
         """``attackers`` is f, the number of Byzantine updates to tolerate. At least 2f + 3 updates are required."""
-        self._updates = UpdateBuffer(layout, 2 * attackers + 3)
+        super().__init__(layout, 2 * attackers + 3)
         self._attackers = attackers
-
-    def add(self, update: Weights, samples: int) -> None:
-        """See ``Strategy.add``."""
-        self._updates.add(update, samples)
 
     def result(self) -> Arrays:
         """See ``Strategy.result``."""
-        updates, layout = self._updates.sorted_by_digest(), self._updates.layout
+        updates, layout = self.sorted_by_digest(), self.layout
         keep = len(updates) - self._attackers - 2
         squares: list[list[float]] = [[] for _ in updates]
         distances = squared_distances([update.weights for update in updates], layout)

@@ -22,7 +22,7 @@ from appliance.aggregation.strategies.strategy import UpdateBuffer, squared_dist
 from appliance.protocol.model_metadata import ModelLayout
 
 
-class NormClipping:
+class NormClipping(UpdateBuffer):
     """The weighted mean of the updates after clipping their deltas."""
 
     def __init__(self, layout: ModelLayout, attackers: int, base: Weights) -> None:
@@ -31,16 +31,12 @@ class NormClipping:
             attackers: f, the number of Byzantine updates to tolerate. More than 2f updates are required.
             base: the global model that the round started from.
         """
-        self._updates = UpdateBuffer(layout, 2 * attackers + 1)
+        super().__init__(layout, 2 * attackers + 1)
         self._base = base
-
-    def add(self, update: Weights, samples: int) -> None:
-        """See ``Strategy.add``."""
-        self._updates.add(update, samples)
 
     def result(self) -> Arrays:
         """See ``Strategy.result``."""
-        updates, layout = self._updates.sorted_by_digest(), self._updates.layout
+        updates, layout = self.sorted_by_digest(), self.layout
         norms = [math.sqrt(squared_distances([update.weights, self._base], layout)[0, 1]) for update in updates]
         bound = median_low(norms)
         max_weight = median_low(update.samples for update in updates)

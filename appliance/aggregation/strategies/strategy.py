@@ -68,7 +68,7 @@ class BufferedUpdate:
 
 
 class UpdateBuffer:
-    """Collects the updates of one round without copying them."""
+    """Base class of the robust strategies. Collects the updates of one round without copying them."""
 
     def __init__(self, layout: ModelLayout, min_updates: int) -> None:
         """``min_updates`` is the number of updates required for a result."""

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from appliance.aggregation.lazy_arrays import LazyFloatArray, Weights, chunk_slices
+from appliance.aggregation.lazy_arrays import LazyFloatArray, chunk_slices
 from appliance.aggregation.serialization import Array, Arrays, element_count
 from appliance.aggregation.strategies.strategy import UpdateBuffer
 from appliance.protocol.model_metadata import ModelLayout, TensorLayout
@@ -19,25 +19,21 @@ _SORT_CHUNK_SIZE = 1 << 18
 """Values sorted at a time, across all updates: 1 MiB, of which at most half is converted to float64."""
 
 
-class TrimmedMean:
+class TrimmedMean(UpdateBuffer):
     """The mean of each coordinate after dropping its f smallest and f largest values."""
 
     def __init__(self, layout: ModelLayout, attackers: int) -> None:
         """``attackers`` is f, the number of Byzantine updates to tolerate. More than 2f updates are required."""
-        self._updates = UpdateBuffer(layout, 2 * attackers + 1)
+        super().__init__(layout, 2 * attackers + 1)
         self._attackers = attackers
-
-    def add(self, update: Weights, samples: int) -> None:
-        """See ``Strategy.add``."""
-        self._updates.add(update, samples)
 
     def result(self) -> Arrays:
         """See ``Strategy.result``."""
-        updates = [update.weights for update in self._updates.sorted_by_digest()]
+        updates = [update.weights for update in self.sorted_by_digest()]
         trim = self._trim_count(len(updates))
         return {
             tensor.name: _trimmed_mean(tensor, [weights[tensor.name] for weights in updates], trim)
-            for tensor in self._updates.layout
+            for tensor in self.layout
         }
 
     def _trim_count(self, updates: int) -> int:  # noqa: ARG002 - used by Median

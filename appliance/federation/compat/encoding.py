@@ -19,6 +19,7 @@ from appliance.aggregation.lazy_arrays import chunk_slices, flatten_arrays
 from appliance.aggregation.serialization import Array, element_count, parse_model, read_metadata, read_network_layout
 from appliance.aggregation.update_size import CHUNK_SIZE
 from appliance.aggregation.update_validation import parse_update
+from appliance.aggregation.wide_ring import Words
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.common.zero_copy import Buffer
 from appliance.federation.compat import wide_integers
@@ -30,7 +31,6 @@ from appliance.federation.secagg.decoding import (
     apply_strategy,
     with_column_sums,
 )
-from appliance.federation.secagg.masking import RingVector
 from appliance.federation.storage.models import PendingUpdate
 from appliance.federation.studies.round_plan import RoundPlan
 from appliance.protocol.model_metadata import MAX_SAMPLES
@@ -68,13 +68,13 @@ class Quantizer:
         """Return the quantization step for a site with this many training samples."""
         return CLIPPING_RANGE / self._target_range * (self.max_samples / self.weight(samples))
 
-    def quantize(self, update: NDArray[np.float32], base: NDArray[np.float32], samples: int) -> RingVector:
+    def quantize(self, update: NDArray[np.float32], base: NDArray[np.float32], samples: int) -> Words:
         """Clip the delta from the base, multiply it by ``weight / max_samples``, and quantize it."""
         delta = np.clip(update.astype(np.float64) - base, -CLIPPING_RANGE, CLIPPING_RANGE)
         delta *= self._target_range / CLIPPING_RANGE * (self.weight(samples) / self.max_samples)
         return np.rint(delta).astype(np.int32).view(np.uint32)
 
-    def dequantize_mean(self, total: RingVector, samples: int) -> NDArray[np.float64]:
+    def dequantize_mean(self, total: Words, samples: int) -> NDArray[np.float64]:
         """Return the weighted mean of the deltas.
 
         Args:
@@ -101,7 +101,7 @@ def check_scale(record: PendingUpdate, plan: RoundPlan, base: bytes, sites: int)
         )
 
 
-def input_vector(record: PendingUpdate, plan: RoundPlan, base: bytes, sites: int) -> Iterator[RingVector]:
+def input_vector(record: PendingUpdate, plan: RoundPlan, base: bytes, sites: int) -> Iterator[Words]:
     """Yield an update's unmasked input vector, chunk by chunk."""
     quantizer = Quantizer(sites, read_max_samples(base))
     weight = round_down_count(record.samples) if plan.kind != "train" else quantizer.weight(record.samples)
@@ -179,7 +179,7 @@ def _decode_mean(base: bytes, read: ReadWords, quantizer: Quantizer, samples: in
     return mean
 
 
-def _apply_statistics(base: bytes, statistics: RingVector, plan: RoundPlan) -> bytes:
+def _apply_statistics(base: bytes, statistics: Words, plan: RoundPlan) -> bytes:
     """Return the base model with the results of a statistics round: column statistics and maximum sample count."""
     magnitudes = np.flatnonzero(statistics[:_MAGNITUDES])
     reported_max = 10 ** int(magnitudes.max()) if magnitudes.size else MAX_SAMPLES

@@ -6,13 +6,13 @@ import msgspec
 
 from appliance.aggregation.lazy_arrays import chunk_slices
 from appliance.aggregation.update_size import CHUNK_SIZE
-from appliance.aggregation.wide_ring import WORD_BYTES, add_words, to_words
+from appliance.aggregation.wide_ring import WORD_BYTES, Words, add_words, to_words
 from appliance.common.ids import Digest, NodeName
 from appliance.federation.compat import encoding
 from appliance.federation.secagg.decoding import DecodedSum
 from appliance.federation.secagg.encoding import VectorLayout
 from appliance.federation.secagg.jobs import OpenedUpdate, SecAggJobs, UnmaskingReader
-from appliance.federation.secagg.masking import MaskAgreement, RingVector
+from appliance.federation.secagg.masking import MaskAgreement
 from appliance.federation.secagg.shards import VectorShape
 from appliance.federation.studies.round_plan import RoundPlan
 from appliance.protocol.model_metadata import MaskedSum
@@ -24,7 +24,7 @@ class CompatibleSecAggJobs(SecAggJobs):
 
     def input_vector(
         self, update: OpenedUpdate, plan: RoundPlan, agreement: MaskAgreement, ranges: Ranges | None
-    ) -> Iterator[RingVector]:
+    ) -> Iterator[Words]:
         cohort = agreement.cohort
         if not _is_protocol_1(cohort):
             return super().input_vector(update, plan, agreement, ranges)

@@ -4,7 +4,7 @@ An exchange implements ``UpdateCollector`` for the aggregator and ``UpdateSubmit
 implementations are in ``secagg`` and ``sealed``.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Protocol
@@ -21,9 +21,6 @@ from appliance.protocol.model_metadata import SampleTotal, SiteReport
 from appliance.protocol.secagg_messages import Cohort
 from appliance.protocol.study import Study
 from appliance.protocol.transcript import Question
-
-DELIVERY_MARGIN_S = 5.0
-"""The time reserved before a round's deadline for delivering the updates that are ready."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,11 +113,8 @@ class UpdateCollector(Protocol):
         """Describe the progress of the collection, for operators."""
 
 
-class CollectorFactory(Protocol):
-    """Creates the collector for a study's next round."""
-
-    def __call__(self, plan: RoundPlan, leader: LeaderContext, /) -> UpdateCollector:
-        """Return a collector for the exchange that the plan's study uses."""
+CollectorFactory = Callable[[RoundPlan, LeaderContext], UpdateCollector]
+"""Creates the collector for a study's next round, for the exchange that the study uses."""
 
 
 REPLY_TIMEOUT_S = 3.0

@@ -13,29 +13,21 @@ class ModelFetcher:
 
     def __init__(self, transfer: TransferActivity) -> None:
         """``transfer`` extends the retry intervals, so that a model in transit is not requested again."""
-        self._retry = Backoff(initial_s=1.0, max_s=10.0, transfer=transfer)
-
-    @property
-    def next_request_at(self) -> Monotonic:
-        """The time of the next request."""
-        return self._retry.next_at
-
-    def reset(self) -> None:
-        """Make the next request due immediately, at the start of a term or after the model was lost."""
-        self._retry.reset()
+        self.retry = Backoff(initial_s=1.0, max_s=10.0, transfer=transfer)
+        """Schedules the requests. Reset it at the start of a term, or after the model was lost."""
 
     def request(
         self, plan: RoundPlan, missing: Digest, peers: Collection[NodeName], now: Monotonic
     ) -> list[FetchModel]:
         """Ask the next peer if a request is due. The model's producer is asked as soon as it is live again."""
-        if not peers or not self._retry.try_attempt((missing, plan.producer in peers), now):
+        if not peers or not self.retry.try_attempt((missing, plan.producer in peers), now):
             return []
         candidates = sorted(peers, key=lambda peer: (peer != plan.producer, peer))
-        return [FetchModel(missing, candidates[(self._retry.attempts - 1) % len(peers)])]
+        return [FetchModel(missing, candidates[(self.retry.attempts - 1) % len(peers)])]
 
     def is_exhausted(self, peers: Collection[NodeName]) -> bool:
         """Return whether all of these peers have been asked without success."""
-        return not peers or self._retry.attempts > len(peers)
+        return not peers or self.retry.attempts > len(peers)
 
     def describe_wait(self, plan: RoundPlan, peers: Collection[NodeName]) -> str:
         """Describe the wait, for operators."""

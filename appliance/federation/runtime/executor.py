@@ -65,10 +65,6 @@ class WorkerThread:
         if not self._closed:
             self._jobs.put(_Job(job, on_done, on_error))  # type: ignore[arg-type]  # the queue erases each job's T
 
-    def call_on_loop(self, callback: Callable[[T], object], value: T) -> None:
-        """Schedule a callback on the event loop, so that a job can report progress. Thread-safe."""
-        self._post_to_loop(callback, value)
-
     async def close(self, timeout_s: float) -> bool:
         """Drop queued jobs and stop the thread; return whether it stopped in time."""
         self._closed = True

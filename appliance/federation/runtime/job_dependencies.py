@@ -1,7 +1,7 @@
 """Interfaces that the worker threads depend on, so that tests can substitute fakes."""
 
-from types import TracebackType
-from typing import Protocol, Self
+from contextlib import AbstractContextManager
+from typing import Protocol
 
 from cryptography.hazmat.primitives.asymmetric.rsa import RSAPrivateKey
 
@@ -10,13 +10,9 @@ from appliance.federation.rounds.participant_state import TrainerStatus
 from appliance.site.work_orders import Assignment, IdlePolicy, WorkResult
 
 
-class KeyPool(Protocol):
+class KeyPool(AbstractContextManager["KeyPool", None], Protocol):
     """A source of fresh RSA keys, each returned once. Documented in ``appliance.cluster.crypto.envelope.key_pool``."""
 
-    def __enter__(self) -> Self: ...
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None: ...
     @property
     def available(self) -> int: ...
     @property

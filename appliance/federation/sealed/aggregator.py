@@ -4,7 +4,6 @@ from appliance.common.absence_reasons import Absence, format_training_progress
 from appliance.common.ids import Monotonic, NodeName
 from appliance.federation.rounds.actions import AggregatorAction
 from appliance.federation.rounds.exchange_interfaces import (
-    DELIVERY_MARGIN_S,
     REPLY_TIMEOUT_S,
     CollectionOutcome,
     CollectionResult,
@@ -119,7 +118,7 @@ class SealedCollector:
         """Let sites send their updates once all have trained or the deadline is near; check if the round can close."""
         membership = self._context.membership
         if not self._delivery_allowed and (
-            now >= self._training_cutoff(round_) or not membership.still_training(round_)
+            now >= round_.training_cutoff(self._window_s) or not membership.still_training(round_)
         ):
             self._delivery_allowed = self._should_announce = True
         should_announce, self._should_announce = self._should_announce, False
@@ -133,11 +132,6 @@ class SealedCollector:
         elif is_overdue:
             outcome = CollectionOutcome.TOO_FEW
         return CollectionResult(outcome, should_announce)
-
-    def _training_cutoff(self, round_: RoundParticipation) -> float:
-        """Return the time at which finished updates are delivered even if other sites are still training."""
-        duration_s = round_.deadline - round_.opened_at
-        return round_.deadline - min(self._window_s + self._plan.last_transfer_s + DELIVERY_MARGIN_S, duration_s / 2)
 
     def missing_members(self, round_: RoundParticipation) -> dict[NodeName, Absence]:
         """Return the members whose updates are missing, with a reason for each.

@@ -12,7 +12,7 @@ tell a relay how close the sender is. A relay that colludes with the aggregator 
 alone; docs/internals/threats.md has figures.
 """
 
-from collections import Counter, OrderedDict
+from collections import OrderedDict
 from collections.abc import Collection
 from dataclasses import dataclass
 from random import Random
@@ -55,8 +55,7 @@ class CrowdsRouter:
     def __init__(self, node: NodeName, rng: Random) -> None:
         self._node = node
         self._rng = rng
-        self._visits: Counter[bytes] = Counter()
-        self._recent: OrderedDict[bytes, None] = OrderedDict()
+        self._visits: OrderedDict[bytes, int] = OrderedDict()
 
     def first_hop(self, relays: Collection[NodeName]) -> NextHop:
         """Choose the first hop for one of this node's own envelopes.
@@ -69,12 +68,10 @@ class CrowdsRouter:
 
     def next_hop(self, envelope_id: bytes, relays: Collection[NodeName]) -> NextHop | None:
         """Choose the next hop for an envelope from a peer. Return None if it has exceeded ``MAX_VISITS``."""
-        self._visits[envelope_id] += 1
-        self._recent[envelope_id] = None
-        self._recent.move_to_end(envelope_id)
-        if len(self._recent) > _MAX_TRACKED_ENVELOPES:
-            oldest, _ = self._recent.popitem(last=False)
-            del self._visits[oldest]
+        self._visits[envelope_id] = self._visits.get(envelope_id, 0) + 1
+        self._visits.move_to_end(envelope_id)
+        if len(self._visits) > _MAX_TRACKED_ENVELOPES:
+            self._visits.popitem(last=False)
         if self._visits[envelope_id] > MAX_VISITS:
             return None
         return self._choose_hop(relays) if self._rng.random() < FORWARD_PROBABILITY else DeliverToLeader()

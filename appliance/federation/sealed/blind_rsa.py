@@ -5,12 +5,13 @@ the raw RSA operation that blinding needs, so this module uses Python integers. 
 signer blinds its input with a random factor of its own to keep the timing from leaking the key.
 """
 
+import hashlib
 import math
 
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.padding import MGF1, PSS
 from cryptography.hazmat.primitives.asymmetric.rsa import RSAPrivateKey, RSAPublicKey
-from cryptography.hazmat.primitives.hashes import SHA384, Hash
+from cryptography.hazmat.primitives.hashes import SHA384
 
 from appliance.common.errors import RemoteError
 from appliance.common.random import RandomBytes
@@ -18,8 +19,6 @@ from appliance.common.random import RandomBytes
 SALT_BYTES = 48
 """PSS salt length, equal to the hash length (RFC 9474, section 5)."""
 
-PREFIX_BYTES = 32
-"""Length of the random prefix that makes a message unguessable (``Prepare``, section 4.1)."""
 
 FACTOR_MARGIN_BYTES = 16
 """Extra random bytes beyond the modulus length, so that a reduced blinding factor is uniform to within 2**-128."""
@@ -33,7 +32,7 @@ def blind(message: bytes, salt: bytes, factor: bytes, key: RSAPublicKey) -> byte
     """Blind a prepared message for the signer (``Blind``, section 4.2).
 
     Args:
-        message: begins with ``PREFIX_BYTES`` random bytes.
+        message: begins with 32 random bytes, which make it unguessable (``Prepare``, section 4.1).
         salt: ``SALT_BYTES`` random bytes.
         factor: random bytes for the blinding factor, ``FACTOR_MARGIN_BYTES`` longer than the modulus.
 
@@ -93,7 +92,7 @@ def verify(message: bytes, signature: bytes, key: RSAPublicKey) -> None:
 def emsa_pss_encode(message: bytes, salt: bytes, bits: int) -> bytes:
     """Return EMSA-PSS-ENCODE (RFC 8017, section 9.1.1) of a message, for a modulus of ``bits`` + 1 bits."""
     size = -(-bits // 8)
-    digest = _sha384(bytes(8) + _sha384(message) + salt)
+    digest = hashlib.sha384(bytes(8) + hashlib.sha384(message).digest() + salt).digest()
     block = bytes(size - SALT_BYTES - _HASH_BYTES - 2) + b"\x01" + salt
     masked = bytes(a ^ b for a, b in zip(block, _mgf1(digest, len(block)), strict=True))
     unused = 8 * size - bits
@@ -103,13 +102,7 @@ def emsa_pss_encode(message: bytes, salt: bytes, bits: int) -> bytes:
 def _mgf1(seed: bytes, length: int) -> bytes:
     """Return MGF1 (RFC 8017, appendix B.2.1)."""
     blocks = -(-length // _HASH_BYTES)
-    return b"".join(_sha384(seed + counter.to_bytes(4, "big")) for counter in range(blocks))[:length]
-
-
-def _sha384(content: bytes) -> bytes:
-    state = Hash(_HASH)
-    state.update(content)
-    return state.finalize()
+    return b"".join(hashlib.sha384(seed + counter.to_bytes(4, "big")).digest() for counter in range(blocks))[:length]
 
 
 def _blinding_factor(factor: bytes, n: int) -> int:
@@ -123,11 +116,7 @@ def _modulus_bytes(key: RSAPublicKey | RSAPrivateKey) -> int:
 
 def _rsasp1(number: int, key: RSAPrivateKey) -> int:
     """Compute RSASP1 with the Chinese remainder theorem (RFC 8017, section 5.2.1)."""
-    p, q, dp, dq, q_inv = _crt_parameters(key)
+    numbers = key.private_numbers()
+    p, q, dp, dq, q_inv = numbers.p, numbers.q, numbers.dmp1, numbers.dmq1, numbers.iqmp
     s2 = pow(number % q, dq, q)
     return s2 + q * ((pow(number % p, dp, p) - s2) * q_inv % p)
-
-
-def _crt_parameters(key: RSAPrivateKey) -> tuple[int, int, int, int, int]:
-    numbers = key.private_numbers()
-    return numbers.p, numbers.q, numbers.dmp1, numbers.dmq1, numbers.iqmp

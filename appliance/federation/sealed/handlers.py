@@ -1,6 +1,7 @@
 """Handlers for the ``sealed`` exchange, in which each update is encrypted to the leader and sent anonymously."""
 
 import functools
+from dataclasses import dataclass
 from typing import assert_never
 
 from appliance.common.errors import RemoteError
@@ -157,28 +158,26 @@ class SealedParticipantHandler(Handler):
             check_model_lost(current_round.base, self._core, self._models)
 
 
+@dataclass(frozen=True, slots=True)
 class SealedExchange:
     """Routes the messages and actions of the sealed exchange to its handlers."""
 
-    def __init__(
-        self, aggregator: SealedAggregatorHandler, participant: SealedParticipantHandler, sender: EnvelopeSender
-    ) -> None:
-        self.aggregator = aggregator
-        self._participant = participant
-        self._sender = sender
+    aggregator: SealedAggregatorHandler
+    participant: SealedParticipantHandler
+    sender: EnvelopeSender
 
     def on_message(self, peer: NodeName, message: TokenRequest | TokenReply | RelayedEnvelope) -> None:
         """Handle a peer's message. Raises RemoteError if it is invalid."""
         if isinstance(message, TokenRequest):
             self.aggregator.on_token_request(peer, message)
         elif isinstance(message, TokenReply):
-            self._participant.on_token_reply(peer, message)
+            self.participant.on_token_reply(peer, message)
         else:
-            self._sender.forward(message)
+            self.sender.forward(message)
 
     def execute(self, action: ExchangeAction) -> None:
         if isinstance(action, RequestToken | SendUpdate):
-            self._participant.execute(action)
+            self.participant.execute(action)
         elif isinstance(action, actions.StartCollecting | actions.SignToken | actions.AddUpdate | actions.SendReceipt):
             self.aggregator.execute(action)
         else:

@@ -12,7 +12,7 @@ import numpy as np
 from appliance.aggregation.counts import Counts
 from appliance.aggregation.lazy_arrays import chunk_slices
 from appliance.aggregation.update_size import CHUNK_SIZE, UpdateSize
-from appliance.aggregation.wide_ring import WORD_BYTES, WideRing, to_words
+from appliance.aggregation.wide_ring import WORD_BYTES, WideRing, Words, to_words
 from appliance.cluster.crypto.envelope.keys import Suite
 from appliance.cluster.crypto.envelope.padding import pad, padded_length
 from appliance.common.errors import ApplianceError
@@ -23,7 +23,7 @@ from appliance.federation.runtime.envelopes import seal_to_leader
 from appliance.federation.secagg import analysis_sums
 from appliance.federation.secagg.decoding import DecodedSum, InvalidSumError, decode_sum
 from appliance.federation.secagg.encoding import InputEncoder, LocalResult, VectorLayout
-from appliance.federation.secagg.masking import MaskAgreement, Masks, RingVector
+from appliance.federation.secagg.masking import MaskAgreement, Masks
 from appliance.federation.secagg.ranges import range_ring
 from appliance.federation.secagg.shards import VectorShape
 from appliance.federation.secagg.share_store import CohortSecrets
@@ -113,7 +113,7 @@ class SecAggJobs:
 
     def input_vector(
         self, update: OpenedUpdate, plan: RoundPlan, agreement: MaskAgreement, ranges: Ranges | None
-    ) -> Iterator[RingVector]:
+    ) -> Iterator[Words]:
         """Return an update's unmasked input: the header, then the rest chunk by chunk."""
         cohort, site = agreement.cohort, agreement.node
         if cohort.question is not None:
@@ -127,7 +127,7 @@ class SecAggJobs:
         is_first_cohort = plan.first_cohort in (None, cohort.members)
         return encoder.vector(site, reports, ranges, with_evaluation=is_first_cohort)
 
-    def _random_vector(self, layout: VectorLayout) -> Iterator[RingVector]:
+    def _random_vector(self, layout: VectorLayout) -> Iterator[Words]:
         noise = Masks(added=[self._random(32)])
         yield noise.apply(np.zeros(layout.header.size, np.uint32))
         for chunk in chunk_slices(layout.words - layout.header.size, CHUNK_SIZE):
@@ -206,7 +206,7 @@ class UnmaskingReader:
         self._masks = masks
         self._offset = 0
 
-    def read(self, count: int, ring: WideRing | None = None) -> RingVector:
+    def read(self, count: int, ring: WideRing | None = None) -> Words:
         """Return the next ``count`` elements, unmasked."""
         chunk = to_words(self._vector[self._offset : self._offset + WORD_BYTES * count])
         self._offset += WORD_BYTES * count

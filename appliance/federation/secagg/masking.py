@@ -21,15 +21,12 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from numpy.typing import NDArray
 
-from appliance.aggregation.wide_ring import WORD_BYTES, WideRing
+from appliance.aggregation.wide_ring import WORD_BYTES, WideRing, Words
 from appliance.common.errors import RemoteError
 from appliance.common.ids import NodeName
 from appliance.common.random import RandomBytes
 from appliance.federation.secagg.shamir import SECRET_BYTES, create_shares
 from appliance.protocol.secagg_messages import AdvertiseKeys, Cohort, Ranges, SeedShare
-
-RingVector = NDArray[np.uint32]
-"""A vector of integers modulo 2**32: addition wraps around."""
 
 
 class Masks:
@@ -41,7 +38,7 @@ class Masks:
         self._subtracted = [_prg(key) for key in subtracted]
         self._zeros, self._output = memoryview(b""), bytearray(AES.block_size // 8)
 
-    def apply(self, chunk: RingVector, ring: WideRing | None = None) -> RingVector:
+    def apply(self, chunk: Words, ring: WideRing | None = None) -> Words:
         """Apply the masks to the next chunk of the vector. ``ring`` is its layout if it has wide integers."""
         size = WORD_BYTES * chunk.size
         if len(self._zeros) < size:

@@ -13,9 +13,10 @@ from appliance.aggregation.count_rounding import round_down_count
 from appliance.aggregation.counts import Counts
 from appliance.aggregation.serialization import Arrays, serialize
 from appliance.aggregation.update_validation import parse_update
+from appliance.aggregation.wide_ring import Words
 from appliance.common.ids import compute_digest
 from appliance.federation.secagg.encoding import SCALE, InputEncoder, LocalResult, VectorLayout
-from appliance.federation.secagg.masking import Masks, RingVector
+from appliance.federation.secagg.masking import Masks
 from appliance.federation.secagg.ranges import agree_on_ranges, bound_of
 from appliance.federation.studies.round_plan import RoundPlan
 from appliance.protocol.model_metadata import TensorLayout
@@ -91,7 +92,7 @@ class SecureSum:
         """Return the delta that the aggregator gets by decoding a site's masked update as if it were unmasked."""
         return self._dequantize(self._masked[site], self._weights[site])
 
-    def _dequantize(self, vector: RingVector, weight: int) -> Delta:
+    def _dequantize(self, vector: Words, weight: int) -> Delta:
         ends = np.cumsum([self._base[tensor.name].size for tensor in self._tensors])
         parts = np.split(vector.view(np.int32) * (self._ranges.weight / weight / SCALE), ends[:-1])
         return {

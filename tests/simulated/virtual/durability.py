@@ -64,7 +64,7 @@ class DurabilityChecker:
         core = self._node._core
         missing = core.stored - ModelStore(state / "models").digests()
         assert not missing, f"{self._name} reported models {missing} as stored, but they are missing"
-        pending, stored = core.participant._pending_update, UpdateStore(state / "update").get()
+        pending, stored = core.participant.pending_update, UpdateStore(state / "update").get()
         is_stored = pending is None or (not isinstance(stored, Absent) and stored.round >= pending.round)
         assert is_stored, f"{self._name} lost its finished update for round {pending and pending.round}"
         self._check_log(state / "consensus")

@@ -51,7 +51,7 @@ def test_training_result_includes_base_evaluation_even_after_resume() -> None:
         trainer.initial_model(), round=1, stop=NEVER_STOP, checkpoint=lambda view: states.append(view().copy())
     )
     whole, resumed = trained(trainer), trained(trainer, states[0])
-    assert Counts.parse(whole.counts, 10) == trainer.evaluate_shared(trainer.initial_model())
+    assert Counts.none(10).parsed(whole.counts) == trainer.evaluate_shared(trainer.initial_model())
     assert resumed == whole
     assert trainer.evaluate(whole.weights) == trainer.evaluate_shared(whole.weights).metrics()
 
@@ -148,7 +148,7 @@ def test_custom_metric_is_evaluated_per_sample() -> None:
 
     trainer = Trainer(Training(), SignTask(metrics={"above": above}))
     assert trainer.evaluate(trained(trainer).weights).own == {"above": 0.5}
-    assert Counts.parse(trained(trainer).counts, 2, ["above"]).own == {"above": 10_000_000}
+    assert Counts.none(2, ["above"]).parsed(trained(trainer).counts).own == {"above": 10_000_000}
 
 
 class CachingModule(nn.Module):

@@ -47,7 +47,7 @@ def run_study(trainer, rounds=3):
 
 
 def samples_in(result):
-    return Counts.parse(result.counts, 3).cases
+    return Counts.none(3).parsed(result.counts).cases
 
 
 @pytest.mark.parametrize(

@@ -77,21 +77,6 @@ async def test_backlog_and_busy_time_reflect_running_job(worker: WorkerThread) -
     assert worker.backlog == 0
 
 
-async def test_running_job_can_call_back_on_loop(worker: WorkerThread) -> None:
-    proceed, threads, done = threading.Event(), list[threading.Thread](), list[bool]()
-
-    def work() -> bool:
-        worker.call_on_loop(lambda _: threads.append(threading.current_thread()), None)
-        return proceed.wait(TIMEOUT_S)
-
-    worker.submit(work, done.append, _never)
-    await until(lambda: bool(threads))
-    assert threads == [threading.main_thread()]
-    assert done == []
-    proceed.set()
-    await until(lambda: done == [True])
-
-
 async def test_close_drops_queued_jobs_and_suppresses_callbacks() -> None:
     started, proceed = threading.Event(), threading.Event()
 

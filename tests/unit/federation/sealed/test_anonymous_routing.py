@@ -64,4 +64,4 @@ def test_router_memory_is_bounded() -> None:
     router = CrowdsRouter("node1", random.Random(1))
     for number in range(10_000):
         router.next_hop(number.to_bytes(4, "big"), RELAYS)
-    assert len(router._visits) == len(router._recent) == 4096
+    assert len(router._visits) == 4096

@@ -5,15 +5,16 @@ import secrets
 import numpy as np
 import pytest
 
+from appliance.aggregation.wide_ring import Words
 from appliance.common.errors import RemoteError
-from appliance.federation.secagg.masking import MaskAgreement, Masks, RingVector
+from appliance.federation.secagg.masking import MaskAgreement, Masks
 from appliance.protocol.secagg_messages import Cohort
 from tests.unit.federation.secagg.sites import NO_BASE, run_agreement
 
 FIVE = [f"node{number}" for number in range(5)]
 
 
-def sum_masks(agreements: dict[str, MaskAgreement], members: list[str], count: int) -> RingVector:
+def sum_masks(agreements: dict[str, MaskAgreement], members: list[str], count: int) -> Words:
     """Return the sum of the members' masks, over a vector of zeros."""
     total = np.zeros(count, np.uint32)
     for name in members:

@@ -38,7 +38,7 @@ def test_shared_evaluation_is_noisy_and_has_no_per_class_counts(tmp_path: Path) 
     model = site.initial_model()
     exact, shared = site.evaluate(model), site.evaluate_shared(model)
     assert (site.classes, site.metrics, shared.classes) == (0, (), 0)
-    assert shared == Counts.parse(shared.encode(), 0), "a node accepts it"
+    assert shared == Counts.none(0).parsed(shared.encode()), "a node accepts it"
     assert shared == site.evaluate_shared(model), "a repeated query returns the cached result"
     noisy = shared.metrics()
     assert noisy is not None
