@@ -31,8 +31,7 @@ class Trial(Struct, frozen=True):
     Attributes:
         models: the global model of each round, starting with the untrained initial model.
         updates: the sites' updates that were observed in the last round.
-        diverged: whether training failed at a site, although it had succeeded with the lowest learning rate. If so,
-            ``models`` ends before that round.
+        diverged: whether the nodes reported that training diverged. If so, ``models`` ends before that round.
     """
 
     rate: float
@@ -57,8 +56,6 @@ def learning_rate(runner: ExperimentRunner, rounds: int) -> Result:
                 api.start_study(study, None)
             trial = _wait_for_trial(cluster, study.name, rate, rounds)
             if trial.diverged:
-                for fault in sorted({fault for status in fetch_statuses(cluster.nodes) for fault in status.faults}):
-                    runner.reporter.log(fault)
                 api.submit_request(SetStudyState(study.name, "stop"))
             runner.reporter.log(f"learning rate {rate:g}: {_describe_trial(trial)}")
             trials.append(trial)
@@ -94,9 +91,7 @@ def _wait_for_trial(cluster: LocalCluster, study: StudyName, rate: float, rounds
                 updates[status.update.round][status.node] = status.update
         views = [view for status in reports for view in status.studies if view.name == study]
         task_failed = any(view.absent_sites("task") for view in views)
-        # The studies differ only in their learning rate, so that is the cause unless the first one fails too.
-        has_fault = any("training" in status.fault_areas for status in reports)
-        diverged = task_failed and has_fault and rate != LEARNING_RATES[0]
+        diverged = task_failed and any(DIVERGED in fault for status in reports for fault in status.faults)
         if not diverged and not any(view.state == "finished" for view in views):
             return None
         lineage = most_complete_lineage(node.lineage(study) for node in cluster.nodes)

@@ -129,5 +129,5 @@ class ExperimentRunner:
 def _all_nodes_respond(cluster: LocalCluster) -> bool:
     for node in cluster.nodes:
         if not node.is_running:
-            raise OperatorError(f"{node.name} failed to start; its log ends with: {node.tail_log(1)}")
+            raise OperatorError(f"{node.name} failed to start: {node.tail_log(1).removeprefix('Error: ')}")
     return len(fetch_statuses(cluster.nodes)) == len(cluster.nodes)
