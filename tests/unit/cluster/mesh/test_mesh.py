@@ -258,7 +258,7 @@ async def test_duplicate_identity_is_detected_by_both_copies_and_peers(cluster: 
     async with cluster.mesh("node0") as peer:
         for _ in range(2 * DUPLICATE_THRESHOLD):
             async with cluster.mesh("node1") as again:
-                await until(lambda again=again: "node0" in again.streams.protocols)  # type: ignore[misc]
+                await until(lambda again=again: "node0" in again.streams.protocols)
                 assert not again.streams.duplicate_nodes
         assert not peer.streams.duplicate_nodes
         elsewhere = {**cluster.members, "node1": Member(host="127.0.0.1", mesh_port=free_ports())}
