@@ -16,11 +16,13 @@ class WaitReason:
         reason: a description for operators, such as "updates: 2 of 3".
         since: the start of the wait.
         until: the time of the timeout or of the next retry; None if there is neither.
+        updates: the number of accepted updates, while the aggregator collects them.
     """
 
     reason: str
     since: Monotonic
     until: Monotonic | None
+    updates: int = 0
 
 
 class ExchangeAction:

@@ -1,6 +1,5 @@
 """The scripted demo: its cluster settings and its steps. Each step has a timeout and fails with a one-line error."""
 
-import re
 import time
 from collections import defaultdict
 from collections.abc import Callable
@@ -69,8 +68,6 @@ STEP_TIMEOUT_S = 120.0
 """Timeout for each step and each round: twice the demo's round deadline."""
 ROUNDS_BEFORE_KILL = 2
 
-_WAITING_FOR_UPDATES = re.compile(r"waiting for updates of round (\d+): (\d+) of \d+")
-
 
 class DemoScenario:
     """One run of the scripted demo. ``run`` raises OperatorError as soon as a step fails."""
@@ -115,9 +112,10 @@ class DemoScenario:
             if name is None:
                 return None
             status = self._cluster[name].status()
-            waits = [] if status is None else [_WAITING_FOR_UPDATES.match(wait.reason) for wait in status.waiting]
-            counts = [(int(match[1]), int(match[2])) for match in waits if match]
-            return (self._cluster[name], *counts[0]) if counts and counts[0][1] > 0 else None
+            if status is None or status.study_round is None:
+                return None
+            received = sum(wait.updates for wait in status.waiting)
+            return (self._cluster[name], status.study_round, received) if received else None
 
         victim, round_, received = self._wait_until("a round with some updates received", leader_with_partial_round)
         self._collect_elections(victim)

@@ -32,7 +32,9 @@ def current_waits(core: NodeCore, peers: PeerLiveness, now: Monotonic) -> list[t
     if core.is_leading and core.aggregator.phase is not AggregatorPhase.AGGREGATING:
         wait = core.aggregator.wait_reason
         missing = down if core.aggregator.phase in (AggregatorPhase.COLLECTING, AggregatorPhase.REPLICATING) else ""
-        result.append(("aggregator", WaitReason(_join_text(wait.reason, missing), wait.since, wait.until)))
+        result.append(
+            ("aggregator", WaitReason(_join_text(wait.reason, missing), wait.since, wait.until, wait.updates))
+        )
     result.append(("participant", core.participant.wait_reason))
     return result
 
@@ -59,4 +61,4 @@ def _join_text(reason: str, addition: str) -> str:
 def waiting_view(component: Component, wait: WaitReason, now: Monotonic) -> WaitingView:
     """Convert a wait to its operator API form, with times in seconds relative to ``now``."""
     until = None if wait.until is None or wait.until == float("-inf") else max(0.0, wait.until - now)
-    return WaitingView(component, wait.reason, max(0.0, now - wait.since), until)
+    return WaitingView(component, wait.reason, max(0.0, now - wait.since), until, wait.updates)
