@@ -15,6 +15,7 @@ from appliance.local.experiment.runner import NODES, ExperimentRunner
 from appliance.node.membership.cluster_init import ClusterPlan
 from appliance.protocol.operator_requests import SetStudyState
 from appliance.protocol.settings import Aggregation, Delivery, Rounds, Training
+from appliance.protocol.stored_texts import is_divergence
 from appliance.sdk.client import NodeApi
 from appliance.sdk.views.models import LineageEntry
 from appliance.sdk.views.status import UpdateView
@@ -91,7 +92,7 @@ def _wait_for_trial(cluster: LocalCluster, study: StudyName, rate: float, rounds
                 updates[status.update.round][status.node] = status.update
         views = [view for status in reports for view in status.studies if view.name == study]
         task_failed = any(view.absent_sites("task") for view in views)
-        diverged = task_failed and any(DIVERGED in fault for status in reports for fault in status.faults)
+        diverged = task_failed and any(is_divergence(fault) for status in reports for fault in status.faults)
         if not diverged and not any(view.state == "finished" for view in views):
             return None
         lineage = most_complete_lineage(node.lineage(study) for node in cluster.nodes)
