@@ -130,7 +130,7 @@ def _check_log(directory: Path) -> None:
             shutil.copytree(directory, copy, ignore=shutil.ignore_patterns("*.unreadable*", "lock"))
             ConsensusLog(copy).close()
         except StateError as error:
-            raise StateError(str(error).replace(str(copy), str(directory))) from None
+            raise error.for_original(str(directory), str(copy)) from None
         except (OSError, shutil.Error) as error:
             raise StateError(f"{directory} can't be read{_by_current_user()} ({error})") from None
         finally:

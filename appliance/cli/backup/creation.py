@@ -137,7 +137,7 @@ class _Collector:
                 snapshot, commit = log.recovered.snapshot, log.hard_state.commit
                 entries = [each for each in log.recovered.entries if each.kind == "data" and each.index <= commit]
         except StateError as error:
-            raise OperatorError(f"no backup was written: {str(error).replace(str(copy), str(path))}") from None
+            raise OperatorError(f"no backup was written: {error.for_original(str(path), str(copy))}") from None
         if (history := log.hard_state.roll) is not None:
             latest = decode_membership(history.changes[-1].entry) if history.changes else history.first
             self.is_only_voter = len(latest.voters) == 1
