@@ -6,6 +6,7 @@
 - ``pushed_updates``: members send their masked updates to the leader, which adds them. There are no shards.
 - ``model_requests``: a node asks one peer for a model, and receives it whole in an envelope.
 - ``rollbacks``: a study returns to an earlier model if a site of its cohort is gone.
+- ``repeated_models``: tells ``status`` that a model can't be committed because it equals an earlier one.
 
 A running cluster changes its protocol, so each class here decides for each round or request, and leaves those of later
 protocols to the code that it extends. Only the node's wiring and dispatcher choose these classes.

@@ -6,7 +6,6 @@ from appliance.common.ids import Digest, Round, StudyName
 from appliance.federation.studies.state import StudyState
 from appliance.federation.studies.state_machine import Studies
 from appliance.protocol.model_metadata import GlobalModel
-from appliance.protocol.versioning import EXACT_ROUNDS_VERSION
 
 
 class _Rejection(NamedTuple):
@@ -40,13 +39,3 @@ class Rejections:
         rejection = self._by_study.get(study.study.name)
         is_repeated = rejection is not None and rejection.head == study.lineage.head and rejection.attempts > 1
         return rejection.reason if rejection is not None and is_repeated else ""
-
-    def repeats_model(self, studies: Studies, study: StudyState) -> bool:
-        """Return whether the study's committed sum unmasks to an earlier model, which protocol 1 never accepts."""
-        masked_sum = studies.masked_sum
-        if studies.protocol >= EXACT_ROUNDS_VERSION or masked_sum is None or self.unmasked is None:
-            return False
-        round_, digest = self.unmasked
-        is_current = (masked_sum.study, masked_sum.round) == (study.study.name, round_)
-        is_trained = study.next_round_kind == "train" and masked_sum.base != study.initial.digest
-        return is_current and is_trained and any(model.digest == digest for model in study.lineage.models[:-1])
