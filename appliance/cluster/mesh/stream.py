@@ -17,6 +17,7 @@ from msgspec import Meta, Struct
 from appliance.cluster.pki.tls import AuthenticatedPeer, get_peer
 from appliance.common.errors import RemoteError
 from appliance.common.ids import NodeName
+from appliance.protocol.base import decode_with
 
 MAX_FRAME_BYTES = 1024 * 1024
 """The maximum size of a frame's kind and payload together."""
@@ -68,18 +69,12 @@ def encode_frame(kind: FrameKind, content: bytes = b"") -> bytes:
 
 def decode_hello(content: bytes) -> Hello:
     """Decode a ``HELLO`` payload. Raises RemoteError if it is malformed."""
-    try:
-        return _hello_decoder.decode(content)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-        raise RemoteError("opened a consensus stream without a valid HELLO frame") from None
+    return decode_with(_hello_decoder, content, "opened a consensus stream without a valid HELLO frame")
 
 
 def decode_keepalive(content: bytes) -> frozenset[NodeName]:
     """Decode the node names in a ``KEEPALIVE`` payload. Raises RemoteError if it is malformed."""
-    try:
-        return _names_decoder.decode(content)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-        raise RemoteError("sent a malformed keepalive frame") from None
+    return decode_with(_names_decoder, content, "sent a malformed keepalive frame")
 
 
 class FrameReader:

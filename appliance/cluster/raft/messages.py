@@ -12,6 +12,7 @@ from msgspec import Meta, Struct
 
 from appliance.common.errors import RemoteError
 from appliance.common.ids import NodeName, Term
+from appliance.protocol.base import decode_with
 
 MAX_ENTRY_BYTES = 256 * 1024
 """The maximum size of an entry's data."""
@@ -294,10 +295,7 @@ def decode(content: bytes) -> RaftMessage:
 
     The error texts are fixed, because msgspec's can quote a peer's input, which would then be logged.
     """
-    try:
-        message = _decoder.decode(content)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-        raise RemoteError("a malformed consensus message") from None
+    message = decode_with(_decoder, content, "a malformed consensus message")
     if isinstance(message, AppendEntries):
         check_sequence(message)
     return message

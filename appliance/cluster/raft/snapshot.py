@@ -11,8 +11,8 @@ from msgspec import Meta
 from appliance.cluster.raft.hash_chain import GENESIS, unchained_point
 from appliance.cluster.raft.membership import Membership, check_membership
 from appliance.cluster.raft.messages import Entry, Hash, Index, LogPoint, Record
-from appliance.common.errors import RemoteError
 from appliance.common.ids import NodeName
+from appliance.protocol.base import decode_with
 
 
 class LeaderTurns:
@@ -127,9 +127,6 @@ def hash_snapshot(snapshot: Snapshot) -> Hash:
 
 def decode_snapshot(content: bytes | bytearray) -> Snapshot:
     """Decode a snapshot. Raises RemoteError, with a fixed text, if it is malformed."""
-    try:
-        snapshot = _decoder.decode(content)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-        raise RemoteError("a malformed consensus snapshot") from None
+    snapshot = decode_with(_decoder, content, "a malformed consensus snapshot")
     check_membership(snapshot.membership)
     return snapshot
