@@ -30,7 +30,13 @@ from appliance.common.errors import ConfigurationError, StateError
 from appliance.config.config import Config
 from appliance.node.membership.crl_expiry import find_crl_expiry
 from appliance.node.membership.identities import Identities, load_identities
-from appliance.protocol.settings import ALL_INTERFACES, PROXY_FROM_ENVIRONMENT, is_loopback_host
+from appliance.protocol.settings import (
+    ALL_INTERFACES,
+    PROXY_FROM_ENVIRONMENT,
+    is_loopback_host,
+    parse_ip,
+    split_host_port,
+)
 
 
 def run_preflight(config: Config, file: Path) -> tuple[NodeIdentity, list[str]]:
@@ -148,8 +154,7 @@ def _check_listeners(config: Config, file: Path) -> list[str]:
     if config.consensus.engine == "raftos":
         listeners.append((f"{key}.host", f"{key}.consensus_port", member.host, member.consensus_port, udp))
     if config.operator.metrics is not None:
-        host, _, port = config.operator.metrics.rpartition(":")
-        listeners.append(("operator.metrics", "operator.metrics", host.strip("[]"), int(port), tcp))
+        listeners.append(("operator.metrics", "operator.metrics", *split_host_port(config.operator.metrics), tcp))
     with contextlib.ExitStack() as stack:
         for host_key, port_key, host, number, kind in listeners:
             try:
@@ -236,7 +241,7 @@ def _is_remote(host: str) -> bool:
 
 
 def _resolve(host: str) -> list[ipaddress.IPv4Address | ipaddress.IPv6Address]:
-    if ":" in host and _parse_address(host) is None:
+    if ":" in host and parse_ip(host) is None:
         return []
     try:
         return [ipaddress.ip_address(each[4][0]) for each in socket.getaddrinfo(host, None)]
@@ -249,12 +254,12 @@ def _peer_address_warnings(config: Config, proxy: Proxy | None) -> Iterator[str]
     if not _has_network():
         return
     members, overrides = config.cluster.members, config.network.addresses
-    tcp, addresses = TcpDialer(proxy, overrides), [_parse_address(member.host) for member in members.values()]
+    tcp, addresses = TcpDialer(proxy, overrides), [parse_ip(member.host) for member in members.values()]
     has_remote_hosts = any(address is not None and not _is_local_address(address) for address in addresses)
     for name in config.peers:
         host, port = tcp.get_address(name, members[name])
         key = f"cluster.members.{name}.host" if config.cluster.file is None else f"the address of {name}"
-        key, address = f"network.addresses.{name}" if name in overrides else key, _parse_address(host)
+        key, address = f"network.addresses.{name}" if name in overrides else key, parse_ip(host)
         if address is None and ":" in host:
             yield f"{key}: {host} is no host name or IP address; the port is a separate setting"
         elif members[name].is_outbound_only or tcp.get_proxy(host, port) is not None:
@@ -270,13 +275,6 @@ def _peer_address_warnings(config: Config, proxy: Proxy | None) -> Iterator[str]
 
 def _unknown_host_message(key: str, host: str) -> str:
     return f"{key}: can't resolve the host name {host}; correct it, or use an IP address"
-
-
-def _parse_address(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
-    """Parse an IP address; return None for a host name."""
-    with contextlib.suppress(ValueError):
-        return ipaddress.ip_address(host)
-    return None
 
 
 def _is_local_address(address: ipaddress.IPv4Address | ipaddress.IPv6Address) -> bool:

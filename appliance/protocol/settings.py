@@ -115,12 +115,19 @@ def split_host_port(address: str) -> tuple[str, int]:
     return host.strip("[]"), int(port)
 
 
+def parse_ip(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
+    """Parse an IP address; return None for a host name."""
+    try:
+        return ipaddress.ip_address(host)
+    except ValueError:
+        return None
+
+
 def is_loopback_host(host: str) -> bool:
     """Return whether a host is a loopback address or ``localhost``. No name is resolved."""
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return f".{host.lower().removesuffix('.')}".endswith(".localhost")
+    if address := parse_ip(host):
+        return address.is_loopback
+    return f".{host.lower().removesuffix('.')}".endswith(".localhost")
 
 
 def join_host_port(host: str, port: int) -> str:

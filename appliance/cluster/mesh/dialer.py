@@ -5,7 +5,6 @@ ALPN (RFC 7301) selects the application protocol of a connection; the default is
 
 import asyncio
 import inspect
-import ipaddress
 import socket
 import ssl
 import sys
@@ -19,7 +18,7 @@ from appliance.common.errors import RemoteError
 from appliance.common.ids import NodeName
 from appliance.common.problems.connections import build_failure
 from appliance.common.routes import Failure
-from appliance.protocol.settings import Member
+from appliance.protocol.settings import Member, parse_ip
 
 HANDSHAKE_TIMEOUT_S = 5.0
 _INNER_HANDSHAKE_TIMEOUT_S = 10.0
@@ -136,11 +135,7 @@ class TlsDialer:
 
 def _server_name(host: str) -> str:
     """Return the name for SNI, which has no trailing dot and is never an IP address (RFC 6066, section 3)."""
-    try:
-        ipaddress.ip_address(host)
-    except ValueError:
-        return host.removesuffix(".")
-    return ""
+    return "" if parse_ip(host) else host.removesuffix(".")
 
 
 _TLS_ALERTS = {

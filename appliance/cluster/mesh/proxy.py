@@ -10,7 +10,7 @@ from http import HTTPStatus
 
 from appliance.common.problems.connections import build_failure
 from appliance.common.routes import Cause
-from appliance.protocol.settings import join_host_port
+from appliance.protocol.settings import join_host_port, parse_ip
 
 _MAX_REPLY_BYTES = 16 * 1024
 _STATUS_LINE = re.compile(rb"HTTP/1\.[01] +([1-5]\d\d)\b")
@@ -90,9 +90,7 @@ def _matches(entry: str, host: str, port: int) -> bool:
         return int(with_port[2]) == port and _matches(with_port[1], host, port)
     if entry == "*":
         return True
-    try:
-        address = ipaddress.ip_address(host)
-    except ValueError:
+    if (address := parse_ip(host)) is None:
         return f".{host}".endswith(f".{entry.lstrip('*').strip('.')}")
     try:
         return address in ipaddress.ip_network(entry.strip("[]"), strict=False)

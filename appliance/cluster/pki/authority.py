@@ -5,8 +5,6 @@ project, and short enough that renewal is practised before the staff who know ho
 by an hour, so that a node with a slow clock accepts them.
 """
 
-import contextlib
-import ipaddress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 
@@ -19,6 +17,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from appliance.cluster.pki.certificates import X509_ERRORS, get_cluster_name, node_name_error
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
+from appliance.protocol.settings import parse_ip
 
 CA_LIFETIME = timedelta(days=3652)
 NODE_LIFETIME = timedelta(days=825)
@@ -109,8 +108,8 @@ class Authority:
         """
         _check_name(node)
         names: list[x509.GeneralName] = [x509.DNSName(node)]
-        with contextlib.suppress(ValueError):
-            names.append(x509.IPAddress(ipaddress.ip_address(host)))
+        if address := parse_ip(host):
+            names.append(x509.IPAddress(address))
         builder = _certificate_builder(_subject(node, get_cluster_name(self.certificate)), key, NODE_LIFETIME, now)
         builder = builder.issuer_name(self.certificate.subject)
         builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)

@@ -3,7 +3,6 @@
 import base64
 import codecs
 import contextlib
-import ipaddress
 import re
 import warnings
 from collections.abc import Iterable, Sequence
@@ -19,6 +18,7 @@ from appliance.cluster.pki.anchors import format_name
 from appliance.cluster.pki.authority import key_usage
 from appliance.cluster.pki.certificates import X509_ERRORS
 from appliance.common.errors import OperatorError
+from appliance.protocol.settings import parse_ip
 
 _MAX_FILE_BYTES = 8 * 2**20
 _PEM_BLOCK = re.compile(rb"-----BEGIN (?:X509 )?(?:CERTIFICATE|PKCS ?#?7[A-Z ]*|CMS)-----([^-]*)-----END")
@@ -95,10 +95,8 @@ def select_certificate(certificates: Sequence[x509.Certificate], key: EllipticCu
 
 def host_name(host: str) -> x509.GeneralName:
     """Return a host as a subject alternative name."""
-    try:
-        return x509.IPAddress(ipaddress.ip_address(host.partition("%")[0]))
-    except ValueError:
-        return x509.DNSName(host.removesuffix("."))
+    address = parse_ip(host.partition("%")[0])
+    return x509.IPAddress(address) if address else x509.DNSName(host.removesuffix("."))
 
 
 def build_csr(key: EllipticCurvePrivateKey, subject: x509.Name, names: Sequence[x509.GeneralName]) -> bytes:

@@ -1,6 +1,5 @@
 """Certificate parsing and validation rules, shared by issuance and verification."""
 
-import ipaddress
 import re
 from datetime import datetime
 from pathlib import Path
@@ -13,6 +12,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.x509.oid import NameOID
 
 from appliance.common.errors import OperatorError, RemoteError
+from appliance.protocol.settings import parse_ip
 
 X509_ERRORS = (
     ValueError,
@@ -50,9 +50,7 @@ def node_name_error(name: str) -> str:
 
     IP addresses are rejected: TLS would match them against a certificate's IP SANs, which are not identities.
     """
-    try:
-        ipaddress.ip_address(name)
-    except ValueError:
+    if parse_ip(name) is None:
         is_valid = len(name) <= 63 and all(_DNS_LABEL.fullmatch(label) for label in name.split("."))
         return "" if is_valid else "must be a DNS name of lower-case letters, digits, hyphens and dots"
     return "must not be an IP address"

@@ -6,29 +6,29 @@ from collections.abc import Mapping
 
 from appliance.common.absence_reasons import format_names
 from appliance.common.ids import NodeName
-from appliance.protocol.settings import Member, is_loopback_host, join_host_port
+from appliance.protocol.settings import Member, is_loopback_host, join_host_port, parse_ip
 
 _HOST_NAME = re.compile(r"(?=.{1,254}$)(\w([\w-]{0,61}\w)?\.)*\w([\w-]{0,61}\w)?\.?", re.ASCII)
 _NUMERIC_END = re.compile(r"(.*\.)?(\d+|0x[0-9a-f]*)\.?", re.IGNORECASE)
 _BROADCAST = ipaddress.ip_address("255.255.255.255")
 
 
-def _parse_ip(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
-    try:
-        address = ipaddress.ip_address(host)
-    except ValueError:
-        return None
+def _unmapped_ip(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
+    address = parse_ip(host)
     return getattr(address, "ipv4_mapped", None) or address
 
 
 def is_loopback(host: str) -> bool:
     """Return whether a host is a loopback address, or one of its usual names."""
-    return is_loopback_host(str(_parse_ip(host) or host)) or host.lower() in {"localhost.localdomain", "ip6-localhost"}
+    return is_loopback_host(str(_unmapped_ip(host) or host)) or host.lower() in {
+        "localhost.localdomain",
+        "ip6-localhost",
+    }
 
 
 def find_host_error(host: str) -> str:
     """Return why no node could connect to a host, or an empty string."""
-    if (address := _parse_ip(host)) is not None:
+    if (address := _unmapped_ip(host)) is not None:
         if not (address.is_unspecified or address.is_multicast or address == _BROADCAST):
             return ""
     elif re.fullmatch(r"([^:/]+|\[.*\]):\d+", host):
@@ -45,7 +45,7 @@ def find_address_error(members: Mapping[NodeName, Member]) -> str:
     for name, member in listening.items():
         if problem := find_host_error(member.host):
             return f"{name}: {problem}"
-        host = str(_parse_ip(member.host) or member.host.lower().removesuffix("."))
+        host = str(_unmapped_ip(member.host) or member.host.lower().removesuffix("."))
         if (other := owners.setdefault((host.replace("localhost", "127.0.0.1"), member.mesh_port), name)) != name:
             return f"{other} and {name} have the same address, {join_host_port(member.host, member.mesh_port)}"
     local = [name for name, member in listening.items() if is_loopback(member.host)]
