@@ -14,7 +14,7 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import DataName, compute_digest
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
-from appliance.system.files import remove_durably, state_error
+from appliance.system.files import remove_durably, state_errors
 from appliance.trainer.shards import Examples, Shard, partition, read_shard
 
 _DIGITS = Path(__file__).parent / "digits" / "digits.safetensors"
@@ -121,10 +121,8 @@ def _load_mnist(data: Data, cache: Path) -> Shard:
 def _cache_path(data: Data, cache: Path) -> Path:
     """Return the path of a shard's cache file, creating the cache directory if needed."""
     key = hashlib.sha256(msgspec.json.encode(data, enc_hook=str) + _source_fingerprint(data.path)).hexdigest()
-    try:
+    with state_errors("make", cache):
         cache.mkdir(mode=0o700, parents=True, exist_ok=True)
-    except OSError as error:
-        raise state_error("make", cache, error) from error
     return cache / f"shard-{key[:32]}.safetensors"
 
 

@@ -82,7 +82,6 @@ class Raft:
         self._node = node
         self._random = random
         self._incarnation = self._random.randbytes(8)
-        self._settings = settings
         self._is_well_formed = is_well_formed
         self._validate = validate
         self._certified = CertifiedState(self._log, keys, hard_state, alternatives)

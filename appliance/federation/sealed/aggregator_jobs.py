@@ -23,7 +23,7 @@ from appliance.aggregation.strategies.factory import create_strategy
 from appliance.aggregation.strategies.strategy import Strategy
 from appliance.aggregation.update_validation import check_samples
 from appliance.cluster.crypto.envelope.header import EnvelopeKind, parse_header
-from appliance.cluster.crypto.envelope.keys import RecipientKey, Suite, load_recipient, public_der
+from appliance.cluster.crypto.envelope.keys import ROUND_KEY_BYTES, RecipientKey, Suite, load_recipient, public_der
 from appliance.cluster.crypto.envelope.seal import seal_parts, seal_under_key
 from appliance.common.errors import ApplianceError, RemoteError
 from appliance.common.ids import Digest, NodeName, Round, Term
@@ -49,7 +49,6 @@ from appliance.protocol.study import InitialModel, Study
 from appliance.protocol.versioning import EXACT_ROUNDS_VERSION, PROTOCOL_VERSION
 from appliance.system.files import prepare_directory
 
-ROUND_KEY_BYTES = 32
 _NO_STATISTICS_METADATA = {"column_statistics": "none"}
 
 

@@ -26,7 +26,7 @@ from appliance.system.files import (
     quarantine,
     read_if_exists,
     remove_durably,
-    state_error,
+    state_errors,
     write_atomically,
 )
 from appliance.trainer.personalization.ensemble_weights import EnsembleWeights
@@ -189,10 +189,8 @@ class LocalModelStore:
         text = read_if_exists(path) or b""
         crashes = int(text) if text.isdigit() else 0
         prepare_directory(self._directory)
-        try:
+        with state_errors("write", path):
             path.write_text(str(crashes + 1))  # not durable: it counts crashes of this process, not power losses
-        except OSError as error:
-            raise state_error("write", path, error) from error
         return crashes
 
     def end_attempt(self, study: StudyName) -> None:
