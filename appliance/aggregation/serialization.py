@@ -24,6 +24,7 @@ from numpy.typing import NDArray
 
 from appliance.common.errors import RemoteError
 from appliance.common.zero_copy import Buffer, BufferSlice, Parts, join, read_chunks
+from appliance.protocol.base import decode_with
 from appliance.protocol.model_metadata import ModelLayout, TensorLayout
 
 Array = NDArray[np.float32]
@@ -37,6 +38,7 @@ MAX_HEADER_BYTES = 16 * 2**20
 """Header limit for models from this site's own trainer; enough for 100,000 tensors."""
 MAX_METADATA_BYTES = 256 * 1024
 """Limit on the encoded schema in a model's header (``model_schema``)."""
+_UNREADABLE_HEADER = "not a safetensors model: the header can't be read"
 _METADATA = "__metadata__"
 _Offset = Annotated[int, Meta(ge=0, lt=2**53)]
 
@@ -199,20 +201,16 @@ def _read_header(content: Buffer, layouts: Sequence[ModelLayout]) -> tuple[dict[
 def _parse_entries(content: Buffer, max_bytes: int) -> tuple[dict[str, _Entry], int]:
     raw, start = _parse_raw_entries(content, max_bytes)
     raw.pop(_METADATA, None)
-    try:
-        return {name: _entry_decoder.decode(entry) for name, entry in raw.items()}, start
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-        raise RemoteError("not a safetensors model: the header can't be read") from None
+    return {name: decode_with(_entry_decoder, entry, _UNREADABLE_HEADER) for name, entry in raw.items()}, start
 
 
 def _parse_raw_entries(content: Buffer, max_bytes: int) -> tuple[dict[str, msgspec.Raw], int]:
     length = int.from_bytes(content[:_LENGTH_BYTES], "little")
     if len(content) < _LENGTH_BYTES or length > min(len(content) - _LENGTH_BYTES, max_bytes):
         raise RemoteError("not a safetensors model: the header's length is wrong")
-    try:
-        return _decoder.decode(content[_LENGTH_BYTES : _LENGTH_BYTES + length]), _LENGTH_BYTES + length
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-        raise RemoteError("not a safetensors model: the header can't be read") from None
+    return decode_with(
+        _decoder, content[_LENGTH_BYTES : _LENGTH_BYTES + length], _UNREADABLE_HEADER
+    ), _LENGTH_BYTES + length
 
 
 def _check_entry(entry: _Entry, tensor: TensorLayout) -> None:

@@ -29,7 +29,9 @@ def wire_tag(struct_type: type[Struct]) -> str:
     return str(struct_type.__struct_config__.tag)
 
 
-def decode_with(decoder: msgspec.msgpack.Decoder[T], content: BytesLike, reason: str = "") -> T:
+def decode_with(
+    decoder: msgspec.msgpack.Decoder[T] | msgspec.json.Decoder[T], content: BytesLike | msgspec.Raw, reason: str = ""
+) -> T:
     """Decode a peer's message. Raises RemoteError if it is malformed, with ``reason`` if one is given."""
     try:
         return decoder.decode(content)
