@@ -28,6 +28,7 @@ import os
 import struct
 import zlib
 from collections.abc import Sequence
+from contextlib import AbstractContextManager
 from pathlib import Path
 
 import msgspec
@@ -178,7 +179,7 @@ _REMEDY = (
 )
 
 
-class ConsensusLog:
+class ConsensusLog(AbstractContextManager["ConsensusLog"]):
     """The durable consensus state in one directory. It does blocking I/O, so don't call it on the event loop.
 
     Attributes:
@@ -264,9 +265,6 @@ class ConsensusLog:
             self._fd = None
         os.close(self._lock_fd)
         self._error = StateError(f"{self._directory} was closed")
-
-    def __enter__(self) -> "ConsensusLog":
-        return self
 
     def __exit__(self, *_: object) -> None:
         self.close()
