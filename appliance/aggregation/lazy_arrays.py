@@ -55,22 +55,27 @@ Weights = Mapping[str, LazyFloatArray]
 """A model's flattened tensors, by name."""
 
 
-class _BufferArray:
-    """A ``LazyFloatArray`` of the little-endian values in a buffer."""
+@dataclass(frozen=True, slots=True, eq=False)
+class StoredArray:
+    """A ``LazyArray`` of ``count`` values from the byte offset ``start``. ``read`` returns a range of bytes."""
 
-    def __init__(self, buffer: Buffer) -> None:
-        self._buffer = buffer
+    read: Callable[[slice], bytes | memoryview]
+    start: int
+    count: int
+    dtype: np.dtype[Any]
 
     def __len__(self) -> int:
-        return len(self._buffer) // 4
+        return self.count
 
-    def __getitem__(self, chunk: slice, /) -> NDArray[np.float32]:
-        return np.frombuffer(self._buffer[4 * chunk.start : 4 * chunk.stop], "<f4")
+    def __getitem__(self, chunk: slice, /) -> NDArray[Any]:
+        begin, end = (self.start + index * self.dtype.itemsize for index in (chunk.start, chunk.stop))
+        return np.frombuffer(self.read(slice(begin, end)), self.dtype)
 
 
 def read_weights(content: Buffer, *layouts: ModelLayout) -> Weights:
     """Return the tensors of a serialized float32 model. Reads only its header; raises like ``serialization.parse``."""
-    return {name: _BufferArray(buffer) for name, buffer in tensor_buffers(content, *layouts).items()}
+    buffers = tensor_buffers(content, *layouts)
+    return {name: StoredArray(each.__getitem__, 0, len(each) // 4, np.dtype("<f4")) for name, each in buffers.items()}
 
 
 def flatten_arrays(arrays: Mapping[str, Array]) -> dict[str, Array]:

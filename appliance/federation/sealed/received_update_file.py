@@ -6,7 +6,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from appliance.aggregation.lazy_arrays import Weights
+from appliance.aggregation.lazy_arrays import StoredArray, Weights
 from appliance.cluster.crypto.envelope.header import Header
 from appliance.cluster.crypto.envelope.stream import PayloadReader
 from appliance.common.errors import RemoteError, StateError
@@ -36,18 +36,18 @@ class SealedUpdate:
         """
         payload_address = _address(np.frombuffer(payload, np.uint8))
 
-        def to_sealed_array(values: NDArray[Any]) -> _SealedArray:
+        def to_sealed_array(values: NDArray[Any]) -> StoredArray:
             start = _address(values) - payload_address
             if not 0 <= start <= len(payload) - values.nbytes:
                 raise AssertionError("the update is not a view into its envelope's payload")
-            return _SealedArray(self, start, values.size, values.dtype)
+            return StoredArray(self.read, start, values.size, values.dtype)
 
         return encoded.map_arrays(to_sealed_array).decode(base)
 
-    def read(self, start: int, stop: int) -> bytes:
+    def read(self, part: slice) -> bytes:
         """Decrypt a byte range of the payload. Raises StateError."""
         try:
-            return self._reader.read(start, stop)
+            return self._reader.read(part.start, part.stop)
         except RemoteError:
             # It was authenticated on arrival, so the corruption is local.
             raise StateError(f"an update stored in {self._directory} is damaged: check the disk") from None
@@ -55,24 +55,6 @@ class SealedUpdate:
     def close(self) -> None:
         """Release the file. The update cannot be read afterwards."""
         self._file.close()
-
-
-class _SealedArray:
-    """A ``LazyArray`` over one tensor of a sealed update."""
-
-    def __init__(self, update: SealedUpdate, start: int, count: int, dtype: np.dtype[Any]) -> None:
-        """``start`` is the tensor's byte offset in the payload."""
-        self._update = update
-        self._start = start
-        self._count = count
-        self._dtype = dtype
-
-    def __len__(self) -> int:
-        return self._count
-
-    def __getitem__(self, chunk: slice, /) -> NDArray[Any]:
-        begin, end = (self._start + index * self._dtype.itemsize for index in (chunk.start, chunk.stop))
-        return np.frombuffer(self._update.read(begin, end), self._dtype)
 
 
 def _address(array: NDArray[Any]) -> int:
