@@ -158,8 +158,7 @@ class SecAggAggregatorHandler(Handler):
         if isinstance(unmasked, InvalidSumError):
             self._dispatch(self._core.aggregator.on_invalid_sum(*term_and_round, str(unmasked), self._clock()))
         else:
-            result = AggregationResult(unmasked.digest, unmasked.metrics, unmasked.samples)
-            self._dispatch(self._core.aggregator.on_aggregated(*term_and_round, result, self._clock()))
+            self._dispatch(self._core.aggregator.on_aggregated(*term_and_round, unmasked, self._clock()))
 
 
 def check_length(subject: str, length: int, expected: int) -> None:

@@ -19,6 +19,7 @@ from appliance.common.errors import ApplianceError
 from appliance.common.ids import Digest
 from appliance.common.random import RandomBytes
 from appliance.common.zero_copy import Buffer
+from appliance.federation.rounds.aggregator_state import AggregationResult
 from appliance.federation.runtime.envelopes import seal_to_leader
 from appliance.federation.secagg import analysis_sums
 from appliance.federation.secagg.decoding import DecodedSum, InvalidSumError, decode_sum
@@ -30,7 +31,7 @@ from appliance.federation.secagg.share_store import CohortSecrets
 from appliance.federation.storage.models import ModelStore, PendingUpdate, UpdateStore
 from appliance.federation.studies.round_plan import RoundPlan
 from appliance.protocol.messages import EnvelopeMessage, LeaderKeyAnnouncement, encode
-from appliance.protocol.model_metadata import MaskedSum, Metrics, SampleTotal, SiteReport
+from appliance.protocol.model_metadata import MaskedSum, SiteReport
 from appliance.protocol.secagg_messages import Cohort, Ranges, UnmaskShares
 from appliance.system.checksummed import Absent
 from appliance.system.file_buffer import FileBuffer
@@ -38,16 +39,13 @@ from appliance.system.temp_files import SpoolFile
 
 
 @dataclass(frozen=True, slots=True)
-class UnmaskedSum:
+class UnmaskedSum(AggregationResult):
     """The result of unmasking a sum. For the other attributes, see ``DecodedSum``.
 
     Attributes:
         digest: the resulting model, stored durably; the base model if the round produces none.
     """
 
-    digest: Digest
-    samples: SampleTotal
-    metrics: Metrics | None
     counts: Counts | None = None
     has_invalid_statistics: bool = False
 
@@ -182,7 +180,7 @@ class SecAggJobs:
             raise InvalidSumError("the sum has another length than its round's updates")
         result = self._decode(masked_sum, plan, layout, UnmaskingReader(content, Masks(subtracted=seeds)))
         digest = self._models.put(result.model) if isinstance(result.model, bytes) else result.model or plan.base
-        return UnmaskedSum(digest, result.samples, result.metrics, result.counts, result.has_invalid_statistics)
+        return UnmaskedSum(digest, result.metrics, result.samples, result.counts, result.has_invalid_statistics)
 
     def _decode(
         self, masked_sum: MaskedSum, plan: RoundPlan, layout: VectorLayout, reader: "UnmaskingReader"
