@@ -17,9 +17,8 @@ from appliance.common.ids import StudyName
 from appliance.config.cluster_file import read_cluster_file
 from appliance.config.config import Config, load
 from appliance.evidence import check
-from appliance.evidence.files import write_stream
 from appliance.sdk.client import NodeApi
-from appliance.system.files import read_if_exists
+from appliance.system.files import read_if_exists, write_atomically
 
 _TOTALS_WARNING = "They can have counts of 1, which describe single people. Do not publish it."
 
@@ -87,7 +86,8 @@ def evidence(
     path = out or Path(f"{study}-evidence.json")
     check_overwrite(path, force=force)
     with show_progress("collecting the signed entries"):
-        write_stream(path, NodeApi(config.state).evidence_chunks(study, totals=totals), 0o600 if totals else 0o644)
+        chunks = NodeApi(config.state).evidence_chunks(study, totals=totals)
+        write_atomically(path, chunks, 0o600 if totals else 0o644, chown=False)
     if totals:
         click.echo(f"warning: {path} has all totals of the analysis.\n{_TOTALS_WARNING}", err=True)
     cluster_files = [] if config.cluster.file is None else [config.cluster.file, *_earlier_files(config.cluster.file)]
@@ -156,8 +156,7 @@ def _shared_cas(config: Config, path: Path) -> list[Path]:
     if not retired:
         return [installed] if installed and content else []
     bundle = path.with_name(f"{path.stem}-ca.pem")
-    write_stream(
-        bundle, [*(ssl.DER_cert_to_PEM_cert(base64.b64decode(der)).encode() for der in retired), content], 0o644
-    )
+    certificates = (ssl.DER_cert_to_PEM_cert(base64.b64decode(der)).encode() for der in retired)
+    write_atomically(bundle, [*certificates, content], 0o644, chown=False)
     click.echo(f"{bundle} includes the retired CAs; an auditor must obtain each from its owner")
     return [bundle]

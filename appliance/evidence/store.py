@@ -24,7 +24,6 @@ from appliance.cluster.raft.ready import CertifiedEntries
 from appliance.common.errors import StateError
 from appliance.common.ids import NodeName, StudyName
 from appliance.evidence.certificates import CertificateArchive
-from appliance.evidence.files import read_frames, remove_leftovers, write_stream
 from appliance.protocol.log_entries import decode_entry_payload
 from appliance.protocol.model_metadata import GlobalModel
 from appliance.protocol.operator_requests import (
@@ -42,7 +41,7 @@ from appliance.protocol.operator_requests import (
     UpdateMember,
     decode_site_request,
 )
-from appliance.system.files import quarantine, require_space, state_errors, write_fully
+from appliance.system.files import quarantine, require_space, state_errors, write_atomically, write_fully
 
 MIN_TRIM_BYTES = 2**20
 TRIM_FRACTION = 0.25
@@ -253,7 +252,9 @@ class EvidenceStore:
     def _load(self) -> tuple[_Summary, CertificateArchive]:
         if self._loaded is None:
             summary = _Summary()
-            remove_leftovers(self._path)
+            for leftover in self._path.parent.glob(f".{self._path.name}.{'?' * 8}.tmp"):  # of an interrupted write
+                with contextlib.suppress(OSError):
+                    leftover.unlink()
             if self._path.exists():
                 with self._open() as stream:
                     size = os.fstat(stream.fileno()).st_size
@@ -276,7 +277,7 @@ class EvidenceStore:
         quarantined = quarantine(self._path).name
         _log.warning("%s is unreadable from byte %d; the whole file is preserved as %s", self._path, end, quarantined)
         stream.seek(0)
-        write_stream(self._path, (stream.read(min(_COPY_BYTES, end - start)) for start in range(0, end, _COPY_BYTES)))
+        write_atomically(self._path, (stream.read(min(_COPY_BYTES, end - at)) for at in range(0, end, _COPY_BYTES)))
 
     def _write_queue(self) -> None:
         while self._queue:
@@ -325,13 +326,13 @@ class EvidenceStore:
 
         self._loaded = None  # after an error, either file may be in place
         with self._open() as stream:
-            write_stream(self._path, needed_frames(stream))
+            write_atomically(self._path, needed_frames(stream))
         self._loaded = trimmed, archive
 
 
 def _parse(stream: BinaryIO, size: int) -> Iterator[tuple[_Frame, int]]:
     """Yield each frame and its end offset, stopping at the first unreadable frame."""
-    for payload, end in read_frames(stream, size):
+    for payload, end in wal.read_frames(stream, size):
         try:
             frame = _decoder.decode(payload)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):

@@ -12,7 +12,7 @@ import itertools
 import os
 import shutil
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from appliance.common.errors import DiskFullError, StateError
@@ -21,11 +21,12 @@ from appliance.common.zero_copy import BytesLike
 
 
 def write_atomically(
-    path: Path, content: bytes | Sequence[bytes | memoryview], mode: int = 0o600, *, overwrite: bool = True
+    path: Path, content: bytes | Iterable[BytesLike], mode: int = 0o600, *, overwrite: bool = True, chown: bool = True
 ) -> None:
     """Replace ``path`` with ``content`` durably: after a crash at any point, it holds either the old or the new bytes.
 
-    The content may be a sequence of parts, so that large buffers need not be joined in memory.
+    The content may come in parts, so that it need not be in memory. With ``chown``, root gives the file to the
+    directory's owner, so that the service can read it.
 
     The temporary file is created in the same directory, hence on the same file system, and is removed on failure.
     Raises StateError, also if ``path`` exists and ``overwrite`` is false.
@@ -35,7 +36,8 @@ def write_atomically(
         fd, temporary = tempfile.mkstemp(prefix=f".{path.name}.", suffix=".tmp", dir=path.parent)
         try:
             os.fchmod(fd, mode)
-            _chown_to_directory_owner(path.parent, fd)
+            if chown and os.geteuid() == 0 and (owner := path.parent.stat()).st_uid != 0:
+                os.fchown(fd, owner.st_uid, owner.st_gid)
             for part in (content,) if isinstance(content, bytes) else content:
                 write_fully(fd, part)
             os.fsync(fd)
@@ -43,23 +45,18 @@ def write_atomically(
             os.close(fd)
         if overwrite:
             os.replace(temporary, path)
+            temporary = None
         else:
             os.link(temporary, path)
-            os.unlink(temporary)
     except OSError as error:
-        if temporary is not None:
-            with contextlib.suppress(OSError):
-                os.unlink(temporary)
         if isinstance(error, FileExistsError) and not overwrite:
             raise StateError(f"can't write {path}: it already exists, and was left unchanged") from None
         raise state_error("write", path, error) from error
+    finally:
+        if temporary is not None:
+            with contextlib.suppress(OSError):
+                os.unlink(temporary)
     fsync_directory(path.parent)
-
-
-def _chown_to_directory_owner(directory: Path, fd: int) -> None:
-    """When running as root, chown the file to the directory's owner, so that the service can read it."""
-    if os.geteuid() == 0 and (owner := directory.stat()).st_uid != 0:
-        os.fchown(fd, owner.st_uid, owner.st_gid)
 
 
 def remove_durably(path: Path) -> None:

@@ -27,9 +27,10 @@ import logging
 import os
 import struct
 import zlib
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
+from typing import BinaryIO
 
 import msgspec
 from msgspec import Struct
@@ -70,6 +71,17 @@ def decode_frame(content: bytes, position: int) -> tuple[bytes | None, int]:
     if magic != _MAGIC or len(payload) < length or _checksum(payload) != checksum:
         return None, position
     return payload, start + length
+
+
+def read_frames(stream: BinaryIO, size: int) -> Iterator[tuple[bytes, int]]:
+    """Yield the payload and end offset of each frame in the first ``size`` bytes, until one is not intact."""
+    end = 0
+    while end < size and len(header := stream.read(_HEADER.size)) == _HEADER.size:
+        _, length, _ = _HEADER.unpack(header)
+        end += _HEADER.size + length
+        if end > size or (payload := decode_frame(header + stream.read(length), 0)[0]) is None:
+            return
+        yield payload, end
 
 
 def has_other_version(content: bytes, position: int) -> bool:

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from appliance.common.errors import OperatorError, StateError
-from appliance.evidence.files import write_stream
 from appliance.sdk.client import NodeApi
+from appliance.system.files import write_atomically
 from tests.unit.evidence.year import YEAR, measure
 from tests.unit.node.api.fake import FakeNode, served
 
@@ -33,5 +33,5 @@ async def test_failed_export_is_an_error_and_leaves_no_file(tmp_path: Path, chun
     out.mkdir()
     async with served(node, tmp_path):
         with pytest.raises(OperatorError, match="did not send all" if chunks else "damaged"):
-            await asyncio.to_thread(write_stream, out / "evidence.json", NodeApi(tmp_path).evidence_chunks("long"))
+            await asyncio.to_thread(write_atomically, out / "evidence.json", NodeApi(tmp_path).evidence_chunks("long"))
     assert not list(out.iterdir())

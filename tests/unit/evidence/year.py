@@ -31,13 +31,13 @@ from appliance.config.cluster_file import encode_file
 from appliance.config.config import consensus_key_path, member_identity
 from appliance.evidence import check as checker
 from appliance.evidence.export import ExportRequest, export_evidence
-from appliance.evidence.files import write_stream
 from appliance.evidence.store import EvidenceStore
 from appliance.protocol.model_metadata import GlobalModel, Metrics
 from appliance.protocol.operator_requests import SetApproval, SiteRequest, StartStudy
 from appliance.protocol.settings import Member
 from appliance.protocol.study import InitialModel, Study
 from appliance.sdk.client import NodeApi
+from appliance.system.files import write_atomically
 from tests.anchors import create_member, found
 from tests.unit.node.api.fake import FakeNode, served
 
@@ -96,7 +96,7 @@ def export(folder: Path, versions: int, _: int) -> dict[str, float]:
     async def download() -> float:
         async with served(node, folder):
             chunks, longest = NodeApi(folder).evidence_chunks("long"), 0.0
-            task = asyncio.create_task(asyncio.to_thread(write_stream, folder / "evidence.json", chunks))
+            task = asyncio.create_task(asyncio.to_thread(write_atomically, folder / "evidence.json", chunks))
             while not task.done():
                 began = time.monotonic()
                 await asyncio.sleep(0.01)
