@@ -28,7 +28,8 @@ from appliance.aggregation.serialization import Array, Arrays, parse, parse_mode
 from appliance.aggregation.strategies.factory import create_strategy
 from appliance.aggregation.update_validation import check_samples, parse_update
 from appliance.protocol.model_metadata import MAX_SAMPLES
-from appliance.protocol.settings import SERVER_OPTIMIZERS, Aggregation, Data, StrategyName, Training
+from appliance.protocol.settings import Aggregation, Data, StrategyName, Training
+from appliance.protocol.strategies import SERVER_OPTIMIZERS
 from appliance.trainer import datasets
 from appliance.trainer.image_tasks import AnnTask
 from appliance.trainer.shards import Examples, Shard

@@ -3,10 +3,9 @@
 from pathlib import Path
 
 import click
-import safetensors.numpy
 from rich.text import Text
 
-from appliance.aggregation.column_statistics import POOLED_BUFFER
+from appliance.aggregation.column_statistics import read_statistics
 from appliance.cli.shared.options import config_option
 from appliance.cli.shared.progress import show_progress
 from appliance.cli.shared.rendering import console, table
@@ -82,8 +81,7 @@ def statistics(file: Path, study: str | None) -> None:
     if not lineage:
         raise OperatorError("there is no model yet; see p2pfl-node study list")
     latest = lineage[-1]
-    tensors = safetensors.numpy.load(api.model(latest))
-    pooled = next((tensor for name, tensor in tensors.items() if name.rpartition(".")[2] == POOLED_BUFFER), None)
+    pooled = read_statistics(api.model(latest))
     task = api.study(latest.study).study.task
     names = [*task.options.get("numbers", [])]
     label = [task.options["label"]] if task.name == "tabular" and "classes" not in task.options else []

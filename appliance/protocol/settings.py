@@ -186,9 +186,6 @@ class Rounds(Section, frozen=True):
         return MetricSpec(self.watch, direction)
 
 
-SERVER_OPTIMIZERS = tuple(name for name, spec in STRATEGIES.items() if spec.moments)
-
-
 class Aggregation(Section, frozen=True):
     """The aggregation strategy and its parameters.
 

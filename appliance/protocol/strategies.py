@@ -40,3 +40,4 @@ STRATEGIES = {
     "fedadam": StrategySpec("fedopt.FedAdam", moments=2, optimizer_keys=OPTIMIZER_KEYS),
     "fedyogi": StrategySpec("fedopt.FedYogi", moments=2, optimizer_keys=OPTIMIZER_KEYS),
 }
+SERVER_OPTIMIZERS = tuple(name for name, spec in STRATEGIES.items() if spec.moments)

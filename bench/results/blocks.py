@@ -4,7 +4,8 @@ from collections.abc import Iterable, Mapping
 from typing import get_args
 
 from appliance.protocol.model_metadata import Encoding
-from appliance.protocol.settings import SERVER_OPTIMIZERS, StrategyName
+from appliance.protocol.settings import StrategyName
+from appliance.protocol.strategies import SERVER_OPTIMIZERS
 from bench.peers import flower, flower_legacy, gossip
 from bench.results.parts import SKEWED_ROUNDS
 

@@ -18,7 +18,8 @@ from appliance.aggregation.strategies.fedavg import FedAvg
 from appliance.aggregation.update_validation import parse_update
 from appliance.common.clock import system_clock
 from appliance.common.errors import OperatorError
-from appliance.protocol.settings import SERVER_OPTIMIZERS, Aggregation, Training
+from appliance.protocol.settings import Aggregation, Training
+from appliance.protocol.strategies import SERVER_OPTIMIZERS
 from appliance.protocol.study import Study
 from appliance.site.connection import Ending
 from appliance.site.work_orders import WorkOrder

@@ -13,7 +13,8 @@ from appliance.aggregation.serialization import Arrays, parse_model, serialize_m
 from appliance.aggregation.strategies.factory import create_strategy
 from appliance.aggregation.update_validation import is_finite
 from appliance.protocol.model_metadata import MAX_SAMPLES, ModelLayout, TensorLayout
-from appliance.protocol.settings import SERVER_OPTIMIZERS, Aggregation
+from appliance.protocol.settings import Aggregation
+from appliance.protocol.strategies import SERVER_OPTIMIZERS
 from tests.unit.aggregation.layouts import SMALL, models, random_model
 from tests.unit.aggregation.strategies.test_fedavg import WEIGHTS
 from tests.unit.aggregation.strategies.test_strategies import FINITE, Updates

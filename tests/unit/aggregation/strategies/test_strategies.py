@@ -14,7 +14,8 @@ from appliance.aggregation.strategies.factory import create_strategy
 from appliance.aggregation.strategies.strategy import Strategy
 from appliance.aggregation.update_validation import check_samples, is_finite, parse_update
 from appliance.protocol.model_metadata import MAX_SAMPLES, TensorLayout
-from appliance.protocol.settings import SERVER_OPTIMIZERS, Aggregation
+from appliance.protocol.settings import Aggregation
+from appliance.protocol.strategies import SERVER_OPTIMIZERS
 from tests.unit.aggregation.layouts import SMALL, models, random_model
 
 NAMES = get_args(next(iter(Aggregation.__annotations__.values())))

@@ -34,7 +34,8 @@ from appliance.node.handlers.aggregator_jobs import AggregatorJobs
 from appliance.node.handlers.participant_jobs import ParticipantJobs
 from appliance.protocol.messages import EnvelopeMessage, LeaderKeyAnnouncement, ModelRequest
 from appliance.protocol.model_metadata import Encoding, RoundKind
-from appliance.protocol.settings import SERVER_OPTIMIZERS, Aggregation, Data, Delivery, Training
+from appliance.protocol.settings import Aggregation, Data, Delivery, Training
+from appliance.protocol.strategies import SERVER_OPTIMIZERS
 from appliance.protocol.study import InitialModel, Study
 from appliance.site.work_orders import WorkKind, WorkOrder
 from appliance.trainer import datasets

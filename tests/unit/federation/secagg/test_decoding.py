@@ -17,7 +17,8 @@ from appliance.federation.secagg.ranges import MAX_LEVEL
 from appliance.protocol.log_entries import decode_entry_payload
 from appliance.protocol.metrics import REGRESSION_MEANS
 from appliance.protocol.model_metadata import MAX_LOSS, MAX_SAMPLES, Metrics, Norms, SiteReport
-from appliance.protocol.settings import SERVER_OPTIMIZERS, Aggregation
+from appliance.protocol.settings import Aggregation
+from appliance.protocol.strategies import SERVER_OPTIMIZERS
 from tests.unit.federation.rounds.entries import model
 from tests.unit.federation.secagg.plain_sum import PlainSum
 from tests.unit.federation.secagg.sites import SHARED, SUM, evaluation_statistics
