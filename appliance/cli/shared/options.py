@@ -63,6 +63,9 @@ class DataSource(click.ParamType[tuple[str, Path | None]]):
 
     name = "digits|mnist:PATH|table:FILE"
 
+    def get_metavar(self, param: click.Parameter, ctx: click.Context) -> str:  # noqa: ARG002 - an override
+        return self.name  # click would print it in capitals
+
     def convert(
         self, value: object, param: click.Parameter | None, ctx: click.Context | None
     ) -> tuple[str, Path | None]:

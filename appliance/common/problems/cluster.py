@@ -24,10 +24,8 @@ NO_QUORUM = Problem(
     service_command=_START_COMMAND,
     on="{nodes}",
 )
-NO_QUORUM_FAILED_PATHS = Problem(
-    NO_QUORUM.kind, NO_QUORUM.message, "See below for why it can't connect to the others.", on=""
-)
-NO_QUORUM_REJECTED = NO_QUORUM_FAILED_PATHS._replace(remedy="See below for why the others reject it.")
+NO_QUORUM_FAILED_PATHS = Problem(NO_QUORUM.kind, NO_QUORUM.message, "Fix its failed connections, listed below.", on="")
+NO_QUORUM_REJECTED = NO_QUORUM_FAILED_PATHS._replace(remedy="Fix the reasons why the others reject it, listed below.")
 NO_LEADER = Problem(
     "no-leader",
     "{local} reaches {reached} of the {others} other nodes, but no leader is elected.",
