@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Mapping
 from datetime import UTC, datetime
-from typing import Annotated
+from typing import Annotated, Literal
 
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
@@ -14,6 +14,7 @@ from appliance.common.config_errors import format_validation_error
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.protocol.settings import Section
+from appliance.protocol.tree_settings import TreeSettings
 from appliance.tables.value_matching import normalize_value
 
 _Values = Annotated[list[str], Meta(min_length=1, max_length=1000)]
@@ -70,6 +71,9 @@ class Options(Section, frozen=True):
         class_weights: each class's weight in the training loss, typically higher for rare classes.
         range: the minimum and maximum of the regression target. Targets and predictions are clipped to it.
         split: how rows are assigned to the validation set. By default, each row is assigned on its own.
+        model: ``trees`` selects gradient-boosted trees, with the settings ``trees``. The default is a network.
+        unlisted_buckets: the number of hash buckets for the values that a category's list lacks. The default is one.
+        calibrate: whether a network's prediction interval is calibrated on the validation rows.
     """
 
     label: str
@@ -84,6 +88,16 @@ class Options(Section, frozen=True):
     # Later options must default to UNSET: the encoded options determine the task's fingerprint.
     range: tuple[float, float] | Bounds | UnsetType = UNSET
     split: Split | UnsetType = UNSET
+    model: Literal["trees"] | UnsetType = UNSET
+    trees: TreeSettings | UnsetType = UNSET
+    unlisted_buckets: HashBuckets | UnsetType = UNSET
+    calibrate: bool | UnsetType = UNSET
+
+    @property
+    def code_counts(self) -> list[int]:
+        """The number of codes of each categorical feature, including 0 for a missing value."""
+        unlisted = self.unlisted_buckets or 1
+        return [1 + (each if isinstance(each, int) else len(each) + unlisted) for each in self.categories.values()]
 
     @property
     def bounds(self) -> tuple[float | None, float | None]:

@@ -1,0 +1,25 @@
+"""The settings of gradient-boosted trees, which nodes need as well as trainers."""
+
+from typing import Annotated
+
+from msgspec import Meta
+
+from appliance.protocol.settings import Section
+
+MAX_DEPTH = 6
+MAX_ROUNDS = 1000
+UNTRAINED_ROUNDS = 2
+"""The rounds before the first trees predict: one chooses the bins, and one the first splits."""
+
+
+class TreeSettings(Section, frozen=True):
+    """The table ``task.options.trees``.
+
+    Attributes:
+        learning_rate: the factor for each tree's leaf values (shrinkage).
+        l2: the L2 regularization of the leaf values.
+    """
+
+    learning_rate: Annotated[float, Meta(gt=0, le=0.25)] = 0.1
+    max_depth: Annotated[int, Meta(ge=1, le=MAX_DEPTH)] = MAX_DEPTH
+    l2: Annotated[float, Meta(ge=1, le=1e9)] = 4.0
