@@ -25,12 +25,14 @@ class Schema(Struct, frozen=True, omit_defaults=True):
         label: the target column of the task ``tabular``.
         numbers: the numeric features.
         categories: the categorical features, each with its values or its number of hash buckets.
+        unlisted_buckets: the number of codes for the values that a category's list lacks.
     """
 
     label: str = ""
     numbers: tuple[str, ...] = ()
     categories: dict[str, tuple[str, ...] | int] = {}
     classes: tuple[str, ...] = ()
+    unlisted_buckets: int = 1
 
     def to_metadata(self) -> Metadata:
         """Return the safetensors metadata, which is empty for an empty schema. Raises OperatorError."""
@@ -77,6 +79,9 @@ def _differences(model: Schema, study: Schema) -> Iterator[str]:
             yield from _name_differences(f"values of {column}", expected, found, key)
         elif expected != found:
             yield f"the model encodes {column} by {_encoding(expected)}, but the study by {_encoding(found)}"
+    if are_tabular and (buckets := model.unlisted_buckets) != study.unlisted_buckets:
+        remedy = "remove task.options.unlisted_buckets" if buckets == 1 else f"set unlisted_buckets = {buckets}"
+        yield f"the model and the study encode unlisted category values differently; {remedy}"
 
 
 def _name_differences(

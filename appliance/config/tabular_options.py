@@ -111,12 +111,19 @@ class Options(Section, frozen=True):
     def schema(self) -> Schema:
         """The schema of the models that these options define."""
         categories = {name: each if isinstance(each, int) else tuple(each) for name, each in self.categories.items()}
-        return Schema(self.label, self.numbers, categories, tuple(self.classes))
+        has_lists = any(isinstance(each, tuple) for each in categories.values())
+        unlisted = (self.unlisted_buckets or 1) if has_lists else 1
+        return Schema(self.label, self.numbers, categories, tuple(self.classes), unlisted)
 
     @property
     def protocol_2_keys(self) -> list[str]:
         """The options in use that the trainers of version 0.2 can't read."""
         return ["range"] * isinstance(self.range, Bounds) + ["split"] * (self.split is not UNSET)
+
+    @property
+    def protocol_3_keys(self) -> list[str]:
+        """The options in use that the trainers of version 0.3 can't read."""
+        return [key for key in ("model", "trees", "unlisted_buckets", "calibrate") if getattr(self, key) is not UNSET]
 
 
 def parse_options(options: Mapping[str, object]) -> Options:
@@ -139,11 +146,27 @@ def parse_options(options: Mapping[str, object]) -> Options:
             raise OperatorError(
                 f"task.options.{escape_unprintable(key)}: {escape_unprintable(duplicate)} is listed twice"
             )
-    if problem := _validate_regression_options(parsed) or _validate_split(parsed, options):
+    if (
+        problem := _validate_model(parsed, options)
+        or _validate_regression_options(parsed)
+        or _validate_split(parsed, options)
+    ):
         raise OperatorError(f"task.options.{problem}")
     if parsed.class_weights is not None and len(parsed.class_weights) != len(parsed.classes):
         raise OperatorError(f"task.options.class_weights: must be {len(parsed.classes)} numbers, one for each class")
     return parsed
+
+
+def _validate_model(options: Options, given: Mapping[str, object]) -> str:
+    if options.model == "trees":
+        return next(
+            (f"{key}: has no effect on trees; remove it" for key in ("hidden", "calibrate") if key in given), ""
+        )
+    if options.trees is not UNSET:
+        return 'trees: has no effect on a network; remove it, or set model = "trees"'
+    if options.classes and options.calibrate is not UNSET:
+        return "calibrate: has no effect on classes; remove it, or remove classes for regression"
+    return ""
 
 
 def _validate_regression_options(options: Options) -> str:

@@ -79,7 +79,7 @@ def value_mapping_hint(column: str, value: str, listed: Sequence[str]) -> str:
         f'values."{escape_unprintable(column)}" = '
         f'{{ "{truncate_value(value)}" = "{truncate_value(similar[0]) if similar else "..."}" }}'
     )
-    return f"If this site uses different codes, map them in node.toml, under this data: {example}"
+    return f"If this site uses different codes for the listed values, map them in node.toml, under this data: {example}"
 
 
 def truncate_value(value: str) -> str:

@@ -45,6 +45,15 @@ def code_value(code: str) -> Decimal | str:
     return day[1] if day else _BOOLEANS.get(code, code)
 
 
+def canonical_spelling(code: str) -> str:
+    """Return the same text for all normalized codes with one ``code_value``. Stored models depend on the result."""
+    value = code_value(code)
+    if isinstance(value, str):
+        return value
+    text = f"{value:f}" if value else "0"
+    return text.rstrip("0").rstrip(".") if "." in text else text
+
+
 class CodeList:
     """Normalized codes, such as a study's classes, that can be looked up in any spelling of their values."""
 

@@ -28,6 +28,9 @@ from appliance.tables.value_matching import is_missing, normalize_value
 _MAX_OPTIONS_BYTES = MAX_STUDY_BYTES - 2048
 """Leaves room for the study's other settings."""
 _MIN_BUCKETS, _MAX_BUCKETS = 16, 256
+_UNLISTED_BUCKETS = 32
+_TREE_BUCKETS = 1024
+"""Each bucket is an input of a network, but an empty one costs trees almost nothing."""
 _MAX_PRINTED_NAMES = 12
 _BINARY = 2
 _SMALL_TABLE_ROWS = 100
@@ -48,17 +51,22 @@ class TableChoices:
         classes: all classes in order; empty to infer them.
         is_regression: None to infer it.
         hash_categories: whether to list no category's values.
+        has_trees: whether the model is gradient-boosted trees instead of a network.
     """
 
     label: str
     classes: Sequence[str] = ()
     is_regression: bool | None = None
     hash_categories: bool = False
+    has_trees: bool = False
 
 
 def draft_from_table(name: str, data: Data, choices: TableChoices, target: Target) -> Draft:
     """Read this site's table, and draft a study that predicts the label from the rest. Raises OperatorError."""
     assert data.path is not None  # noqa: S101 - a table source always has a path
+    has_trees = choices.has_trees
+    if has_trees and not target.has_protocol_3:
+        raise OperatorError("--model trees needs protocol 3; upgrade all nodes, and run p2pfl-node member finalize")
     mapping = ColumnMapping(data)
     table = Table(data.path, mapping=mapping)
     label_in_file = table.file_name(choices.label)
@@ -69,7 +77,7 @@ def draft_from_table(name: str, data: Data, choices: TableChoices, target: Targe
     columns += [Column(each, Kind.UNREADABLE) for each in table.unreadable]
     if choices.hash_categories:
         columns = [dataclasses.replace(column, values=[]) for column in columns]
-    columns = _fit_size_limit(columns, label)
+    columns = _fit_size_limit(columns, label, has_trees=has_trees)
     features = _select(columns, *FEATURE_KINDS)
     if not features:
         left_out = (f"{kind}: {format_columns(each)}" for kind, each in _left_out(columns))
@@ -80,11 +88,14 @@ def draft_from_table(name: str, data: Data, choices: TableChoices, target: Targe
     leaks = _find_leaks(table, features, label)
     rows = table.num_rows // data.shards
     training = next((each for limit, each in _TRAINING_BY_ROWS if rows < limit), _LARGE_TABLE_TRAINING)
-    task = _render_task(label, columns, leaks, rows, target)
+    task = _render_task(label, columns, leaks, rows, target, has_trees=has_trees)
+    watch = "R2" if not label.classes else "loss" if has_trees else "auroc"
+    advice = "; --model trees is more accurate on most tables" if target.has_protocol_3 else ""
+    model = "gradient-boosted trees" if has_trees else f"a neural network{advice}"
     copied = {} if choices.classes or not label.classes else {label.name: label.classes}
     return Draft(
-        render(name, task, training, "auroc" if label.classes else "R2", target),
-        [("table", f"{short_path(data.path)}, {table.num_rows} rows"), *_report(label, columns)],
+        render(name, task, None if has_trees else training, watch, target),
+        [("table", f"{short_path(data.path)}, {table.num_rows} rows"), *_report(label, columns), ("model", model)],
         [*table.warnings, *_warnings(label, columns, leaks, target)],
         copied | {column.name: column.values for column in features if column.values},
     )
@@ -103,18 +114,22 @@ def format_columns(columns: Sequence[Column]) -> str:
     return ", ".join(column.name for column in columns[:_MAX_PRINTED_NAMES]) + (f" and {more} more" if more > 0 else "")
 
 
-def _vocabulary(column: Column) -> list[Any] | int:
+def _vocabulary(column: Column, *, has_trees: bool) -> list[Any] | int:
     """Return a category's values, or else enough hash buckets for few collisions."""
+    if has_trees:
+        return column.values or _TREE_BUCKETS
     return column.values or min(max(1 << (4 * column.distinct).bit_length(), _MIN_BUCKETS), _MAX_BUCKETS)
 
 
-def _fit_size_limit(columns: Sequence[Column], label: Label) -> list[Column]:
+def _fit_size_limit(columns: Sequence[Column], label: Label, *, has_trees: bool) -> list[Column]:
     """Hash the longest lists of values, and then leave out the last columns, until the study is small enough."""
 
     def size(column: Column) -> int:
         if column.kind not in FEATURE_KINDS:
             return 0
-        vocabulary = msgspec.msgpack.encode(_vocabulary(column)) if column.kind == Kind.CATEGORY else b""
+        vocabulary = (
+            msgspec.msgpack.encode(_vocabulary(column, has_trees=has_trees)) if column.kind == Kind.CATEGORY else b""
+        )
         return len(msgspec.msgpack.encode(column.name) + vocabulary)
 
     result = [*columns]
@@ -169,7 +184,9 @@ def group_column(columns: Sequence[Column]) -> Column | None:
     return max(repeated, key=lambda column: (is_person_key(column.name), column.distinct), default=None)
 
 
-def _render_task(label: Label, columns: Sequence[Column], leaks: Sequence[Column], rows: int, target: Target) -> str:
+def _render_task(
+    label: Label, columns: Sequence[Column], leaks: Sequence[Column], rows: int, target: Target, *, has_trees: bool
+) -> str:
     parts = [pair("name", "tabular"), "\n[task.options]\n"]
     if label.classes:
         order = " The last one is the positive class." if len(label.classes) == _BINARY else ""
@@ -182,7 +199,7 @@ def _render_task(label: Label, columns: Sequence[Column], leaks: Sequence[Column
     if numbers := _select(columns, Kind.NUMBER, Kind.DATE):
         parts.append(comment("Numbers and dates. Move a column of numeric codes to the categories."))
         parts.append(pair("numbers", [column.name for column in numbers]))
-    parts.append(pair("hidden", [64, 32], "the sizes of the hidden layers"))
+    parts += _render_model(label, target, has_trees=has_trees)
     # A site needs ten validation rows to report metrics.
     parts.append(pair("held_out", 0.3 if rows < _SMALL_TABLE_ROWS else 0.2, "the fraction of rows for validation"))
     if (group := group_column(columns)) and target.has_protocol_2:
@@ -192,10 +209,23 @@ def _render_task(label: Label, columns: Sequence[Column], leaks: Sequence[Column
     for kind, left_out in _left_out(columns):
         parts.append(comment(f"Left out ({kind}): {', '.join(column.name for column in left_out)}"))
     if categories := _select(columns, Kind.CATEGORY):
-        note = 'Values that are not listed count as one "other" value: add those of other sites. A number hashes all '
-        parts += ["\n", comment(f"{note}values into that many buckets."), "[task.options.categories]\n"]
-        parts += [pair(column.name, _vocabulary(column)) for column in categories]
+        unlisted = "are hashed" if target.has_protocol_3 else 'count as one "other" value: add those of other sites'
+        note = f"Values that are not listed {unlisted}. A number hashes all values into that many buckets."
+        parts += ["\n", comment(note), "[task.options.categories]\n"]
+        parts += [pair(column.name, _vocabulary(column, has_trees=has_trees)) for column in categories]
     return "".join(parts)
+
+
+def _render_model(label: Label, target: Target, *, has_trees: bool) -> Iterator[str]:
+    if has_trees:
+        yield pair("model", "trees", "gradient-boosted trees")
+    else:
+        yield pair("hidden", [64, 32], "the sizes of the hidden layers")
+    if target.has_protocol_3:
+        buckets = _TREE_BUCKETS if has_trees else _UNLISTED_BUCKETS
+        yield pair("unlisted_buckets", buckets, "hash buckets for the category values of other sites")
+        if not has_trees and not label.classes:
+            yield pair("calibrate", True, "fits the prediction interval to the validation rows")
 
 
 def _report(label: Label, columns: Sequence[Column]) -> Iterator[tuple[str, str]]:
@@ -226,6 +256,12 @@ def _warnings(label: Label, columns: Sequence[Column], leaks: Sequence[Column], 
     if unreadable := _select(columns, Kind.UNREADABLE):
         yield f"the study does not use {format_columns(unreadable)}. Correct the table, and repeat this with --force."
     yield from label.warnings
+    if not target.has_protocol_3:
+        upgrade = "upgrade all nodes, run p2pfl-node member finalize, and repeat this"
+        if any(column.values for column in columns):
+            yield f"before protocol 3, unlisted category values count as one. Add those of other sites, or {upgrade}."
+        if not label.classes:
+            yield f"before protocol 3, the prediction interval may be too narrow. To calibrate it, {upgrade}."
     for column in leaks:
         yield (
             f"{column.name} alone predicts {label.name} almost perfectly. If it is known only after the outcome "

@@ -8,10 +8,11 @@ from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.template import Value, format_key, format_value
 from appliance.protocol.settings import MIN_UPDATES, Training
-from appliance.protocol.versioning import PROTOCOL_VERSION, SCHEMA_VERSION
+from appliance.protocol.versioning import PROTOCOL_VERSION, SCHEMA_VERSION, TABULAR_MODELS_VERSION
 
 _WIDTH, _COMMENT_COLUMN = 80, 26
 ROUNDS, PATIENCE = 30, 5
+TREE_ROUNDS, TREE_PATIENCE = 100, 15
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,6 +30,10 @@ class Target:
     @property
     def has_protocol_2(self) -> bool:
         return self.protocol >= SCHEMA_VERSION
+
+    @property
+    def has_protocol_3(self) -> bool:
+        return self.protocol >= TABULAR_MODELS_VERSION
 
 
 def comment(text: str) -> str:
@@ -55,24 +60,23 @@ def _wrap_items(items: Sequence[str]) -> str:
     return "".join(f"   {line}\n" for line in lines)
 
 
-def render(name: str, task: str, training: Training, watch: str, target: Target) -> str:
-    """Render a study file. ``task`` is the rest of its ``[task]`` section, with subtables."""
+def render(name: str, task: str, training: Training | None, watch: str, target: Target) -> str:
+    """Render a study file. ``task`` is the rest of its ``[task]`` section. Trees have no ``training``."""
+    last, patience, interval_s = (ROUNDS, PATIENCE, 1.0) if training else (TREE_ROUNDS, TREE_PATIENCE, 0.0)
     return "".join(
         [
             _render_head(name, target),
             task,
-            "\n[training]\n",
-            pair("epochs", training.epochs, "local epochs in each round"),
-            pair("batch_size", training.batch_size),
-            pair("learning_rate", training.learning_rate),
+            _render_training(training) if training else "",
             "\n[rounds]\n",
-            pair("last", ROUNDS, "the maximum number of rounds"),
+            pair("last", last, "the maximum number of rounds"),
             pair("watch", watch, "the metric that selects the best model"),
-            pair("patience", PATIENCE, "early stopping: rounds without a better model"),
-            pair("interval_s", 1.0, "the minimum time between two rounds"),
+            pair("patience", patience, "early stopping: rounds without a better model"),
+            pair("interval_s", interval_s, "the minimum time between two rounds"),
             pair("deadline_s", 600.0, "how long a round waits for a slow site"),
             "\n[privacy]\n",
-            _render_privacy(target),
+            "" if training else comment("Members see noisy sums of histograms. This is not differential privacy."),
+            _render_privacy(target, has_norms=training is not None),
         ]
     )
 
@@ -109,7 +113,18 @@ def _render_head(name: str, target: Target) -> str:
     )
 
 
-def _render_privacy(target: Target) -> str:
+def _render_training(training: Training) -> str:
+    return "".join(
+        [
+            "\n[training]\n",
+            pair("epochs", training.epochs, "local epochs in each round"),
+            pair("batch_size", training.batch_size),
+            pair("learning_rate", training.learning_rate),
+        ]
+    )
+
+
+def _render_privacy(target: Target, *, has_norms: bool) -> str:
     if target.members < MIN_UPDATES:
         return "".join(
             [
@@ -123,6 +138,9 @@ def _render_privacy(target: Target) -> str:
         text += comment(
             "All members see each site's row count, validation metrics and update norm. Without this key they don't, "
             "but there are no results by site and no limits on a faulty site."
+            if has_norms
+            else "All members see each site's row count and validation metrics. Without this key they don't, but "
+            "there are no results by site."
         )
         text += pair("site_metrics", "shared")
     return text

@@ -36,6 +36,11 @@ _MAX_SHOWN_VALUES = 20
 @click.argument("name")
 @click.option("--label", metavar="COLUMN", help="Predict this column from the others; or an outcome or event.")
 @click.option(
+    "--model",
+    type=click.Choice(["network", "trees"]),
+    help="With --label: a neural network, or gradient-boosted trees.  [default: network]",
+)
+@click.option(
     "--template",
     type=click.Choice([*TEMPLATES, *_ANALYSIS_TEMPLATES]),
     help="Also write code: a task, a script, LoRA, or an analysis. statistics needs none.",
@@ -55,6 +60,7 @@ def new(
     file: Path,
     name: str,
     label: str | None,
+    model: str | None,
     template: str | None,
     task: str | None,
     source: Path | None,
@@ -99,7 +105,7 @@ def new(
         from appliance.cli.scaffold.from_table import TableChoices, draft_from_table  # noqa: PLC0415 - needs PyArrow
 
         dataset, table = _find_table(config, name, data)
-        choices = TableChoices(label, classes, is_regression, hash_categories)
+        choices = TableChoices(label, classes, is_regression, hash_categories, has_trees=model == "trees")
         draft = draft_from_table(name, table, choices, _target(config, dataset))
     else:
         target = _target(config, _find_dataset(config, name, data, task))
@@ -134,6 +140,8 @@ def _validate_options(sources: Sequence[object], *, label: str | None, task: str
         raise click.UsageError("for the task tabular, give --label COLUMN instead of --task")
     if label is None and any(map(is_given, _TABLE_OPTIONS)):
         raise click.UsageError("--class, --regression, --classification and --hash-categories need --label")
+    if is_given("model") and (label is None or is_given("template")):
+        raise click.UsageError("--model needs --label, and no --template")
     if is_given("classes") and click.get_current_context().params["is_regression"]:
         raise click.UsageError("regression has no classes; remove --class or --regression")
     if has_data:

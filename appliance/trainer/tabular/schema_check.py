@@ -35,6 +35,7 @@ class ColumnMatch:
         unexpected: values that the study does not list, with their counts, most frequent first.
         listed: the values that the study lists; empty if it accepts any.
         is_present: whether this site has the column.
+        hashes_unlisted: whether the model tells the unexpected values apart.
     """
 
     column: str
@@ -43,6 +44,7 @@ class ColumnMatch:
     unexpected: tuple[tuple[str, int], ...] = ()
     listed: tuple[str, ...] = ()
     is_present: bool = True
+    hashes_unlisted: bool = False
 
     @property
     def is_poor(self) -> bool:
@@ -68,8 +70,13 @@ class ColumnMatch:
         """The suggested fix for a poor match."""
         if not self.unexpected:
             return "Is this the right file?"
+        effect = (
+            "Other values are hashed, so new categories need no change"
+            if self.hashes_unlisted
+            else "Other values count as one, so new categories need unlisted_buckets in the study"
+        )
         return (
-            f"The study lists {_join_examples(map(truncate_value, self.listed))}. "
+            f"The study lists {_join_examples(map(truncate_value, self.listed))}. {effect}. "
             f"{value_mapping_hint(self.column, self.unexpected[0][0], self.listed)}"
         )
 
@@ -90,7 +97,13 @@ def check_columns(table: Table, options: Options, labelled: NDArray[np.bool_]) -
             elif not is_missing(value):
                 unexpected[value] += count
         yield ColumnMatch(
-            name, rows, matching, tuple(unexpected.most_common()), tuple(listed.values()), table.has_column(name)
+            name,
+            rows,
+            matching,
+            tuple(unexpected.most_common()),
+            tuple(listed.values()),
+            table.has_column(name),
+            bool(options.unlisted_buckets),
         )
 
 

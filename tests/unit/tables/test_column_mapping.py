@@ -93,8 +93,9 @@ def test_unmatched_codes_produce_warning_with_remedy(tmp_path: Path) -> None:
     content = STUDY_CSV.replace(",f,", ",1,").replace(",m,", ",2,")
     data = site(tmp_path, "codes", content, columns={"weight": False})
     assert schema_check.match_report(TaskSettings("tabular", "x", options=OPTIONS), data) == [
-        "WARNING: sex: 0 of 60 rows match, 60 have other values: 2 (40), 1 (20). The study lists f, m. If this site "
-        'uses different codes, map them in node.toml, under this data: values."sex" = { "2" = "..." }',
+        "WARNING: sex: 0 of 60 rows match, 60 have other values: 2 (40), 1 (20). The study lists f, m. Other values "
+        "count as one, so new categories need unlisted_buckets in the study. If this site uses different codes "
+        'for the listed values, map them in node.toml, under this data: values."sex" = { "2" = "..." }',
         "weight: declared absent in node.toml",
         "town: 40 of 60 rows match, 20 missing",
         "age: 60 of 60 rows match",
