@@ -24,7 +24,7 @@ import joblib
 import numpy as np
 
 from appliance.aggregation.lazy_arrays import flatten_arrays
-from appliance.aggregation.serialization import Array, Arrays, parse, parse_model, serialize, serialize_model
+from appliance.aggregation.serialization import Array, Arrays, parse, parse_model, serialize, serialize_arrays
 from appliance.aggregation.strategies.factory import create_strategy
 from appliance.aggregation.update_validation import check_samples, parse_update
 from appliance.protocol.model_metadata import MAX_SAMPLES
@@ -180,7 +180,7 @@ def aggregate(trainer: Trainer, settings: Aggregation, base: bytes, updates: lis
     for update in updates:
         check_samples(update.samples, settings.most_samples)
         strategy.add(flatten_arrays(parse_update(update.weights, trainer.layout)), update.samples)
-    return serialize_model(strategy.result(), trainer.layout)
+    return serialize_arrays(strategy.result())
 
 
 def as_markdown(accuracies: AccuracyTable) -> str:

@@ -24,6 +24,7 @@ __all__ = [
     "__version__",
     "declare_operators",
     "load",
+    "read_features",
     "together",
 ]
 
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
     from appliance.sdk.node import Node
     from appliance.site.client import RoundOverError, Site, Work
     from appliance.trainer.datasets import load
+    from appliance.trainer.tabular.exported_features import read_features
     from appliance.trainer.task import Samples, Stored, Task
     from appliance.trainer.vision import declare_operators
 else:
@@ -57,6 +59,7 @@ else:
         "Work": "appliance.site.client",
         "declare_operators": "appliance.trainer.vision",
         "load": "appliance.trainer.datasets",
+        "read_features": "appliance.trainer.tabular.exported_features",
         "together": "appliance.analysis.interface",
     }
 

@@ -7,11 +7,18 @@ therefore rounds its row count down to a coarse grid, and computes all other sta
 import numpy as np
 from numpy.typing import NDArray
 
+from appliance.protocol.study import Study
+
 
 def round_down_count(rows: int) -> int:
     """Round ``rows`` down to one of 0, 1, 2, 3, 4, 6, 8, 12, 16, 24, 32, ..."""
     dropped_bits = max(rows.bit_length() - 2, 0)
     return rows >> dropped_bits << dropped_bits
+
+
+def update_weight(study: Study, samples: int) -> int:
+    """Return the weight of an update in the mean."""
+    return min(round_down_count(samples) if study.privacy.hides_row_counts else samples, study.aggregation.most_samples)
 
 
 def subset_indices(rows: int) -> NDArray[np.int64]:

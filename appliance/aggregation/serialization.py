@@ -72,6 +72,11 @@ def serialize(arrays: Mapping[str, NDArray[Any]], layout: ModelLayout, metadata:
     return join(parts, sum(map(len, parts)))
 
 
+def serialize_arrays(arrays: Mapping[str, Array], metadata: Metadata | None = None) -> bytes:
+    """Like ``serialize``, for a model that has the layout of its arrays."""
+    return serialize(arrays, tuple(TensorLayout(name, "F32", arrays[name].shape) for name in sorted(arrays)), metadata)
+
+
 def serialize_parts(arrays: Mapping[str, NDArray[Any]], layout: ModelLayout, metadata: Metadata | None = None) -> Parts:
     """Like ``serialize``, but return the header and a view of each array, without copying them."""
     if len(arrays) != len(layout):
@@ -266,23 +271,6 @@ def parse_model(content: bytes | memoryview, layout: ModelLayout) -> Arrays:
         RemoteError: the content does not match the layout, or has incomplete optimizer state.
     """
     return parse(content, *model_layouts(layout))
-
-
-def serialize_model(arrays: Mapping[str, Array], layout: ModelLayout, metadata: Metadata | None = None) -> bytes:
-    """Like ``serialize``, but also accept optimizer state.
-
-    Args:
-        arrays: the model's tensors, with either complete optimizer state or none.
-        layout: the model's layout, excluding optimizer state.
-        metadata: stored in the header.
-
-    Raises:
-        ValueError: the tensors do not match the layout, or the state is incomplete.
-    """
-    layouts = model_layouts(layout)
-    return serialize(
-        arrays, next((candidate for candidate in layouts if len(candidate) == len(arrays)), layout), metadata
-    )
 
 
 def has_state(arrays: Mapping[str, Array], moments: tuple[Moment, ...], layout: ModelLayout) -> bool:

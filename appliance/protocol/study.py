@@ -12,6 +12,7 @@ from appliance.protocol.model_metadata import ClassCount, MetricNames
 from appliance.protocol.settings import Aggregation, Delivery, Privacy, Rounds, Section, TaskSettings, Training
 from appliance.protocol.study_kinds.kind import StudyKind
 from appliance.protocol.study_kinds.registry import DEFAULT_KIND, NAMED_KINDS
+from appliance.protocol.tree_settings import TreeSettings
 
 STUDY_REF_PREFIX = "study:"
 """Prefix of ``Study.initial`` when it refers to another study instead of a file."""
@@ -47,6 +48,16 @@ class Study(Section, frozen=True):
     def kind(self) -> StudyKind:
         """The properties of the study's kind."""
         return DEFAULT_KIND if self.task.kind is UNSET else NAMED_KINDS[self.task.kind]
+
+    @property
+    def has_trees(self) -> bool:
+        """Whether its model is gradient-boosted trees. Updates are then sums of gradients, not weights."""
+        return self.task.name == "tabular" and self.task.options.get("model") == "trees"
+
+    @property
+    def tree_settings(self) -> TreeSettings:
+        """Raises ``msgspec.ValidationError`` only for a study that can't be started."""
+        return msgspec.convert(self.task.options.get("trees", {}), TreeSettings)
 
     @property
     def is_evaluation_only(self) -> bool:

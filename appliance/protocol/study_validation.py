@@ -8,11 +8,12 @@ import msgspec
 from appliance.common.absence_reasons import format_names
 from appliance.common.ids import NodeName, StudyName
 from appliance.protocol.metrics import BUILTIN_METRICS, REGRESSION_METRICS
-from appliance.protocol.settings import MIN_UPDATES, Delivery, Rounds
+from appliance.protocol.settings import MIN_UPDATES, Delivery, Rounds, Training
 from appliance.protocol.stored_texts import display_text
 from appliance.protocol.strategies import STRATEGIES
 from appliance.protocol.study import Study
 from appliance.protocol.study_kinds.kind import TRUSTED_SITES_HINT
+from appliance.protocol.tree_settings import UNTRAINED_ROUNDS
 
 MAX_STUDY_BYTES = 16 * 1024
 """The size limit of an encoded study, which is stored in the consensus log and sent to each new member."""
@@ -44,6 +45,8 @@ def _study_errors(study: Study, members: int | None) -> Iterator[str]:
     rounds, aggregation, privacy = study.rounds, study.aggregation, study.privacy
     min_updates = aggregation.min_updates
     yield from study.kind.find_errors(study)
+    if study.has_trees:
+        yield from _tree_errors(study)
     if study.validation_sites:
         yield from _validation_site_errors(study)
     if members is not None:
@@ -89,6 +92,32 @@ def _cluster_size_errors(study: Study, members: int) -> Iterator[str]:
             key, hint = "privacy", TRUSTED_SITES_HINT
         suffix = " outside rounds.validation_only" if study.validation_sites else ""
         yield f"{key}: a round needs {needed} updates, and the cluster has only {trainers} members{suffix}{hint}"
+
+
+def _tree_errors(study: Study) -> Iterator[str]:
+    privacy, last = study.privacy, study.rounds.last
+    if privacy.epsilon is not None:
+        yield (
+            "privacy.epsilon: is not available with trees: their bins and splits come from histograms whose noise is "
+            "too small for differential privacy; use a network (study new without --model trees)"
+        )
+    if privacy.exchange != "sum" and not privacy.trusted_sites and not study.is_evaluation_only:
+        yield (
+            'privacy.exchange: trees need "sum", because the leader would read each site\'s histograms. If the sites '
+            "trust each other, set privacy.trusted_sites = true"
+        )
+    if last is None or (0 < last <= UNTRAINED_ROUNDS and study.initial is None):
+        yield f"rounds.last: must be set, and at least {UNTRAINED_ROUNDS + 1}, the round that finishes the first trees"
+    if study.aggregation.strategy != "mean":
+        yield "aggregation.strategy: trees need the mean of the sites' histograms; remove this key"
+    if study.delivery.compression != "float32":
+        yield "delivery.compression: is not available with trees; remove this key"
+    if study.training != Training(seed=study.training.seed):
+        yield "training: has no effect on trees; remove this section, and see task.options.trees"
+    try:
+        _ = study.tree_settings
+    except msgspec.ValidationError:
+        yield "task.options.trees: may have learning_rate (up to 0.25), max_depth (1 to 6) and l2 (1 or more)"
 
 
 def _validation_site_errors(study: Study) -> Iterator[str]:

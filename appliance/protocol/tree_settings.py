@@ -7,7 +7,6 @@ from msgspec import Meta
 from appliance.protocol.settings import Section
 
 MAX_DEPTH = 6
-MAX_ROUNDS = 1000
 UNTRAINED_ROUNDS = 2
 """The rounds before the first trees predict: one chooses the bins, and one the first splits."""
 
@@ -17,7 +16,7 @@ class TreeSettings(Section, frozen=True):
 
     Attributes:
         learning_rate: the factor for each tree's leaf values (shrinkage).
-        l2: the L2 regularization of the leaf values.
+        l2: the L2 regularization of the leaf values; halved with more than two classes.
     """
 
     learning_rate: Annotated[float, Meta(gt=0, le=0.25)] = 0.1

@@ -43,6 +43,7 @@ class WorkOrder(Struct, frozen=True):
         schedule_round: the round number for learning rate schedules and random seeds; 0 selects ``round``.
         is_validation_only: whether this site only evaluates the study's models (``rounds.validation_only``).
         started_at: the leader's wall time when the study was started. It tells apart two starts of the same file.
+        min_updates: the fewest updates with which the round can close.
     """
 
     kind: WorkKind
@@ -59,6 +60,7 @@ class WorkOrder(Struct, frozen=True):
     schedule_round: int = 0
     is_validation_only: bool = False
     started_at: float = 0.0
+    min_updates: int = 1
 
 
 class WorkResult(Struct, frozen=True):

@@ -20,7 +20,6 @@ def format_report(
         batch: the result of training one batch.
         warnings: problems of the dry run; empty ones are ignored.
     """
-    kind = f"{task.classes} {'labels' if task.multi_label else 'classes'}" if task.classes else "no classification"
     trainable, total = (
         sum(parameter.numel() for parameter in parameters)
         for parameters in (network.parameters, network.module.parameters())
@@ -28,10 +27,7 @@ def format_report(
     model_bytes = data_size(network.layout)
     size = f"{model_bytes / 1e6:.1f} MB" if model_bytes >= 1e5 else f"{model_bytes / 1e3:.0f} kB"
     frozen = f", {total - trainable} frozen" if total > trainable else ""
-    rows = [
-        ("task", f"{fingerprint}, {kind}"),
-        ("data", f"{len(task.training)} training rows, {len(task.held_out)} validation rows"),
-    ]
+    rows = describe_task(task, fingerprint)
     if searched < len(task.training):
         rows.append(("", f"only the first {searched} training rows were searched for bad data"))
     if _looks_multi_label(task):
@@ -46,6 +42,18 @@ def format_report(
     rows.append(("one batch", batch))
     for warning in filter(None, warnings):
         rows += [("", line) for line in textwrap.wrap(f"WARNING: {warning}", 66, break_long_words=False)]
+    return format_rows(rows)
+
+
+def describe_task(task: Task, fingerprint: str) -> list[tuple[str, str]]:
+    kind = f"{task.classes} {'labels' if task.multi_label else 'classes'}" if task.classes else "no classification"
+    return [
+        ("task", f"{fingerprint}, {kind}"),
+        ("data", f"{len(task.training)} training rows, {len(task.held_out)} validation rows"),
+    ]
+
+
+def format_rows(rows: list[tuple[str, str]]) -> str:
     return "\n".join(f"  {heading:12}{text}" for heading, text in rows)
 
 

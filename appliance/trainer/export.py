@@ -1,7 +1,7 @@
 """Exports a committed model with ``torch.export``, for serving without this package."""
 
 import io
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import torch
@@ -37,6 +37,7 @@ def export_program(
     personalized: PersonalizedModel | None = None,
     *,
     layer_store: LocalLayerStore | None = None,
+    load: Callable[[bytes], nn.Module] | None = None,
 ) -> bytes:
     """Return a .pt2 archive whose program maps a batch of raw features to predictions.
 
@@ -56,14 +57,15 @@ def export_program(
         seed: the study's seed.
         personalized: this site's local model, which is ensembled with ``model``.
         layer_store: this site's local layers, which a task with local layers needs.
+        load: returns the module of a model that is not the task's network.
 
     Raises:
         RemoteError: the model does not match the network's layout.
         OperatorError: the export fails, would contain this site's samples, or changes the predictions.
     """
-    predictor = _load_network(task, model, seed, layer_store)
+    predictor = load(model) if load else _load_network(task, model, seed, layer_store)
     if personalized is not None:
-        local_network = load_local_network(personalized.kind, personalized.model, Network(task, seed).load)
+        local_network = load_local_network(personalized.kind, personalized.model, load or Network(task, seed).load)
         predictor = EnsembleModule(predictor, local_network, personalized.weights)
     network = _Program(task, predictor).train(mode=False)
     # The archive stores the example input, so use zeros, not real data. A single sample would fix the batch size at 1.

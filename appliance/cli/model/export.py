@@ -1,11 +1,14 @@
 """``p2pfl-node model export``: writes a committed model to a file."""
 
+import functools
 from pathlib import Path
 
 import click
 import msgspec
 
 from appliance.aggregation.model_schema import Schema, find_schema_difference
+from appliance.aggregation.trees.forest import parse_forest
+from appliance.aggregation.trees.lightgbm_text import to_lightgbm
 from appliance.cli.shared.model_options import VERSION, check_overwrite, model_api, study_option, trainer_dir
 from appliance.cli.shared.options import config_option
 from appliance.cli.shared.progress import show_progress
@@ -13,6 +16,7 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import StudyName, Version
 from appliance.config.config import Config, load
 from appliance.config.initial_schema import model_schema
+from appliance.config.tabular_options import parse_options
 from appliance.protocol.study import Study
 from appliance.sdk.model_versions import describe_version
 from appliance.sdk.views.models import LineageEntry
@@ -33,10 +37,10 @@ _LOCAL_MODEL_WARNING = (
 @click.option(
     "--format",
     "form",
-    type=click.Choice(["safetensors", "torch"]),
+    type=click.Choice(["safetensors", "torch", "lightgbm"]),
     default="safetensors",
     show_default=True,
-    help="The weights as committed, or a torch.export program (.pt2) for serving.",
+    help="The weights as committed, a torch.export program (.pt2), or trees for LightGBM.",
 )
 @click.option("--own", is_flag=True, help="Export the personalized model, with this site's local model or layers.")
 @click.option("--force", is_flag=True, help="Overwrite existing files.")
@@ -74,11 +78,19 @@ def _convert(
     schema = model_schema(content, study_config)
     described: dict[str, object] = {"schema": schema} if schema else {}
     metadata = _export_metadata(entry, config.cluster.name, form, **described)
+    if form == "lightgbm":
+        if not study_config.has_trees or schema is None:
+            raise OperatorError(f"the study {entry.study} has no trees; use --format torch, or study new --model trees")
+        if not (forest := parse_forest(content)).finished:
+            raise OperatorError(f"version {entry.version} has no finished tree; export a later one")
+        content = to_lightgbm(forest, [*schema.numbers, *schema.categories])
+        metadata = _export_metadata(entry, config.cluster.name, form, **described, task=study_config.task)
     if form == "torch":
         from appliance.trainer import task_loader  # noqa: PLC0415 - imports PyTorch
         from appliance.trainer.export import TORCH_VERSION, export_program  # noqa: PLC0415 - imports PyTorch
         from appliance.trainer.local_layer_store import LocalLayerStore  # noqa: PLC0415 - only this format needs it
         from appliance.trainer.personalization.ensemble import load_personalized  # noqa: PLC0415 - imports PyTorch
+        from appliance.trainer.trees.model import load_model  # noqa: PLC0415 - imports PyTorch
 
         settings = study_config.task
         # Record the PyTorch version: exported programs are not guaranteed to load in another one.
@@ -102,6 +114,7 @@ def _convert(
             study_config.training.seed,
             personalized,
             layer_store=layers,
+            load=functools.partial(load_model, parse_options(settings.options)) if study_config.has_trees else None,
         )
     return content, metadata
 

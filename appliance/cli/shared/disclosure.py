@@ -15,6 +15,14 @@ from appliance.sdk.views.studies import StudyDetails
 
 NOT_APPROVED = frozenset({"approval", "refused"})
 """The absence reasons of a site that has not approved a study."""
+_TREE_RISKS = (
+    "the histograms have the noise of one row, which is not differential privacy; a member knows its own share of it",
+    "a member that knows the features of all rows can compute their labels",
+    "the noise does not hide an extreme regression target, and averages out in counts that rounds repeat",
+    "a round without this site reveals its approximate histograms, unless rounds.quorum is all training sites",
+    "with privacy.trusted_sites, the leader or the only other site can read this site's histograms",
+    "a faulty site can bias the bins and new trees, but not change finished trees",
+)
 
 
 def format_warning(text: str) -> str:
@@ -46,10 +54,11 @@ def shared_data(details: StudyDetails, site: NodeName) -> Iterator[str]:
         else:
             yield "if this site misses a round, the others can estimate its validation rows, also per class"
         return
-    yield f"once: {statistics}" if study.is_evaluation_only else f"each round: the trained weights, and {statistics}"
+    update = "noisy histograms of gradients and row counts" if study.has_trees else "the trained weights"
+    yield f"once: {statistics}" if study.is_evaluation_only else f"each round: {update}, and {statistics}"
     if study.privacy.shares_site_metrics:
         count = "exact " if study.privacy.epsilon is None else ""
-        norm = "" if study.is_evaluation_only else " and update norm"
+        norm = "" if study.is_evaluation_only or study.has_trees else " and update norm"
         yield f"by name, to all members: this site's {count}row count, validation metrics{norm}"
         if study.privacy.epsilon is not None:
             yield "the built-in trainer adds noise to these values; a custom program must add its own"
@@ -60,12 +69,14 @@ def shared_data(details: StudyDetails, site: NodeName) -> Iterator[str]:
 
 
 def remaining_risks(study: Study) -> Iterator[str]:
-    """Yield what secure aggregation does not prevent; nothing for a study that does not train with it."""
+    """Yield what secure aggregation does not prevent; nothing for a network that does not train with it."""
+    if study.has_trees and not study.is_evaluation_only:
+        yield from _TREE_RISKS
     if study.privacy.exchange != "sum" or study.is_evaluation_only:
         return
-    if study.privacy.shares_site_metrics:
+    if study.privacy.shares_site_metrics and not study.has_trees:
         yield "a Byzantine site within the norm limit can bias the model"
-    else:
+    elif not study.privacy.shares_site_metrics:
         yield "one faulty site can ruin the model or falsify its metrics"
     cap = study.aggregation.most_samples
     if cap < Aggregation().most_samples:

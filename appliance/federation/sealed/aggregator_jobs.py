@@ -15,11 +15,11 @@ from appliance.aggregation.serialization import (
     Metadata,
     parse_model,
     read_metadata,
-    read_network_layout,
-    serialize_model,
+    serialize_arrays,
     with_metadata,
 )
-from appliance.aggregation.strategies.factory import create_strategy
+from appliance.aggregation.strategies.factory import create_study_strategy, update_layout
+from appliance.aggregation.strategies.fedavg import FedAvg
 from appliance.aggregation.strategies.strategy import Strategy
 from appliance.aggregation.update_validation import check_samples
 from appliance.cluster.crypto.envelope.header import EnvelopeKind, parse_header
@@ -44,7 +44,6 @@ from appliance.protocol.messages import (
     Update,
 )
 from appliance.protocol.model_metadata import MAX_SAMPLES, Encoding, ModelLayout, RoundKind
-from appliance.protocol.settings import Aggregation
 from appliance.protocol.study import InitialModel, Study
 from appliance.protocol.versioning import EXACT_ROUNDS_VERSION, PROTOCOL_VERSION
 from appliance.system.files import prepare_directory
@@ -148,13 +147,13 @@ class SealedAggregatorJobs:
         self._empty_statistics = ColumnSums.zeros(initial_model.columns) if kind == "describe" else counts
         self._max_samples = study.aggregation.most_samples
         self._kind, self._base, is_training = kind, base, kind == "train"
-        layout = self._layout = self._read_layout(base) if is_training else ()
+        layout = self._layout = self._read_layout(study, base) if is_training else ()
         keeps_metadata = is_training and protocol >= EXACT_ROUNDS_VERSION
         self._base_metadata = read_metadata(self._models.open_unverified(base)) if keeps_metadata else {}
         encoding = self._encoding = study.delivery.compression if is_training else "float32"
-        base_arrays = functools.cache(lambda: parse_model(self._read_model(base), layout))
-        self._base_weights = {} if encoding == "float32" else flatten_arrays(base_arrays())
-        self._strategy = create_strategy(study.aggregation if is_training else Aggregation(), layout, base_arrays)
+        read_base = functools.cache(lambda: self._read_model(base))
+        self._base_weights = {} if encoding == "float32" else flatten_arrays(parse_model(read_base(), layout))
+        self._strategy = create_study_strategy(study, layout, read_base) if is_training else FedAvg(layout)
         token_key = self._keys.acquire_token_key()
         self._token_issuer = TokenIssuer(token_key, self._random)
         return public_der(token_key)
@@ -258,7 +257,7 @@ class SealedAggregatorJobs:
             ).metrics(by_class=self._protocol >= EXACT_ROUNDS_VERSION)
             if self._kind == "judge":
                 return AggregationResult(self._base, metrics)
-            model = serialize_model(strategy.result(), self._layout, self._base_metadata)
+            model = serialize_arrays(strategy.result(), self._base_metadata)
             return AggregationResult(self._models.put(model), metrics)
         finally:
             self._drop_updates()
@@ -276,9 +275,9 @@ class SealedAggregatorJobs:
         """Encrypt a proposed model under the round key, which participants get with their receipts."""
         return seal_under_key(self._read_model(digest), self._round_key, term=self.term, round=self.round)
 
-    def _read_layout(self, base: Digest) -> ModelLayout:
+    def _read_layout(self, study: Study, base: Digest) -> ModelLayout:
         try:
-            return read_network_layout(self._models.open_unverified(base))
+            return update_layout(study, self._models.open_unverified(base))
         except ApplianceError:
             self._read_model(base)  # raises if the model is missing or corrupt, and deletes a corrupt one
             raise

@@ -22,6 +22,7 @@ from appliance.protocol.model_metadata import GlobalModel, RoundKind, WallTime
 from appliance.protocol.stored_texts import PAUSED_FOR_STUDY, is_preemption
 from appliance.protocol.study import InitialModel, Study
 from appliance.protocol.transcript import Question
+from appliance.protocol.tree_settings import UNTRAINED_ROUNDS
 
 State = Literal["open", "paused", "finished"]
 """An ``open`` study is training or queued."""
@@ -113,7 +114,8 @@ class StudyState:
     digest: Digest = field(init=False)
 
     def __post_init__(self, models: Iterable[GlobalModel], saved: SavedLineage | None) -> None:
-        untrained_versions = 0 if self.study.initial else 1 + self.has_statistics_round
+        untrained_rounds = self.has_statistics_round + (UNTRAINED_ROUNDS if self.study.has_trees else 0)
+        untrained_versions = 0 if self.study.initial else 1 + untrained_rounds
         metric = self.study.rounds.monitored_metric
         self.lineage = Lineage(models, metric, untrained_versions=untrained_versions, saved=saved, noise=self.noise)
         self.digest = self.study.digest

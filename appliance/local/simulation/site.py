@@ -11,7 +11,7 @@ from appliance.aggregation.counts import Counts
 from appliance.common.clock import system_clock
 from appliance.common.ids import compute_digest
 from appliance.protocol.model_metadata import Gain
-from appliance.protocol.settings import Data
+from appliance.protocol.settings import Data, Machine
 from appliance.protocol.study import Study
 from appliance.tables.read_mode import read_mode
 from appliance.trainer import task_loader
@@ -19,6 +19,7 @@ from appliance.trainer.evaluation import MIN_VALIDATION_SAMPLES
 from appliance.trainer.local_layer_store import LocalLayerStore
 from appliance.trainer.personalization.local_model import LocalModel
 from appliance.trainer.privacy.study_setup import open_account
+from appliance.trainer.process.study_session import trainer_factory
 from appliance.trainer.task import Task
 from appliance.trainer.trainer import Trainer
 
@@ -63,8 +64,9 @@ class SimulatedSite:
         trainer = _trainer(self)
         return self._result(b"", trainer.evaluate_shared(model).encode(), trainer.evaluate_withheld())
 
-    def train(self, base: bytes, round_: int) -> _RoundResult:
+    def train(self, base: bytes, round_: int, min_updates: int = 1) -> _RoundResult:
         """Evaluate a model and train it for one round."""
+        _trainer(self).min_updates = min_updates
         trained = _trainer(self).train(base, round=round_, stop=Event())
         assert trained is not None  # noqa: S101 - the stop event is never set
         return self._result(trained.weights, trained.counts, trained.kept)
@@ -97,9 +99,9 @@ def _trainer(site: SimulatedSite) -> Trainer:
     # A real node reports no metrics for a tiny validation set, for privacy. The simulation displays them.
     study, task = _study(site), _task(site)
     account = open_account(site.cache / "privacy", study.task.data, None, study, task)
-    return Trainer(
-        study.training,
+    return trainer_factory(study)(
         task,
+        Machine(),
         min_validation_samples=1,
         share_subset=study.privacy.hides_row_counts,
         account=account,

@@ -14,6 +14,7 @@ from appliance.analysis.result_view import ResultView
 from appliance.common.errors import OperatorError
 from appliance.node.api.console import console_routes
 from appliance.node.api.curves import encode_curves, lineage_since
+from appliance.node.api.importance import encode_importance
 from appliance.node.api.metrics import render_metrics
 from appliance.node.api.node_interface import BackendSlot, NodeBackend
 from appliance.node.api.results import encode_result
@@ -56,6 +57,10 @@ def read_routes(backend: BackendSlot, state: Path) -> list[web.RouteDef]:
     async def display(request: web.Request) -> web.Response:
         return await _result_response(backend.node, request.query.get("study", ""), encode_display)
 
+    async def importance(request: web.Request) -> web.Response:
+        with on_operator_error(web.HTTPNotFound):
+            return json_response(await encode_importance(backend.node, request.query.get("study", "")))
+
     async def history(_: web.Request) -> web.Response:
         return json_response(msgspec.json.encode(backend.node.history()))
 
@@ -76,6 +81,7 @@ def read_routes(backend: BackendSlot, state: Path) -> list[web.RouteDef]:
         web.get("/v1/studies", studies),
         web.get("/v1/studies/{study}/result", result),
         web.get("/v1/tables", display),
+        web.get("/v1/importance", importance),
         web.get("/v1/history", history),
         web.get("/v1/elections", elections),
         web.get("/v1/members", members),

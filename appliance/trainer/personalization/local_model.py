@@ -7,12 +7,13 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from threading import Event
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 import torch
 from msgspec.structs import replace
 
 from appliance.aggregation.column_statistics import read_statistics
+from appliance.aggregation.serialization import Array
 from appliance.common.clock import Clock
 from appliance.common.errors import ApplianceError, StateError
 from appliance.common.ids import Digest, compute_digest
@@ -28,6 +29,9 @@ from appliance.trainer.personalization.study_loss import Interrupted, StudyLoss
 from appliance.trainer.sample_datasets import Samples
 from appliance.trainer.tabular.tree_model import load_trees
 from appliance.trainer.trainer import Trainer
+
+if TYPE_CHECKING:
+    from appliance.trainer.trees.local_boosting import LocalBoosting
 
 MAX_STORED_WEIGHTS = 1000
 _MAX_CRASHES = 2
@@ -71,7 +75,7 @@ class LocalModel:
     def __post_init__(self) -> None:
         self.needs_idle_cluster = is_large(self.trainer)
         self._store = LocalModelStore(self.directory)
-        self._training: LocalTraining | None = None
+        self._training: LocalTraining | LocalBoosting | None = None
         self._record: LocalModelRecord | None = None
 
     def enqueue(self, global_digest: Digest) -> None:
@@ -203,27 +207,34 @@ class LocalModel:
         return "trees", trees, out_of_fold.to_bytes()
 
     def _train_network(self, global_digests: Sequence[Digest], fetch: _FetchModel, stop: Event) -> _Trained | None:
-        """Train the study's network on this site's data alone; None if it has learned nothing."""
+        """Train the study's model on this site's data alone; None if it has learned nothing."""
         if self._training is None:
             if self.needs_idle_cluster:
                 log.info("study %s: the cluster is idle; training the local model", self.study.name)
             # Regression targets are scaled by the pooled standard deviation; losses are comparable only on that scale.
             global_model = None if self.trainer.task.classes or not global_digests else fetch(global_digests[-1])
-            self._training = LocalTraining(
-                self.trainer,
-                self.study.digest,
-                self._store.training_dir(self.study.name, is_large=self.needs_idle_cluster),
-                rounds=self.study.rounds.last,
-                save_interval_s=self.save_interval_s or float("inf"),
-                clock=self.clock,
-                columns=None if global_model is None else read_statistics(global_model),
-            )
+            self._training = self._start_training(None if global_model is None else read_statistics(global_model))
         if not self._training.run(stop):
             raise Interrupted
         training, self._training = self._training, None
         best = training.best_model
         training.delete_files()
         return ("network", best, training.out_of_fold.to_bytes()) if training.has_learned else None
+
+    def _start_training(self, columns: Array | None) -> "LocalTraining | LocalBoosting":
+        if self.study.has_trees:
+            from appliance.trainer.trees.local_boosting import LocalBoosting  # noqa: PLC0415 - needs PyArrow
+
+            return LocalBoosting(self.trainer, columns)
+        return LocalTraining(
+            self.trainer,
+            self.study.digest,
+            self._store.training_dir(self.study.name, is_large=self.needs_idle_cluster),
+            rounds=self.study.rounds.last,
+            save_interval_s=self.save_interval_s or float("inf"),
+            clock=self.clock,
+            columns=columns,
+        )
 
     def _compare_next(
         self, record: LocalModelRecord, fetch: _FetchModel, stop: Event, report: _ReportGain

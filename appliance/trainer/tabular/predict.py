@@ -29,6 +29,7 @@ from appliance.trainer.tabular.feature_encoder import Encoder, feature_matrix, r
 from appliance.trainer.tabular.regression import to_predictions
 from appliance.trainer.tabular.schema_check import prediction_warnings
 from appliance.trainer.tabular.task import build_network
+from appliance.trainer.trees.model import load_model
 
 _MAX_BATCH_ROWS = 10_000
 _BATCH_VALUES = 2**22
@@ -118,7 +119,8 @@ def predict(
 
 def _forward(network: nn.Module, rows: Tensor, settings: Options) -> Tensor:
     """Return the network's outputs, in batches whose memory does not depend on the width of the encoded rows."""
-    size = min(_MAX_BATCH_ROWS, max(1, _BATCH_VALUES // max((Encoder(settings).width, *settings.hidden))))
+    width = rows.shape[1] if settings.model == "trees" else max((Encoder(settings).width, *settings.hidden))
+    size = min(_MAX_BATCH_ROWS, max(1, _BATCH_VALUES // width))
     with torch.inference_mode():
         # Allocated at once: small results between the large activations would keep freed memory from being reused.
         outputs = torch.empty(len(rows), network(rows[:1]).shape[1])
@@ -171,6 +173,8 @@ def _regression_columns(outputs: Tensor) -> tuple[list[NDArray[Any]], dict[str, 
 
 
 def _load_network(settings: Options, model: bytes) -> nn.Module:
+    if settings.model == "trees":
+        return load_model(settings, model)
     network = build_network(settings)
     arrays = parse_model(model, read_network_layout(model))
     network.load_state_dict({name: torch.from_numpy(arrays[name].copy()) for name in network.state_dict()})

@@ -30,14 +30,17 @@ class RegressionNetwork(nn.Module):
         super().__init__()
         self.encoder = encoder
         self.layers = layers
-        bounds = [-_UNBOUNDED if low is None else low, _UNBOUNDED if high is None else high]
-        self._bounds = nn.Buffer(torch.tensor(bounds, dtype=torch.float32), persistent=False)
+        self._bounds = nn.Buffer(torch.tensor(finite_bounds(low, high), dtype=torch.float32), persistent=False)
 
     def forward(self, rows: Tensor) -> Tensor:
         """Return the seven outputs for rows in the input format of ``Encoder``."""
         standardized = self.layers(self.encoder(rows))
         constants = torch.cat([self.encoder.label, self._bounds])
         return torch.cat([standardized, constants.expand(standardized.shape[0], 4)], dim=1)
+
+
+def finite_bounds(low: float | None, high: float | None) -> list[float]:
+    return [-_UNBOUNDED if low is None else low, _UNBOUNDED if high is None else high]
 
 
 def to_predictions(outputs: Tensor) -> Tensor:
@@ -75,7 +78,7 @@ def _residual(outputs: Tensor, targets: Tensor) -> Tensor:
     return _standardize_targets(outputs, targets) - _clipped(outputs)[:, 0]
 
 
-def _is_in_interval(outputs: Tensor, targets: Tensor) -> Tensor:
+def is_in_interval(outputs: Tensor, targets: Tensor) -> Tensor:
     label, predicted = _standardize_targets(outputs, targets), _clipped(outputs)
     return (predicted.amin(1) <= label) & (label <= predicted.amax(1))
 
@@ -86,7 +89,7 @@ METRICS: Mapping[MetricName, Callable[[Tensor, Tensor], Tensor]] = dict(
         (
             lambda outputs, targets: _residual(outputs, targets).abs(),
             lambda outputs, targets: _residual(outputs, targets).square(),
-            _is_in_interval,
+            is_in_interval,
             _standardize_targets,
             lambda outputs, targets: _standardize_targets(outputs, targets).square(),
             lambda outputs, _: outputs[:, 4].log(),

@@ -9,9 +9,8 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 from torch.nn import functional
 
-from appliance.aggregation.serialization import Array, parse, read_layout, serialize
+from appliance.aggregation.serialization import Array, parse, read_layout, serialize_arrays
 from appliance.common.errors import RemoteError
-from appliance.protocol.model_metadata import TensorLayout
 
 MAX_DEPTH = 6
 """The maximum tree depth. Trees are stored as implicit perfect binary trees: node 1 is the root, and node N has the
@@ -68,7 +67,7 @@ def serialize_trees(model: Mapping[str, Any], base: NDArray[np.float64], width: 
         "values": values,
         "width": np.array([width], np.float32),
     }
-    return serialize(arrays, tuple(TensorLayout(name, "F32", array.shape) for name, array in arrays.items()))
+    return serialize_arrays(arrays)
 
 
 def _round_down(threshold: float) -> np.float32:
@@ -141,17 +140,17 @@ class _Forest(nn.Module):
             position = torch.ones_like(starts).expand(rows.shape[0], -1)
             for _ in range(MAX_DEPTH):
                 node = starts + position
-                value = rows.gather(1, _gather(self._columns, node))
-                goes_right = value > _gather(self._thresholds, node)
+                value = rows.gather(1, gather(self._columns, node))
+                goes_right = value > gather(self._thresholds, node)
                 if self._has_sets:
                     code = value.clamp(0, self._last_code).int()
-                    goes_right |= _gather(self._others, _gather(self._sets, node) + code)
+                    goes_right |= gather(self._others, gather(self._sets, node) + code)
                 position = 2 * position + goes_right
-            logits = logits + _gather(self._values, starts + position - _NUM_LEAVES) @ classes
+            logits = logits + gather(self._values, starts + position - _NUM_LEAVES) @ classes
         return logits
 
 
-def _gather(values: Tensor, indices: Tensor) -> Tensor:
+def gather(values: Tensor, indices: Tensor) -> Tensor:
     """Return ``values[indices]``, several times faster than indexing."""
     return values.index_select(0, indices.flatten()).view_as(indices)
 

@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from appliance.aggregation.column_statistics import ColumnSums
 from appliance.aggregation.counts import Counts
-from appliance.aggregation.serialization import Moment, element_count, serialize_model, state_name
+from appliance.aggregation.serialization import Moment, element_count, serialize_arrays, state_name
 from appliance.cluster.consensus import wal
 from appliance.cluster.crypto.envelope import seal
 from appliance.cluster.crypto.envelope.padding import pad
@@ -271,10 +271,10 @@ def _crls(serials: list[int]) -> tuple[bytes, bytes]:
 def _models() -> Iterator[bytes]:
     """Yield a model without server optimizer state, then with each further moment."""
     arrays = {tensor.name: np.ones(tensor.shape, np.float32) for tensor in LAYOUT}
-    yield serialize_model(arrays, LAYOUT)
+    yield serialize_arrays(arrays)
     for moment in get_args(Moment):
         arrays |= {state_name(moment, tensor.name): np.ones(tensor.shape, np.float32) for tensor in LAYOUT}
-        yield serialize_model(arrays, LAYOUT)
+        yield serialize_arrays(arrays)
 
 
 def _encoded_updates() -> Iterator[bytes]:

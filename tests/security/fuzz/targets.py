@@ -18,7 +18,7 @@ import numpy as np
 from cryptography import x509
 
 from appliance.aggregation.counts import Counts
-from appliance.aggregation.serialization import parse_model, serialize_model
+from appliance.aggregation.serialization import parse_model, serialize_arrays
 from appliance.aggregation.update_validation import is_finite, parse_update
 from appliance.cluster.consensus import wal
 from appliance.cluster.consensus.wal import ConsensusLog
@@ -185,8 +185,8 @@ def model(content: bytes) -> None:
         arrays = parse_model(content, LAYOUT)
     except RemoteError:
         return
-    written = serialize_model(arrays, LAYOUT)
-    assert serialize_model(parse_model(written, LAYOUT), LAYOUT) == written
+    written = serialize_arrays(arrays)
+    assert serialize_arrays(parse_model(written, LAYOUT)) == written
     try:
         update = parse_update(content, LAYOUT)
     except RemoteError:

@@ -8,7 +8,7 @@ import safetensors.numpy
 from hypothesis import given
 from hypothesis import strategies as st
 
-from appliance.aggregation.serialization import Arrays, has_state, parse_model, serialize, serialize_model, state_name
+from appliance.aggregation.serialization import Arrays, has_state, parse_model, serialize, serialize_arrays, state_name
 from appliance.aggregation.update_validation import parse_update
 from appliance.common.errors import RemoteError
 from tests.unit.aggregation.layouts import SMALL, random_model
@@ -23,12 +23,12 @@ MODELS = [
     random_model(0) | moment("first", 1),
     random_model(0) | moment("first", 1) | moment("second", 2),
 ]
-FULL = serialize_model(MODELS[2], SMALL)
+FULL = serialize_arrays(MODELS[2])
 
 
 @pytest.mark.parametrize("model", MODELS)
 def test_model_with_state_round_trips_and_matches_safetensors(model: Arrays) -> None:
-    content = serialize_model(model, SMALL)
+    content = serialize_arrays(model)
     parsed = parse_model(content, SMALL)
     assert {name: array.tobytes() for name, array in parsed.items()} == {
         name: array.tobytes() for name, array in model.items()
@@ -37,7 +37,7 @@ def test_model_with_state_round_trips_and_matches_safetensors(model: Arrays) -> 
 
 
 def test_model_without_state_serializes_as_plain_weights() -> None:
-    assert serialize_model(MODELS[0], SMALL) == serialize(MODELS[0], SMALL)
+    assert serialize_arrays(MODELS[0]) == serialize(MODELS[0], SMALL)
 
 
 def test_has_state_identifies_stored_moments() -> None:
@@ -67,14 +67,14 @@ def test_invalid_state_can_be_neither_parsed_nor_serialized(wrong: Arrays) -> No
     with pytest.raises(RemoteError):
         parse_model(safetensors.numpy.save(wrong), SMALL)
     with pytest.raises((ValueError, KeyError)):
-        serialize_model(wrong, SMALL)
+        serialize_arrays(wrong)
 
 
 @pytest.mark.parametrize("model", MODELS[1:])
 def test_parse_update_rejects_optimizer_state(model: Arrays) -> None:
-    parse_update(serialize_model(MODELS[0], SMALL), SMALL)
+    parse_update(serialize_arrays(MODELS[0]), SMALL)
     with pytest.raises(RemoteError, match="tensors, and 3 are expected"):
-        parse_update(serialize_model(model, SMALL), SMALL)
+        parse_update(serialize_arrays(model), SMALL)
 
 
 def test_oversized_header_is_rejected_before_parsing() -> None:

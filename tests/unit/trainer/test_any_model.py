@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from appliance.aggregation.lazy_arrays import flatten_arrays
-from appliance.aggregation.serialization import Arrays, parse, parse_model, serialize, serialize_model
+from appliance.aggregation.serialization import Arrays, parse, parse_model, serialize, serialize_arrays
 from appliance.aggregation.strategies.factory import create_strategy
 from appliance.aggregation.strategies.fedavg import FedAvg
 from appliance.aggregation.update_validation import parse_update
@@ -240,7 +240,7 @@ def test_server_optimizer_does_not_step_batchnorm_statistics(name: Any) -> None:
         strategy = create_strategy(Aggregation(name), trainer.layout, partial(parse_model, model, trainer.layout))
         strategy.add(flatten_arrays(update), 1)
         arrays = strategy.result()
-        model = serialize_model(arrays, trainer.layout)
+        model = serialize_arrays(arrays)
         assert all(np.array_equal(arrays[each], update[each]) for each in ("1.running_mean", "1.running_var"))
         assert trainer.evaluate(model).samples == 200
 

@@ -13,7 +13,7 @@ import safetensors.numpy
 import torch
 
 from appliance.aggregation.lazy_arrays import flatten_arrays
-from appliance.aggregation.serialization import parse, serialize, serialize_model, state_name
+from appliance.aggregation.serialization import parse, serialize, serialize_arrays, state_name
 from appliance.aggregation.strategies.fedavg import FedAvg
 from appliance.aggregation.update_validation import parse_update
 from appliance.common.errors import OperatorError, RemoteError
@@ -80,7 +80,7 @@ def test_supplied_initial_model_is_stripped_of_strategy_state() -> None:
     network = trainer.initial_model()
     arrays = parse(network, trainer.layout)
     state = {state_name("first", name): np.ones_like(array) for name, array in arrays.items()}
-    assert trainer.initial_model(serialize_model({**arrays, **state}, trainer.layout)) == network
+    assert trainer.initial_model(serialize_arrays({**arrays, **state})) == network
 
 
 @pytest.mark.parametrize(
@@ -289,7 +289,7 @@ def test_strategy_state_in_model_does_not_affect_training_or_evaluation() -> Non
     base = trainer.initial_model()
     arrays = parse(base, trainer.layout)
     with_state = arrays | {state_name("first", name): np.full_like(array, 1e30) for name, array in arrays.items()}
-    model = serialize_model(with_state, trainer.layout)
+    model = serialize_arrays(with_state)
     assert trainer.evaluate(model) == trainer.evaluate(base)
     assert trained(trainer, model) == trained(trainer, base), "the update has no state"
     with pytest.raises(RemoteError, match="tensors, and 6 are expected"):

@@ -1,11 +1,11 @@
-// The evaluation of a study's model: by site, by class, and as a ROC curve or residuals.
+// The evaluation of a study's model: by site, by class, by feature, and as a ROC curve or residuals.
 
 import { chart, dot, legend, shape } from "./charts.js";
 import { h } from "./elements.js";
 import { count, number, percent, plural } from "./format.js";
 import { availableMetrics, formatMetric, isProportion, metricLabel, metricValue, watchedMetric } from "./metrics.js";
 import { extent, linearScale, percentScale } from "./scales.js";
-import { store } from "./store.js";
+import { importanceOf, store } from "./store.js";
 import { table } from "./tables.js";
 import { bar, card, note } from "./widgets.js";
 
@@ -138,5 +138,21 @@ export function residualCard(study, result, details) {
     ),
     legend([["selected", "mean of rows with similar predictions"], ["whisker", "± one standard deviation"]]),
     h("details", {}, h("summary", {}, "Table of residuals"), table("Residuals by prediction", ["Prediction", "Rows", "Mean", "Standard deviation"], rows)),
+  );
+}
+
+export function importanceCard(study, details) {
+  const task = details?.study.task;
+  if (task?.name !== "tabular" || task.options?.model !== "trees" || !study.model) return null;
+  const { value, error } = importanceOf(study);
+  const largest = value?.features[0]?.[1];
+  if (!largest) return error && card("importance", "Feature importance", null, note(error));
+  const rows = value.features.map(([name, share]) => ({ values: [name, share], cells: [name, [bar(share / largest), percent(share)]] }));
+  return card(
+    "importance",
+    "Feature importance",
+    `${modelName(study, value.version)}, on all sites' training rows`,
+    table("Feature importance", ["Feature", "Share of the gain"], rows),
+    note("Because of noise and overfitting, an irrelevant feature has a share too."),
   );
 }

@@ -26,7 +26,7 @@ const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 
 // --- a study's curves, details and result, requested when a page shows them ---
 
-const caches = { curves: new Map(), details: new Map(), tables: new Map() };
+const caches = { curves: new Map(), details: new Map(), importance: new Map(), tables: new Map() };
 
 async function getJson(path, query) {
   const response = await fetch(`${path}?${new URLSearchParams(query)}`, { cache: "no-store", signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS) });
@@ -82,6 +82,7 @@ const loadDetails = async (study) => (await getJson("v1/studies", { study }))[0]
 export const curvesOf = (study) => cached(caches.curves, study, lineageKey(study), (known) => loadCurves(study.name, known));
 /** Of a study's details, only the residuals of a regression change with its lineage. */
 export const detailsOf = (study) => cached(caches.details, study, study.metrics?.own?.RMSE !== undefined && lineageKey(study), () => loadDetails(study.name));
+export const importanceOf = (study) => cached(caches.importance, study, study.best?.version ?? study.model?.version, () => getJson("v1/importance", { study: study.name }));
 /** The result of an analysis, as text and as the points of its charts. */
 export const tablesOf = (study) => cached(caches.tables, study, null, () => getJson("v1/tables", { study: study.name }));
 

@@ -5,7 +5,7 @@ import { findVersion, mainCurve, noCurveReason, plottedMetrics, smallCurve, valu
 import { h } from "./elements.js";
 import { capitalize, count, number, percent, plural } from "./format.js";
 import { formatMetric, metricLabel, metricValue, studyResult } from "./metrics.js";
-import { classCard, residualCard, rocCard, siteCard } from "./results.js";
+import { classCard, importanceCard, residualCard, rocCard, siteCard } from "./results.js";
 import { compareLink } from "./routes.js";
 import { curvesOf, detailsOf, store } from "./store.js";
 import { timingCard } from "./timing.js";
@@ -146,6 +146,7 @@ export function studyPage({ name }) {
     curveCard(study, curves),
     pair("evaluation", rocCard(study, result), residualCard(study, result, details), classCard(study, result, details)),
     siteCard(study, details),
+    importanceCard(study, details),
     pair("setup", h("div", { class: "stack" }, curves.value && timingCard(study, curves.value), approvalCard(study, details)), settingsCard(loaded)),
   ];
 }

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from numpy.typing import NDArray
 
 from appliance.aggregation.lazy_arrays import flatten_arrays
-from appliance.aggregation.serialization import Arrays, parse_model, serialize_model, state_name
+from appliance.aggregation.serialization import Arrays, parse_model, serialize_arrays, state_name
 from appliance.aggregation.strategies.factory import create_strategy
 from appliance.aggregation.update_validation import is_finite
 from appliance.protocol.model_metadata import MAX_SAMPLES, ModelLayout, TensorLayout
@@ -34,7 +34,7 @@ def one_round(config: Aggregation, base: bytes, updates: Updates, layout: ModelL
     strategy = create_strategy(config, layout, lambda: parse_model(base, layout))
     for arrays, samples in updates:
         strategy.add(flatten_arrays(arrays), samples)
-    return serialize_model(strategy.result(), layout)
+    return serialize_arrays(strategy.result())
 
 
 @dataclass
@@ -102,7 +102,7 @@ def random_rounds(layout: ModelLayout, count: int) -> list[Updates]:
 @pytest.mark.parametrize("layout", [SMALL, LARGE], ids=["small", "large"])
 def test_server_optimizer_matches_reference_over_several_rounds(config: Aggregation, layout: ModelLayout) -> None:
     base = random_model(99, layout)
-    content = serialize_model(base, layout)
+    content = serialize_arrays(base)
     references = {name: Reference(config, array.astype(np.float64)) for name, array in base.items()}
     for updates in random_rounds(layout, 6):
         content = one_round(config, content, updates, layout)
@@ -123,13 +123,13 @@ def test_server_optimizer_matches_reference_over_several_rounds(config: Aggregat
 def test_server_optimizer_is_independent_of_update_order(name: str, updates: Updates, random: object) -> None:
     shuffled = list(updates)
     random.shuffle(shuffled)  # type: ignore[attr-defined]
-    base = one_round(settings(name), serialize_model(random_model(0), SMALL), [(random_model(1), 5)])
+    base = one_round(settings(name), serialize_arrays(random_model(0)), [(random_model(1), 5)])
     assert one_round(settings(name), base, shuffled) == one_round(settings(name), base, updates)
 
 
 @given(updates=st.lists(st.tuples(models(WEIGHTS), st.integers(1, 2**28)), min_size=1, max_size=4))
 def test_fedavgm_without_momentum_equals_fedavg(updates: Updates) -> None:
-    base = serialize_model(random_model(0), SMALL)
+    base = serialize_arrays(random_model(0))
     aggregated = parse_model(one_round(settings("fedavgm", momentum=0.0), base, updates), SMALL)
     mean = parse_model(one_round(settings("mean"), base, updates), SMALL)
     assert all(np.allclose(aggregated[name], mean[name], rtol=0, atol=1e-14) for name in mean)
@@ -137,7 +137,7 @@ def test_fedavgm_without_momentum_equals_fedavg(updates: Updates) -> None:
 
 @pytest.mark.parametrize("name", SERVER_OPTIMIZERS)
 def test_model_is_unchanged_with_zero_deltas_and_no_momentum(name: str) -> None:
-    base = serialize_model(random_model(0), SMALL)
+    base = serialize_arrays(random_model(0))
     aggregated = parse_model(one_round(settings(name), base, [(random_model(0), 3), (random_model(0), 5)]), SMALL)
     assert all(np.array_equal(aggregated[key], array) for key, array in random_model(0).items())
 
@@ -146,9 +146,9 @@ def test_model_is_unchanged_with_zero_deltas_and_no_momentum(name: str) -> None:
 @pytest.mark.parametrize("before", ["mean", "median", "fedavgm", "fedadam", "fedyogi"])
 def test_switching_strategy_resets_state_unless_compatible(name: str, before: str) -> None:
     updates = [(random_model(seed), 10) for seed in range(1, 4)]
-    base = one_round(settings(before), serialize_model(random_model(0), SMALL), updates)
+    base = one_round(settings(before), serialize_arrays(random_model(0)), updates)
     parsed = parse_model(base, SMALL)
-    stateless = serialize_model({tensor.name: parsed[tensor.name] for tensor in SMALL}, SMALL)
+    stateless = serialize_arrays({tensor.name: parsed[tensor.name] for tensor in SMALL})
     keeps_state = one_round(settings(name), base, updates) != one_round(settings(name), stateless, updates)
     assert keeps_state == (before == name or {before, name} == set(ADAPTIVE))
 
@@ -156,8 +156,8 @@ def test_switching_strategy_resets_state_unless_compatible(name: str, before: st
 @pytest.mark.parametrize("before", SERVER_OPTIMIZERS)
 def test_stateless_strategy_drops_optimizer_state(before: str) -> None:
     updates = [(random_model(1), 10)]
-    base = one_round(settings(before), serialize_model(random_model(0), SMALL), updates)
-    assert one_round(settings("mean"), base, updates) == serialize_model(random_model(1), SMALL)
+    base = one_round(settings(before), serialize_arrays(random_model(0)), updates)
+    assert one_round(settings("mean"), base, updates) == serialize_arrays(random_model(1))
 
 
 @pytest.mark.parametrize("name", SERVER_OPTIMIZERS)
@@ -170,7 +170,7 @@ def test_finite_inputs_give_finite_model_for_any_state(name: str, data: st.DataO
         base |= {state_name("second", key): np.abs(array) for key, array in second.items()}
     config = settings(name, server_learning_rate=1e9, momentum=0.999, tau=1e-9)
     updates = data.draw(st.lists(st.tuples(models(FINITE), st.integers(1, MAX_SAMPLES)), min_size=1, max_size=3))
-    content = serialize_model(base, SMALL)
+    content = serialize_arrays(base)
     for _ in range(3):
         content = one_round(config, content, updates)
         aggregated = parse_model(content, SMALL)
@@ -187,18 +187,18 @@ def test_invalid_optimizer_state_is_reset(name: str, moment: str, value: float) 
     if name == "fedavgm" and moment == "second":
         return
     updates = [(random_model(1), 10)]
-    base = parse_model(one_round(settings(name), serialize_model(random_model(0), SMALL), updates), SMALL)
+    base = parse_model(one_round(settings(name), serialize_arrays(random_model(0)), updates), SMALL)
     corrupted = {key: array.copy() for key, array in base.items()}
     corrupted[f"aggregation.{moment}/a.weight"][1, 1] = value
     stateless = {tensor.name: base[tensor.name] for tensor in SMALL}
-    expected = one_round(settings(name), serialize_model(stateless, SMALL), updates)
-    assert one_round(settings(name), serialize_model(corrupted, SMALL), updates) == expected
+    expected = one_round(settings(name), serialize_arrays(stateless), updates)
+    assert one_round(settings(name), serialize_arrays(corrupted), updates) == expected
 
 
 def test_default_hyperparameters_match_papers() -> None:
     assert [settings(name).effective_server_learning_rate for name in SERVER_OPTIMIZERS] == [1.0, 0.01, 0.01]
     assert settings("fedadam", server_learning_rate=0.5).effective_server_learning_rate == 0.5
     fresh: Arrays = parse_model(
-        one_round(settings("fedyogi"), serialize_model(random_model(0), SMALL), [(random_model(0), 1)]), SMALL
+        one_round(settings("fedyogi"), serialize_arrays(random_model(0)), [(random_model(0), 1)]), SMALL
     )
     assert np.allclose(fresh[state_name("second", "scale")], 1e-6), "v is initialized to tau squared"

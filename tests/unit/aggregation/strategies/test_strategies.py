@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from appliance.aggregation.lazy_arrays import flatten_arrays
-from appliance.aggregation.serialization import Arrays, parse_model, serialize, serialize_model
+from appliance.aggregation.serialization import Arrays, parse_model, serialize, serialize_arrays
 from appliance.aggregation.strategies.factory import create_strategy
 from appliance.aggregation.strategies.strategy import Strategy
 from appliance.aggregation.update_validation import check_samples, is_finite, parse_update
@@ -64,7 +64,7 @@ def test_valid_updates_aggregate_to_valid_model(name: str, updates: Updates, bas
         parse_update(serialize(arrays, SMALL), SMALL)
     aggregated = aggregate(name, updates, base=base)
     assert all(is_finite(array) for array in aggregated.values())
-    parse_model(serialize_model(aggregated, SMALL), SMALL)
+    parse_model(serialize_arrays(aggregated), SMALL)
     parse_update(serialize({tensor.name: aggregated[tensor.name] for tensor in SMALL}, SMALL), SMALL)
 
 
@@ -89,7 +89,7 @@ def test_result_is_order_independent_with_signed_zeros(name: str) -> None:
     zeros = [
         ({name: np.full_like(a, sign) for name, a in random_model(0).items()}, 10) for sign in (0.0, 0.0, -0.0, -0.0, 1)
     ]
-    aggregated = {serialize_model(aggregate(name, list(order)), SMALL) for order in itertools.permutations(zeros)}
+    aggregated = {serialize_arrays(aggregate(name, list(order))) for order in itertools.permutations(zeros)}
     assert len(aggregated) == 1
 
 
@@ -124,8 +124,8 @@ def test_strategy_leaves_inputs_unchanged_and_rejects_invalid_updates(name: str)
             aggregated.add(flatten_arrays(wrong), 10)
     with pytest.raises(ValueError, match="has no weight"):
         aggregated.add(flatten_arrays(random_model(9)), 0)
-    before = serialize_model(aggregated.result(), SMALL)
-    assert before == serialize_model(aggregated.result(), SMALL)
+    before = serialize_arrays(aggregated.result())
+    assert before == serialize_arrays(aggregated.result())
     for seed, (arrays, _) in enumerate(updates):
         assert serialize(arrays, SMALL) == serialize(random_model(seed), SMALL)
 

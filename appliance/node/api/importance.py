@@ -1,0 +1,28 @@
+"""The response of ``GET /v1/importance``: the feature importance of a study's trees."""
+
+import asyncio
+
+import msgspec
+
+from appliance.aggregation.trees.forest import parse_forest
+from appliance.common.errors import OperatorError, RemoteError
+from appliance.common.ids import StudyName
+from appliance.config.initial_schema import study_schema
+from appliance.node.api.node_interface import NodeBackend
+
+
+async def encode_importance(node: NodeBackend, name: StudyName) -> bytes:
+    """Return the best stored model's features with their shares of the gain, largest first. Raises OperatorError."""
+    details = next((each for each in node.studies() if each.study.name == name and each.study.has_trees), None)
+    if details is None or (schema := study_schema(details.study)) is None:
+        raise OperatorError("name a study with trees")
+    if (found := await node.model(name)) is None:
+        raise OperatorError(f"this node has no model of the study {name}")
+    digest, content = found
+    try:
+        shares = await asyncio.to_thread(lambda: parse_forest(bytes(content[:])).importance())
+    except RemoteError as error:
+        raise OperatorError(error.reason) from None
+    features = sorted(zip([*schema.numbers, *schema.categories], shares, strict=False), key=lambda each: -each[1])
+    version = next((each.version for each in node.lineage(study=name) if each.digest == digest), None)
+    return msgspec.json.encode({"version": version, "features": features})

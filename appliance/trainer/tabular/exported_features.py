@@ -1,0 +1,41 @@
+"""Encodes a table for an exported model, without a node."""
+
+from pathlib import Path
+
+import msgspec
+
+from appliance.aggregation.serialization import Array
+from appliance.common.errors import OperatorError
+from appliance.config.config import load
+from appliance.config.tabular_options import parse_options
+from appliance.protocol.settings import TaskSettings
+from appliance.tables.column_mapping import ColumnMapping
+from appliance.trainer.tabular.feature_encoder import feature_matrix, read_table
+
+
+class _ExportMetadata(msgspec.Struct):
+    task: TaskSettings
+
+
+def read_features(model: str | Path, table: str | Path, config: str | Path | None = None) -> Array:
+    """Return a table's rows as the inputs of an exported model, float32 [rows, features]. Raises OperatorError.
+
+    Args:
+        model: the file from ``model export --format lightgbm`` or ``torch``. Only its ``FILE.json`` is read.
+        config: a ``node.toml``, whose mapping of column names and values then applies.
+    """
+    path = Path(f"{model}.json")
+    try:
+        task = msgspec.json.decode(path.read_bytes(), type=_ExportMetadata).task
+    except OSError as error:
+        raise OperatorError(f"{path}: can't be read ({error.strerror}); keep it beside the exported model") from None
+    except msgspec.MsgspecError:
+        task = TaskSettings()
+    if task.name != "tabular":
+        raise OperatorError(f"{path}: is not from a tabular model's export with --format lightgbm or torch")
+    options, mapping = parse_options(task.options), None
+    if config is not None:
+        if (data := load(Path(config)).data.get(task.data)) is None:
+            raise OperatorError(f"{config}: has no dataset {task.data}")
+        mapping = ColumnMapping(data)
+    return feature_matrix(read_table(Path(table), options, mapping, needs_label=False), options)

@@ -1,0 +1,116 @@
+"""The trainer of a study with trees. Its update is noisy sums; evaluation is that of any study."""
+
+import dataclasses
+import math
+from threading import Event
+from typing import Any
+
+import numpy as np
+import torch
+from msgspec.structs import replace
+from torch import nn
+
+from appliance.aggregation.column_statistics import POOLED_BUFFER
+from appliance.aggregation.count_rounding import update_weight
+from appliance.aggregation.model_schema import Schema, find_schema_difference, read_schema
+from appliance.aggregation.serialization import serialize_arrays
+from appliance.aggregation.strategies.tree_boosting import SUMS_TENSOR
+from appliance.aggregation.trees.forest import GROWING_TREES, TREES_PER_ROUND, Forest
+from appliance.common.errors import OperatorError, RemoteError
+from appliance.config.tabular_options import Options, parse_options
+from appliance.protocol.model_metadata import TensorLayout
+from appliance.protocol.settings import Machine
+from appliance.protocol.study import Study
+from appliance.trainer.dry_run import describe_task, format_rows
+from appliance.trainer.evaluation import HeartbeatCallback
+from appliance.trainer.privacy.secure_random import SecureRandom
+from appliance.trainer.shared_tensors import Network
+from appliance.trainer.tabular.task import TabularTask
+from appliance.trainer.task import Task
+from appliance.trainer.trainer import Trainer, TrainingResult
+from appliance.trainer.trees.model import TreeModel, load_model
+from appliance.trainer.trees.score_cache import CHUNK_ROWS, CachingModel
+from appliance.trainer.trees.site_sums import SiteSums
+
+
+class TreeNetwork(Network):
+    """Stands in for a network. Its ``layout`` has only the column statistics, because the trees' tensors grow."""
+
+    module: CachingModel
+
+    def __init__(self, options: Options) -> None:
+        self._options = options
+        self.empty = Forest.empty(len(options.numbers), options.code_counts, len(options.classes))
+        self.module = CachingModel(TreeModel(self.empty, options))
+        self.layout = (TensorLayout(POOLED_BUFFER, "F32", self.empty.pooled.shape),)
+        self.local_names, self.total_bytes = (), 0
+
+    def load(self, model: bytes) -> nn.Module:
+        """See ``Network.load``."""
+        self.module.model = load_model(self._options, model)
+        return self.module
+
+
+class TreeTrainer(Trainer):
+    """A ``Trainer`` for a tabular task with ``model = "trees"``. It always uses the CPU."""
+
+    network: TreeNetwork
+    task: TabularTask
+
+    def __init__(self, study: Study, task: Task, machine: Machine, **settings: Any) -> None:
+        """``settings`` are the keyword arguments of ``Trainer``."""
+        self.study, self.options = study, parse_options(study.task.options)
+        super().__init__(study.training, task, replace(machine, device="cpu"), **settings)
+        self.evaluator.batch_size = CHUNK_ROWS
+        self._sums = SiteSums(self.task, self.options)
+
+    def _new_network(self, _: torch.device | None = None) -> Network:
+        return TreeNetwork(self.options)
+
+    def initial_model(self, given: bytes | None = None) -> bytes:
+        """See ``Trainer.initial_model``."""
+        forest, schema = self.network.empty, self.task.model_schema()
+        if given is not None:
+            try:
+                if difference := find_schema_difference(read_schema(given) or Schema(), schema):
+                    raise OperatorError(f"initial: {difference}")
+                # This study's sites may have other category values.
+                forest = dataclasses.replace(load_model(self.options, given).forest, binned_rows=0.0)
+            except RemoteError as error:
+                raise OperatorError(f"initial: {error.reason}; name a study with trees, or remove the key") from None
+        rounds = (forest.max_trees - max(len(forest.columns), GROWING_TREES)) // TREES_PER_ROUND
+        if (self.study.rounds.last or 0) > rounds:
+            raise OperatorError(f"rounds.last: this model has room for the trees of {rounds} rounds; lower it")
+        return serialize_arrays(forest.to_arrays(), schema.to_metadata())
+
+    def train(
+        self, base: bytes, *, stop: Event, heartbeat: HeartbeatCallback | None = None, **_: Any
+    ) -> TrainingResult | None:
+        """Evaluate the base model, and answer its queries. See ``Trainer.train``; there are no checkpoints."""
+
+        def check_stop() -> None:
+            if heartbeat is not None:
+                heartbeat()
+            if stop.is_set():
+                raise InterruptedError
+
+        self._require_training_site()
+        counts, withheld = self.evaluate_shared(base, stop, heartbeat), self.evaluate_withheld(stop, heartbeat)
+        try:
+            check_stop()
+            sums, row_sizes = self._sums.compute(self.network.module.model, check_stop)
+        except InterruptedError:
+            return None
+        # Whichever sites close the round, and whatever their weights, their variances add up to at least one row's.
+        noise = SecureRandom().normal(len(sums)) * row_sizes / math.sqrt(self.min_updates)
+        update = sums / self.samples + noise / update_weight(self.study, self.samples)
+        weights = serialize_arrays({SUMS_TENSOR: update.astype(np.float32)})
+        return TrainingResult(weights, self.samples, counts.encode(), withheld)
+
+    def dry_run(self, model: bytes) -> str:
+        """See ``Trainer.dry_run``."""
+        self.evaluate(model)
+        if self.may_train:
+            self.train(model, stop=Event())
+        text = f"boosted trees: {TREES_PER_ROUND} per round, of depth up to {self.study.tree_settings.max_depth}"
+        return format_rows([*describe_task(self.task, self.fingerprint), ("model", text)])

@@ -1,0 +1,139 @@
+"""The quality of the generated study on public tables, beside LightGBM on the pooled rows and at each site alone.
+
+`study new` reads only the largest site's table. The study runs unedited in a simulation, which has a cluster's noise,
+encoding, vote and early stopping. All models use the same training and validation rows, and are scored on test rows.
+"""
+
+import argparse
+import contextlib
+import json
+import sys
+import tempfile
+from pathlib import Path
+
+import joblib
+import lightgbm
+import numpy as np
+import pandas as pd
+from click.testing import CliRunner
+
+from appliance.cli.main import main as cli
+from appliance.config.study_file import load_study
+from appliance.config.tabular_options import parse_options
+from appliance.local.simulation.simulation import Simulation
+from appliance.protocol.settings import Data
+from appliance.tables.column_mapping import ColumnMapping
+from appliance.trainer.tabular.dataset import read_dataset
+from appliance.trainer.tabular.predict import predict
+from appliance.trainer.tabular.task import tabular
+from bench import public_tables
+from bench.arguments import at_least
+
+
+def main():
+    """Run the benchmark and print the results."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--tables", nargs="+", choices=public_tables.TABLES, default=[*public_tables.TABLES])
+    parser.add_argument("--model", choices=["trees", "network"], default="trees")
+    parser.add_argument("--splits", type=at_least(1), default=3)
+    arguments, report = parser.parse_args(), {}
+    for name in arguments.tables:
+        runs = []
+        for seed in range(arguments.splits):
+            with tempfile.TemporaryDirectory() as folder:
+                runs.append(measure(name, seed, arguments.model, Path(folder)))
+        means = {key: np.mean([run[key] for run in runs], axis=0) for key in runs[0]}
+        sites = means.pop("sites")
+        report[name] = {
+            **{key: round(float(each), 2) for key, each in means.items()},
+            "worse": int((sites > 0).sum()),
+            "sites": len(sites),
+        }
+        print(name, report[name], file=sys.stderr)
+    if report.keys() >= public_tables.MAIN.keys():
+        nine = pd.DataFrame([report[name] for name in public_tables.MAIN])
+        report["nine"] = nine[["global", "alone"]].mean().to_dict() | nine[["worse", "sites"]].sum().to_dict()
+    print(json.dumps(report, indent=2))
+
+
+def generate_study(table, label, model):
+    """Return the study that `study new` writes for a table."""
+    with contextlib.chdir(table.parent):
+        done = CliRunner().invoke(
+            cli, ["study", "new", "s", "--label", label, "--data", table.name, "--model", model, "-y"]
+        )
+    assert done.exit_code == 0, done.output
+    return load_study(table.with_name("s.toml"))
+
+
+def measure(name, seed, model, folder):
+    """Return the losses in percent above pooled LightGBM, and each site's loss minus that of its own LightGBM."""
+    files, test_files = public_tables.write(name, seed, folder)
+    study = generate_study(files[0], public_tables.TABLES[name][1], model)
+    options, sites = parse_options(study.task.options), [Data("table", file) for file in files]
+    with joblib.parallel_config(backend="sequential"):
+        simulation = Simulation(study, sites, folder)
+        rounds = len([*simulation.run(study.rounds.last, study.aggregation)]) - 1
+    tests, answers = [read_dataset(file, options, ColumnMapping(sites[0])) for file in test_files], []
+    for file in test_files:
+        predict(study.task.options, simulation.best_model, file, folder / "out.csv")
+        answers.append(pd.read_csv(folder / "out.csv").iloc[:, -(len(options.classes) or 3) :].to_numpy())
+    tasks = [tabular(site, study.task.options, folder) for site in sites]
+    labels, everyone = [test.labels for test in tests], fit_lightgbm(tasks)
+    ours = answers if options.classes else [each[:, 0] for each in answers]
+    alone = [fit_lightgbm([task])(test.features) for task, test in zip(tasks, tests, strict=True)]
+    all_labels = np.concatenate(labels)
+    pooled = loss(all_labels, np.concatenate([everyone(test.features) for test in tests]))
+    result = {
+        "global": 100 * (loss(all_labels, np.concatenate(ours)) / pooled - 1),
+        "alone": 100 * (loss(all_labels, np.concatenate(alone)) / pooled - 1),
+        "sites": [loss(y, a) - loss(y, b) for y, a, b in zip(labels, ours, alone, strict=True)],
+        "rounds": rounds,
+        "rollbacks": len(simulation.events.rollbacks),
+        "unused columns": pd.read_csv(files[0], nrows=0).shape[1] - 1 - tests[0].features.shape[1],
+    }
+    if not options.classes:
+        _, low, high = np.concatenate(answers).T
+        result["coverage"] = 100 * np.mean((low <= all_labels) & (all_labels <= high))
+    return result
+
+
+def loss(labels, predictions):
+    """Return the log loss, or the RMSE."""
+    if predictions.ndim == 1:
+        return np.sqrt(np.mean((predictions - labels) ** 2))
+    return -np.log(predictions[np.arange(len(labels)), labels].clip(1e-7)).mean()
+
+
+def fit_lightgbm(tasks):
+    """Return a predictor with early stopping and the better of 7 and 31 leaves, both by the validation rows."""
+
+    def rows(part):
+        return [
+            np.concatenate([getattr(getattr(task, part), key) for task in tasks]) for key in ("features", "targets")
+        ]
+
+    classes, categories = tasks[0].classes, [*range(tasks[0].num_numeric, tasks[0].training.features.shape[1])]
+    settings = {"learning_rate": 0.07, "feature_fraction": 0.7, "verbosity": -1, "num_threads": 1}
+    settings |= {
+        "objective": {0: "l2", 2: "binary"}.get(classes, "multiclass"),
+        "num_class": classes if classes > 2 else 1,
+    }
+    training = lightgbm.Dataset(*rows("training"), categorical_feature=categories, params=settings)
+    validation = lightgbm.Dataset(*rows("held_out"), reference=training)
+    fits = [
+        lightgbm.train(
+            {**settings, "num_leaves": leaves},
+            training,
+            600,
+            [validation],
+            callbacks=[lightgbm.early_stopping(25, verbose=False)],
+        )
+        for leaves in (7, 31)
+    ]
+    best = min(fits, key=lambda fit: min(fit.best_score["valid_0"].values()))
+    return (lambda x: np.abs(best.predict(x)[:, None] - [1, 0])) if classes == 2 else best.predict
+
+
+if __name__ == "__main__":
+    main()
