@@ -74,6 +74,7 @@ class Options(Section, frozen=True):
         model: ``trees`` selects gradient-boosted trees, with the settings ``trees``. The default is a network.
         unlisted_buckets: the number of hash buckets for the values that a category's list lacks. The default is one.
         calibrate: whether a network's prediction interval is calibrated on the validation rows.
+        optional: feature columns that a site's table may lack. All their values are then missing.
     """
 
     label: str
@@ -92,6 +93,18 @@ class Options(Section, frozen=True):
     trees: TreeSettings | UnsetType = UNSET
     unlisted_buckets: HashBuckets | UnsetType = UNSET
     calibrate: bool | UnsetType = UNSET
+    optional: tuple[str, ...] | UnsetType = UNSET
+
+    @property
+    def untyped(self) -> list[str]:
+        """The columns that are both numeric and hashed: each value counts as a number if it is one."""
+        return [name for name in self.numbers if isinstance(self.categories.get(name), int)]
+
+    @property
+    def typed_numbers(self) -> list[str]:
+        """The columns that hold only numbers."""
+        untyped = set(self.untyped)
+        return [name for name in self.numbers if name not in untyped]
 
     @property
     def code_counts(self) -> list[int]:
@@ -123,7 +136,9 @@ class Options(Section, frozen=True):
     @property
     def protocol_3_keys(self) -> list[str]:
         """The options in use that the trainers of version 0.3 can't read."""
-        return [key for key in ("model", "trees", "unlisted_buckets", "calibrate") if getattr(self, key) is not UNSET]
+        keys = ("model", "trees", "unlisted_buckets", "calibrate", "optional")
+        untyped = [f"categories.{escape_unprintable(name)}, which is in numbers too," for name in self.untyped]
+        return [key for key in keys if getattr(self, key) is not UNSET] + untyped
 
 
 def parse_options(options: Mapping[str, object]) -> Options:
@@ -139,7 +154,8 @@ def parse_options(options: Mapping[str, object]) -> Options:
         raise OperatorError("task.options: numbers and categories are missing; name at least one feature column")
     for key, names in (
         ("classes", parsed.classes),
-        ("label, numbers and categories", [parsed.label, *parsed.numbers, *parsed.categories]),
+        ("label, numbers and categories", [parsed.label, *parsed.typed_numbers, *parsed.categories]),
+        ("numbers", parsed.untyped),
         *((f"categories.{name}", values) for name, values in parsed.categories.items() if isinstance(values, list)),
     ):
         if duplicate := _first_duplicate(names):
@@ -154,6 +170,8 @@ def parse_options(options: Mapping[str, object]) -> Options:
         raise OperatorError(f"task.options.{problem}")
     if parsed.class_weights is not None and len(parsed.class_weights) != len(parsed.classes):
         raise OperatorError(f"task.options.class_weights: must be {len(parsed.classes)} numbers, one for each class")
+    if unknown := set(parsed.optional or ()) - {*parsed.numbers, *parsed.categories}:
+        raise OperatorError(f"task.options.optional: {escape_unprintable(min(unknown))} is not a feature column")
     return parsed
 
 

@@ -5,6 +5,7 @@ from typing import Literal
 
 from msgspec import Struct
 
+from appliance.common.data_problems import DataProblem
 from appliance.common.errors import OperatorError, PrivacyError, TrainerDiskFullError
 from appliance.common.ids import Digest, Round, StudyName
 from appliance.protocol.model_metadata import Accuracy, ClassCount, Loss, MetricNames, RoundKind, SampleCount
@@ -115,6 +116,7 @@ class Assignment:
     Attributes:
         fraction_done: the progress, 0 to 1.
         problem: a warning for the operator that does not stop the work, or empty.
+        data_problem: the kind of problem that the trainer has found in its data, if any.
         ending: ``pause`` or ``stop`` if the work was cancelled, else empty.
         validation_metrics: metrics of the new weights, or None until the trainer has reported them.
     """
@@ -123,6 +125,7 @@ class Assignment:
         self.order = order
         self.fraction_done = 0.0
         self.problem = ""
+        self.data_problem: DataProblem | None = None
         self.ending: Ending = ""
         self.validation_metrics: ValidationMetrics | None = None
         self._result: Future[WorkResult | None] = Future()

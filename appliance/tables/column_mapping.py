@@ -1,6 +1,7 @@
 """Maps a study's column names and values to a site's, as configured under ``[data.NAME]`` in ``node.toml``."""
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+import copy
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from difflib import get_close_matches
 
 from msgspec import UNSET
@@ -32,6 +33,17 @@ class ColumnMapping:
             for name, codes in values.items()
         }
         self._codes = {name: CodeList(codes) for name, codes in self._values.items()}
+        self._optional = frozenset[str]()
+
+    def with_optional(self, columns: Iterable[str]) -> "ColumnMapping":
+        """Return a copy for a study that lets a file lack these columns."""
+        result = copy.copy(self)
+        result._optional = frozenset(columns)
+        return result
+
+    def may_lack(self, column: str) -> bool:
+        """Return whether a file may lack a study column. One that node.toml maps is expected."""
+        return column in self._optional and normalize_value(column) not in self._site_names
 
     def site_name(self, column: str) -> str | None:
         """Return this site's name for a study column, or None if node.toml declares the column absent."""

@@ -1,9 +1,9 @@
 """The error for a value of a table. Commands can import it without PyArrow."""
 
-from appliance.common.errors import OperatorError
+from appliance.common.data_problems import DataError
 
 
-class InvalidValueError(OperatorError):
+class InvalidValueError(DataError):
     """A value can't be read.
 
     Attributes:

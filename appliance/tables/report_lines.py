@@ -2,15 +2,20 @@
 
 from pathlib import Path
 
+from appliance.common.data_problems import DataProblem
+
 
 class WarningLine(str):
     """A line that is a warning. ``file`` is set if it begins with a file's name."""
 
     file: Path | None = None
+    problem: DataProblem | None = None
 
 
-def warning_line(text: str) -> WarningLine:
-    return WarningLine(f"WARNING: {text}")
+def warning_line(text: str, problem: DataProblem | None = None) -> WarningLine:
+    line = WarningLine(f"WARNING: {text}")
+    line.problem = problem
+    return line
 
 
 def with_file(warning: WarningLine, file: Path) -> WarningLine:

@@ -5,6 +5,7 @@ import io
 import re
 from typing import NamedTuple
 
+from appliance.common.data_problems import DataError
 from appliance.common.errors import OperatorError
 from appliance.tables.byte_stream import ByteStream
 
@@ -54,7 +55,7 @@ def is_ambiguous_in_cp1252(text: str) -> bool:
 
 def encoding_error(where: str) -> OperatorError:
     """Return the error for a text whose encoding is ambiguous or unknown."""
-    return OperatorError(f"{where} is not UTF-8; save the file as CSV UTF-8")
+    return DataError(f"{where} is not UTF-8; save the file as CSV UTF-8")
 
 
 def open_text(stream: ByteStream, encoding: TextEncoding) -> io.TextIOWrapper:

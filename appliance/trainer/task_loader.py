@@ -67,5 +67,6 @@ def load(
         is_warning = mode is ReadMode.PRIVATE and (
             isinstance(note, WarningLine) if is_tabular else is_warning_note(note)
         )
+        is_warning |= isinstance(note, WarningLine) and note.problem is not None
         log.log(logging.WARNING if is_warning else logging.INFO, "data %s: %s", settings.data, note)
     return task

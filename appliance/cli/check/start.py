@@ -38,8 +38,10 @@ class StartCheck:
         """Ask the running node. Without one, take the members from the configuration."""
         api = NodeApi(config.state)
         try:
-            status = api.status()
-            return cls(config, [config.node, *status.peers], status.protocol, api.studies())
+            status, studies = api.status(), api.studies()
+            # A node reports protocol 1 until a new cluster's first leader has committed the configured one.
+            protocol = status.protocol if studies else max(status.protocol, config.cluster.founding_protocol)
+            return cls(config, [config.node, *status.peers], protocol, studies)
         except OperatorError:
             return cls(config, [*config.cluster.members])
 

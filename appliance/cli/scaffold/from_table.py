@@ -1,4 +1,4 @@
-"""Drafts a study of the task ``tabular`` from one site's table."""
+"""Drafts a study of the task ``tabular`` from the tables of one site or more."""
 
 import bisect
 import dataclasses
@@ -11,7 +11,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from appliance.aggregation.column_statistics import MAX_COLUMNS
-from appliance.cli.scaffold.columns import FEATURE_KINDS, MIN_VALUE_ROWS, Column, Kind, infer_column, is_person_key
+from appliance.cli.scaffold.all_sites import infer_columns
+from appliance.cli.scaffold.columns import FEATURE_KINDS, MIN_VALUE_ROWS, Column, Kind, is_person_key
 from appliance.cli.scaffold.draft import Draft, short_path
 from appliance.cli.scaffold.label import Label, infer_label
 from appliance.cli.scaffold.leakage import leaks_label
@@ -33,6 +34,7 @@ _TREE_BUCKETS = 1024
 """Each bucket is an input of a network, but an empty one costs trees almost nothing."""
 _MAX_PRINTED_NAMES = 12
 _BINARY = 2
+_NUMERIC, _CATEGORICAL = (Kind.NUMBER, Kind.DATE, Kind.UNTYPED), (Kind.CATEGORY, Kind.UNTYPED)
 _SMALL_TABLE_ROWS = 100
 _TRAINING_BY_ROWS = (
     (1000, Training(learning_rate=0.002, epochs=5, batch_size=32)),
@@ -61,8 +63,10 @@ class TableChoices:
     has_trees: bool = False
 
 
-def draft_from_table(name: str, data: Data, choices: TableChoices, target: Target) -> Draft:
-    """Read this site's table, and draft a study that predicts the label from the rest. Raises OperatorError."""
+def draft_from_table(
+    name: str, data: Data, choices: TableChoices, target: Target, others: Sequence[Data] = ()
+) -> Draft:
+    """Draft a study that predicts the label, from this site's table and any of other sites. Raises OperatorError."""
     assert data.path is not None  # noqa: S101 - a table source always has a path
     has_trees = choices.has_trees
     if has_trees and not target.has_protocol_3:
@@ -70,11 +74,14 @@ def draft_from_table(name: str, data: Data, choices: TableChoices, target: Targe
     mapping = ColumnMapping(data)
     table = Table(data.path, mapping=mapping)
     label_in_file = table.file_name(choices.label)
+    label_name = mapping.study_name(label_in_file)
+    other_tables, unread = _read_others(others, label_name)
+    tables = [table, *other_tables]
     label = infer_label(
-        table, label_in_file, mapping.study_name(label_in_file), choices.classes, is_regression=choices.is_regression
+        table, label_in_file, label_name, choices.classes, is_regression=choices.is_regression, others=other_tables
     )
-    columns = [infer_column(table, each, mapping.study_name(each)) for each in table.names if each != label_in_file]
-    columns += [Column(each, Kind.UNREADABLE) for each in table.unreadable]
+    is_complete = max(len(tables), data.shards) >= max(target.members, 2)  # a single node drafts for larger clusters
+    columns = infer_columns(tables, label_name, is_complete=is_complete, has_protocol_3=target.has_protocol_3)
     if choices.hash_categories:
         columns = [dataclasses.replace(column, values=[]) for column in columns]
     columns = _fit_size_limit(columns, label, has_trees=has_trees)
@@ -85,7 +92,10 @@ def draft_from_table(name: str, data: Data, choices: TableChoices, target: Targe
         raise OperatorError(
             f"{data.path} has no usable column besides {label.name}{f' ({reasons})' if reasons else ''}"
         )
-    leaks = _find_leaks(table, features, label)
+    leaks = []
+    for index, each in enumerate(tables):
+        varying = [column for column in features if column.table == index and not column.is_constant]
+        leaks += _find_leaks(each, varying, label) if varying or not index else []
     rows = table.num_rows // data.shards
     training = next((each for limit, each in _TRAINING_BY_ROWS if rows < limit), _LARGE_TABLE_TRAINING)
     task = _render_task(label, columns, leaks, rows, target, has_trees=has_trees)
@@ -95,10 +105,28 @@ def draft_from_table(name: str, data: Data, choices: TableChoices, target: Targe
     copied = {} if choices.classes or not label.classes else {label.name: label.classes}
     return Draft(
         render(name, task, None if has_trees else training, watch, target),
-        [("table", f"{short_path(data.path)}, {table.num_rows} rows"), *_report(label, columns), ("model", model)],
-        [*table.warnings, *_warnings(label, columns, leaks, target)],
+        [
+            *(("table", f"{short_path(each.file.path)}, {each.num_rows} rows") for each in tables),
+            *_report(label, columns),
+            ("model", model),
+        ],
+        [*table.warnings, *unread, *_warnings(label, columns, leaks, target)],
         copied | {column.name: column.values for column in features if column.values},
     )
+
+
+def _read_others(others: Sequence[Data], label: str) -> tuple[list[Table], list[str]]:
+    """Return the tables that can be read and have the label, and a warning for each of the rest."""
+    tables, warnings = [], []
+    for data in others:
+        assert data.path is not None  # noqa: S101 - a table source always has a path
+        try:
+            table = Table(data.path, mapping=ColumnMapping(data))
+            table.file_name(label)
+            tables.append(table)
+        except OperatorError as error:
+            warnings.append(f"the study may not suit another site: {error}")
+    return tables, warnings
 
 
 def _select(columns: Iterable[Column], *kinds: Kind) -> list[Column]:
@@ -118,6 +146,8 @@ def _vocabulary(column: Column, *, has_trees: bool) -> list[Any] | int:
     """Return a category's values, or else enough hash buckets for few collisions."""
     if has_trees:
         return column.values or _TREE_BUCKETS
+    if column.is_constant:
+        return _UNLISTED_BUCKETS
     return column.values or min(max(1 << (4 * column.distinct).bit_length(), _MIN_BUCKETS), _MAX_BUCKETS)
 
 
@@ -127,10 +157,9 @@ def _fit_size_limit(columns: Sequence[Column], label: Label, *, has_trees: bool)
     def size(column: Column) -> int:
         if column.kind not in FEATURE_KINDS:
             return 0
-        vocabulary = (
-            msgspec.msgpack.encode(_vocabulary(column, has_trees=has_trees)) if column.kind == Kind.CATEGORY else b""
-        )
-        return len(msgspec.msgpack.encode(column.name) + vocabulary)
+        names = [column.name] * (1 + column.is_optional + (column.kind == Kind.UNTYPED))
+        vocabulary = [_vocabulary(column, has_trees=has_trees)] if column.kind in _CATEGORICAL else []
+        return sum(len(msgspec.msgpack.encode(each)) for each in (*names, *vocabulary))
 
     result = [*columns]
     budget = _MAX_OPTIONS_BYTES - len(msgspec.msgpack.encode([label.name, label.classes]))
@@ -140,7 +169,7 @@ def _fit_size_limit(columns: Sequence[Column], label: Label, *, has_trees: bool)
             hashed = dataclasses.replace(result[index], values=[])
             excess -= size(result[index]) - size(hashed)
             result[index] = hashed
-    numeric = np.cumsum([column.kind in {Kind.NUMBER, Kind.DATE} for column in result]).tolist()
+    numeric = np.cumsum([column.kind in _NUMERIC for column in result]).tolist()
     fitting = min(bisect.bisect(np.cumsum([*map(size, result)]).tolist(), budget), bisect.bisect(numeric, MAX_COLUMNS))
     return [
         Column(column.name, Kind.OVERFLOW) if index >= fitting and column.kind in FEATURE_KINDS else column
@@ -175,7 +204,7 @@ def _find_leaks(whole: Table, features: Sequence[Column], label: Label) -> list[
         values, indices = table.categorical_column(column.name, column.values)
         return np.where(np.array([*map(is_missing, values)])[indices], -1, indices)
 
-    return [column for column in features if leaks_label(read(column)[labelled], target[labelled])]
+    return [column for column in features if labelled.any() and leaks_label(read(column)[labelled], target[labelled])]
 
 
 def group_column(columns: Sequence[Column]) -> Column | None:
@@ -196,9 +225,13 @@ def _render_task(
         parts.append(pair("label", label.name, "regression, because there are no classes"))
         if label.may_go_negative and target.has_protocol_2:
             parts.append(pair("range", {"min": 0}, "remove it if a site has negative targets"))
-    if numbers := _select(columns, Kind.NUMBER, Kind.DATE):
+    if numbers := _select(columns, *_NUMERIC):
         parts.append(comment("Numbers and dates. Move a column of numeric codes to the categories."))
         parts.append(pair("numbers", [column.name for column in numbers]))
+    if untyped := _select(columns, Kind.UNTYPED):
+        parts.append(comment(f"Empty here, so both numbers and categories: {format_columns(untyped)}"))
+    if optional := [column for column in _select(columns, *FEATURE_KINDS) if column.is_optional]:
+        parts.append(pair("optional", [column.name for column in optional], "a site's table may lack these"))
     parts += _render_model(label, target, has_trees=has_trees)
     # A site needs ten validation rows to report metrics.
     parts.append(pair("held_out", 0.3 if rows < _SMALL_TABLE_ROWS else 0.2, "the fraction of rows for validation"))
@@ -208,7 +241,7 @@ def _render_task(
         parts.append(comment(f"Possible label leakage: {', '.join(column.name for column in leaks)}"))
     for kind, left_out in _left_out(columns):
         parts.append(comment(f"Left out ({kind}): {', '.join(column.name for column in left_out)}"))
-    if categories := _select(columns, Kind.CATEGORY):
+    if categories := _select(columns, *_CATEGORICAL):
         unlisted = "are hashed" if target.has_protocol_3 else 'count as one "other" value: add those of other sites'
         note = f"Values that are not listed {unlisted}. A number hashes all values into that many buckets."
         parts += ["\n", comment(note), "[task.options.categories]\n"]
@@ -243,6 +276,8 @@ def _report(label: Label, columns: Sequence[Column]) -> Iterator[tuple[str, str]
     ):
         if found:
             yield heading, format_columns(found)
+    if constant := [column for column in _select(columns, *FEATURE_KINDS) if column.is_constant]:
+        yield "kept", f"{format_columns(constant)} (constant or empty here, but other sites may differ)"
     if partial := [column for column in categories if 0 < len(column.values) < column.distinct]:
         yield (
             "not listed",
@@ -252,10 +287,19 @@ def _report(label: Label, columns: Sequence[Column]) -> Iterator[tuple[str, str]
         yield "left out", f"{format_columns(left_out)} ({kind})"
 
 
+def _mapping_warnings(features: Sequence[Column]) -> Iterator[str]:
+    remedy = "map them in its node.toml, and repeat this with --force."
+    if names := format_columns([column for column in features if column.is_optional]):
+        yield f"some tables lack {names}; the values count as missing. If a site only uses other names, {remedy}"
+    if names := format_columns([column for column in features if column.is_disjoint]):
+        yield f"some tables share no value of {names}. If a site only uses other codes, {remedy}"
+
+
 def _warnings(label: Label, columns: Sequence[Column], leaks: Sequence[Column], target: Target) -> Iterator[str]:
     if unreadable := _select(columns, Kind.UNREADABLE):
         yield f"the study does not use {format_columns(unreadable)}. Correct the table, and repeat this with --force."
     yield from label.warnings
+    yield from _mapping_warnings(_select(columns, *FEATURE_KINDS))
     if not target.has_protocol_3:
         upgrade = "upgrade all nodes, run p2pfl-node member finalize, and repeat this"
         if any(column.values for column in columns):

@@ -9,6 +9,7 @@ from decimal import Decimal
 import numpy as np
 
 from appliance.cli.scaffold.columns import MIN_VALUE_ROWS, sort_values, value_counts
+from appliance.cli.scaffold.draft import short_path
 from appliance.common.errors import OperatorError
 from appliance.config.tabular_options import MAX_TABLE_CLASSES
 from appliance.tables.table import Table
@@ -42,19 +43,30 @@ class Label:
 
 
 def infer_label(
-    table: Table, file_name: str, name: str, classes: Sequence[str], *, is_regression: bool | None
+    table: Table,
+    file_name: str,
+    name: str,
+    classes: Sequence[str],
+    *,
+    is_regression: bool | None,
+    others: Sequence[Table] = (),
 ) -> Label:
-    """Infer the target. ``classes`` and ``is_regression`` are the user's choices, if any. Raises OperatorError."""
+    """Infer the target. ``classes`` and ``is_regression`` are the user's choices, if any. Raises OperatorError.
+
+    ``others`` are the tables of other sites.
+    """
     summary = table.summary(file_name)
     warnings = _missing_label_warnings(table, file_name, classes)
     if classes:
         _require_listed(name, value_counts(table, file_name), classes)
+        warnings += _unlisted_class_warnings(name, classes, others)
         return Label(name, [*classes], "classification", warnings)
     if summary.missing == table.num_rows:
         raise OperatorError(f"no row has a value of {name}; choose another --label")
     reason = ""
     if summary.minimum is not None:
-        values = summary.values
+        summaries = [summary, *(other.summary(other.file_name(name)) for other in others)]
+        values = np.concatenate([each.values for each in summaries if each.minimum is not None])
         if is_regression is None:
             distinct = len(np.unique(values))
             is_whole = bool((values == np.round(values)).all())
@@ -69,6 +81,8 @@ def infer_label(
             Table(table.file.path, [name], (), table.mapping)
         except OperatorError as error:  # it names the line
             raise OperatorError(f"{error}. If the label has classes, use --classification") from None
+    _add_classes(counts, [value_counts(other, other.file_name(name)) for other in others])
+    warnings += _unlisted_class_warnings(name, [*counts], others)
     if len(counts) < _BINARY:
         raise OperatorError(f"{name} has only one value at this site; name all classes: --class A --class B")
     if len(counts) > MAX_TABLE_CLASSES or (2 * len(counts) > counts.total() and len(counts) > _MAX_NUMERIC_CLASSES):
@@ -78,10 +92,34 @@ def infer_label(
         )
     if rare := [value for value, count in counts.items() if count < MIN_VALUE_ROWS]:
         warnings.append(
-            f"fewer than {MIN_VALUE_ROWS} rows here have the class {', '.join(sort_values(rare))}. A rare value "
+            f"fewer than {MIN_VALUE_ROWS} rows have the class {', '.join(sort_values(rare))}. A rare value "
             "can identify a person, or be a typing error."
         )
     return Label(name, _order_classes(counts), f"classification{reason}", warnings)
+
+
+def _add_classes(counts: Counter[str], others: list[Counter[str]]) -> None:
+    """Add other tables' counts, unless they seem to use other codes for the same classes: 0 and 1 for no and yes."""
+    while others:
+        spellings = {code_value(normalize_value(value)): value for value in counts}
+        for other in others:
+            known = {spellings.get(code_value(normalize_value(value)), value): count for value, count in other.items()}
+            if known.keys() & counts.keys() or min(len(known), len(counts)) < _BINARY:
+                counts.update(known)
+                others.remove(other)
+                break
+        else:
+            return
+
+
+def _unlisted_class_warnings(name: str, classes: Sequence[str], others: Sequence[Table]) -> list[str]:
+    warnings = []
+    for table in others:
+        try:
+            _require_listed(name, value_counts(table, table.file_name(name)), classes)
+        except OperatorError as error:
+            warnings.append(f"in {short_path(table.file.path)}, {error}, or map them in that site's node.toml.")
+    return warnings
 
 
 def _is_mostly_numbers(counts: Counter[str]) -> bool:

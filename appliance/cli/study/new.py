@@ -21,6 +21,7 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import StudyName
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.config import Config, load
+from appliance.config.local_sites import read_local_sites
 from appliance.config.study_file import parse_valid_study
 from appliance.protocol.settings import MIN_UPDATES, SCRIPT_TASK, Data
 from appliance.protocol.study import Study
@@ -49,7 +50,13 @@ _MAX_SHOWN_VALUES = 20
 @click.option("--term", "terms", metavar="COLUMN", multiple=True, help="Statistics: repeat for each.  [default: all]")
 @click.option("--task", metavar="TASK", help="Use an existing task: ann, cnn, script or MODULE:FACTORY.")
 @click.option("--from", "source", metavar="FILE", type=FILE, help="Copy a study file, and pin the code as it is now.")
-@click.option("--data", metavar="NAME|FILE", help="A dataset in node.toml, or a table.  [default: the only dataset]")
+@click.option(
+    "--data",
+    "datasets",
+    metavar="NAME|FILE",
+    multiple=True,
+    help="A dataset in node.toml, or a table. Repeat for other sites' tables.  [default: the only dataset]",
+)
 @click.option("--class", "classes", metavar="VALUE", multiple=True, help="Repeat for all classes, the positive last.")
 @click.option("--regression/--classification", "is_regression", default=None, help="[default: inferred]")
 @click.option("--hash-categories", is_flag=True, help="Copy no category values into the study.")
@@ -64,7 +71,7 @@ def new(
     template: str | None,
     task: str | None,
     source: Path | None,
-    data: str | None,
+    datasets: tuple[str, ...],
     classes: tuple[str, ...],
     is_regression: bool | None,
     hash_categories: bool,
@@ -75,12 +82,17 @@ def new(
 ) -> None:
     """Write the study file NAME.toml. Give one of --label, --template, --task and --from.
 
-    With --label, the columns' types and the classes are inferred from this site's table. The study suits the cluster
-    of the node's configuration; without one, a new cluster of at least three sites. Nothing is sent.
+    With --label, the columns' types and the classes are inferred from this site's table, and from the other tables
+    that init got for nodes on this machine. The study suits the cluster of the node's
+    configuration; without one, a new cluster of at least three sites. Nothing is sent.
 
     --template statistics writes an analysis with a summary table. With --label it adds a regression, and with --time
     too, survival curves and a Cox regression. If the first --term is a category, it groups the summary and the curves.
     """
+    data = datasets[0] if datasets else None
+    if datasets[1:] and (label is None or template):
+        raise click.UsageError("--data can be repeated only with --label, and no --template")
+    others: list[Data] = []
     _validate_statistics_options(template, label=label, time=time)
     sources = [None if template == "statistics" else label, template, task, source]
     _validate_options(sources, label=label, task=task, has_data=bool(source and data))
@@ -106,7 +118,9 @@ def new(
 
         dataset, table = _find_table(config, name, data)
         choices = TableChoices(label, classes, is_regression, hash_categories, has_trees=model == "trees")
-        draft = draft_from_table(name, table, choices, _target(config, dataset))
+        is_own = config is not None and config.data.get(dataset) == table
+        others = _other_tables(table, datasets[1:], _local_tables(file, dataset) if is_own else [])
+        draft = draft_from_table(name, table, choices, _target(config, dataset), others)
     else:
         target = _target(config, _find_dataset(config, name, data, task))
         if template is not None:
@@ -118,7 +132,8 @@ def new(
     _print_report(draft, [*draft.warnings, *_setup_warnings(study, config, file)])
     if draft.copied:
         remedy = "use --hash-categories and --class" if study.kind.has_model else "choose other columns with --term"
-        _confirm_copy(out, draft.copied, remedy, asks=not yes and sys.stdin.isatty())
+        origin = "the tables above" if others else "this site's table"
+        _confirm_copy(out, draft.copied, origin, remedy, asks=not yes and sys.stdin.isatty())
     for path, text in {**draft.code, out: draft.text}.items():
         _write(path, text)
     _print_next_steps(study, out, config)
@@ -202,6 +217,26 @@ def _find_table(config: Config | None, study: str, given: str | None) -> tuple[s
     return dataset, msgspec.structs.replace(tables[dataset], path=path, shards=1)
 
 
+def _local_tables(file: Path, dataset: str) -> list[Data]:
+    """Return a dataset's tables at the other nodes that ``init`` created on this machine."""
+    found = []
+    for other in read_local_sites(file):
+        try:
+            found.append(load(other).data.get(dataset))
+        except OperatorError as error:
+            click.echo(format_warning(f"the study may not suit another site: {error}"), err=True)
+    return [data for data in found if data and data.source == "table"]
+
+
+def _other_tables(own: Data, given: Sequence[str], local: Sequence[Data]) -> list[Data]:
+    """Return the tables of other sites, each once. A local node's table keeps the mapping of its node.toml."""
+    paths = [Path(os.path.expanduser(each.removeprefix("table:"))) for each in given]
+    if missing := [path for path in paths if not os.path.exists(path)]:
+        raise OperatorError(f"{missing[0]}: does not exist")
+    tables = [*(Data("table", path) for path in paths), *local, own]
+    return [data for data in {each.path and each.path.resolve(): each for each in tables}.values() if data is not own]
+
+
 def _find_dataset(config: Config | None, study: str, given: str | None, task: str | None) -> str:
     datasets = config.data if config else {}
     if task in {"ann", "cnn"}:
@@ -257,8 +292,8 @@ def _print_report(draft: Draft, warnings: list[str]) -> None:
         click.echo(format_warning(escape_unprintable(warning)), err=True)
 
 
-def _confirm_copy(out: Path, copied: Mapping[str, list[str]], remedy: str, *, asks: bool) -> None:
-    text = f"{out} will contain these values from this site's table. All members can read them once the study starts."
+def _confirm_copy(out: Path, copied: Mapping[str, list[str]], origin: str, remedy: str, *, asks: bool) -> None:
+    text = f"{out} will contain these values from {origin}. All members can read them once the study starts."
     click.echo(format_warning(text), err=True)
     for column, values in copied.items():
         more = len(values) - _MAX_SHOWN_VALUES

@@ -25,6 +25,7 @@ from appliance.node.status.formatting import (
     format_time_left,
     with_privacy,
 )
+from appliance.node.status.study_diagnostics import data_problems
 from appliance.protocol.study import Study
 from appliance.sdk.client import NodeApi
 from appliance.sdk.views.problems import ProblemView
@@ -50,8 +51,8 @@ _TRAINER = "this site's trainer"
 def wait(file: Path, name: str) -> None:
     """Show a study's progress until it finishes, then print its best model, or how to see its result.
 
-    Exits with 1 if the study pauses itself or is deleted, or if an analysis fails or is stopped. Ctrl-C leaves the
-    study running.
+    Exits with 1 if the study pauses itself or is deleted, if it lacks a class of some site, or if an analysis fails or
+    is stopped. Ctrl-C leaves the study running.
     """
     api = NodeApi(load(file).state)
     with explain_interrupt(f"stopped waiting; this does not affect the study {name}"):
@@ -228,6 +229,7 @@ def _poll_until_finished(api: NodeApi, name: StudyName, progress: ProgressReport
             progress.update(f"waiting for the node, for at most {format_duration(RESTART_TIMEOUT_S)}")
         else:
             responded_at, view = time.monotonic(), _find_study(status, name)
+            _require_known_classes(status, name)
             if view is not None and view.state == "finished":
                 return view
             _require_can_finish(status, name, view)
@@ -242,6 +244,14 @@ def _poll_until_finished(api: NodeApi, name: StudyName, progress: ProgressReport
 
 def _find_study(status: Status, name: StudyName) -> StudyView | None:
     return next((view for view in status.studies if view.name == name), None)
+
+
+def _require_known_classes(status: Status, name: StudyName) -> None:
+    """Raise OperatorError even if the other sites could finish: their model would never predict that class."""
+    if found := [each for each in data_problems(name, status.nodes) if each.kind == "unknown-class"]:
+        view = _find_study(status, name)
+        stop = [with_config(f"To stop it: p2pfl-node study stop {name}")] if view and view.state != "finished" else []
+        raise OperatorError(" ".join([*(each.what for each in found), found[0].todo, *stop]))
 
 
 def _require_can_finish(status: Status, name: StudyName, view: StudyView | None) -> None:

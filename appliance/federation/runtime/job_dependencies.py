@@ -7,6 +7,7 @@ from cryptography.hazmat.primitives.asymmetric.rsa import RSAPrivateKey
 
 from appliance.cluster.crypto.envelope.keys import PrivateKey
 from appliance.federation.rounds.participant_state import TrainerStatus
+from appliance.protocol.messages import SiteProblem
 from appliance.site.work_orders import Assignment, IdlePolicy, WorkResult
 
 
@@ -26,6 +27,7 @@ class SiteTrainer(Protocol):
     """The node's interface to the site's trainer. Documented in ``appliance.node.api.work_queue``."""
 
     idle_policy: IdlePolicy
+    problems: tuple[SiteProblem, ...]
 
     def run(self, assignment: Assignment) -> WorkResult | None: ...
     def status(self) -> TrainerStatus: ...

@@ -6,9 +6,11 @@ import contextlib
 import msgspec
 
 from appliance.common.clock import Clock
+from appliance.common.data_problems import DataProblem, is_failure
 from appliance.common.ids import StudyName
 from appliance.federation.rounds.participant_state import TrainerStatus
 from appliance.federation.storage.evaluations import EvaluationStore
+from appliance.protocol.messages import MAX_SITE_PROBLEMS, SiteProblem
 from appliance.site.connection import Ending, FailureKind
 from appliance.site.work_orders import Assignment, IdlePolicy, ValidationMetrics, WorkOrder, WorkResult
 
@@ -32,6 +34,7 @@ class WorkQueue:
     Attributes:
         evaluations: evaluation results on this site's validation set.
         idle_policy: limits on the trainer's local work while there is no assignment.
+        problems: what all sites may know of this site's problems. A failure remains until a retry makes progress.
     """
 
     def __init__(self, clock: Clock, evaluations: EvaluationStore) -> None:
@@ -50,6 +53,7 @@ class WorkQueue:
         self._is_closed = False
         self._problem = ""
         self.idle_policy = IdlePolicy()
+        self.problems: tuple[SiteProblem, ...] = ()
 
     # --- called by the node ------------------------------------------------------------------------------------------
 
@@ -105,6 +109,8 @@ class WorkQueue:
         assignment = self.find(number)
         if assignment is not None:
             assignment.fraction_done, assignment.problem = fraction_done, problem
+            if fraction_done:
+                self._record_outcome(assignment, has_failed=False)
             return ""
         self._fail_unclaimed_work(
             OTHER_WORK_TIMEOUT_S, "is still busy with earlier work: try again later, or start the study at another site"
@@ -162,15 +168,29 @@ class WorkQueue:
         """Complete the current assignment with the trainer's result."""
         self._record_contact()  # uploading and storing a large model takes longer than an idle trainer may be silent
         self._last_completed = assignment
+        self._record_outcome(assignment, has_failed=False)
         assignment.complete(result)
 
     def on_failure(self, number: int | None, reason: str, kind: FailureKind = "task") -> None:
         """Record a failure of one assignment or, if ``number`` is None, of the trainer as a whole."""
         assignment = None if number is None else self.find(number)
         if assignment is not None:
+            self._record_outcome(assignment, has_failed=kind == "task")
             assignment.fail(reason, kind)
         elif number is None:
             self._problem = reason
+
+    def _record_outcome(self, assignment: Assignment, *, has_failed: bool) -> None:
+        order, study = assignment.order, assignment.order.study
+        if order.kind == "first" or not study.kind.has_model:
+            return
+        # The kind depends on the rows and has no noise, so differential privacy would not cover it.
+        kind: DataProblem | None = None if study.privacy.epsilon else assignment.data_problem
+        if is_failure(kind) != has_failed:
+            kind = "other" if has_failed else None
+        problems = [each for each in self.problems if each.study != study.name]
+        problems += [SiteProblem(study.name, order.started_at, kind)] if kind else []
+        self.problems = tuple(problems[-MAX_SITE_PROBLEMS:])
 
     def _record_contact(self) -> None:
         self._last_contact_at = self._clock()

@@ -1,7 +1,7 @@
 """Node reports (version, clock, disk, certificate) for the operators of all sites, and checks on peers.
 
-Reports are unverified and are shown as the peer's own claims. Only the field ``lacks`` (the site's trainer or task is
-unavailable) affects a decision: whether a leader could complete a round, and so whether to replace a stalled one.
+Reports are unverified and are shown as the peer's own claims. Only ``lacks`` and ``problems`` (the site can't
+train) affect a decision: whether a leader could complete a round, and so whether to replace a stalled one.
 """
 
 import os
@@ -57,7 +57,7 @@ class PeerReports:
         self._received: dict[NodeName, _ReceivedReport] = {}
         self._upgraded: set[NodeName] = set()
         self._next_broadcast = Monotonic(float("-inf"))
-        self._last_missing: str | None = None
+        self._last_condition: object = None
 
     def on_report(self, peer: NodeName, report: NodeReport, now: datetime) -> None:
         """Record a peer's report."""
@@ -77,14 +77,15 @@ class PeerReports:
     ) -> Collection[NodeName]:
         """Return the peers to which this node should send its report now.
 
-        All peers get it periodically, and when this site's trainer availability changes. In between, it goes only to
+        All peers get it periodically, and when this site's ability to train changes. In between, it goes only to
         peers that have lost it in a restart: those that came up, or were upgraded too quickly to be seen as down.
         """
         self._received = {peer: received for peer, received in self._received.items() if peer in peers}
         upgraded, self._upgraded = self._upgraded.intersection(peers), set()
-        if now < self._next_broadcast and own_report.lacks == self._last_missing:
+        condition = own_report.lacks, own_report.problems
+        if now < self._next_broadcast and condition == self._last_condition:
             return upgraded.union(came_up)
-        self._next_broadcast, self._last_missing = Monotonic(now + REPORT_INTERVAL_S), own_report.lacks
+        self._next_broadcast, self._last_condition = Monotonic(now + REPORT_INTERVAL_S), condition
         return peers
 
     def views(self, local_node: NodeName, own_report: NodeReport, membership: MembersView) -> dict[NodeName, NodeView]:

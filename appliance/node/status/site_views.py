@@ -3,11 +3,13 @@
 from collections.abc import Collection, Mapping
 
 from appliance.common.absence_reasons import OFFLINE_REASONS, Absence
-from appliance.common.ids import NodeName
+from appliance.common.data_problems import DataProblem, is_failure
+from appliance.common.ids import NodeName, StudyName
 from appliance.federation.rounds.core import NodeCore
 from appliance.federation.studies.state import StudyState
 from appliance.node.status.host_diagnostics import is_disk_low
 from appliance.node.status.peer_liveness import PeerLiveness
+from appliance.protocol.messages import NodeReport
 from appliance.sdk.views.status import NodeView
 from appliance.sdk.views.studies import SiteView
 
@@ -19,6 +21,17 @@ def current_state(core: NodeCore, peers: PeerLiveness) -> StudyState | None:
     latest = core.studies.current
     can_continue = latest and latest.state == "open" and {core.node, *peers.live}.issuperset(latest.fixed_sites)
     return latest if can_continue else core.studies.latest_training
+
+
+def current_data_problems(core: NodeCore, node: NodeName, report: NodeReport) -> dict[StudyName, DataProblem]:
+    """Return a site's reported problems, except with studies that were deleted, or that it has refused since."""
+    return {
+        each.study: each.kind
+        for each in report.problems or ()
+        if (state := core.studies.by_name.get(each.study))
+        and state.started_at == each.started_at
+        and state.approvals.get(node) is not False
+    }
 
 
 def site_views(core: NodeCore, peers: PeerLiveness, nodes: Mapping[NodeName, NodeView]) -> dict[NodeName, SiteView]:
@@ -34,6 +47,9 @@ def site_views(core: NodeCore, peers: PeerLiveness, nodes: Mapping[NodeName, Nod
     elif current is not None and current.state == "open" and current.lineage.head is not None:
         last_absent = {} if current.study.kind.needs_all_sites else current.lineage.head.absent
         absent = _current_absences(last_absent, {core.node, *peers.live}, nodes)
+    if current is not None and current.state == "open":  # the leader counts a site that retries as training
+        failing = [node for node, view in nodes.items() if is_failure(view.data_problems.get(current.study.name))]
+        absent = {**dict.fromkeys(failing, "task"), **absent}
     training = announcement.training if announcement else ()
     views = dict.fromkeys((core.node, *states), SiteView("waiting" if announcement is None else "finished"))
     views |= {member: SiteView("training") for member in training if member in views}

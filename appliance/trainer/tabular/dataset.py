@@ -156,7 +156,9 @@ def _class_labels(table: Table, options: Options) -> tuple[Labels, NDArray[np.bo
         table.report_invalid(
             int(is_unknown.sum()),
             f"{table.location(row)}: {escape_unprintable(options.label)} is {value[:40]!r}, "
-            f"but the study lists only {listed}. {value_mapping_hint(options.label, value, options.classes)}",
+            f"but the study lists only {listed}. If it is another class, the study must list it: study new --class. "
+            f"{value_mapping_hint(options.label, value, options.classes)}",
+            "unknown-class",
         )
     class_indices = np.array([classes.get(value, -1) for value in values], np.int16)[indices]
     return class_indices.astype(np.uint8), class_indices >= 0

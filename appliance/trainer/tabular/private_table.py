@@ -11,6 +11,7 @@ import numpy as np
 import pyarrow as pa
 from numpy.typing import NDArray
 
+from appliance.common.data_problems import DataProblem
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.tabular_options import Options
@@ -49,7 +50,7 @@ class PrivateTable(Table):
     ) -> None:
         """See ``Table``. With ``strict``, a single invalid row is an error."""
         self._options, self._is_strict = options, strict
-        self._required = {*numeric_columns, *text_columns, *times} - {optional}
+        self._required = {*numeric_columns, *text_columns, *times} - {optional, *(options.optional or ())}
         super().__init__(path, numeric_columns, text_columns, mapping, times=times, optional=optional)
 
     def _open(self) -> TableFile:
@@ -112,7 +113,14 @@ class PrivateTable(Table):
         if rows.any():
             self.report_invalid(int(rows.sum()), str(encoding_error(self.location(int(rows.argmax())))))
 
-    def report_invalid(self, count: int, message: str, *, needs_format: bool = False) -> None:
+    def report_invalid(
+        self,
+        count: int,
+        message: str,
+        problem: DataProblem = "unreadable-values",  # noqa: ARG002 - other sites must not learn it
+        *,
+        needs_format: bool = False,
+    ) -> None:
         """Warn of a few invalid rows, or raise OperatorError; see ``MAX_INVALID_ROWS``."""
         is_error = self._is_strict or count > min(MAX_INVALID_ROWS, self.num_rows / 2)
         self._report(message + f" ({count} invalid rows)" * (count > 1), is_error=is_error, needs_format=needs_format)

@@ -45,15 +45,22 @@ class ColumnMatch:
     listed: tuple[str, ...] = ()
     is_present: bool = True
     hashes_unlisted: bool = False
+    is_optional: bool = False
 
     @property
     def is_poor(self) -> bool:
         """Whether the column is present, but its usable values do not outnumber the unexpected ones."""
         return self.is_present and self.matching <= sum(count for _, count in self.unexpected)
 
+    @property
+    def is_merged(self) -> bool:
+        """Whether the model can't tell the unexpected values from those of other sites, or from each other."""
+        return bool(self.unexpected) and not self.hashes_unlisted
+
     def __str__(self) -> str:
         if not self.is_present:
-            return f"{escape_unprintable(self.column)}: declared absent in node.toml"
+            reason = "absent, and optional" if self.is_optional else "declared absent in node.toml"
+            return f"{escape_unprintable(self.column)}: {reason}"
         text = f"{escape_unprintable(self.column)}: {self.matching} of {self.rows} rows match"
         num_unexpected = sum(count for _, count in self.unexpected)
         if num_unexpected:
@@ -69,7 +76,7 @@ class ColumnMatch:
     def remedy(self) -> str:
         """The suggested fix for a poor match."""
         if not self.unexpected:
-            return "Is this the right file?"
+            return "Is this the right file? If so, only other sites contribute to this column."
         effect = (
             "Other values are hashed, so new categories need no change"
             if self.hashes_unlisted
@@ -84,9 +91,11 @@ class ColumnMatch:
 def check_columns(table: Table, options: Options, labelled: NDArray[np.bool_]) -> Iterator[ColumnMatch]:
     """Yield a ``ColumnMatch`` for each feature column, from the rows of a mask."""
     rows = int(np.count_nonzero(labelled))
-    for name in options.numbers:
+    for name in options.typed_numbers:
         matching = int(np.count_nonzero(~np.isnan(table.numeric_column(name)[labelled])))
-        yield ColumnMatch(name, rows, matching, is_present=table.has_column(name))
+        yield ColumnMatch(
+            name, rows, matching, is_present=table.has_column(name), is_optional=table.mapping.may_lack(name)
+        )
     for name, vocabulary in options.categories.items():
         listed = {} if isinstance(vocabulary, int) else {normalize_value(value): value for value in vocabulary}
         values, indices = table.categorical_column(name, listed)
@@ -104,6 +113,7 @@ def check_columns(table: Table, options: Options, labelled: NDArray[np.bool_]) -
             tuple(listed.values()),
             table.has_column(name),
             bool(options.unlisted_buckets),
+            table.mapping.may_lack(name),
         )
 
 
@@ -123,8 +133,8 @@ def format_report(table: Table, options: Options) -> list[str]:
     labelled = _labelled_mask(table, options)
     results = [*check_columns(table, options, labelled)]
     rest = sorted((match for match in results if not match.is_poor), key=lambda match: match.matching)
-    warnings = [*_class_like_target_warning(table, options, labelled), *_match_warnings(results)]
-    lines = [*map(warning_line, warnings), *map(str, rest)]
+    warnings = _class_like_target_warning(table, options, labelled)
+    lines = [*map(warning_line, warnings), *_match_warnings(results), *map(str, rest)]
     if (omitted := len(lines) - _MAX_LINES) > 1:
         lines = [*lines[:_MAX_LINES], f"{omitted} more columns match as well or better"]
     return [*map(warning_line, table.warnings), *lines]
@@ -133,11 +143,15 @@ def format_report(table: Table, options: Options) -> list[str]:
 def prediction_warnings(table: Table, options: Options) -> list[str]:
     """Return the warnings of ``format_report`` for a table whose rows need no label."""
     results = check_columns(table, options, np.ones(table.num_rows, bool))
-    return [warning_line(text) for text in (*table.warnings, *_match_warnings(results))]
+    return [*map(warning_line, table.warnings), *_match_warnings(results)]
 
 
 def _match_warnings(results: Iterable[ColumnMatch]) -> list[str]:
-    return [f"{match}. {match.remedy}" for match in results if match.is_poor]
+    return [
+        warning_line(f"{match}. {match.remedy}", "merged-categories" if match.is_merged else None)
+        for match in results
+        if match.is_poor
+    ]
 
 
 def _class_like_target_warning(table: Table, options: Options, labelled: NDArray[np.bool_]) -> Iterator[str]:

@@ -11,11 +11,14 @@ import pyarrow.csv
 import pyarrow.parquet
 import pytest
 from click.testing import CliRunner
+from msgspec.structs import replace
 
 from appliance.cli.main import main
 from appliance.config.study_file import load_study
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.protocol.settings import Data, TaskSettings
+from appliance.sdk.client import NodeApi
+from tests.unit.node.api.fake import STATUS
 
 ROWS = 200
 CONFIG = ("--config", "c/node0/node.toml")
@@ -77,8 +80,10 @@ COLUMNS = [
     ("customerID", draw(lambda rng: rng.randrange(50)), None),
     ("patient", draw(lambda rng: rng.choice("ABCDEFGH")), None),
     ("note", draw(lambda rng: " ".join(rng.choices(["was", "seen", "felt", "well"], k=9))), None),
-    ("site", ["A"] * ROWS, None),
-    ("blank", ["", "NA"] * (ROWS // 2), None),
+    ("site", ["A"] * ROWS, 32),
+    ("dose", [0] * ROWS, "number"),
+    ("phone", [""] * ROWS, None),
+    ("blank", ["", "NA"] * (ROWS // 2), "number"),
     ("dirty", ["about 3", *draw(lambda rng: rng.randrange(50) / 2, ROWS - 1)], None),
     ("X ", draw(lambda rng: rng.random()), None),
 ]
@@ -253,3 +258,45 @@ def test_codes_that_are_equal_only_as_numbers_stay_apart():
     codes = ["250.1", "250.10", "401.9", "V45"]
     write_table({"icd": draw(lambda rng: rng.choice(codes))})
     assert sorted(new()[0]["categories"]["icd"]) == codes
+
+
+def test_model_selects_its_options_and_an_older_cluster_gets_none():
+    write_table({"y": range(ROWS), "job": ["a", "b"] * 100, "site": ["A"] * ROWS})
+    options, output = new()
+    assert (options["unlisted_buckets"], options["calibrate"], "--model trees" in output) == (32, True, True)
+    options, _ = new("--force", "--model", "trees")
+    assert (options["model"], options["unlisted_buckets"], options["categories"]["site"]) == ("trees", 1024, 1024)
+    make_cluster(protocol=2)
+    options, output = new("--force", *CONFIG)
+    assert not {"unlisted_buckets", "calibrate"} & options.keys()
+    assert "member finalize" in output
+    assert "protocol 3" in run("study", "new", "t", "--label", "y", "--model", "trees", *CONFIG, status=1).stderr
+
+
+def test_study_is_the_same_while_a_new_cluster_starts(monkeypatch):
+    write_table({})
+    make_cluster(protocol=3)
+    before, _ = new(*CONFIG)
+    monkeypatch.setattr(NodeApi, "status", lambda _: replace(STATUS, protocol=1))
+    monkeypatch.setattr(NodeApi, "studies", lambda _: [])
+    assert new("--force", *CONFIG)[0] == before
+
+
+def test_study_suits_all_tables_that_init_got():
+    same, numbers = {"year": [2020] * ROWS}, draw(lambda rng: rng.random())
+    write_table({**same, "job": ["a", "b"] * 100, "dose": [""] * ROWS})
+    write_table({**same, "job": ["B", "c"] * 100, "dose": numbers, "lab": numbers, "y": ["No", "maybe"] * 100}, "u.csv")
+    run("init", "c", "--data", "table:t.csv", "--data", "table:u.csv")
+    options, output = new(*CONFIG)
+    assert options["classes"] == ["maybe", "no", "yes"]
+    assert (options["numbers"], options["optional"]) == (["x", "dose", "lab"], ["lab"])
+    assert options["categories"] == {"job": ["a", "b", "c"]}
+    assert "job: a, b, c" in output
+
+
+def test_other_codes_for_the_classes_are_not_added():
+    write_table({})
+    write_table({"y": [0, 1] * 100, "lab": draw(lambda rng: rng.random())}, "u.csv")
+    options, output = new("--data", "u.csv")
+    assert options["classes"] == ["no", "yes"]
+    assert "in u.csv" in output

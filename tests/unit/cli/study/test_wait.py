@@ -197,3 +197,10 @@ async def test_terminal_shows_a_bar_and_ctrl_c_leaves_the_study_running(config):
     assert "p2pfl-node study wait loans" in shown
     assert shown.rindex("\x1b[?25h") > shown.rindex("\x1b[?25l"), "the cursor is visible again"
     assert (status, stdout, fake.requests) == (130, b"", [])
+
+
+@pytest.mark.parametrize("view", [TRAINING, FINISHED])
+def test_unknown_class_at_another_site_ends_the_wait(view):
+    status = _with(view, nodes={"node3": NodeView(data_problems={"loans": "unknown-class"})})
+    with pytest.raises(OperatorError, match=r"node3.*--class"):
+        study_wait.follow_study(ScriptedApi(status, _with(FINISHED)), "loans")

@@ -1,0 +1,20 @@
+"""The kinds of problem with a site's data that other sites may know. They name no column and no value."""
+
+from typing import Literal
+
+from appliance.common.errors import OperatorError
+
+DataProblem = Literal["unknown-class", "missing-column", "unreadable-values", "merged-categories", "other"]
+"""Part of the wire format. ``other`` is any other failure of the task. A site trains despite ``merged-categories``."""
+
+
+def is_failure(problem: DataProblem | None) -> bool:
+    return problem not in (None, "merged-categories")
+
+
+class DataError(OperatorError):
+    """A site's data does not suit a study. The message may quote the data, so only ``problem`` leaves the site."""
+
+    def __init__(self, message: str, problem: DataProblem = "unreadable-values") -> None:
+        super().__init__(message)
+        self.problem = problem
