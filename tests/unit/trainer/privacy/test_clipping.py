@@ -202,12 +202,44 @@ def test_ghost_clipping_is_bounded_and_equals_opacus(seed, monkeypatch):
     task = builtin_task(seed)
     with monkeypatch.context() as patch:  # Opacus supports no in-place activation
         patch.setattr(nn.functional, "relu", lambda rows, **_: rows.relu())
-        assert_equals_opacus(task)
+        if type(task) is not TabularTask:
+            assert_equals_opacus(task)
     for first, last in ((1, 1), (1, 0), (1e20, 1e-20), (1e-24, 1e24), (1e30, 1e30)):
         network = Network(task, seed)
         network.parameters[0].data.mul_(first)
         network.parameters[-2].data.mul_(last)
         assert_bounded(task, network)
+
+
+def classifier(classes):
+    torch.manual_seed(0)
+    data = Samples(3 * torch.randn(ROWS, 2), torch.arange(ROWS) % classes)
+    task = TabularTask(
+        parse_options({"label": "y", "numbers": ["a", "b"], "classes": [*range(classes)]}), data, data, 0
+    )
+    network = Network(task, 0)
+    network.parameters[-1].data[0] += 3
+    return task, network, PerSampleClipper(task, network)
+
+
+@pytest.mark.parametrize(("classes", "tolerance"), [(2, 1e-6), (5, 0.05)])
+def test_tabular_clipping_has_no_expected_gradient_at_the_true_probabilities(classes, tolerance):
+    task, network, clipper = classifier(classes)
+    for row in task.training.features.split(1):
+        clipped = torch.stack([flat(clipper.clip_and_sum(row, label)[0]) for label in torch.arange(classes).split(1)])
+        assert clipped.norm(dim=1).max() == pytest.approx(MAX_GRAD_NORM)
+        assert (network.module(row).softmax(1).double() @ clipped).norm() < tolerance
+        exact = flat(torch.autograd.grad(task.loss(network.module(row), torch.tensor([0])), network.parameters))
+        assert torch.cosine_similarity(exact, clipped[0], dim=0) == pytest.approx(1)
+
+
+def test_tabular_row_with_a_bad_label_does_not_change_the_clipping_of_others():
+    task, network, clipper = classifier(3)
+    features, targets = task.training.features, task.training.targets.clone()
+    targets[0] = 7
+    whole, others = (flat(clipper.clip_and_sum(features[start:], targets[start:])[0]) for start in (0, 1))
+    assert (whole - others).norm() < 1e-5
+    assert_bounded(task, network)
 
 
 def test_modified_builtin_task_runs_per_sample():
