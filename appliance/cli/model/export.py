@@ -90,6 +90,7 @@ def _convert(
         from appliance.trainer.export import TORCH_VERSION, export_program  # noqa: PLC0415 - imports PyTorch
         from appliance.trainer.local_layer_store import LocalLayerStore  # noqa: PLC0415 - only this format needs it
         from appliance.trainer.personalization.ensemble import load_personalized  # noqa: PLC0415 - imports PyTorch
+        from appliance.trainer.tabular.calibration import recalibrate  # noqa: PLC0415 - imports PyTorch
         from appliance.trainer.trees.model import load_model  # noqa: PLC0415 - imports PyTorch
 
         settings = study_config.task
@@ -109,7 +110,7 @@ def _convert(
         )
         content = export_program(
             task,
-            content,
+            recalibrate(content, entry.metrics),
             {METADATA_FILE: metadata.decode()},
             study_config.training.seed,
             personalized,

@@ -62,6 +62,7 @@ def predict(
     lines: list[str] = []
     with show_progress("loading PyTorch") as progress:
         from appliance.tables.table_writer import check_target  # noqa: PLC0415 - needs PyArrow
+        from appliance.trainer.tabular.calibration import recalibrate  # noqa: PLC0415 - imports PyTorch (slow)
         from appliance.trainer.tabular.predict import predict as predict_table  # noqa: PLC0415 - imports PyTorch (slow)
 
         check_target(table, out)
@@ -76,7 +77,7 @@ def predict(
         personalized, model_description = (
             _load_personalized_model(config, entry) if "classes" in task.options and not common else (None, "")
         )
-        content = api.model(entry)
+        content = recalibrate(api.model(entry), entry.metrics)
         progress.update(f"predicting the rows of {table.name}", 2, 3)
         rows, summary = predict_table(
             task.options,

@@ -11,6 +11,7 @@ from torch import Tensor, nn
 
 from appliance.protocol import metrics
 from appliance.protocol.model_metadata import MetricName
+from appliance.trainer.tabular.calibration import IntervalCalibration
 from appliance.trainer.tabular.feature_encoder import Encoder
 
 LOWER_QUANTILE, UPPER_QUANTILE = 0.1, 0.9
@@ -26,15 +27,18 @@ class RegressionNetwork(nn.Module):
     and standard deviation over all sites, and its bounds. Standardizing makes training independent of its scale.
     """
 
-    def __init__(self, encoder: Encoder, layers: nn.Module, low: float | None, high: float | None) -> None:
+    def __init__(
+        self, encoder: Encoder, layers: nn.Module, low: float | None, high: float | None, *, calibrate: bool = False
+    ) -> None:
         super().__init__()
         self.encoder = encoder
         self.layers = layers
         self._bounds = nn.Buffer(torch.tensor(finite_bounds(low, high), dtype=torch.float32), persistent=False)
+        self.interval_calibration = IntervalCalibration() if calibrate else nn.Identity()
 
     def forward(self, rows: Tensor) -> Tensor:
         """Return the seven outputs for rows in the input format of ``Encoder``."""
-        standardized = self.layers(self.encoder(rows))
+        standardized = self.interval_calibration(self.layers(self.encoder(rows)))
         constants = torch.cat([self.encoder.label, self._bounds])
         return torch.cat([standardized, constants.expand(standardized.shape[0], 4)], dim=1)
 

@@ -1,0 +1,78 @@
+"""Calibration of a network's prediction interval (``task.options.calibrate``).
+
+Quantiles that are fitted to the training rows are too close together for new rows, so a factor scales the interval.
+It follows only from the coverage that sites report anyway, so it reveals nothing more and costs no privacy budget.
+"""
+
+import math
+
+import torch
+from torch import Tensor, nn
+
+from appliance.aggregation.serialization import parse_model, read_metadata, read_network_layout, serialize
+from appliance.protocol.model_metadata import Metrics
+
+CALIBRATION_TENSOR = "interval_calibration.running_mean"
+_COVERAGE_METRIC, _COVERAGE = "share in range", 0.8
+_STEP_SIZE = 1.5
+"""About 2.5 would correct the coverage in one round, but overshoots while the network still changes."""
+_ODDS_EXPONENT = 0.55
+"""An interval's width grows about as this power of the odds of its coverage: absolute errors are near log-logistic."""
+_MAX_LOG_FACTOR = 4.0
+_MIN_HALF_WIDTH = 0.02
+"""In standard deviations of the target. Where a quantile has crossed the mean, there would be nothing to scale."""
+_UNIT = 2.0**-6
+"""Keeps the tensor negligible in the distances between updates that robust strategies compare."""
+
+
+class IntervalCalibration(nn.Module):
+    """Scales the interval around the mean, except in training, where the quantiles would learn to undo it.
+
+    Attributes:
+        running_mean: the factor's logarithm and the number of trained rounds, times ``_UNIT``. Under this name, server
+            optimizers only average it, and it has the norm limit of BatchNorm's statistics. The count of rounds keeps
+            that norm within a factor of two at all sites, so no honest site exceeds the limit.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.running_mean = nn.Buffer(torch.zeros(2))
+
+    def forward(self, standardized: Tensor) -> Tensor:
+        """Return the mean and the calibrated bounds, given the mean and the two quantiles: [samples, 3]."""
+        if self.training:
+            return standardized
+        mean, factor = standardized[:, 0], self._log_factor().exp()
+        below, above = mean - standardized.amin(1) + _MIN_HALF_WIDTH, standardized.amax(1) - mean + _MIN_HALF_WIDTH
+        return torch.stack([mean, mean - factor * below, mean + factor * above], dim=1)
+
+    def _log_factor(self) -> Tensor:
+        return (self.running_mean[0] / _UNIT).clamp(-_MAX_LOG_FACTOR, _MAX_LOG_FACTOR)
+
+    def step(self, reported: Metrics | None) -> None:
+        """Adjust the factor at the end of a round, by the metrics that this site reports for the round's base model.
+
+        The step is linear in the coverage, so the mean of the sites' steps is that of their pooled coverage.
+        """
+        is_base_trained = self.running_mean[1] > 0
+        coverage = reported.own.get(_COVERAGE_METRIC, _COVERAGE) if reported and is_base_trained else _COVERAGE
+        self.running_mean[0] = _UNIT * (self._log_factor() + _STEP_SIZE * (_COVERAGE - coverage))
+        self.running_mean[1] += _UNIT
+
+
+def recalibrate(model: bytes, metrics: Metrics | None) -> bytes:
+    """Return a model whose factor is corrected by its own pooled coverage; unchanged if it lacks either.
+
+    A version is evaluated only after its commit, so the factor in it follows from the versions before it.
+    """
+    layout = read_network_layout(model)
+    if not metrics or _COVERAGE_METRIC not in metrics.own or all(each.name != CALIBRATION_TENSOR for each in layout):
+        return model
+    # Two more rows at the intended coverage keep the correction finite.
+    covered = min(max(metrics.own[_COVERAGE_METRIC], 0.0), 1.0) * metrics.samples
+    coverage = (covered + 2 * _COVERAGE) / (metrics.samples + 2)
+    arrays = parse_model(model, layout)
+    weights = {tensor.name: arrays[tensor.name].copy() for tensor in layout}
+    odds_ratio = _COVERAGE / (1 - _COVERAGE) * (1 - coverage) / coverage
+    weights[CALIBRATION_TENSOR][0] += _UNIT * _ODDS_EXPONENT * math.log(odds_ratio)
+    return serialize(weights, layout, read_metadata(model))
