@@ -133,6 +133,15 @@ class SiteHistory(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
         needed = max(len(references) // 2, max_faulty if len(metrics) > max_faulty else 0) + 1
         return Vote(better >= needed and (improved > 0 or is_constant), worse >= needed, len(references), worse)
 
+    def voting_metrics(self, monitored: MetricSpec, best: Version) -> set[MetricSpec]:
+        """Return the metrics by which the sites have compared the best model with its successors, for display."""
+        return {
+            _informative_metric(monitored, current, self.reference[site])
+            for version, reports in self.reports.items()
+            for site, current in _site_metrics(reports).items()
+            if version >= best and site in self.reference
+        }
+
     def _references(
         self, sites: Collection[NodeName], monitored: MetricSpec, max_faulty: int
     ) -> dict[NodeName, Metrics]:

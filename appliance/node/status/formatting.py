@@ -282,6 +282,11 @@ def metric_label(metric: MetricName) -> str:
     return name.lower() if metric in _METRIC_NAMES and not name.isupper() else name
 
 
+def format_deciding_metrics(names: Sequence[str]) -> str:
+    """Format ``StudyView.decided_by``, e.g. "AUROC (loss at some sites)"."""
+    return names[0] + "".join(f" ({name} at some sites)" for name in names[1:])
+
+
 def format_metric_value(metric: MetricSpec, value: float, margins: Margins | None = None) -> str:
     """Format a metric value, e.g. "95.9 %" for a ratio, "0.3104" for a loss, or "95.9 ± 2.1 %" with DP noise."""
     if margins and (margin := margins.get(metric.name)):

@@ -99,3 +99,21 @@ async def test_repeated_model_is_reported_in_protocol_1(tmp_path: Path) -> None:
     ) as cluster:
         found = await reported_by_all(cluster, "model-repeated")
         assert {each.command for each in found} == {"p2pfl-node member finalize"}
+
+
+@on_virtual_time
+async def test_vote_of_sites_without_an_auroc_names_the_loss(tmp_path: Path) -> None:
+    async with running(tmp_path, nodes=3, protocol=2, rounds=replace(ROUNDS, last=1)) as cluster:
+        await cluster.wait_for_round(0)
+        study = toy_study("rare", exchange="sum", task=replace(TOY, options={"classes": 2, "validation": 19}))
+        rounds, training = replace(ROUNDS, watch="auroc", patience=1), Training(learning_rate=0.5)
+        await start(cluster, "node0", replace(study, rounds=rounds, privacy=SHARED, training=training))
+
+        def finished():
+            return [each for each in cluster["node0"].status().studies if each.name == "rare" and each.cause]
+
+        await cluster.until(finished)
+        [view] = finished()
+        assert (view.watch, view.decided_by) == ("auroc", ["loss"])
+        assert view.cause.startswith("loss has not improved")
+        assert any("vote by the loss" in note for note in view.notes)

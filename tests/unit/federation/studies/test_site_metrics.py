@@ -122,3 +122,10 @@ def test_reports_of_recent_rounds_and_of_the_best_model_are_retained() -> None:
     for version in range(30):
         sites = sites.with_reports(version, reports(*[BEST] * (RETAINED_REPORTS // 5)), best=2)
     assert [*sites.reports] == [2, *range(25, 30)]
+
+
+@pytest.mark.parametrize(("with_auroc", "names"), [(0, {"loss"}), (1, {"auroc", "loss"}), (3, {"auroc"})])
+def test_voting_metrics_are_those_that_the_sites_can_compare(with_auroc: int, names: set[str]) -> None:
+    metrics = [replace(BEST, auroc=0.9 if site < with_auroc else None) for site in range(3)]
+    sites = history(*metrics).with_reports(2, reports(*metrics), 2)
+    assert {metric.name for metric in sites.voting_metrics(Rounds(watch="auroc").monitored_metric, 2)} == names
