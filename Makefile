@@ -34,7 +34,7 @@ PYTHONS := .pythons
 # The tests that compare pages of docs/ with the code are slow, and the same on every Python.
 WITHOUT_TORCH := --ignore-glob '*_page.py' tests/end_to_end/process/test_numpy_sites.py \
 	tests/unit/cli/test_commands.py::test_every_command_and_option_has_help \
-	$(addprefix tests/unit/,analysis/display cluster/crypto cluster/mesh cluster/pki common config) \
+	$(addprefix tests/unit/,aggregation/trees analysis/display cluster/crypto cluster/mesh cluster/pki common config) \
 	$(addprefix tests/unit/,federation node protocol sdk/test_node.py site system) \
 	tests/unit/tables/test_table.py tests/unit/trainer/tabular/test_boosting.py
 # These have no wheels, but are pure Python.

@@ -31,6 +31,7 @@ nav:
       - Three machines: tutorials/three-machines.md
   - Guides:
       - Run studies: guides/studies.md
+      - Boosted trees: guides/boosted-trees.md
       - Regression: guides/regression.md
       - Your own training program: guides/training-script.md
       - Strategies and round settings: guides/strategies.md

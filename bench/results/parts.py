@@ -19,7 +19,7 @@ class Benchmark:
     Attributes:
         command: the command line. DATA stands for the MNIST directory; the JSON goes to OUT, or else to stdout.
         extract: extracts the results from that JSON.
-        opt_in: run only if ``--only`` names it, because it installs a lot of software.
+        opt_in: run only if ``--only`` names it, because it needs a lot of other software.
     """
 
     command: str
@@ -209,7 +209,14 @@ def _cost(output: Any) -> Results:
     return {f"{name} {key}": _optional(case["current"][key]) for name, case in output.items() for key in keys}
 
 
+def _by_case(output: Any) -> Results:
+    return {f"{case} {key}": [value] for case, figures in output.items() for key, value in figures.items()}
+
+
 BENCHMARKS: Mapping[str, Benchmark] = {
+    "trees": Benchmark("python -m bench.tabular", _by_case, opt_in=True),
+    "network": Benchmark("python -m bench.tabular --model network --splits 1", _by_case, opt_in=True),
+    "tree_cost": Benchmark("python -m bench.tree_cost", _by_case),
     "fraud": Benchmark("python -m bench.fraud --seeds 3", dict),
     "joining": Benchmark("python -m bench.personalization", _personalization),
     "table1": Benchmark("p2pfl-node experiment table1 --data mnist:DATA --seeds 3 --out OUT", _table_one),

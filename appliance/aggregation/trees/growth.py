@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import numpy as np
 
+from appliance.aggregation.serialization import Array
 from appliance.aggregation.trees import binning
 from appliance.aggregation.trees.forest import (
     GROWING_TREES,
@@ -49,11 +50,20 @@ def grow(forest: Forest, totals: Floats, rows: int, settings: TreeSettings) -> F
         logits = binning.log(sums.classes.clip(0.5, weight) / weight)
         grown = replace(grown, base=(np.diff(logits) if forest.classes == 2 else logits).astype(np.float32))
     if len(sums.coverage):
-        # Trees fit their training rows too well, so a Newton step moves both widths to the validation rows' coverage.
-        inside, outside = sums.coverage.clip(0)
-        step = (outside - MISS_RATE * (inside + outside)) / (2 * _WIDTH_HESSIAN * (inside + outside + _PARENT_ROWS))
-        grown = replace(grown, base=(forest.base + np.array([0, step, step])).astype(np.float32))
+        grown = replace(grown, base=_calibrate_interval(grown, sums.coverage))
     return grown
+
+
+def _calibrate_interval(forest: Forest, coverage: Floats) -> Array:
+    """Return a regression's ``base``. Trees fit their training rows too well, so they only shape the interval.
+
+    The newest trees' mean change of the widths is undone, and a Newton step corrects the validation rows' coverage.
+    """
+    inside, outside = coverage.clip(0)
+    step = (outside - MISS_RATE * (inside + outside)) / (2 * _WIDTH_HESSIAN * (inside + outside + _PARENT_ROWS))
+    rows = forest.leaf_rows[-TREES_PER_ROUND:, :, None].astype(np.float64)
+    step -= (forest.values[-TREES_PER_ROUND:, :, 1:] * rows / rows.cumsum(1)[:, -1:]).cumsum()[-1] / 2
+    return np.array(forest.base + np.array([0, step, step]), np.float32)
 
 
 def _start_trees(forest: Forest, count: int) -> Forest:

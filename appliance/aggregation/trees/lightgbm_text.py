@@ -1,5 +1,6 @@
 """Writes a model's finished trees in LightGBM's text format."""
 
+import itertools
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
@@ -36,9 +37,12 @@ def to_lightgbm(forest: Forest, names: Sequence[str]) -> bytes:
 
 
 def _plain_names(names: Sequence[str]) -> list[str]:
-    """LightGBM allows no spaces and no JSON syntax in a name."""
+    """LightGBM allows no spaces and no JSON syntax in a name, and no name twice."""
     plain = [re.sub(r"[^\w.%/()+-]", "_", name) or "_" for name in names]
-    return plain if len(set(plain)) == len(plain) else [f"{name}_{index}" for index, name in enumerate(plain)]
+    unique: dict[str, None] = {}
+    for name in plain:
+        unique[next(each for count in itertools.count() if (each := name + "_" * count) not in unique)] = None
+    return [*unique]
 
 
 def _line(key: str, values: Iterable[object]) -> str:

@@ -1,6 +1,7 @@
 """The response of ``GET /v1/importance``: the feature importance of a study's trees."""
 
 import asyncio
+from collections import defaultdict
 
 import msgspec
 
@@ -23,6 +24,9 @@ async def encode_importance(node: NodeBackend, name: StudyName) -> bytes:
         shares = await asyncio.to_thread(lambda: parse_forest(bytes(content[:])).importance())
     except RemoteError as error:
         raise OperatorError(error.reason) from None
-    features = sorted(zip([*schema.numbers, *schema.categories], shares, strict=False), key=lambda each: -each[1])
+    by_name = defaultdict[str, float](float)  # a column of unknown type is two features
+    for column, share in zip([*schema.numbers, *schema.categories], shares, strict=False):
+        by_name[column] += share
+    features = sorted(by_name.items(), key=lambda each: -each[1])
     version = next((each.version for each in node.lineage(study=name) if each.digest == digest), None)
     return msgspec.json.encode({"version": version, "features": features})

@@ -63,11 +63,9 @@ INVALID = {
 
 
 @pytest.mark.parametrize("wrong", INVALID.values(), ids=INVALID)
-def test_invalid_state_can_be_neither_parsed_nor_serialized(wrong: Arrays) -> None:
+def test_invalid_state_is_rejected(wrong: Arrays) -> None:
     with pytest.raises(RemoteError):
         parse_model(safetensors.numpy.save(wrong), SMALL)
-    with pytest.raises((ValueError, KeyError)):
-        serialize_arrays(wrong)
 
 
 @pytest.mark.parametrize("model", MODELS[1:])

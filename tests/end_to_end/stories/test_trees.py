@@ -1,0 +1,60 @@
+"""Five real nodes train the generated study with trees, lose their leader, and export the model as the guide says."""
+
+import json
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+import pytest
+
+from appliance.local.cluster import LocalCluster, cli_command
+from appliance.local.cluster_checks import agreed_leader, wait_until
+from appliance.sdk.client import NodeApi
+from tests.ports import free_ports
+
+ROOT = Path(__file__).parents[3]
+
+
+def run(command):
+    done = subprocess.run(cli_command(*command.split()), capture_output=True, text=True, timeout=200, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+@pytest.mark.timeout(400)
+def test_trees_survive_failover_and_predict_without_node(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    subprocess.run([sys.executable, ROOT / "examples/bank_tables.py"], check=True)
+    run(f"init banks --nodes 5 --data table:bank0.csv --base-port {free_ports(50)}")
+    files = sorted(tmp_path.glob("banks/node*/node.toml"))
+    monkeypatch.setenv("P2PFL_CONFIG", str(files[0]))
+    run("study new loans --label repaid --model trees --yes")
+    Path("loans.toml").write_text(Path("loans.toml").read_text().replace("last = 100", "last = 20"))
+    guide = (ROOT / "docs/guides/boosted-trees.md").read_text()
+    blocks = dict(re.findall(r"^```(\w+)\n(.*?)^```", guide, re.MULTILINE | re.DOTALL))
+    with LocalCluster.running(files) as cluster:
+        run("study start loans.toml")
+        wait_until(lambda: len(cluster.nodes[0].lineage("loans")) > 6, "the first trees", 120)
+        leader = wait_until(lambda: agreed_leader(cluster), "a leader")
+        leader.kill()
+        survivors = [node for node in cluster.nodes if node is not leader]
+        monkeypatch.setenv("P2PFL_CONFIG", str(files[cluster.nodes.index(survivors[0])]))
+        run("study wait loans")
+        api = NodeApi(survivors[0].config.state)
+        last = api.lineage("loans")[-1]
+        assert last.updates == 4
+        wait_until(lambda: all(node.lineage("loans")[-1].digest == last.digest for node in survivors), "equal models")
+        importance = dict(json.loads(api.get("/v1/importance?study=loans"))["features"])
+        assert importance.keys() == {"income", "debt", "job"}
+        assert sum(importance.values()) == pytest.approx(1)
+        run("evidence loans")
+        run("model diff best latest")
+        run("model predict best bank1.csv --common --out scored.csv")
+        run(blocks["sh"].removeprefix("p2pfl-node"))
+    subprocess.run([sys.executable, "-c", blocks["python"] + "probabilities.tofile('served')"], check=True)
+    scored = pd.read_csv("scored.csv")
+    assert (scored.repaid == scored.repaid_predicted).mean() > 0.85
+    np.testing.assert_allclose(np.fromfile("served"), scored.repaid_yes, atol=1e-5)

@@ -1,0 +1,40 @@
+"""The rules for a study with trees."""
+
+import msgspec
+import pytest
+
+from appliance.protocol.study import Study
+from appliance.protocol.study_validation import find_study_error
+from appliance.protocol.versioning import required_features
+
+TASK = {"name": "tabular", "options": {"model": "trees"}}
+
+
+def study(**changes):
+    return msgspec.convert(
+        {"name": "s", "task": TASK, "rounds": {"last": 9}, "privacy": {"exchange": "sum"}} | changes, Study
+    )
+
+
+@pytest.mark.parametrize(
+    ("changes", "key"),
+    [
+        ({}, ""),
+        ({"privacy": {"trusted_sites": True}}, ""),
+        ({"privacy": {}}, "privacy.exchange"),
+        ({"privacy": {"exchange": "sum", "epsilon": 4}}, "privacy.epsilon"),
+        ({"privacy": {"trusted_sites": True}, "delivery": {"compression": "int8"}}, "delivery.compression"),
+        ({"rounds": {}}, "rounds.last"),
+        ({"rounds": {"last": 2}}, "rounds.last"),
+        ({"aggregation": {"strategy": "fedadam"}}, "aggregation.strategy"),
+        ({"training": {"learning_rate": 0.1}}, "training"),
+        ({"task": TASK | {"options": {"model": "trees", "trees": {"max_depth": 7}}}}, "task.options.trees"),
+    ],
+)
+def test_settings_that_trees_cannot_honour_are_rejected(changes, key):
+    assert find_study_error(study(**changes)).partition(":")[0] == key
+
+
+def test_trees_need_protocol_3_but_a_plugins_option_of_that_name_does_not():
+    assert [*required_features(study()).values()] == [3]
+    assert not required_features(study(task=TASK | {"name": "mine:create"}))
