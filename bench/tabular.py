@@ -23,6 +23,7 @@ from appliance.config.tabular_options import parse_options
 from appliance.local.simulation.simulation import Simulation
 from appliance.protocol.settings import Data
 from appliance.tables.column_mapping import ColumnMapping
+from appliance.trainer.tabular.calibration import recalibrate
 from appliance.trainer.tabular.dataset import read_dataset
 from appliance.trainer.tabular.predict import predict
 from appliance.trainer.tabular.task import tabular
@@ -74,9 +75,10 @@ def measure(name, seed, model, folder):
     with joblib.parallel_config(backend="sequential"):
         simulation = Simulation(study, sites, folder)
         rounds = len([*simulation.run(study.rounds.last, study.aggregation)]) - 1
+        best = recalibrate(simulation.best_model, simulation.evaluate(simulation.best_model))
     tests, answers = [read_dataset(file, options, ColumnMapping(sites[0])) for file in test_files], []
     for file in test_files:
-        predict(study.task.options, simulation.best_model, file, folder / "out.csv")
+        predict(study.task.options, best, file, folder / "out.csv")
         answers.append(pd.read_csv(folder / "out.csv").iloc[:, -(len(options.classes) or 3) :].to_numpy())
     tasks = [tabular(site, study.task.options, folder) for site in sites]
     labels, everyone = [test.labels for test in tests], fit_lightgbm(tasks)

@@ -25,9 +25,9 @@ _WARM_UP_TREES = 60
 """The learning rate rises over this many trees. A table with a weak signal has its best model soon after."""
 _MAX_STEP = 3.0
 """The limit on a leaf's Newton step, like XGBoost's ``max_delta_step``."""
-_MIN_BINARY_GAIN = 2.0
+_MIN_BINARY_GAIN = 1.0
 """A smaller gain is usually noise."""
-_PARENT_HESSIAN, _PARENT_ROWS = 10.0, 40.0
+_PARENT_HESSIAN, _PARENT_ROWS = 6.0, 40.0
 """A smaller node gets no histogram, in classification and in regression."""
 _WIDTH_HESSIAN, _WIDTH_PRIOR_ROWS = 0.25, 100.0
 """The slope of one side's miss rate in the logarithm of its width, and the regularization of the widths."""

@@ -29,7 +29,9 @@ def grown(classes, rounds=9, numbers=3):
     return forest
 
 
-@pytest.mark.parametrize(("classes", "digest"), [(0, "D0"), (2, "D2"), (7, "D7")])
+@pytest.mark.parametrize(
+    ("classes", "digest"), [(0, "d499ad7d64e44ecf"), (2, "76ab3585ff51dd0c"), (7, "51d6209d309c3cbb")]
+)
 def test_same_sums_give_same_bytes_on_every_machine(classes, digest):
     assert hashlib.sha256(serialize_arrays(grown(classes).to_arrays())).hexdigest()[:16] == digest
 
