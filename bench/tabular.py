@@ -35,6 +35,9 @@ def main():
     """Run the benchmark and print the results."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--tables", nargs="+", choices=public_tables.TABLES, default=[*public_tables.TABLES])
+    parser.add_argument(
+        "--nine", dest="tables", action="store_const", const=[*public_tables.MAIN], help="only the first nine tables"
+    )
     parser.add_argument("--model", choices=["trees", "network"], default="trees")
     parser.add_argument("--splits", type=at_least(1), default=3)
     arguments, report = parser.parse_args(), {}

@@ -215,7 +215,7 @@ def _by_case(output: Any) -> Results:
 
 BENCHMARKS: Mapping[str, Benchmark] = {
     "trees": Benchmark("python -m bench.tabular", _by_case, opt_in=True),
-    "network": Benchmark("python -m bench.tabular --model network --splits 1", _by_case, opt_in=True),
+    "network": Benchmark("python -m bench.tabular --model network --splits 1 --nine", _by_case, opt_in=True),
     "tree_cost": Benchmark("python -m bench.tree_cost", _by_case),
     "fraud": Benchmark("python -m bench.fraud --seeds 3", dict),
     "joining": Benchmark("python -m bench.personalization", _personalization),

@@ -17,7 +17,7 @@ from appliance.config.config import Config, load
 from appliance.sdk.model_versions import describe_version
 from appliance.sdk.views.models import LineageEntry
 from appliance.tables.read_mode import read_mode
-from appliance.tables.report_lines import WarningLine
+from appliance.tables.report_lines import WarningLine, warning_line
 
 if TYPE_CHECKING:  # imports PyTorch (slow)
     from appliance.trainer.personalization.ensemble import PersonalizedModel
@@ -77,6 +77,10 @@ def predict(
         personalized, model_description = (
             _load_personalized_model(config, entry) if "classes" in task.options and not common else (None, "")
         )
+        is_calibrated = settings.has_trees or (task.options.get("calibrate") and settings.privacy.epsilon is None)
+        if "classes" not in task.options and not is_calibrated:
+            text = "the interval may be far from 80 %: its calibration needs task.options.calibrate, and no epsilon"
+            lines.append(warning_line(text))
         content = recalibrate(api.model(entry), entry.metrics)
         progress.update(f"predicting the rows of {table.name}", 2, 3)
         rows, summary = predict_table(
