@@ -61,7 +61,7 @@ def load_personalized(
     if weights is None and global_digest in record.waiting:
         raise OperatorError(
             "this site has not compared this version with its local model yet; "
-            "a large model waits until no study is training"
+            "trees and large models wait until no study is training"
         )
     if weights is None or content is None:
         raise OperatorError("this site has not compared this version with its local model")

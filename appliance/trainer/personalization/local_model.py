@@ -38,6 +38,7 @@ _MAX_CRASHES = 2
 _PROBED_SAMPLES = 10_000
 TURNED_OFF = "personalization is turned off (trainer.personalization in node.toml)"
 NEEDS_IDLE_CLUSTER = "the model is large, so personalization runs only while no study is training"
+TREES_NEED_IDLE_CLUSTER = "trees are compared with a local model once no study is training"
 HAS_LOCAL_LAYERS = "the task's local layers already personalize the model"
 ONLY_VALIDATES = "this site only validates (rounds.validation_only)"
 DID_NOT_TRAIN = "local-only training did not improve on the untrained network"
@@ -62,7 +63,8 @@ class LocalModel:
         directory: the trainer's state directory.
         save_interval_s: the minimum time between periodic checkpoints (``trainer.checkpoint_s``); 0 disables them.
         enabled: ``trainer.personalization``. If false, nothing is queued.
-        needs_idle_cluster: whether the model is so large that ``run`` must wait until no study is training.
+        needs_idle_cluster: whether ``run`` must wait until no study is training: the model is large, or it is trees,
+            whose rounds leave no gap for a local model to finish.
     """
 
     trainer: Trainer
@@ -73,7 +75,7 @@ class LocalModel:
     enabled: bool = True
 
     def __post_init__(self) -> None:
-        self.needs_idle_cluster = is_large(self.trainer)
+        self.needs_idle_cluster = self.study.has_trees or is_large(self.trainer)
         self._store = LocalModelStore(self.directory)
         self._training: LocalTraining | LocalBoosting | None = None
         self._record: LocalModelRecord | None = None
@@ -94,7 +96,8 @@ class LocalModel:
         """The reason why the model is not trained between rounds, or an empty string if it is."""
         if not self.enabled:
             return TURNED_OFF
-        return (_skip_reason(self.trainer) or NEEDS_IDLE_CLUSTER) if self.needs_idle_cluster else ""
+        wait = TREES_NEED_IDLE_CLUSTER if self.study.has_trees else NEEDS_IDLE_CLUSTER
+        return (_skip_reason(self.trainer) or wait) if self.needs_idle_cluster else ""
 
     def run(self, stop: Event, fetch: _FetchModel, report: _ReportGain) -> None:
         """Train the local model and compare it with the queued global models, until done or ``stop`` is set.

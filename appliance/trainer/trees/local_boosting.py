@@ -17,7 +17,7 @@ from appliance.trainer.trees.trainer import TreeTrainer
 
 
 class LocalBoosting:
-    """Like ``LocalTraining``, but a restart of the process begins again."""
+    """Like ``LocalTraining``, without checkpoints."""
 
     def __init__(self, trainer: Trainer, columns: Array | None) -> None:
         """``columns``: the pooled column statistics; None to compute them from this site's data."""

@@ -43,7 +43,7 @@ class TreeNetwork(Network):
         self.empty = Forest.empty(len(options.numbers), options.code_counts, len(options.classes))
         self.module = CachingModel(TreeModel(self.empty, options))
         self.layout = (TensorLayout(POOLED_BUFFER, "F32", self.empty.pooled.shape),)
-        self.local_names, self.total_bytes = (), 0
+        self.local_names = ()
 
     def load(self, model: bytes) -> nn.Module:
         """See ``Network.load``."""

@@ -50,6 +50,7 @@ def test_trees_survive_failover_and_predict_without_node(tmp_path, monkeypatch):
         importance = dict(json.loads(api.get("/v1/importance?study=loans"))["features"])
         assert importance.keys() == {"income", "debt", "job"}
         assert sum(importance.values()) == pytest.approx(1)
+        wait_until(lambda: "local only" in survivors[0].status().quality.here, "the local model", 120)
         run("evidence loans")
         run("model diff best latest")
         run("model predict best bank1.csv --common --out scored.csv")

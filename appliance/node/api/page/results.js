@@ -147,7 +147,7 @@ export function importanceCard(study, details) {
   const { value, error } = importanceOf(study);
   const largest = value?.features[0]?.[1];
   if (!largest) return error && card("importance", "Feature importance", null, note(error));
-  const rows = value.features.map(([name, share]) => ({ values: [name, share], cells: [name, [bar(share / largest), percent(share)]] }));
+  const rows = value.features.map(([name, share]) => ({ values: [name, share], cells: [name, [bar(share / largest), percent(share).padStart(percent(largest).length, "\u2007")]] }));
   return card(
     "importance",
     "Feature importance",

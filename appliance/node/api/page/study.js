@@ -146,7 +146,6 @@ export function studyPage({ name }) {
     curveCard(study, curves),
     pair("evaluation", rocCard(study, result), residualCard(study, result, details), classCard(study, result, details)),
     siteCard(study, details),
-    importanceCard(study, details),
-    pair("setup", h("div", { class: "stack" }, curves.value && timingCard(study, curves.value), approvalCard(study, details)), settingsCard(loaded)),
+    pair("setup", h("div", { class: "stack" }, importanceCard(study, details), curves.value && timingCard(study, curves.value), approvalCard(study, details)), settingsCard(loaded)),
   ];
 }
