@@ -1,24 +1,30 @@
 """Chooses each feature's bins from noisy counts on a grid, which follows from the pooled column statistics.
 
+A placeholder, such as 0 among latitudes, widens the grid until a few cells hold all real values. So the first round
+only finds such dense cells, and the second counts again with these subdivided.
+
 Bin 0 and cell 0 hold the missing values.
 """
 
 import numpy as np
 
 from appliance.aggregation.serialization import Array
-from appliance.aggregation.trees.forest import MAX_BINS, Floats, Forest, Integers
+from appliance.aggregation.trees.forest import DENSE_CELLS, MAX_BINS, Floats, Forest, Integers
 
 MIN_BIN_ROWS = 10
 _MIN_STEPS, _MAX_STEPS, _ROWS_PER_STEP = 32, 256, 16
 """The grid's steps on each side of a mean. Every cell gets noise, so a small table has few."""
 _OCTAVES = 32
+_SUBDIVISIONS = 256
+"""The number of cells that replace all dense cells of a feature."""
+_MIN_DENSE_ROWS, _MIN_DENSE_SHARE = 3 * MIN_BIN_ROWS, 0.02
 _DRIFT = 0.3
 """Subtracted from each count, as in Page's CUSUM, so that the noise of empty cells does not add up to a bin."""
 _FLOAT32_MAX = float(np.finfo(np.float32).max)
 _SQUARINGS, _MAX_EXPONENT = 24, 88.0
 
 
-def _grids(forest: Forest) -> Array:
+def _coarse_grids(forest: Forest) -> Array:
     """Return the sorted cell edges [numeric features, edges].
 
     They cover 12 standard deviations of the values, 12 of their logarithms, and powers of two down to tiny values.
@@ -31,6 +37,17 @@ def _grids(forest: Forest) -> Array:
     halved = np.ldexp(pooled[3, :numbers, None], -np.arange(_OCTAVES))
     edges = np.hstack([plain, np.sign(logarithms) * (_exp(np.abs(logarithms)) - 1), halved, -halved])
     return np.sort(edges.clip(-_FLOAT32_MAX, _FLOAT32_MAX).astype(np.float32) + np.float32(0))  # without -0.0
+
+
+def _grids(forest: Forest) -> list[Array]:
+    """Return each numeric feature's sorted cell edges, with its dense cells subdivided."""
+    grids = []
+    for edges, cells in zip(_coarse_grids(forest).astype(np.float64), forest.dense_cells, strict=True):
+        dense = cells[(cells > 0) & (cells < len(edges)), None]
+        parts = _SUBDIVISIONS // max(1, len(dense))
+        added = edges[dense - 1] + (edges[dense] - edges[dense - 1]) * (np.arange(1, parts) / parts)
+        grids.append(np.sort(np.append(edges, added).astype(np.float32) + np.float32(0)))
+    return grids
 
 
 def _exp(x: Floats) -> Floats:
@@ -56,7 +73,7 @@ def cell_counts(forest: Forest) -> dict[int, int]:
     categories = dict(enumerate(forest.code_counts.tolist(), forest.numbers))
     if forest.has_bins:
         return categories if forest.rows > forest.binned_rows else {}
-    return dict.fromkeys(range(forest.numbers), _grids(forest).shape[1] + 2) | categories
+    return {feature: len(edges) + 2 for feature, edges in enumerate(_grids(forest))} | categories
 
 
 def count_rows(forest: Forest, rows: Array) -> Integers:
@@ -70,12 +87,28 @@ def count_rows(forest: Forest, rows: Array) -> Integers:
     return np.concatenate(counts)
 
 
+def _by_feature(forest: Forest, counts: Floats) -> dict[int, Floats]:
+    sizes = cell_counts(forest)
+    return dict(zip(sizes, np.split(counts, np.cumsum([*sizes.values()])[:-1]), strict=True))
+
+
+def find_dense_cells(forest: Forest, counts: Floats) -> Integers:
+    """Return ``Forest.dense_cells``, given the first round's sum of ``count_rows``."""
+    dense, by_feature = np.zeros_like(forest.dense_cells), _by_feature(forest, counts)
+    for feature in range(forest.numbers):
+        cells = by_feature[feature][1:]
+        is_dense = cells >= max(_MIN_DENSE_ROWS, cells.cumsum()[-1] * _MIN_DENSE_SHARE)
+        chosen = np.sort(np.argsort(-cells, kind="stable")[: min(DENSE_CELLS, is_dense.sum())])
+        dense[feature, : len(chosen)] = chosen
+    return dense
+
+
 def choose_bins(forest: Forest, counts: Floats) -> tuple[Integers, Array]:
     """Return ``Forest.bin_counts`` and ``Forest.bins``, given the sum of ``count_rows``. Existing bins stay."""
-    edges, sizes, bin_counts, bins = _grids(forest), cell_counts(forest), forest.bin_counts.clip(2), forest.bins.copy()
-    for feature, cells in zip(sizes, np.split(counts, np.cumsum([*sizes.values()])[:-1]), strict=True):
+    edges, bin_counts, bins = _grids(forest), forest.bin_counts.clip(2), forest.bins.copy()
+    for feature, cells in _by_feature(forest, counts).items():
         if feature < forest.numbers:
-            chosen = np.unique(edges[feature, _quantile_cells(cells[1:].tolist())])
+            chosen = np.unique(edges[feature][_quantile_cells(cells[1:].tolist())])
         else:
             codes = np.flatnonzero((bin_codes(forest, feature) == 1) & (cells >= MIN_BIN_ROWS))
             chosen = np.sort(codes[np.argsort(-cells[codes], kind="stable")[: MAX_BINS - bin_counts[feature]]])

@@ -22,6 +22,7 @@ Floats = NDArray[np.float64]
 
 LEAVES = 1 << MAX_DEPTH
 MAX_BINS = 128
+DENSE_CELLS = 16
 TREES_PER_ROUND = 6
 GROWING_TREES = MAX_DEPTH * TREES_PER_ROUND
 NO_SPLIT, UNDECIDED = -1, -2
@@ -39,7 +40,8 @@ class Forest:
     Attributes:
         pooled: the column statistics, as in a network for tables.
         code_counts: each categorical feature's number of codes.
-        bin_counts: each feature's number of bins; 0 before the first round.
+        dense_cells: [numeric features, DENSE_CELLS]: the grid cells that the second round subdivides; 0 for none.
+        bin_counts: each feature's number of bins; 0 until the second round has chosen them.
         bins: [features, MAX_BINS - 2]: a numeric feature's upper edges from bin 1, or a category's codes from bin 2.
         base: each output before the first tree. The outputs are the logits, or only one for two classes. For regression
             they are the standardized mean, and the logarithms of its distances to both bounds of the interval.
@@ -54,6 +56,7 @@ class Forest:
 
     pooled: Array
     code_counts: Integers
+    dense_cells: Integers
     bin_counts: Integers
     bins: Array
     base: Array
@@ -72,6 +75,7 @@ class Forest:
         return cls(
             np.zeros((4, 2 * numbers + (not classes)), np.float32),
             np.array(code_counts, np.int64),
+            np.zeros((numbers, DENSE_CELLS), np.int64),
             np.zeros(features, np.int64),
             np.zeros((features, MAX_BINS - 2), np.float32),
             np.zeros(outputs, np.float32),
@@ -134,6 +138,7 @@ class Forest:
         splits = np.flatnonzero(nodes), self.columns[nodes], self.gains[nodes], self.right_bins[nodes]
         arrays = {
             **{name: getattr(self, name) for name in ("pooled", "code_counts", "bin_counts", "bins", "base")},
+            "dense_cells": self.dense_cells,
             "sizes": [len(self.columns), self.finished, self.rows, self.binned_rows],
             "splits": np.column_stack(splits),
             "leaves": np.column_stack([np.flatnonzero(leaves), self.leaf_rows[leaves], self.values[leaves]]),
@@ -172,8 +177,9 @@ def _from_arrays(arrays: Arrays) -> Forest:
     right_bins[node] = _integers(splits[:, 3:], 0, 2**16 - 1) * (columns[node] >= 0)[:, None]
     leaf_rows[leaf], values[leaf] = leaves[:, 1], leaves[:, 2:]
     rows, binned_rows = sizes[2:].tolist()
+    dense = _integers(arrays["dense_cells"], 0, _MAX_CODES)
     return Forest(
-        pooled, codes, bin_counts, bins, base, rows, binned_rows, columns, right_bins, gains, values, leaf_rows
+        pooled, codes, dense, bin_counts, bins, base, rows, binned_rows, columns, right_bins, gains, values, leaf_rows
     )
 
 

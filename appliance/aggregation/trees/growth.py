@@ -4,7 +4,6 @@ from dataclasses import replace
 
 import numpy as np
 
-from appliance.aggregation.serialization import Array
 from appliance.aggregation.trees import binning
 from appliance.aggregation.trees.forest import (
     GROWING_TREES,
@@ -31,6 +30,8 @@ _PARENT_HESSIAN, _PARENT_ROWS = 6.0, 40.0
 """A smaller node gets no histogram, in classification and in regression."""
 _WIDTH_HESSIAN, _WIDTH_PRIOR_ROWS = 0.25, 100.0
 """The slope of one side's miss rate in the logarithm of its width, and the regularization of the widths."""
+_COVERAGE_SLOPE = 0.6
+"""The slope of the coverage in the logarithm of both widths: between that of normal and of uniform errors."""
 _MAX_GAIN = 1e30
 
 
@@ -38,7 +39,12 @@ def grow(forest: Forest, totals: Floats, rows: int, settings: TreeSettings) -> F
     """Return the model after a round. ``totals`` answer ``round_query(forest)``, and may be any finite numbers."""
     query, weight = round_query(forest), float(np.float32(rows))
     sums = query.split(totals)
-    grown = _start_trees(replace(forest, rows=weight), TREES_PER_ROUND if forest.has_bins else GROWING_TREES)
+    grown = replace(forest, rows=weight)
+    if len(sums.coverage):
+        grown = _shift_widths(grown, _coverage_step(sums.coverage))
+    if not forest.rows and not forest.has_bins:
+        return replace(grown, dense_cells=binning.find_dense_cells(forest, sums.counts))
+    grown = _start_trees(grown, TREES_PER_ROUND if forest.has_bins else GROWING_TREES)
     for histogram_query, histograms in zip(query.histograms, sums.histograms, strict=True):
         _add_level(grown, histogram_query, histograms, settings)
     if query.complete:
@@ -49,21 +55,22 @@ def grow(forest: Forest, totals: Floats, rows: int, settings: TreeSettings) -> F
     if len(sums.classes):
         logits = binning.log(sums.classes.clip(0.5, weight) / weight)
         grown = replace(grown, base=(np.diff(logits) if forest.classes == 2 else logits).astype(np.float32))
-    if len(sums.coverage):
-        grown = replace(grown, base=_calibrate_interval(grown, sums.coverage))
+    if query.complete and not forest.classes:
+        # Trees fit their training rows too well, so they only shape the interval: their mean change is undone.
+        counts = grown.leaf_rows[-TREES_PER_ROUND:, :, None].astype(np.float64)
+        changes = grown.values[-TREES_PER_ROUND:, :, 1:] * counts / counts.cumsum(1)[:, -1:]
+        grown = _shift_widths(grown, -changes.cumsum()[-1] / 2)
     return grown
 
 
-def _calibrate_interval(forest: Forest, coverage: Floats) -> Array:
-    """Return a regression's ``base``. Trees fit their training rows too well, so they only shape the interval.
+def _coverage_step(coverage: Floats) -> float:
+    """Return the Newton step on the logarithm of the interval's widths that corrects the validation rows' coverage."""
+    inside, outside = map(float, coverage.clip(0))
+    return (outside - MISS_RATE * (inside + outside)) / (_COVERAGE_SLOPE * (inside + outside + _PARENT_ROWS))
 
-    The newest trees' mean change of the widths is undone, and a Newton step corrects the validation rows' coverage.
-    """
-    inside, outside = coverage.clip(0)
-    step = (outside - MISS_RATE * (inside + outside)) / (2 * _WIDTH_HESSIAN * (inside + outside + _PARENT_ROWS))
-    rows = forest.leaf_rows[-TREES_PER_ROUND:, :, None].astype(np.float64)
-    step -= (forest.values[-TREES_PER_ROUND:, :, 1:] * rows / rows.cumsum(1)[:, -1:]).cumsum()[-1] / 2
-    return np.array(forest.base + np.array([0, step, step]), np.float32)
+
+def _shift_widths(forest: Forest, step: float) -> Forest:
+    return replace(forest, base=np.array(forest.base + np.array([0, step, step]), np.float32))
 
 
 def _start_trees(forest: Forest, count: int) -> Forest:

@@ -47,7 +47,7 @@ class Sums:
     """Views of the parts of one flat array.
 
     Attributes:
-        classes: each class's weighted rows; only in the first round.
+        classes: each class's weighted rows; only in the second round.
         coverage: for regression, the validation rows inside and outside their prediction interval.
         leaves: [trees, channels, leaves]: each output's gradient, each class's Hessian, and the rows.
         counts: the rows in each cell of the features that get bins (``binning.cell_counts``).
@@ -72,8 +72,8 @@ class RoundQuery:
         self.complete = range(forest.finished, max(0, len(forest.columns) - GROWING_TREES))
         self.histograms = _histogram_queries(forest, self.complete.stop)
         self._shapes = [
-            (0 if forest.has_bins else forest.classes,),
-            (2 if self.complete and not forest.classes else 0,),
+            (forest.classes if forest.rows and not forest.has_bins else 0,),
+            (0 if forest.classes else 2,),
             (len(self.complete), forest.outputs * (2 if forest.classes else 1) + 1, LEAVES),
             (sum(cell_counts(forest).values()),),
             *(each.shape for each in self.histograms),

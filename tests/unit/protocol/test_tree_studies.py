@@ -25,7 +25,7 @@ def study(**changes):
         ({"privacy": {"exchange": "sum", "epsilon": 4}}, "privacy.epsilon"),
         ({"privacy": {"trusted_sites": True}, "delivery": {"compression": "int8"}}, "delivery.compression"),
         ({"rounds": {}}, "rounds.last"),
-        ({"rounds": {"last": 2}}, "rounds.last"),
+        ({"rounds": {"last": 3}}, "rounds.last"),
         ({"aggregation": {"strategy": "fedadam"}}, "aggregation.strategy"),
         ({"training": {"learning_rate": 0.1}}, "training"),
         ({"task": TASK | {"options": {"model": "trees", "trees": {"max_depth": 7}}}}, "task.options.trees"),

@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 from appliance.aggregation.serialization import serialize_arrays
+from appliance.aggregation.trees.binning import count_rows
 from appliance.aggregation.trees.forest import TREES_PER_ROUND, UNDECIDED, Forest, parse_forest
 from appliance.aggregation.trees.growth import grow
 from appliance.aggregation.trees.queries import round_query
@@ -30,7 +31,7 @@ def grown(classes, rounds=9, numbers=3):
 
 
 @pytest.mark.parametrize(
-    ("classes", "digest"), [(0, "d499ad7d64e44ecf"), (2, "76ab3585ff51dd0c"), (7, "51d6209d309c3cbb")]
+    ("classes", "digest"), [(0, "a6bcf326095a7c3e"), (2, "c0ac9c96fb9c1c8d"), (7, "d55c4a8ffed11e8e")]
 )
 def test_same_sums_give_same_bytes_on_every_machine(classes, digest):
     assert hashlib.sha256(serialize_arrays(grown(classes).to_arrays())).hexdigest()[:16] == digest
@@ -39,7 +40,7 @@ def test_same_sums_give_same_bytes_on_every_machine(classes, digest):
 @pytest.mark.parametrize("classes", [0, 2, 7])
 @pytest.mark.parametrize("scale", [0, -1, 1e-40, 1e48, -1e48])
 def test_no_sum_changes_finished_trees_or_gives_invalid_model(classes, scale):
-    assert step(grown(classes, 0), scale).has_bins
+    assert step(step(grown(classes, 0), scale), scale).has_bins
     before = grown(classes)
     after, count = step(step(before, scale, 10**12), scale, 1), before.finished
     assert after.finished == count + 2 * TREES_PER_ROUND
@@ -49,8 +50,25 @@ def test_no_sum_changes_finished_trees_or_gives_invalid_model(classes, scale):
     assert np.abs(after.values).max() < 0.31
 
 
+@pytest.mark.parametrize("rows", [800, 20_000])
+@pytest.mark.parametrize(
+    ("mean", "std", "placeholder"), [(40.75, 0.03, 0), (19_000, 100, -25_567), (2015, 5, 0), (37, 0.5, 999_999)]
+)
+def test_placeholder_leaves_bins_for_the_real_values(rows, mean, std, placeholder):
+    rng = np.random.default_rng(0)
+    x = np.where(rng.random((rows, 1)) < 0.02, placeholder, rng.normal(mean, std, (rows, 1)))
+    both = np.hstack([x, np.sign(x) * np.log1p(np.abs(x))])
+    pooled = np.float32([[rows] * 2, [0, 0], both.mean(0), both.std(0)])
+    forest = dataclasses.replace(Forest.empty(1, [], 2), pooled=pooled)
+    while not forest.has_bins:
+        totals = rng.normal(size=round_query(forest).size)
+        round_query(forest).split(totals).counts[:] += count_rows(forest, np.float32(x))
+        forest = grow(forest, totals, rows, TreeSettings())
+    assert np.bincount(np.searchsorted(forest.bins[0, : forest.bin_counts[0] - 2], x[:, 0])).max() < 0.08 * rows
+
+
 def test_histograms_of_wide_table_with_many_classes_are_limited():
-    forest = grown(30, 1, numbers=400)
+    forest = grown(30, 2, numbers=400)
     forest = dataclasses.replace(forest, columns=np.where(np.arange(64) >= 54, UNDECIDED, forest.columns))
     assert 500_000 < round_query(forest).size <= 1_000_000
 
@@ -67,6 +85,6 @@ def test_damaged_model_is_rejected_or_can_grow():
             rejected += 1
         else:
             assert step(forest).finished > forest.finished
-    assert 30 < rejected < 110
+    assert 30 < rejected < 120
     with pytest.raises(RemoteError):
         parse_forest(serialize_arrays({**arrays, "histograms": arrays["base"]}))
