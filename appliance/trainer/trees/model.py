@@ -1,7 +1,10 @@
 """Inference with a study's trees. The module has the inputs and outputs of the network for tables."""
 
+from typing import Any
+
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from appliance.aggregation.trees.binning import bin_codes
@@ -31,6 +34,11 @@ def interval_widths(scores: Tensor) -> Tensor:
     return scores[:, 1:].clamp(-_MAX_LOG_WIDTH, _MAX_LOG_WIDTH).exp()
 
 
+def _buffer(array: NDArray[Any]) -> Tensor:
+    """``torch.export`` can't store an empty buffer. Inference never reads one, so it stays a plain attribute."""
+    return nn.Buffer(torch.tensor(array)) if array.size else torch.tensor(array)
+
+
 class TreeModel(nn.Module):
     """Maps rows to bins, bins to leaves, and the sum of the leaves' values (the scores) to outputs."""
 
@@ -41,14 +49,14 @@ class TreeModel(nn.Module):
         is_edge = np.arange(2, MAX_BINS) < forest.bin_counts[:numbers, None]
         lookup = [bin_codes(forest, feature) for feature in range(numbers, forest.features)]
         constants = [] if forest.classes else [*forest.target_scale, *finite_bounds(*options.bounds)]
-        self._edges = nn.Buffer(torch.from_numpy(np.where(is_edge, forest.bins[:numbers], np.inf)))
-        self._code_bins = nn.Buffer(torch.from_numpy(np.concatenate([*lookup, [0]])).byte())
-        self._code_ranges = nn.Buffer(torch.from_numpy(np.stack([codes.cumsum() - codes, codes.cumsum() - 1])))
-        self._columns = nn.Buffer(torch.from_numpy(forest.columns.clip(0).ravel()))
-        self._goes_right = nn.Buffer(torch.from_numpy(forest.goes_right().ravel()))
-        self._values = nn.Buffer(torch.tensor(forest.values.reshape(-1, forest.outputs)))
-        self._base = nn.Buffer(torch.tensor(forest.base))
-        self._constants = nn.Buffer(torch.tensor(constants))
+        self._edges = _buffer(np.where(is_edge, forest.bins[:numbers], np.inf))
+        self._code_bins = _buffer(np.concatenate([*lookup, [0]]).astype(np.uint8))
+        self._code_ranges = _buffer(np.stack([codes.cumsum() - codes, codes.cumsum() - 1]))
+        self._columns = _buffer(forest.columns.clip(0).ravel())
+        self._goes_right = _buffer(forest.goes_right().ravel())
+        self._values = _buffer(forest.values.reshape(-1, forest.outputs))
+        self._base = _buffer(forest.base)
+        self._constants = _buffer(np.array(constants, np.float32))
 
     def forward(self, rows: Tensor) -> Tensor:
         """Return the logits, or the outputs of ``RegressionNetwork``."""

@@ -188,7 +188,7 @@ def test_interrupted_large_model_holds_no_memory_and_resumes_from_disk(tmp_path:
     stop.is_set = lambda: parts.task.steps >= whole.task.steps // 2
     parts.run(stop)
     assert not parts.gains
-    with pytest.raises(OperatorError, match="waits until no study is training"):
+    with pytest.raises(OperatorError, match="until no study is training"):
         load_personalized(tmp_path / "parts", STUDY.name, digest)
     assert not [each for each in gc.get_objects() if type(each) is LocalTraining and each._trainer is parts.trainer]
     other = Study("other", rounds=STUDY.rounds)  # a small study trains in between

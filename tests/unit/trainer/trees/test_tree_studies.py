@@ -114,6 +114,25 @@ def test_small_site_sees_gain_over_its_own_trees_without_lightgbm(label, sites, 
     assert gain.together.loss < gain.alone.loss
 
 
+@pytest.mark.parametrize("changes", [{"numbers": []}, {"categories": {}}])
+@pytest.mark.parametrize("rounds", [1, 5])
+def test_program_is_exported_with_one_kind_of_column_and_before_any_tree(changes, rounds, sites):
+    study = make_study("binary", **changes)
+    content, trainer = simulate(study, sites, rounds).last_model, make_trainer(study, sites[0])
+    model, rows = load_model(trainer.options, content), trainer.task.held_out.features
+    program = export_program(trainer.task, content, {}, load=lambda _: model)
+    torch.testing.assert_close(torch.export.load(io.BytesIO(program)).module()(rows), trainer.task.answers(model(rows)))
+
+
+@pytest.mark.parametrize("distribution", ["normal", "lognormal", "uniform"])
+def test_interval_of_the_first_trees_is_calibrated(distribution, sites):
+    draw = getattr(np.random.default_rng(0), distribution)
+    for site in sites:
+        pd.read_csv(site.path).assign(chance=lambda table: draw(size=len(table))).to_csv(site.path, index=False)
+    simulation = simulate(make_study("chance"), sites, 4)
+    assert simulation.evaluate(simulation.last_model).own["share in range"] == pytest.approx(0.8, abs=0.05)
+
+
 def test_class_weights_shift_probabilities_in_table_without_numbers(sites):
     study = replace(make_study("binary", numbers=[], class_weights=[1, 9]), privacy=Privacy(trusted_sites=True))
     model = load_model(parse_options(study.task.options), simulate(study, sites).last_model)
@@ -176,12 +195,12 @@ def test_impossible_sum_costs_one_round(sites):
 def test_study_without_signal_stops_early(sites):
     simulation = simulate(make_study("chance"), sites, 100)
     assert not simulation.events.pause
-    assert 3 <= simulation.events.best_round < simulation.trained_rounds[-1] < 40
+    assert 4 <= simulation.events.best_round < simulation.trained_rounds[-1] < 40
 
 
 def test_initial_model_must_be_matching_trees_with_room(sites):
     study = make_study("binary")
-    model, trainer = simulate(study, sites, 3).last_model, make_trainer(study, sites[0])
+    model, trainer = simulate(study, sites, 4).last_model, make_trainer(study, sites[0])
     assert trainer.evaluate(trainer.initial_model(model)) == trainer.evaluate(model)
     for other in (
         make_study("many"),
