@@ -32,13 +32,25 @@ def infer_columns(tables: Sequence[Table], label: str, *, is_complete: bool, has
     return result + unnamed
 
 
+def _deciding_column(found: Sequence[Column]) -> Column:
+    """Return the first column of the kind that suits all tables. The one with most values is the best evidence."""
+    kind = max(found, key=lambda each: each.present).kind
+    kinds = {each.kind for each in found}
+    if Kind.UNREADABLE in kinds:
+        return found[0]
+    if kinds == {Kind.NUMBER, Kind.CATEGORY} and all(each.distinct <= _MAX_MERGED_VALUES for each in found):
+        kind = Kind.CATEGORY  # such as the stages 1 and 2 in one table, and 2a in another
+    return next(each for each in found if each.kind == kind)
+
+
 def _merge(found: Sequence[Column]) -> Column:
-    """Return the first column, with the category values of all."""
-    first, values = found[0], [*found[0].values]
+    """Return one column, with the category values of all."""
+    first = _deciding_column(found)
+    values = [*first.values]
     if first.kind != Kind.CATEGORY:
         return first
     distinct, is_disjoint = first.distinct, False
-    for column in found[1:]:
+    for column in found:
         listed = CodeList(map(normalize_value, values))
         new = [value for value in column.values if listed.find(normalize_value(value)) is None]
         is_disjoint |= bool(first.values and new and new == column.values)

@@ -300,3 +300,12 @@ def test_other_codes_for_the_classes_are_not_added():
     options, output = new("--data", "u.csv")
     assert options["classes"] == ["no", "yes"]
     assert "in u.csv" in output
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_kind_of_a_column_does_not_depend_on_the_order_of_the_tables(order):
+    cities = [a + b for a in "abcde" for b in "uvwxy"]
+    tables = [{"stage": [1, 2] * 100, "city": cities + [""] * 175}, {"stage": [1, "2a"] * 100, "city": cities * 8}]
+    for columns, name in zip(tables[::order], ("t.csv", "u.csv"), strict=True):
+        write_table(columns, name)
+    assert new("--data", "u.csv")[0]["categories"].keys() == {"stage", "city"}
