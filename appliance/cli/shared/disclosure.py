@@ -18,9 +18,8 @@ NOT_APPROVED = frozenset({"approval", "refused"})
 _TREE_RISKS = (
     "the histograms have the noise of one row, which is not differential privacy; a member knows its own share of it",
     "a member that knows the features of all rows can compute their labels",
-    "the noise does not hide an extreme regression target, and averages out in counts that rounds repeat",
+    "the noise averages out in counts that rounds repeat, which can confirm a guessed category value",
     "a round without this site reveals its approximate histograms, unless rounds.quorum is all training sites",
-    "with privacy.trusted_sites, the leader or the only other site can read this site's histograms",
     "a faulty site can bias the bins and new trees, but not change finished trees",
 )
 
@@ -65,13 +64,18 @@ def shared_data(details: StudyDetails, site: NodeName) -> Iterator[str]:
     elif study.privacy.exchange == "sum" and not study.is_evaluation_only:
         yield "if this site misses a round, the others can estimate its sample count, also per class"
     if details.columns:
-        yield f"once: the sum, sum of squares and count of each of {details.columns} columns"
+        columns = "numeric column and its logarithm" if study.has_trees else f"of {details.columns} columns"
+        yield f"once: the sum, sum of squares and count of each {columns}"
 
 
 def remaining_risks(study: Study) -> Iterator[str]:
     """Yield what secure aggregation does not prevent; nothing for a network that does not train with it."""
     if study.has_trees and not study.is_evaluation_only:
         yield from _TREE_RISKS
+        if not study.task.options.get("classes"):
+            yield "the noise does not hide an extreme regression target"
+        if study.privacy.trusted_sites:
+            yield "with privacy.trusted_sites, the leader or the only other site can read this site's histograms"
     if study.privacy.exchange != "sum" or study.is_evaluation_only:
         return
     if study.privacy.shares_site_metrics and not study.has_trees:

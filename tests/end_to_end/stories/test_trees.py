@@ -36,6 +36,7 @@ def test_trees_survive_failover_and_predict_without_node(tmp_path, monkeypatch):
     guide = (ROOT / "docs/guides/boosted-trees.md").read_text()
     blocks = dict(re.findall(r"^```(\w+)\n(.*?)^```", guide, re.MULTILINE | re.DOTALL))
     with LocalCluster.running(files) as cluster:
+        wait_until(lambda: agreed_leader(cluster), "a leader")
         run("study start loans.toml")
         wait_until(lambda: len(cluster.nodes[0].lineage("loans")) > 6, "the first trees", 120)
         leader = wait_until(lambda: agreed_leader(cluster), "a leader")

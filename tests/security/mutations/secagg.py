@@ -87,8 +87,8 @@ SECAGG = (
     Mutation(
         "sample count not rounded",
         ENCODING,
-        "else round_down_count(self._samples)",
-        "else self._samples",
+        "return update_weight(self._layout.plan.study, self._samples)",
+        "return min(self._samples, self._layout.plan.study.aggregation.most_samples)",
         "a round without a site reveals its exact sample count",
     ),
     Mutation(

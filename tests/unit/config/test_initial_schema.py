@@ -8,7 +8,8 @@ import pytest
 import safetensors
 
 from appliance.aggregation.model_schema import Schema, find_schema_difference, read_schema
-from appliance.aggregation.serialization import MAX_METADATA_BYTES, parse, serialize
+from appliance.aggregation.serialization import MAX_METADATA_BYTES, parse, serialize, serialize_arrays
+from appliance.aggregation.trees.forest import Forest
 from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
 from appliance.config.initial_schema import (
@@ -114,3 +115,11 @@ def test_export_metadata_supplies_the_schema_of_its_own_model_only(tmp_path):
     for digest, expected in ((compute_digest(model()), SCHEMA), (compute_digest(b"other"), None)):
         (tmp_path / "model.json").write_text(json.dumps({"digest": digest, "schema": schema}))
         assert read_schema(with_exported_schema(model(), tmp_path / "model")) == expected
+
+
+def test_other_kind_of_model_is_named_before_any_difference_of_the_schemas():
+    trees = serialize_arrays(Forest.empty(3, [5, 5, 5], 3).to_arrays(), SCHEMA.to_metadata())
+    validate_initial_schema(study(model="trees"), trees, None)
+    for changes, content in (({"model": "trees"}, model(SCHEMA.to_metadata())), ({}, trees)):
+        with pytest.raises(OperatorError, match="trees"):
+            validate_initial_schema(study(unlisted_buckets=8, **changes), content, None)
