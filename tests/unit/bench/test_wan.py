@@ -18,6 +18,8 @@ from bench.wan.cases import SUITE, build_links
 from bench.wan.measure import summarize
 from tests.unit.bench.test_links import needs_namespaces
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("name", "aggregator_s", "all_reduce_s"),

@@ -17,6 +17,8 @@ from appliance.config.template import render
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.protocol.settings import Aggregation, Data, Machine, Rounds, StudiesSettings, TaskSettings, Training
 
+pytestmark = pytest.mark.slow
+
 
 def _init(*arguments: object) -> Result:
     return CliRunner().invoke(main, ["init", *(str(argument) for argument in arguments)])

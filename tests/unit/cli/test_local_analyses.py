@@ -11,6 +11,8 @@ from click.testing import CliRunner
 from appliance.cli.main import main
 from appliance.trainer.task_code import code_digest
 
+pytestmark = pytest.mark.slow
+
 EXAMPLES = Path(__file__).parents[3] / "examples"
 EXAMPLE = EXAMPLES / "correlation.toml"
 VALUES = np.random.default_rng(0).normal(size=(90, 3)).cumsum(axis=1) + 50

@@ -44,6 +44,8 @@ from tests.archives import DATA_FILTER
 from tests.compatibility.releases.stored import HERE
 from tests.memberships import make_membership
 
+pytestmark = pytest.mark.slow
+
 pack, unpack = msgspec.msgpack.encode, msgspec.msgpack.decode
 FOUR_NODES = ["node0", "node1", "node2", "node3"]
 FIVE_NODES = [*FOUR_NODES, "node4"]

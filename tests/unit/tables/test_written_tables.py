@@ -23,6 +23,8 @@ from appliance.trainer.tabular import predict
 from appliance.trainer.tabular.dataset import read_dataset
 from appliance.trainer.tabular.task import build_network
 
+pytestmark = pytest.mark.slow
+
 EPOCH, DAY = datetime.datetime(1970, 1, 1), datetime.timedelta(days=1)
 TEXTS = ["a", "Zürich", "007", "1.234", "1,5", "$5", 'a "b"', "two\nlines", "NA", " ", "=1+1", "Total", "true"]
 COLUMNS = {

@@ -13,6 +13,8 @@ from appliance.trainer.task import Stored
 from appliance.trainer.trainer import Trainer
 from tests.unit.trainer.test_any_model import ROWS, SETTINGS, CustomTask, Tied, equal, interrupted, rows, trained
 
+pytestmark = pytest.mark.slow
+
 
 class LazyDataset:
     """A lazily loaded dataset that records its reads; ``noise`` augments each sample."""

@@ -28,6 +28,8 @@ from appliance.trainer.task import Samples, Stored
 from appliance.trainer.trainer import Trainer
 from tests.unit.trainer.test_any_model import SETTINGS, CustomLoop, CustomTask, rows, with_batchnorm
 
+pytestmark = pytest.mark.slow
+
 LINEAR = partial(nn.Linear, 4, 3)
 INDEX = 37
 

@@ -5,6 +5,8 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 EXTENSION = """
 library = torch.library.Library("torchvision", "FRAGMENT")
 for name in ("nms", "qnms"):

@@ -19,6 +19,8 @@ from tests.unit.aggregation.layouts import SMALL, models, random_model
 from tests.unit.aggregation.strategies.test_fedavg import WEIGHTS
 from tests.unit.aggregation.strategies.test_strategies import FINITE, Updates
 
+pytestmark = pytest.mark.slow
+
 LARGE: ModelLayout = (TensorLayout("a", "F32", (300, 1001)), TensorLayout("b", "F32", (33_000,)))
 """A layout that spans several chunks, with a partial last chunk."""
 LARGEST = float(np.finfo(np.float32).max)

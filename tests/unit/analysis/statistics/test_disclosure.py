@@ -12,6 +12,8 @@ from appliance.analysis.statistics.options import parse_options
 from appliance.analysis.statistics.suppression import suppress_margin, suppress_table
 from tests.unit.analysis.statistics.sites import CURVES, DECLARED, OUTCOMES, analyze, model, patients
 
+pytestmark = pytest.mark.slow
+
 PATIENTS = patients()
 BY_ARM, BY_STAGE = {"method": "summary", "by": "arm"}, {"method": "summary", "by": "stage"}
 SMALL_STUDY = {"numbers": ["x", "y"], "categories": DECLARED["categories"]}

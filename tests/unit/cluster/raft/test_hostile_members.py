@@ -41,6 +41,8 @@ from tests.simulated.raft.disk import Disk
 from tests.simulated.raft.keys import VirtualKeys
 from tests.unit.cluster.raft.harness import T0, TIMEOUT, RaftCluster, cluster_with_leader, make_qc, make_voters
 
+pytestmark = pytest.mark.slow
+
 SINGLE_VOTER = Membership({"b": ""}, {"a": ""})
 MEMBERSHIPS = [
     make_voters(4, bft_mode=True),

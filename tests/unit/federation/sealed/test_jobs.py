@@ -46,6 +46,8 @@ from appliance.trainer.trainer import Trainer
 from tests.simulated.virtual.trainer import VirtualTrainer
 from tests.unit.federation.storage.test_models import save_update
 
+pytestmark = pytest.mark.slow
+
 MEAN = Aggregation()
 
 

@@ -27,6 +27,8 @@ from appliance.trainer.personalization.study_loss import Interrupted
 from appliance.trainer.task import Samples, Task
 from appliance.trainer.trainer import Trainer
 
+pytestmark = pytest.mark.slow
+
 STUDY = Study("sums", rounds=Rounds(last=6), training=Training(learning_rate=0.05, epochs=2, batch_size=16))
 OLD_WEIGHTS = EnsembleWeights(0.9, [3.0, -3.0])
 

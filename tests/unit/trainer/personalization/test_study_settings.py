@@ -31,6 +31,8 @@ from appliance.trainer.task import Samples, Stored
 from appliance.trainer.trainer import Trainer
 from tests.unit.trainer.personalization.test_local_model import Sums, samples
 
+pytestmark = pytest.mark.slow
+
 TRAINING = Training(learning_rate=0.05, batch_size=128)
 WEIGHTS = torch.tensor([1.0, 20.0])
 OPTIONS = {"label": "y", "classes": ["no", "yes"], "numbers": ["a", "b", "c"], "hidden": [], "class_weights": [1, 20]}

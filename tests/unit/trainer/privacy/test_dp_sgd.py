@@ -18,6 +18,8 @@ from appliance.trainer.privacy.secure_random import SecureRandom
 from appliance.trainer.shared_tensors import Network
 from tests.unit.trainer.privacy.points import TRAINING, Points, account, points, trainer
 
+pytestmark = pytest.mark.slow
+
 TRIALS = 400
 NOISE_OF_EPSILON_1 = 3.73
 """The noise multiplier for one full-batch step with delta 1e-5."""

@@ -17,6 +17,8 @@ from appliance.trainer.privacy.accounting import PrivacyPlan, full_budget_sigma
 from appliance.trainer.privacy.noisy_statistics import privatize_counts
 from appliance.trainer.privacy.secure_random import SecureRandom
 
+pytestmark = pytest.mark.slow
+
 SITES = ("a", "b", "c")
 MODES = [Privacy(epsilon=1.0), Privacy("sum", epsilon=1.0), Privacy("sum", epsilon=1.0, site_metrics="shared")]
 

@@ -17,6 +17,8 @@ from appliance.trainer.process.analysis_loader import load_analysis
 from appliance.trainer.process.analysis_session import RECORDS_DIR, AnalysisSession
 from appliance.trainer.task_code import code_digest
 
+pytestmark = pytest.mark.slow
+
 PLUG_IN = """
 from pathlib import Path
 

@@ -18,6 +18,8 @@ from appliance.trainer.process.study_session import Session
 from appliance.trainer.process.task_process import ProcessSetup
 from tests.end_to_end.process.waiting import pass_time
 
+pytestmark = pytest.mark.slow
+
 
 def _never(_: Study) -> Session:
     raise AssertionError("no process is started here")
