@@ -33,6 +33,8 @@ MAX_VALIDATION_SET_DIFFERENCE = 0.1
 RECENT_EVALUATIONS = 9
 """The number of recent evaluations whose most frequent validation set is the one on which the best model is chosen."""
 MAX_GROUPS = 16
+_MIN_TREE_GAIN = 0.1
+"""Untrained trees predict the mean. With a weak signal, ordinary overfitting is worse than that, but no fault."""
 MAX_FAILED_ROUNDS = 3
 """The number of invalid sums and automatic rollbacks without a better model, after which a study is paused."""
 
@@ -349,7 +351,7 @@ class BestModelTracker:
         if evaluation is not None:
             self.record(evaluation[0], is_trained=evaluation[1])
 
-    def rollback_reason(self, head: EvaluatedModel, max_drop: float) -> str:
+    def rollback_reason(self, head: EvaluatedModel, max_drop: float, *, has_trees: bool = False) -> str:
         """Return the reason to roll back from ``head``, the newest model, to the best one; empty if none is due.
 
         Pooled metrics never cause two rollbacks to the same model.
@@ -368,7 +370,9 @@ class BestModelTracker:
         metric = group.ranking.metric
         best_value, head_value = metric.get_value(best.metrics), metric.get_value(head.metrics)
         margin = 0.0 if self._noise is None else sum(each.interval(metric, self._noise).margin for each in (head, best))
-        if not is_much_worse(metric, head.metrics, best.metrics, group.initial_metrics, max_drop, margin=margin):
+        if not is_much_worse(
+            metric, head.metrics, best.metrics, group.initial_metrics, max_drop, margin=margin, has_trees=has_trees
+        ):
             return ""
         text = (
             f"{metric.name} went from {best_value:.4g} (version {best.version}) to {head_value:.4g} (version "
@@ -386,7 +390,14 @@ def beats_baseline(metrics: Metrics) -> bool:
 
 
 def is_much_worse(
-    metric: MetricSpec, head: Metrics, best: Metrics, initial: Metrics | None, max_drop: float, *, margin: float = 0.0
+    metric: MetricSpec,
+    head: Metrics,
+    best: Metrics,
+    initial: Metrics | None,
+    max_drop: float,
+    *,
+    margin: float = 0.0,
+    has_trees: bool = False,
 ) -> bool:
     """Return whether the drop from ``best`` to ``head`` justifies a rollback.
 
@@ -401,7 +412,10 @@ def is_much_worse(
         return False
     if not metric.is_proportion:
         start = None if initial is None else metric.get_value(initial)
-        return start is not None and metric.improvement(head_value, start) <= 0 < metric.improvement(best_value, start)
+        if start is None:
+            return False
+        min_gain = _MIN_TREE_GAIN * (1 if metric.name == "R2" else abs(start)) if has_trees else 0
+        return metric.improvement(head_value, start) <= 0 and metric.improvement(best_value, start) > min_gain
     noise = 2**0.5 * margin_of_error(best_value, _effective_sample_size(best))
     return best_value - head_value > max_drop + noise + margin and head.loss > best.loss
 

@@ -127,7 +127,13 @@ class SiteHistory(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
             better += gain > 0 or (gain == 0 and current.loss < best.loss)
             if site in self.reference:
                 worse += is_much_worse(
-                    metric, current, best, self.untrained.get(site), study.aggregation.most_drop, margin=margin
+                    metric,
+                    current,
+                    best,
+                    self.untrained.get(site),
+                    study.aggregation.most_drop,
+                    margin=margin,
+                    has_trees=study.has_trees,
                 )
         # With at most f reports, a majority is still safer than pooled metrics, which one site could forge.
         needed = max(len(references) // 2, max_faulty if len(metrics) > max_faulty else 0) + 1

@@ -267,7 +267,7 @@ class StudyState:
         """Return the reason to roll back from ``head`` to the best model; empty if none is due."""
         tracker = self.lineage.tracker
         if vote is None:
-            return tracker.rollback_reason(head, self.study.aggregation.most_drop)
+            return tracker.rollback_reason(head, self.study.aggregation.most_drop, has_trees=self.study.has_trees)
         if not vote.is_much_worse or tracker.best is None or not tracker.may_restore_best(head.digest):
             return ""
         return (

@@ -198,6 +198,16 @@ def test_study_without_signal_stops_early(sites):
     assert 4 <= simulation.events.best_round < simulation.trained_rounds[-1] < 40
 
 
+@pytest.mark.parametrize("privacy", [Privacy("sum"), Privacy("sum", site_metrics="shared")])
+def test_overfitting_a_heavy_tail_causes_no_rollback(privacy, sites):
+    rng = np.random.default_rng(0)
+    for site in sites:
+        table = pd.read_csv(site.path)
+        table.assign(chance=rng.lognormal(0.3 * table.x.fillna(0), 2)).to_csv(site.path, index=False)
+    simulation = simulate(replace(make_study("chance"), privacy=privacy), sites, 25)
+    assert not simulation.events.rollbacks
+
+
 def test_initial_model_must_be_matching_trees_with_room(sites):
     study = make_study("binary")
     model, trainer = simulate(study, sites, 4).last_model, make_trainer(study, sites[0])
