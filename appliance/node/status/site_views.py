@@ -40,6 +40,8 @@ def site_views(core: NodeCore, peers: PeerLiveness, nodes: Mapping[NodeName, Nod
     Between rounds, use the absences of the last round, updated with the members' later reports.
     """
     announcement, current = core.participant.round_announcement, current_state(core, peers)
+    if current is not None and current.state == "finished":
+        announcement = None  # no message ends the round of a study that was stopped
     states = peers.states()
     absent: Mapping[NodeName, Absence] = {}
     if announcement is not None:

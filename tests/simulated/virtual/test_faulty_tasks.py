@@ -73,3 +73,14 @@ async def test_task_faults_are_cleared_when_study_is_stopped(tmp_path: Path) -> 
         await cluster.until(lambda: cluster.faults().keys() == cluster.configs.keys())
         await submit_request(cluster, "node1", SetStudyState("toy", "stop"))
         await cluster.until(lambda: not cluster.faults())
+
+
+@on_virtual_time
+async def test_failure_is_not_reported_after_its_study_is_stopped(tmp_path: Path) -> None:
+    async with running(tmp_path, nodes=3, task=faulty_task("raises", at=[2]), rounds=Rounds(quorum=3)) as cluster:
+        await cluster.wait_for_round(0)
+        await cluster.until(lambda: cluster["node0"].status().nodes["node2"].state == "missing")
+        await cluster.run(20)
+        await submit_request(cluster, "node0", SetStudyState("toy", "stop"))
+        await cluster.until(lambda: cluster["node0"].status().studies[0].state == "finished")
+        assert {each.state for each in cluster["node0"].status().nodes.values()} == {"waiting"}
