@@ -25,6 +25,9 @@ def infer_columns(tables: Sequence[Table], label: str, *, is_complete: bool, has
     for found in by_name.values():
         varying = [each for each in found if each.kind not in {Kind.CONSTANT, Kind.EMPTY}]
         column = _merge(varying) if varying else _merge_constant(found, tables, is_complete=is_complete)
+        constant = [each for each in found if each.kind == Kind.CONSTANT]
+        kinds = {each.kind for each in varying} | {kind_elsewhere(tables[each.table], each.name) for each in constant}
+        column = replace(column, is_mixed=len(kinds - {Kind.CONSTANT}) > 1)
         if has_protocol_3:
             result.append(replace(column, is_optional=len(found) < len(tables)))
         elif not found[0].table:
@@ -37,8 +40,8 @@ def _deciding_column(found: Sequence[Column]) -> Column:
     kind = max(found, key=lambda each: each.present).kind
     kinds = {each.kind for each in found}
     if Kind.UNREADABLE in kinds:
-        return found[0]
-    if kinds == {Kind.NUMBER, Kind.CATEGORY} and all(each.distinct <= _MAX_MERGED_VALUES for each in found):
+        kind = Kind.UNREADABLE
+    elif kinds == {Kind.NUMBER, Kind.CATEGORY} and all(each.distinct <= _MAX_MERGED_VALUES for each in found):
         kind = Kind.CATEGORY  # such as the stages 1 and 2 in one table, and 2a in another
     return next(each for each in found if each.kind == kind)
 

@@ -110,7 +110,7 @@ def draft_from_table(
             *_report(label, columns),
             ("model", model),
         ],
-        [*table.warnings, *unread, *_warnings(label, columns, leaks, target)],
+        [*(text for each in tables for text in each.warnings), *unread, *_warnings(label, columns, leaks, target)],
         copied | {column.name: column.values for column in features if column.values},
     )
 
@@ -293,6 +293,11 @@ def _mapping_warnings(features: Sequence[Column]) -> Iterator[str]:
         yield f"some tables lack {names}; the values count as missing. If a site only uses other names, {remedy}"
     if names := format_columns([column for column in features if column.is_disjoint]):
         yield f"some tables share no value of {names}. If a site only uses other codes, {remedy}"
+    if names := format_columns([column for column in features if column.is_mixed]):
+        yield (
+            f"the tables disagree on the type of {names}. Check that the values mean the same; text in a numeric "
+            f"column is an error. If a site uses other codes, {remedy}"
+        )
 
 
 def _warnings(label: Label, columns: Sequence[Column], leaks: Sequence[Column], target: Target) -> Iterator[str]:

@@ -309,3 +309,13 @@ def test_kind_of_a_column_does_not_depend_on_the_order_of_the_tables(order):
     for columns, name in zip(tables[::order], ("t.csv", "u.csv"), strict=True):
         write_table(columns, name)
     assert new("--data", "u.csv")[0]["categories"].keys() == {"stage", "city"}
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_columns_that_a_table_cannot_supply_as_numbers_are_named(order):
+    numbers = draw(lambda rng: rng.random())
+    tables = [{"crp": numbers, "dose": numbers}, {"crp": ["<5", *numbers[1:]], "dose": ["high"] * ROWS}]
+    for columns, name in zip(tables[::order], ("t.csv", "u.csv"), strict=True):
+        write_table(columns, name)
+    options, output = new("--data", "u.csv")
+    assert ("crp" in options["numbers"], "<5" in output, "type of dose" in output) == (False, True, True)
