@@ -78,6 +78,8 @@ def _convert(
     schema = model_schema(content, study_config)
     described: dict[str, object] = {"schema": schema} if schema else {}
     metadata = _export_metadata(entry, config.cluster.name, form, **described)
+    if own and schema and schema.label and not schema.classes:
+        raise OperatorError("a regression has no personalized model; remove --own")
     if form == "lightgbm":
         if not study_config.has_trees or schema is None:
             raise OperatorError(f"the study {entry.study} has no trees; use --format torch, or study new --model trees")

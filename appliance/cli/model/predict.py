@@ -22,6 +22,8 @@ from appliance.tables.report_lines import WarningLine, warning_line
 if TYPE_CHECKING:  # imports PyTorch (slow)
     from appliance.trainer.personalization.ensemble import PersonalizedModel
 
+_MIN_COVERAGE, _MAX_COVERAGE = 0.75, 0.85
+
 
 @click.command()
 @config_option
@@ -81,6 +83,10 @@ def predict(
         if "classes" not in task.options and not is_calibrated:
             text = "the interval may be far from 80 %: its calibration needs task.options.calibrate, and no epsilon"
             lines.append(warning_line(text))
+        elif (coverage := entry.metrics and entry.metrics.own.get("share in range")) and (
+            coverage > _MAX_COVERAGE or (settings.has_trees and coverage < _MIN_COVERAGE)  # a network's is widened
+        ):
+            lines.append(warning_line(f"the interval covers {100 * coverage:.0f} % of the validation rows, not 80 %"))
         content = recalibrate(api.model(entry), entry.metrics)
         progress.update(f"predicting the rows of {table.name}", 2, 3)
         rows, summary = predict_table(

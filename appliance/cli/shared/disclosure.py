@@ -20,7 +20,7 @@ _TREE_RISKS = (
     "a member that knows the features of all rows can compute their labels",
     "the noise averages out in counts that rounds repeat, which can confirm a guessed category value",
     "a round without this site reveals its approximate histograms, unless rounds.quorum is all training sites",
-    "a faulty site can bias the bins and new trees, but not change finished trees",
+    "a faulty site can bias the bins and new trees, or steer splits towards a person, but not change finished trees",
 )
 
 
@@ -66,6 +66,8 @@ def shared_data(details: StudyDetails, site: NodeName) -> Iterator[str]:
     if details.columns:
         columns = "numeric column and its logarithm" if study.has_trees else f"of {details.columns} columns"
         yield f"once: the sum, sum of squares and count of each {columns}"
+        if study.has_trees and not study.task.options.get("classes"):
+            yield "once: the same for the target"
 
 
 def remaining_risks(study: Study) -> Iterator[str]:

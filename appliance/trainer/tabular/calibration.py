@@ -61,9 +61,10 @@ class IntervalCalibration(nn.Module):
 
 
 def recalibrate(model: bytes, metrics: Metrics | None) -> bytes:
-    """Return a model whose factor is corrected by its own pooled coverage; unchanged if it lacks either.
+    """Return a model whose interval is widened if its own pooled coverage is too low; unchanged if it lacks either.
 
-    A version is evaluated only after its commit, so the factor in it follows from the versions before it.
+    A version is evaluated only after its commit, so the factor in it follows from the versions before it. It is
+    never narrowed unchecked: that can lift the lower bound above most values of a skewed target.
     """
     layout = read_network_layout(model)
     if not metrics or _COVERAGE_METRIC not in metrics.own or all(each.name != CALIBRATION_TENSOR for each in layout):
@@ -74,5 +75,5 @@ def recalibrate(model: bytes, metrics: Metrics | None) -> bytes:
     arrays = parse_model(model, layout)
     weights = {tensor.name: arrays[tensor.name].copy() for tensor in layout}
     odds_ratio = _COVERAGE / (1 - _COVERAGE) * (1 - coverage) / coverage
-    weights[CALIBRATION_TENSOR][0] += _UNIT * _ODDS_EXPONENT * math.log(odds_ratio)
+    weights[CALIBRATION_TENSOR][0] += _UNIT * _ODDS_EXPONENT * math.log(max(1, odds_ratio))
     return serialize(weights, layout, read_metadata(model))

@@ -100,3 +100,9 @@ def test_initial_model_gains_a_factor_but_never_loses_one(tmp_path):
     assert trainer.evaluate(trainer.initial_model(calibrated)) == trainer.evaluate(calibrated)
     with pytest.raises(OperatorError, match=r"task\.options\.calibrate"):
         plain.initial_model(calibrated)
+
+
+def test_interval_is_never_narrowed_without_an_evaluation(tmp_path):
+    trainer = Trainer(TRAINING, make(write(tmp_path / "t.csv", 100), calibrate=True))
+    model = train(trainer, 1)
+    assert recalibrate(model, Metrics(0, 1, 1000, own={"share in range": 0.84})) == model
