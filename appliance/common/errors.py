@@ -11,6 +11,10 @@ class OperatorError(ApplianceError):
     """An error that the node's operator can fix. Its message is one sentence that includes the remedy."""
 
 
+class TrackerError(OperatorError):
+    """An experiment tracker has failed. A later export may succeed."""
+
+
 class NodeGoneError(OperatorError):
     """The node does not respond: it is restarting, or is not running."""
 

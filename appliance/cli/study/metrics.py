@@ -12,7 +12,7 @@ import click
 
 from appliance.cli.model.lineage_table import describe_gaps
 from appliance.cli.shared.options import config_option
-from appliance.common.errors import NodeGoneError, OperatorError
+from appliance.common.errors import NodeGoneError, OperatorError, TrackerError
 from appliance.config.config import load
 from appliance.sdk.client import NodeApi
 from appliance.sdk.model_versions import require_training
@@ -72,11 +72,22 @@ def metrics(
         for tracker in trackers:
             click.echo(f"{details.study.name}: exported to {tracker.location}")
         if follow:
-            for model in Node(file).watch(details.study.name):
-                if model["version"] >= newest:
-                    with contextlib.suppress(NodeGoneError):  # ``watch`` waits for the node; the next export catches up
-                        newest = _export(api, details, trackers, by_site=by_site)
-            _export(api, details, trackers, by_site=by_site)
+            _follow(Node(file), api, details, trackers, newest, by_site=by_site)
+
+
+def _follow(
+    node: Node, api: NodeApi, details: StudyDetails, trackers: list[_Tracker], newest: int, *, by_site: bool
+) -> None:
+    """Export each version from ``newest`` on. Only a failure of the last export is an error."""
+    for model in node.watch(details.study.name):
+        if model["version"] >= newest:
+            with contextlib.suppress(NodeGoneError):  # ``watch`` waits for the node; the next export catches up
+                try:
+                    newest = _export(api, details, trackers, by_site=by_site)
+                except TrackerError as error:
+                    click.echo(f"Warning: {error}; retrying at the next round", err=True)
+                    newest = 1 + max((each.version for each in api.lineage(details.study.name)), default=0)
+    _export(api, details, trackers, by_site=by_site)
 
 
 def _select_studies(api: NodeApi, names: Iterable[str]) -> list[StudyDetails]:

@@ -4,6 +4,7 @@ import contextlib
 import json
 import os
 import re
+import textwrap
 import urllib.parse
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
@@ -13,13 +14,15 @@ from mlflow import MlflowClient
 from mlflow.entities import Metric, Param, RunTag
 from mlflow.exceptions import MlflowException
 
-from appliance.common.errors import OperatorError
+from appliance.common.errors import TrackerError
+from appliance.common.text_sanitizing import escape_unprintable
 from appliance.protocol.metrics import MetricSpec
 from appliance.sdk.tracking.results import Result
 from appliance.sdk.views.studies import StudyDetails
 
 _ID_TAG = "p2pfl.id"
 _MAX_PARAMETER_LENGTH = 6000
+_MAX_ERROR_LENGTH = 600
 
 
 class MlflowRun:
@@ -30,8 +33,10 @@ class MlflowRun:
     """
 
     def __init__(self, uri: str, cluster: str, details: StudyDetails) -> None:
-        """Find or create the run, in the experiment $MLFLOW_EXPERIMENT_NAME or ``cluster``. Raises OperatorError."""
+        """Find or create the run, in the experiment $MLFLOW_EXPERIMENT_NAME or ``cluster``. Raises TrackerError."""
         self._uri = uri
+        self._pending: dict[tuple[str, int], Metric] = {}
+        """Values that wait for a retry. By then, the cluster may have dropped a site's results."""
         experiment = os.environ.get("MLFLOW_EXPERIMENT_NAME") or cluster
         with self._reporting_errors():
             self._client = MlflowClient(uri)
@@ -56,8 +61,8 @@ class MlflowRun:
         return str(run.info.run_id)
 
     def update(self, details: StudyDetails, results: Iterable[Result]) -> None:
-        """Log the values that the run lacks, and the study's state. Raises OperatorError."""
-        view, metrics, last_commit = details.view, [], details.at
+        """Log the values that the run lacks, and the study's state. Raises TrackerError."""
+        view, metrics, last_commit = details.view, self._pending, details.at
         tags = {"p2pfl.state": view.text}
         for entry, round_, site, values in results:
             last_commit = entry.committed_at
@@ -71,10 +76,11 @@ class MlflowRun:
                 tags["p2pfl.best_version"] = str(entry.version)
             for key, value in named.items():
                 if (key, round_) not in self._written:
-                    self._written.add((key, round_))
-                    metrics.append(Metric(key, value, _ms(entry.committed_at), round_))
+                    metrics.setdefault((key, round_), Metric(key, value, _ms(entry.committed_at), round_))
         with self._reporting_errors():
-            self._client.log_batch(self._run_id, metrics, tags=[RunTag(*each) for each in tags.items()])
+            self._client.log_batch(self._run_id, [*metrics.values()], tags=[RunTag(*each) for each in tags.items()])
+            self._written.update(metrics)
+            metrics.clear()
             if view.state == "finished":
                 self._client.set_terminated(self._run_id, end_time=_ms(last_commit))
 
@@ -84,10 +90,13 @@ class MlflowRun:
             yield
         except Exception as error:  # each of MLflow's stores and plug-ins has its own exceptions
             reason = " ".join((error.message if isinstance(error, MlflowException) else str(error)).split())
+            reason = re.sub(
+                r"(?i)<(!doctype|html).*", "a web page; check the URI, the proxy and the credentials", reason
+            )
             message = f"MLflow at {self._uri}: {reason}"
             if password := urllib.parse.urlsplit(self._uri).password:
                 message = message.replace(password, "***")
-            raise OperatorError(message) from None
+            raise TrackerError(escape_unprintable(textwrap.shorten(message, _MAX_ERROR_LENGTH))) from None
 
 
 def _flatten(settings: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, str]]:

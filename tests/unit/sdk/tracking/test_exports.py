@@ -2,16 +2,19 @@
 
 import csv
 import io
+from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 from mlflow.utils.validation import _validate_metric_name
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
+from appliance.cli.study.metrics import _follow
 from appliance.common.errors import OperatorError
 from appliance.protocol.model_metadata import Metrics
 from appliance.protocol.study import Study
 from appliance.sdk.tracking.csv_table import render_csv
-from appliance.sdk.tracking.mlflow_run import _key
+from appliance.sdk.tracking.mlflow_run import MlflowRun, _key
 from appliance.sdk.tracking.results import study_results
 from appliance.sdk.tracking.tensorboard_runs import TensorBoardRuns
 from appliance.sdk.views.models import LineageEntry, SiteResultView
@@ -93,3 +96,24 @@ def test_every_metric_name_gets_its_own_valid_mlflow_key():
     assert keys[-2:] == names[-2:]
     for key in keys:
         _validate_metric_name(key)
+
+
+@pytest.mark.slow
+def test_follow_outlasts_mlflow_outage_and_loses_no_value(tmp_path, monkeypatch, capsys):
+    monkeypatch.setenv("MLFLOW_DISABLE_TELEMETRY", "true")
+    monkeypatch.chdir(tmp_path)
+    details = StudyDetails(SimpleNamespace(text="", best=None, state="training"), Study("s"), DIGEST, "a", 0.0)
+    run, lineage = MlflowRun(f"sqlite:///{tmp_path}/m.db", "c", details), [entry(1, 1, 3.0)]
+
+    def watch(_):
+        with mock.patch.object(run._client, "log_batch", side_effect=OSError("<html>" + "Sign in " * 4000)):
+            yield {"version": 1}
+        lineage[:] = [entry(2, 2, 2.0)]
+        yield {"version": 2}
+
+    api = SimpleNamespace(study=lambda _: details, lineage=lambda _: lineage)
+    capsys.readouterr()
+    _follow(SimpleNamespace(watch=watch), api, details, [run], 0, by_site=True)
+    assert 0 < len(capsys.readouterr().err) < 400
+    history = run._client.get_metric_history(run._run_id, "a/loss")
+    assert sorted((each.step, each.value) for each in history) == [(1, 3.0), (2, 2.0)]
