@@ -3,6 +3,7 @@
 No task code runs here: modules are located but not imported.
 """
 
+import contextlib
 import hashlib
 import importlib.metadata
 import importlib.util
@@ -57,12 +58,22 @@ def code_digest(name: str, code_dir: Path | None) -> Digest | None:
         code_dir: the directory of modules that are not installed (``studies.code``); searched last.
 
     Raises:
-        OperatorError: the module is not on this machine.
+        OperatorError: the module is not on this machine, or can't be read.
     """
     if name in BUILT_IN:
         return None
     top_module = resolve_factory(name).partition(":")[0].partition(".")[0]
-    root = _find_source(top_module, code_dir)
+    try:
+        return _hash_source(_find_source(top_module, code_dir))
+    except PermissionError as error:
+        importlib.invalidate_caches()  # a change of permissions does not refresh the cached directory listing
+        raise OperatorError(
+            f"task.name: the trainer's user may not read {error.filename}; give it read access, and search access to "
+            "the directories above (umask 077 grants neither)"
+        ) from None
+
+
+def _hash_source(root: Path) -> Digest:
     files = sorted(root.parent.rglob("*.py")) if root.name == "__init__.py" else [root]
     hasher = hashlib.sha256()
     for file in files:
@@ -79,6 +90,10 @@ def _find_source(module: str, code_dir: Path | None) -> Path:
     except (ImportError, ValueError):
         spec = None
     if spec is None or spec.origin is None or not spec.origin.endswith(".py"):
+        # The import system treats a directory that it may not read as empty.
+        for directory in (code_dir, code_dir / module) if code_dir else ():
+            with contextlib.suppress(FileNotFoundError, NotADirectoryError):
+                next(directory.iterdir(), directory).stat()
         reason = (
             f"it is neither installed nor in {code_dir}"
             if code_dir

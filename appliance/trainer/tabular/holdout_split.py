@@ -43,8 +43,10 @@ def group_mask(names: Sequence[str], groups: NDArray[np.int64], fraction: float,
     Args:
         groups: each row's index into ``names``.
     """
+    from _blake2 import blake2b  # noqa: PLC0415 - optional in CPython. In FIPS mode, RHEL's hashlib rejects digest_size
+
     prefix = f"held out {seed} ".encode()
-    hashes = b"".join(hashlib.blake2b(prefix + name.encode(), digest_size=8).digest() for name in names)
+    hashes = b"".join(blake2b(prefix + name.encode(), digest_size=8, usedforsecurity=False).digest() for name in names)
     return (np.frombuffer(hashes, "<u8") / 2.0**64 < fraction)[groups]
 
 
