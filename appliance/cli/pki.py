@@ -1,6 +1,6 @@
 """``p2pfl-node pki``: certificate management. Private keys stay on their node; only CSRs are sent to the CA."""
 
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import click
@@ -15,7 +15,7 @@ from appliance.cluster.pki.anchors import format_name, parse_authorities
 from appliance.cluster.pki.authority import Authority, certificate_pem, csr_pem, generate_key, key_pem
 from appliance.cluster.pki.ca_store import CaStore
 from appliance.cluster.pki.certificate_files import read_certificates
-from appliance.cluster.pki.certificates import X509_ERRORS, get_cluster_name, get_node_name
+from appliance.cluster.pki.certificates import X509_ERRORS, get_cluster_name, get_node_name, lifetime_days, warning_days
 from appliance.cluster.pki.identity import read_certificate
 from appliance.cluster.pki.trust_store import TrustStore, split_crls
 from appliance.common.errors import OperatorError
@@ -28,7 +28,6 @@ from appliance.sdk.client import NodeApi
 from appliance.system.files import read_if_exists, write_atomically
 from appliance.system.secret_files import read_file, read_secret
 
-_RENEW_WARNING_DAYS = 30
 _ca_option = click.option("--ca", "folder", type=FILE, required=True, help="CA directory, with ca.pem and ca.key.")
 
 
@@ -296,10 +295,11 @@ def _new_key_path(path: Path) -> Path:
 
 def _format_validity(certificate: x509.Certificate) -> str:
     expires_at = certificate.not_valid_after_utc
-    days = (expires_at - datetime.now(UTC)).days
+    days = (expires_at - datetime.now(UTC)) / timedelta(days=1)
     if days < 0:
         return f"EXPIRED on {expires_at:%Y-%m-%d}"
-    return f"valid until {expires_at:%Y-%m-%d} ({days} days left{', RENEW IT' if days < _RENEW_WARNING_DAYS else ''})"
+    advice = ", RENEW IT" if days < warning_days(lifetime_days(certificate)) else ""
+    return f"valid until {expires_at:%Y-%m-%d} ({int(days)} days left{advice})"
 
 
 def _require_absent(*files: Path) -> None:

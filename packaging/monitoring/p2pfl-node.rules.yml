@@ -99,11 +99,13 @@ groups:
           description: "Compare the clocks (timedatectl) and enable time synchronisation on each machine. Certificates and training hours depend on them."
 
       - alert: P2pflCertificateExpires
-        expr: p2pfl_certificate_expires_timestamp_seconds - time() < 30 * 86400
+        expr: >-
+          p2pfl_certificate_expires_timestamp_seconds - time() < 30 * 86400
+          unless p2pfl_certificate_expires_timestamp_seconds - time() > p2pfl_certificate_lifetime_seconds / 4
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The {{ $labels.certificate }} certificate expires within 30 days, or has expired: {{ $labels.instance }}"
+          summary: "The {{ $labels.certificate }} certificate expires soon, or has expired: {{ $labels.instance }}"
           description: "Renew it (docs/operations/shared-ca.md or docs/operations/consortium.md). Peers reject a node whose certificate has expired."
 
       - alert: P2pflDiskNearlyFull

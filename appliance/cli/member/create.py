@@ -29,6 +29,14 @@ from appliance.protocol.settings import Member
 from appliance.system.files import unused_path
 
 _MAX_COMMON_NAME = 64
+_ATTRIBUTE_ALIASES = {
+    **dict.fromkeys(("E", "emailAddress"), NameOID.EMAIL_ADDRESS),
+    **dict.fromkeys(("SERIALNUMBER", "serialNumber"), NameOID.SERIAL_NUMBER),
+    **dict.fromkeys(("PostalCode", "postalCode"), NameOID.POSTAL_CODE),
+    "S": NameOID.STATE_OR_PROVINCE_NAME,
+    "street": NameOID.STREET_ADDRESS,
+}
+"""The names that Windows and OpenSSL print, and RFC 4514 lacks."""
 
 
 @click.command(short_help="Make this organisation's keys and member file.")
@@ -79,7 +87,7 @@ def create(
     address = Member(host or outbound_host(name), mesh_port or 7000)
     _check_existing(file, identity, makes_certificate=bool(ca or csr or certificates))
     if csr:
-        request = identity.request_certificate(_parse_subject(subject, host or name, name), host or name)
+        request = identity.request_certificate(_parse_subject(subject, host or name, name), host)
         options = ["--host", host, *(["--mesh-port", mesh_port] if mesh_port else [])] if host else ["--outbound-only"]
         options += [*(["--replace"] if replace else []), "--certificate", "CERTIFICATE", "--certificate", "CHAIN"]
         click.echo(f"{request}: written")
@@ -130,7 +138,7 @@ def _parse_subject(subject: str | None, host: str, name: NodeName) -> x509.Name:
     parts = [part.strip() for part in subject.replace("\\,", "\\2C").split(",")]
     text = ",".join("=".join(side.strip() for side in part.split("=", 1)) for part in parts)
     try:
-        parsed = x509.Name.from_rfc4514_string(text, dict.fromkeys(("E", "emailAddress"), NameOID.EMAIL_ADDRESS))
+        parsed = x509.Name.from_rfc4514_string(text, _ATTRIBUTE_ALIASES)
     except ValueError:
         parsed = x509.Name([])
     if not list(parsed):

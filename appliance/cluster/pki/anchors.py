@@ -1,5 +1,6 @@
 """Builds and checks trust anchors, and the consensus keys that accompany them."""
 
+import contextlib
 import functools
 import ssl
 from collections.abc import Iterable, Mapping
@@ -40,10 +41,7 @@ def build_anchor(certificate: x509.Certificate, authorities: Iterable[x509.Certi
     while len(chain) == 1 or chain[-1].issuer != chain[-1].subject:
         issuer = next((ca for ca in candidates if ca not in chain and _has_issued(ca, chain[-1])), None)
         if issuer is None:
-            raise OperatorError(
-                f"the certificate of the CA {format_name(chain[-1].issuer)} is missing; "
-                "provide the whole chain, up to the root"
-            )
+            raise OperatorError(_describe_broken_chain(chain[-1], [ca for ca in candidates if ca not in chain]))
         chain.append(issuer)
     root, *intermediates = (ca.public_bytes(Encoding.DER) for ca in reversed(chain[1:]))
     if len(intermediates) > MAX_INTERMEDIATES:
@@ -51,6 +49,20 @@ def build_anchor(certificate: x509.Certificate, authorities: Iterable[x509.Certi
     if not list(certificate.subject):
         raise OperatorError("the certificate has an empty subject, which can't identify a member")
     return Anchor(certificate.subject.rfc4514_string(), root, tuple(intermediates))
+
+
+def _describe_broken_chain(certificate: x509.Certificate, candidates: Iterable[x509.Certificate]) -> str:
+    subject, issuer = format_name(certificate.subject), format_name(certificate.issuer)
+    if all(ca.subject != certificate.issuer for ca in candidates):
+        return f"the certificate of the CA {issuer} is missing; provide the whole chain, up to the root"
+    with contextlib.suppress(*X509_ERRORS):
+        if (algorithm := certificate.signature_hash_algorithm) and algorithm.name in ("md5", "sha1"):
+            name = algorithm.name.upper()
+            return f"the certificate of {subject} is signed with {name}, which is insecure; have it issued with SHA-256"
+    return (
+        f"the signature on the certificate of {subject} can't be verified with that of the CA {issuer}; "
+        "if the CA has had several keys, provide its certificate for the one that signed"
+    )
 
 
 @functools.lru_cache(_CACHE_SIZE)

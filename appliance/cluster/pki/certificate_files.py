@@ -23,6 +23,8 @@ from appliance.protocol.settings import parse_ip
 _MAX_FILE_BYTES = 8 * 2**20
 _PEM_BLOCK = re.compile(rb"-----BEGIN (?:X509 )?(?:CERTIFICATE|PKCS ?#?7[A-Z ]*|CMS)-----([^-]*)-----END")
 _EXTENDED_USAGES = {ExtendedKeyUsageOID.SERVER_AUTH: "serverAuth", ExtendedKeyUsageOID.CLIENT_AUTH: "clientAuth"}
+_INVALID_PURPOSE, _NAME_CONSTRAINT_ERRORS = 26, (47, 48)
+"""OpenSSL's ``X509_V_ERR_`` codes."""
 
 
 def read_certificates(paths: Iterable[Path]) -> list[x509.Certificate]:
@@ -91,6 +93,20 @@ def select_certificate(certificates: Sequence[x509.Certificate], key: EllipticCu
             "issued again from the same signing request, with a template for both"
         )
     return certificate
+
+
+def explain_rejection(verify_code: int | None, chain: Sequence[x509.Certificate]) -> str:
+    """Return the cause and the remedy for OpenSSL's rejection of a node certificate that these CAs have issued."""
+    extensions = [(format_name(ca.subject), extension.value) for ca in chain for extension in ca.extensions]
+    if verify_code in _NAME_CONSTRAINT_ERRORS:
+        names = " or ".join(name for name, value in extensions if isinstance(value, x509.NameConstraints))
+        return f"its names violate the name constraints of the CA {names}; request a host and a subject that it permits"
+    if verify_code != _INVALID_PURPOSE:
+        return "show this reason to the operator of your CA"
+    for name, value in extensions:
+        if isinstance(value, x509.ExtendedKeyUsage) and not all(oid in value for oid in _EXTENDED_USAGES):
+            return f"the CA {name} may not issue for both serverAuth and clientAuth; use one that may"
+    return "it must allow digital signatures, and both server and client authentication"
 
 
 def host_name(host: str) -> x509.GeneralName:

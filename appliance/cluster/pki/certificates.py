@@ -1,7 +1,7 @@
 """Certificate parsing and validation rules, shared by issuance and verification."""
 
 import re
-from datetime import datetime
+from datetime import datetime, timedelta
 from pathlib import Path
 
 from cryptography import x509
@@ -88,6 +88,15 @@ def is_issued_by(certificate: x509.Certificate, ca: x509.Certificate) -> bool:
 def is_valid_at(certificate: x509.Certificate, now: datetime) -> bool:
     """Return whether ``now`` (timezone-aware, UTC) is within the certificate's validity period."""
     return certificate.not_valid_before_utc <= now <= certificate.not_valid_after_utc
+
+
+def lifetime_days(certificate: x509.Certificate) -> float:
+    return (certificate.not_valid_after_utc - certificate.not_valid_before_utc) / timedelta(days=1)
+
+
+def warning_days(lifetime: float | None, limit: float = 30.0) -> float:
+    """Return how many days before the expiry of a certificate or CRL to warn. ``lifetime`` is in days, if known."""
+    return limit if lifetime is None else min(limit, lifetime / 4)
 
 
 def verify_signature(certificate: x509.Certificate, signature: bytes, content: bytes) -> bool:

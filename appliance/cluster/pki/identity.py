@@ -15,7 +15,8 @@ from cryptography.hazmat.primitives.serialization import Encoding, load_pem_priv
 
 from appliance.cluster.pki.anchors import find_chain, parse_authorities
 from appliance.cluster.pki.authority import certificate_pem, key_pem
-from appliance.cluster.pki.certificates import X509_ERRORS, CertificateError, get_node_name
+from appliance.cluster.pki.certificate_files import explain_rejection
+from appliance.cluster.pki.certificates import X509_ERRORS, CertificateError, get_node_name, lifetime_days, warning_days
 from appliance.cluster.pki.leader_statements import signed_content
 from appliance.cluster.pki.tls import MeshContext, shake_hands
 from appliance.cluster.pki.trust_store import TrustStore
@@ -57,6 +58,7 @@ class NodeIdentity:
         """The expiry time of the certificate (timezone-aware, UTC)."""
         self.ca_expires_at = ca.not_valid_after_utc
         """The expiry time of the issuing CA's certificate."""
+        self.lifetime_days, self.ca_lifetime_days = lifetime_days(certificate), lifetime_days(ca)
         self.serial = certificate.serial_number
         self._ca_file = files.ca
         self._files = files
@@ -114,10 +116,9 @@ class NodeIdentity:
             shake_hands(self.client_context(self.node, allow_revoked=True), self.server_context(allow_revoked=True))
         except ssl.SSLError as error:
             reason = error.verify_message if isinstance(error, ssl.SSLCertVerificationError) else error.reason
+            remedy = explain_rejection(getattr(error, "verify_code", None), self._chain)
             raise CertificateError(
-                self._files.certificate,
-                f"peers would reject this certificate ({reason}); "
-                "it must allow digital signatures, and both server and client authentication",
+                self._files.certificate, f"peers would reject this certificate ({reason}); {remedy}"
             ) from None
 
     def sign(self, payload: bytes) -> bytes:
@@ -131,14 +132,14 @@ class NodeIdentity:
         """Sign content that already begins with its own domain separation label."""
         return self._key.sign(content, ECDSA(SHA256()))
 
-    def days_until_expiry(self, now: datetime | None = None) -> list[tuple[str, Path, float]]:
-        """Return (owner, path, days until expiry) for the node certificate and for the CA certificate."""
+    def days_until_expiry(self, now: datetime | None = None) -> list[tuple[str, Path, float, float]]:
+        """Return (owner, path, days until expiry, warning period) for the node's certificate and for the CA's."""
         now = now or datetime.now(UTC)
         expiries = (
-            ("this node's", self._files.certificate, self.expires_at),
-            ("the authority's", self._files.ca, self.ca_expires_at),
+            ("this node's", self._files.certificate, self.expires_at, warning_days(self.lifetime_days)),
+            ("the authority's", self._files.ca, self.ca_expires_at, warning_days(self.ca_lifetime_days)),
         )
-        return [(owner, path, (end - now) / timedelta(days=1)) for owner, path, end in expiries]
+        return [(owner, path, (end - now) / timedelta(days=1), period) for owner, path, end, period in expiries]
 
     def use_trust_store(self, trust: TrustStore, path: Path) -> None:
         """Use ``trust`` for all TLS contexts created from now on.

@@ -161,3 +161,10 @@ AUTHORITY_EXPIRES = Problem(
     "p2pfl-node pki show",
     on="any node",
 )
+OWN_AUTHORITY_EXPIRES = Problem(
+    "authority",
+    "A CA certificate of {member} {expires}. Its node certificate expires with it.",
+    "For an intermediate CA, renew the node certificate under its successor. For the root, replace the trust anchor.",
+    "p2pfl-node pki show",
+    on="{member}",
+)

@@ -12,6 +12,7 @@ from prometheus_client.registry import Collector
 
 from appliance.node.api.node_interface import NodeBackend
 from appliance.node.status.cluster_health import count_quorum
+from appliance.node.status.formatting import SECONDS_PER_DAY
 from appliance.node.status.host_diagnostics import compute_clock_skew
 from appliance.sdk.views.problems import ProblemView
 from appliance.sdk.views.studies import StudyPhase
@@ -133,6 +134,9 @@ class _NodeCollector(Collector):
         yield _labelled_gauge(
             "certificate_expires_timestamp_seconds", "Expiry time of each certificate", "certificate", expiry_times
         )
+        days = {"node": status.certificate.lifetime_days, "authority": status.certificate.authority_lifetime_days}
+        lifetimes = {name: each * SECONDS_PER_DAY for name, each in days.items() if each is not None}
+        yield _labelled_gauge("certificate_lifetime_seconds", "Lifetime of each certificate", "certificate", lifetimes)
         yield _gauge("state_free_bytes", "Free space on the file system of the state directory", disk.free)
         yield _gauge("state_size_bytes", "Size of the file system of the state directory", disk.total)
         yield _gauge("reply_keys_ready", "Number of pre-generated RSA reply keys", status.reply_keys_ready)

@@ -30,7 +30,6 @@ CRL_MIN_INTERVAL_S = 5.0
 CRL_BROADCAST_BYTES_PER_S = 100.0
 """Bounds the periodic broadcast to each peer, because corporate CRLs are large."""
 REVOKED_MESSAGE = "it is revoked, so all other nodes reject this node; request a new one: p2pfl-node pki renew"
-EXPIRY_WARNING_DAYS = 30.0
 EXPIRY_WARNING_INTERVAL_S = 60.0
 """Short, because a CRL may last only hours."""
 
@@ -223,8 +222,8 @@ class Credentials:
             self._executor.faults.report(warning)
         else:
             self._executor.clear_fault("revocation list")
-        for owner, path, days in self.identity.days_until_expiry():
-            if days < EXPIRY_WARNING_DAYS:
+        for owner, path, days, warning_period in self.identity.days_until_expiry():
+            if days < warning_period:
                 self._executor.faults.report(Fault(faults.FILE_EXPIRES, owner=owner, path=path, days=f"{days:.0f}"))
             else:
                 self._executor.clear_fault(f"{owner} certificate")

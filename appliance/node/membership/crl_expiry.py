@@ -5,14 +5,11 @@ from datetime import datetime, timedelta
 from cryptography import x509
 
 from appliance.cluster.pki.anchors import parse_authorities
+from appliance.cluster.pki.certificates import warning_days
 from appliance.cluster.pki.trust_store import RevocationList, TrustStore
 from appliance.common.fault_registry import Fault
 from appliance.common.ids import NodeName
 from appliance.common.problems.faults import OWN_CRL_EXPIRES, SHARED_CRL_EXPIRES
-
-WARNING_PERIOD = timedelta(days=30)
-WARNING_FRACTION = 0.25
-"""For a short-lived CRL, the warning begins when this part of its lifetime is left."""
 
 
 def find_crl_expiry(trust: TrustStore, node: NodeName, now: datetime) -> Fault | None:
@@ -34,6 +31,6 @@ def _describe_expiry(ca: x509.Certificate, crl: RevocationList, now: datetime) -
     if (end := crl.next_update) is None or end >= ca.not_valid_after_utc:
         return ""
     lifetime = end - x509.load_der_x509_crl(crl.der).last_update_utc
-    if now < end - min(WARNING_PERIOD, lifetime * WARNING_FRACTION):
+    if now < end - timedelta(days=warning_days(lifetime / timedelta(days=1))):
         return ""
     return f"{'expires' if now < end else 'expired'} on {end:%Y-%m-%d %H:%M} UTC"

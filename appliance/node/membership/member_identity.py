@@ -77,10 +77,11 @@ class MemberIdentity:
         write_atomically(self.files.ca, ca, PUBLIC_MODE)
         write_atomically(self.files.certificate, certificate_pem(certificate), PUBLIC_MODE)
 
-    def request_certificate(self, subject: x509.Name, host: str) -> Path:
+    def request_certificate(self, subject: x509.Name, host: str | None) -> Path:
         """Write a signing request for a corporate CA, and return its path. A repeated request keeps the key."""
         path = self.member_file.with_name(self.member_file.name.removesuffix("member.json") + "csr")
-        write_atomically(path, build_csr(self._load_or_create_key(), subject, [host_name(host)]), PUBLIC_MODE)
+        names = [host_name(host)] if host else []
+        write_atomically(path, build_csr(self._load_or_create_key(), subject, names), PUBLIC_MODE)
         return path
 
     def install_chain(self, certificates: Sequence[x509.Certificate]) -> None:

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from statistics import median_low
 from typing import NamedTuple
 
+from appliance.cluster.pki.certificates import warning_days
 from appliance.common.absence_reasons import format_names
 from appliance.common.ids import NodeName
 from appliance.common.problems import cluster as table
@@ -17,7 +18,6 @@ from appliance.node.status.problem_views import for_host, report
 from appliance.sdk.views.problems import ProblemView
 from appliance.sdk.views.status import DiskView, Status
 
-CERTIFICATE_WARNING_DAYS = 30.0
 CA_WARNING_DAYS = 90.0
 LOW_DISK_BYTES = 1_000_000_000
 """Low disk threshold in bytes. It leaves room for many models, so the operator has time to react."""
@@ -105,9 +105,10 @@ def _clock_problems(status: Status) -> Iterator[ProblemView]:
 def _certificate_problems(status: Status) -> Iterator[ProblemView]:
     for node, view in status.nodes.items():
         days_left = status.certificate.expires_in_days if node == status.node else view.certificate_expires_in_days
-        if days_left is not None and days_left < CERTIFICATE_WARNING_DAYS:
+        if days_left is not None and days_left < warning_days(view.certificate_lifetime_days):
             stops = node == status.node and days_left <= 0
             yield report(table.CERTIFICATE_EXPIRES, node=node, stops=stops, expires=format_expiry(days_left))
     days_left = (status.certificate.authority_expires_at - status.at) / SECONDS_PER_DAY
-    if days_left < CA_WARNING_DAYS:
-        yield report(table.AUTHORITY_EXPIRES, stops=days_left <= 0, expires=format_expiry(days_left))
+    if days_left < warning_days(status.certificate.authority_lifetime_days, CA_WARNING_DAYS):
+        problem = table.OWN_AUTHORITY_EXPIRES if status.certificate.has_own_authority else table.AUTHORITY_EXPIRES
+        yield report(problem, member=status.node, stops=days_left <= 0, expires=format_expiry(days_left))

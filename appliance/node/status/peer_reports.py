@@ -108,6 +108,7 @@ def _with_report(view: NodeView, report: NodeReport, ahead_s: float, now: float)
         version=report.version,
         disk=DiskView(report.disk_free, report.disk_total) if report.disk_total else None,
         certificate_expires_in_days=round((report.certificate_ends - now) / SECONDS_PER_DAY, 1),
+        certificate_lifetime_days=report.certificate_days or None,
         clock_ahead_s=round(ahead_s, 1),
         lacks=report.lacks,
         is_service=report.is_service,

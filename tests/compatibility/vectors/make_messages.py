@@ -138,6 +138,7 @@ MESSAGES: dict[str, list[Message]] = {
         ShutdownNotice("stopped"),
         NodeReport("c", "0.1.0", at=1.8e9, certificate_ends=1.9e9, disk_free=10**9, disk_total=10**11, lacks="task"),
         NodeReport("c", "0.4.0", 1.8e9, 1.9e9, problems=(SiteProblem("loans", 1.8e9, "unknown-class"),)),
+        NodeReport("c", "0.4.0", 1.8e9, 1.9e9, certificate_days=32.0),
         DirectModelRequest(digest=DIGEST, public_key=KEY),
         ResignRequest(term=3),
         *(ForwardedRequest(ID, request) for request in (*REQUESTS, SIGNED_REQUEST)),

@@ -129,6 +129,12 @@ FAULTS: dict[str, tuple[int, Callable[[FakeNode], None], set[str]]] = {
         _change(certificate=CertificateView(time.time() + DAY_S, 1.0, 4e9), faults=["certificate: it ends soon"]),
         {"P2pflCertificateExpires"},
     ),
+    "short-lived": (5, _change(certificate=CertificateView(time.time() + 9 * DAY_S, 9.0, 4e9, 32.0)), set()),
+    "short-lived-ends": (
+        5,
+        _change(certificate=CertificateView(time.time() + 7 * DAY_S, 7.0, 4e9, 32.0)),
+        {"P2pflCertificateExpires"},
+    ),
     "authority": (
         5,
         _change(certificate=CertificateView(4e9, 900.0, time.time() + DAY_S)),

@@ -188,3 +188,11 @@ def test_certificate_close_to_expiry_is_reported(tmp_path: Path, days: int, warn
     assert bool(harness.faults) == warns
     if warns:
         assert "expires in" in harness.faults["this node's certificate"]
+
+
+@pytest.mark.parametrize(("age", "warns"), [(3, False), (22, False), (25, True)])
+def test_short_lived_certificate_is_reported_in_its_last_quarter(tmp_path, monkeypatch, age, warns):
+    monkeypatch.setattr("appliance.cluster.pki.authority.NODE_LIFETIME", timedelta(days=32))
+    harness = Harness(tmp_path, now=datetime.now(UTC) - timedelta(days=age))
+    harness.poll(1)
+    assert bool(harness.faults) == warns

@@ -375,3 +375,11 @@ def test_trainer_fault_gets_standard_remedy_with_or_without_its_own(text: str) -
     [problem] = healthy(faults=[error_fault("trainer", text)]).problems
     assert (problem.what, problem.on) == ("no trainer is connected.", "node0")
     assert problem.todo.startswith("Start the trainer on node0.")
+
+
+@pytest.mark.parametrize(("days", "expected"), [(9, []), (7, [("certificate", "node1"), ("authority", "node0")])])
+def test_expiry_of_short_lived_certificates_is_reported_to_their_owners(days, expected):
+    own = CertificateView(4e9, 900.0, time.time() + days * DAY, 1000.0, 32.0, has_own_authority=True)
+    nodes = healthy().nodes
+    nodes["node1"] = replace(nodes["node1"], certificate_expires_in_days=days, certificate_lifetime_days=32.0)
+    assert [(each.kind, each.on) for each in healthy(certificate=own, nodes=nodes).problems] == expected

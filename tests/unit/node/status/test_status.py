@@ -1,6 +1,6 @@
 """A node's status: peer liveness, wait reasons, the summary line and the full view."""
 
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 
 import msgspec
 from msgspec.structs import replace
@@ -17,7 +17,7 @@ from appliance.node.status.waits import current_waits, waiting_view
 from appliance.protocol.model_metadata import Metrics
 from appliance.protocol.operator_requests import SetApproval, SetStudyState, StartStudy
 from appliance.protocol.settings import Privacy, Rounds
-from appliance.sdk.views.status import NetworkView, Status, WaitingView
+from appliance.sdk.views.status import CertificateView, NetworkView, Status, WaitingView
 from tests.end_to_end.browser.scenes import error_fault
 from tests.unit.federation.rounds.cores import START, STUDY, change_entry, commit, first_entry, follow, lead, new_core
 from tests.unit.federation.rounds.entries import INITIAL_MODEL, model
@@ -40,8 +40,7 @@ def _status(core: NodeCore, peers: PeerLiveness, **changes: object) -> Status:
         now=_at(10.0),
         started=START,
         wall_now=datetime.now(UTC),
-        expires_at=datetime.now(UTC) + timedelta(days=30),
-        ca_expires_at=datetime.now(UTC) + timedelta(days=300),
+        certificate=CertificateView(4e9, 30, 4e9),
         turns={"node1": 2},
         reply_keys_ready=8,
         progress=0.5,
