@@ -30,8 +30,8 @@ _PARENT_HESSIAN, _PARENT_ROWS = 6.0, 40.0
 """A smaller node gets no histogram, in classification and in regression."""
 _WIDTH_HESSIAN, _WIDTH_PRIOR_ROWS = 0.25, 100.0
 """The slope of one side's miss rate in the logarithm of its width, and the regularization of the widths."""
-_ODDS_EXPONENT, _COVERAGE_PRIOR_ROWS = 0.27, 40.0
-"""The widths grow as this power of the odds of their coverage: between normal and uniform errors."""
+_COVERAGE_SLOPE = 0.6
+"""The slope of the coverage in the logarithm of both widths: between that of normal and of uniform errors."""
 _MAX_GAIN = 1e30
 
 
@@ -64,10 +64,9 @@ def grow(forest: Forest, totals: Floats, rows: int, settings: TreeSettings) -> F
 
 
 def _coverage_step(coverage: Floats) -> float:
-    """Return the step on the logarithm of the interval's widths that corrects the validation rows' coverage."""
-    shares = np.array([1 - MISS_RATE, MISS_RATE])
-    inside, outside = binning.log(coverage.clip(0) / shares + _COVERAGE_PRIOR_ROWS)
-    return _ODDS_EXPONENT * float(outside - inside)
+    """Return the Newton step on the logarithm of the interval's widths that corrects the validation rows' coverage."""
+    inside, outside = map(float, coverage.clip(0))
+    return (outside - MISS_RATE * (inside + outside)) / (_COVERAGE_SLOPE * (inside + outside + _PARENT_ROWS))
 
 
 def _shift_widths(forest: Forest, step: float) -> Forest:

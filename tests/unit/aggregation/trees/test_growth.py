@@ -31,7 +31,7 @@ def grown(classes, rounds=9, numbers=3):
 
 
 @pytest.mark.parametrize(
-    ("classes", "digest"), [(0, "c706c02a7fd7ff74"), (2, "c0ac9c96fb9c1c8d"), (7, "d55c4a8ffed11e8e")]
+    ("classes", "digest"), [(0, "a6bcf326095a7c3e"), (2, "c0ac9c96fb9c1c8d"), (7, "d55c4a8ffed11e8e")]
 )
 def test_same_sums_give_same_bytes_on_every_machine(classes, digest):
     assert hashlib.sha256(serialize_arrays(grown(classes).to_arrays())).hexdigest()[:16] == digest
