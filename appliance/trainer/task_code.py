@@ -7,6 +7,7 @@ import contextlib
 import hashlib
 import importlib.metadata
 import importlib.util
+import os
 import sys
 from collections.abc import Iterable, Iterator
 from pathlib import Path
@@ -73,7 +74,15 @@ def code_digest(name: str, code_dir: Path | None) -> Digest | None:
         ) from None
 
 
+def _raise_if_importable(error: OSError) -> None:
+    name = Path(error.filename).name
+    if isinstance(error, PermissionError) and name.isidentifier() and name != "__pycache__":
+        raise error
+
+
 def _hash_source(root: Path) -> Digest:
+    if root.name == "__init__.py":
+        list(os.walk(root.parent, onerror=_raise_if_importable))  # rglob skips unreadable directories in silence
     files = sorted(root.parent.rglob("*.py")) if root.name == "__init__.py" else [root]
     hasher = hashlib.sha256()
     for file in files:

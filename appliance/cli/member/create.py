@@ -1,5 +1,6 @@
 """``p2pfl-node member create``: makes an organisation's keys and its member file."""
 
+import re
 from pathlib import Path
 
 import click
@@ -134,8 +135,9 @@ def _check_existing(file: Path, identity: MemberIdentity, *, makes_certificate: 
 def _parse_subject(subject: str | None, host: str, name: NodeName) -> x509.Name:
     if subject is None:
         return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, host if len(host) <= _MAX_COMMON_NAME else name)])
-    # RFC 4514 allows no space after a comma, but OpenSSL and Windows print one.
-    parts = [part.strip() for part in subject.replace("\\,", "\\2C").split(",")]
+    # OpenSSL and Windows print quotes and a space after each comma, which RFC 4514 does not allow.
+    subject = re.sub(r'=\s*"([^"]*)"', lambda found: "=" + re.sub(r"[,+;<>]", r"\\\g<0>", found[1]), subject)
+    parts = [part.strip().removeprefix("OID.") for part in subject.replace("\\,", "\\2C").split(",")]
     text = ",".join("=".join(side.strip() for side in part.split("=", 1)) for part in parts)
     try:
         parsed = x509.Name.from_rfc4514_string(text, _ATTRIBUTE_ALIASES)

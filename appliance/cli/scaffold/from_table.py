@@ -110,7 +110,12 @@ def draft_from_table(
             *_report(label, columns),
             ("model", model),
         ],
-        [*(text for each in tables for text in each.warnings), *unread, *_warnings(label, columns, leaks, target)],
+        [
+            *table.warnings,
+            *(f"in {short_path(each.file.path)}, {text}" for each in other_tables for text in each.warnings),
+            *unread,
+            *_warnings(label, columns, leaks, target),
+        ],
         copied | {column.name: column.values for column in features if column.values},
     )
 

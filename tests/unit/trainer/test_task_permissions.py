@@ -11,7 +11,7 @@ from appliance.common.errors import OperatorError
 from appliance.trainer.task_code import code_digest
 
 
-@pytest.mark.parametrize("closed", [".", "closed_task", "closed_task/__init__.py"])
+@pytest.mark.parametrize("closed", [".", "closed_task", "closed_task/sub", "closed_task/__init__.py"])
 def test_unreadable_path_is_named_and_chmod_needs_no_restart(closed, monkeypatch):
     monkeypatch.setattr(sys, "path", [])
     user = os.geteuid()
@@ -19,7 +19,7 @@ def test_unreadable_path_is_named_and_chmod_needs_no_restart(closed, monkeypatch
     try:
         with tempfile.TemporaryDirectory(dir="/tmp") as name:
             code = Path(name)
-            (code / "closed_task").mkdir()
+            (code / "closed_task/sub").mkdir(parents=True)
             (code / "closed_task/__init__.py").touch()
             (code / closed).chmod(0)
             with pytest.raises(OperatorError, match=f"read {code / closed};"):

@@ -62,8 +62,10 @@ def test_chain_is_accepted(chain):
 
 
 def test_subject_as_windows_prints_it_is_accepted():
-    result = create("--csr", "--subject", "CN=fl.bank.example, O=Bank, L=Frankfurt, S=Hessen, C=DE")
+    result = create("--csr", "--subject", 'CN=fl, O="A+B, Inc.", OID.2.5.4.97=X, S=Hessen, C=DE')
     assert result.exit_code == 0, result.output
+    subject = x509.load_pem_x509_csr(Path("bank.csr").read_bytes()).subject
+    assert [each.value for each in subject] == ["DE", "Hessen", "X", "A+B, Inc.", "fl"]
 
 
 def test_issuing_ca_signed_with_sha1_is_not_called_missing():
