@@ -32,6 +32,7 @@ TABLES = MAIN | {
     "email": ("openintro/email", "spam", "num_char"),
     "saratoga": ("mosaicData/SaratogaHouses", "price", "age"),
 }
+REGRESSIONS = ("ames", "diamonds", "wages", "concrete", "saratoga")
 
 
 def load(source):

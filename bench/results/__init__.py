@@ -9,6 +9,6 @@ extract from its output. Results are saved in docs/reference/results.json, with 
 table templates, and ``pages`` renders them into the documentation, between ``<!-- measured: NAME -->`` and
 ``<!-- end -->``. The surrounding text is written by hand. The machine should be otherwise idle.
 
-``peers`` and ``links`` run only if ``--only`` names them, because they install gigabytes of third-party software.
+``peers``, ``links``, ``trees`` and ``network`` run only if ``--only`` names them: they need third-party packages.
 DATA can be omitted if no selected benchmark uses it.
 """

@@ -7,6 +7,7 @@ from appliance.protocol.model_metadata import Encoding
 from appliance.protocol.settings import StrategyName
 from appliance.protocol.strategies import SERVER_OPTIMIZERS
 from bench.peers import flower, flower_legacy, gossip
+from bench.public_tables import MAIN, REGRESSIONS, TABLES
 from bench.results.parts import SKEWED_ROUNDS
 
 ATTACKS = {
@@ -77,13 +78,39 @@ BLOCKS: Mapping[str, str] = {
 |---|---|---|
 | A round of five sites with a 10 MB model at 50 Mbit/s | **{links[base p2pfl-node round_s]:.1f} s**, with secure \
 aggregation | {links[base flower-start_server round_s]:.1f} s with Flower's fastest server, without it |
-| Fraud detection by five banks, F1 | **{fraud[together].median:.3f}** | {fraud[alone].median:.3f} local-only; \
-{fraud[pooled].median:.3f} centralized |
-| Sites worse off on average than with local-only training | **{joining[worse own]:.0f} of {joining[sites]:.0f}** | \
-{joining[worse together]:.0f} without personalization |
+| Nine public tables: mean loss above LightGBM on the pooled rows | **{trees[nine global]:.1f} %** | \
+{trees[nine alone]:.1f} % with each site's own LightGBM |
+| Sites for which the global model is worse than their own LightGBM | **{trees[nine worse]:.0f} of \
+{trees[nine sites]:.0f}** | {network[nine worse]:.0f} with a neural network |
 | The paper's MNIST experiment, accuracy | **{table1[aggregated].median:.2f} %** | 96.04 % in the paper |
 | Failover time after the leader is killed | **{failover[leader_s]:.2f} s** | 20 s in the paper |
 """,
+    "trees": _table(
+        ("Loss above pooled LightGBM, %", "Trees", "Network", "Alone", "Sites worse than alone", "Coverage, %"),
+        (
+            (
+                "**these nine**" if name == "nine" else name,
+                f"{{trees[{name} global]:.1f}}",
+                f"{{network[{name} global]:.1f}}" if name in (*MAIN, "nine") else "",
+                f"{{trees[{name} alone]:.1f}}",
+                f"{{trees[{name} worse]:.0f}} of {{trees[{name} sites]:.0f}}",
+                f"{{trees[{name} coverage]:.0f}}" if name in REGRESSIONS else "",
+            )
+            for name in dict.fromkeys((*MAIN, "nine", *TABLES))
+        ),
+    ),
+    "tree_cost": _table(
+        ("Rows", "Rounds", "Seconds", "CPU seconds", "CPU time relative to LightGBM", "Largest process, MB"),
+        (
+            (
+                f"{rows:,}",
+                *(f"{{tree_cost[{rows} {key}]:,.0f}}" for key in ("rounds", "seconds", "cpu_s")),
+                f"{{tree_cost[{rows} ratio]:.1f}}",
+                f"{{tree_cost[{rows} mb]:,.0f}}",
+            )
+            for rows in (5000, 250_000, 1_000_000)
+        ),
+    ),
     "fraud": """
 | Training | F1 |
 |---|---|
