@@ -326,7 +326,7 @@ async def test_automatic_rollback_is_committed_with_secure_aggregation(tmp_path,
     """The toy task never regresses, so the check is patched on all nodes to flag version 4."""
     monkeypatch.setattr(
         "appliance.federation.studies.best_model.BestModelTracker.rollback_reason",
-        lambda _, head, __: "worse" * (head.version == 4),
+        lambda _, head, *__, **___: "worse" * (head.version == 4),
     )
     async with running(tmp_path, nodes=4, privacy=Privacy("sum")) as cluster:
         await cluster.wait_for_round(6, within_s=30)
