@@ -83,7 +83,7 @@ def predict(
         if "classes" not in task.options and not is_calibrated:
             text = "the interval may be far from 80 %: its calibration needs task.options.calibrate, and no epsilon"
             lines.append(warning_line(text))
-        elif (coverage := entry.metrics and entry.metrics.own.get("share in range")) and (
+        elif (coverage := entry.metrics.own.get("share in range") if entry.metrics else None) is not None and (
             coverage > _MAX_COVERAGE or (settings.has_trees and coverage < _MIN_COVERAGE)  # a network's is widened
         ):
             lines.append(warning_line(f"the interval covers {100 * coverage:.0f} % of the validation rows, not 80 %"))

@@ -2,10 +2,14 @@
 
 from types import SimpleNamespace
 
+import pytest
+
 from appliance.cli.check.command import _run_as_service
+from appliance.common.errors import OperatorError
 from appliance.site.client import INSTALLED
 
 
-def test_check_runs_without_the_packages_users(monkeypatch):
+def test_missing_service_user_is_named_and_nothing_runs_as_root(monkeypatch):
     monkeypatch.setattr("os.geteuid", lambda: 0)
-    assert _run_as_service("p2pfl-no-such-user", SimpleNamespace(state=INSTALLED), lambda: "checked") == "checked"
+    with pytest.raises(OperatorError, match="p2pfl-no-such-user"):
+        _run_as_service("p2pfl-no-such-user", SimpleNamespace(state=INSTALLED), pytest.fail)

@@ -85,6 +85,6 @@ def test_damaged_model_is_rejected_or_can_grow():
             rejected += 1
         else:
             assert step(forest).finished > forest.finished
-    assert 30 < rejected < 120
+    assert 30 < rejected < 110
     with pytest.raises(RemoteError):
         parse_forest(serialize_arrays({**arrays, "histograms": arrays["base"]}))
