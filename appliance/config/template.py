@@ -21,7 +21,7 @@ _SECTION_COMMENTS = {
     "identity": "The private key must be readable by its owner only (mode 0600).",
     "studies": "Studies that may use this site's data: only those that the operator approves (ask), or all.",
     "trainer": "Resource limits and training hours for this machine.",
-    "rounds": "A round opens every interval_s, and closes once all live sites have reported, or at deadline_s.",
+    "rounds": "A round opens every interval_s, and closes once all its sites have reported, or at deadline_s.",
     "models": "Retention of committed models. p2pfl-node model can list, export and roll back to them.",
     "consensus": "A leader serves for period_s, then transfers leadership.",
     "operator": "The console and the read-only API, on this machine's loopback address.",

@@ -856,16 +856,18 @@ class Audit:
             require(f"{name} was not aggregated as the study specifies", ok=bool(model.get("roster")) == uses_secagg)
             approved = self._unsigned_decisions | self.decisions | dict.fromkeys(self._approved_in_round, True)
             absent = model.get("absent", {})
-            unapproved = [each for each in voters if each not in absent and not approved.get(each)]
+            named = [each for each in voters if each in self.study["privacy"].get("sites", voters)]
+            unapproved = [each for each in named if each not in absent and not approved.get(each)]
             # A demoted member is absent, but no voter. Any other count means that the membership changed in the round.
-            same_membership = model["members"] in (len(voters), len({*voters, *absent}))
+            # Before protocol 3, an analysis also counts the members outside privacy.sites.
+            same_membership = model["members"] in (len(voters), len(named), len({*named, *absent}))
             require(
                 f"{name}: the approval of {', '.join(unapproved)} is missing", ok=not (unapproved and same_membership)
             )
             is_covered = model["updates"] <= len(self._ever_approved) or not self._is_anchored
             require(f"{name} has more updates than there are sites that approved the study", ok=is_covered)
             if "question" in model:
-                sites = set(voters) - set(absent)
+                sites = set(named) - set(absent)
                 known = self._sites = self._sites or (sites if same_membership else set())
                 is_same = model["updates"] == len(known) and (sites == known or not same_membership)
                 require(f"{name} is a sum over other sites than those of the analysis", ok=is_same or not known)

@@ -186,7 +186,7 @@ class GlobalModel(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
             initial model each use up a round number.
         term, leader: the consensus term and the node that aggregated it.
         base: the digest of the previous model; None for the initial model.
-        members: the cluster size when the round closed.
+        members: the number of members when the round closed; with ``privacy.sites``, only those among its sites.
         updates: the number of aggregated updates.
         samples: the total number of training samples of those updates.
         committed_at: Unix time on the leader's wall clock; informational, never compared.
@@ -287,8 +287,9 @@ class MaskedSum(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=T
 
     @property
     def site_count(self) -> int:
-        """The cluster size, including demoted members."""
-        return max(self.voters, len(self.members) + len(self.absent))
+        """The number of sites that could take part. Protocol 1 may list only some of the absent ones."""
+        listed = len(self.members) + len(self.absent)
+        return listed if self.is_exact else max(self.voters, listed)
 
     @property
     def is_exact(self) -> bool:

@@ -18,10 +18,16 @@ class _Request(Struct, frozen=True, forbid_unknown_fields=True, tag=True):
 
 
 class StartStudy(_Request, frozen=True, tag="StartStudy"):
-    """Append a study (a federated training job) to the queue. ``first`` describes its initial model."""
+    """Append a study (a federated training job) to the queue.
+
+    Attributes:
+        first: describes its initial model.
+        members: the voters and demoted members, sorted, if the study names no sites. From protocol 3.
+    """
 
     study: Study
     first: InitialModel
+    members: Annotated[tuple[NodeName, ...], Meta(min_length=1, max_length=1000)] | UnsetType = UNSET
 
 
 class SetApproval(_Request, frozen=True, tag="Decide"):
@@ -41,11 +47,13 @@ class SetStudyState(_Request, frozen=True, tag="Steer"):
 
     Attributes:
         differing: set if a leader stops an analysis because these sites have computed another question or result.
+        digest: the study's digest, because a name can be reused. From protocol 3.
     """
 
     study: StudyName
     to: Literal["pause", "resume", "stop", "delete"]
     differing: Annotated[tuple[NodeName, ...], Meta(min_length=1, max_length=1000)] | UnsetType = UNSET
+    digest: Digest | UnsetType = UNSET
 
 
 class RemoveMember(_Request, frozen=True, omit_defaults=True, tag="RemoveMember"):

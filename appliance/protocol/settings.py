@@ -161,13 +161,14 @@ class Rounds(Section, frozen=True):
         last: the number of training rounds; None trains until the study is stopped. With 0, the sites only evaluate
             the initial model.
         patience: early stopping: end the study when ``watch`` has not improved for this many rounds. None disables it.
-        quorum: the number of updates needed to close a round at its deadline; None is a majority of the members.
+        quorum: the number of updates needed to close a round at its deadline; None is a majority of the study's sites.
         deadline_s: the time after which a round closes with the updates received, if they reach the quorum.
         interval_s: the minimum time between the starts of two rounds.
         watch: the monitored metric, by which models are compared: a key of ``BUILTIN_METRICS``, or a custom metric.
             Use ``auroc`` for imbalanced classes: a model that never predicts the rare class has a high accuracy.
         better: the direction in which a custom metric improves. Not needed for ``REGRESSION_METRICS``.
         validation_only: the sites that evaluate each model, but never train.
+        grace_s: the time for which a round waits for a site whose node or trainer is down; see ``grace_period_s``.
     """
 
     last: AtLeastZero | None = None
@@ -178,6 +179,12 @@ class Rounds(Section, frozen=True):
     watch: MetricName = "accuracy"
     better: MetricDirection | UnsetType = UNSET
     validation_only: Annotated[tuple[NodeName, ...], Meta(min_length=1, max_length=1000)] | UnsetType = UNSET
+    grace_s: NonNegative | UnsetType = UNSET
+
+    @property
+    def grace_period_s(self) -> float:
+        """``grace_s``, which defaults to a fifth of the deadline."""
+        return self.deadline_s / 5 if self.grace_s is UNSET else self.grace_s
 
     @property
     def monitored_metric(self) -> MetricSpec:
@@ -410,7 +417,7 @@ class Privacy(Section, frozen=True):
         delta: the delta of (epsilon, delta)-differential privacy.
         site_metrics: with ``sum``, ``shared`` publishes each site's row count, validation metrics and update norm to
             the members, by name. That permits exact weights, norm limits and a vote on the best model.
-        sites: the members that take part in an analysis; all of them if unset.
+        sites: the members that take part in the study, and control it; any member if unset.
     """
 
     exchange: ExchangeName = "sealed"

@@ -102,10 +102,10 @@ class Study(Section, frozen=True):
     def updates_needed(self, members: int) -> int:
         """Return the number of training sites that a round needs: ``rounds.quorum``, or a majority of ``members``.
 
-        It is never below the minimum for the strategy and for privacy, even after members are removed.
+        It is never below the minimum for the strategy and for privacy.
 
         Args:
-            members: the number of members, without the validation-only ones.
+            members: the number of the study's sites, without the validation-only ones.
         """
         if self.kind.needs_all_sites:
             return self.privacy.min_updates  # all of its sites must take part: see ``RoundPlan.required_cohort``

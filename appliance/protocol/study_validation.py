@@ -14,6 +14,7 @@ from appliance.protocol.strategies import STRATEGIES
 from appliance.protocol.study import Study
 from appliance.protocol.study_kinds.kind import TRUSTED_SITES_HINT
 from appliance.protocol.tree_settings import UNTRAINED_ROUNDS
+from appliance.protocol.versioning import STUDY_SITES_VERSION
 
 MAX_STUDY_BYTES = 16 * 1024
 """The size limit of an encoded study, which is stored in the consensus log and sent to each new member."""
@@ -34,8 +35,10 @@ def find_study_error(study: Study, members: int | None = None) -> str:
     return display_text(next(_study_errors(study, members), ""))
 
 
-def stored_study_error(study: Study) -> str:
+def stored_study_error(study: Study, protocol: int) -> str:
     """Like ``find_study_error``, but return the message in the legacy wording that the replicated state stores."""
+    if study.privacy.sites and study.kind.has_model and protocol < STUDY_SITES_VERSION:
+        return 'privacy.sites: has an effect only with task.kind = "analysis"; remove this key'
     return next(_study_errors(study, None), "")
 
 
@@ -49,8 +52,9 @@ def _study_errors(study: Study, members: int | None) -> Iterator[str]:
         yield from _tree_errors(study)
     if study.validation_sites:
         yield from _validation_site_errors(study)
-    if members is not None:
-        yield from _cluster_size_errors(study, members)
+    yield from _size_errors(study, members)
+    if rounds.grace_period_s > rounds.deadline_s:
+        yield "rounds.grace_s: exceeds rounds.deadline_s, after which a round waits for no site"
     if study.is_evaluation_only and study.initial is None:
         yield (
             "initial: is missing; with rounds.last = 0 the sites only judge a finished model: name its safetensors "
@@ -80,10 +84,15 @@ def _study_errors(study: Study, members: int | None) -> Iterator[str]:
         yield f"is longer than {MAX_STUDY_BYTES // 1024} KiB: every member keeps it in its log; shorten task.options"
 
 
-def _cluster_size_errors(study: Study, members: int) -> Iterator[str]:
+def _size_errors(study: Study, members: int | None) -> Iterator[str]:
+    group, noun = "the cluster", "members"
+    if study.privacy.sites and study.kind.has_model:
+        members, group, noun = len(study.privacy.sites), "privacy.sites", "sites"
+    if members is None:
+        return
     trainers = members - len(study.validation_sites)
     if trainers < 1 <= members:
-        yield f"rounds.validation_only: leaves none of the {members} members to train; remove a site from it"
+        yield f"rounds.validation_only: leaves none of the {members} {noun} to train; remove a site from it"
     if (needed := study.updates_needed(trainers)) > trainers:
         key, hint = "rounds.quorum", ""
         if study.aggregation.min_updates > trainers:
@@ -91,7 +100,7 @@ def _cluster_size_errors(study: Study, members: int) -> Iterator[str]:
         elif study.privacy.min_updates > trainers:
             key, hint = "privacy", TRUSTED_SITES_HINT
         suffix = " outside rounds.validation_only" if study.validation_sites else ""
-        yield f"{key}: a round needs {needed} updates, and the cluster has only {trainers} members{suffix}{hint}"
+        yield f"{key}: a round needs {needed} updates, and {group} has only {trainers} {noun}{suffix}{hint}"
 
 
 def _tree_errors(study: Study) -> Iterator[str]:

@@ -1,6 +1,9 @@
 """Renders the commented TOML of a new study."""
 
+import contextlib
+import re
 import textwrap
+import tomllib
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -74,6 +77,9 @@ def render(name: str, task: str, training: Training | None, watch: str, target: 
             pair("patience", patience, "early stopping: rounds without a better model"),
             pair("interval_s", interval_s, "the minimum time between two rounds"),
             pair("deadline_s", 600.0, "how long a round waits for a slow site"),
+            pair("grace_s", 120.0, "and for one that is down; default: deadline_s / 5", is_active=False)
+            if target.has_protocol_3
+            else "",
             "\n[privacy]\n",
             "" if training else comment("Members see noisy sums of histograms. This is not differential privacy."),
             _render_privacy(target, has_norms=training is not None),
@@ -96,9 +102,25 @@ def render_analysis(name: str, task: str, target: Target) -> str:
             "[privacy]\n",
             pair("exchange", "sum", "secure aggregation: only the totals are revealed"),
             pair("trusted_sites", True, "the totals reveal each site's own sums") if is_small else "",
-            comment('All members take part, and must approve. For only some: sites = ["a", ...]'),
+            comment('Each site must approve. Without sites = ["a", ...], they are all members.'),
         ]
     )
+
+
+def with_sites(text: str, sites: Sequence[str]) -> str:
+    """Return a study file with ``privacy.sites`` set to these members. Raises OperatorError."""
+    expected, line = tomllib.loads(text), pair("sites", [*sites], "only they take part, and control the study")
+    expected.setdefault("privacy", {})["sites"] = [*sites]
+    edits = (
+        re.sub(r"(?m)^sites *= *\[[^]]*\].*\n?", lambda _: pair("sites", [*sites]), text),
+        re.sub(r"(?m)^\[privacy\].*\n", lambda header: header[0] + line, text),
+        f"{text}\n[privacy]\n{line}",
+    )
+    for edited in edits:
+        with contextlib.suppress(tomllib.TOMLDecodeError):
+            if tomllib.loads(edited) == expected:
+                return edited
+    raise OperatorError(f"the study file's layout can't be edited; set privacy.sites = {format_value([*sites])} in it")
 
 
 def _render_head(name: str, target: Target) -> str:

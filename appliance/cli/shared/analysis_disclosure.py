@@ -33,7 +33,12 @@ def disclosure_sections(details: StudyDetails, studies: Iterable[StudyDetails], 
 
 def _describe_sites(details: StudyDetails) -> str:
     names = format_names(details.view.sites) if details.view.sites else "no site"
-    is_fixed = details.view.sums or details.study.privacy.sites or details.view.state == "finished"
+    is_fixed = (
+        details.view.sums
+        or details.view.initial_sites
+        or details.study.privacy.sites
+        or details.view.state == "finished"
+    )
     return names if is_fixed else f"all members at the first sum, at present {names}"
 
 

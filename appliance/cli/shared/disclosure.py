@@ -11,7 +11,7 @@ from appliance.common.ids import NodeName
 from appliance.protocol.settings import MIN_UPDATES, Aggregation
 from appliance.protocol.study import STUDY_REF_PREFIX, Study
 from appliance.sdk.client import NodeApi
-from appliance.sdk.views.studies import StudyDetails
+from appliance.sdk.views.studies import StudyDetails, StudyView
 
 NOT_APPROVED = frozenset({"approval", "refused"})
 """The absence reasons of a site that has not approved a study."""
@@ -46,6 +46,11 @@ def shared_data(details: StudyDetails, site: NodeName) -> Iterator[str]:
     """Yield what leaves a site that approves the study."""
     study = details.study
     statistics = "evaluation statistics from this site's validation set"
+    if not study.includes(site):
+        yield "nothing: this site is not in privacy.sites, and need not approve"
+        return
+    if study.privacy.sites:
+        yield "all members store every model and its metrics, also those outside privacy.sites"
     if not study.trains_at(site):
         yield f"each round: {statistics}; no weights, and no column statistics"
         if study.privacy.shares_site_metrics:
@@ -91,7 +96,7 @@ def remaining_risks(study: Study) -> Iterator[str]:
         yield "a false row count weighs as claimed: aggregation.most_samples is not set"
     update = "update" if study.privacy.epsilon is None else "noisy update"
     yield f"a Byzantine leader can derive this site's {update}, unless rounds.quorum is all training sites"
-    yield "after a site's removal or refusal, a second sum on the same model can reveal its last update"
+    yield "after a site's refusal, a second sum on the same model can reveal its last update"
 
 
 def repetition_warning(study: Study, studies: Iterable[Study]) -> str:
@@ -119,12 +124,16 @@ def _may_repeat(study: Study, other: Study) -> bool:
 
 
 def warn_of_second_sum(api: NodeApi, site: NodeName, only_study: str | None = None) -> None:
-    """Print a warning to stderr if a study may repeat a sum without ``site``, once that is removed or has refused."""
+    """Print a warning to stderr if a study can't do without ``site``, or may repeat a sum once that has left it."""
     try:
         studies = api.studies()
     except OperatorError:
         return  # the command's own request reports the error
-    names = [each.study.name for each in studies if only_study in (None, each.study.name) and _has_summed(each, site)]
+    studies = [each for each in studies if only_study in (None, each.study.name) and each.view.state != "finished"]
+    # A removal releases a site from the same-cohort rule only in a study from before protocol 3.
+    names = [
+        each.study.name for each in studies if _has_summed(each, site) and (only_study or not each.view.initial_sites)
+    ]
     if names:
         text = (
             f"if {format_names(names)} must repeat a round, as after a rollback, a second sum on the same model "
@@ -132,10 +141,18 @@ def warn_of_second_sum(api: NodeApi, site: NodeName, only_study: str | None = No
             f"{'study' if len(names) == 1 else 'studies'}: p2pfl-node study stop NAME"
         )
         click.echo(format_warning(text), err=True)
-    views = [each.view for each in studies if only_study in (None, each.study.name) and each.view.state != "finished"]
+    views = [each.view for each in studies]
+    if short := [view.name for view in views if view.kind.has_model and _is_needed(view, site)]:
+        text = f"without {site}, too few sites remain for {format_names(short)}; an approved quorum is never lowered."
+        click.echo(format_warning(text), err=True)
     if failing := [view.name for view in views if view.sums and view.includes(site)]:
         text = f"without {site}, {format_names(failing)} will fail: an analysis never continues with other sites."
         click.echo(format_warning(text), err=True)
+
+
+def _is_needed(view: StudyView, site: NodeName) -> bool:
+    sites = view.training_sites(view.sites).difference(view.absent_sites("refused"))
+    return site in sites and len(sites) == view.needs and bool(view.initial_sites)
 
 
 def _has_summed(details: StudyDetails, site: NodeName) -> bool:
@@ -143,6 +160,6 @@ def _has_summed(details: StudyDetails, site: NodeName) -> bool:
     study, view = details.study, details.view
     if study.privacy.exchange != "sum" or study.privacy.trusted_sites or study.is_evaluation_only:
         return False
-    if view.state == "finished" or view.model is None or site not in view.sites or not study.trains_at(site):
+    if view.model is None or site not in view.sites or not study.trains_at(site):
         return False
     return view.sites[site].absence != "approval"

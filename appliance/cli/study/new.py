@@ -4,6 +4,7 @@ import os
 import shlex
 import sys
 from collections.abc import Mapping, Sequence
+from functools import partial
 from pathlib import Path
 
 import click
@@ -13,10 +14,11 @@ from click.core import ParameterSource
 from appliance.cli.check.start import StartCheck
 from appliance.cli.scaffold.draft import Draft
 from appliance.cli.scaffold.from_code import TEMPLATES, draft_from_study, draft_from_task, draft_from_template
-from appliance.cli.scaffold.study_text import Target
+from appliance.cli.scaffold.study_text import Target, with_sites
 from appliance.cli.shared.disclosure import format_warning
 from appliance.cli.shared.options import FILE, config_argument, config_option, is_given, program_command
 from appliance.cli.shared.wrapping import wrap
+from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
 from appliance.common.ids import StudyName
 from appliance.common.text_sanitizing import escape_unprintable
@@ -57,6 +59,7 @@ _MAX_SHOWN_VALUES = 20
     multiple=True,
     help="A dataset in node.toml, or a table. Repeat for other sites' tables.  [default: the only dataset]",
 )
+@click.option("--site", "sites", metavar="NODE", multiple=True, help="Repeat for each site.  [default: any member]")
 @click.option("--class", "classes", metavar="VALUE", multiple=True, help="Repeat for all classes, the positive last.")
 @click.option("--regression/--classification", "is_regression", default=None, help="[default: inferred]")
 @click.option("--hash-categories", is_flag=True, help="Copy no category values into the study.")
@@ -72,6 +75,7 @@ def new(
     task: str | None,
     source: Path | None,
     datasets: tuple[str, ...],
+    sites: tuple[str, ...],
     classes: tuple[str, ...],
     is_regression: bool | None,
     hash_categories: bool,
@@ -85,6 +89,9 @@ def new(
     With --label, the columns' types and the classes are inferred from this site's table, and from the other tables
     that init got for nodes on this machine. The study suits the cluster of the node's
     configuration; without one, a new cluster of at least three sites. Nothing is sent.
+
+    With --site, only those members take part, and the quorum and the approvals follow from them. All members still
+    store every model.
 
     --template statistics writes an analysis with a summary table. With --label it adds a regression, and with --time
     too, survival curves and a Cox regression. If the first --term is a category, it groups the summary and the curves.
@@ -101,7 +108,8 @@ def new(
     if os.path.lexists(out) and not force and not (source and source.resolve() == out.resolve()):
         raise OperatorError(f"{out} exists; choose another name, or overwrite it with --force")
     config = _load_config(file)
-    code_dir = config.studies.code if config else None
+    code_dir, sites = config.studies.code if config else None, tuple(dict.fromkeys(sites))
+    target_for = partial(_target, _observe_cluster(config, sites), sites)
     if source is not None:
         draft = draft_from_study(name, source, code_dir or source.absolute().parent)
     elif template in _ANALYSIS_TEMPLATES:
@@ -110,32 +118,33 @@ def new(
         dataset, table = _find_table(config, name, data)
         if template == "statistics":
             chosen = analysis.AnalysisChoices(label, time, terms, classes, is_regression)
-            draft = analysis.draft_statistics(name, table, chosen, _target(config, dataset))
+            draft = analysis.draft_statistics(name, table, chosen, target_for(dataset))
         else:
-            draft = analysis.draft_plugin(name, table, code_dir or Path(), _target(config, dataset))
+            draft = analysis.draft_plugin(name, table, code_dir or Path(), target_for(dataset))
     elif label is not None:
         from appliance.cli.scaffold.from_table import TableChoices, draft_from_table  # noqa: PLC0415 - needs PyArrow
 
         dataset, table = _find_table(config, name, data)
         choices = TableChoices(label, classes, is_regression, hash_categories, has_trees=model == "trees")
         is_own = config is not None and config.data.get(dataset) == table
-        others = _other_tables(table, datasets[1:], _local_tables(file, dataset) if is_own else [])
-        draft = draft_from_table(name, table, choices, _target(config, dataset), others)
+        others = _other_tables(table, datasets[1:], _local_tables(file, dataset, sites) if is_own else [])
+        draft = draft_from_table(name, table, choices, target_for(dataset), others)
     else:
-        target = _target(config, _find_dataset(config, name, data, task))
+        target = target_for(_find_dataset(config, name, data, task))
         if template is not None:
             draft = draft_from_template(name, template, (template != "script" and code_dir) or Path(), target)
         else:
             draft = draft_from_task(name, str(task), code_dir or Path.cwd(), target)
-    study = parse_valid_study(draft.text, out)
+    text = with_sites(draft.text, sites) if sites else draft.text
+    study = parse_valid_study(text, out)
     _require_no_other_code(draft.code)
     _print_report(draft, [*draft.warnings, *_setup_warnings(study, config, file)])
     if draft.copied:
         remedy = "use --hash-categories and --class" if study.kind.has_model else "choose other columns with --term"
         origin = "the tables above" if others else "this site's table"
         _confirm_copy(out, draft.copied, origin, remedy, asks=not yes and sys.stdin.isatty())
-    for path, text in {**draft.code, out: draft.text}.items():
-        _write(path, text)
+    for path, content in {**draft.code, out: text}.items():
+        _write(path, content)
     _print_next_steps(study, out, config)
 
 
@@ -178,13 +187,18 @@ def _load_config(file: Path) -> Config | None:
     return None if is_default and not os.path.exists(file) else load(file)
 
 
-def _target(config: Config | None, dataset: str) -> Target:
-    if config is None:
-        return Target(dataset)
-    cluster = StartCheck.observe(config)
-    return Target(
-        dataset, len(cluster.members), config.cluster.protocol if cluster.studies is None else cluster.protocol
-    )
+def _observe_cluster(config: Config | None, sites: Sequence[str]) -> StartCheck | None:
+    cluster = None if config is None else StartCheck.observe(config)
+    if cluster is not None and (unknown := set(sites).difference(cluster.members)):
+        raise OperatorError(f"--site: {min(unknown)} is not a member; the members are {format_names(cluster.members)}")
+    return cluster
+
+
+def _target(cluster: StartCheck | None, sites: Sequence[str], dataset: str) -> Target:
+    if cluster is None:
+        return Target(dataset, len(sites) or MIN_UPDATES)
+    protocol = cluster.config.cluster.protocol if cluster.studies is None else cluster.protocol
+    return Target(dataset, len(sites or cluster.members), protocol)
 
 
 def _choose(datasets: Mapping[str, Data], study: str) -> str:
@@ -217,12 +231,13 @@ def _find_table(config: Config | None, study: str, given: str | None) -> tuple[s
     return dataset, msgspec.structs.replace(tables[dataset], path=path, shards=1)
 
 
-def _local_tables(file: Path, dataset: str) -> list[Data]:
+def _local_tables(file: Path, dataset: str, sites: Sequence[str]) -> list[Data]:
     """Return a dataset's tables at the other nodes that ``init`` created on this machine."""
     found = []
     for other in read_local_sites(file):
         try:
-            found.append(load(other).data.get(dataset))
+            config = load(other)
+            found.append(config.data.get(dataset) if not sites or config.node in sites else None)
         except OperatorError as error:
             click.echo(format_warning(f"the study may not suit another site: {error}"), err=True)
     return [data for data in found if data and data.source == "table"]

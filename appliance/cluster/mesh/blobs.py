@@ -31,6 +31,8 @@ RECONNECT_AFTER_S = 3.0
 """A connection that is silent for this long is replaced: a firewall may have forgotten it, or its relay may hang."""
 SILENCE_TIMEOUT_S = 8.0
 """A transfer fails once no byte has arrived for this long, on any connection."""
+OUTAGE_DETECTION_S = 4.0
+"""With ``SILENCE_TIMEOUT_S``, this is time enough for the failure detector to report a silent peer as down."""
 COPIES_AT_ONCE, COPIES_PER_S = 4.0, 0.1
 """Limits how often a peer can pull the same blob. An honest one needs it once, and parts of it again after a cut."""
 
@@ -42,6 +44,8 @@ Connect = Callable[[NodeName, BlobRequest], Response]
 """Sends a request to a peer, and yields the response in pieces. Raises OSError."""
 OpenBlob = Callable[[NodeName, BlobRequest], Awaitable[Buffer | None]]
 """Returns the blob that a peer requests, once it is ready; None if there is none that the peer may read."""
+AwaitsPeer = Callable[[NodeName, float], bool]
+"""Returns whether to restart the timeout of a transfer whose peer has been silent for so many seconds."""
 
 
 class TransferError(ApplianceError):
@@ -55,23 +59,27 @@ class TransferError(ApplianceError):
 class Blobs:
     """Serves this node's blobs and reads those of its peers. Runs on the event loop.
 
+    Attributes:
+        awaits_message: applies to both ends of a large message.
+
     Args:
         post_quantum: whether models are encrypted with ML-KEM inside TLS.
     """
 
     def __init__(self, connect: Connect, open_blob: OpenBlob, meter: TransferMeter, *, post_quantum: bool) -> None:
         self.meter = meter
+        self.awaits_message: AwaitsPeer = lambda *_: False
         self._connect = connect
         self._open_blob = open_blob
         self._post_quantum = post_quantum
         self._limiter = KeyedRateLimiter(COPIES_PER_S, COPIES_AT_ONCE)
 
     def reader(
-        self, peer: NodeName, request: BlobRequest, transfer: Transfer | None = None
+        self, peer: NodeName, request: BlobRequest, transfer: Transfer | None = None, awaits: AwaitsPeer | None = None
     ) -> contextlib.aclosing["BlobReader"]:
         """Return an async context manager that reads a range from a peer, and counts it towards ``transfer``."""
         key = MLKEM768PrivateKey.generate() if self._is_encrypted(request) else None
-        return contextlib.aclosing(BlobReader(self._connect, peer, request, self.meter, transfer, key))
+        return contextlib.aclosing(BlobReader(self._connect, peer, request, self.meter, transfer, key, awaits))
 
     def _is_encrypted(self, request: BlobRequest) -> bool:
         return self._post_quantum and request.kind == "model"
@@ -116,6 +124,7 @@ class BlobReader:
         meter: TransferMeter,
         transfer: Transfer | None,
         key: MLKEM768PrivateKey | None,
+        awaits: AwaitsPeer | None,
     ) -> None:
         self.peer = peer
         self.position = request.start
@@ -124,12 +133,13 @@ class BlobReader:
         self._meter = meter
         self._transfer = transfer
         self._key = key
+        self._awaits = awaits
         self._loop = asyncio.get_running_loop()
         self._size: int | None = None
         self._response: Response | None = None
         self._cipher: CipherContext | None = None
         self._unread = memoryview(b"")
-        self._fails_at = -math.inf
+        self._heard_at = self._fails_at = -math.inf
         self._retry_s = _RETRY_RANGE_S[0]
 
     @property
@@ -175,8 +185,12 @@ class BlobReader:
         if response is not None:
             await response.aclose()
 
+    def _restart_timeout(self) -> None:
+        self._heard_at = self._loop.time()
+        self._fails_at = self._heard_at + SILENCE_TIMEOUT_S
+
     async def _read(self, limit: int) -> memoryview:
-        self._fails_at = self._loop.time() + SILENCE_TIMEOUT_S
+        self._restart_timeout()
         while True:
             try:
                 if self._response is None:
@@ -187,8 +201,12 @@ class BlobReader:
                 # A node learns of a cohort a moment before or after its peers do, so a shard may be missing briefly.
                 is_missing = isinstance(error, FileNotFoundError)
                 is_final = is_missing and self._request.kind in ("model", "message")
-                if is_final or self._loop.time() + self._retry_s >= self._fails_at:
-                    reason = "does not have the data" if is_missing else f"sent nothing for {SILENCE_TIMEOUT_S:g} s"
+                now = self._loop.time()
+                if not is_missing and self._awaits is not None and self._awaits(self.peer, now - self._heard_at):
+                    self._fails_at = now + SILENCE_TIMEOUT_S
+                if is_final or now + self._retry_s >= self._fails_at:
+                    silent_s = self._fails_at - self._heard_at
+                    reason = "does not have the data" if is_missing else f"sent nothing for {silent_s:.0f} s"
                     raise TransferError(self.peer, reason) from None
             await asyncio.sleep(self._retry_s)
             self._retry_s = min(2 * self._retry_s, _RETRY_RANGE_S[1])
@@ -197,7 +215,7 @@ class BlobReader:
         """Request the rest of the range, and read the response's header."""
         self._response = self._connect(self.peer, replace(self._request, start=self.position))
         while (status := await self._receive(1)) == PENDING:
-            self._fails_at = self._loop.time() + SILENCE_TIMEOUT_S
+            self._restart_timeout()
         if status != READY:
             raise FileNotFoundError
         header, length = b"", _SIZE_BYTES + (0 if self._key is None else blob_cipher.CIPHERTEXT_BYTES)

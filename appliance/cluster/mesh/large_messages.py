@@ -31,10 +31,15 @@ Send = Callable[[NodeName, MeshMessage, Callable[[], None] | None], None]
 
 @dataclass(slots=True)
 class _Outbox:
-    """The outstanding offers to one peer, each with its time. ``timer`` fails them if the peer stays silent."""
+    """The outstanding offers to one peer, each with its time. ``timer`` fails them if the peer stays silent.
+
+    Attributes:
+        heard_at: when the peer last pulled one, or reported on it; None if it has not begun to.
+    """
 
     messages: dict[bytes, tuple[OutboundMessage, float]] = field(default_factory=dict)
     timer: asyncio.TimerHandle | None = None
+    heard_at: float | None = None
 
 
 class OfferedMessages:
@@ -42,6 +47,7 @@ class OfferedMessages:
 
     def __init__(self, send: Send, blobs: Blobs) -> None:
         self._send = send
+        self._blobs = blobs
         self._meter = blobs.meter
         self._outboxes: dict[NodeName, _Outbox] = {}
 
@@ -56,6 +62,7 @@ class OfferedMessages:
         if len(outbox.messages) >= MAX_OFFERS:
             del outbox.messages[next(iter(outbox.messages))]
         if not outbox.messages:
+            outbox.heard_at = None
             self._restart_timer(peer, outbox)
         key = secrets.token_bytes(16)
         outbox.messages[key] = message, asyncio.get_running_loop().time()
@@ -63,14 +70,17 @@ class OfferedMessages:
 
     def open(self, peer: NodeName, key: bytes) -> Buffer | None:
         """Return a message that was offered to this peer."""
-        offered = self._outboxes.get(peer, _Outbox()).messages.get(key)
-        return None if offered is None else BufferChain(*(memoryview(part) for part in offered[0].parts))
+        outbox = self._outboxes.get(peer)
+        if outbox is None or key not in outbox.messages:
+            return None
+        self._on_heard(peer, outbox)
+        return BufferChain(*(memoryview(part) for part in outbox.messages[key][0].parts))
 
     def on_status(self, peer: NodeName, status: OfferStatus) -> None:
         outbox = self._outboxes.get(peer)
         if outbox is None or status.id not in outbox.messages:
             return
-        self._restart_timer(peer, outbox)
+        self._on_heard(peer, outbox)
         self._meter.on_sent(peer, 0)  # socket buffers hide the progress of a slow link from this side
         if status.state == "failed":
             self._fail(outbox, status.id)
@@ -83,6 +93,19 @@ class OfferedMessages:
             outbox.messages.clear()
             if outbox.timer is not None:
                 outbox.timer.cancel()
+
+    def keep_alive(self) -> None:
+        """Hold the messages whose transfer an outage has interrupted, and count them as in transit. Call it often."""
+        now = asyncio.get_running_loop().time()
+        for peer, outbox in self._outboxes.items():
+            silent_s = 0.0 if outbox.heard_at is None or not outbox.messages else now - outbox.heard_at
+            if silent_s > STATUS_INTERVAL_S and self._blobs.awaits_message(peer, silent_s):
+                self._restart_timer(peer, outbox)
+                self._meter.on_sent(peer, 0)  # or the sender would repeat the message
+
+    def _on_heard(self, peer: NodeName, outbox: _Outbox) -> None:
+        outbox.heard_at = asyncio.get_running_loop().time()
+        self._restart_timer(peer, outbox)
 
     def _restart_timer(self, peer: NodeName, outbox: _Outbox) -> None:
         if outbox.timer is not None:
@@ -194,7 +217,7 @@ class MessagePuller:
     async def _pull(self, peer: NodeName, offer: Offer, headers: MessageHeaders, body: BodyBuffer | None) -> None:
         meter, request = self._blobs.meter, BlobRequest("message", offer.id, 0, offer.size)
         with meter.track(offer.size, is_anonymous=headers.key_id is not None) as transfer:
-            async with self._blobs.reader(peer, request, transfer) as reader:
+            async with self._blobs.reader(peer, request, transfer, self._blobs.awaits_message) as reader:
                 while reader.position < offer.size:
                     chunk = await reader.read_exactly(min(CHUNK_BYTES, offer.size - reader.position))
                     if body is not None:

@@ -165,7 +165,7 @@ class RoundState(RoundParticipation):
             self.stored_by |= {member} if message.digest == self.digest else set()
             return
         finished = len(self.finished)
-        self.record_status(member, message)
+        self.record_status(member, message, now)
         is_awaited = not self.digest and self.collector is not None and self.collector.cohort is None
         if len(self.finished) > finished and is_awaited:
             self.trained_at = now

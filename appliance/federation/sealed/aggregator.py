@@ -82,7 +82,7 @@ class SealedCollector:
         match event:
             case TokenKeyCreated(token_key) if is_open:
                 self._token_key, self._should_announce = token_key, True
-            case TokenRequested(member, blinded) if is_open and self._token_key:
+            case TokenRequested(member, blinded) if is_open and self._token_key and self._plan.study.includes(member):
                 return [SignToken(member, blinded)]
             case UpdateDecrypted():
                 return self._handle_update(event, is_open=is_open)

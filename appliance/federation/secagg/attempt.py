@@ -63,6 +63,11 @@ class Attempt:
         return not self._unresponsive and (self.is_summed or not self.cohort.owners)
 
     @property
+    def is_transferring(self) -> bool:
+        """Whether only the transfer of the shards remains, which resumes after an outage."""
+        return bool(self.cohort.owners) and not self._unresponsive
+
+    @property
     def _responded(self) -> set[NodeName]:
         # No member can mask its update until all have sent their ranges.
         lacks_ranges = self.needs_ranges and not self.sent_ranges.issuperset(self.cohort.members)

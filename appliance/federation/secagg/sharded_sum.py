@@ -8,7 +8,7 @@ from collections.abc import Coroutine, Iterable, Iterator
 import msgspec
 
 from appliance.aggregation.wide_ring import WideRing, add_words, to_words
-from appliance.cluster.mesh.blobs import BlobReader, Blobs, TransferError
+from appliance.cluster.mesh.blobs import AwaitsPeer, BlobReader, Blobs, TransferError
 from appliance.cluster.mesh.meter import Transfer
 from appliance.common.errors import RemoteError
 from appliance.common.ids import NodeName
@@ -34,12 +34,13 @@ class ShardedSum:
         silent_member: the member on which this node gave up, while summing its shard.
     """
 
-    def __init__(self, node: NodeName, cohort: Cohort, blobs: Blobs, signer: ShardSigner) -> None:
+    def __init__(self, node: NodeName, cohort: Cohort, blobs: Blobs, signer: ShardSigner, awaits: AwaitsPeer) -> None:
         self.cohort = cohort
         self.cohort_id = cohort.id
         self._node = node
         self._blobs = blobs
         self._signer = signer
+        self._awaits = awaits
         self._loop = asyncio.get_running_loop()
         self.masked: asyncio.Future[FileBuffer | None] = self._loop.create_future()
         self._own_sum: asyncio.Future[Buffer | None] = self._loop.create_future()
@@ -123,7 +124,7 @@ class ShardedSum:
         try:
             async with contextlib.AsyncExitStack() as stack:
                 readers = [
-                    await stack.enter_async_context(self._blobs.reader(member, request, transfer))
+                    await stack.enter_async_context(self._blobs.reader(member, request, transfer, self._awaits))
                     for member in self._sources
                 ]
                 await _run_all(self._open(reader, readers) for reader in readers)
@@ -160,7 +161,7 @@ class ShardedSum:
             hasher.update(chunk)
             file.write_at(offset, chunk)
 
-        async with self._blobs.reader(owner, request, transfer) as reader:
+        async with self._blobs.reader(owner, request, transfer, self._awaits) as reader:
             statement = self._verify(owner, await reader.read_exactly(STATEMENT_BYTES))
             for offset in shard[::CHUNK_BYTES]:
                 chunk = await reader.read_exactly(min(CHUNK_BYTES, shard.stop - offset))

@@ -10,7 +10,7 @@ from typing import Literal
 from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
-from appliance.common.ids import Digest, NodeName, StudyName, Version
+from appliance.common.ids import Digest, NodeName, Round, StudyName, Version
 from appliance.federation.studies.best_model import MAX_FAILED_ROUNDS, EvaluatedModel
 from appliance.federation.studies.lineage import RETAINED_ENTRIES, Lineage, SavedLineage
 from appliance.federation.studies.rollback_reasons import TIMEOUT_REASONS
@@ -72,6 +72,8 @@ class Progress(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tr
         predates_upgrade: whether the study committed a model under protocol 1.
         is_resumed: whether an operator resumed this trial study, and it has not committed a model since.
         origin: recorded if the study starts under protocol 3, and has ``initial`` or a privacy budget.
+        members: as in ``StartStudy``.
+        joined: for each member that was admitted later, the round in which it first approved the study.
     """
 
     untrained: int = 0
@@ -81,6 +83,8 @@ class Progress(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tr
     is_resumed: bool = False
     analysis: AnalysisProgress = AnalysisProgress()
     origin: Origin | None = None
+    members: tuple[NodeName, ...] = ()
+    joined: dict[NodeName, Round] = {}
 
 
 @dataclass(slots=True)
@@ -149,13 +153,42 @@ class StudyState:
         return frozenset(member for member in members if self.approvals.get(member))
 
     @property
-    def fixed_sites(self) -> tuple[NodeName, ...]:
-        """The sites of an analysis, sorted; empty while they are whoever is a member."""
-        return self.progress.analysis.sites or tuple(sorted(self.study.privacy.sites or ()))
+    def initial_sites(self) -> tuple[NodeName, ...]:
+        """``privacy.sites``, or else the members at the start, sorted. Empty if it has neither, before protocol 3."""
+        return tuple(sorted(self.study.privacy.sites or self.progress.members))
 
-    def analysis_sites(self, members: Collection[NodeName]) -> tuple[NodeName, ...]:
-        """Return the sites that must all take part in this analysis."""
-        return self.fixed_sites or tuple(sorted(members))
+    @property
+    def fixed_sites(self) -> tuple[NodeName, ...]:
+        """The sites that every sum of an analysis needs; empty in training, and while they are whoever is a member."""
+        return (self.progress.analysis.sites or self.initial_sites) if self.study.kind.needs_all_sites else ()
+
+    def sites(self, members: Collection[NodeName]) -> tuple[NodeName, ...]:
+        """Return the sites that may take part, sorted. A new member may join a training that names no sites."""
+        return self.fixed_sites or tuple(sorted(filter(self.study.includes, members)))
+
+    def undecided_sites(self, members: Collection[NodeName]) -> tuple[NodeName, ...]:
+        """Return the members whose approval or refusal the study needs before it begins."""
+        if not self.study.privacy.sites or self.lineage.head is not None:
+            return ()
+        return tuple(site for site in self.sites(members) if site not in self.approvals)
+
+    def controlling_sites(self, members: Collection[NodeName]) -> frozenset[NodeName]:
+        """Return the members that may pause, resume, stop, delete or roll back the study.
+
+        They are the sites that it names unless they have refused it, or else those that have approved it. Until it
+        begins, the site that started it may withdraw it. Any member controls a trial, and a study without sites.
+        """
+        candidates = {*self.sites(members), *([self.started_by] if self.lineage.head is None else [])}
+        is_named = bool(self.study.privacy.sites)
+        sites = frozenset(site for site in candidates if site in members and self.approvals.get(site, is_named))
+        return sites if sites and not self.study.is_trial else frozenset(members)
+
+    def record_decision(self, site: NodeName, next_round: Round, *, approves: bool) -> None:
+        self.approvals[site], progress = approves, self.progress
+        if approves and progress.members and site not in (*progress.members, *progress.joined):
+            self.progress = replace(progress, joined={**progress.joined, site: next_round})
+        if not approves and site in progress.analysis.sites:
+            self.fail_analysis(f"{site} has withdrawn, and sums without it would reveal its numbers")
 
     def update_analysis(self, **changes: object) -> None:
         self.progress = replace(self.progress, analysis=replace(self.progress.analysis, **changes))

@@ -38,10 +38,10 @@ def demo_plan(nodes: int, mnist: Path | None = None, *, interactive: bool = Fals
             minutes. It uses secure aggregation, like clusters from ``p2pfl-node init``. The scripted demo uses
             ``PAPER_PRIVACY`` instead.
     """
-    rounds = Rounds(interval_s=0.0, deadline_s=60.0)
+    rounds = Rounds(interval_s=0.0, deadline_s=60.0, grace_s=0.0)
     privacy, delivery = PAPER_PRIVACY, Delivery(window_s=0.2)
     if interactive:
-        rounds = Rounds(interval_s=3.0, deadline_s=20.0)
+        rounds = Rounds(interval_s=3.0, deadline_s=20.0, grace_s=0.0)
         privacy, delivery = default_privacy(nodes), Delivery()
         training = Training(epochs=1, batch_size=32, learning_rate=1e-5)
     elif mnist:

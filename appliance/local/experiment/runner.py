@@ -97,7 +97,7 @@ class ExperimentRunner:
         return ClusterPlan(
             nodes=NODES,
             data=self.data,
-            rounds=Rounds(interval_s=0.0, deadline_s=60.0),
+            rounds=Rounds(interval_s=0.0, deadline_s=60.0, grace_s=0.0),
             training=Training() if self.is_mnist else Training(epochs=digits_epochs, batch_size=32),
             delivery=Delivery(window_s=0.0),
         )

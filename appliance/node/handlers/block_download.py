@@ -72,6 +72,10 @@ class ModelDownload:
         self._tasks: list[asyncio.Task[None]] = []
         self._changed = asyncio.Event()
 
+    @property
+    def has_source(self) -> bool:
+        return bool(self._sizes)
+
     async def run(self) -> None:
         """Store the model durably. Raises StateError."""
         suspects: list[NodeName] = []

@@ -1,13 +1,12 @@
 """Who is a member, and the checks that reject a membership change before it reaches consensus."""
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 
 from appliance.cluster.consensus.addresses import resolve_members
 from appliance.cluster.raft.membership import Membership
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
 from appliance.protocol.settings import Cluster, Member
-from appliance.protocol.study import Study
 from appliance.sdk.views.members import MembersView
 
 
@@ -33,18 +32,3 @@ def check_addition(node: NodeName, member: Member, current: MembersView) -> None
     for name, other in {**current.voters, **current.learners}.items():
         if name != node and (member.host, member.mesh_port) == (other.host, other.mesh_port):
             raise OperatorError(f"{node} can't use {member.host}, mesh port {member.mesh_port}: {name} already does")
-
-
-def check_removal(
-    node: NodeName, current: MembersView, studies: Iterable[Study], demoted: Collection[NodeName] = ()
-) -> None:
-    """Raise OperatorError if the removal leaves fewer nodes than a training or waiting study needs."""
-    sites = {*current.voters, *demoted}
-    for study in studies if node in sites else ():
-        remaining = len(study.training_sites(sites - {node}))
-        needed, noun = study.updates_needed(remaining), "training sites" if study.validation_sites else "nodes"
-        if remaining < needed and study.trains_at(node):
-            raise OperatorError(
-                f"removing {node} would leave {remaining} {noun}, but study {study.name} needs {needed} updates "
-                f"per round; stop it first: p2pfl-node study stop {study.name}"
-            )

@@ -11,7 +11,7 @@ from appliance.common.ids import NodeName, RequestId
 from appliance.federation.runtime.handler import Context, Handler
 from appliance.federation.validation.membership import may_remove
 from appliance.node.handlers.entry_validation import ValidationHandler
-from appliance.node.handlers.member_checks import check_addition, check_removal, members_view
+from appliance.node.handlers.member_checks import check_addition, members_view
 from appliance.node.handlers.protocol_upgrade import ProtocolUpgradeHandler
 from appliance.node.status.peer_reports import PeerVersions
 from appliance.protocol.messages import ForwardedRequest
@@ -113,8 +113,8 @@ class RequestProcessor(Handler):
         # Handle one removal request at a time. If a site withdrew its request after the requests were counted, no node
         # would sign the membership change.
         async with self._removal_lock:
-            if is_new and wanted:
-                self._check_removal(node)
+            if is_new and wanted and node not in self._consensus.status().membership.names:
+                return f"{node} is not a member of the cluster"
             rejection = await self._commit(id_, signed, is_new=is_new)
             return await self._remove(node) if rejection == "" and wanted else rejection
 
@@ -150,15 +150,6 @@ class RequestProcessor(Handler):
         if self._check_addition(request):
             await consensus.add_member(request.node, request.member)
         return await self._wait_for_result(lambda: "" if request.node in consensus.status().membership.names else None)
-
-    def _check_removal(self, node: NodeName) -> None:
-        membership = self._consensus.status().membership
-        if node not in membership.names:
-            raise OperatorError(f"{node} is not a member of the cluster")
-        waiting = (state.study for state in self._core.studies.queue())
-        check_removal(
-            node, members_view(membership, self._cluster), waiting, self._core.studies.member_requests.demoted
-        )
 
     async def _remove(self, node: NodeName) -> str | None:
         """Remove a member if enough sites have requested it."""

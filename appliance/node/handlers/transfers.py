@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 
+from appliance.cluster.mesh.blobs import OUTAGE_DETECTION_S
 from appliance.common.errors import RemoteError
 from appliance.common.ids import Digest, NodeName
 from appliance.common.sizes import DEFAULT_MESSAGE_BYTES, MAX_MODEL_GROWTH
@@ -34,6 +35,7 @@ class TransferHandlers(Handler):
         self.downloader = ModelDownloader(context, is_expected=is_expected)
         self.reporter = TransferReporter(context)
         self._max_model_bytes = max_model_bytes
+        self._grace_s = 0.0
 
     async def open_blob(self, peer: NodeName, request: BlobRequest) -> Buffer | None:
         """Return the model or shard that a peer requests."""
@@ -54,5 +56,13 @@ class TransferHandlers(Handler):
 
     def tick(self) -> None:
         self._core.on_routes_changed(self._mesh.streams.outbound_only)
+        announcement = self._core.participant.round_announcement
+        if announcement is not None and (state := self._core.studies.by_name.get(announcement.study)):
+            self._grace_s = state.study.rounds.grace_period_s  # a node that is cut off forgets the round
+        self._mesh.transfers.blobs.awaits_message = self._awaits_message
+        self._mesh.transfers.offered.keep_alive()
         self.reporter.tick()
         self.downloader.advance()
+
+    def _awaits_message(self, peer: NodeName, silent_s: float) -> bool:
+        return silent_s < self._grace_s and (silent_s < OUTAGE_DETECTION_S or peer not in self._consensus.live_peers())

@@ -5,28 +5,22 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from appliance.common.absence_reasons import Absence, SiteAbsence, format_names
+from appliance.common.absence_reasons import Absence, format_names
 from appliance.common.ids import NodeName
 from appliance.common.problems import studies as table
 from appliance.federation.studies.state import StudyState
 from appliance.node.status.problem_views import report
 from appliance.node.status.study_findings import pause_problems
-from appliance.node.status.study_progress import StudyContext, base_view, unapproved_sites
+from appliance.node.status.study_progress import (
+    StudyContext,
+    base_view,
+    describe_missing,
+    study_sites,
+    unapproved_sites,
+)
 from appliance.protocol.stored_texts import parse_cause
 from appliance.sdk.views.problems import ProblemView
 from appliance.sdk.views.studies import SiteView, StudyPhase, StudyView
-
-_SITE_WIDE_REASONS: tuple[SiteAbsence, ...] = (
-    "down",
-    "stopped",
-    "unreachable",
-    "disk",
-    "storage",
-    "trainer",
-    "hours",
-    "restoring",
-)
-"""The absences from one study's round that apply to every other study too."""
 
 
 class _Wait(NamedTuple):
@@ -41,8 +35,8 @@ class _Wait(NamedTuple):
 def analysis_view(context: StudyContext, state: StudyState) -> StudyView:
     """Build the view of an analysis."""
     core, progress, is_open = context.core, state.progress.analysis, state.state == "open"
-    names, needed = state.analysis_sites(core.aggregator.membership.sites), core.scheduler.sites_needed(state)
-    sites = _site_views(names, context.sites if is_open else {}, is_current=state is context.current)
+    names, needed = state.sites(core.aggregator.membership.sites), core.scheduler.sites_needed(state)
+    sites = study_sites(names, context.sites if is_open else {}, is_current=state is context.current)
     sites |= {} if progress.has_result else unapproved_sites(state, names)
     phase: StudyPhase = "waiting"
     if state.state != "open":
@@ -70,17 +64,6 @@ def analysis_view(context: StudyContext, state: StudyState) -> StudyView:
     )
 
 
-def _site_views(
-    sites: Collection[NodeName], round_sites: Mapping[NodeName, SiteView], *, is_current: bool
-) -> dict[NodeName, SiteView]:
-    """Return the states of an open analysis's sites, from those in the cluster's current round."""
-    views = {site: round_sites.get(site, SiteView("waiting")) for site in sites}
-    return {
-        site: view if is_current or view.absence in _SITE_WIDE_REASONS else SiteView("waiting")
-        for site, view in views.items()
-    }
-
-
 def _describe_wait(
     state: StudyState,
     sites: Mapping[NodeName, SiteView],
@@ -94,8 +77,8 @@ def _describe_wait(
         absences: those of the analysis's last turn; empty if this node has not seen it.
     """
     next_sum = f"sum {state.progress.analysis.sums + 1}"
-    if missing := [f"{site} ({view.reason})" for site, view in sites.items() if view.state == "missing"]:
-        return _Wait(f"waiting for {format_names(missing)}")
+    if missing := describe_missing(sites):
+        return _Wait(missing)
     if current is state:
         return _Wait(f"running: {next_sum}", step=next_sum)
     if current is None or current.state != "open":

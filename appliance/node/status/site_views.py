@@ -58,8 +58,8 @@ def site_views(core: NodeCore, peers: PeerLiveness, nodes: Mapping[NodeName, Nod
     for member in absent.keys() & views.keys():
         has_refused = current is not None and current.approvals.get(member) is False
         views[member] = SiteView.missing("refused" if has_refused else absent[member])
-    if current is not None and current.study.kind.needs_all_sites:
-        sites = current.analysis_sites(core.aggregator.membership.sites)
+    if current is not None and (current.study.kind.needs_all_sites or current.study.privacy.sites):
+        sites = current.sites(core.aggregator.membership.sites)
         views |= dict.fromkeys(views.keys() - sites, SiteView("waiting"))
     views |= dict.fromkeys(views.keys() & core.studies.member_requests.demoted, SiteView.missing("restoring"))
     for member, state in states.items():

@@ -4,12 +4,24 @@ from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime
 from typing import NamedTuple
 
-from appliance.common.absence_reasons import format_names
+from appliance.common.absence_reasons import SiteAbsence, format_names
 from appliance.common.ids import NodeName, StudyName
 from appliance.federation.rounds.core import NodeCore
 from appliance.federation.studies.state import Origin, StudyState
 from appliance.node.status.formatting import MAX_NAMED_STUDIES, pause_command, with_privacy
 from appliance.sdk.views.studies import SiteView, SlowRoundView, StallView, StudyPhase, StudyView
+
+SITE_WIDE_REASONS: tuple[SiteAbsence, ...] = (
+    "down",
+    "stopped",
+    "unreachable",
+    "disk",
+    "storage",
+    "trainer",
+    "hours",
+    "restoring",
+)
+"""The absences from one study's round that apply to every other study too."""
 
 
 class StudyContext(NamedTuple):
@@ -45,7 +57,9 @@ def base_view(
     """Return a view with the fields that every kind has. ``members``: the sites that may approve the study."""
     core, name, is_open = context.core, state.study.name, state.state == "open"
     lacks = core.scheduler.missing_approvals(state) if is_open else 0
-    awaits_approval = 0 < lacks <= len(state.study.training_sites(members).difference(state.approvals))
+    needs, present = core.scheduler.sites_needed(state), core.aggregator.membership.sites
+    willing = [site for site in members if site in present and state.approvals.get(site, True)]
+    awaits_approval = lacks > 0 and needs <= len(state.study.training_sites(willing))
     command = pause_command([other.study.name for other in ahead])
     if state.state == "paused" or lacks:
         command = f"p2pfl-node study {'approve' if awaits_approval else 'stop' if lacks else 'resume'} {name}"
@@ -61,7 +75,7 @@ def base_view(
         best=None,
         sites=sites,
         approvals="" if phase == "finished" else describe_approvals(sites),
-        needs=core.scheduler.sites_needed(state),
+        needs=needs,
         lacks=lacks,
         awaits_approval=awaits_approval,
         age_s=max(0.0, context.wall_now.timestamp() - state.started_at),
@@ -69,7 +83,33 @@ def base_view(
         rejection=core.rejections.repeated_reason(state),
         behind=[other.study.name for other in ahead],
         command=command,
+        named_sites=sorted(state.study.privacy.sites or ()),
+        initial_sites=list(state.initial_sites),
+        undecided=list(state.undecided_sites(present)) if awaits_approval else [],
     )
+
+
+def study_sites(
+    sites: Collection[NodeName], round_sites: Mapping[NodeName, SiteView], *, is_current: bool
+) -> dict[NodeName, SiteView]:
+    """Return the states of an open study's sites, from those in the cluster's current round."""
+    views = {site: round_sites.get(site, SiteView("waiting")) for site in sites}
+    return {
+        site: view if is_current or view.absence in SITE_WIDE_REASONS else SiteView("waiting")
+        for site, view in views.items()
+    }
+
+
+def describe_missing(sites: Mapping[NodeName, SiteView]) -> str:
+    """Return the ``phrase`` of a study that waits for its missing sites; empty if there are none."""
+    missing = [f"{site} ({view.reason})" for site, view in sites.items() if view.state == "missing"]
+    return f"waiting for {format_names(missing)}" if missing else ""
+
+
+def lacks_sites(core: NodeCore, state: StudyState, round_sites: Mapping[NodeName, SiteView]) -> bool:
+    """Return whether a study can't advance, because of sites that can't train for any study."""
+    unable = [site for site, view in round_sites.items() if view.absence in SITE_WIDE_REASONS]
+    return bool(unable) and not core.scheduler.can_advance(core.studies, state, unable)
 
 
 def describe_queue(ahead: Sequence[StudyState]) -> str:

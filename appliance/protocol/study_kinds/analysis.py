@@ -13,6 +13,7 @@ if TYPE_CHECKING:
 
 _ANALYSIS_KEYS = {
     "rounds.deadline_s",
+    "rounds.grace_s",
     "rounds.interval_s",
     "privacy.exchange",
     "privacy.trusted_sites",

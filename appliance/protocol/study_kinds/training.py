@@ -3,8 +3,6 @@
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from msgspec import UNSET
-
 from appliance.protocol.metrics import BUILTIN_METRICS, display_metric_names
 from appliance.protocol.study_kinds.kind import StudyKind
 
@@ -13,8 +11,11 @@ if TYPE_CHECKING:
 
 
 def _find_errors(study: "Study") -> Iterator[str]:
-    if study.privacy.sites is not UNSET:
-        yield 'privacy.sites: has an effect only with task.kind = "analysis"; remove this key'
+    sites = study.privacy.sites or ()
+    if len(set(sites)) < len(sites):
+        yield "privacy.sites: names a site twice"
+    if not all(map(study.includes, study.validation_sites)):
+        yield "rounds.validation_only: names a site that is not in privacy.sites"
 
 
 def _find_initial_error(study: "Study", initial: "InitialModel") -> str:

@@ -55,7 +55,7 @@ def run_command(harness: Harness, line: str) -> Lines:
         quorum = None if match[4] is None else int(match[4])
         harness.size = int(match[1])
         harness.study = make_study(
-            Rounds(quorum=quorum, deadline_s=float(match[2]), interval_s=float(match[3])),
+            Rounds(quorum=quorum, deadline_s=float(match[2]), interval_s=float(match[3]), grace_s=0.0),
             Delivery(window_s=float(match[5] or 0), compression=parse_encoding(match[7])),
         )
         harness.key_rounds = int(match[6] or 100)

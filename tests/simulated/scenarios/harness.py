@@ -56,7 +56,7 @@ class Harness:
     names: dict[object, str] = field(default_factory=dict)
     nodes: dict[NodeName, Node] = field(default_factory=dict)
     size: int = 5
-    study: Study = field(default_factory=lambda: make_study(Rounds(deadline_s=60.0, interval_s=10.0)))
+    study: Study = field(default_factory=lambda: make_study(Rounds(deadline_s=60.0, interval_s=10.0, grace_s=0.0)))
     transfer: TransferActivity = field(default_factory=TransferActivity)
     key_rounds: int = 100
     max_drop: float = 1.0
@@ -88,8 +88,10 @@ class Harness:
                 )
 
     def _switch_if_blocked(self, aggregator: Aggregator) -> Iterable[do.Action]:
-        """Switch to the queued study if the current one is blocked."""
-        if self.next_study and aggregator.plan and aggregator.stall_reason(self.now):
+        """Switch to the queued study if the current one is blocked, and enough sites are up for another."""
+        membership = aggregator.membership
+        is_possible = self.next_study and aggregator.plan and len(membership.live_members) >= membership.quorum
+        if is_possible and aggregator.stall_reason(self.now):
             name, self.next_study = self.next_study, None
             yield from self.switch_study(aggregator, name, None, f"m{aggregator.plan.round}{name}")
 

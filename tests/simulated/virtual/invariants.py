@@ -177,20 +177,23 @@ class Invariants:
     def _check_sum(self, masked_sum: MaskedSum, studies: Studies, index: Index) -> None:
         """Check that all sums on a base model have the same sites: their difference would reveal one site's data.
 
-        From protocol 2, a later sum lacks exactly the sites that the log shows to be removed, or to refuse the study.
+        From protocol 2, a later sum lacks exactly the sites that the log shows to refuse the study or, if it started
+        before protocol 3, to be removed.
         """
         state, members = studies.by_name[masked_sum.study], self._sites_at(index)
         sites = self._sum_members.setdefault((state.started_by, state.started_at, masked_sum.base), masked_sum.members)
         if sites is not masked_sum.members and studies.protocol >= EXACT_ROUNDS_VERSION:
-            sites = tuple(site for site in sites if site in members and state.approvals.get(site) is not False)
+            remaining = [site for site in sites if site in members or state.initial_sites]
+            sites = tuple(site for site in remaining if state.approvals.get(site) is not False)
         if not state.study.kind.has_model:
-            first = tuple(sorted(state.study.privacy.sites or members))
+            first = tuple(sorted(state.initial_sites or members))
             sites = self._sum_members.setdefault((state.started_by, state.started_at, ""), first)
             assert sites == masked_sum.members, f"an analysis of {sites} has a sum over {masked_sum.members}"
         trainers = state.study.training_sites(masked_sum.members)
         assert len(trainers) >= state.study.privacy.min_updates, f"invariant 13: only {trainers} train in a sum"
         assert sites == masked_sum.members or state.study.privacy.trusted_sites, f"two sums on {masked_sum.base}"
-        unlisted = members - {*masked_sum.members, *masked_sum.absent}
+        unlisted = set(filter(state.study.includes, members)) - {*masked_sum.members, *masked_sum.absent}
+        assert all(map(state.study.includes, masked_sum.members)), "a sum has a member that is not one of its sites"
         assert not unlisted or studies.protocol < 3, f"{unlisted} are neither in a sum nor absent"
 
     def _check_study(self, state: StudyState) -> list[GlobalModel]:
@@ -226,6 +229,8 @@ class Invariants:
             rounds, min_updates = state.study.rounds, state.study.aggregation.min_updates
             majority = self._majority_at_sum.get(model.roster, self._cluster.majority)
             majority -= (len(state.study.validation_sites) + 1) // 2
+            if state.initial_sites:  # no change of the members affects it
+                majority = len(state.study.training_sites(state.initial_sites)) // 2 + 1
             quorum = len(state.fixed_sites) or max(rounds.quorum or majority, min_updates)
             assert model.updates >= quorum, f"round {model.round} closed with {model.updates} updates of {quorum}"
         else:

@@ -27,7 +27,7 @@ def test_keys_with_an_effect_are_accepted():
         ("privacy.site_metrics", {"privacy": {"site_metrics": "shared"}}),
         ("privacy.sites", {"privacy": {"sites": ["a", "b"]}}),
         ("privacy.sites", {"privacy": {"sites": ["a", "b", "b"]}}),
-        ("privacy.sites", {"privacy": {"sites": ["a", "b", "c"]}, "task": {}}),
+        ("privacy.sites", {"privacy": {"sites": ["a", "b", "b"]}, "task": {}}),
         ("rounds.quorum", {"rounds": {"quorum": 3}}),
         ("rounds.last", {"rounds": {"last": 3}}),
         ("training.epochs", {"training": {"epochs": 2}}),

@@ -7,5 +7,5 @@ from appliance.protocol.study_validation import find_study_error, stored_study_e
 
 def test_study_error_is_reworded_for_display_but_not_for_storage():
     study = Study("s", rounds=Rounds(last=0))
-    assert "the sites only judge a finished model" in stored_study_error(study)
+    assert "the sites only judge a finished model" in stored_study_error(study, 3)
     assert "the sites only evaluate" in find_study_error(study)

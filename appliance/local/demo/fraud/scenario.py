@@ -76,7 +76,7 @@ def train_federated(directory: Path, banks: Sequence[Data], report: _Report) -> 
         each=tuple(banks),
         task=TASK,
         training=TRAINING,
-        rounds=Rounds(last=ROUNDS, interval_s=0.0, deadline_s=60.0, watch="f1"),
+        rounds=Rounds(last=ROUNDS, interval_s=0.0, deadline_s=60.0, grace_s=0.0, watch="f1"),
         privacy=default_privacy(BANKS),
     )
     started_at = time.monotonic()

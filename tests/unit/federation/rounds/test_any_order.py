@@ -39,7 +39,7 @@ def _digest(name: str) -> Digest:
 
 def _plan(choice: str, head: GlobalModel, round_: Round) -> RoundPlan | None:
     """Return a plan of the given kind for the round after ``head``."""
-    timing = Rounds(deadline_s=20.0, interval_s=1.0)
+    timing = Rounds(deadline_s=20.0, interval_s=1.0, grace_s=0.0)
     if choice == "nothing":
         return None
     if choice == "another study":  # its initial model is m0

@@ -97,7 +97,7 @@ def test_study_with_too_few_sites_yields_to_next_study(deadline_s: float) -> Non
             core.aggregator.on_member_message(member, Participation(1, 1, "task"), at(second))
         messages += [action.text for action in core.tick(at(second)) if isinstance(action, do.LogMessage)]
     assert messages[-1].startswith("study digits is blocked")
-    assert "too few sites" in messages[-1]
+    assert "node1 (its task failed) and node2" in messages[-1]
     assert core.aggregator.plan is not None
     assert core.aggregator.plan.study == OTHER
 

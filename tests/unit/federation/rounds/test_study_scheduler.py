@@ -32,6 +32,14 @@ class Leader:
         self._current = self.scheduler.next_plan(self._log.studies, self._current, Monotonic(NOW + after_s))
         return None if self._current is None else self._current.study.name
 
+    def stall(self, after_s: float = 0.0) -> StudyName:
+        """Let the current study yield, as the leader does, and return the next one."""
+        now, stalled = Monotonic(NOW + after_s), self._current
+        self._current = self.scheduler.next_plan(self._log.studies, stalled, now, is_stalled=True)
+        if self._current != stalled:
+            self.scheduler.defer(stalled, now)
+        return self._current.study.name
+
 
 def test_study_is_scheduled_only_with_enough_approvals() -> None:
     log = Log()
@@ -80,8 +88,7 @@ def test_blocked_study_is_deferred_until_next_one_stops() -> None:
     for name in ("a", "b"):
         log.start(name, "node1")
     assert leader.current_study() == "a"
-    leader.scheduler.defer("a", NOW)
-    assert leader.current_study() == "b"
+    assert leader.stall() == "b"
     assert leader.current_study(2 * DEFER_S) == "b", "b is not interrupted to retry a"
     log.set_state("b", "pause")
     assert leader.current_study(2 * DEFER_S) == "a"
@@ -90,13 +97,10 @@ def test_blocked_study_is_deferred_until_next_one_stops() -> None:
 def test_blocked_studies_are_retried_in_rotation() -> None:
     log = Log()
     leader = Leader(log)
-    for name in ("a", "b"):
+    for name in ("a", "b", "c"):
         log.start(name, "node1")
-    tried = ""
-    for second in range(0, 150, 15):
-        tried += leader.current_study(second) or "none"
-        leader.scheduler.defer(tried[-1], Monotonic(NOW + second))
-    assert tried == "abbbaaabbb"
+    assert leader.current_study() == "a"
+    assert "".join(leader.stall(second) for second in range(0, 600, 100)) == "bcabca"
 
 
 # --- automatic approval and prefetching -------------------------------------------------------------------------------

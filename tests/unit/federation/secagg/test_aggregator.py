@@ -23,14 +23,15 @@ class Round:
         plan = dataclasses.replace(round_plan(model(0), privacy=Privacy("sum")), first_cohort=sites)
         leader = leader_context(4)
         self.membership = leader.membership
-        self.membership.study = plan.study
-        self.membership.set_live(self.membership.members)
+        self.membership.plan = plan
+        self.membership.set_live(self.membership.members, NOW)
         self.participation = RoundParticipation(plan, NOW, DEADLINE)
         self.collector = SecAggCollector(plan, leader)
         for site in FAST_SITES:
-            self.participation.record_status(site, UpdateReady(1, 1))
+            self.participation.record_status(site, UpdateReady(1, 1), NOW)
 
     def select_cohort(self, now: Monotonic = NOW) -> None:
+        self.membership.now = now
         self.collector.poll(self.participation, now)
         assert self.collector.cohort is not None
         assert self.collector.cohort.members == FAST_SITES
@@ -49,22 +50,22 @@ def test_site_still_training_at_deadline_is_late() -> None:
 @pytest.mark.parametrize("reason", ["approval", "trainer", "hours"])
 def test_site_that_becomes_available_during_masking_keeps_absence_reason(reason: Absence) -> None:
     round_ = Round()
-    round_.participation.record_status("node3", Participation(1, 1, absence=reason))
-    round_.select_cohort()
-    round_.participation.record_status("node3", Participation(1, 1))
+    round_.participation.record_status("node3", Participation(1, 1, absence=reason), NOW)
+    round_.select_cohort(DEADLINE)
+    round_.participation.record_status("node3", Participation(1, 1), NOW)
     assert round_.missing == {"node3": reason}
 
 
 def test_site_that_reconnects_during_masking_is_recorded_as_down() -> None:
     round_ = Round()
-    round_.membership.set_live(frozenset(FAST_SITES))
-    round_.select_cohort()
-    round_.membership.set_live(round_.membership.members)
+    round_.membership.set_live(frozenset(FAST_SITES), NOW)
+    round_.select_cohort(DEADLINE)
+    round_.membership.set_live(round_.membership.members, NOW)
     assert round_.missing == {"node3": "down"}
 
 
 def test_site_outside_required_cohort_is_not_recorded_as_late() -> None:
     round_ = Round(sites=FAST_SITES)
-    round_.participation.record_status("node3", UpdateReady(1, 1))
-    round_.select_cohort()
+    round_.participation.record_status("node3", UpdateReady(1, 1), NOW)
+    round_.select_cohort(DEADLINE)
     assert round_.missing == {"node3": "repeated"}

@@ -42,7 +42,7 @@ class History(Log):
         plan = self.studies.build_plan(self.studies.by_name[name])
         round_ = RoundState(plan, 0.0, 60.0, digest=self.next_proposal(name).digest)
         for number, epsilon in enumerate(epsilons):
-            round_.record_status(f"node{number}", UpdateReady(1, plan.round, epsilon))
+            round_.record_status(f"node{number}", UpdateReady(1, plan.round, epsilon), 0.0)
         assert self.studies.apply_model(round_.build_global_model(1, "node0", 1.0))
 
     def shown(self, name):

@@ -82,6 +82,7 @@ def test_scheduler_prefers_an_approved_study_to_the_current_trial_unless_it_is_d
     log.start("unapproved")
     assert scheduler.next_plan(log.studies, current, NOW) == current
     log.start("real", *MEMBERS)
-    assert scheduler.next_plan(log.studies, current, NOW).study.name == "real"
-    scheduler.defer("real", NOW)
+    real = scheduler.next_plan(log.studies, current, NOW)
+    assert real.study.name == "real"
+    scheduler.defer(real, NOW)
     assert scheduler.next_plan(log.studies, current, NOW) == current

@@ -302,8 +302,40 @@ NEW_ROOT, NEW_KEY = record("d", "new root"), record("d", key=b"new key", host="o
 REPLACE = AdmitMember("d", NEW_ROOT, replaces=True)
 MOVED = MemberRecord("other 1 2")
 
+NAMED = replace(SECAGG_STUDY, privacy=Privacy("sum", sites=ALL[1:]))
+NAMED_START, *_ = NAMED_BEGUN = started(NAMED)
+OF_NAMED, WITH_OUTSIDER = (cohort(study_digest=NAMED.digest, members=each) for each in (ALL[1:], ALL))
+NAMED_REFUSAL = signed("d", SetApproval("s", NAMED.digest, False))
+DELETE = SetStudyState("s", "delete")
+
+
+def named_case(expected, *entries, before=NAMED_BEGUN, **state):
+    return case(expected, *entries, before=before, protocol=3, **state)
+
+
+def starting(members):
+    return signed("a", StartStudy(SECAGG_STUDY, InitialModel(DIGESTS[0]), members))
+
 
 CASES = {
+    # A study's own sites
+    "named sites before protocol 3": case(INVALID, NAMED_START),
+    "start with the members": named_case(VALID, starting(ALL), before=()),
+    "start with fewer members": named_case(INVALID, starting(ALL[:3]), before=()),
+    "beginning once all sites have decided": named_case(
+        VALID, NAMED_REFUSAL, model(0, members=3), before=NAMED_BEGUN[:3]
+    ),
+    "beginning while a site is undecided": named_case(INVALID, model(0, members=3), before=NAMED_BEGUN[:3]),
+    "sum of the named sites": named_case(VALID, masked(OF_NAMED, absent={}), cohort=OF_NAMED),
+    "sum with a member that is not named": named_case(INVALID, masked(WITH_OUTSIDER), cohort=WITH_OUTSIDER),
+    "deletion by a named site": named_case(VALID, signed("d", replace(DELETE, digest=NAMED.digest))),
+    "deletion of another study of this name": named_case(INVALID, signed("d", replace(DELETE, digest=DIGESTS[0]))),
+    "deletion by a member that is not named": named_case(INVALID, signed("a", DELETE)),
+    "deletion by a site that has refused": named_case(INVALID, NAMED_REFUSAL, signed("d", DELETE)),
+    "deletion by a site that has not approved": named_case(INVALID, signed("d", DELETE), before=STARTED[:3]),
+    "withdrawal by the member that started it": named_case(VALID, signed("a", DELETE), before=[NAMED_START]),
+    "rollback request of a named site": named_case(VALID, signed("b", AuthorizeRollback(REQUEST, NAMED.digest, 0))),
+    "rollback request of another member": named_case(INVALID, signed("a", AuthorizeRollback(REQUEST, NAMED.digest, 0))),
     "sum of an analysis": case(VALID, masked(ASKING), before=ANALYSIS_STARTED, cohort=ASKING),
     "sum of an analysis without its question": case(
         INVALID, replace(masked(replace(ASKING, encoding=2)), roster=ASKING.id), before=ANALYSIS_STARTED, cohort=ASKING

@@ -5,9 +5,8 @@ import pytest
 from appliance.cluster.consensus.addresses import initial_membership
 from appliance.cluster.raft.membership import Membership
 from appliance.common.errors import OperatorError
-from appliance.node.handlers.member_checks import check_addition, check_removal, is_cluster_member, members_view
-from appliance.protocol.settings import Aggregation, Cluster, Member, Privacy, Rounds
-from appliance.protocol.study import Study
+from appliance.node.handlers.member_checks import check_addition, is_cluster_member, members_view
+from appliance.protocol.settings import Cluster, Member, Privacy
 from appliance.sdk.views.members import MembersView
 from tests.memberships import make_membership
 
@@ -48,16 +47,3 @@ def test_addition_check_allows_free_address_and_existing_member() -> None:
     check_addition("node9", Member("10.0.0.2", 7010, 7011), CURRENT)
     check_addition("node9", Member("10.0.0.9"), CURRENT)
     check_addition("node1", NODE1, CURRENT)
-
-
-def test_removal_is_rejected_if_study_would_lack_sites() -> None:
-    three = MembersView({"node0": NODE0, "node1": NODE1, "node2": NODE2}, {"node3": Member("10.0.0.4")})
-    any_two = Study("any", rounds=Rounds(quorum=2), privacy=TRUSTED_SITES)
-    robust = Study("robust", aggregation=Aggregation("median"))
-    check_removal("node2", three, [Study("easy", privacy=TRUSTED_SITES), any_two])
-    check_removal("node3", three, [robust])  # it does not vote
-    pattern = r"node2 .* 2 nodes, .* robust needs 3 .*: p2pfl-node study stop robust"
-    with pytest.raises(OperatorError, match=pattern):
-        check_removal("node2", three, [any_two, robust])
-    with pytest.raises(OperatorError, match=r"1 nodes, .* any needs 2"):
-        check_removal("node1", CURRENT, [any_two])

@@ -73,7 +73,7 @@ def test_site_outside_training_hours_is_not_a_problem() -> None:
     [
         (NODES[2:], (), ("one of node2, node3 and node4", "p2pfl-node study approve loans")),
         (NODES[4:], NODES[2:4], ("node4", "p2pfl-node study approve loans")),
-        ((), NODES[2:], ("any node", "p2pfl-node study stop loans")),
+        ((), NODES[2:], ("a site of loans", "p2pfl-node study stop loans")),
     ],
 )
 def test_missing_approval_remedy_depends_on_undecided_sites(

@@ -110,8 +110,8 @@ def test_study_needing_more_sites_than_members_is_reported() -> None:
     assert status.underway == "loans is waiting for more sites."
     [problem] = status.problems
     assert problem.what == f"The study loans {text}."
-    assert problem.todo.startswith("Add nodes")
-    assert (problem.on, problem.command) == ("any node", "p2pfl-node study stop loans")
+    assert "Add nodes" in problem.todo
+    assert (problem.on, problem.command) == ("a site of loans", "p2pfl-node study stop loans")
 
 
 def test_outlook_gives_count_if_round_needs_more_sites_than_members() -> None:

@@ -108,7 +108,10 @@ def test_collecting_leader_names_down_peers() -> None:
     core.aggregator.on_key_ready(1, bytes(32), bytes(256), START)
     [(component, wait), _] = current_waits(core, _liveness("node1"), _at(2.0))
     assert component == "aggregator"
-    assert wait.reason == "waiting for updates of round 1: 0 of 2 (quorum 2); node2 down for 2 s"
+    assert (
+        wait.reason
+        == "waiting for updates of round 1: 0 of 3 (quorum 2); it waits for node2 to return; node2 down for 2 s"
+    )
     assert (wait.since, wait.until) == (START, _at(8.0))
 
 
