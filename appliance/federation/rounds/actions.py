@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 
 from appliance.common.ids import Digest, Monotonic, NodeName, RequestId, Round, StudyName, Term
+from appliance.federation.studies.archival import ArchivedStudy
 from appliance.protocol.messages import LeaderStatement, ModelStoredAck, Participation, UpdateReady
 from appliance.protocol.model_metadata import GlobalModel, MaskedSum, RoundKind, WallTime
 from appliance.protocol.operator_requests import Change
@@ -185,6 +186,13 @@ class RemoveModels:
 
 
 @dataclass(frozen=True, slots=True)
+class ArchiveStudy:
+    """Offer a study to the site's archive. Must complete before a later ``RemoveModels`` starts."""
+
+    study: ArchivedStudy
+
+
+@dataclass(frozen=True, slots=True)
 class LogMessage:
     """Write a message to the node's log.
 
@@ -204,4 +212,4 @@ CommonAggregatorAction = (
 CommonParticipantAction = StoreProposal | SendToLeader | Train | StopTraining | PauseTraining | DiscardUpdate
 AggregatorAction = CommonAggregatorAction | ExchangeAction | FetchModel | LogMessage
 ParticipantAction = CommonParticipantAction | ExchangeAction | FetchModel | LogMessage
-Action = AggregatorAction | ParticipantAction | SubmitRequest | RemoveModels
+Action = AggregatorAction | ParticipantAction | SubmitRequest | RemoveModels | ArchiveStudy
