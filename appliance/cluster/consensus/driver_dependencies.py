@@ -5,7 +5,7 @@ from typing import Protocol
 
 from appliance.cluster.raft.fault_detection import Equivocation
 from appliance.cluster.raft.hard_state import VoterHistory
-from appliance.cluster.raft.messages import Entry
+from appliance.cluster.raft.messages import Entry, Index
 from appliance.cluster.raft.ready import CertifiedEntries, Role
 from appliance.cluster.raft.validator_interface import Objection, Proposal
 from appliance.common.ids import NodeName, Term
@@ -51,6 +51,9 @@ class StateMachine(Protocol):
 
     def snapshot(self) -> bytes:
         """Return the serialized state after all entries applied so far."""
+
+    def before_restore(self, state: bytes, index: Index) -> None:
+        """Save what a verified snapshot lacks and must outlast a crash. The snapshot then replaces the log on disk."""
 
     def restore(self, state: bytes) -> None:
         """Replace the state with the result of ``snapshot``, from before a restart or from another node."""

@@ -156,6 +156,9 @@ class Node:
         self.restore_count += 1
         self.data = msgspec.msgpack.decode(state, type=list[bytes])
 
+    def before_restore(self, state: bytes, index: int) -> None:
+        pass
+
     def fetch_snapshot(self, nodes: Sequence[NodeName]) -> None:
         """Fetch snapshots by a direct call instead of over the mesh. Stopped nodes don't respond."""
         for node in self._others.keys() & set(nodes):
