@@ -42,6 +42,7 @@ class ExportRequest:
         certificates: the node certificates of a shared CA that the node knows (DER).
         read_version: reads the transcript of an analysis from the model store.
         totals: whether to include all totals of an analysis, and not only its result.
+        end: for an archived study, the log index at which it ends. Later entries with its name are not its own.
     """
 
     cluster: str
@@ -53,6 +54,7 @@ class ExportRequest:
     certificates: Sequence[bytes] = ()
     read_version: Callable[[Digest], bytes | Absent] = Absent
     totals: bool = False
+    end: Index | None = None
 
 
 def report_membership(studies: Studies) -> Json:
@@ -163,7 +165,7 @@ class _Export:
 
     def _add(self, payload: GlobalModel | SiteRequest, index: Index) -> bool:
         """Add an entry that has the study's name, and return whether it belongs to this study."""
-        if index < self._start:
+        if index < self._start or (self._request.end is not None and index >= self._request.end):
             return False
         if isinstance(payload, GlobalModel):
             return self._add_version(payload)

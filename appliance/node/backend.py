@@ -16,11 +16,14 @@ from appliance.config.config import Config
 from appliance.config.reload import merge_reloadable
 from appliance.evidence.export import ExportRequest, export_evidence, report_membership
 from appliance.federation.rounds.core import NodeCore
+from appliance.federation.storage.models import ModelStore
+from appliance.federation.storage.study_archive import ArchiveItem
 from appliance.federation.studies.lineage import Lineage
 from appliance.federation.studies.provenance import find_origins
 from appliance.federation.studies.state import StudyState
 from appliance.federation.validation.membership import requests_needed
 from appliance.node.api.results import build_result, require_result
+from appliance.node.archive_views import archived_view
 from appliance.node.dispatcher import Dispatcher
 from appliance.node.handlers.member_checks import members_view
 from appliance.node.monitor import Monitor
@@ -78,6 +81,9 @@ class Backend:
 
         Raises OperatorError if the study does not exist.
         """
+        if study is not None and (item := self._find_archived(study)) is not None:
+            entries = lineage_view(item.state, item.record.origin, item.models.digests(), newest, None)
+            return [msgspec.structs.replace(entry, study=study) for entry in entries]
         if (state := self._get_state(study)) is None:
             return []
         name = state.study.name
@@ -89,20 +95,47 @@ class Backend:
         return self._core.studies.latest_training if study is None else self._require_state(study)
 
     def _require_state(self, study: StudyName) -> StudyState:
-        state = self._core.studies.by_name.get(study)
+        item = self._find_archived(study)
+        state = self._core.studies.by_name.get(study) if item is None else item.state
         if state is None:
             raise OperatorError(f"there is no study {study[:100]}; see p2pfl-node study list")
         return state
+
+    def _archived(self) -> dict[str, ArchiveItem]:
+        return self._services.archive.by_name(self._core.studies)
+
+    def _find_archived(self, study: str | None) -> ArchiveItem | None:
+        return None if study is None else self._services.archive.find(study, self._core.studies)
+
+    def _model_store(self, study: StudyName | None) -> ModelStore:
+        item = self._find_archived(study)
+        return self._services.models if item is None else item.models
+
+    def archived_studies(self) -> list[StudyDetails]:
+        """Return the details of this site's archived studies, oldest first."""
+        now = self._services.wall_clock()
+        return [
+            study_details(archived_view(name, item, now), item.state, {}) for name, item in self._archived().items()
+        ]
+
+    async def remove_archived(self, study: str) -> None:
+        """Remove an archived study from this site. Raises OperatorError."""
+        if (item := self._find_archived(study)) is None:
+            raise OperatorError(f"there is no archived study {study[:100]}; see p2pfl-node study list")
+        self._services.archive.remove(item.key)
+        await asyncio.to_thread(self._services.archive.delete_files, item.key)
 
     def _get_model_lineage(self, study: StudyName | None) -> Lineage:
         """Return a study's lineage, but reject an analysis: its versions hold totals, which can have counts of 1."""
         if (state := self._get_state(study)) is None:
             return Lineage()
         if not state.study.kind.has_model:
-            require_training(self._study_view(state.study.name))
+            require_training(self._study_view(study or state.study.name))
         return state.lineage
 
     def _study_view(self, study: StudyName) -> StudyView:
+        if (item := self._find_archived(study)) is not None:
+            return archived_view(study, item, self._services.wall_clock())
         return next(view for view in self._monitor.study_views() if view.name == study)
 
     def studies(self) -> list[StudyDetails]:
@@ -145,10 +178,10 @@ class Backend:
 
     async def model(self, study: StudyName | None = None) -> tuple[Digest, Buffer] | None:
         """Return the best evaluated model, or else the latest one stored on this node; None if there is none."""
-        lineage = self._get_model_lineage(study)
+        lineage, models = self._get_model_lineage(study), self._model_store(study)
         best = () if lineage.best is None else (lineage.best[0],)
         for committed in (*best, *reversed(lineage.models)):
-            content = await asyncio.to_thread(self._services.models.open, committed.digest)
+            content = await asyncio.to_thread(models.open, committed.digest)
             if not isinstance(content, Absent):
                 return committed.digest, content
         return None
@@ -162,11 +195,11 @@ class Backend:
         if model is None and not is_known_digest:
             raise OperatorError(f"{which[:100]} is neither a version nor a digest in the lineage")
         digest = which if model is None else model.digest
-        content = await asyncio.to_thread(self._services.models.open, digest)
+        content = await asyncio.to_thread(self._model_store(study).open, digest)
         if isinstance(content, Absent):
             raise OperatorError(
                 f"model {which} is not stored on this node; use another node, or a version that is on disk here: "
-                f"p2pfl-node model list --study {lineage.models[-1].study}"
+                f"p2pfl-node model list --study {study or lineage.models[-1].study}"
             )
         return digest, content
 
@@ -174,23 +207,23 @@ class Backend:
         """Return the result of an analysis. Raises OperatorError if there is none, or it is not stored here."""
         lineage, view = self._require_state(study).lineage, self._study_view(study)
         require_result(view)
-        head = lineage.models[-1]
+        head, models = lineage.models[-1], self._model_store(study)
         digest, error = head.digest, head.question.error if head.question else ""
 
         def read() -> ResultView:
-            content = self._services.models.get(digest)
+            content = models.get(digest)
             if isinstance(content, Absent):
                 raise OperatorError(
                     f"this node has not received the result of {study} yet; try again shortly, or use another node"
                 )
             transcript = Transcript.decode(content)
-            return build_result(study, view.sites, len(transcript.sums), transcript.result or b"{}", error)
+            return build_result(head.study, view.sites, len(transcript.sums), transcript.result or b"{}", error)
 
         return await asyncio.to_thread(read)
 
     def evidence_chunks(self, study: StudyName, *, totals: bool = False) -> Iterator[bytes]:
         """Export a study's audit evidence. Iterate on another thread. Raises OperatorError if there is none."""
-        state = self._require_state(study)
+        state, item = self._require_state(study), self._find_archived(study)
         if self._config.consensus.engine == "raftos":
             raise OperatorError('there is no evidence: with consensus.engine = "raftos", entries are not signed')
         request = ExportRequest(
@@ -201,8 +234,9 @@ class Backend:
             dict(state.approvals),
             report_membership(self._core.studies),
             self._services.signer.certificates,
-            self._services.models.get,
+            self._model_store(study).get,
             totals,
+            None if item is None else item.record.index,
         )
         return export_evidence(request, self._services.evidence)
 

@@ -79,14 +79,14 @@ class NodeApi:
         """Return a study's models, oldest first. The default is the most recently trained study."""
         return _lineage_decoder.decode(self.get(f"/v1/lineage{_study_query(study)}"))
 
-    def studies(self) -> list[StudyDetails]:
-        """Fetch and decode ``/v1/studies``."""
-        return _studies_decoder.decode(self.get("/v1/studies"))
+    def studies(self, *, archived: bool = False) -> list[StudyDetails]:
+        """Fetch and decode ``/v1/studies``. ``archived``: also return this site's archived studies."""
+        return _studies_decoder.decode(self.get(f"/v1/studies{'?archived=true' * archived}"))
 
-    def study(self, name: StudyName) -> StudyDetails:
+    def study(self, name: StudyName, *, archived: bool = False) -> StudyDetails:
         """Return a study by name. Raises OperatorError if the node does not know it."""
-        for details in self.studies():
-            if details.study.name == name:
+        for details in self.studies(archived=archived):
+            if details.view.name == name:
                 return details
         raise OperatorError(f"there is no study {name}; see p2pfl-node study list")
 
@@ -94,7 +94,7 @@ class NodeApi:
         """Return the lineage entry of a version, ``best`` or ``latest``. Raises OperatorError if there is none."""
         if isinstance(version, str):
             study = default_study(self.lineage()) if study is None else study
-            version = resolve_alias(version, self.study(study).view)
+            version = resolve_alias(version, self.study(study, archived=True).view)
         for entry in self.lineage(study):
             if entry.version == version:
                 return entry
@@ -111,7 +111,7 @@ class NodeApi:
         """Return the result of an analysis. Raises OperatorError if there is none."""
         from appliance.analysis.result_view import decode_result  # noqa: PLC0415 - most commands need no NumPy
 
-        name = urllib.parse.quote(self.study(study).study.name, safe="")
+        name = urllib.parse.quote(self.study(study, archived=True).view.name, safe="")
         return decode_result(self.get(f"/v1/studies/{name}/result", LONG_TIMEOUT_S))
 
     def evidence_chunks(self, study: StudyName, *, totals: bool = False) -> Iterator[bytes]:
@@ -134,6 +134,14 @@ class NodeApi:
     def submit_request(self, request: Request) -> None:
         """Send a request to the leader through this node, and wait for it to complete."""
         self._post("/v1/requests", msgspec.json.encode(request), LONG_TIMEOUT_S)
+
+    def remove_archived(self, study: str) -> None:
+        """Remove an archived study from this site."""
+        with self._open(
+            "DELETE", f"/v1/archive/{urllib.parse.quote(study, safe='')}", None, LONG_TIMEOUT_S
+        ) as response:
+            if response.status != http.client.NO_CONTENT:
+                raise OperatorError(_error_message(response))
 
     def revoke(self, content: bytes) -> None:
         """Upload a CRL to the node."""

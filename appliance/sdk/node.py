@@ -168,7 +168,7 @@ class Node:
 
     def models(self, study: str) -> list[Row]:
         """Return one row per model version of a study, oldest first. An analysis has none."""
-        if any(details.view.is_analysis for details in self._api.studies() if details.study.name == study):
+        if any(each.view.is_analysis for each in self._api.studies(archived=True) if each.view.name == study):
             return []
         return [model_row(entry) for entry in self._api.lineage(study)]
 
@@ -202,7 +202,8 @@ class Node:
 
     def settings(self, study: str) -> dict[str, Any]:
         """Return a study's complete settings, including defaults. With a new name, they can be passed to ``start``."""
-        settings: dict[str, Any] = msgspec.json.decode(msgspec.json.encode(self._api.study(study).study))
+        details = self._api.study(study, archived=True)
+        settings: dict[str, Any] = msgspec.json.decode(msgspec.json.encode(details.study))
         return settings
 
     def start(self, study: Path | str | Mapping[str, Any]) -> str:
@@ -291,7 +292,7 @@ class Node:
         ``version`` is a number, ``"best"`` or ``"latest"``. It defaults to the best evaluated model, or to the latest
         model if none has been evaluated. The version number is logged at level INFO.
         """
-        view = self._api.study(study).view
+        view = self._api.study(study, archived=True).view
         require_training(view)
         if version is None:
             version = "latest" if view.best is None else "best"

@@ -62,7 +62,8 @@ def export(
     with show_progress(f"reading {description}") as progress:
         content = api.model(entry)
         progress.update(f"converting {description}", 1, 3)
-        content, metadata = _convert(config, api.study(entry.study).study, entry, content, form, own=own)
+        settings = api.study(entry.study, archived=True).study
+        content, metadata = _convert(config, settings, entry, content, form, own=own)
         progress.update(f"writing {out.name}", 2, 3)
         for path, written in ((out, content), (metadata_file, metadata + b"\n")):
             write_atomically(path, written, 0o644, overwrite=force)

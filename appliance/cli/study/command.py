@@ -144,12 +144,12 @@ def _submit_study(file: Path, api: NodeApi, new_study: Study, initial: bytes | N
 @config_option
 @click.option("--json", "as_json", is_flag=True, help="Print the JSON of /v1/studies.")
 def list_(file: Path, *, as_json: bool) -> None:
-    """List all studies, each with its best model and its state."""
+    """List all studies, each with its best model and its state. Without --json, also this site's archived studies."""
     api = NodeApi(load(file).state)
     if as_json:
         click.echo(api.get("/v1/studies"))
         return
-    studies = api.studies()
+    studies = api.studies(archived=True)
     if not studies:
         click.echo("no studies yet; start one with p2pfl-node study start FILE")
         return
@@ -166,6 +166,8 @@ def list_(file: Path, *, as_json: bool) -> None:
         click.echo(with_config("\n".join(["", *commands])))
     if finished := [each.view for each in studies if each.view.has_result]:
         click.echo(("" if commands else "\n") + with_config(describe_result(finished[-1])))
+    if any(each.view.is_archived for each in studies):
+        click.echo(with_config("\nto remove an archived study from this site: p2pfl-node study delete NAME"))
 
 
 @study.command(short_help="Show a study's settings and requirements.")
@@ -175,7 +177,7 @@ def show(file: Path, name: str) -> None:
     """Show what a study reveals and requires, each site's results if they are shared, and all its settings."""
     config = load(file)
     api = NodeApi(config.state)
-    details = api.study(name)
+    details = api.study(name, archived=True)
     grid = _render_rows(_review_rows(details, config, api.studies()))
     view = details.view
     console().print(Text(f"{name} {describe_study(view)}"))
@@ -335,11 +337,26 @@ _add_state_command(
 _add_state_command("stop", "Stop a study permanently. Its models are kept.", "the study {} is finished")
 
 
-@study.command()
+@study.command(short_help="Delete a study, or this site's archived copy of one.")
 @config_option
 @name_argument
-@click.confirmation_option(prompt="This deletes all models of the study on every node. Continue?")
-def delete(file: Path, name: str) -> None:
-    """Delete a study, its lineage and its models on every node."""
-    NodeApi(load(file).state).submit_request(SetStudyState(name, "delete"))
+@click.option("--yes", is_flag=True, help="Confirm the action without prompting.")
+def delete(file: Path, name: str, *, yes: bool) -> None:
+    """Delete a study, its lineage and its models, or remove an archived study from this site.
+
+    In a consortium, each other site archives the best model and the evidence until its own operator deletes them.
+    """
+    api = NodeApi(load(file).state)
+    if any(each.view.is_archived and each.view.name == name for each in api.studies(archived=True)):
+        if not yes:
+            click.confirm("This removes the archived model and evidence from this site. Continue?", abort=True)
+        api.remove_archived(name)
+        click.echo(f"the archived study {name} is removed from this site")
+        return
+    if "@" in name:
+        raise OperatorError(f"there is no archived study {name}; see p2pfl-node study list")
+    note = "\nThe other sites archive its best model and evidence; this site does not." * bool(api.members().record)
+    if not yes:
+        click.confirm(f"This deletes the study and its models on every node.{note}\nContinue?", abort=True)
+    api.submit_request(SetStudyState(name, "delete"))
     click.echo(f"the study {name} is deleted")

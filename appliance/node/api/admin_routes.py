@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import functools
 import logging
 from collections.abc import AsyncIterator
 from typing import Any, Literal, assert_never
@@ -11,6 +12,7 @@ from aiohttp import web
 
 from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest, StudyName, Version
+from appliance.common.text_sanitizing import escape_unprintable
 from appliance.common.zero_copy import CHUNK_BYTES, Buffer, read_chunks
 from appliance.node.api.node_interface import BackendSlot, NodeBackend
 from appliance.node.api.read_routes import json_response, on_operator_error
@@ -117,10 +119,18 @@ def admin_routes(backend: BackendSlot) -> list[web.RouteDef]:
         web.post("/v1/models", upload_model),
         web.post("/v1/studies", start_study),
         web.post("/v1/requests", submit_request),
+        web.delete("/v1/archive/{study}", functools.partial(_remove_archived, backend)),
         web.post("/v1/resign", resign),
         web.post("/v1/reload", reload),
         web.post("/v1/revocations", revoke),
     ]
+
+
+async def _remove_archived(backend: BackendSlot, request: web.Request) -> web.Response:
+    study = request.match_info["study"]
+    async with _audited(request, f"removes the archived study {escape_unprintable(study[:100])}"):
+        await backend.node.remove_archived(study)
+    return web.Response(status=204)
 
 
 class _RollBackToAlias(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -142,7 +152,8 @@ def _parse_request(content: bytes, node: NodeBackend) -> Request:
 def _resolve_alias(node: NodeBackend, alias: str, study: StudyName | None) -> tuple[StudyName, Version]:
     lineage = node.lineage(1, study)  # rejects an unknown study
     name = default_study(lineage) if study is None else study
-    return name, resolve_alias(alias, next(details.view for details in node.studies() if details.study.name == name))
+    views = {details.view.name: details.view for details in (*node.studies(), *node.archived_studies())}
+    return name, resolve_alias(alias, views[name])
 
 
 async def _model_response(request: web.Request, digest: Digest, content: Buffer) -> web.Response:

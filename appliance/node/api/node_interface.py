@@ -33,6 +33,12 @@ class NodeBackend(Protocol):
     def studies(self) -> list[StudyDetails]:
         """Return the details of all studies, in scheduling order."""
 
+    def archived_studies(self) -> list[StudyDetails]:
+        """Return the details of this site's archived studies. The methods that read a study accept their names."""
+
+    async def remove_archived(self, study: str) -> None:
+        """Remove an archived study from this site. Raises OperatorError."""
+
     async def store_initial_model(self, chunks: AsyncIterable[bytes], size: int) -> Digest:
         """Durably store the initial model of a new study on this node. ``size``: its length, or 0 if unknown."""
 

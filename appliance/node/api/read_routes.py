@@ -48,7 +48,8 @@ def read_routes(backend: BackendSlot, state: Path) -> list[web.RouteDef]:
 
     async def studies(request: web.Request) -> web.Response:
         name = request.query.get("study")
-        selected = [details for details in backend.node.studies() if name in (None, details.study.name)]
+        archived = backend.node.archived_studies() if request.query.get("archived") == "true" else []
+        selected = [details for details in (*backend.node.studies(), *archived) if name in (None, details.view.name)]
         return json_response(msgspec.json.encode(selected))
 
     async def result(request: web.Request) -> web.Response:

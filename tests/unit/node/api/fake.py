@@ -112,6 +112,9 @@ class FakeNode:
     def studies(self) -> list[StudyDetails]:
         return self.details
 
+    def archived_studies(self) -> list[StudyDetails]:
+        return []
+
     async def store_initial_model(self, chunks, size: int) -> Digest:
         content = b"".join([chunk async for chunk in chunks])
         digest = compute_digest(content)
