@@ -72,7 +72,7 @@ def predict(
         api = model_api(config, study)
         entry = api.lineage_entry(version, study)
         progress.update(f"reading {describe_version(version, entry)}", 1, 3)
-        settings = api.study(entry.study).study
+        settings = api.study(entry.study, archived=True).study
         task = settings.task
         if task.name != "tabular":
             raise OperatorError(f"the study {entry.study} does not use tabular data; export its model instead")

@@ -33,7 +33,7 @@ TRAINER_SERVICE_DIR = Path("/var/lib/p2pfl-trainer")
 def model_api(config: Config, study: StudyName | None) -> NodeApi:
     """Return the node's API. Raises OperatorError if the named study is an analysis, or else if all studies are."""
     api = NodeApi(config.state)
-    views = [each.view for each in api.studies() if study in (None, each.view.name)]
+    views = [each.view for each in api.studies(archived=study is not None) if study in (None, each.view.name)]
     if views and all(view.is_analysis for view in views):
         require_training(views[-1])
     return api
