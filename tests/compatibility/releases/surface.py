@@ -83,6 +83,7 @@ FORMATS = {
     "entry: locked sum": "appliance.protocol.model_metadata:MaskedSum",
     "entry: members": "appliance.cluster.raft.membership:Membership",
     "evidence": "appliance.evidence.store:_Frame",
+    "archived study": "appliance.federation.studies.archival:ArchivedStudy",
     "judgements": "appliance.federation.storage.evaluations:LocalEvaluation",
     "locks": "appliance.federation.secagg.share_store:_StoredState",
     "update": "appliance.federation.storage.models:_Record",
