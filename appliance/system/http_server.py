@@ -69,12 +69,14 @@ async def serve_routes(
     *middlewares: Middleware,
     max_body_bytes: int = BODY_LIMIT,
     long_polling: bool = False,
+    idle_timeout_s: float | None = None,
 ) -> AsyncIterator[None]:
     """Serve the routes on a listener for the duration of the context, then close the listener.
 
     Args:
         max_body_bytes: the maximum size of a request body that is read into memory.
         long_polling: whether handlers may block for long. If so, a handler is cancelled when its client disconnects.
+        idle_timeout_s: replaces ``IDLE_TIMEOUT_S``.
     """
     application = web.Application(client_max_size=max_body_bytes, middlewares=middlewares)
     application.add_routes(routes)
@@ -83,7 +85,7 @@ async def serve_routes(
         access_log=None,
         logger=_server_log,
         shutdown_timeout=0.01 if long_polling else 1.0,  # aiohttp treats 0 as no timeout
-        keepalive_timeout=IDLE_TIMEOUT_S,
+        keepalive_timeout=idle_timeout_s or IDLE_TIMEOUT_S,
         handler_cancellation=long_polling,
     )
     await runner.setup()
