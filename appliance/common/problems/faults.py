@@ -51,6 +51,11 @@ ERRORS = {
     ),
 }
 """The problem for an error in each area. All other areas have ``OTHER_ERROR``."""
+UNSERVED_STUDY = _explained(
+    "trainer",
+    "no program serves this study ({study})",
+    "the programs at this site request only other studies' work, so start this study's program, or p2pfl-node trainer",
+)
 TRAINING_DISK_FULL = ABSENCES["disk"]._replace(kind="fault-training", message=OTHER_ERROR.message)
 SUSPECT_DATA = Problem(
     "fault-data",

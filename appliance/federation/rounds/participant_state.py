@@ -6,7 +6,7 @@ from enum import Enum
 from appliance.common.absence_reasons import Absence
 from appliance.common.ids import Digest, Monotonic, Round, StudyName
 from appliance.common.timing import Backoff
-from appliance.federation.rounds.actions import PauseTraining, StopTraining, Train
+from appliance.federation.rounds.actions import PauseTraining, StopTraining, Train, WaitReason
 from appliance.protocol.messages import RoundAnnouncement
 
 
@@ -52,10 +52,14 @@ class TrainerStatus:
     Attributes:
         absence: the reason why it can't train; None if it can.
         reason: an explanation and a remedy for this site's operator.
+        unserved_study: the round's study, if the site's programs serve only other studies.
+        job_wait: the wait for a queued batch job, if there is one.
     """
 
     absence: Absence | None = None
     reason: str = ""
+    unserved_study: StudyName | None = None
+    job_wait: WaitReason | None = None
 
 
 class ActiveTraining:

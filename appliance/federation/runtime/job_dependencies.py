@@ -6,6 +6,7 @@ from typing import Protocol
 from cryptography.hazmat.primitives.asymmetric.rsa import RSAPrivateKey
 
 from appliance.cluster.crypto.envelope.keys import PrivateKey
+from appliance.common.ids import StudyName
 from appliance.federation.rounds.participant_state import TrainerStatus
 from appliance.protocol.messages import SiteProblem
 from appliance.site.work_orders import Assignment, IdlePolicy, WorkResult
@@ -27,6 +28,7 @@ class SiteTrainer(Protocol):
     """The node's interface to the site's trainer. Documented in ``appliance.node.api.work_queue``."""
 
     idle_policy: IdlePolicy
+    round_study: StudyName | None
     problems: tuple[SiteProblem, ...]
 
     def run(self, assignment: Assignment) -> WorkResult | None: ...
