@@ -21,6 +21,7 @@ __all__ = [
     "Stored",
     "Task",
     "Work",
+    "WorkHeldError",
     "__version__",
     "declare_operators",
     "load",
@@ -34,7 +35,7 @@ if TYPE_CHECKING:
     from appliance.analysis.result import ResultTable
     from appliance.common.errors import NodeGoneError, OperatorError
     from appliance.sdk.node import Node
-    from appliance.site.client import RoundOverError, Site, Work
+    from appliance.site.client import RoundOverError, Site, Work, WorkHeldError
     from appliance.trainer.datasets import load
     from appliance.trainer.tabular.exported_features import read_features
     from appliance.trainer.task import Samples, Stored, Task
@@ -57,6 +58,7 @@ else:
         "Stored": "appliance.trainer.task",
         "Task": "appliance.trainer.task",
         "Work": "appliance.site.client",
+        "WorkHeldError": "appliance.site.client",
         "declare_operators": "appliance.trainer.vision",
         "load": "appliance.trainer.datasets",
         "read_features": "appliance.trainer.tabular.exported_features",

@@ -25,8 +25,17 @@ def permission_hint(folder: Path) -> str:
 
 def peer_user(connection: socket.socket) -> str:
     """Identify the peer of a Unix socket by its kernel-verified credentials, e.g. "alice (uid 1001)"."""
-    _, uid, _ = struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i")))
+    _, uid, _ = _peer_credentials(connection)
     try:
         return f"{pwd.getpwuid(uid).pw_name} (uid {uid})"
     except KeyError:
         return f"uid {uid}"
+
+
+def peer_pid(connection: socket.socket) -> int:
+    """Return the process ID of a Unix socket's peer, or 0 if this PID namespace does not contain it."""
+    return _peer_credentials(connection)[0]
+
+
+def _peer_credentials(connection: socket.socket) -> tuple[int, ...]:
+    return struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i")))
