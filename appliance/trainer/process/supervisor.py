@@ -102,6 +102,10 @@ class SupervisedProcess:
             self._pid = None
             if stopping:
                 return False
+            if os.waitstatus_to_exitcode(status) == -signal.SIGTERM:  # no failure: the next process resumes its work
+                self._backoff.record_attempt(now)
+                log.info("the task process was terminated; restarting it in %g s", self._backoff.next_at - now)
+                return False
             if status or self._status.current_work is not None:
                 self._report_exit(status, now)
                 return False

@@ -20,6 +20,7 @@ from appliance.config.config import load
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.protocol.settings import StudiesSettings, TaskSettings, Training
 from appliance.protocol.study import Study
+from appliance.site import Site
 from appliance.site.work_orders import Assignment, WorkOrder, WorkResult
 from appliance.trainer.task_code import code_digest
 from tests.end_to_end.process.waiting import until
@@ -168,6 +169,27 @@ def test_sigterm_saves_checkpoint_and_leaves_no_process(trainer: Trainer) -> Non
     trainer.start()
     until(lambda: "from its checkpoint" in trainer.output, "training resumes")
     until(lambda: assignment.fraction_done > fraction, "training makes progress")
+
+
+def test_sigterm_to_task_process_is_no_failure_and_its_work_is_resumed(trainer: Trainer) -> None:
+    base = trainer.initial_model()
+    for number, fault in enumerate(("is killed by SIGTERM", "loses its workers to SIGTERM"), start=1):
+        before = trainer.children()
+        trainer.control_file.write_text(fault)
+        assert trainer.train(number, base) is not None
+        assert trainer.children() != before
+    assert trainer.node.trainer_status().absence is None
+
+
+def test_trainer_waits_while_another_program_holds_the_work_and_then_takes_over(tmp_path: Path) -> None:
+    with Trainer(tmp_path).running() as trainer:
+        with Site(trainer.node.socket) as script:
+            assignment = trainer.node.assign(WorkOrder("first", 0, None, trainer.study))
+            next(script.work())
+            until(lambda: f"process {os.getpid()}" in trainer.output, "the trainer names the holder", within_s=60)
+            assert trainer.node.trainer_status().absence is None
+            assert not assignment.is_done
+        assert trainer.node.wait_for_result(assignment) is not None
 
 
 def test_task_process_exits_when_trainer_is_killed(trainer: Trainer) -> None:

@@ -30,6 +30,11 @@ FAULTS = {
     "runs out of memory": lambda: os.kill(os.getpid(), signal.SIGKILL),
     "hangs": lambda: time.sleep(1000),
     "forks": _fork,
+    "is killed by SIGTERM": lambda: (
+        signal.signal(signal.SIGTERM, signal.SIG_DFL),
+        signal.raise_signal(signal.SIGTERM),
+    ),
+    "loses its workers to SIGTERM": lambda: (signal.raise_signal(signal.SIGTERM), [].pop()),
 }
 
 
