@@ -23,6 +23,7 @@ def checkout(tmp_path: Path) -> Path:
         (tmp_path / "bin" / name).symlink_to(str(shutil.which(name)))
     scripts = {"make": 'echo "$1" >>targets; [ "$1" != "$FAILS" ]'}
     scripts |= dict.fromkeys(("chromium", "prometheus", "curl", "jq", "tinyproxy"), "")
+    scripts |= dict.fromkeys(("ip", "munged", "slurmctld", "slurmd", "sbatch"), "")
     for name, script in scripts.items():
         (tmp_path / "bin" / name).write_text(f"#!/bin/sh\n{script}\n")
         (tmp_path / "bin" / name).chmod(0o755)
@@ -53,11 +54,12 @@ def test_failed_step_fails_ci_and_remaining_steps_still_run(checkout: Path, step
     assert result.stdout.count(": passed") == len(STEPS) - 1
 
 
-def test_ci_fails_without_browser(checkout: Path) -> None:
-    (checkout / "bin/chromium").unlink()
+@pytest.mark.parametrize("program", ["chromium", "slurmd"])
+def test_ci_fails_without_a_program_that_stories_need(checkout: Path, program: str) -> None:
+    (checkout / "bin" / program).unlink()
     result = _run(checkout)
     assert result.returncode == 1
-    assert "ci: chromium is missing" in result.stdout
+    assert f"ci: {program} is missing" in result.stdout
 
 
 def test_newest_requirements_pin_nothing() -> None:

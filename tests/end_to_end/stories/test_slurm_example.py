@@ -1,0 +1,88 @@
+"""Rounds wait for sites whose jobs are queued, in real Slurm, also across a restart of their nodes."""
+
+import contextlib
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from appliance.node.api.work_queue import IDLE_TRAINER_TIMEOUT_S
+from appliance.site.client import SOCKET
+from p2pfl_node import Site
+from tests.end_to_end.process.script_cluster import ScriptCluster
+from tests.end_to_end.process.waiting import pass_time
+from tests.end_to_end.stories.slurm import PROGRAMS, running_slurm
+
+pytestmark = pytest.mark.skipif(
+    os.geteuid() != 0 or not all(map(shutil.which, PROGRAMS)), reason="needs root, Slurm, MUNGE and iproute2"
+)
+
+SUBMITTER = Path(__file__).parents[3] / "examples/slurm/submitter.py"
+PASSIVE_SITE = """
+import numpy
+from p2pfl_node import Site
+
+for work in Site().work(first={"coef": numpy.zeros((64, 10), "f4"), "intercept": numpy.zeros(10, "f4")}):
+    work.submit(work.weights, samples=1)
+"""
+JOBS_WITH_SOCKET = """
+from p2pfl_node import Site
+
+while True:
+    with Site() as site:
+        work = next(site.work())
+        work.submit(work.weights, samples=1)
+"""
+
+
+def _waits(node):
+    status = node.status()
+    return "" if status is None else " ".join(wait.reason for wait in status.waiting)
+
+
+def test_rounds_wait_for_queued_jobs(tmp_path):
+    """node0 trains at once, node1 has jobs that reach its socket, and node2 runs the example."""
+    with contextlib.ExitStack() as stack:
+        cluster = stack.enter_context(ScriptCluster.started(tmp_path))
+        slurm = stack.enter_context(running_slurm(tmp_path / "slurm.log", hidden=cluster.folder))
+        sockets, shared = [node.config.state / SOCKET for node in cluster.nodes.values()], tmp_path / "shared"
+
+        def start(site, *command):
+            log = stack.enter_context((cluster.folder / f"program{site}.log").open("wb"))
+            environment = {**os.environ, "P2PFL_SITE": str(sockets[site]), "OMP_NUM_THREADS": "1"}
+            program = stack.enter_context(subprocess.Popen(command, env=environment, stdout=log, stderr=log))
+            stack.callback(program.kill)
+            cluster.programs.append(program)
+
+        probe = f"test -e {sockets[2]} && echo reachable || echo unreachable; exec sleep 600"
+        blocker = slurm.run("sbatch", "--parsable", f"--output={tmp_path}/probe", "--wrap", probe)
+        start(0, sys.executable, "-c", PASSIVE_SITE)
+        start(2, *slurm.prefix, sys.executable, SUBMITTER, shared, "0", "1")
+        with Site(sockets[1]) as site:
+            site.expect_job(600, "nightly")
+        # One update would close a round.
+        cluster.start_study("batch", {"exchange": "sealed", "trusted_sites": True}, quorum=1, deadline_s=600.0)
+        cluster.wait(lambda: "queued job" in _waits(cluster["node2"]), "the example's job is queued")
+        job = slurm.run("squeue", "--noheader", "--states=PENDING", "--format=%i")
+
+        for name, job_name in (("node2", job), ("node1", "nightly")):
+            cluster[name].stop()
+            cluster[name].start()
+            cluster.wait(lambda: f"queued job {job_name}" in _waits(cluster[name]), "status names the job")  # noqa: B023
+        pass_time(IDLE_TRAINER_TIMEOUT_S + 2)
+        assert slurm.run("squeue", "--noheader", "--states=PENDING", "--format=%i") == job
+        assert (tmp_path / "probe").read_text() == "unreachable\n"
+        assert sockets[2].exists()
+        assert [cluster[name].status().faults for name in ("node1", "node2")] == [[], []]
+
+        slurm.run("scancel", blocker)
+        start(1, sys.executable, "-c", JOBS_WITH_SOCKET)
+        best = cluster.finish("batch")
+        rounds = [entry for entry in cluster["node0"].lineage("batch") if entry.study_round]
+        assert [(entry.updates, entry.absent) for entry in rounds] == [(3, {})] * 2
+        assert best["accuracy"] > 0.8
+        assert cluster.output(2).count("(train): submitted job") == 2
+        cluster.wait(lambda: not list(shared.glob("p2pfl-*")), "the submitter has removed its files")
