@@ -7,14 +7,18 @@ import subprocess
 import sys
 from pathlib import Path
 
+import numpy as np
 import pytest
 
+from appliance.common.errors import OperatorError
 from appliance.node.api.work_queue import IDLE_TRAINER_TIMEOUT_S
 from appliance.site.client import SOCKET
 from p2pfl_node import Site
 from tests.end_to_end.process.script_cluster import ScriptCluster
-from tests.end_to_end.process.waiting import pass_time
+from tests.end_to_end.process.waiting import pass_time, until
 from tests.end_to_end.stories.slurm import PROGRAMS, running_slurm
+from tests.unit.site.server import Node
+from tests.unit.site.test_work_loop import order
 
 pytestmark = pytest.mark.skipif(
     os.geteuid() != 0 or not all(map(shutil.which, PROGRAMS)), reason="needs root, Slurm, MUNGE and iproute2"
@@ -86,3 +90,32 @@ def test_rounds_wait_for_queued_jobs(tmp_path):
         assert best["accuracy"] > 0.8
         assert cluster.output(2).count("(train): submitted job") == 2
         cluster.wait(lambda: not list(shared.glob("p2pfl-*")), "the submitter has removed its files")
+
+
+def test_submitter_adopts_its_job_after_a_restart_cancels_an_obsolete_one_and_reports_a_failed_one(tmp_path):
+    model = {"coef": np.zeros((64, 10), "f4"), "intercept": np.zeros(10, "f4")}
+    with Node(tmp_path / "node") as node, running_slurm(tmp_path / "slurm.log", hidden=tmp_path / "node") as slurm:
+
+        @contextlib.contextmanager
+        def submitter():
+            command = [*slurm.prefix, sys.executable, SUBMITTER, tmp_path / "shared", "no", "numbers"]
+            with subprocess.Popen(command, env={**os.environ, "P2PFL_SITE": str(node.socket)}) as process:
+                try:
+                    until(lambda: node.trainer_status().job_wait, "the job is declared")
+                    yield
+                finally:
+                    process.kill()
+
+        slurm.run("scontrol", "update", "PartitionName=batch", "State=DOWN")
+        assignment = node.assign(order(node, base=model))
+        with submitter():
+            job = slurm.run("squeue", "--noheader", "--format=%i")
+        with Site(node.socket) as site:
+            site.expect_job(0)
+        with submitter():
+            assert slurm.run("squeue", "--noheader", "--format=%i") == job
+            node.cancel(assignment, "stop")
+            until(lambda: not slurm.run("squeue", "--noheader"), "the job is cancelled", every_s=0.5)
+            slurm.run("scontrol", "update", "PartitionName=batch", "State=UP")
+            with pytest.raises(OperatorError, match=r"slurm-\d+\.out"):
+                node.wait_for_result(node.assign(order(node, base=model)))
