@@ -1,5 +1,6 @@
 """A round does not wait for a site whose only program serves another study."""
 
+from appliance.common.absence_reasons import ABSENCE_TEXTS
 from p2pfl_node import Node
 from tests.end_to_end.process.script_cluster import ScriptCluster
 
@@ -18,7 +19,7 @@ def test_site_reports_an_unserved_study_and_still_starts_and_trains_its_own(tmp_
     with ScriptCluster.started(tmp_path) as cluster, cluster.run(*programs):
         cluster.start_study("s", SEALED, quorum=2, last=1000, interval_s=1.0, deadline_s=600.0)
         trained = cluster.wait(lambda: [each for each in cluster["node0"].lineage("s") if each.study_round], "a model")
-        assert trained[0].absent == {"node2": "trainer"}
+        assert trained[0].absent == {"node2": ABSENCE_TEXTS["trainer"]}
         [problem] = [each for each in cluster["node2"].status().problems if each.node == "node2"]
         assert problem.kind == "fault-trainer"
         assert "no program serves this study" in problem.what
