@@ -5,8 +5,10 @@ import json
 import os
 import re
 import textwrap
+import traceback
 import urllib.parse
 from collections.abc import Iterable, Iterator, Mapping
+from http import HTTPStatus
 from typing import Any
 
 import msgspec
@@ -93,10 +95,17 @@ class MlflowRun:
             reason = re.sub(
                 r"(?i)<(!doctype|html).*", "a web page; check the URI, the proxy and the credentials", reason
             )
-            message = f"MLflow at {self._uri}: {reason}"
+            message = f"MLflow at {self._uri}: {_describe_status(error)}{reason}"
             if password := urllib.parse.urlsplit(self._uri).password:
                 message = message.replace(password, "***")
             raise TrackerError(escape_unprintable(textwrap.shorten(message, _MAX_ERROR_LENGTH))) from None
+
+
+def _describe_status(error: Exception) -> str:
+    """Return the HTTP status behind an error. MLflow's exceptions omit it, so it is taken from their traceback."""
+    responses: list[Any] = [frame.f_locals.get("response") for frame, _ in traceback.walk_tb(error.__traceback__)]
+    status = next((each.status_code for each in reversed(responses) if hasattr(each, "status_code")), HTTPStatus.OK)
+    return "" if status == HTTPStatus.OK else f"HTTP {status}: "
 
 
 def _flatten(settings: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, str]]:

@@ -2,6 +2,8 @@
 
 import csv
 import io
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from threading import Thread
 from types import SimpleNamespace
 from unittest import mock
 
@@ -10,7 +12,7 @@ from mlflow.utils.validation import _validate_metric_name
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from appliance.cli.study.metrics import _follow
-from appliance.common.errors import OperatorError
+from appliance.common.errors import OperatorError, TrackerError
 from appliance.protocol.model_metadata import Metrics
 from appliance.protocol.study import Study
 from appliance.sdk.tracking.csv_table import render_csv
@@ -117,3 +119,23 @@ def test_follow_outlasts_mlflow_outage_and_loses_no_value(tmp_path, monkeypatch,
     assert 0 < len(capsys.readouterr().err) < 400
     history = run._client.get_metric_history(run._run_id, "a/loss")
     assert sorted((each.step, each.value) for each in history) == [(1, 3.0), (2, 2.0)]
+
+
+@pytest.mark.parametrize(("status", "body"), [(503, b"{}"), (403, b"<html>Sign in</html>")])
+def test_mlflow_error_names_the_http_status(monkeypatch, status, body):
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self):
+            self.send_response(status)
+            self.end_headers()
+            self.wfile.write(body)
+
+    monkeypatch.setenv("MLFLOW_DISABLE_TELEMETRY", "true")
+    monkeypatch.setenv("MLFLOW_HTTP_REQUEST_MAX_RETRIES", "0")
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+    with HTTPServer(("127.0.0.1", 0), Handler) as server:
+        Thread(target=server.serve_forever).start()
+        try:
+            with pytest.raises(TrackerError, match=f"HTTP {status}"):
+                MlflowRun(f"http://127.0.0.1:{server.server_port}", "c", DETAILS)
+        finally:
+            server.shutdown()
