@@ -445,7 +445,7 @@ class KeyRing:
         chain = [certificate := x509.load_der_x509_certificate(entry["certificate"])]
         authorities = [x509.load_der_x509_certificate(der) for der in member.authorities]
         for ca in reversed(authorities):
-            chain += [ca] * has_issued(ca, chain[-1])
+            chain += [ca] * (has_issued(ca, chain[-1]) and is_ca(ca))
         is_certified = chain[1:][-1:] == authorities[:1] and certificate.subject.rfc4514_string() == member.subject
         is_valid = is_certified and not is_ca(certificate) and self._is_valid(certificate.public_key(), *signed)
         return self._deadline(chain) if is_valid else None
@@ -627,8 +627,9 @@ class VoterHistory:
             latest = [each for each in self._memberships if each.since <= index][-1]
             following = [each for each in self._memberships if each.since > index and site in each.records][:1]
             members = [each.records[site] for each in (latest, *following) if site in each.records]
-        deadlines = [self._keys.verify_request(site, entry, member) for member in members]
-        valid = [each for each in deadlines if each is not None]
+        if (change := request["change"])["type"] == "UpdateMember" and (new := change["record"].get("anchor")):
+            members += [m._replace(authorities=(m.authorities[0], *new.get("intermediates", ()))) for m in members if m]
+        valid = [until for each in members if (until := self._keys.verify_request(site, entry, each)) is not None]
         remedy = "" if voters.records else " under this CA (if it was replaced, add the other one with --trust)"
         require(f"entry {index}: the signature of {site} is not valid{remedy}", ok=valid)
         return request, valid[0]

@@ -14,7 +14,7 @@ from appliance.federation.studies.membership_requests import (
 )
 from appliance.federation.validation.context import Context
 from appliance.federation.validation.verdicts import InvalidEntryError, require, wait_for
-from appliance.protocol.members import MemberRecord, parse_address
+from appliance.protocol.members import Anchor, MemberRecord, parse_address
 from appliance.protocol.operator_requests import (
     AcceptAnchors,
     AddMember,
@@ -22,9 +22,10 @@ from appliance.protocol.operator_requests import (
     Change,
     Demote,
     RemoveMember,
+    SiteRequest,
     UpdateMember,
 )
-from appliance.protocol.versioning import SIGNED_CHANGES_VERSION
+from appliance.protocol.versioning import NEW_INTERMEDIATE_VERSION, SIGNED_CHANGES_VERSION
 
 
 def validate_membership(new: Membership, context: Context) -> None:
@@ -121,6 +122,18 @@ def _may_update(old: Membership, node: NodeName, record: MemberRecord) -> bool:
     if current is None or record.anchor is None:
         return current is None and record == MemberRecord(record.address)
     return current.has_same_root(record.anchor) and not record.accepts_shared_ca
+
+
+def find_renewed_anchor(request: SiteRequest, membership: Membership, protocol: int) -> Anchor | None:
+    """Return the anchor that a member's request asks for, if only its intermediates are new.
+
+    That anchor certifies the request too, since the member's certificate under the committed one may have expired.
+    """
+    current, change = membership.anchored_records.get(request.by), request.change
+    if protocol < NEW_INTERMEDIATE_VERSION or current is None or not isinstance(change, UpdateMember):
+        return None
+    is_same = (change.record.address, change.record.consensus_key) == (current.address, current.consensus_key)
+    return change.record.anchor if is_same and _may_update(membership, request.by, change.record) else None
 
 
 def validate_membership_request(by: NodeName, change: Change, context: Context) -> None:

@@ -1,7 +1,7 @@
 """Validation rules for entries that carry members' signatures: requests, and the protocol upgrade."""
 
 from appliance.federation.validation.context import Context
-from appliance.federation.validation.membership import validate_membership_request
+from appliance.federation.validation.membership import find_renewed_anchor, validate_membership_request
 from appliance.federation.validation.verdicts import require, wait_for
 from appliance.protocol.operator_requests import (
     AcceptProtocol,
@@ -21,6 +21,8 @@ def validate_request(signed: SignedRequest, context: Context) -> None:
     """Accept a member's signed request, unless it is a replay."""
     request = decode_site_request(signed)
     is_signed = context.local.is_signed_by(request.by, signed, context.membership)
+    if not is_signed and (renewed := find_renewed_anchor(request, context.membership, context.studies.protocol)):
+        is_signed = context.local.is_certified(signed, renewed)
     require(is_signed, "the requesting site has not signed it")
     require(request.by in context.membership.names, f"{request.by} is not a member of the cluster")
     require(not context.studies.is_replay(request.request, request.by, request.number), "the request is a replay")
