@@ -14,6 +14,8 @@ Cause = Literal[
     "proxy-gateway",
     "issuer",
     "peer-certificate",
+    "peer-expired",
+    "expired",
     "crl",
     "rejected",
     "mtu",

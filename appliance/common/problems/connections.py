@@ -45,6 +45,17 @@ CAUSES: dict[Cause | None, Problem] = {
         "its certificate was not issued to {node} by a trusted CA ({detail})",
         "Check the address of {node}, and its certificate there: p2pfl-node pki show",
     ),
+    "peer-expired": _path(
+        "peer-expired",
+        "its certificate, or that of its CA, has expired",
+        "Renew it on {node}, which then rejoins by itself. If p2pfl-node pki show says there that it is valid, check "
+        "the clocks.",
+    )._replace(command="p2pfl-node pki renew", on="{node}"),
+    "expired": _path(
+        "expired",
+        "the certificate of this node, or that of its CA, has expired",
+        "Renew it, and {local} rejoins by itself. If it should still be valid, correct the clock of {local}.",
+    )._replace(command="p2pfl-node pki renew"),
     "crl": _path(
         "crl",
         "the revocation list of this node has expired",

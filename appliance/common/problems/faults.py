@@ -173,6 +173,12 @@ OTHER_ANCHOR = _anchor(
     "If you had it replaced, join with a new export and restart: p2pfl-node member join FILE. Otherwise a majority can "
     "replace it",
 )
+NEW_INTERMEDIATE = _anchor(
+    "the cluster has not committed the intermediate CA of this node's certificate",
+    "p2pfl-node member create --replace",
+    "If this lasts, run p2pfl-node pki install again, which names the cause. Before the cluster's upgrade is "
+    "finalized, a majority must replace the anchor instead",
+)
 CRL_TOO_LARGE = _anchor("a CRL in its ca.pem is larger than {limit} bytes, so the other members do not receive it")
 NO_CONSENSUS_KEY = _anchor(
     "this node lacks the member's consensus key, so it can't vote", "p2pfl-node member update --new-key"
