@@ -15,7 +15,7 @@ from appliance.cli.shared.member_options import (
     reporting_file_errors,
 )
 from appliance.cli.shared.options import FILE, DataSource, config_option
-from appliance.cluster.mesh.proxy_settings import load_proxy
+from appliance.cluster.mesh.proxy_settings import load_proxy, read_proxy_credentials
 from appliance.cluster.raft.membership import Membership, check_size
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
@@ -39,11 +39,13 @@ _out_option = click.option("--out", type=FILE, help="Output file.  [default: CLU
 @click.argument("cluster")
 @click.argument("files", metavar="FILE...", type=FILE, nargs=-1, required=True)
 @_out_option
+@config_option
 @reporting_file_errors()
-def found(cluster: str, files: tuple[Path, ...], out: Path | None) -> None:
+def found(cluster: str, files: tuple[Path, ...], out: Path | None, file: Path) -> None:
     """Combine the founders' member files into the cluster file of CLUSTER.
 
-    Anybody can do this. It needs no key, and gives no rights.
+    Anybody can do this. It needs no key, and gives no rights. A FILE that is not in the current directory is taken
+    from that of node.toml, where member create writes it.
     """
     try:
         msgspec.convert(cluster, ClusterName)
@@ -55,20 +57,21 @@ def found(cluster: str, files: tuple[Path, ...], out: Path | None) -> None:
         raise click.UsageError(f"{cluster!r} is not a name: the cluster's name comes before the member files")
     records: dict[NodeName, MemberRecord] = {}
     paths: dict[NodeName, Path] = {}
-    for path in files:
+    for given in files:
+        path = file.parent / given if not given.exists() and os.path.exists(file.parent / given) else given
         member = read_member_file(path)
         if member.name in records:
             raise OperatorError(f"{paths[member.name]} and {path} are both for {member.name}; names must be unique")
         records[member.name] = msgspec.structs.replace(member.record, accepts_shared_ca=False)
         paths[member.name] = path
-    file = ClusterFile(name=cluster, founders=records, protocol=PROTOCOL_VERSION)
-    verify_cluster_file(file)
-    check_size(file.latest)
+    founded = ClusterFile(name=cluster, founders=records, protocol=PROTOCOL_VERSION)
+    verify_cluster_file(founded)
+    check_size(founded.latest)
     if problem := find_address_error({name: parse_address(record.address) for name, record in records.items()}):
         raise OperatorError(f"{problem}. To correct an address, its owner runs p2pfl-node member create again")
-    out = _write_cluster_file(file, out)
-    _echo_cluster(file)
-    _warn_of_low_tolerance(file.latest)
+    out = _write_cluster_file(founded, out)
+    _echo_cluster(founded)
+    _warn_of_low_tolerance(founded.latest)
     text = f"Send {out} to all members, and confirm the cluster's fingerprint with each by telephone. Each then runs:"
     echo_step(text, "member", "join", out.name, is_local=False)
 
@@ -136,6 +139,7 @@ def export(file: Path, out: Path | None) -> None:
     help="Studies that may use this site's data: all, or those that its operator approves.  [default: ask]",
 )
 @click.option("--proxy", metavar="URL", help="HTTP CONNECT proxy for all connections, or: environment.")
+@click.option("--proxy-credentials", type=FILE, metavar="FILE", help="File with USER:PASSWORD for the proxy.")
 @click.option("--listen", metavar="HOST:PORT", help="Address to listen on, if not the one in the member file.")
 @click.option("--state", type=FILE, help="State directory.  [default: the package's, or state beside node.toml]")
 @reporting_file_errors()
@@ -147,6 +151,7 @@ def join(
     data: tuple[str, ...],
     accept: str | None,
     proxy: str | None,
+    proxy_credentials: Path | None,
     listen: str | None,
     state: Path | None,
 ) -> None:
@@ -162,14 +167,12 @@ def join(
         verify_cluster_file(cluster)
     except OperatorError as error:
         raise OperatorError(f"{cluster_file}: {error}; do not use it") from None
-    if proxy is not None and "@" in proxy:
-        raise click.UsageError("other users can read node.toml: put the proxy's password in network.proxy_credentials")
-    if proxy not in (None, PROXY_FROM_ENVIRONMENT):
-        load_proxy(Network(proxy), {})
+    _check_proxy(proxy, proxy_credentials)
     options: dict[KeyPath, str | None] = {
         ("state",): None if state is None else str(state.absolute()),
         ("studies", "accept"): accept,
         ("network", "proxy"): proxy,
+        ("network", "proxy_credentials"): None if proxy_credentials is None else str(proxy_credentials.absolute()),
         ("network", "listen"): listen,
     }
     plan = Join(
@@ -207,6 +210,15 @@ def join(
         echo_members({plan.own.name: plan.own.record}, plan.own.name)
         text = f"{plan.own.name} is not a member in this file. A majority must confirm its fingerprint, and run:"
         echo_step(text, "member", "add", f"{plan.own.name}.member.json", is_local=False)
+
+
+def _check_proxy(proxy: str | None, credentials: Path | None) -> None:
+    if proxy is not None and "@" in proxy:
+        raise click.UsageError("other users can read node.toml: give the proxy's password with --proxy-credentials")
+    if proxy not in (None, PROXY_FROM_ENVIRONMENT):
+        load_proxy(Network(proxy), {})
+    if credentials is not None:
+        read_proxy_credentials(credentials, "--proxy-credentials")
 
 
 def _parse_data(options: tuple[str, ...]) -> dict[KeyPath, Value]:

@@ -4,6 +4,7 @@ import contextlib
 import re
 from collections.abc import Mapping
 from dataclasses import replace
+from pathlib import Path
 from urllib.parse import unquote_to_bytes, urlsplit
 
 from appliance.cluster.mesh.proxy import Proxy
@@ -49,12 +50,17 @@ def load_proxy(network: Network, variables: Mapping[str, str]) -> Proxy | None:
         raise ConfigurationError(f"{source}: {error}") from None
     if (path := network.proxy_credentials) is None:
         return proxy
+    return replace(proxy, credentials=read_proxy_credentials(path, "network.proxy_credentials"))
+
+
+def read_proxy_credentials(path: Path, source: str) -> bytes:
+    """Return the USER:PASSWORD in the file that the key or option ``source`` names. Raises OperatorError."""
     with contextlib.suppress(PermissionError):  # ``read_secret`` reports it
         if not path.exists():
             if ":" in str(path):  # it may be the password
-                raise ConfigurationError("network.proxy_credentials: must name a file, which has USER:PASSWORD in it")
-            raise ConfigurationError(f"network.proxy_credentials: {path} is missing; write USER:PASSWORD into it")
+                raise ConfigurationError(f"{source}: must name a file, which has USER:PASSWORD in it")
+            raise ConfigurationError(f"{source}: {path} is missing; write USER:PASSWORD into it")
     lines = read_secret(path).removeprefix(b"\xef\xbb\xbf").strip(b"\r\n").splitlines()
     if len(lines) != 1 or b":" not in lines[0]:
-        raise ConfigurationError(f"network.proxy_credentials: {path} must have one line, USER:PASSWORD")
-    return replace(proxy, credentials=lines[0])
+        raise ConfigurationError(f"{source}: {path} must have one line, USER:PASSWORD")
+    return lines[0]

@@ -137,10 +137,8 @@ def _found(sites: list[Organisation], corporate_ca: CorporateCA) -> None:
     alpine.email("banks.cluster.json", *sites[1:])
     delta.shell("umask 077; echo delta:proxy-secret >proxy-credentials")
     for site in sites:
-        proxy = f"--proxy http://{PROXY}:3128" * (site is delta)
+        proxy = f"--proxy http://{PROXY}:3128 --proxy-credentials proxy-credentials" * (site is delta)
         site.run(f"member join banks.cluster.json --fingerprint {fingerprint} --data table:data.csv {proxy}")
-    section = b'[network]\nproxy_credentials = "proxy-credentials"'
-    delta.write("node.toml", delta.read("node.toml").replace(b"[network]", section))
 
 
 def _train(sites: list[Organisation], study: str) -> None:
