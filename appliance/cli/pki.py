@@ -241,7 +241,7 @@ def _renew_with_ca(config: Config, ca_store: CaStore) -> None:
 def install(file: Path, certificate: Path, chain: tuple[Path, ...]) -> None:
     """Install the renewed CERTIFICATE and its key. The running node reloads them automatically.
 
-    If a corporate CA has a new intermediate, give it as CHAIN (PEM, DER or PKCS #7). The cluster commits it first.
+    If a corporate CA has a new intermediate, give it as CHAIN (PEM, DER or PKCS #7). The cluster commits it.
     """
     config = load(file)
     is_shared = config.cluster.file is None

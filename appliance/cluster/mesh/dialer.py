@@ -17,7 +17,7 @@ from appliance.cluster.pki.identity import NodeIdentity
 from appliance.common.errors import RemoteError
 from appliance.common.ids import NodeName
 from appliance.common.problems.connections import build_failure
-from appliance.common.routes import Failure
+from appliance.common.routes import Cause, Failure
 from appliance.protocol.settings import Member, parse_ip
 
 HANDSHAKE_TIMEOUT_S = 5.0
@@ -71,6 +71,12 @@ class OutdatedReleaseError(RemoteError):
 
     def __init__(self) -> None:
         super().__init__("runs a release from before the finalized upgrade")
+
+
+class CertificateExpiredError(ConnectionError):
+    """This node opens no consensus stream, because its own certificate has expired."""
+
+    failure = build_failure("expired")
 
 
 class TlsDialer:
@@ -150,8 +156,8 @@ def describe_connection_error(error: BaseException | None, peer: str, host: str)
     match error:
         case RemoteError():
             return Failure(f"it {error.reason}", "release" if isinstance(error, OutdatedReleaseError) else None)
-        case ProxyError() | OutboundOnlyError():
-            return error.failure if isinstance(error, ProxyError) else Failure(str(error))
+        case ProxyError() | CertificateExpiredError() | OutboundOnlyError():
+            return Failure(str(error)) if isinstance(error, OutboundOnlyError) else error.failure
         case ssl.SSLError():
             return _describe_tls_error(error, peer)
         case TimeoutError():
@@ -169,7 +175,8 @@ def _describe_tls_error(error: ssl.SSLError, peer: str) -> Failure:
         return next(rejections, _broken(str(error)))
     if error.verify_message == "CRL has expired":
         return build_failure("crl")
-    return build_failure("peer-certificate", node=peer, detail=error.verify_message or error)
+    cause: Cause = "peer-expired" if error.verify_message == "certificate has expired" else "peer-certificate"
+    return build_failure(cause, node=peer, detail=error.verify_message or error)
 
 
 def _broken(detail: str) -> Failure:

@@ -4,8 +4,9 @@ import asyncio
 import secrets
 import zlib
 from collections.abc import Callable, Collection, Mapping
+from datetime import datetime
 
-from appliance.cluster.mesh.dialer import Dialer, describe_connection_error
+from appliance.cluster.mesh.dialer import CertificateExpiredError, Dialer, describe_connection_error
 from appliance.cluster.mesh.misbehaviour_log import PeerFaultLog
 from appliance.cluster.mesh.peer_streams import PeerStreams
 from appliance.cluster.mesh.relay import Relay, Serve
@@ -33,6 +34,7 @@ class StreamManager:
         self.boot_id = secrets.token_bytes(8)
         self.relay = Relay(self, dialer, fault_log, serve)
         self.fault_log = fault_log
+        self.is_expired = False
         self._node = node
         self._dialer = dialer
         self._members: dict[NodeName, Member] = {}
@@ -70,6 +72,18 @@ class StreamManager:
             peer_streams.abort_streams(trust)
             peer_streams.renew()
 
+    def check_expiry(self, valid_until: datetime, now: datetime) -> None:
+        """Abort the streams of peers whose certificates have expired. Keep none while this node's own has.
+
+        TLS checks the dates only in the handshake, so an expired leader would otherwise keep its followers.
+        """
+        self.is_expired = now > valid_until
+        for peer_streams in self._peers.values():
+            if self.is_expired:
+                peer_streams.abort_streams()
+            else:
+                peer_streams.abort_expired(now)
+
     def send(self, peer: NodeName, content: bytes) -> None:
         """Send a consensus message to a peer. It may be lost, delayed or duplicated."""
         if peer in self._peers:
@@ -78,7 +92,7 @@ class StreamManager:
     def accept(self, names: Collection[str], transport: asyncio.Transport, via: NodeName = "") -> None:
         """Accept an inbound stream. Abort it if the certificate's ``names`` match no peer, or the peer is banned."""
         peer = next((name for name in names if name in self._peers), None)
-        stream = None if peer is None else self._peers[peer].accept(via)
+        stream = None if peer is None or self.is_expired else self._peers[peer].accept(via)
         if stream is None:
             transport.abort()
             return
@@ -151,6 +165,8 @@ class StreamManager:
 
     async def dial(self, peer: NodeName, stream: ConsensusStream) -> None:
         """Open a stream, directly or through its relay node."""
+        if self.is_expired:
+            raise CertificateExpiredError
         if stream.via:
             (await self.relay.open_via(stream.via, peer, ALPN_STREAM)).hand_over(stream)
         else:

@@ -176,7 +176,7 @@ class NodeIdentity:
             context.load_verify_locations(cafile=self._ca_file)
         for name, anchor in trust.anchors.items():
             if context.peer in {"", name} and parse_authorities(anchor):
-                context.load_verify_locations(cadata=b"".join((anchor.root, *anchor.intermediates)))
+                context.load_verify_locations(cadata=anchor.root)  # each peer presents its current intermediates
         # OpenSSL tells a peer why it is rejected, but demands an unexpired CRL of each CA, which anchors need not have.
         if not allow_revoked and not trust.anchors:
             context.verify_flags |= ssl.VerifyFlags.VERIFY_CRL_CHECK_LEAF
@@ -225,8 +225,8 @@ def _read_private_key(path: Path) -> EllipticCurvePrivateKey:
 
 def _check_validity_period(path: Path, certificate: x509.Certificate, now: datetime) -> None:
     if now > certificate.not_valid_after_utc:
-        end = certificate.not_valid_after_utc
-        raise CertificateError(path, f"this certificate expired on {end:%Y-%m-%d}; have a new one issued", "pki issue")
+        end, hint = certificate.not_valid_after_utc, "p2pfl-node pki renew"
+        raise CertificateError(path, f"this certificate expired on {end:%Y-%m-%d}; have a new one issued", hint)
     if now < certificate.not_valid_before_utc:
         begin = certificate.not_valid_before_utc
         raise CertificateError(path, f"this certificate is valid only from {begin:%Y-%m-%d %H:%M} UTC; check the clock")

@@ -11,7 +11,7 @@ from appliance.cluster.pki.identity import NodeIdentity
 from appliance.cluster.pki.trust_store import TrustStore
 from appliance.common.errors import RemoteError
 from appliance.protocol.members import Anchor
-from appliance.protocol.operator_requests import SignedRequest, SiteRequest, decode_site_request
+from appliance.protocol.operator_requests import SignedRequest, SiteRequest, UpdateMember, decode_site_request
 
 _LABEL = b"p2pfl-node/demand/1\x00"
 
@@ -44,7 +44,10 @@ def verify_request(signed: SignedRequest, trust: TrustStore | Anchor | None, clu
 def has_current_certificate(signed: SignedRequest, trust: TrustStore, now: datetime) -> bool:
     """Return whether the certificate of a request that passed ``verify_request`` is neither revoked nor expired."""
     certificate = x509.load_der_x509_certificate(signed.certificate)
-    return not trust.is_revoked(certificate) and now <= certificate.not_valid_after_utc
+    change = decode_site_request(signed).change
+    anchor = change.record.anchor if isinstance(change, UpdateMember) else None
+    stores = trust, trust.with_intermediates(anchor.intermediates if anchor else ())
+    return not any(each.is_revoked(certificate) for each in stores) and now <= certificate.not_valid_after_utc
 
 
 def _signed_content(cluster: str, content: bytes) -> bytes:

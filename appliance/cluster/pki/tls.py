@@ -7,7 +7,11 @@ here, before the connection carries any data.
 import asyncio
 import ssl
 from dataclasses import dataclass
+from datetime import datetime
 
+from cryptography import x509
+
+from appliance.cluster.pki.certificates import parse_peer_certificate
 from appliance.cluster.pki.trust_store import TrustStore
 from appliance.common.errors import RemoteError
 from appliance.common.ids import NodeName
@@ -15,15 +19,24 @@ from appliance.common.ids import NodeName
 
 @dataclass(frozen=True, slots=True)
 class AuthenticatedPeer:
-    """The other end of a connection, and the certificate (DER) that it presented."""
+    """The other end of a connection, and the certificate (DER) that it presented.
+
+    Attributes:
+        intermediates: its chain below the root, as in an ``Anchor``, if the member's anchor lacks it; otherwise empty.
+    """
 
     name: NodeName
     certificate: bytes
+    intermediates: tuple[bytes, ...] = ()
+
+    @property
+    def expires_at(self) -> datetime:
+        return x509.load_der_x509_certificate(self.certificate).not_valid_after_utc
 
     def is_trusted_by(self, trust: TrustStore) -> bool:
         """Return whether a new handshake with this certificate would pass, if it has not expired."""
         try:
-            return trust.authenticate(self.certificate) == self.name
+            return trust.with_intermediates(self.intermediates).authenticate(self.certificate) == self.name
         except RemoteError:
             return False
 
@@ -36,12 +49,19 @@ class _AuthenticatingSSLObject(ssl.SSLObject):
         context, certificate = self.context, self.getpeercert(binary_form=True) or b""
         assert isinstance(context, MeshContext)  # noqa: S101 - only it creates these objects
         try:
-            name = context.trust.authenticate(certificate, allow_revoked=context.allow_revoked)
+            is_known = context.trust.identify(parse_peer_certificate(certificate, "malformed certificate"))
+            intermediates = () if is_known else self._verified_intermediates()
+            trust = context.trust.with_intermediates(intermediates)
+            name = trust.authenticate(certificate, allow_revoked=context.allow_revoked)
         except RemoteError as error:
             raise _verification_error(error.reason) from None
         if not self.server_side and name != (context.peer or self.server_hostname):
             raise _verification_error(f"it is the certificate of {name}")
-        self.peer = AuthenticatedPeer(name, certificate)
+        self.peer = AuthenticatedPeer(name, certificate, intermediates)
+
+    def _verified_intermediates(self) -> tuple[bytes, ...]:
+        chain = self._sslobj.get_verified_chain()  # type: ignore[attr-defined]  # public only from Python 3.13
+        return tuple(ssl.PEM_cert_to_DER_cert(ca.public_bytes()) for ca in reversed(chain[1:-1]))
 
 
 class MeshContext(ssl.SSLContext):

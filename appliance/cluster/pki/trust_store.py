@@ -29,7 +29,7 @@ from appliance.cluster.pki.certificates import (
 )
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.common.ids import NodeName
-from appliance.protocol.members import Anchor
+from appliance.protocol.members import MAX_INTERMEDIATES, Anchor
 from appliance.system.secret_files import read_file
 
 _CLOCK_SKEW = timedelta(hours=1)
@@ -188,12 +188,21 @@ class TrustStore:
         may_certify = self.shared_names is None or shared_name in self.shared_names
         return shared_name if may_certify and self.find_issuer(certificate) is not None else None
 
+    def with_intermediates(self, intermediates: tuple[bytes, ...]) -> "TrustStore":
+        """Return a trust store in which these CAs are the intermediates of the anchor whose root has issued them."""
+        if not 0 < len(intermediates) <= MAX_INTERMEDIATES:
+            return self
+        renewed = {name: Anchor(each.subject, each.root, intermediates) for name, each in self.anchors.items()}
+        return replace(self, anchors={**self.anchors, **{n: a for n, a in renewed.items() if parse_authorities(a)}})
+
     def is_revoked(self, certificate: x509.Certificate) -> bool:
         """Return whether its issuer has revoked a certificate, or a CA in its chain. No other CA can."""
         for anchor in self.anchors.values():
             chain = find_chain(anchor, certificate)
             for issued, issuer in zip([certificate, *chain], chain, strict=False):
-                if issuer in self.anchor_crls and issued.serial_number in self.anchor_crls[issuer].serials:
+                # A CA may have several certificates, so its key identifies it.
+                revokers = (ca for ca, crl in self.anchor_crls.items() if issued.serial_number in crl.serials)
+                if any(ca.public_key() == issuer.public_key() for ca in revokers):
                     return True
         return certificate.serial_number in self.revoked and self.find_issuer(certificate) is not None
 

@@ -120,10 +120,18 @@ class Credentials:
         if self._own is None or identities.consensus_keys is None:
             return Fault(faults.NO_CLUSTER_FILE)
         if not find_chain(record.anchor, x509.load_der_x509_certificate(self._own.identity.certificate_der)):
-            return Fault(faults.OTHER_ANCHOR)
+            return Fault(faults.NEW_INTERMEDIATE if self.has_new_intermediate(record) else faults.OTHER_ANCHOR)
         if any(len(crl.der) > MAX_CRL_BYTES for crl in self._own.identity.trust.all_crls):
             return Fault(faults.CRL_TOO_LARGE, limit=MAX_CRL_BYTES)
         return Fault(faults.NO_CONSENSUS_KEY) if identities.consensus_keys.find(record.consensus_key) is None else None
+
+    def has_new_intermediate(self, record: MemberRecord) -> bool:
+        """Return whether this member's record has the root and the subject of its certificate, but not the issuer."""
+        own, pinned = self.identity.anchor, record.anchor
+        if own is None or pinned is None or not own.has_same_root(pinned):
+            return False
+        is_listed = {*own.intermediates} <= {*pinned.intermediates}
+        return not is_listed and not find_chain(pinned, x509.load_der_x509_certificate(self.identity.certificate_der))
 
     def install_crl(self, content: bytes, received_at: Monotonic | None = None) -> bool:
         """Install a CRL from an operator or, with ``received_at``, from a peer. Return whether it was installed.

@@ -103,8 +103,10 @@ def _clock_problems(status: Status) -> Iterator[ProblemView]:
 
 
 def _certificate_problems(status: Status) -> Iterator[ProblemView]:
+    # ``expires_in_days`` is rounded to 0 an hour before the expiry.
+    own_days_left = status.certificate.expires_in_days or (status.certificate.expires_at - status.at) / SECONDS_PER_DAY
     for node, view in status.nodes.items():
-        days_left = status.certificate.expires_in_days if node == status.node else view.certificate_expires_in_days
+        days_left = own_days_left if node == status.node else view.certificate_expires_in_days
         if days_left is not None and days_left < warning_days(view.certificate_lifetime_days):
             stops = node == status.node and days_left <= 0
             yield report(table.CERTIFICATE_EXPIRES, node=node, stops=stops, expires=format_expiry(days_left))

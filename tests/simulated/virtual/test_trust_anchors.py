@@ -303,3 +303,21 @@ async def test_one_of_two_nodes_rejoins_after_a_restore_but_two_restored_ones_el
         await cluster.run(20)
         assert cluster.leader is None
         assert all(any(fault.startswith("restore") for fault in cluster.faults()[name]) for name in cluster.configs)
+
+
+@pytest.mark.parametrize("is_restored", [False, True])
+@on_virtual_time
+async def test_node_that_joins_with_an_export_rejects_no_entry(tmp_path: Path, is_restored: bool) -> None:
+    async with running(tmp_path, nodes=5, start=False) as cluster:
+        consortium, name = await found(cluster), "node3" if is_restored else "node4"
+        if is_restored:
+            await cluster.stop(name)
+            cluster.allow_file_loss()
+            shutil.rmtree(cluster.state_dirs[name] / "consensus")
+            (cluster.state_dirs[name] / RESTORED_MARKER).touch()
+        consortium.join(name, consortium.export("node0"))
+        cluster.start(name)
+        await consortium.admit(name, by=() if is_restored else FOUNDERS[1:])
+        await cluster.until(lambda: events(cluster) and name in membership(cluster).voters)
+        await cluster.run_rounds(2)
+        assert not cluster.find_logs("rejecting entry")

@@ -6,6 +6,7 @@ import os
 import shutil
 import tomllib
 from pathlib import Path
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -14,6 +15,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, pkcs7
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from appliance.cli.main import main
+from appliance.cluster.mesh.proxy_settings import load_proxy
 from appliance.cluster.pki.authority import generate_key
 from appliance.cluster.pki.identity import read_certificate
 from appliance.config.cluster_file import encode_file, read_cluster_file, read_member_file
@@ -288,3 +290,49 @@ def test_own_root_renews_by_a_request_or_in_one_command() -> None:
     assert load_identities(load(Path("a/node.toml"))).own
     assert run("a", "pki list --ca a/a-ca").count("serial") == 3
     assert read_cluster_file(Path(FILE)).fingerprint in run("a", "pki show")
+
+
+@pytest.mark.parametrize("is_revoked", [False, True])
+def test_invalid_certificate_is_renewed_under_a_new_intermediate_after_finalization(ca, monkeypatch, is_revoked):
+    create_corporate(ca)
+    Path("chain").write_bytes(ca.chain_pem)
+    run("a", "member create a --host a.example --certificate a.pem --certificate chain")
+    found("a")
+    run("a", f"member join {FILE}")
+    if is_revoked:
+        Path("a/state").mkdir()
+        Path("a/state/crls.pem").write_bytes(pem(ca.parent.crl([ca.certificate.serial_number])))
+    else:
+        Path("a/pki/member/node.pem").write_bytes(pem(ca.issue(Path("a/a.csr").read_bytes(), days=-1)))
+    run("a", "pki renew")
+    successor = ca.root.create_intermediate("CN=Successor")
+    Path("new.pem").write_bytes(pem(successor.issue(Path("a/a.csr").read_bytes()), successor.certificate))
+    with monkeypatch.context() as patch:
+        patch.setattr(NodeApi, "status", lambda _: SimpleNamespace(protocol=2))
+        assert "member create --replace" in rejected("a", "pki install new.pem")
+    run("a", "pki install new.pem")
+    assert load_identities(load(Path("a/node.toml"))).own
+    assert len(read_member_file(Path("a/a.member.json")).record.anchor.intermediates) == 3
+
+
+def test_found_takes_a_member_file_from_the_configuration_directory() -> None:
+    for name in "ab":
+        run(name, f"member create {name} --host {name}.example")
+    shutil.copy("b/b.member.json", ".")
+    assert "c.member.json" in rejected("a", "member found loans a.member.json c.member.json")
+    run("a", "member found loans a.member.json b.member.json")
+    run("a", f"member join {FILE}")
+    assert load(Path("a/node.toml")).peers == ("b",)
+
+
+def test_join_takes_proxy_credentials_from_a_private_file() -> None:
+    found("a", "b")
+    join = f"member join {FILE} --proxy http://proxy.example:3128 --proxy-credentials"
+    assert "secret" not in rejected("a", f"{join} user:secret")
+    Path("proxy").write_text("user:secret\n")
+    Path("proxy").chmod(0o644)
+    rejected("a", f"{join} proxy")
+    Path("proxy").chmod(0o600)
+    assert "network.proxy" in rejected("a", f"member join {FILE} --proxy-credentials proxy")
+    assert "secret" not in run("a", f"{join} proxy") + Path("a/node.toml").read_text()
+    assert load_proxy(load(Path("a/node.toml")).network, {}).credentials == b"user:secret"

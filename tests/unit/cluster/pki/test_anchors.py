@@ -8,17 +8,21 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.utils import decode_dss_signature, encode_dss_signature
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import ExtendedKeyUsageOID
+from msgspec import structs
 
 from appliance.cluster.pki.anchors import build_anchor, encode_consensus_key, find_anchor_error, find_chain
 from appliance.cluster.pki.authority import Authority, generate_key, key_pem
 from appliance.cluster.pki.identity import NodeIdentity
-from appliance.cluster.pki.request_signing import sign_request, verify_request
+from appliance.cluster.pki.request_signing import has_current_certificate, sign_request, verify_request
 from appliance.cluster.pki.tls import shake_hands
 from appliance.cluster.pki.trust_store import TrustStore, revoke
+from appliance.cluster.raft.membership import Membership
 from appliance.common.errors import OperatorError, RemoteError
+from appliance.federation.validation.membership import find_renewed_anchor
 from appliance.protocol.members import Anchor, MemberRecord
-from appliance.protocol.operator_requests import RemoveMember, SiteRequest
+from appliance.protocol.operator_requests import RemoveMember, SiteRequest, UpdateMember
 from appliance.protocol.settings import Identity
+from appliance.protocol.versioning import NEW_INTERMEDIATE_VERSION
 from appliance.system.files import write_atomically
 from tests.corporate_ca import CorporateCA, pem
 
@@ -107,9 +111,39 @@ def test_other_server_of_the_company_is_rejected(sites, subject):
     assert sites.connections(sites.server(subject, names=["bank"])) == REJECTED
 
 
-def test_intermediate_outside_the_anchor_is_rejected(sites):
-    subsidiary = sites.corporate.root.create_intermediate("CN=Subsidiary CA")
-    assert sites.connections(sites.server(SUBJECT, subsidiary)) == REJECTED
+def test_new_intermediate_of_the_root_certifies_the_pinned_subject_only(sites):
+    successor = sites.corporate.root.create_intermediate("CN=Successor CA")
+    assert sites.connections(sites.server(SUBJECT, successor)) == ACCEPTED
+    for subject in ("CN=mail.bank.example", sites.clinic.certificate.subject.rfc4514_string()):
+        assert sites.connections(sites.server(subject, successor)) == REJECTED
+    assert sites.connections(sites.server(SUBJECT, CorporateCA.create())) == REJECTED
+
+
+def test_revoked_new_intermediate_certifies_neither_connection_nor_request(sites):
+    successor = sites.corporate.root.create_intermediate("CN=Successor CA")
+    site = sites.server(SUBJECT, successor)
+    trust = sites.trust.with_crl(pem(successor.root.crl([successor.certificate.serial_number])))
+    assert sites.connections(site, trust) == REJECTED
+    change = UpdateMember(MemberRecord("host 1 2", site.identity.anchor, CONSENSUS_KEY))
+    signed = sign_request(SiteRequest(bytes(16), "bank", 1, change), site.identity, "demo")
+    assert [has_current_certificate(signed, each, successor.now) for each in (sites.trust, trust)] == [True, False]
+
+
+def test_only_an_update_of_the_intermediates_is_certified_by_them(sites):
+    record = records(bank=sites.bank.identity.anchor)["bank"]
+    membership = Membership({"bank": record}, {}, True)
+    renewed = sites.server(SUBJECT, sites.corporate.root.create_intermediate("CN=Successor CA")).identity.anchor
+
+    def find(protocol=NEW_INTERMEDIATE_VERSION, **changes):
+        change = UpdateMember(structs.replace(record, **{"anchor": renewed} | changes))
+        return find_renewed_anchor(SiteRequest(bytes(16), "bank", 1, change), membership, protocol)
+
+    assert find() == renewed
+    assert find(NEW_INTERMEDIATE_VERSION - 1) is None
+    assert find(consensus_key=encode_consensus_key(generate_key())) is None
+    assert find(address="other 1 2") is None
+    assert find(anchor=sites.lab.identity.anchor) is None
+    assert find(anchor=structs.replace(renewed, subject="CN=other")) is None
 
 
 def test_member_cannot_certify_name_or_subject_of_another(sites):

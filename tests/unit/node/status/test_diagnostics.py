@@ -178,6 +178,8 @@ def test_low_disk_space_and_expiring_certificates_are_reported() -> None:
     assert [(problem.what, problem.stops) for problem in expired.problems] == [
         ("The certificate of node0 has expired.", True)
     ]
+    [last_hour] = healthy(certificate=CertificateView(now + 3000.0, 0.0, now + 3000 * DAY)).problems
+    assert not last_hour.stops
 
 
 def test_round_progress_lists_no_names_while_all_sites_train() -> None:
