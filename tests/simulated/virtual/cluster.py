@@ -214,9 +214,7 @@ class Cluster:
                     process.node = process.durability = None
 
         def wall() -> datetime:
-            began, since = self._clock_origin
-            true = began + timedelta(seconds=self.loop.time() - since)
-            return true + self.skew.get(process.name, timedelta())
+            return self.wall_time() + self.skew.get(process.name, timedelta())
 
         notifier = Notifier()
         # Stagger the starts: simultaneous events on two nodes would run in an undefined order.
@@ -232,6 +230,11 @@ class Cluster:
         finally:
             if notifier._notifier is not None:  # the library leaves its socket to the garbage collector
                 notifier._notifier.socket.close()
+
+    def wall_time(self) -> datetime:
+        """Return the true time, which a node without skew has."""
+        began, since = self._clock_origin
+        return began + timedelta(seconds=self.loop.time() - since)
 
     def note(self, text: str) -> None:
         """Add a line from the test itself to the log."""
