@@ -120,6 +120,12 @@ class StreamManager:
         accepts = not streams or any(not stream.is_outbound and not stream.via for stream in streams)
         return frozenset(filter(self.is_outbound_only, self._peers)).union(() if accepts else (self._node,))
 
+    @property
+    def uncertified(self) -> frozenset[NodeName]:
+        """The peers without a route, because this node rejects their certificates."""
+        causes = "peer-expired", "peer-certificate"
+        return frozenset(peer for peer, route in self.routes.items() if route.kind == "none" and route.cause in causes)
+
     def get_member(self, peer: NodeName) -> Member:
         """Return a member's address. Raises ConnectionAbortedError if it has just been removed."""
         if peer not in self._members:

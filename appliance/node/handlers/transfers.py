@@ -55,7 +55,7 @@ class TransferHandlers(Handler):
         self._mesh.transfers.puller.max_bytes = self._max_model_bytes or needed
 
     def tick(self) -> None:
-        self._core.on_routes_changed(self._mesh.streams.outbound_only)
+        self._core.on_routes_changed(self._mesh.streams.outbound_only, self._mesh.streams.uncertified)
         announcement = self._core.participant.round_announcement
         if announcement is not None and (state := self._core.studies.by_name.get(announcement.study)):
             self._grace_s = state.study.rounds.grace_period_s  # a node that is cut off forgets the round

@@ -45,7 +45,7 @@ def site_views(core: NodeCore, peers: PeerLiveness, nodes: Mapping[NodeName, Nod
     states = peers.states()
     absent: Mapping[NodeName, Absence] = {}
     if announcement is not None:
-        absent = {**announcement.absent, **_unable_to_train(peers.live, nodes)}
+        absent = {**announcement.absent, **unable_to_train(peers.live, nodes)}
     elif current is not None and current.state == "open" and current.lineage.head is not None:
         last_absent = {} if current.study.kind.needs_all_sites else current.lineage.head.absent
         absent = _current_absences(last_absent, {core.node, *peers.live}, nodes)
@@ -79,11 +79,11 @@ def _current_absences(
             return node in up and reason in OFFLINE_REASONS
         return reason in (*OFFLINE_REASONS, "trainer") or (reason == "disk" and not is_disk_low(node_view.disk))
 
-    return {node: reason for node, reason in absent.items() if not is_resolved(node, reason)} | _unable_to_train(
+    return {node: reason for node, reason in absent.items() if not is_resolved(node, reason)} | unable_to_train(
         up, nodes
     )
 
 
-def _unable_to_train(up: Collection[NodeName], nodes: Mapping[NodeName, NodeView]) -> dict[NodeName, Absence]:
+def unable_to_train(up: Collection[NodeName], nodes: Mapping[NodeName, NodeView]) -> dict[NodeName, Absence]:
     """Return the live nodes that report being unable to train, with the reason."""
     return {node: view.lacks for node, view in nodes.items() if node in up and view.lacks is not None}

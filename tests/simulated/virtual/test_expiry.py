@@ -14,10 +14,11 @@ from tests.simulated.virtual.test_credentials import renew, run_pki
 HANDOVER_S = 5.0
 
 
-async def assert_others_take_over(cluster: Cluster, leader: str) -> None:
+async def assert_others_take_over(cluster: Cluster, leader: str, within_s: float = 10.0) -> None:
     await cluster.until(lambda: cluster.leader not in (None, leader), within_s=HANDOVER_S)
     await cluster.until(lambda: not cluster[leader]._core.is_leading, within_s=HANDOVER_S)
-    await cluster.run_rounds(3, *(cluster.configs.keys() - {leader}), within_s=60)
+    await cluster.run_rounds(1, *(cluster.configs.keys() - {leader}), within_s=within_s)
+    await cluster.run_rounds(2, *(cluster.configs.keys() - {leader}), within_s=60)
     assert cluster.lineage[-1].updates == 3
 
 
@@ -38,7 +39,8 @@ async def test_expired_leader_hands_over_and_rejoins_when_renewed(tmp_path: Path
         expire_certificate(cluster, leader, 6 + max(skew_s, 0), authorities.get(leader))
         await cluster.run(5)
         assert cluster.leader == leader
-        await assert_others_take_over(cluster, leader)
+        # No round waits for the node, unless only it knows of the expiry.
+        await assert_others_take_over(cluster, leader, 20 if skew_s > 0 else 10)
         if skew_s >= 0:
             problems = cluster[leader].status().problems
             assert any(each.kind == "certificate" and each.stops and "pki renew" in each.command for each in problems)
