@@ -23,6 +23,8 @@ SiteAbsence = Literal[Absence, "refused", "restoring"]
 """The reasons in a status. ``refused`` refines ``approval``, and ``restoring`` is a demoted member that is up."""
 OFFLINE_REASONS: tuple[Absence, ...] = ("down", "stopped")
 """Absence reasons that end as soon as the node is reachable again."""
+PLANNED_ABSENCES: tuple[SiteAbsence, ...] = ("hours", "repeated", "refused")
+"""Reasons for an intentional absence. They are displayed, but not reported as problems."""
 
 # These texts must stay byte for byte: they become part of a finished study's state
 # (``appliance.federation.studies``), and nodes of different releases compare the hashes of their snapshots.
@@ -48,16 +50,14 @@ SITE_ABSENCE_TEXTS: dict[SiteAbsence, str] = {
 }
 
 
-def format_participation(members: int, updates: int, absent: Mapping[NodeName, Absence]) -> str:
+def format_participation(members: int, updates: int, absent: Mapping[NodeName, SiteAbsence]) -> str:
     """Return a summary such as "5 members, 4 updates: missing node4 (its disk is full)".
 
     Rejected and lost updates are only counted: updates are anonymous, so their senders are unknown.
     """
     text = f"{members} member{'' if members == 1 else 's'}, {updates} update{'' if updates == 1 else 's'}"
     if absent:
-        text += (
-            f": missing {', '.join(f'{node} ({ABSENCE_TEXTS[absence]})' for node, absence in sorted(absent.items()))}"
-        )
+        text += ": missing " + ", ".join(f"{node} ({SITE_ABSENCE_TEXTS[why]})" for node, why in sorted(absent.items()))
     unaccounted = members - updates - len(absent)
     if unaccounted > 0:
         text += f"{', and' if absent else ':'} {unaccounted} rejected or lost in transit"
