@@ -196,6 +196,12 @@ def _add_model_rows(grid: Table, state: Status, *, brief: bool) -> None:
     grid.add_row("trend", Text(state.trend))
 
 
+def _describe_participation(state: Status) -> Iterator[str]:
+    """Yield a line for each site that was not in every round of the study that trained last."""
+    for study in (each for each in state.studies if each.name == state.study):
+        yield from (f"{site} {each.text}" for site, each in study.participation.items() if each.present < each.rounds)
+
+
 def _render_details(state: Status, *, brief: bool) -> Table:
     grid = details_grid()
     if not state.studies or not all(study.is_analysis for study in state.studies):
@@ -211,9 +217,11 @@ def _render_details(state: Status, *, brief: bool) -> Table:
         )
     if brief and len(state.studies) > 1:
         grid.add_row("studies", _format_study_counts(state.studies))
+    for index, text in enumerate(() if brief else _describe_participation(state)):
+        grid.add_row("" if index else "rounds", Text(textwrap.fill(text, NOTICE_WIDTH, subsequent_indent="  ")))
     notes = [] if brief else next((study.notes for study in state.studies if study.name == state.study), [])
     for index, text in enumerate(notes):
-        grid.add_row("" if index else "notes", Text(text))
+        grid.add_row("" if index else "notes", Text(textwrap.fill(text, NOTICE_WIDTH)))
     versions = {name: node.version for name, node in state.nodes.items() if node.version is not None}
     if len(set(versions.values())) > 1:
         grid.add_row("versions", ", ".join(f"{name} runs {version}" for name, version in versions.items()))

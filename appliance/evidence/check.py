@@ -15,6 +15,7 @@ import re
 import struct
 import sys
 from base64 import b64decode, b64encode
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -32,6 +33,21 @@ Json = dict[str, Any]
 RECOVERY_TERM_STEP = 10**6
 """A disaster recovery advances the term to the next multiple of this."""
 _MERGE_REMEDY = "ask other members for their files, and add them with --merge"
+ABSENCE_TEXTS = {
+    "down": "down",
+    "stopped": "stopped by its operator",
+    "unreachable": "its mesh port can't be reached",
+    "disk": "its disk is full",
+    "storage": "its disk can't be used",
+    "trainer": "its trainer does not run",
+    "task": "its task failed",
+    "approval": "it has not approved the study",
+    "privacy": "its privacy budget is spent",
+    "hours": "outside its training hours",
+    "late": "it did not finish in time",
+    "repeated": "it was not in the first sum on this model",
+    "refused": "it has refused the study",
+}
 
 
 class VerificationError(Exception):
@@ -783,6 +799,8 @@ class Audit:
         self._approved_in_round: set[str] = set()
         self._sites: set[str] = set(self.study.get("privacy", {}).get("sites", ()))
         self._sums, self._stop = 0, ""
+        self._first_sites: set[str] = set()
+        self._outcomes: defaultdict[str, Counter[str]] = defaultdict(Counter)
 
     def add(self, step: Step) -> None:
         """Verify the next entry. Several files may supply the same one."""
@@ -828,6 +846,7 @@ class Audit:
         require(message, ok=is_in_order)
         if is_start:
             self._initial_models.append(change["first"])
+            self._first_sites = set(self._sites or change.get("members", ()))
         if self.decisions.get(site):  # its update may already be in the round during which it refuses
             self._approved_in_round.add(site)
         self.decisions[site] = is_start or change["approves"]  # starting a study implies approving it
@@ -872,10 +891,46 @@ class Audit:
                 is_same = model["updates"] == len(known) and (sites == known or not same_membership)
                 require(f"{name} is a sum over other sites than those of the analysis", ok=is_same or not known)
                 self._sums += not model["question"].get("is_final")
+            elif self._is_training_round(model):
+                self._count_participation(model, named)
         self._lineage.add(model)
         # With secure aggregation ("sum"), the first round only counts samples.
         self._is_trained |= bool(model["updates"]) and model["version"] > (self.study["privacy"]["exchange"] == "sum")
         self._approved_in_round.clear()
+
+    def _is_training_round(self, model: Json) -> bool:
+        """Return whether an entry with updates is neither the final evaluation nor the statistics round."""
+        if model.get("is_tally") or not self._initial_models:
+            return False
+        first, previous = self._initial_models[0], self._lineage.last
+        has_statistics = first.get("columns") or self.study["privacy"]["exchange"] == "sum"
+        # The result of the statistics round may equal the initial model.
+        is_result = previous.get("updates") and "study_digest" in previous
+        return not (has_statistics and model["base"] == first["digest"] and not is_result)
+
+    def _count_participation(self, model: Json, voters: list[str]) -> None:
+        """Count a training round for its sites. An entry names the absent ones, but only counts the others."""
+        absent = model.get("absent", {})
+        others = self._ever_approved.intersection(voters).difference(absent)
+        is_known = len(others) == model["updates"] >= model["members"] - len(absent)
+        for site in others:
+            self._outcomes[site]["present" if is_known else "unknown"] += 1
+        for site, reason in absent.items():
+            # A member that was admitted later is a site from its first approval.
+            if not self._first_sites or site in self._first_sites or site in self._ever_approved:
+                has_refused = reason == "approval" and self.decisions.get(site) is False
+                self._outcomes[site]["refused" if has_refused else reason] += 1
+
+    def participation_lines(self) -> Iterator[str]:
+        """Yield for each site in how many of the signed training rounds it took part."""
+        for site, counts in sorted(self._outcomes.items()):
+            verb = "evaluated" if site in self.study.get("rounds", {}).get("validation_only", ()) else "trained"
+            rounds, unknown = f"{counts.total():,} round{'s' * (counts.total() != 1)}", counts["unknown"]
+            reasons = [(why, count) for why, count in counts.most_common() if why not in ("present", "unknown")]
+            missed = ", ".join(f"{count:,} ({ABSENCE_TEXTS.get(why, why)})" for why, count in reasons)
+            details = f"; missed {missed}" * bool(missed) + f"; unknown for {unknown:,}" * bool(unknown)
+            present = f"{'at least ' * bool(unknown)}{counts['present']:,}"
+            yield f"participation: {site} {verb} in {present} of {rounds}{details}"
 
     def analysis_lines(self, results: set[str], label: str) -> Iterator[str]:
         """Verify the results in the files, and yield how the study has ended if it is an analysis."""
@@ -1022,6 +1077,7 @@ def _report_lines(
         yield f"{label}{span}, the last committed {at:%Y-%m-%d %H:%M} UTC; epsilon spent: {last.get('epsilon', 0):g}"
         if first:
             yield f"MISSING: versions before {first}; release 0.2 kept only the latest ones, or they are withheld"
+        yield from audit.participation_lines()
         yield from audit.privacy_lines(last)
     yield from audit.analysis_lines({header["result"] for header in headers if "result" in header}, label)
     yield from equivocations([pair for header in headers for pair in header["contradictions"]], keys, histories)

@@ -6,6 +6,7 @@ from appliance.federation.storage.study_archive import ArchiveItem
 from appliance.federation.studies.archival import ArchivedStudy
 from appliance.node.status.model_views import evaluation_view, model_view
 from appliance.node.status.privacy_views import guarantee_view, spent_epsilon
+from appliance.node.status.site_participation import site_participation
 from appliance.node.status.study_progress import unapproved_sites
 from appliance.sdk.views.studies import SiteView, StudyView
 
@@ -47,4 +48,5 @@ def archived_view(name: str, item: ArchiveItem, wall_now: datetime) -> StudyView
         has_result=analysis.has_result,
         has_failed=analysis.has_failed,
         is_archived=True,
+        participation=site_participation(state, sites) if has_model else {},
     )

@@ -42,6 +42,28 @@ groups:
           summary: "{{ $labels.site }} is up, but is not contributing to rounds"
           description: "p2pfl-node status shows the reason on any node, and the details on {{ $labels.site }}."
 
+      # The window keeps the alert pending for a site that takes part in only some rounds.
+      - alert: P2pflSiteLeftOut
+        expr: >-
+          max by (job, study, site) (max_over_time(p2pfl_site_left_out[15m])) == 1
+          unless on (job, site) label_replace(max by (job, peer) (max_over_time(p2pfl_peer_up[15m])) == 0, "site", "$1", "peer", "(.+)")
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.site }} is left out of rounds of the study {{ $labels.study }}"
+          description: >-
+            {{ with printf "max(p2pfl_site_rounds{job=%q,study=%q,site=%q,outcome='present'})" $labels.job $labels.study $labels.site | query }}It took part in {{ . | first | value }}
+            of {{ printf "max(sum without (outcome) (p2pfl_site_rounds{job=%q,study=%q,site=%q}))" $labels.job $labels.study $labels.site | query | first | value }} rounds.{{ end }}
+            p2pfl-node study show {{ $labels.study }} lists the reasons.
+
+      - alert: P2pflUpdatesMissing
+        expr: max by (job, study) (max_over_time(p2pfl_study_problem{kind="updates-missing"}[15m]))
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "Rounds of the study {{ $labels.study }} lack updates that were rejected or lost in transit"
+          description: "Sealed updates are anonymous. p2pfl-node status and the log on the sender show the cause."
+
       # The metric counts only time in which enough sites were able to train, so it excludes time outside training hours.
       # It also excludes the interval between rounds and the round deadline.
       - alert: P2pflNoNewModel

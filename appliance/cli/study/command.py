@@ -244,11 +244,24 @@ def _review_rows(details: StudyDetails, config: Config, studies: list[StudyDetai
         unmet.append(f"the dataset {task.data}: configure it in node.toml under [data.{task.data}]")
     for index, text in enumerate(unmet if unmet and details.view.includes(config.node) else ["nothing"]):
         yield "" if index else "missing here", text
-    for index, (site, site_view) in enumerate(details.view.sites.items()):
-        trains = details.study.trains_at(site) and not details.study.is_evaluation_only
-        state_texts = _TRAINING_STATE_TEXTS if trains else _EVALUATION_STATE_TEXTS
-        state_texts = state_texts if details.study.kind.has_model else _ANALYSIS_STATE_TEXTS
-        yield "" if index else "sites", f"{site}: {site_view.reason or state_texts[site_view.state]}"
+    sites = [f"{site}: {_describe_site(details, site)}" for site in details.view.sites]
+    for heading, texts in (("sites", sites), ("notes", details.view.notes)):
+        for index, text in enumerate(texts):
+            yield "" if index else heading, textwrap.fill(text, _TEXT_WIDTH, subsequent_indent="  ")
+
+
+def _describe_site(details: StudyDetails, site: NodeName) -> str:
+    """Return a site's current state, if it has one, and its participation so far."""
+    view, past = details.view.sites[site], details.view.participation.get(site)
+    trains = details.study.trains_at(site) and not details.study.is_evaluation_only
+    state_texts = _TRAINING_STATE_TEXTS if trains else _EVALUATION_STATE_TEXTS
+    state_texts = state_texts if details.study.kind.has_model else _ANALYSIS_STATE_TEXTS
+    is_finished = details.view.state == "finished"
+    if past is None:
+        return view.reason or ("approved" if is_finished else state_texts[view.state])
+    if view.reason:
+        return past.text if is_finished and view.absence in past.absences else f"{view.reason}; {past.text}"
+    return past.text if is_finished or view.state == "waiting" else f"{state_texts[view.state]}; {past.text}"
 
 
 def _training_rows(details: StudyDetails, site: NodeName, studies: list[StudyDetails]) -> Iterator[tuple[str, str]]:

@@ -15,7 +15,7 @@ from appliance.node.status.cluster_health import count_quorum
 from appliance.node.status.formatting import SECONDS_PER_DAY
 from appliance.node.status.host_diagnostics import compute_clock_skew
 from appliance.sdk.views.problems import ProblemView
-from appliance.sdk.views.studies import StudyPhase
+from appliance.sdk.views.studies import StudyPhase, StudyView
 
 
 class _NodeCollector(Collector):
@@ -77,6 +77,7 @@ class _NodeCollector(Collector):
         overdue_help = "Time for which a new global model has been overdue"
         yield _gauge("overdue_seconds", overdue_help, status.overdue_s)
         yield _study_problem_gauge(status.problems)
+        yield from _participation_gauges(status.studies)
         yield _labelled_gauge("site_missing", "1 if the site is expected to participate but does not", "site", missing)
         yield _labelled_gauge(
             "waiting_seconds", "Time that each component of the node has been waiting", "who", waiting
@@ -149,6 +150,20 @@ def _study_problem_gauge(problems: Iterable[ProblemView]) -> Metric:
         if problem.study is not None:
             family.add_metric([problem.study, problem.kind, problem.node or ", ".join(problem.waits_for)], 1.0)
     return family
+
+
+def _participation_gauges(studies: Iterable[StudyView]) -> Iterator[Metric]:
+    rounds_help = "Training rounds by the site's outcome: present, unknown, or the reason for its absence"
+    rounds = GaugeMetricFamily("p2pfl_site_rounds", rounds_help, labels=["study", "site", "outcome"])
+    left_out_help = "1 if the latest round of a running study lacked the site, and that was not planned"
+    left_out = GaugeMetricFamily("p2pfl_site_left_out", left_out_help, labels=["study", "site"])
+    for study in studies:
+        sites = study.left_out
+        for site, each in study.participation.items():
+            for outcome, count in (("present", each.present), ("unknown", each.unknown), *each.absences.items()):
+                rounds.add_metric([study.name, site, outcome], count)
+            left_out.add_metric([study.name, site], float(site in sites))
+    yield from (rounds, left_out)
 
 
 def _gauge(name: str, help_text: str, value: float | None) -> Metric:

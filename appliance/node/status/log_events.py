@@ -6,10 +6,12 @@ from typing import NamedTuple
 
 from appliance.common.absence_reasons import format_participation
 from appliance.common.ids import Monotonic, NodeName, StudyName, Term
+from appliance.common.problems.studies import LEFT_OUT, UPDATES_MISSING
 from appliance.federation.rounds.actions import WaitReason
 from appliance.federation.studies.rollback_reasons import OPERATOR_ROLLBACK_REASON
 from appliance.federation.studies.state import StudyState
 from appliance.node.status.diagnostics import EXPIRY_KINDS
+from appliance.node.status.site_participation import absences
 from appliance.node.status.waits import Component
 from appliance.protocol.metric_noise import with_margins
 from appliance.protocol.model_metadata import GlobalModel
@@ -19,7 +21,7 @@ from appliance.sdk.views.status import Status
 PROBLEM_LOG_DELAY_S = 10.0
 """A problem is logged only after it has lasted this long. A restarted node is back within this time."""
 
-_LOGGED_ELSEWHERE = frozenset({*EXPIRY_KINDS, "site-stopped"})
+_LOGGED_ELSEWHERE = frozenset({*EXPIRY_KINDS, "site-stopped", LEFT_OUT.kind, UPDATES_MISSING.kind})
 
 log = logging.getLogger(__name__)
 
@@ -82,7 +84,8 @@ def log_committed_round(state: StudyState) -> None:
         return
     parts = [f"version {head.version} by {head.leader}"]
     if head.version:
-        parts.append(f"{format_participation(head.members, head.updates, head.absent)}, {head.duration_s:.1f} s")
+        participation = format_participation(head.members, head.updates, absences(state, head))
+        parts.append(f"{participation}, {head.duration_s:.1f} s")
     if head.times:
         parts[-1] += (
             f" (training {head.times.training_s:.1f}, transfer {head.times.transfer_s:.1f}, "

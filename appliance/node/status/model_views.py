@@ -4,7 +4,7 @@ from collections.abc import Collection
 from datetime import datetime
 from itertools import islice
 
-from appliance.common.absence_reasons import ABSENCE_TEXTS
+from appliance.common.absence_reasons import SITE_ABSENCE_TEXTS
 from appliance.common.ids import Digest
 from appliance.federation.storage.evaluations import LocalEvaluation
 from appliance.federation.studies.state import Origin, StudyState
@@ -13,6 +13,7 @@ from appliance.node.status.privacy_views import (
     local_metrics,
     pooled_metrics,
 )
+from appliance.node.status.site_participation import absences
 from appliance.node.status.site_results import site_results
 from appliance.protocol.metrics import ACCURACY
 from appliance.protocol.model_metadata import GlobalModel, Metrics
@@ -70,7 +71,7 @@ def lineage_view(
             samples=model.samples,
             metrics=metrics,
             margins=margins,
-            absent={member: ABSENCE_TEXTS[reason] for member, reason in model.absent.items()} if has_model else {},
+            absent={site: SITE_ABSENCE_TEXTS[why] for site, why in absences(state, model).items()} if has_model else {},
             committed_at=model.committed_at,
             duration_s=model.duration_s,
             rolled_back_to=model.rolled_back_to,

@@ -13,7 +13,7 @@ from appliance.federation.studies.state import PAUSED_AFTER_FAILURES, StudyState
 from appliance.node.status.formatting import format_percent
 from appliance.node.status.problem_views import report
 from appliance.protocol.metrics import ACCURACY
-from appliance.protocol.model_metadata import MAX_LOSS, GlobalModel
+from appliance.protocol.model_metadata import MAX_LOSS, MAX_SAMPLES, GlobalModel
 from appliance.protocol.settings import Aggregation
 from appliance.protocol.stored_texts import display_text
 from appliance.sdk.views.problems import ProblemView
@@ -100,7 +100,11 @@ def _report_notes(state: StudyState, members: int) -> Iterator[str]:
     weights = site_weights(reports, settings)
     heaviest, total = max(weights, key=weights.__getitem__), sum(weights.values())
     if len(reports) > 1 and 2 * weights[heaviest] > total:
-        yield f"{heaviest} has {format_percent(weights[heaviest] / total)} of the weight, so it dominates the model."
+        cap = f"is {settings.most_samples:,}" if settings.most_samples < MAX_SAMPLES else "is not set"
+        yield (
+            f"{heaviest} has {format_percent(weights[heaviest] / total)} of the weight, so it dominates the model. "
+            f"It claims {reports[heaviest].samples:,} rows. The cap per site, aggregation.most_samples, {cap}."
+        )
     voters, needed = sum(each.metrics is not None for each in reports.values()), MIN_VOTING_SITES
     if 0 < voters < needed:
         yield f"Pooled metrics decide the best model: a vote needs metrics from {needed} sites, and has {voters}."

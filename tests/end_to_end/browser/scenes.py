@@ -15,7 +15,7 @@ from appliance.protocol.model_metadata import Gain, MetricName, Metrics
 from appliance.sdk.views.models import EvaluationView, LineageEntry, LocalEvaluationView, ModelView, SiteResultView
 from appliance.sdk.views.problems import ProblemView
 from appliance.sdk.views.status import CertificateView, DiskView, EventView, NetworkView, NodeView, Status
-from appliance.sdk.views.studies import SiteView, StallView, StudyPhase, StudyView
+from appliance.sdk.views.studies import ParticipationView, SiteView, StallView, StudyPhase, StudyView
 from tests.unit.node.api.entries import entry, with_state
 
 NODES = ("node0", "node1", "node2", "node3", "node4")
@@ -298,8 +298,15 @@ def _site_results() -> Status:
     return healthy(studies=[study(site_results=results, site_results_version=62, problems=[problem], notes=notes)])
 
 
+def _left_out() -> Status:
+    participation = dict.fromkeys(NODES, ParticipationView(63, 63))
+    participation["node3"] = ParticipationView(63, 0, absences={"late": 60, "down": 3}, left_out="late")
+    return healthy(studies=[study(participation=participation)])
+
+
 SCENES: dict[str, Callable[[], Status]] = {
     "healthy": healthy,
+    "left-out": _left_out,
     "leader-killed": lambda: _down("node2", leader=None, role="candidate", ready=False, leader_since_s=1.2),
     "no-election": lambda: healthy(leader=None, role="candidate", ready=False, leader_since_s=47.0),
     "node-down": lambda: _down("node3"),

@@ -30,6 +30,7 @@ MAX_PAGE_BYTES = 100_000
 
 EXPECTED_TEXTS = {
     "site-results": ["The metrics of node3 stand apart", "61.5 % of the weight"],
+    "left-out": ["1 problem needs attention.", "lacked node3", "trained in 0 of 63 rounds"],
     "stalled": ["commits no model", "It waits for node3"],
     "healthy": [
         "hospitals, reported by node0 Overview Compare Cluster is healthy. live digits training Open study Round 64",

@@ -23,7 +23,7 @@ from appliance.sdk.views.members import MembersView
 from appliance.sdk.views.models import EvaluationView
 from appliance.sdk.views.problems import ProblemView
 from appliance.sdk.views.status import CertificateView
-from appliance.sdk.views.studies import SiteView, StallView
+from appliance.sdk.views.studies import ParticipationView, SiteView, StallView
 from tests.end_to_end.browser.scenes import node_view, study
 from tests.ports import free_ports
 from tests.unit.node.api.fake import STATUS, FakeNode, served
@@ -33,6 +33,7 @@ RULES, DASHBOARD = SHIPPED / "p2pfl-node.rules.yml", SHIPPED / "p2pfl-node-dashb
 DAY_S = 86_400
 SETTLE_S = 5.0
 """How long to watch for unexpected alerts: several evaluation intervals."""
+LATE = ParticipationView(3, 0, absences={"late": 3}, left_out="late")
 
 Disk = namedtuple("Disk", "total used free")
 Alerts = set[tuple[str, str]]
@@ -115,6 +116,9 @@ FAULTS: dict[str, tuple[int, Callable[[FakeNode], None], set[str]]] = {
     "one-down": (5, _node_is_down, {"P2pflNodeDown"}),
     "one-of-three-down": (3, _node_is_down, {"P2pflNodeDown", "P2pflOneMoreFailureStopsCluster"}),
     "site-fails": (5, _site_fails, {"P2pflSiteMissing"}),
+    "site-left-out": (5, _change(studies=[study(participation={"node2": LATE})]), {"P2pflSiteLeftOut"}),
+    "left-out-of-finished": (5, _change(studies=[study(state="finished", participation={"node2": LATE})]), set()),
+    "updates-missing": (5, _change(studies=[study(missing_updates=1)]), {"P2pflUpdatesMissing"}),
     "site-refuses": (5, _site_refuses, set()),
     "rounds-stop": (5, _rounds_stop, {"P2pflNoNewModel"}),
     "study-stalls": (5, _change(studies=[study(stall=StallView(2000.0, ["node2"]))]), {"P2pflStudyBlocked"}),

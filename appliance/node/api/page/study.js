@@ -91,6 +91,12 @@ function approvalCard(study, details) {
   );
 }
 
+function participationCard(study) {
+  const sites = Object.entries(study.participation ?? {}).sort(([, a], [, b]) => a.present / a.rounds - b.present / b.rounds);
+  const rows = sites.map(([site, { text, present, rounds }]) => ({ key: site, cells: [site, h(present < rounds ? "b" : "span", {}, text)] }));
+  return rows.length > 0 && card("participation", "Participation", "In the training rounds, according to the lineage", table("Participation of each site", ["Site", "Rounds"], rows, "words"));
+}
+
 const settingsCard = (details) =>
   card(
     "settings",
@@ -145,6 +151,7 @@ export function studyPage({ name }) {
     ),
     curveCard(study, curves),
     pair("evaluation", rocCard(study, result), residualCard(study, result, details), classCard(study, result, details)),
+    participationCard(study),
     siteCard(study, details),
     pair("setup", h("div", { class: "stack" }, importanceCard(study, details), curves.value && timingCard(study, curves.value), approvalCard(study, details)), settingsCard(loaded)),
   ];
