@@ -51,6 +51,11 @@ ERRORS = {
     ),
 }
 """The problem for an error in each area. All other areas have ``OTHER_ERROR``."""
+UNSERVED_STUDY = _explained(
+    "trainer",
+    "no program serves this study ({study})",
+    "the programs at this site request only other studies' work, so start this study's program, or p2pfl-node trainer",
+)
 TRAINING_DISK_FULL = ABSENCES["disk"]._replace(kind="fault-training", message=OTHER_ERROR.message)
 SUSPECT_DATA = Problem(
     "fault-data",
@@ -172,6 +177,12 @@ OTHER_ANCHOR = _anchor(
     "p2pfl-node member add --replace FILE",
     "If you had it replaced, join with a new export and restart: p2pfl-node member join FILE. Otherwise a majority can "
     "replace it",
+)
+NEW_INTERMEDIATE = _anchor(
+    "the cluster has not committed the intermediate CA of this node's certificate",
+    "p2pfl-node member create --replace",
+    "If this lasts, run p2pfl-node pki install again, which names the cause. Before the cluster's upgrade is "
+    "finalized, a majority must replace the anchor instead",
 )
 CRL_TOO_LARGE = _anchor("a CRL in its ca.pem is larger than {limit} bytes, so the other members do not receive it")
 NO_CONSENSUS_KEY = _anchor(
