@@ -2,15 +2,22 @@
 
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator
+from itertools import islice
 from typing import Literal
 from weakref import WeakKeyDictionary
 
-from appliance.common.absence_reasons import PLANNED_ABSENCES, SiteAbsence
+from appliance.common.absence_reasons import OFFLINE_REASONS, PLANNED_ABSENCES, SiteAbsence
 from appliance.common.ids import NodeName
 from appliance.federation.studies.lineage import Lineage
 from appliance.federation.studies.state import StudyState
 from appliance.protocol.model_metadata import GlobalModel
 from appliance.sdk.views.studies import ParticipationView
+
+RECENT_ROUNDS = 5
+"""An outage or a lost update is a problem if it recurs within this many rounds."""
+_OUTAGES = (*OFFLINE_REASONS, "trainer", "disk")
+"""Status sees when these end. A rolling restart waits for that, and the next round may be hours away."""
+_DECISIONS = (*PLANNED_ABSENCES, "approval")
 
 _Outcome = Literal["present", "unknown", SiteAbsence]
 _cache: WeakKeyDictionary[Lineage, tuple[object, dict[NodeName, ParticipationView]]] = WeakKeyDictionary()
@@ -33,9 +40,19 @@ def site_participation(state: StudyState, members: Collection[NodeName]) -> dict
 
 
 def missing_updates(state: StudyState) -> int:
-    """Return the number of updates that the latest training round lacked without naming their sites."""
-    model, _ = next(_training_rounds(state), (None, 0))
-    return 0 if model is None else max(0, model.members - model.updates - len(model.absent))
+    """Return the number of updates that the latest round lacked without naming their sites, if that has recurred."""
+    missing = [max(0, model.members - model.updates - len(model.absent)) for model in _recent_rounds(state)]
+    return missing[0] if any(missing[1:]) else 0
+
+
+def _left_out(state: StudyState, site: NodeName, recent: list[GlobalModel]) -> SiteAbsence | None:
+    """Return the reason why the latest round lacked a site, unless the site decided so or it was a single outage."""
+    latest, *earlier = (None if model.absent.get(site) in _DECISIONS else model.absent.get(site) for model in recent)
+    return latest if state.approvals.get(site) and (latest not in _OUTAGES or any(earlier)) else None
+
+
+def _recent_rounds(state: StudyState) -> list[GlobalModel]:
+    return [model for model, _ in islice(_training_rounds(state), RECENT_ROUNDS)]
 
 
 def _training_rounds(state: StudyState) -> Iterator[tuple[GlobalModel, int]]:
@@ -57,23 +74,19 @@ def _count(state: StudyState, members: frozenset[NodeName]) -> dict[NodeName, Pa
         key = model.members, model.updates, joined, state.cohorts.get(model.base or ""), *model.absent.items()
         groups.setdefault(key, []).append(model)
         first_round = number
-    outcomes = [(_outcomes(state, models[0], members), len(models)) for models in groups.values()]
-    for by_site, rounds in outcomes:
-        for site, outcome in by_site.items():
-            counts[site][outcome] += rounds
-    is_complete = len(state.lineage.models) == state.lineage.next_version
+    for models in groups.values():
+        for site, outcome in _outcomes(state, models[0], members).items():
+            counts[site][outcome] += len(models)
+    is_complete, recent = len(state.lineage.models) == state.lineage.next_version, _recent_rounds(state)
 
     def view(site: NodeName) -> ParticipationView:
         missed = {reason: n for reason, n in counts[site].most_common() if reason != "present" and reason != "unknown"}  # noqa: PLR1714
-        latest = outcomes[0][0].get(site)
-        # A missing approval is the site's own decision, and a problem of its own while it lasts.
-        is_planned = latest in (*PLANNED_ABSENCES, "approval") or not state.approvals.get(site)
         return ParticipationView(
             rounds=counts[site].total(),
             present=counts[site]["present"],
             unknown=counts[site]["unknown"],
             absences=missed,
-            left_out=next((reason for reason in missed if reason == latest and not is_planned), None),
+            left_out=_left_out(state, site, recent),
             since_round=None if is_complete else first_round,
             trains=state.study.trains_at(site),
         )

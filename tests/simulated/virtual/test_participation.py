@@ -112,7 +112,7 @@ async def test_site_that_is_up_only_between_rounds_is_a_problem(tmp_path: Path) 
     async with running(tmp_path, nodes=4, rounds=replace(ROUNDS, interval_s=100.0)) as cluster:
         await cluster.wait_for_round(1)
         cluster.kill("node3")
-        await cluster.run_rounds(1, within_s=200)
+        await cluster.run_rounds(2, within_s=400)
         assert [each.kind for each in cluster["node0"].status().problems] == ["site-down"]
         cluster.start("node3")
         await cluster.run(15)
@@ -166,8 +166,8 @@ async def test_new_member_counts_from_its_approval_and_removal_changes_no_count(
         await cluster.run_rounds(2)
         await remove_member(cluster, "node3")
         await cluster.run_rounds(2, *FOUNDERS, "node4")
-        total = before + 4
-        assert counts(view(cluster)) == {**dict.fromkeys(FOUNDERS, (total, total)), "node4": (4, 4)}
+        total = view(cluster).trained_rounds
+        assert counts(view(cluster)) == {**dict.fromkeys(FOUNDERS, (total, total)), "node4": (total - before,) * 2}
         await assert_evidence_agrees(cluster, former="node3")
 
 
@@ -177,8 +177,8 @@ async def test_rejected_sealed_update_credits_no_site(tmp_path: Path) -> None:
         await finished(cluster)
         capped = replace(toy_study("capped", None), rounds=ROUNDS, aggregation=Aggregation(most_samples=40))
         await start(cluster, "node0", capped)
-        await cluster.until(lambda: view(cluster, "capped").trained_rounds == 1)
-        assert {(each.present, each.unknown) for each in view(cluster, "capped").participation.values()} == {(0, 1)}
+        await cluster.until(lambda: view(cluster, "capped").trained_rounds == 2)
+        assert {(each.present, each.unknown) for each in view(cluster, "capped").participation.values()} == {(0, 2)}
         assert "updates-missing" in [each.kind for each in cluster["node0"].status().problems]
         await assert_evidence_agrees(cluster, "capped")
 

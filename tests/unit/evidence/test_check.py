@@ -172,7 +172,7 @@ def run(*args: object, script: Path = SCRIPT) -> "subprocess.CompletedProcess[st
 def test_every_report_line_is_marked_verified_or_assumed(log: EvidenceBuilder) -> None:
     log.ready().change(make_membership(FIVE_NODES))
     lines = log.decide("node4").version().decide("node1", approves=False).verify().splitlines()
-    assert {line.split(":")[0] for line in lines} == {"verified", "assumed", "privacy"}
+    assert {line.split(":")[0] for line in lines} == {"verified", "assumed", "privacy", "participation"}
     assert lines[1:4] == [
         "verified: voters node0, node1, node2, node3; node4 joins at entry 6",
         "verified: approved by: node0, node2, node3, node4",

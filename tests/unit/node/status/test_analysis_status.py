@@ -73,7 +73,7 @@ def test_finished_analysis_leaves_the_model_and_the_state_of_the_training():
 
 def test_analysis_that_has_lost_its_turn_is_a_problem_although_all_sites_train():
     core, state = _cluster(is_latest=True)
-    core.on_entries_committed([commit(model(2))], START)
+    core.on_entries_committed([commit(model(2, members=3))], START)
     core.analysis_absences[state.digest] = {"node2": "task"}
     status = _status(core, _liveness(*SITES))
     assert [(each.waits_for, each.stops) for each in status.problems if each.study] == [(["node2"], False)]

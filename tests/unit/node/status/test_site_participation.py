@@ -31,6 +31,18 @@ def test_only_unplanned_absence_leaves_a_site_out(reason, left_out):
     assert (view.present, view.rounds, view.absences, view.left_out) == (1, 2, {reason: 1}, left_out)
 
 
+@pytest.mark.parametrize(("rounds_between", "left_out"), [(0, "down"), (3, "down"), (4, None)])
+def test_outage_leaves_a_site_out_if_it_recurs(rounds_between, left_out):
+    feed, state = approved(3)
+    site = feed.sites[1]
+    feed.commit("s", updates=3, absent={site: "down"})
+    assert site_participation(state, feed.sites)[site].left_out is None
+    for _ in range(rounds_between):
+        feed.commit("s")
+    feed.commit("s", updates=3, absent={site: "down"})
+    assert site_participation(state, feed.sites)[site].left_out == left_out
+
+
 def test_thinned_lineage_names_the_first_counted_round(monkeypatch):
     reduce_limits(monkeypatch)
     feed, state = approved(200)
