@@ -35,7 +35,7 @@ data = "digits"
 
 [rounds]
 interval_s = 0.0
-
+{rounds}
 [privacy]
 exchange = "{exchange}"
 """
@@ -81,8 +81,8 @@ class SyntheticCluster:
         self._directory = programs.directory / "cluster"
         self._homes = [self._directory / f"node{index}" for index in range(nodes)]
 
-    def start(self, megabytes: float, exchange: str, configure: Callable[[str], str] = str) -> None:
-        """Create the cluster and start it. ``configure`` edits the text of each ``node.toml``."""
+    def start(self, megabytes: float, exchange: str, configure: Callable[[str], str] = str, rounds: str = "") -> None:
+        """Create the cluster and start it. ``configure`` edits each ``node.toml``; ``rounds`` has more study keys."""
         command, path = self._release.command, self._release.python_path
         hosts = [f"--host={namespace.address}" for namespace in self._namespaces]
         self._programs.run(
@@ -97,7 +97,7 @@ class SyntheticCluster:
         for index, home in enumerate(self._homes):
             config = home / "node.toml"
             config.write_text(configure(config.read_text()))
-            (home / "study.toml").write_text(STUDY.format(exchange=exchange))
+            (home / "study.toml").write_text(STUDY.format(exchange=exchange, rounds=rounds))
             self._programs.start(
                 f"site{index}",
                 *(self._release.python, "-P", "-m", "bench.synthetic_site", str(megabytes)),

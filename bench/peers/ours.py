@@ -35,7 +35,7 @@ class P2pflNode:
             nodes=PARTICIPANTS,
             base_port=find_free_base_port(PARTICIPANTS),
             data=Data(source="mnist", path=job.data),
-            rounds=Rounds(interval_s=0.0, deadline_s=120.0),
+            rounds=Rounds(interval_s=0.0, deadline_s=120.0, grace_s=0.0),
             training=Training(learning_rate=LEARNING_RATE, batch_size=BATCH_SIZE),
             privacy=self._privacy,
         )

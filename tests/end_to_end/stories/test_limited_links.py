@@ -1,4 +1,4 @@
-"""Real nodes on links of 40 Mbit/s, of which three accept no connections: cut connections, and a relay that hangs."""
+"""Real nodes on limited links: cut connections, a relay that hangs, and a link that is often down."""
 
 import os
 import signal
@@ -30,7 +30,7 @@ def programs(tmp_path_factory):
 def test_rounds_survive_cut_connections_and_a_silent_relay(programs):
     with limited_network(LINKS) as sites:
         cluster = SyntheticCluster(programs, Release(), len(LINKS), sites)
-        cluster.start(MEGABYTES, "sum")
+        cluster.start(MEGABYTES, "sum", rounds="grace_s = 5.0")
         node0 = NodeApi(programs.directory / "cluster/node0/state")
         until(lambda: (commits := cluster.commits()) and commits[-1].updates == 5, "a round of all sites", within_s=120)
         until(lambda: all(view.transfer for view in node0.status().nodes.values()), "each site's progress")
@@ -52,3 +52,35 @@ def test_rounds_survive_cut_connections_and_a_silent_relay(programs):
         until(lambda: node0.status().nodes["node1"].transfer, "node1 to be in a transfer")
         os.kill(cluster.pids[1], signal.SIGSTOP)
         until(lambda: cluster.commits()[-1].updates == 4, "a round without node1", within_s=40)
+
+
+@needs_namespaces
+@pytest.mark.alone
+@pytest.mark.timeout(600)
+def test_rounds_of_all_sites_finish_on_a_flapping_link_with_few_more_bytes(programs):
+    """A round takes about 27 s, and the link is up for 15 s and down for 10 s."""
+    with limited_network([Link(4)] * 5) as sites:
+        cluster = SyntheticCluster(programs, Release(), len(sites), sites)
+        cluster.start(4, "sum", rounds="quorum = 5")
+
+        def measure_round(meanwhile=lambda: None):
+            commits, sent, began = len(cluster.commits()), sum(site.sent_bytes() for site in sites), time.monotonic()
+            until(lambda: meanwhile() or len(cluster.commits()) > commits, "the next round", within_s=200, every_s=0.1)
+            return sum(site.sent_bytes() for site in sites) - sent, time.monotonic() - began
+
+        until(lambda: len(cluster.commits()) > 2, "the first round of training", within_s=200, every_s=0.1)
+        steady_bytes, steady_s = measure_round()
+        leader = NodeApi(programs.directory / "cluster/node0/state").status().leader
+        site, since, states = sites[3 if leader == "node4" else 4], time.monotonic(), [True]
+
+        def flap():
+            if (is_up := (time.monotonic() - since) % 25 < 15) != states[-1]:
+                site.set_connected(is_up)
+                states.append(is_up)
+
+        rounds = [measure_round(flap) for _ in range(2)]
+        ratio = sum(sent for sent, _ in rounds) / 2 / steady_bytes
+        print(f"steady: {steady_bytes / 1e6:.1f} MB, {steady_s:.0f} s; flapping: {ratio:.2f} times the bytes, {rounds}")
+        assert states.count(False) >= 2
+        assert ratio <= 1.5
+        assert {commit.updates for commit in cluster.commits()[1:]} == {5}

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Coroutine
+from random import Random
 from typing import Literal
 
 import msgspec
@@ -52,6 +53,13 @@ async def _run_at_node(cluster: Cluster, name: NodeName, request: Coroutine[obje
 async def submit_request(cluster: Cluster, name: NodeName, request: Request) -> None:
     """Submit a request for the leader at any node. Raises OperatorError."""
     await _run_at_node(cluster, name, cluster[name].submit_request(request))
+
+
+def controlling_site(cluster: Cluster, study: StudyName, random: Random) -> NodeName:
+    """Return a running member that may pause, stop or roll back a study. Any, if none of them runs."""
+    core = cluster[cluster.leader or min(cluster.up)]._core
+    sites = core.studies.by_name[study].controlling_sites(core.aggregator.membership.sites)
+    return random.choice(sorted(sites & cluster.up.keys() or cluster.up))
 
 
 async def remove_member(cluster: Cluster, name: NodeName, *requesters: NodeName) -> None:

@@ -2,7 +2,6 @@
 
 import re
 
-from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
 from appliance.federation.studies.state import StudyState
 from appliance.protocol.operator_requests import RollBack, SetStudyState
@@ -10,7 +9,7 @@ from appliance.sdk.views.problems import ProblemView
 from appliance.sdk.views.status import Status
 from tests.simulated.virtual import site_faults
 from tests.simulated.virtual.cluster import Cluster
-from tests.simulated.virtual.operators import remove_member, set_approval, submit_request
+from tests.simulated.virtual.operators import controlling_site, remove_member, set_approval, submit_request
 
 STUDY = "toy"
 MAX_REMEDIES = 5
@@ -49,13 +48,7 @@ async def finish_study(cluster: Cluster) -> list[str]:
     while (problem := await _wait_for_end_or_problem(cluster)) is not None:
         assert len(remedies) < MAX_REMEDIES, f"the study does not end after {remedies}: {problem}"
         cluster.note(f"=== the operator reads: {problem.what} {problem.todo} {problem.command}")
-        try:
-            remedies.append(await _follow_remedy(cluster, problem, remedies))
-        except OperatorError as error:  # a removal is refused if too few sites would remain for the study
-            if not (command := re.search(r"study stop (\w+)", str(error))):
-                raise
-            await submit_request(cluster, _members(cluster)[0], SetStudyState(command[1], "stop"))
-            remedies.append("stop")
+        remedies.append(await _follow_remedy(cluster, problem, remedies))
         await cluster.run(STATUS_INTERVAL_S)
     return remedies
 
@@ -99,7 +92,7 @@ def _awaited_sites(cluster: Cluster) -> set[NodeName]:
     state, members = study_state(cluster), sites(cluster)
     required = _leader_core(cluster).studies.build_plan(state).required_cohort(members)
     possible = state.approvers(members) if required is None else set(required)
-    needed = state.study.updates_needed(len(members))
+    needed = state.study.updates_needed(len(state.initial_sites or members))
     if (
         state.state != "open"
         or len(possible) < needed
@@ -128,7 +121,7 @@ def _suspects(cluster: Cluster, stall: ProblemView) -> list[NodeName]:
 
 async def _follow_remedy(cluster: Cluster, problem: ProblemView, earlier: list[str]) -> str:
     """Run a problem's command, and return its name. A site that has left can't be brought back."""
-    at, state = cluster.random.choice(_members(cluster)), study_state(cluster)
+    at, state = controlling_site(cluster, problem.study, cluster.random), study_state(cluster)
     if problem.kind == "analysis-waiting":
         await submit_request(cluster, at, SetStudyState(problem.study, "stop"))
         return "stop the analysis"

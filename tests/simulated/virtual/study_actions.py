@@ -11,7 +11,14 @@ from appliance.protocol.operator_requests import SetStudyState
 from appliance.protocol.study import Study
 from tests.simulated.virtual.cluster import TOY, Cluster
 from tests.simulated.virtual.faults import NOTHING, ChaosAction
-from tests.simulated.virtual.operators import set_approval, start, submit_in_background, submit_request, toy_study
+from tests.simulated.virtual.operators import (
+    controlling_site,
+    set_approval,
+    start,
+    submit_in_background,
+    submit_request,
+    toy_study,
+)
 from tests.simulated.virtual.restores import put_back_analysis_records
 
 FINISH_TIMEOUT_S = 300.0
@@ -95,13 +102,13 @@ async def finish_all_studies(cluster: Cluster, random: Random) -> None:
     for name, state in (await _studies(cluster)).items():
         await _let_sites_decide(cluster, name, lambda: random.random() < 0.7)
         if state.state == "paused" and random.random() < 0.5:
-            await submit_request(cluster, random.choice(sorted(cluster.up)), SetStudyState(name, "resume"))
+            await submit_request(cluster, controlling_site(cluster, name, random), SetStudyState(name, "resume"))
         cluster.note(f"{name} is {state.state}, and approved by {sorted(_approvers(cluster, state))}")
     await cluster.until(lambda: _all_decided(cluster))  # including the sites that accept all studies
     runnable = [state.study for state in _runnable_studies(cluster)]
     for name in [study.name for study in runnable if study.rounds.last is None and study.kind.has_model]:
         await _wait_for_progress(cluster, name)
-        await submit_request(cluster, random.choice(sorted(cluster.up)), SetStudyState(name, "stop"))
+        await submit_request(cluster, controlling_site(cluster, name, random), SetStudyState(name, "stop"))
 
     def have_ended() -> bool:
         put_back_analysis_records(cluster)
@@ -121,7 +128,7 @@ async def _run_healthy_study(cluster: Cluster, random: Random) -> None:
     """Run a healthy study at all sites, and wait until no node reports a fault."""
     for name, state in (await _studies(cluster)).items():
         if state.state != "finished":
-            await submit_request(cluster, random.choice(sorted(cluster.up)), SetStudyState(name, "stop"))
+            await submit_request(cluster, controlling_site(cluster, name, random), SetStudyState(name, "stop"))
     await start(cluster, random.choice(sorted(cluster.up)), toy_study("last", None))
     await _let_sites_decide(cluster, "last", lambda: True)
     await cluster.until(lambda: not cluster.faults(), FINISH_TIMEOUT_S)

@@ -120,7 +120,7 @@ async def test_member_outside_the_sites_needs_no_data_and_gets_the_result(tmp_pa
 @on_virtual_time
 async def test_analysis_waits_for_every_site_while_training_goes_on(tmp_path):
     async with with_tables(tmp_path, asks=["node3"], rounds=Rounds(interval_s=1.0, deadline_s=30.0)) as cluster:
-        await start(cluster, "node1", analysis(rounds=SLOW))
+        await start(cluster, "node1", analysis(rounds=Rounds(interval_s=5.0, grace_s=10.0)))
         await cluster.run_rounds(3)
         assert not lineage(cluster, "stats")
         await set_approval(cluster, "node3", "stats", approves=True)

@@ -210,7 +210,7 @@ async def test_evidence_outlasts_the_lineage_but_not_its_study(tmp_path: Path, m
         assert "verified: versions 0 to" in report(await export(cluster, "node1"), root)
         file = cluster.state_dirs["node1"] / "evidence"
         size = file.stat().st_size
-        await submit_request(cluster, "node0", SetStudyState("toy", "delete"))
+        await submit_request(cluster, "node1", SetStudyState("toy", "delete"))  # the other sites archive it
         await start(cluster, "node0", toy_study("toy", last=2))
         await cluster.run_rounds(2)
         assert "verified: versions 0 to" in report(await export(cluster, "node1"), root)

@@ -15,7 +15,7 @@ from tests.simulated.virtual.loop import on_virtual_time
 from tests.unit.cluster.raft.harness import deferring_validator
 
 COLLECTING = re.compile(r"waiting for updates of round \d+: [1-4] of 5")
-LONG_DEADLINE = Rounds(interval_s=0, deadline_s=600)
+LONG_DEADLINE = Rounds(interval_s=0, deadline_s=600, grace_s=0)
 """A round that waits for this deadline times the test out."""
 
 

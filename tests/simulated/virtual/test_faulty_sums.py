@@ -64,7 +64,8 @@ def change_messages(cluster, name, change):
 
 @on_virtual_time
 async def test_invalid_sums_pause_study_which_trains_all_its_rounds_once_site_is_removed(tmp_path):
-    async with running(tmp_path, nodes=4, privacy=SUM, rounds=rounds(3)) as cluster:
+    """Under protocol 3, the same-cohort rule outlasts the removal, and a new study continues from the model."""
+    async with running(tmp_path, nodes=4, privacy=SUM, rounds=rounds(3), protocol=2) as cluster:
         faulty = await follower_after_round(cluster, 2)
         mask_garbage(cluster, faulty)
         await cluster.until(lambda: study(cluster).state != "open")
@@ -87,10 +88,10 @@ async def test_invalid_statistics_rounds_pause_study_that_has_no_rounds_left(tmp
         assert (study(cluster).state, study(cluster).state_reason) == ("paused", PAUSED_AFTER_FAILURES)
 
 
-@pytest.mark.parametrize("release", ["removal", "refusal"])
+@pytest.mark.parametrize(("release", "protocol"), [("removal", 2), ("refusal", 2), ("refusal", 3)])
 @on_virtual_time
-async def test_rollback_stands_and_waits_until_site_of_first_cohort_is_released(tmp_path, release):
-    async with running(tmp_path, nodes=4, privacy=SUM, rounds=rounds()) as cluster:
+async def test_rollback_stands_and_waits_until_site_of_first_cohort_is_released(tmp_path, release, protocol):
+    async with running(tmp_path, nodes=4, privacy=SUM, rounds=rounds(), protocol=protocol) as cluster:
         site = await follower_after_round(cluster, 3)
         cluster[site]._services.trainer.gone = True
         await cluster.until(lambda: cluster.lineage[-1].updates == 3)
@@ -250,8 +251,10 @@ async def test_member_that_withholds_its_ranges_is_excluded(tmp_path, instead):
             return {"confirmation": SharesStored(*fields), "accusation": SharesMissing(*fields, (victim,))}.get(instead)
 
         change_messages(cluster, faulty, change)
-        await cluster.wait_for_round(since, within_s=20)
-        assert (cluster.lineage[since].updates, *cluster.lineage[since].absent) == (3, faulty)
+        await cluster.wait_for_round(since + 1, within_s=70)
+        first, second = cluster.lineage[since : since + 2]
+        assert (first.updates, *first.absent) == (second.updates, *second.absent) == (3, faulty)
+        assert second.duration_s < first.duration_s or first.duration_s < 10, "it is forgiven in one round only"
 
 
 @on_virtual_time

@@ -27,7 +27,7 @@ def _log_lines(cluster: Cluster, level: int = logging.INFO) -> list[LogLine]:
 @on_virtual_time
 async def test_healthy_cluster_logs_one_line_per_round_and_node(tmp_path: Path) -> None:
     """Planned leadership transfers, a restart and a stop each log one line, and no warning."""
-    rounds, consensus = Rounds(interval_s=6, deadline_s=600), replace(SLOW_HEARTBEATS, period_s=90)
+    rounds, consensus = Rounds(interval_s=6, deadline_s=600, grace_s=4), replace(SLOW_HEARTBEATS, period_s=90)
     async with running(tmp_path, nodes=3, rounds=rounds, consensus=consensus) as cluster:
         await cluster.wait_for_round(3)
         first = await cluster.wait_for_leader()

@@ -17,7 +17,7 @@ from tests.simulated.virtual.operators import remove_member, submit_request
 
 FOUNDERS = ("node0", "node1", "node2")
 NEW = "node3"
-LONG_DEADLINE = Rounds(interval_s=0, deadline_s=600)
+LONG_DEADLINE = Rounds(interval_s=0, deadline_s=600, grace_s=0)
 """A round that waits for this deadline times the test out."""
 
 

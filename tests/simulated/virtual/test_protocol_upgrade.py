@@ -78,7 +78,7 @@ async def test_join_and_rollback_work_in_all_protocols(tmp_path, protocol):
 @on_virtual_time
 async def test_node_without_shares_unmasks_sum_before_signing_model(tmp_path):
     """It was down when the shares were distributed, and is needed for the quorum when the model is proposed."""
-    privacy, rounds = Privacy("sum"), Rounds(interval_s=0.0, deadline_s=600.0)
+    privacy, rounds = Privacy("sum"), Rounds(interval_s=0.0, deadline_s=600.0, grace_s=0.0)
     async with running(tmp_path, nodes=4, privacy=privacy, rounds=rounds) as cluster:
         await cluster.wait_for_round(2)
         leader = await cluster.wait_for_leader()

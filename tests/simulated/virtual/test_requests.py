@@ -49,6 +49,9 @@ async def test_study_requests_apply_exactly_once_despite_leader_crash(tmp_path: 
             name = f"study-{number}"
             requester = await follower(cluster)
             assert not await crash_leader_during(cluster, after_s, start(cluster, requester, toy_study(name)))
+            await cluster.until(
+                lambda: all(len(node._core.studies.by_name[name].approvals) == 3 for node in cluster.up.values())
+            )  # noqa: B023
             for to in ("pause", "resume"):
                 requester = await follower(cluster)
                 assert not await crash_leader_during(
@@ -58,6 +61,7 @@ async def test_study_requests_apply_exactly_once_despite_leader_crash(tmp_path: 
             assert not await crash_leader_during(
                 cluster, after_s, set_approval(cluster, requester, name, approves=False)
             )
+            await set_approval(cluster, requester, name, approves=True)  # or it could not delete the study
             requester = await follower(cluster)
             assert not await crash_leader_during(
                 cluster, after_s, submit_request(cluster, requester, SetStudyState(name, "delete"))

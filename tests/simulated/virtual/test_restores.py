@@ -2,7 +2,6 @@
 
 import pytest
 
-from appliance.common.errors import OperatorError
 from appliance.federation.rounds.participation import RoundMembers
 from appliance.federation.secagg import participant_handler as secagg_participant
 from appliance.protocol.operator_requests import AddMember, RollBack, SetStudyState
@@ -55,9 +54,9 @@ def ignore_demoted_members(cluster, name, monkeypatch):
     raft._validate = lambda proposal: validate(proposal) if any(e.kind == "members" for e in proposal.entries) else None
 
 
-@pytest.mark.parametrize(("protocol", "returns"), [(2, True), (3, True), (3, False)])
+@pytest.mark.parametrize(("protocol", "returns"), [(2, True), (2, False), (3, True), (3, False)])
 @on_virtual_time
-async def test_repeated_round_waits_until_demoted_site_is_promoted_or_removed(tmp_path, protocol, returns):
+async def test_repeated_round_waits_until_demoted_site_is_promoted(tmp_path, protocol, returns):
     async with running(tmp_path, protocol=protocol, compact_after=4, **SUM) as cluster:
         site, backup = await lose_follower(cluster, 1)
         await submit_request(cluster, cluster.leader, RollBack(1))
@@ -68,9 +67,15 @@ async def test_repeated_round_waits_until_demoted_site_is_promoted_or_removed(tm
         cluster.start()
         await cluster.run(12)
         assert len(cluster.lineage) == count
-        assert_waits_for(cluster, site, "cohort-missing", f"member remove {site}")
+        assert_waits_for(cluster, site, "cohort-missing", f"member remove {site}" if protocol == 2 else "study stop")
         if not returns:
             await remove_member(cluster, site)
+        if not returns and protocol == 3:  # a departure does not override the rule
+            cluster.kill(site)
+            await cluster.run(30)
+            assert len(cluster.lineage) == count
+            assert_waits_for(cluster, site, "cohort-missing", "study stop")
+            return
         await cluster.until(lambda: len(cluster.lineage) > count)
         assert (cluster.lineage[count].updates, cluster.lineage[count].absent) == (3 + returns, {})
 
@@ -127,7 +132,7 @@ async def test_analysis_that_began_after_the_backup_continues_once_its_record_is
 @pytest.mark.parametrize("protocol", [2, 3])
 @on_virtual_time
 async def test_new_round_lists_demoted_site_as_absent_from_protocol_3(tmp_path, protocol, exchange):
-    rounds = Rounds(interval_s=2.0)
+    rounds = Rounds(interval_s=2.0, deadline_s=20.0)
     async with running(tmp_path, nodes=4, privacy=Privacy(exchange), protocol=protocol, rounds=rounds) as cluster:
         site, backup = await lose_follower(cluster)
         await demote(cluster, site, backup)
@@ -150,8 +155,10 @@ async def test_quorum_of_all_sites_keeps_a_leader_from_omitting_one(tmp_path, mo
         await cluster.run(25)
         assert cluster.find_logs("are too few")
         assert {len(sites) for sites in cluster.observer._masked.values()} == {4}, "a site has masked its update"
-        with pytest.raises(OperatorError, match="study stop"):
-            await remove_member(cluster, site)
+        rounds = len(cluster.lineage)
+        await remove_member(cluster, site)
+        await cluster.run(25)
+        assert len(cluster.lineage) == rounds, "the removal has lowered the quorum"
 
 
 @on_virtual_time

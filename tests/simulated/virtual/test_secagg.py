@@ -87,7 +87,8 @@ async def test_round_completes_without_site_that_crashes_during_masking(
     tmp_path: Path, last: type[MeshMessage]
 ) -> None:
     """It crashes instead of sending its first ``last`` message. The others mask again, without retraining."""
-    async with running(tmp_path, privacy=SUM, consensus=Consensus()) as cluster:
+    rounds = Rounds(interval_s=0.0, grace_s=0.0)
+    async with running(tmp_path, privacy=SUM, consensus=Consensus(), rounds=rounds) as cluster:
         await cluster.wait_for_round(2)
         leader = await cluster.wait_for_leader()
         victim = next(name for name in cluster.configs if name != leader)

@@ -3,6 +3,7 @@
 import asyncio
 
 import pytest
+from msgspec import UNSET
 
 from appliance.cluster.mesh.blobs import TransferError
 from appliance.common.ids import compute_digest
@@ -17,8 +18,8 @@ from tests.simulated.virtual.loop import on_virtual_time
 DEADLINE_S = 60.0
 
 
-def sharded_cluster(folder, **settings):
-    rounds = Rounds(interval_s=0.0, deadline_s=DEADLINE_S)
+def sharded_cluster(folder, grace_s=UNSET, **settings):
+    rounds = Rounds(interval_s=0.0, deadline_s=DEADLINE_S, grace_s=grace_s)
     return running(folder, task=LARGE_TOY, privacy=Privacy("sum"), rounds=rounds, **settings)
 
 
@@ -60,7 +61,7 @@ async def test_sites_that_accept_no_connections_contribute_but_own_no_shard(tmp_
 @pytest.mark.parametrize("is_leader", [False, True])
 @on_virtual_time
 async def test_round_completes_without_owner_that_dies(tmp_path, kind, is_leader):
-    async with sharded_cluster(tmp_path) as cluster:
+    async with sharded_cluster(tmp_path, grace_s=3.0) as cluster:
         await cluster.wait_for_round(1)
         victim = cluster.leader if is_leader else followers(cluster)[0]
 
@@ -70,7 +71,7 @@ async def test_round_completes_without_owner_that_dies(tmp_path, kind, is_leader
             return blob
 
         intercept(cluster, victim, die)
-        await cluster.wait_for_round(2, within_s=12.0)
+        await cluster.wait_for_round(2, within_s=15.0)
         assert (cluster.lineage[2].updates, list(cluster.lineage[2].absent)) == (4, [victim])
         assert_nobody_retrained(cluster)
 
@@ -82,7 +83,7 @@ async def test_round_completes_without_owner_that_dies(tmp_path, kind, is_leader
 @on_virtual_time
 async def test_owner_that_withholds_data_costs_seconds(tmp_path, kind, victims, updates):
     """It stays live for consensus. A site is left out only if it is clearly the one at fault."""
-    async with sharded_cluster(tmp_path) as cluster:
+    async with sharded_cluster(tmp_path, grace_s=0.0) as cluster:
         await cluster.wait_for_round(1)
         faulty, victim, *_ = followers(cluster)
 

@@ -29,7 +29,7 @@ def authors(cluster: Cluster, since: int = 1) -> list[set[NodeName]]:
 
 
 @on_virtual_time
-async def test_lagging_node_fetches_only_latest_model(tmp_path: Path) -> None:
+async def test_lagging_node_fetches_no_model_that_it_would_not_retain(tmp_path: Path) -> None:
     async with running(
         tmp_path, nodes=3, training_s=short_training_s, delivery=SHORT_WINDOW, compact_after=6
     ) as cluster:
@@ -44,8 +44,10 @@ async def test_lagging_node_fetches_only_latest_model(tmp_path: Path) -> None:
         restores = [line for line in cluster.find_logs("restored a snapshot", SLOW) if line.at > came_back_at]
         assert len(restores) <= 2, "expected at most its own snapshot and the leader's"
         requests = [line for line in cluster.find_logs("downloading model", SLOW) if line.at > came_back_at]
-        assert len(requests) == 1, "expected one request, for the latest model"
-        assert not any(cluster.has_model(SLOW, model) for model in cluster.lineage[missed_from + 1 : back_at - 1])
+        retained = cluster[SLOW]._core.studies.retained_models(cluster.configs[SLOW].models)
+        missed = [model for model in cluster.lineage[missed_from + 1 : back_at - 1] if model.digest not in retained]
+        assert len(requests) <= len(retained) < len(missed)
+        assert not any(cluster.has_model(SLOW, model) for model in missed)
         rejoined_at = len(cluster.lineage)
         await cluster.run_rounds(4)
         assert all(SLOW in names for names in authors(cluster, rejoined_at + 1))

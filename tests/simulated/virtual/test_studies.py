@@ -185,7 +185,7 @@ async def test_initial_model_stays_pinned_while_its_source_study_is_deleted(tmp_
         await cluster.until(lambda: cluster["node1"]._core.pinned)
         await start(cluster, "node1", toy_study("sooner", initial="study:toy"))
         for study in ("sooner", "toy"):
-            await submit_request(cluster, "node0", SetStudyState(study, "delete"))
+            await submit_request(cluster, "node1", SetStudyState(study, "delete"))
         await cluster.run(5)
         may_submit.set()
         await later

@@ -160,7 +160,7 @@ async def test_node_that_crashes_at_any_write_while_it_learns_of_the_deletion_ke
 
 @on_virtual_time
 async def test_node_that_lacks_the_best_model_keeps_those_that_it_has_and_says_so(tmp_path):
-    async with consortium(tmp_path, Rounds(interval_s=1.0)) as cluster:
+    async with consortium(tmp_path, Rounds(interval_s=1.0, grace_s=0.0)) as cluster:
         await cluster.wait_for_round(2)
         await cluster.stop("node3")
         await cluster.run_rounds(4)

@@ -10,7 +10,7 @@ from appliance.protocol.settings import Privacy
 from tests.simulated.virtual import site_faults
 from tests.simulated.virtual.cluster import running
 from tests.simulated.virtual.loop import on_virtual_time
-from tests.simulated.virtual.operators import remove_member, require_approval, set_approval, start, toy_study
+from tests.simulated.virtual.operators import require_approval, set_approval, start, toy_study
 from tests.simulated.virtual.test_studies import lineage, wait_until_finished
 from tests.simulated.virtual.test_study_rounds import ONE_ROUND, TABULAR_TOY, record_orders
 
@@ -92,8 +92,6 @@ async def test_validation_sites_do_not_replace_training_sites(tmp_path):
         await cluster.run(15)
         assert len(lineage(cluster, "s")) == 2
         assert cluster["node0"].status().verdict == "Training is waiting for node2."
-        with pytest.raises(OperatorError, match="2 training sites"):
-            await remove_member(cluster, "node2")
         cluster.start("node2")
         await wait_until_finished(cluster, "s")
 

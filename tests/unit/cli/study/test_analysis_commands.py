@@ -112,7 +112,7 @@ def analysis_details(study, sites=("node0", "node1", "node2"), **changes):
 
 def show(monkeypatch, *studies):
     make_cluster()
-    monkeypatch.setattr(NodeApi, "studies", lambda _: list(studies))
+    monkeypatch.setattr(NodeApi, "studies", lambda _, **__: list(studies))
     review, _, settings = run("study", "show", "a", *CONFIG).output.partition("exactly these settings:")
     return " ".join(review.split()), settings
 
@@ -143,7 +143,7 @@ def test_show_warns_of_a_plugin_and_asks_no_approval_outside_the_sites(monkeypat
 @pytest.mark.parametrize("option", [(), ("--study", "a")])
 def test_model_command_on_an_analysis_points_to_its_result(monkeypatch, command, option):
     make_cluster()
-    monkeypatch.setattr(NodeApi, "studies", lambda _: [analysis_details(ANALYSIS)])
+    monkeypatch.setattr(NodeApi, "studies", lambda _, **__: [analysis_details(ANALYSIS)])
     assert "study result a" in run(*command.split(), *option, *CONFIG, status=1).output
 
 

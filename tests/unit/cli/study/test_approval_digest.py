@@ -26,7 +26,7 @@ OTHER = replace(REVIEWED, training=Training(seed=46011104), privacy=Privacy("sea
 def serve(monkeypatch, study):
     found = details(study)
     found = replace(found, view=replace(found.view, sites={"node0": SiteView("missing", ABSENCE_TEXTS["approval"])}))
-    monkeypatch.setattr(NodeApi, "studies", lambda _: [found])
+    monkeypatch.setattr(NodeApi, "studies", lambda _, **__: [found])
 
 
 @pytest.fixture
