@@ -58,7 +58,7 @@ def test_rounds_survive_cut_connections_and_a_silent_relay(programs):
 @pytest.mark.alone
 @pytest.mark.timeout(600)
 def test_rounds_of_all_sites_finish_on_a_flapping_link_with_few_more_bytes(programs):
-    """A round takes about 27 s, and the link is up for 15 s and down for 10 s."""
+    """A round takes about 20 s, and the link is up for 15 s and down for 10 s."""
     with limited_network([Link(4)] * 5) as sites:
         cluster = SyntheticCluster(programs, Release(), len(sites), sites)
         cluster.start(4, "sum", rounds="quorum = 5")

@@ -35,6 +35,14 @@ async def crash_leader_during(cluster: Cluster, after_s: float, request: Corouti
     return "" if error is None else str(error)
 
 
+async def until_all_approve(cluster: Cluster, name: str) -> None:
+    def is_approved() -> bool:
+        states = [node._core.studies.by_name.get(name) for node in cluster.up.values()]
+        return all(state is not None and len(state.approvals) == 3 for state in states)
+
+    await cluster.until(is_approved)
+
+
 async def follower(cluster: Cluster) -> NodeName:
     """Return the name of a follower."""
     leader = await cluster.wait_for_leader()
@@ -49,9 +57,7 @@ async def test_study_requests_apply_exactly_once_despite_leader_crash(tmp_path: 
             name = f"study-{number}"
             requester = await follower(cluster)
             assert not await crash_leader_during(cluster, after_s, start(cluster, requester, toy_study(name)))
-            await cluster.until(
-                lambda: all(len(node._core.studies.by_name[name].approvals) == 3 for node in cluster.up.values())
-            )  # noqa: B023
+            await until_all_approve(cluster, name)
             for to in ("pause", "resume"):
                 requester = await follower(cluster)
                 assert not await crash_leader_during(
