@@ -160,6 +160,7 @@ nightly: $(FUZZER)
 	$(BIN)/python -m tests.simulated.virtual.chaos --histories 5000
 	$(BIN)/python -m tests.simulated.virtual.byzantine --histories 2000
 	$(BIN)/python -m tests.simulated.virtual.liveness --histories 2000
+	$(BIN)/python -m tests.simulated.virtual.outages --histories 1000
 	P2PFL_EVERY_WRITE=1 $(BIN)/pytest -n 2 --dist worksteal --timeout 3600 tests/simulated/virtual/test_every_write.py
 	$(BIN)/pytest -n 2 --dist worksteal --hypothesis-profile nightly --timeout 1200 tests/unit
 	$(BIN)/python -m tests.security.fuzz --all --seconds 600 --at-once 2

@@ -319,3 +319,29 @@ def test_columns_that_a_table_cannot_supply_as_numbers_are_named(order):
         write_table(columns, name)
     options, output = new("--data", "u.csv")
     assert ("crp" in options["numbers"], "<5" in output, "type of dose" in output) == (False, True, True)
+
+
+@pytest.mark.parametrize(
+    "privacy",
+    [
+        "",
+        '[privacy]  # a comment\nexchange = "sum"\n',
+        '[privacy]\nsites = [\n  "a", "b",\n  "c",\n]\nexchange = "sum"\n',
+    ],
+    ids=["no section", "no sites", "other sites"],
+)
+def test_copy_of_a_study_gets_the_given_sites(privacy):
+    Path("old.toml").write_text(f'name = "old"\n{privacy}[rounds]\nlast = 3\n')
+    assert run("study", "new", "copy", "--from", "old.toml", "--site", "x", "--site", "y", "--site", "z").exit_code == 0
+    study = load_study(Path("copy.toml"))
+    assert (study.privacy.sites, study.rounds.last) == (("x", "y", "z"), 3)
+
+
+def test_sites_must_be_members_and_decide_the_exchange():
+    make_cluster()
+    new = ("study", "new", "s", "--task", "ann", *CONFIG, "--site", "node0", "--site")
+    assert "nobody is not a member" in run(*new, "nobody").output
+    assert not Path("s.toml").exists()
+    assert run(*new, "node1").exit_code == 0
+    privacy = load_study(Path("s.toml")).privacy
+    assert (privacy.sites, privacy.exchange) == (("node0", "node1"), "sealed")
