@@ -340,7 +340,7 @@ def test_copy_of_a_study_gets_the_given_sites(privacy):
 def test_sites_must_be_members_and_decide_the_exchange():
     make_cluster()
     new = ("study", "new", "s", "--task", "ann", *CONFIG, "--site", "node0", "--site")
-    assert "nobody is not a member" in run(*new, "nobody").output
+    assert "nobody is not a member" in run(*new, "nobody", status=1).output
     assert not Path("s.toml").exists()
     assert run(*new, "node1").exit_code == 0
     privacy = load_study(Path("s.toml")).privacy
