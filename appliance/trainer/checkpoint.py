@@ -4,6 +4,7 @@ The sample order is not stored, because it is derived from the seed, round, epoc
 checkpoint therefore produces the same bytes as an uninterrupted one.
 """
 
+import contextlib
 import hashlib
 import math
 import mmap
@@ -144,6 +145,8 @@ def restore_state(state: TrainingState, network: Network, optimizer: LocalOptimi
 
 
 _MAGIC = b"p2pfl-node checkpoint 1\n"
+MAX_PRIVATE_CHECKPOINTS = 4
+_PRIVATE_PREFIX = "private-"
 _LENGTH_BYTES = 4
 
 _Count = Annotated[int, Meta(ge=0, lt=2**62)]
@@ -194,9 +197,14 @@ class CheckpointStore:
     The checksummed file contains the header's length (4 bytes, little-endian), the header as msgpack, and the tensors.
     """
 
-    def __init__(self, directory: Path) -> None:
-        self._path = directory / "checkpoint"
+    def __init__(self, directory: Path, private_study: str = "") -> None:
+        """Studies share one file. One with a privacy budget has its own, since repeating a round would spend more."""
+        self._path = directory / (f"{_PRIVATE_PREFIX}{private_study}" if private_study else "checkpoint")
         prepare_directory(directory)
+        with contextlib.suppress(OSError):  # of studies that were deleted, or have ended without this site
+            others = set(directory.glob(f"{_PRIVATE_PREFIX}*")) - {self._path}
+            for path in sorted(others, key=lambda path: path.stat().st_mtime)[:-MAX_PRIVATE_CHECKPOINTS]:
+                path.unlink()
 
     def save(self, header: CheckpointHeader, *tensors: bytes | memoryview) -> None:
         """Durably replace the checkpoint. ``tensors`` are the parts of its safetensors bytes; they are not copied."""

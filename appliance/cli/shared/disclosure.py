@@ -51,6 +51,8 @@ def shared_data(details: StudyDetails, site: NodeName) -> Iterator[str]:
         return
     if study.privacy.sites:
         yield "all members store every model and its metrics, also those outside privacy.sites"
+        if study.privacy.exchange == "sealed":
+            yield "any of them can be the leader, which reads each update"
     if not study.trains_at(site):
         yield f"each round: {statistics}; no weights, and no column statistics"
         if study.privacy.shares_site_metrics:

@@ -245,6 +245,8 @@ def _review_rows(details: StudyDetails, config: Config, studies: list[StudyDetai
     for index, text in enumerate(unmet if unmet and details.view.includes(config.node) else ["nothing"]):
         yield "" if index else "missing here", text
     sites = [f"{site}: {_describe_site(details, site)}" for site in details.view.sites]
+    past = details.view.participation
+    sites += [f"{site}: has left; {each.text}" for site, each in past.items() if site not in details.view.sites]
     for heading, texts in (("sites", sites), ("notes", details.view.notes)):
         for index, text in enumerate(texts):
             yield "" if index else heading, textwrap.fill(text, _TEXT_WIDTH, subsequent_indent="  ")

@@ -33,6 +33,7 @@ class Attempt:
         shards: the latest report of each owner whose shard takes time.
         silent_at: when the first owner gave up on a member, or the leader on an owner.
         lost_owners: the owners whose shard the leader could not get.
+        is_extended: whether an outage has postponed the deadline.
         is_summed: whether the leader has stored the sum of all shards.
     """
 
@@ -48,6 +49,7 @@ class Attempt:
     shards: dict[NodeName, ShardStatus] = field(default_factory=dict)
     silent_at: float = math.inf
     lost_owners: set[NodeName] = field(default_factory=set)
+    is_extended: bool = False
     is_summed: bool = False
 
     def record(self, responses: set[NodeName], node: NodeName, now: Monotonic) -> None:

@@ -32,7 +32,7 @@ def absences(state: StudyState, model: GlobalModel) -> dict[NodeName, SiteAbsenc
 
 
 def site_participation(state: StudyState, members: Collection[NodeName]) -> dict[NodeName, ParticipationView]:
-    """Return the participation of each member that was a site in a training round. It is counted once per commit."""
+    """Return the participation of each site of a training round, also if it has left. It is counted once per commit."""
     key = state.lineage.next_version, frozenset(members), dict(state.approvals)
     if state.lineage not in _cache or _cache[state.lineage][0] != key:
         _cache[state.lineage] = key, _count(state, frozenset(members))
@@ -86,12 +86,12 @@ def _count(state: StudyState, members: frozenset[NodeName]) -> dict[NodeName, Pa
             present=counts[site]["present"],
             unknown=counts[site]["unknown"],
             absences=missed,
-            left_out=_left_out(state, site, recent),
+            left_out=_left_out(state, site, recent) if site in members else None,
             since_round=None if is_complete else first_round,
             trains=state.study.trains_at(site),
         )
 
-    return {site: view(site) for site in sorted(members & counts.keys())}
+    return {site: view(site) for site in sorted(counts)}
 
 
 def _outcomes(state: StudyState, model: GlobalModel, members: frozenset[NodeName]) -> dict[NodeName, _Outcome]:
@@ -107,4 +107,7 @@ def _outcomes(state: StudyState, model: GlobalModel, members: frozenset[NodeName
     elif model.members - model.updates > len(model.absent) or has_surplus:
         outcome = "unknown"  # an anonymous update is missing, or one of these sites was no member then
     absent = {site: reason for site, reason in absences(state, model).items() if site in sites}
-    return {**dict.fromkeys(others, outcome), **absent}
+    former: dict[NodeName, _Outcome] = dict.fromkeys(others - members, outcome)
+    if len(others) > (listed := model.members - len(model.absent)):  # some had left by then
+        former = {} if len(others & members) >= listed else dict.fromkeys(former, "unknown")
+    return {**dict.fromkeys(others & members, outcome), **former, **absent}

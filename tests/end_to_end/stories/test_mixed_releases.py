@@ -62,7 +62,7 @@ class MixedCluster:
             prepare_site(node, rng, "")
             node.file.write_text(node.file.read_text().replace("[consensus]\n", TIMEOUTS))
         self.study = folder / "study.toml"
-        self.study.write_text(STUDY.replace("PRIVACY", SETTINGS).replace("last = 200, ", ""))
+        self.study.write_text(STUDY.replace("PRIVACY", SETTINGS).replace("last = 200", "deadline_s = 40.0"))
         self.models: list[dict[str, Any]] = []
         """The longest lineage that any node has reported."""
         self._running = list(self.nodes)

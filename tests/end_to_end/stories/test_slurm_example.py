@@ -67,8 +67,9 @@ def test_rounds_wait_for_queued_jobs(tmp_path):
         start(2, *slurm.prefix, sys.executable, SUBMITTER, shared, "0", "1")
         with Site(sockets[1]) as site:
             site.expect_job(600, "nightly")
-        # One update would close a round.
-        cluster.start_study("batch", {"exchange": "sealed", "trusted_sites": True}, quorum=1, deadline_s=600.0)
+        # One update would close a round, so the study names its sites, and begins once all have approved it.
+        privacy = {"exchange": "sealed", "trusted_sites": True, "sites": [*cluster.nodes]}
+        cluster.start_study("batch", privacy, quorum=1, deadline_s=600.0)
         cluster.wait(lambda: "queued job" in _waits(cluster["node2"]), "the example's job is queued")
         job = slurm.run("squeue", "--noheader", "--states=PENDING", "--format=%i")
 

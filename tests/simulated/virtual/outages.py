@@ -168,6 +168,8 @@ def _check_participation(history: History, cluster: Cluster) -> None:
         sites = set(study.privacy.sites or cluster.configs)
         for model in (each for each in cluster.lineage if each.study == study.name and each.updates):
             excused = sites & {site for site, first, last in history.excused if first <= model.round <= last}
+            if not study.privacy.sites:  # it begins without waiting for all approvals
+                excused |= {site for site, reason in model.absent.items() if reason == "approval"}
             assert model.absent.keys() <= excused, f"round {model.round} lacks {model.absent}"
             assert len(sites - excused) <= model.updates <= len(sites), f"round {model.round}: {model.updates} updates"
 

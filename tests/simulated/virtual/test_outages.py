@@ -3,10 +3,13 @@
 import asyncio
 
 import pytest
+from msgspec.structs import replace
 
+from appliance.protocol.operator_requests import RollBack
 from appliance.protocol.settings import Consensus, Delivery, Privacy, Rounds
 from tests.simulated.virtual.cluster import LARGE_TOY, running
 from tests.simulated.virtual.loop import on_virtual_time
+from tests.simulated.virtual.operators import submit_request
 from tests.simulated.virtual.outages import crash, cut_off, restart, restart_trainer, run_history
 
 EXCHANGES = pytest.mark.parametrize("exchange", ["sum", "sealed"])
@@ -78,6 +81,33 @@ async def test_leader_names_the_site_that_it_waits_for(tmp_path):
         assert any(f"waits for {site} to return" in wait.reason for wait in cluster[cluster.leader].status().waiting)
 
 
+@on_virtual_time
+async def test_trainer_has_a_grace_period_again_once_it_has_been_back(tmp_path):
+    async with cluster_of_four(tmp_path, "sum") as cluster:
+        trainer = cluster[site := await follower_in_training(cluster)]._services.trainer
+        trainer.gone = True
+        await cluster.until(lambda: cluster.lineage[-2].absent)
+        await submit_request(cluster, cluster.leader, RollBack(len(cluster.lineage) - 2))
+        await cluster.run_rounds(1, within_s=GRACE_S / 2)
+        cluster.observer.training_s = lambda *_: 12.0
+        await cluster.run_rounds(1, within_s=GRACE_S)
+        trainer.gone, round_ = False, len(cluster.lineage)
+        await cluster.run(8)
+        await restart_trainer(cluster, site, 10)
+        await cluster.wait_for_round(round_)
+        assert cluster.lineage[round_].updates == 4
+
+
+@EXCHANGES
+@on_virtual_time
+async def test_round_ends_without_a_hung_site_although_no_leader_stays_for_a_deadline(tmp_path, exchange):
+    consensus, rounds = replace(ONE_LEADER, period_s=40.0), Rounds(interval_s=0.0, deadline_s=60.0)
+    async with running(tmp_path, nodes=4, privacy=Privacy(exchange), consensus=consensus, rounds=rounds) as cluster:
+        await cluster.wait_for_round(1)
+        cluster.observer.training_s = lambda _, name: 1e4 if name == "node3" else 1.0
+        await cluster.until(lambda: cluster.lineage[-1].absent == {"node3": "late"}, within_s=150)
+
+
 async def flap(cluster, site):
     while True:
         await asyncio.sleep(15)
@@ -86,12 +116,14 @@ async def flap(cluster, site):
         cluster.network.restore(site)
 
 
-@pytest.mark.parametrize(("exchange", "nodes"), [("sum", 5), ("sealed", 3)])
+@pytest.mark.parametrize(("exchange", "nodes", "deadline_s"), [("sum", 5, 45.0), ("sealed", 3, 600.0)])
 @on_virtual_time
-async def test_rounds_finish_on_a_flapping_link_with_few_more_bytes(tmp_path, exchange, nodes):
+async def test_rounds_finish_on_a_flapping_link_with_few_more_bytes(tmp_path, exchange, nodes, deadline_s):
     """One model takes 17 s, so its transfer does not fit into the 15 s for which the link is up."""
     settings = {"task": LARGE_TOY, "privacy": Privacy(exchange), "consensus": ONE_LEADER, "nodes": nodes}
-    async with running(tmp_path, rounds=Rounds(interval_s=0.0, quorum=nodes), **settings) as cluster:
+    async with running(
+        tmp_path, rounds=Rounds(interval_s=0.0, quorum=nodes, deadline_s=deadline_s), **settings
+    ) as cluster:
 
         async def bytes_of_two_rounds():
             before = cluster.network.sent.total()

@@ -59,11 +59,11 @@ def shown(cluster: Cluster, name: str = "toy") -> tuple[str, str]:
     return " ".join(capture.get().split()), " ".join(rows.split())
 
 
-async def assert_evidence_agrees(cluster: Cluster, name: str = "toy", former: str | None = None) -> None:
+async def assert_evidence_agrees(cluster: Cluster, name: str = "toy") -> None:
     path = cluster.folder / "evidence.json"
     path.write_bytes(await read_evidence(cluster, "node0", name))
     report = check.check(path, next(cluster.folder.rglob("ca.pem")), [])
-    lines = [line for line in report if line.startswith("participation:") and line.split()[1] != former]
+    lines = [line for line in report if line.startswith("participation:")]
     assert lines == [f"participation: {site} {each.text}" for site, each in view(cluster, name).participation.items()]
 
 
@@ -164,11 +164,13 @@ async def test_new_member_counts_from_its_approval_and_removal_changes_no_count(
         cluster.start("node4")
         await submit_request(cluster, "node0", addition)
         await cluster.run_rounds(2)
+        until_removal = view(cluster).trained_rounds
         await remove_member(cluster, "node3")
         await cluster.run_rounds(2, *FOUNDERS, "node4")
-        total = view(cluster).trained_rounds
-        assert counts(view(cluster)) == {**dict.fromkeys(FOUNDERS, (total, total)), "node4": (total - before,) * 2}
-        await assert_evidence_agrees(cluster, former="node3")
+        total, found = view(cluster).trained_rounds, counts(view(cluster))
+        assert until_removal <= found.pop("node3")[0] < total
+        assert found == {**dict.fromkeys(FOUNDERS, (total, total)), "node4": (total - before,) * 2}
+        await assert_evidence_agrees(cluster)
 
 
 @on_virtual_time

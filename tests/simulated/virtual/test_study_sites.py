@@ -93,6 +93,35 @@ async def test_only_its_sites_control_a_study(tmp_path):
 
 
 @on_virtual_time
+async def test_approving_a_finished_study_gives_no_control(tmp_path):
+    async with idle_cluster(tmp_path, nodes=4, start=False) as cluster:
+        require_approval(cluster, "node3")
+        cluster.start()
+        await until_finished(cluster, "toy")
+        await set_approval(cluster, "node3", "toy", approves=True)
+        with pytest.raises(OperatorError, match="can't delete it"):
+            await submit_request(cluster, "node3", SetStudyState("toy", "delete"))
+
+
+@pytest.mark.parametrize("exchange", ["sum", "sealed"])
+@on_virtual_time
+async def test_private_study_that_yields_spends_no_budget_on_its_interrupted_round(tmp_path, exchange):
+    """The budget covers exactly ``rounds.last`` rounds, so the study would never finish."""
+    async with idle_cluster(tmp_path, nodes=4) as cluster:
+        await until_finished(cluster, "toy")
+        for name, sites in (("private", None), ("other", SITES)):
+            study = study_of(name, sites, last=3, exchange=exchange, quorum=len(sites or cluster.configs))
+            await start(cluster, "node0", replace(study, privacy=replace(study.privacy, epsilon=4.0)))
+        await cluster.until(lambda: (each := view(cluster, "node0", "private")) and each.trained_rounds == 1)
+        cluster.kill("node3")
+        await until_finished(cluster, "other")
+        cluster.start("node3")
+        await until_finished(cluster, "private")
+        assert view(cluster, "node0", "private").trained_rounds == 3
+        assert not list(cluster.state_dirs["node0"].glob("trainer/checkpoint/private-*"))
+
+
+@on_virtual_time
 async def test_member_can_leave_and_the_quorum_stays(tmp_path):
     """A majority of the remaining three sites would be two."""
     async with idle_cluster(tmp_path, nodes=4) as cluster:
