@@ -63,6 +63,7 @@ def test_rounds_wait_for_queued_jobs(tmp_path):
 
         probe = f"test -e {sockets[2]} && echo reachable || echo unreachable; exec sleep 600"
         blocker = slurm.run("sbatch", "--parsable", f"--output={tmp_path}/probe", "--wrap", probe)
+        cluster.wait((tmp_path / "probe").exists, "a job occupies the batch cluster")
         start(0, sys.executable, "-c", PASSIVE_SITE)
         start(2, *slurm.prefix, sys.executable, SUBMITTER, shared, "0", "1")
         with Site(sockets[1]) as site:
