@@ -17,7 +17,7 @@ SEALED = {"exchange": "sealed", "trusted_sites": True}
 def test_site_reports_an_unserved_study_and_still_starts_and_trains_its_own(tmp_path):
     programs = [["-c", PROGRAM.format(study=study)] for study in (None, None, "other")]
     with ScriptCluster.started(tmp_path) as cluster, cluster.run(*programs):
-        cluster.start_study("s", SEALED, quorum=2, last=1000, interval_s=1.0, deadline_s=600.0)
+        cluster.start_study("s", SEALED, quorum=2, last=1000, interval_s=1.0, deadline_s=600.0, grace_s=2.0)
         trained = cluster.wait(lambda: [each for each in cluster["node0"].lineage("s") if each.study_round], "a model")
         assert trained[0].absent == {"node2": ABSENCE_TEXTS["trainer"]}
         [problem] = [each for each in cluster["node2"].status().problems if each.node == "node2"]

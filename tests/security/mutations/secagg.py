@@ -59,7 +59,7 @@ SECAGG = (
     Mutation(
         "cohort below the study's quorum",
         COHORT_VALIDATION,
-        "trainers < needed or ",
+        "trainers < plan.updates_needed(sites) or ",
         "",
         "a leader excludes a site, and compares the sums with and without it",
     ),
