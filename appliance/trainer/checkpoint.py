@@ -145,7 +145,7 @@ def restore_state(state: TrainingState, network: Network, optimizer: LocalOptimi
 
 
 _MAGIC = b"p2pfl-node checkpoint 1\n"
-MAX_PRIVATE_CHECKPOINTS = 4
+MAX_PRIVATE_CHECKPOINTS = 16
 _PRIVATE_PREFIX = "private-"
 _LENGTH_BYTES = 4
 

@@ -101,7 +101,7 @@ async def test_trainer_has_a_grace_period_again_once_it_has_been_back(tmp_path):
 @EXCHANGES
 @on_virtual_time
 async def test_round_ends_without_a_hung_site_although_no_leader_stays_for_a_deadline(tmp_path, exchange):
-    consensus, rounds = replace(ONE_LEADER, period_s=40.0), Rounds(interval_s=0.0, deadline_s=60.0)
+    consensus, rounds = replace(ONE_LEADER, period_s=25.0), Rounds(interval_s=0.0, deadline_s=40.0)
     async with running(tmp_path, nodes=4, privacy=Privacy(exchange), consensus=consensus, rounds=rounds) as cluster:
         await cluster.wait_for_round(1)
         cluster.observer.training_s = lambda _, name: 1e4 if name == "node3" else 1.0
