@@ -60,6 +60,9 @@ def base_view(
     needs, present = core.scheduler.sites_needed(state), core.aggregator.membership.sites
     willing = [site for site in members if site in present and state.approvals.get(site, True)]
     awaits_approval = lacks > 0 and needs <= len(state.study.training_sites(willing))
+    undecided = state.undecided_sites(present) if awaits_approval else ()
+    named = undecided if state.study.kind.has_model else ()  # in the phrase
+    decided = {site: view for site, view in sites.items() if site not in named}
     command = pause_command([other.study.name for other in ahead])
     if state.state == "paused" or lacks:
         command = f"p2pfl-node study {'approve' if awaits_approval else 'stop' if lacks else 'resume'} {name}"
@@ -74,7 +77,7 @@ def base_view(
         metrics=None,
         best=None,
         sites=sites,
-        approvals="" if phase == "finished" else describe_approvals(sites),
+        approvals="" if phase == "finished" else describe_approvals(decided),
         needs=needs,
         lacks=lacks,
         awaits_approval=awaits_approval,
@@ -85,7 +88,7 @@ def base_view(
         command=command,
         named_sites=sorted(state.study.privacy.sites or ()),
         initial_sites=list(state.initial_sites),
-        undecided=list(state.undecided_sites(present)) if awaits_approval else [],
+        undecided=list(undecided),
     )
 
 

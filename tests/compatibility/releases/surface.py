@@ -290,7 +290,8 @@ def _sample(info: Any) -> Any:
         case kinds.StructType():
             return info.cls(**{field.name: _sample(field.type) for field in info.fields})
         case kinds.DictType():
-            return {"node0": _sample(info.value_type)}
+            key = _sample(info.key_type) if isinstance(info.key_type, kinds.LiteralType) else "node0"
+            return {key: _sample(info.value_type)}
         case kinds.ListType() | kinds.VarTupleType():
             return [_sample(info.item_type)]
         case kinds.LiteralType():

@@ -136,9 +136,8 @@ async def test_checker_detects_tampered_evidence(tmp_path: Path) -> None:
 
     file, authority = tmp_path / "evidence.json", tmp_path / "c/node0/tls/ca.pem"
     file.write_bytes(content)
-    study, first, asked, *_, approved, versions, _privacy, equivocators, model, unanchored = check.check(
-        file, authority, [newest]
-    )
+    lines = [line for line in check.check(file, authority, [newest]) if not line.startswith("participation:")]
+    study, first, asked, *_, approved, versions, _privacy, equivocators, model, unanchored = lines
     assert re.fullmatch(r"entry \d+: node3 asked to remove node3", asked)
     assert study.startswith("study toy of the cluster p2pfl: sha256:")
     assert re.search(r": node0, node1, node2, node3; .*node3 leaves", first)

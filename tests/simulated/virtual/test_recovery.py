@@ -120,7 +120,8 @@ async def test_survivors_form_new_cluster_and_lost_nodes_rejoin(tmp_path: Path) 
         evidence.write_bytes(await read_evidence(cluster, first, "toy"))
         model = tmp_path / "model.safetensors"
         model.write_bytes((await cluster[first].find_model(str(committed - 1), "toy"))[1][:])
-        _, *members, unsigned, _, _, model_line, _ = check.check(evidence, tmp_path / "c/node0/tls/ca.pem", [model])
+        lines = check.check(evidence, tmp_path / "c/node0/tls/ca.pem", [model])
+        _, *members, unsigned, _, _, model_line, _ = (line for line in lines if not line.startswith("participation:"))
         assert members[2].startswith(f"RECOVERY by {first}")
         members = [each.split(";")[0] for each in members[:2]]
         prefix = "founding members, to be confirmed independently: "
