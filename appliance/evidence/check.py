@@ -927,8 +927,8 @@ class Audit:
         for site, counts in sorted(self._outcomes.items()):
             verb = "evaluated" if site in self.study.get("rounds", {}).get("validation_only", ()) else "trained"
             rounds, unknown = f"{counts.total():,} round{'s' * (counts.total() != 1)}", counts["unknown"]
-            reasons = [(why, count) for why, count in counts.most_common() if why not in ("present", "unknown")]
-            missed = ", ".join(f"{count:,} ({ABSENCE_TEXTS.get(why, why)})" for why, count in reasons)
+            reasons = [each for each in counts.most_common() if each[0] not in ("present", "unknown")]
+            missed = ", ".join(f"{count:,} ({ABSENCE_TEXTS.get(reason, reason)})" for reason, count in reasons)
             details = f"; missed {missed}" * bool(missed) + f"; unknown for {unknown:,}" * bool(unknown)
             present = f"{'at least ' * bool(unknown)}{counts['present']:,}"
             yield f"participation: {site} {verb} in {present} of {rounds}{details}"

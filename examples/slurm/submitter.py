@@ -26,7 +26,8 @@ shared, job_arguments = Path(sys.argv[1]).resolve(), sys.argv[2:]
 
 
 def slurm(*command: str) -> str:
-    return subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout.strip()  # noqa: S603
+    result = subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True)  # noqa: S603 - no shell is used
+    return result.stdout.strip()
 
 
 def job_directory(work: Work) -> Path:

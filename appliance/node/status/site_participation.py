@@ -80,7 +80,11 @@ def _count(state: StudyState, members: frozenset[NodeName]) -> dict[NodeName, Pa
     is_complete, recent = len(state.lineage.models) == state.lineage.next_version, _recent_rounds(state)
 
     def view(site: NodeName) -> ParticipationView:
-        missed = {reason: n for reason, n in counts[site].most_common() if reason != "present" and reason != "unknown"}  # noqa: PLR1714
+        missed = {
+            reason: count
+            for reason, count in counts[site].most_common()
+            if reason != "present" and reason != "unknown"  # noqa: PLR1714 - mypy narrows the type only this way
+        }
         return ParticipationView(
             rounds=counts[site].total(),
             present=counts[site]["present"],

@@ -77,7 +77,7 @@ def test_rounds_wait_for_queued_jobs(tmp_path):
         for name, job_name in (("node2", job), ("node1", "nightly")):
             cluster[name].stop()
             cluster[name].start()
-            cluster.wait(lambda: f"queued job {job_name}" in _waits(cluster[name]), "status names the job")  # noqa: B023
+            cluster.wait(lambda n=name, j=job_name: f"queued job {j}" in _waits(cluster[n]), "status names the job")
         pass_time(IDLE_TRAINER_TIMEOUT_S + 2)
         assert slurm.run("squeue", "--noheader", "--states=PENDING", "--format=%i") == job
         assert (tmp_path / "probe").read_text() == "unreachable\n"

@@ -1,7 +1,7 @@
 """Studies on different subsets of the members, while sites have outages, queued jobs and expiring certificates.
 
 Two invariants are checked. A site that returns within its grace period, and finishes before the deadline, is in the
-round. And a study that can run does, even if an earlier one needs a site that has failed for good.
+round. And a study that can run does, even if an earlier one needs a site that has failed permanently.
 ``python -m tests.simulated.virtual.outages --histories N --seed S`` runs N histories from seed S.
 """
 
@@ -71,7 +71,7 @@ class History:
 
     Attributes:
         events: each has a site, an action, a delay, and a duration as a fraction of the longest that is tolerated.
-        failure: a site, and how it fails for good after the events; None if it does not.
+        failure: a site, and how it fails permanently after the events; None if it does not.
         queued_s: the time for which each site's next job is queued.
         excused: for each site, the first and the last round that may lack it.
     """

@@ -110,10 +110,8 @@ async def test_round_ends_without_a_hung_site_although_no_leader_stays_for_a_dea
 
 async def flap(cluster, site):
     while True:
-        await asyncio.sleep(15)
-        cluster.network.partition([site], cluster.configs)
-        await asyncio.sleep(10)
-        cluster.network.restore(site)
+        await cluster.run(15)
+        await cut_off(cluster, site, 10)
 
 
 @pytest.mark.parametrize(("exchange", "nodes", "deadline_s"), [("sum", 5, 45.0), ("sealed", 3, 600.0)])
