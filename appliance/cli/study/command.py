@@ -316,11 +316,10 @@ def approve(file: Path, name: str, digest: str) -> None:
     details = api.study(name)
     if not details.study.kind.has_model and not digest:  # the digest comes from study show, which has printed this
         console().print(_render_rows(_analysis_rows(details, config.node, api.studies())))
-    here = details.view.sites.get(config.node)
-    if details.view.state == "finished" and here is not None and here.absence in disclosure.NOT_APPROVED:
-        click.echo(f"{name} has finished, so the cluster has not recorded this approval")
-        return
     click.echo(escape_unprintable(f"this site approved {name}; it {details.view.text}"))
+    if details.view.state == "finished":
+        text = "an approval of a finished study is stored at this site, but gives it no control of the study."
+        click.echo(format_warning(text), err=True)
 
 
 @study.command(short_help="Deny a study access to this site's data.")
