@@ -161,11 +161,6 @@ def element_count(tensor: TensorLayout) -> int:
     return math.prod(tensor.shape)
 
 
-def is_batch_norm_statistic(name: str) -> bool:
-    """Return whether a tensor holds BatchNorm running statistics, which follow the data and are not trained."""
-    return name.endswith(("running_mean", "running_var"))
-
-
 def data_size(layout: ModelLayout) -> int:
     """Return the total size of a model's tensor data in bytes."""
     return sum(map(_tensor_size, layout))

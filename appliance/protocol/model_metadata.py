@@ -315,12 +315,18 @@ class AnalysisSum(MaskedSum, frozen=True, kw_only=True, tag="AnalysisSum"):
         return self.asked
 
 
-class TensorLayout(Struct, frozen=True, forbid_unknown_fields=True):
-    """The name, safetensors dtype (such as ``F32``) and shape of one tensor."""
+TensorRole = Literal["parameter", "statistic", "counter", "frozen"]
+"""A parameter is trained. A statistic follows the data, like BatchNorm's variance. A counter holds integers. A frozen
+tensor is a parameter that an earlier study has trained, and that this one leaves unchanged."""
+
+
+class TensorLayout(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """The name, safetensors dtype (such as ``F32``) and shape of one tensor, and its role if its model describes it."""
 
     name: str
     dtype: str
     shape: tuple[int, ...]
+    role: TensorRole | None = None
 
 
 ModelLayout = tuple[TensorLayout, ...]

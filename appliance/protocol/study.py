@@ -123,6 +123,7 @@ class InitialModel(Struct, frozen=True, forbid_unknown_fields=True):
         metrics: the names of the task's custom metrics.
         multi_label: true, and otherwise unset, if a sample may belong to any number of the classes.
         source: with ``initial = "study:NAME"``, the model of that study from which it was made. From protocol 3.
+        has_roles: true, and otherwise unset, if the model describes which of its tensors are statistics.
     """
 
     digest: Digest
@@ -133,6 +134,7 @@ class InitialModel(Struct, frozen=True, forbid_unknown_fields=True):
     metrics: MetricNames = ()
     multi_label: bool | UnsetType = UNSET
     source: Digest | UnsetType = UNSET
+    has_roles: bool | UnsetType = UNSET
 
     @property
     def is_multi_label(self) -> bool:

@@ -1,4 +1,4 @@
-"""Converts tensors to float32, the wire format. Rejects values that would change by more than rounding."""
+"""Converts tensors to float32, the wire format, and back. Rejects values that would change by more than rounding."""
 
 import sys
 from typing import Any
@@ -7,6 +7,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from appliance.common.errors import OperatorError
+
+_INTEGER_DTYPES = {"bool", *(f"{sign}int{bits}" for sign in ("", "u") for bits in (8, 16, 32, 64))}
+
+
+def is_integer_dtype(dtype: str) -> bool:
+    return dtype in _INTEGER_DTYPES
 
 
 def to_float32(name: str, value: Any) -> NDArray[np.float32]:
@@ -35,6 +41,26 @@ def to_float32(name: str, value: Any) -> NDArray[np.float32]:
             "(24 bits of precision, maximum 3.4e38)"
         )
     return converted
+
+
+def dtype_name(value: Any) -> str:
+    """Return the name of a tensor's dtype, such as "int64" or "bfloat16"."""
+    is_torch = (torch := sys.modules.get("torch")) is not None and isinstance(value, torch.Tensor)
+    return str(value.dtype).removeprefix("torch.") if is_torch else np.asarray(value).dtype.name
+
+
+def from_float32(tensor: Any, dtype: str) -> Any:
+    """Return a float32 NumPy array or PyTorch tensor in this dtype. Integers are rounded to the nearest that it holds.
+
+    It stays float32 if its library lacks the dtype, as NumPy lacks bfloat16.
+    """
+    if dtype in _INTEGER_DTYPES:
+        low, high = (0, 1) if dtype == "bool" else (np.iinfo(dtype).min, min(np.iinfo(dtype).max, 2**62))
+        array = np.asarray(np.clip(np.rint(np.asarray(tensor, np.float64)), low, high)).astype(dtype)
+        return array if isinstance(tensor, np.ndarray) else sys.modules["torch"].from_numpy(array)
+    if isinstance(tensor, np.ndarray):
+        return tensor.astype(dtype) if dtype in ("float16", "float64") else tensor
+    return tensor.to(getattr(sys.modules["torch"], dtype)) if dtype in ("float16", "bfloat16", "float64") else tensor
 
 
 def _to_numpy(name: str, value: Any) -> NDArray[Any]:

@@ -8,33 +8,35 @@ from typing import Any
 
 import safetensors.numpy
 
+from appliance.aggregation.model_description import TensorDescription, read_description
+from appliance.aggregation.serialization import STATE_PREFIX
 from appliance.common.errors import OperatorError
-from appliance.site.float32_conversion import to_float32
+from appliance.site.float32_conversion import from_float32, to_float32
 
-STRATEGY_PREFIX = "aggregation."
-"""Tensors whose names begin with this belong to the aggregation strategy, not to the network."""
+Weights = dict[str, Any]
 
 
-def network_in(content: bytes) -> dict[str, Any]:
-    """Load a model's tensors, excluding strategy state: PyTorch tensors if torch is imported, else NumPy arrays."""
-    library = _safetensors_torch() if "torch" in sys.modules else safetensors.numpy
-    return {name: tensor for name, tensor in library.load(content).items() if not name.startswith(STRATEGY_PREFIX)}
+def network_in(content: bytes, declared: Mapping[str, TensorDescription] = {}, *, has_dtypes: bool = False) -> Weights:
+    """Load a model's tensors, excluding strategy state: PyTorch tensors if torch is imported, else NumPy arrays.
+
+    Args:
+        declared: this program's tensors, whose order and dtypes take precedence over those that the model describes.
+        has_dtypes: whether to convert the tensors from float32 to their dtypes.
+    """
+    tensors = (_safetensors_torch() if "torch" in sys.modules else safetensors.numpy).load(content)
+    description = read_description(content)
+    described = {**declared, **{each.name: each for each in (description.tensors if description else ())}, **declared}
+    return {
+        name: from_float32(tensors[name], described[name].dtype) if has_dtypes and name in described else tensors[name]
+        for name in dict.fromkeys((*described, *sorted(tensors)))
+        if name in tensors and not name.startswith(STATE_PREFIX)
+    }
 
 
 def encode_weights(weights: Mapping[str, Any] | bytes) -> bytes:
     if isinstance(weights, bytes):
         return weights
     return bytes(safetensors.numpy.save({name: to_float32(name, value) for name, value in weights.items()}))
-
-
-def find_layout_difference(own: bytes, other: bytes) -> str:
-    """Describe a tensor in which another model differs from this program's; empty if there is none."""
-    own_shapes, other_shapes = _shapes(own), _shapes(other)
-    for name in sorted(own_shapes | other_shapes):
-        here, there = (shapes.get(name, "absent") for shapes in (own_shapes, other_shapes))
-        if here != there:
-            return f"the tensor {name} is {there} in the study, and {here} in this program"
-    return ""
 
 
 def encode_metrics(metrics: Mapping[str, Any], samples: int) -> bytes:
@@ -58,12 +60,6 @@ def _to_number(name: str, value: Any) -> float | None:
     except (TypeError, ValueError, RuntimeError):  # PyTorch raises RuntimeError for several elements
         raise OperatorError(f"{name} is not a single number: submit a mean, or one metric for each value") from None
     return number if math.isfinite(number) else None
-
-
-def _shapes(content: bytes) -> dict[str, list[int]]:
-    header = json.loads(content[8 : 8 + int.from_bytes(content[:8], "little")])
-    header.pop("__metadata__", None)
-    return {name: tensor["shape"] for name, tensor in header.items() if not name.startswith(STRATEGY_PREFIX)}
 
 
 def _safetensors_torch() -> Any:

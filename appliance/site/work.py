@@ -10,6 +10,7 @@ from typing import Any, Protocol
 from appliance.common.errors import OperatorError
 from appliance.site.connection import Ending, FailureKind, Requester
 from appliance.site.payloads import encode_metrics, encode_weights, network_in, to_count
+from appliance.site.program_model import ProgramModel
 
 log = logging.getLogger(__name__)
 
@@ -66,11 +67,13 @@ class Work:
         task: the fingerprint of the study's task: its name, version and a hash of its tensor layout.
         classes: the number of classes, or 0 if the task is not classification.
         metrics: the names of the task's custom metrics, which ``counts`` must include.
+        site: this site's name.
     """
 
-    def __init__(self, site: Requester, order: Mapping[str, Any]) -> None:
+    def __init__(self, site: Requester, order: Mapping[str, Any], model: ProgramModel | None = None) -> None:
         """``order`` is the work order as decoded from the node's JSON."""
         self._site = site
+        self._model = model or ProgramModel()
         self.order = order
         self.kind: str = order["kind"]
         self.number: int = order["number"]
@@ -82,13 +85,21 @@ class Work:
         self.task: str = order["task"]
         self.classes: int = order["classes"]
         self.metrics: list[str] = order["metrics"]
+        self.site: str = order.get("site", "")  # a node of release 0.3 sends none
 
     @property
     def weights(self) -> dict[str, Any]:
-        """The base model's tensors by name: PyTorch tensors if torch is imported, else NumPy arrays."""
+        """The base model's float32 tensors in the order of ``first``: PyTorch's if torch is imported, else NumPy's."""
+        return network_in(self._read_base(), self._model.declared.tensors)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return ``weights`` in the dtypes of ``first``. The mean of integers is rounded."""
+        return network_in(self._read_base(), self._model.declared.tensors, has_dtypes=True)
+
+    def _read_base(self) -> bytes:
         if self.base is None:
             raise OperatorError("a new study has no model yet: pass the untrained weights as site.work(first=...)")
-        return network_in(self._site.ask("GET", f"/v1/models/{self.base}"))
+        return self._site.ask("GET", f"/v1/models/{self.base}")
 
     def progress(self, share: float, problem: str = "") -> Ending:
         """Report the fraction done, 0 to 1. Return whether training must pause or stop.
@@ -120,8 +131,9 @@ class Work:
             samples: the number of training samples.
             counts: evaluation statistics of the base model on this site's validation set.
             task, classes: only for an initial model: the task's fingerprint and its number of classes.
-            metrics: the metrics of the base model, **evaluated before training**, by name, with ``loss`` or
-                ``accuracy``. For an initial model, this may instead be the names of the custom metrics of ``counts``.
+            metrics: the metrics of the base model, **evaluated before training**, by name, with ``loss``, ``accuracy``
+                or that of ``rounds.watch``. For an initial model, this may instead be the names of the custom metrics
+                of ``counts``.
             validation_samples: the number of samples that ``metrics`` were computed on. Defaults to ``samples``.
             multi_label: only for an initial model: whether a sample may belong to any number of the classes.
             epsilon: the privacy budget that the study has spent so far, if you train with differential privacy.
@@ -147,7 +159,12 @@ class Work:
         }
         task_info = {"task": task, "classes": classes, "metrics": metrics} | ({"multi_label": 1} if multi_label else {})
         query = {"samples": samples, "epsilon": epsilon, **task_info}
-        return self._send(Result(encode_weights(weights), query, statistics, report))
+        return self._send(Result(self._encode(weights), query, statistics, report))
+
+    def _encode(self, weights: Mapping[str, Any] | bytes) -> bytes:
+        if self.kind == "first" and not isinstance(weights, bytes):
+            return self._model.initial_model(self._read_base() if self.base else b"", weights)
+        return self._model.encode_update(weights, self._read_base) if self.kind == "train" else encode_weights(weights)
 
     def judged(self, accuracy: float, loss: float) -> None:
         """Report the validation metrics of the submitted weights, for this site's own status."""

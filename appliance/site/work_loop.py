@@ -11,7 +11,8 @@ from typing import Any
 
 from appliance.common.errors import NodeGoneError, OperatorError
 from appliance.site.connection import RETRY_S, Connection, Ending, RoundOverError
-from appliance.site.payloads import encode_weights, find_layout_difference, network_in
+from appliance.site.order_source import OrderSource, reject_analysis
+from appliance.site.program_model import ProgramModel
 from appliance.site.work import Result, Work, send_result
 
 HEARTBEAT_S = 5.0
@@ -21,10 +22,6 @@ INITIAL_EVALUATION_TIMEOUT_S = 240.0
 
 _INTERRUPTIONS = (NodeGoneError, RoundOverError)
 _SCHEDULING_FIELDS = ("number", "round")
-_ANALYSIS_REASON = (
-    "an analysis needs the built-in trainer, and this site runs its own training program; stop that, and run "
-    "p2pfl-node trainer until the analysis has ended"
-)
 
 log = logging.getLogger(__name__)
 
@@ -32,24 +29,34 @@ log = logging.getLogger(__name__)
 class WorkIterator:
     """The result of ``Site.work``. ``for`` runs a ``WorkLoop``; ``next`` returns a work that raises every error."""
 
-    def __init__(self, node: Connection, study: str | None, first: Mapping[str, Any] | None) -> None:
-        self._node = node
-        self._study = study
-        # A copy: a state dict shares memory with the model, and a later study must not start from trained weights.
-        self._first = None if first is None else encode_weights(first)
+    def __init__(self, orders: OrderSource, model: ProgramModel) -> None:
+        self._orders = orders
+        self._model = model
 
     def __iter__(self) -> Iterator[Work]:
-        return WorkLoop(self._node, self._study, self._first).run()
+        return WorkLoop(self._orders, self._model).run()
 
     def close(self) -> None:
         """Do nothing. It exists for programs that treat this object as a generator."""
 
     def __next__(self) -> Work:
-        while True:
-            work = Work(self._node, _wait_for_training_order(self._node, self._study))
-            if work.kind != "first" or self._first is None:
-                return work
-            work.submit(work.weights if work.base else self._first)
+        node, model = self._orders.node, self._model
+        while order := self._orders.wait():
+            work = Work(node, order, model)
+            try:
+                if work.kind == "first" and model.has_first:
+                    work.submit(model.initial_model(node.model(work.base) if work.base else b""))
+                    continue
+                if work.kind != "first" and work.base and model.declared.frozen is not None:
+                    for warning in model.check(node.model(work.base), work.study):
+                        log.warning("study %s: %s", work.study["name"], warning)
+            except _INTERRUPTIONS:
+                raise
+            except OperatorError as error:
+                work.fail(str(error))
+                raise
+            return work
+        raise StopIteration
 
 
 class WorkLoop:
@@ -60,20 +67,20 @@ class WorkLoop:
         latest_metrics: the encoded metrics of the latest result; empty if it had none, and None before the first.
     """
 
-    def __init__(self, node: Connection, study: str | None, first: bytes | None) -> None:
-        self.node = node
+    def __init__(self, orders: OrderSource, model: ProgramModel) -> None:
+        self.node = orders.node
+        self.model = model
         self.is_running = True
         self.unsent: tuple[Mapping[str, Any], Result] | None = None
         self.latest_metrics: bytes | None = None
-        self._study = study
-        self._first = first
+        self._orders = orders
         self._warnings: set[str] = set()
 
     def run(self) -> Iterator[Work]:
         try:
-            while True:
+            while order := self._orders.wait():
                 try:
-                    work = self._prepare(_wait_for_training_order(self.node, self._study))
+                    work = self._prepare(order)
                 except _INTERRUPTIONS:
                     time.sleep(RETRY_S)
                     continue
@@ -97,8 +104,8 @@ class WorkLoop:
         base = self._fetch_base(self.node, order)
         if base is None:
             return None
-        if order["kind"] == "first" and self._first is not None:
-            return _InitialEvaluation(self, order, self._initial_model(base))
+        if order["kind"] == "first" and self.model.has_first:
+            return _InitialEvaluation(self, order, base)
         return _LoopWork(self, order, base)
 
     def _resubmit(self, order: Mapping[str, Any]) -> bool:
@@ -114,26 +121,25 @@ class WorkLoop:
         return is_same
 
     def _fetch_base(self, node: Connection, order: Mapping[str, Any]) -> bytes | None:
-        """Return the base model, which is empty if there is none. Fail the work and return None if it is unusable."""
-        if order["base"] is None:
-            return b""
+        """Return the base model, or the initial model to submit; empty if there is neither.
+
+        Fail the work and return None if the model is unusable.
+        """
+        name, problem = order["study"]["name"], "the base model is unavailable: {}"  # its study was just deleted
         try:
-            base = node.model(order["base"])
+            base = b"" if order["base"] is None else node.model(order["base"])
+            problem = "{}"
+            if order["kind"] == "first":
+                return self.model.initial_model(base) if self.model.has_first else base
+            for warning in self.model.check(base, order["study"]):
+                self.warn_once(name, warning)
         except NodeGoneError:
             raise
-        except OperatorError as error:  # its study was just deleted
-            problem = f"the base model is unavailable: {error}"
-        else:
-            if self._first is None or not (difference := find_layout_difference(self._first, base)):
-                return base
-            problem = f"this program trains another model: {difference}; run the study's own program at this site"
-        self.warn_once(order["study"]["name"], f"skipping its work: {problem}")
-        Work(node, order).fail(problem)
-        return None
-
-    def _initial_model(self, base: bytes) -> bytes:
-        """Return the model that the study's ``initial`` names, or else this program's."""
-        return encode_weights(network_in(base)) if base else self._first or b""
+        except OperatorError as error:
+            self.warn_once(name, f"skipping its work: {problem.format(error)}")
+            Work(node, order).fail(problem.format(error))
+            return None
+        return base
 
     def _evaluate_initial_model(self, work: "_InitialEvaluation") -> Iterator[Work]:
         self.node.local_models = {work.base or "": work.initial}
@@ -169,17 +175,17 @@ class WorkLoop:
                 with contextlib.suppress(OperatorError):  # the program's own next request meets the same error
                     has_ended = Work(node, work.order).progress(*work.latest_progress)
                     is_overdue = time.monotonic() > deadline
-                    if self._first is None or not (is_overdue or (has_ended and self.latest_metrics is not None)):
+                    if not self.model.has_first or not (is_overdue or (has_ended and self.latest_metrics is not None)):
                         continue
-                    order = node.poll(self._study)
-                    if order and order["kind"] == "first" and not done.is_set() and not _reject_analysis(node, order):
+                    order = node.poll(self._orders.study)
+                    if order and order["kind"] == "first" and not done.is_set() and not reject_analysis(node, order):
                         self._submit_initial_model(node, order)
 
     def _submit_initial_model(self, node: Connection, order: Mapping[str, Any]) -> None:
         base = self._fetch_base(node, order)
         if base is None:
             return
-        send_result(node, order["number"], Result(self._initial_model(base), metrics=self.latest_metrics or b""))
+        send_result(node, order["number"], Result(base, metrics=self.latest_metrics or b""))
         if self.latest_metrics is None:
             self.warn_once(order["study"]["name"], "it has no custom metrics: this program was too busy to name them")
 
@@ -188,15 +194,14 @@ class _LoopWork(Work):
     """Work whose interruptions the loop handles. Once the loop has ended, they are raised."""
 
     def __init__(self, loop: WorkLoop, order: Mapping[str, Any], base: bytes) -> None:
-        super().__init__(loop.node, order)
+        super().__init__(loop.node, order, loop.model)
         self._loop = loop
         self._base = base
         self._was_told_to_end = False
         self.latest_progress = 0.0, ""
 
-    @property
-    def weights(self) -> dict[str, Any]:
-        return network_in(self._base) if self._base else super().weights
+    def _read_base(self) -> bytes:
+        return self._base or super()._read_base()
 
     def progress(self, share: float, problem: str = "") -> Ending:
         ending = super().progress(share, problem)
@@ -268,22 +273,6 @@ class _InitialEvaluation(_LoopWork):
             raise
         self._loop.latest_metrics, self.is_submitted = metrics, True
         return True
-
-
-def _wait_for_training_order(node: Connection, study: str | None) -> dict[str, Any]:
-    while _reject_analysis(node, order := node.wait_for_order(study)):
-        pass
-    return order
-
-
-def _reject_analysis(node: Connection, order: Mapping[str, Any]) -> bool:
-    """Fail the work if it belongs to an analysis, and return whether it does."""
-    if order["study"].get("task", {}).get("kind") != "analysis":
-        return False
-    log.warning("study %s: skipping its work: %s", order["study"]["name"], _ANALYSIS_REASON)
-    with contextlib.suppress(*_INTERRUPTIONS):
-        Work(node, order).fail(_ANALYSIS_REASON)
-    return True
 
 
 def _describe(order: Mapping[str, Any]) -> str:

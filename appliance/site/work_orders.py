@@ -45,6 +45,7 @@ class WorkOrder(Struct, frozen=True):
         is_validation_only: whether this site only evaluates the study's models (``rounds.validation_only``).
         started_at: the leader's wall time when the study was started. It tells apart two starts of the same file.
         min_updates: the fewest updates with which the round can close.
+        site: this site's name.
     """
 
     kind: WorkKind
@@ -62,6 +63,7 @@ class WorkOrder(Struct, frozen=True):
     is_validation_only: bool = False
     started_at: float = 0.0
     min_updates: int = 1
+    site: str = ""
 
 
 class WorkResult(Struct, frozen=True):
@@ -108,6 +110,17 @@ class IdlePolicy(Struct, frozen=True):
     may_train: bool = False
     is_idle: bool = False
     studies: dict[StudyName, Digest] | None = None
+
+
+class SiteInfo(Struct, frozen=True):
+    """The response of ``GET /v1/site``.
+
+    Attributes:
+        studies: the state of each study, or None if this node does not currently know them.
+    """
+
+    name: str = ""
+    studies: dict[StudyName, str] | None = None
 
 
 class Assignment:

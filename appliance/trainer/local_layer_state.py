@@ -37,7 +37,7 @@ class LocalLayerState:
         """Load the layers for a round's base model (``LocalLayerStore.assign``)."""
         if self._store is None:
             return
-        self._restore(self._store.assign(model_key(model, self._network.layout)))
+        self._restore(self._store.assign(model_key(model)))
         self.fit_model |= is_first_round and not self._store.has_initial_model  # the whole network is untrained
         if not self.fit_model:
             log.warning("this site has no trained local layers for this model, so it shares no metrics for it")
@@ -45,7 +45,7 @@ class LocalLayerState:
     def load(self, model: bytes) -> None:
         """Load the layers that belong to a model, or untrained ones, and leave the store unchanged."""
         if self._store is not None:
-            self._restore(self._store.get(model_key(model, self._network.layout)))
+            self._restore(self._store.get(model_key(model)))
 
     def save(self) -> None:
         """Store the layers after a round's training."""

@@ -16,9 +16,8 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct
 
-from appliance.aggregation.serialization import parse_model
+from appliance.aggregation.serialization import parse_model, read_network_layout
 from appliance.common.ids import Digest, compute_digest
-from appliance.protocol.model_metadata import ModelLayout
 from appliance.protocol.study import Study
 from appliance.system.checksummed import Absent, read_checksummed, write_checksummed
 from appliance.system.files import prepare_directory, quarantine, read_if_exists, remove_durably, write_atomically
@@ -51,8 +50,9 @@ class _Index(Struct, forbid_unknown_fields=True):
     latest: str = _UNTRAINED
 
 
-def model_key(model: bytes, layout: ModelLayout) -> str:
+def model_key(model: bytes) -> str:
     """Identify a model by its weights alone: as another study's initial model, it has a different header."""
+    layout = read_network_layout(model)
     arrays, hasher = parse_model(model, layout), hashlib.sha256()
     for tensor in layout:
         hasher.update(arrays[tensor.name].reshape(-1).data)

@@ -7,9 +7,17 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
-from appliance.aggregation.serialization import Array, Metadata, parse_model, serialize
+from appliance.aggregation.serialization import (
+    Array,
+    Arrays,
+    Metadata,
+    parse_model,
+    read_network_layout,
+    serialize_arrays,
+)
 from appliance.common.errors import OperatorError
 from appliance.protocol.model_metadata import ModelLayout, TensorLayout
+from appliance.site.declared_tensors import DeclaredTensors
 from appliance.site.float32_conversion import to_float32
 from appliance.trainer.forward_pass import run_network
 from appliance.trainer.local_layers import find_local_tensors
@@ -56,6 +64,12 @@ class Network:
         self.layout: ModelLayout = tuple(
             TensorLayout(name, "F32", tuple(tensor.shape)) for name, tensor in sorted(shared.items())
         )
+        parameters = dict(self.module.named_parameters())
+        self._declared = DeclaredTensors(
+            {name: shared[name] for name in self.module.state_dict(keep_vars=True) if name in shared} | shared,
+            [name for name in shared if name not in parameters],
+            {name: each for name, each in parameters.items() if not each.requires_grad},
+        )
         self._initial_buffers = {name: buffer.clone() for name, buffer in unshared.items()}
         for name, tensor in self.shared_tensors().items():
             if not is_finite(tensor):
@@ -63,6 +77,8 @@ class Network:
                     f"the task {task.name}: its network's parameter {name} is not finite before training, but sites "
                     "exchange only finite numbers; initialize it, or use a large number such as -1e4 for infinity"
                 )
+        self._inherited: Arrays = {}
+        self._own_frozen: dict[str, Tensor] = {}
         self.is_fresh = True
         self.total_bytes = sum(
             tensor.numel() * tensor.element_size() for tensor in (*self.module.parameters(), *self.module.buffers())
@@ -76,17 +92,35 @@ class Network:
     def load(self, model: bytes) -> nn.Module:
         """Load a model's weights and return the module. Ignores any aggregation strategy state in the bytes.
 
-        Raises RemoteError if the model doesn't have this layout.
+        Raises RemoteError if the model doesn't belong to this network.
         """
-        self.load_state_dict(parse_model(model, self.layout))
+        self._declared.check(model)
+        arrays = parse_model(model, read_network_layout(model))
+        self._load_frozen({name: arrays[name] for name in self._declared.frozen or () if name in arrays})
+        self.load_state_dict(arrays)
         for name, buffer in self._lookup(self._initial_buffers).items():
             buffer.copy_(self._initial_buffers[name])
         return self.module
 
-    def to_bytes(self, metadata: Metadata | None = None) -> bytes:
-        """Return the model as safetensors bytes, always float32. Raises OperatorError."""
-        arrays = {name: _to_array(name, tensor) for name, tensor in self.shared_tensors().items()}
-        return serialize(arrays, self.layout, metadata)
+    def _load_frozen(self, inherited: Arrays) -> None:
+        """Give frozen parameters the values that an earlier study has trained, and all others the task's own."""
+        for name, tensor in self._lookup({*inherited, *self._own_frozen}).items():
+            if name not in self._own_frozen:
+                _ = self._declared.digests  # of the task's own values
+                self._own_frozen[name] = tensor.to("cpu", copy=True)
+            _copy_into(tensor, inherited.get(name, self._own_frozen[name]))
+        self._inherited = {name: values.copy() for name, values in inherited.items()}
+
+    def initial_model(self, metadata: Metadata, given: bytes | None = None) -> bytes:
+        """Return a study's initial model (``DeclaredTensors.initial_model``). The network must be fresh."""
+        return self._declared.initial_model(self._arrays(), given, metadata)
+
+    def to_bytes(self) -> bytes:
+        """Return the weights as an update of the loaded model: float32 safetensors bytes. Raises OperatorError."""
+        return serialize_arrays(self._arrays() | self._inherited)
+
+    def _arrays(self) -> Arrays:
+        return {name: _to_array(name, tensor) for name, tensor in self.shared_tensors().items()}
 
     def shared_tensors(self) -> dict[str, Tensor]:
         """Return the module's shared tensors, detached. Raises OperatorError."""

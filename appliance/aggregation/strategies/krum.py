@@ -14,6 +14,7 @@ import math
 from appliance.aggregation.serialization import Arrays
 from appliance.aggregation.strategies.fedavg import FedAvg
 from appliance.aggregation.strategies.strategy import UpdateBuffer, squared_distances
+from appliance.aggregation.strategies.trimmed_mean import median_of_counters
 from appliance.protocol.model_metadata import ModelLayout
 
 
@@ -39,4 +40,4 @@ class Krum(UpdateBuffer):
         # The sort is stable, so ties are broken by the updates' digests.
         for best in sorted(range(len(updates)), key=scores.__getitem__)[:keep]:
             mean.add(updates[best].weights, 1)
-        return mean.result()
+        return mean.result() | median_of_counters(updates, layout)

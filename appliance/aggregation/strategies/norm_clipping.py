@@ -19,6 +19,7 @@ from appliance.aggregation.lazy_arrays import CombinedArray, Weights
 from appliance.aggregation.serialization import Arrays
 from appliance.aggregation.strategies.fedavg import FedAvg
 from appliance.aggregation.strategies.strategy import UpdateBuffer, squared_distances
+from appliance.aggregation.strategies.trimmed_mean import median_of_counters
 from appliance.protocol.model_metadata import ModelLayout
 
 
@@ -44,7 +45,7 @@ class NormClipping(UpdateBuffer):
         for update, norm in zip(updates, norms, strict=True):
             weights = update.weights if norm <= bound else self._clip(update.weights, bound / norm)
             mean.add(weights, min(update.samples, max_weight))
-        return mean.result()
+        return mean.result() | median_of_counters(updates, layout)
 
     def _clip(self, update: Weights, scale: float) -> Weights:
         combine = functools.partial(_scale_delta, scale)

@@ -2,7 +2,6 @@
 
 import hashlib
 import math
-from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import combinations
@@ -11,6 +10,7 @@ from typing import Protocol
 import numpy as np
 
 from appliance.aggregation.lazy_arrays import Weights, chunk_slices
+from appliance.aggregation.model_description import role_of
 from appliance.aggregation.serialization import STATE_PREFIX, Arrays, element_count
 from appliance.protocol.model_metadata import ModelLayout
 
@@ -58,8 +58,8 @@ class BufferedUpdate:
     """One update's weights (not copied) and sample count, as held by ``UpdateBuffer``.
 
     Attributes:
-        digest: SHA-256 of its content. Updates are sorted by digest, so that arrival order cannot affect the result
-            through tied scores, or through 0.0 and -0.0, which compare equal.
+        digest: a hash of its content. Updates are sorted by digest, so that neither arrival order nor the tensors'
+            names can affect the result through tied scores, or through 0.0 and -0.0, which compare equal.
     """
 
     weights: Weights
@@ -80,11 +80,15 @@ class UpdateBuffer:
     def add(self, update: Weights, samples: int) -> None:
         """See ``Strategy.add``."""
         check_update(update, samples, self.layout)
-        hasher = hashlib.sha256(samples.to_bytes(8, "big"))
+        digests = []
         for tensor in self.layout:
+            hasher = hashlib.sha256(samples.to_bytes(8, "big"))
             for chunk in chunk_slices(element_count(tensor)):
                 hasher.update(np.ascontiguousarray(update[tensor.name][chunk]).view(np.uint8).data)
-        self._updates.append(BufferedUpdate(update, samples, hasher.digest()))
+            digests.append(hasher.digest())
+        # The second half only tells apart updates that have the same tensors in other places.
+        digest = b"".join(hashlib.sha256(b"".join(each)).digest() for each in (sorted(digests), digests))
+        self._updates.append(BufferedUpdate(update, samples, digest))
 
     def sorted_by_digest(self) -> list[BufferedUpdate]:
         """Return the updates sorted by digest. Raises ValueError if there are too few."""
@@ -97,10 +101,11 @@ def squared_distances(models: Sequence[Weights], layout: ModelLayout) -> dict[tu
     """Return the pairwise squared Euclidean distances. Computed in float64, so they are finite for float32 inputs.
 
     Keys are index pairs (i, j) with i < j. Swapping two models gives a bit-identical distance. Each model is read once.
+    Counters are left out, because they would dominate.
     """
-    squares: dict[tuple[int, int], list[float]] = defaultdict(list)
+    squares: dict[tuple[int, int], list[float]] = {pair: [] for pair in combinations(range(len(models)), 2)}
     for tensor in layout:
-        for chunk in chunk_slices(element_count(tensor)):
+        for chunk in chunk_slices(element_count(tensor)) if role_of(tensor) != "counter" else ():
             values = [model[tensor.name][chunk].astype(np.float64) for model in models]
             for i, j in combinations(range(len(models)), 2):
                 difference = values[i] - values[j]

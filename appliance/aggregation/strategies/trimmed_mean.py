@@ -11,8 +11,9 @@ from collections.abc import Sequence
 import numpy as np
 
 from appliance.aggregation.lazy_arrays import LazyFloatArray, chunk_slices
+from appliance.aggregation.model_description import role_of
 from appliance.aggregation.serialization import Array, Arrays, element_count
-from appliance.aggregation.strategies.strategy import UpdateBuffer
+from appliance.aggregation.strategies.strategy import BufferedUpdate, UpdateBuffer
 from appliance.protocol.model_metadata import ModelLayout, TensorLayout
 
 _SORT_CHUNK_SIZE = 1 << 18
@@ -45,6 +46,15 @@ class Median(TrimmedMean):
 
     def _trim_count(self, updates: int) -> int:
         return (updates - 1) // 2
+
+
+def median_of_counters(updates: Sequence[BufferedUpdate], layout: ModelLayout) -> Arrays:
+    """Return the counters, for a strategy that compares distances, in which they have no part."""
+    return {
+        tensor.name: _trimmed_mean(tensor, [each.weights[tensor.name] for each in updates], (len(updates) - 1) // 2)
+        for tensor in layout
+        if role_of(tensor) == "counter"
+    }
 
 
 def _trimmed_mean(tensor: TensorLayout, updates: Sequence[LazyFloatArray], trim: int) -> Array:

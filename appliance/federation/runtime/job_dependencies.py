@@ -9,7 +9,7 @@ from appliance.cluster.crypto.envelope.keys import PrivateKey
 from appliance.common.ids import StudyName
 from appliance.federation.rounds.participant_state import TrainerStatus
 from appliance.protocol.messages import SiteProblem
-from appliance.site.work_orders import Assignment, IdlePolicy, WorkResult
+from appliance.site.work_orders import Assignment, IdlePolicy, SiteInfo, WorkResult
 
 
 class KeyPool(AbstractContextManager["KeyPool", None], Protocol):
@@ -28,6 +28,7 @@ class SiteTrainer(Protocol):
     """The node's interface to the site's trainer. Documented in ``appliance.node.api.work_queue``."""
 
     idle_policy: IdlePolicy
+    info: SiteInfo
     round_study: StudyName | None
     problems: tuple[SiteProblem, ...]
 

@@ -277,7 +277,7 @@ class SealedAggregatorJobs:
 
     def _read_layout(self, study: Study, base: Digest) -> ModelLayout:
         try:
-            return update_layout(study, self._models.open_unverified(base))
+            return update_layout(study, self._models.open_unverified(base), self._protocol)
         except ApplianceError:
             self._read_model(base)  # raises if the model is missing or corrupt, and deletes a corrupt one
             raise

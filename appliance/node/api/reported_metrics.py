@@ -56,9 +56,9 @@ class ConvertedReport:
     warnings: tuple[str, ...] = ()
 
 
-def declared_metrics(report: MetricsReport) -> tuple[MetricName, ...]:
+def declared_metrics(report: MetricsReport, order: WorkOrder) -> tuple[MetricName, ...]:
     """Return the metrics of a study, given those of its initial model. Raises RemoteError."""
-    values = _normalize(report.metrics)
+    values = _normalize(report.metrics, order)
     custom = [name for name in values if name not in _PRIMARY]
     if len(custom) > MAX_CUSTOM_METRICS:
         raise RemoteError(
@@ -70,8 +70,14 @@ def declared_metrics(report: MetricsReport) -> tuple[MetricName, ...]:
 
 def convert_report(report: MetricsReport, order: WorkOrder) -> ConvertedReport:
     """Return the statistics for a work order. Raises RemoteError if the report is invalid for any study."""
-    values = _normalize(report.metrics)
-    accuracy, warnings = values.pop("accuracy", None), []
+    values, warnings = _normalize(report.metrics, order), []
+    if values.keys().isdisjoint(_PRIMARY):
+        name, is_negated = _watched_name(order), order.study.rounds.monitored_metric.better == "higher"
+        if (value := values[name]) is None:
+            return ConvertedReport(warnings=(f"no metrics are reported: {name} is not a number, and there is no loss",))
+        values["loss"] = -value if is_negated else value
+        warnings.append(f"metrics has no loss, so this site reports {'minus ' * is_negated}{name} as the loss")
+    accuracy = values.pop("accuracy", None)
     if "loss" not in values:
         values["loss"] = None if accuracy is None else 1 - accuracy
         warnings.append("metrics has no loss, so this site reports its error rate (1 - accuracy) as the loss")
@@ -130,8 +136,15 @@ def _to_counts(cases: int, loss: float | None, accuracy: float | None, own: Mapp
     return counts.with_own({name: value or 0.0 for name, value in own.items()}, defined)
 
 
-def _normalize(metrics: Mapping[str, float | None]) -> dict[MetricName, float | None]:
-    """Return the values by the names that a study uses. They include a loss or an accuracy. Raises RemoteError."""
+def _watched_name(order: WorkOrder) -> MetricName:
+    return order.study.rounds.watch.replace("_", " ")
+
+
+def _normalize(metrics: Mapping[str, float | None], order: WorkOrder) -> dict[MetricName, float | None]:
+    """Return the values by the names that a study uses. They include a loss, an accuracy or the monitored metric.
+
+    Raises RemoteError.
+    """
     names = {given: _metric_name(given) for given in metrics}
     for builtin, pattern in _ALIASES.items():
         aliases = [given for given, name in names.items() if re.fullmatch(pattern, name, re.IGNORECASE)]
@@ -147,8 +160,11 @@ def _normalize(metrics: Mapping[str, float | None]) -> dict[MetricName, float | 
                 raise RemoteError(f"metrics: {given} is {value:g}: give a fraction from 0 to 1, not a percentage")
             value = min(value, 1.0)
         values[name] = value
-    if values.keys().isdisjoint(_PRIMARY):
-        raise RemoteError('metrics has neither "loss" nor "accuracy": add a loss, such as 1 - dice')
+    if values.keys().isdisjoint({*_PRIMARY, _watched_name(order)}):
+        raise RemoteError(
+            f"metrics has no loss, no accuracy, and not the metric of rounds.watch ({order.study.rounds.watch}): add "
+            f"one, or set rounds.watch and rounds.better to choose among {', '.join(values) or 'your metrics'}"
+        )
     return values
 
 

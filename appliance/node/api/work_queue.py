@@ -16,7 +16,7 @@ from appliance.federation.storage.evaluations import EvaluationStore
 from appliance.node.api.programs import Caller, Program, QueuedJobs
 from appliance.protocol.messages import MAX_SITE_PROBLEMS, SiteProblem
 from appliance.site.connection import Ending, FailureKind, WorkHeldError
-from appliance.site.work_orders import Assignment, IdlePolicy, ValidationMetrics, WorkOrder, WorkResult
+from appliance.site.work_orders import Assignment, IdlePolicy, SiteInfo, ValidationMetrics, WorkOrder, WorkResult
 
 IDLE_TRAINER_TIMEOUT_S = 20.0
 """Time without contact after which an idle trainer is reported as missing. A restart takes less."""
@@ -47,6 +47,7 @@ class WorkQueue:
         round_study: the study that this site should be training, if any. The node keeps it up to date.
         evaluations: evaluation results on this site's validation set.
         idle_policy: limits on the trainer's local work while there is no assignment.
+        info: this site's name and its studies. The node keeps it up to date.
         problems: what all sites may know of this site's problems. A failure remains until a retry makes progress.
     """
 
@@ -70,6 +71,7 @@ class WorkQueue:
         self._is_closed = False
         self._problem = ""
         self.idle_policy = IdlePolicy()
+        self.info = SiteInfo()
         self.problems: tuple[SiteProblem, ...] = ()
 
     # --- called by the node ------------------------------------------------------------------------------------------

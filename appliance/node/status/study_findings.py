@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from itertools import islice
 
+from appliance.aggregation.model_description import unknown_roles_warning
 from appliance.aggregation.norm_limits import limited_sites, site_weights
 from appliance.common.problems import Problem
 from appliance.common.problems import studies as table
@@ -28,6 +29,8 @@ def study_findings(state: StudyState, members: int) -> tuple[list[ProblemView], 
     """Return a training study's problems and notes. Once it has finished, nothing can be remedied: all are notes."""
     problems = [*pause_problems(state, table.TRAINING_PAUSED), *_site_problems(state), *_metric_problems(state)]
     notes = [*_report_notes(state, members), *_setting_notes(state)]
+    if not (state.initial.task or state.initial.has_roles) and state.study.aggregation.spec.moments:
+        notes.append(f"{state.study.name}: {unknown_roles_warning(state.study.aggregation.strategy)}.")
     if state.study.privacy.epsilon and state.noise is None and state.trained_rounds > 1:
         notes.append(f"{state.study.name} started before protocol 3, so DP noise can decide which model is its best.")
     # A study may do without metrics on purpose, unless it relies on them to stop.

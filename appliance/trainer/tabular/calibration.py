@@ -9,8 +9,15 @@ import math
 import torch
 from torch import Tensor, nn
 
-from appliance.aggregation.serialization import parse_model, read_metadata, read_network_layout, serialize
-from appliance.protocol.model_metadata import Metrics
+from appliance.aggregation.serialization import (
+    parse_model,
+    read_metadata,
+    read_network_layout,
+    serialize,
+    serialize_arrays,
+)
+from appliance.common.errors import OperatorError
+from appliance.protocol.model_metadata import Metrics, ModelLayout
 
 CALIBRATION_TENSOR = "interval_calibration.running_mean"
 _COVERAGE_METRIC, _COVERAGE = "share in range", 0.8
@@ -29,8 +36,8 @@ class IntervalCalibration(nn.Module):
     """Scales the interval around the mean, except in training, where the quantiles would learn to undo it.
 
     Attributes:
-        running_mean: the factor's logarithm and the number of trained rounds, times ``_UNIT``. Under this name, server
-            optimizers only average it, and it has the norm limit of BatchNorm's statistics. The count of rounds keeps
+        running_mean: the factor's logarithm and the number of trained rounds, times ``_UNIT``. It is a statistic, also
+            by its name, so server optimizers only average it, and it has that norm limit. The count of rounds keeps
             that norm within a factor of two at all sites, so no honest site exceeds the limit.
     """
 
@@ -58,6 +65,19 @@ class IntervalCalibration(nn.Module):
         coverage = reported.own.get(_COVERAGE_METRIC, _COVERAGE) if reported and is_base_trained else _COVERAGE
         self.running_mean[0] = _UNIT * (self._log_factor() + _STEP_SIZE * (_COVERAGE - coverage))
         self.running_mean[1] += _UNIT
+
+
+def match_calibration(model: bytes, layout: ModelLayout) -> bytes:
+    """Return an initial model with a neutral factor if only the study's network has one. Raises OperatorError."""
+    own = read_network_layout(model)
+    has_factor, needs_factor = (any(tensor.name == CALIBRATION_TENSOR for tensor in each) for each in (own, layout))
+    if has_factor and not needs_factor:
+        raise OperatorError("initial: its prediction interval is calibrated; set task.options.calibrate = true")
+    if has_factor == needs_factor:
+        return model
+    arrays = parse_model(model, own)
+    neutral = IntervalCalibration().running_mean.numpy()
+    return serialize_arrays({CALIBRATION_TENSOR: neutral, **{each.name: arrays[each.name] for each in own}})
 
 
 def recalibrate(model: bytes, metrics: Metrics | None) -> bytes:

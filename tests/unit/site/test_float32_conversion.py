@@ -11,9 +11,11 @@ from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
 from numpy.typing import NDArray
 
+from appliance.aggregation.model_description import with_weights_of
 from appliance.common.errors import OperatorError
-from appliance.site.float32_conversion import to_float32
+from appliance.site.float32_conversion import dtype_name, from_float32, to_float32
 from appliance.site.payloads import encode_weights
+from appliance.site.program_model import ProgramModel
 
 
 def round_trip(value: Any) -> NDArray[np.float32]:
@@ -110,3 +112,20 @@ def test_tied_weights_are_encoded_under_both_names() -> None:
     tied = torch.nn.Parameter(torch.arange(4.0))
     decoded = safetensors.numpy.load(encode_weights({"first": tied, "second": tied}))
     np.testing.assert_array_equal(decoded["first"], decoded["second"])
+
+
+@pytest.mark.parametrize(
+    ("dtype", "expected"),
+    [("int64", [-3, 1, 300]), ("uint8", [0, 1, 255]), ("bool", [False, True, True]), ("float64", [-3, 0.75, 300])],
+)
+def test_mean_returns_to_its_dtype(dtype, expected):
+    mean = np.array([-3, 0.75, 300], np.float32)
+    for restored in (from_float32(mean, dtype), from_float32(torch.tensor(mean), dtype)):
+        assert (dtype_name(restored), restored.tolist()) == (dtype, expected)
+    assert from_float32(torch.tensor(2.4), dtype).shape == from_float32(np.array(2.4, np.float32), dtype).shape == ()
+
+
+def test_node_uses_the_base_whatever_a_program_answers():
+    base = ProgramModel({"w": np.ones(2), "v": np.ones(2)}, ["v"]).initial_model(b"")
+    untrained = encode_weights({"w": np.zeros(2), "v": np.zeros(2)})
+    assert b"".join(with_weights_of(base, untrained)) == base

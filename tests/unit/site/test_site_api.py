@@ -19,7 +19,7 @@ from appliance.common.errors import NodeGoneError, OperatorError, PrivacyError
 from appliance.common.ids import Digest, Monotonic, Round
 from appliance.federation.storage.models import PendingUpdate
 from appliance.protocol.study import Study
-from appliance.site import Site, connection, payloads
+from appliance.site import Site, connection
 from appliance.site.client import RoundOverError, Work
 from appliance.site.work_orders import ValidationMetrics, WorkKind, WorkOrder
 from tests.end_to_end.process.waiting import until
@@ -128,9 +128,10 @@ def test_work_iterator_submits_given_initial_weights(node: Node, site: Site) -> 
         work = thread.submit(next, site.work(first=WEIGHTS))
         result = node.wait_for_result(first)
         assert result is not None
-        assert node.updates.weights.require(result.digest, "the initial model") == safetensors.numpy.save(WEIGHTS)
+        submitted = safetensors.numpy.load(node.updates.weights.require(result.digest, "the initial model"))
         node.assign(order("train", 1, store_base(node)))
         assert work.result(10).kind == "train"
+    assert safetensors.numpy.save(submitted) == safetensors.numpy.save(WEIGHTS)
 
 
 def test_state_dict_with_tied_weights_and_batchnorm_round_trips(node: Node, site: Site) -> None:
@@ -313,14 +314,10 @@ def test_unknown_or_malformed_model_digest_is_rejected(site: Site) -> None:
 
 
 def test_client_imports_neither_torch_nor_daemon_dependencies() -> None:
-    """A user's script, in its own environment, needs only NumPy and safetensors."""
+    """A user's script, in its own environment, needs only the client's dependencies: NumPy, safetensors and msgspec."""
     program = (
         "import sys, appliance.site.client; "
-        "print(*sorted({name.split('.')[0] for name in sys.modules} & {'torch', 'aiohttp', 'msgspec', 'cryptography'}))"
+        "print(*sorted({name.split('.')[0] for name in sys.modules} & {'torch', 'aiohttp', 'scipy', 'cryptography'}))"
     )
     completed = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     assert completed.stdout.strip() == ""
-
-
-def test_client_uses_same_strategy_prefix_as_server() -> None:
-    assert payloads.STRATEGY_PREFIX == STATE_PREFIX

@@ -14,9 +14,10 @@ from appliance.node.api import work_queue
 from appliance.protocol.metrics import without_internal_metrics
 from appliance.protocol.settings import Rounds, TaskSettings
 from appliance.protocol.study import Study
-from appliance.site import Site, connection, work_loop
+from appliance.site import Site, connection, order_source, work_loop
 from appliance.site.client import RoundOverError
-from appliance.site.work_orders import WorkOrder
+from appliance.site.program_model import ProgramModel
+from appliance.site.work_orders import SiteInfo, WorkOrder
 from tests.end_to_end.process.waiting import until
 from tests.unit.site.server import Node
 
@@ -262,3 +263,41 @@ def test_study_does_not_wait_for_a_program_of_another_study(node, site, clock):
     assert site.ask("GET", "/v1/work?study=digits") == b""
     with pytest.raises(OperatorError, match="digits"):
         node.wait_for_result(first)
+
+
+def test_loop_ends_with_its_study_but_not_before_it_starts_or_without_a_leader(node, site):
+    node.queue.info = SiteInfo("bank", {"other": "finished"})
+    with ThreadPoolExecutor() as pool:
+        kinds = pool.submit(lambda: [w.submit(weights(2), samples=10) for w in site.work("s", until_finished=True)])
+        for studies in ({}, {"s": "paused"}, None, {"s": "open"}):
+            node.queue.info = SiteInfo("bank", studies)
+            assert submitted(node, node.assign(order(node))) == [2, 2]
+        node.queue.info = SiteInfo("bank", {"s": "finished"})
+        assert kinds.result(10) == [True] * 4
+    assert next(site.work("s", until_finished=True), "ended") == "ended"
+
+
+def test_loop_ends_when_its_study_is_deleted(node, site, monkeypatch):
+    monkeypatch.setattr(order_source, "DELETION_GRACE_S", 0.1)
+    node.queue.info = SiteInfo("bank", {"s": "open"})
+    node.assign(order(node))
+    for work in site.work("s", until_finished=True):
+        assert (work.site, site.name) == ("bank", "bank")
+        work.submit(weights(2), samples=10)
+        node.queue.info = SiteInfo("bank", {})
+    assert work.kind == "train"
+
+
+def test_work_from_next_is_refused_for_other_frozen_weights(node, site):
+    model = ProgramModel(weights(0), frozen={"backbone": np.zeros(2)}).initial_model(b"")
+    assignment = node.assign(WorkOrder("train", 1, node.models.put(model), Study("s")))
+    assert next(site.work(frozen={"backbone": np.zeros(2, np.float16)})).kind == "train"
+    with pytest.raises(OperatorError, match="frozen"):
+        next(site.work(frozen={"backbone": np.ones(2)}))
+    with pytest.raises(OperatorError, match="frozen"):
+        node.wait_for_result(assignment)
+
+
+def test_statistics_must_name_tensors_of_the_model(site):
+    with pytest.raises(OperatorError, match="variance"):
+        site.work(first=weights(0), statistics=["variance"])

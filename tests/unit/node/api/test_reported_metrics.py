@@ -13,7 +13,7 @@ from appliance.common.errors import OperatorError, RemoteError
 from appliance.node.api.reported_metrics import MetricsReport, complete_counts, convert_report, declared_metrics
 from appliance.protocol.metrics import display_metric_names, without_internal_metrics
 from appliance.protocol.model_metadata import Norms
-from appliance.protocol.settings import Privacy
+from appliance.protocol.settings import Privacy, Rounds
 from appliance.protocol.study import Study
 from appliance.site.payloads import encode_metrics, to_count
 from appliance.site.work_orders import WorkOrder
@@ -25,8 +25,10 @@ def report(metrics, samples=100):
     return msgspec.json.decode(encode_metrics(metrics, samples), type=MetricsReport)
 
 
-def order_for(initial_metrics, privacy=SHARED):
-    return WorkOrder("train", 1, None, Study("s", privacy=privacy), metrics=declared_metrics(report(initial_metrics)))
+def order_for(initial_metrics, privacy=SHARED, **rounds):
+    study = Study("s", privacy=privacy, rounds=Rounds(**rounds))
+    metrics = declared_metrics(report(initial_metrics), WorkOrder("first", 1, None, study))
+    return WorkOrder("train", 1, None, study, metrics=metrics)
 
 
 def shared_counts(order, metrics, samples=100):
@@ -158,3 +160,25 @@ def test_site_that_submits_counts_joins_a_study_with_reported_metrics():
     content = complete_counts(Counts.of(20, 15, 2.0).with_own({"dice": 0.25}).encode(), order)
     result = Counts.empty_for(order).parsed(content).metrics(by_class=True)
     assert (result.accuracy, result.loss, result.own) == (0.75, 2.0, {"dice": 0.25})
+
+
+@pytest.mark.parametrize(
+    ("name", "watch", "better", "loss"),
+    [
+        ("mean_dice", "mean dice", "higher", -0.8),
+        ("hausdorff", "hausdorff", "lower", 0.8),
+        ("average_precision", "average_precision", msgspec.UNSET, -0.8),
+    ],
+)
+def test_monitored_metric_alone_is_accepted_and_the_loss_ranks_models_like_it(name, watch, better, loss):
+    order = order_for({name: 0.1}, watch=watch, better=better)
+    metrics = shared_counts(order, {name: 0.8}).metrics(by_class=True)
+    assert order.study.rounds.monitored_metric.get_value(metrics) == pytest.approx(0.8)
+    assert (metrics.loss, metrics.has_accuracy) == (pytest.approx(loss), False)
+    undefined = convert_report(report({name: math.nan}), order)
+    assert (undefined.counts, len(undefined.warnings)) == (b"", 1)
+
+
+def test_metric_alone_is_refused_unless_it_is_monitored():
+    with pytest.raises(RemoteError, match=r"rounds\.watch"):
+        order_for({"dice": 0.5}, watch="iou", better="higher")
