@@ -8,8 +8,9 @@ import pytest
 import torch
 
 from appliance.aggregation.column_statistics import with_statistics
+from appliance.aggregation.model_description import role_by_name
 from appliance.aggregation.norm_limits import limited_sites
-from appliance.aggregation.serialization import is_batch_norm_statistic, parse_model
+from appliance.aggregation.serialization import parse_model
 from appliance.common.errors import OperatorError
 from appliance.protocol.model_metadata import Metrics, Norms, SiteReport
 from appliance.protocol.settings import Aggregation, Training
@@ -80,7 +81,7 @@ def test_no_coverage_exceeds_the_norm_limit():
         before = module.running_mean.clone()
         module.step(metrics)
         reports[str(site)] = SiteReport(100, metrics, Norms(1.0, float((module.running_mean - before).norm())))
-    assert is_batch_norm_statistic(CALIBRATION_TENSOR)
+    assert role_by_name(CALIBRATION_TENSOR) == "statistic"
     assert not limited_sites(reports, Aggregation())
 
 
