@@ -71,11 +71,15 @@ def _create_session(config: Config, folder: Path, study: Study) -> "Session | An
     from appliance.trainer.personalization.local_model import LocalModel  # noqa: PLC0415 - imports PyTorch (slow)
     from appliance.trainer.process.analysis_session import AnalysisSession  # noqa: PLC0415 - imports NumPy (slow)
     from appliance.trainer.process.study_session import Session, create_trainer  # noqa: PLC0415 - as above
+    from appliance.trainer.sample_history import SampleHistory  # noqa: PLC0415 - as above
 
     log_setup.configure_logging(config.node, config.logging.level)
     if not study.kind.has_model:
         return AnalysisSession(study, config.data, folder, config.studies.code, config.node)
-    study_trainer = create_trainer(study, config.data, config.trainer, folder, config.studies.code, node=config.node)
+    history = SampleHistory(folder, study)
+    study_trainer = create_trainer(
+        study, config.data, config.trainer, folder, config.studies.code, node=config.node, history=history
+    )
     checkpoint_interval_s = config.trainer.checkpoint_s
     local_model = (
         None
@@ -89,4 +93,7 @@ def _create_session(config: Config, folder: Path, study: Study) -> "Session | An
             enabled=config.trainer.personalization,
         )
     )
-    return Session(study_trainer, checkpoint_interval_s, folder / "checkpoint", system_clock, local_model=local_model)
+    checkpoints = folder / "checkpoint"
+    return Session(
+        study_trainer, checkpoint_interval_s, checkpoints, system_clock, local_model=local_model, history=history
+    )

@@ -4,8 +4,13 @@ from typing import Literal
 
 from appliance.common.errors import OperatorError
 
-DataProblem = Literal["unknown-class", "missing-column", "unreadable-values", "merged-categories", "other"]
+DataProblem = Literal[
+    "unknown-class", "missing-column", "unreadable-values", "merged-categories", "trained-rows", "other"
+]
 """Part of the wire format. ``other`` is any other failure of the task. A site trains despite ``merged-categories``."""
+
+Overlap = Literal["none", "removed", "unknown"]
+"""Whether a site's validation set had samples that trained a study's initial model. Part of the wire format."""
 
 
 def is_failure(problem: DataProblem | None) -> bool:

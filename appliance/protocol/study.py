@@ -122,7 +122,7 @@ class InitialModel(Struct, frozen=True, forbid_unknown_fields=True):
         model_bytes: the size of the study's serialized models.
         metrics: the names of the task's custom metrics.
         multi_label: true, and otherwise unset, if a sample may belong to any number of the classes.
-        source: with ``initial = "study:NAME"``, the model of that study from which it was made. From protocol 3.
+        source: the committed model from which it was made, if ``initial`` names its study or export. From protocol 3.
     """
 
     digest: Digest

@@ -5,7 +5,7 @@ from typing import Literal
 
 from msgspec import Struct
 
-from appliance.common.data_problems import DataProblem
+from appliance.common.data_problems import DataProblem, Overlap
 from appliance.common.errors import OperatorError, PrivacyError, TrainerDiskFullError
 from appliance.common.ids import Digest, Round, StudyName
 from appliance.protocol.model_metadata import Accuracy, ClassCount, Loss, MetricNames, RoundKind, SampleCount
@@ -15,6 +15,12 @@ from appliance.protocol.study import Study
 from appliance.site.connection import Ending, FailureKind
 
 WorkKind = Literal["first"] | RoundKind
+UNKNOWN_ORIGIN = "unknown"
+
+
+def start_id(study: Digest, started_at: float) -> str:
+    """Return the ID of one start of a study file."""
+    return f"{study.removeprefix('sha256:')}-{started_at:.6f}"
 
 
 class WorkOrder(Struct, frozen=True):
@@ -45,6 +51,9 @@ class WorkOrder(Struct, frozen=True):
         is_validation_only: whether this site only evaluates the study's models (``rounds.validation_only``).
         started_at: the leader's wall time when the study was started. It tells apart two starts of the same file.
         min_updates: the fewest updates with which the round can close.
+        origins: the studies from which the initial model descends, by ``start_id``, each with whether this site may
+            have trained in it. ``UNKNOWN_ORIGIN`` stands for those that the node does not know.
+        has_trained: whether this site may have trained in an earlier round of the study.
     """
 
     kind: WorkKind
@@ -62,6 +71,8 @@ class WorkOrder(Struct, frozen=True):
     is_validation_only: bool = False
     started_at: float = 0.0
     min_updates: int = 1
+    origins: dict[str, bool] = {}
+    has_trained: bool = False
 
 
 class WorkResult(Struct, frozen=True):
@@ -117,6 +128,7 @@ class Assignment:
         fraction_done: the progress, 0 to 1.
         problem: a warning for the operator that does not stop the work, or empty.
         data_problem: the kind of problem that the trainer has found in its data, if any.
+        overlap: the result of the trainer's check of its validation set. A program may have none.
         ending: ``pause`` or ``stop`` if the work was cancelled, else empty.
         validation_metrics: metrics of the new weights, or None until the trainer has reported them.
     """
@@ -126,6 +138,7 @@ class Assignment:
         self.fraction_done = 0.0
         self.problem = ""
         self.data_problem: DataProblem | None = None
+        self.overlap: Overlap = "unknown" if any(order.origins.values()) else "none"
         self.ending: Ending = ""
         self.validation_metrics: ValidationMetrics | None = None
         self._result: Future[WorkResult | None] = Future()

@@ -16,8 +16,8 @@ ROUND_STATE = ("update", "locks", "tokens.seed", "collected", "arriving")
 """A round's updates, secret shares and token seed. Restoring them could make a site use a mask or a token twice."""
 TRAINER_ROUND_STATE = ("checkpoint",)
 """Resuming from it could release the same differential privacy noise twice."""
-TRAINER_STATE = ("privacy", "local-layers", "own", "analyses")
-"""The ledgers, local layers, local models, and the row digests of analyses. The site's data may be there too."""
+TRAINER_STATE = ("privacy", "local-layers", "own", "analyses", "trained-samples")
+"""The ledgers, local layers, local models, and the digests of rows. The site's data may be there too."""
 REPLICATED_STATE = ("consensus", "models", "evidence")
 ASIDE_PREFIX = "before-restore-"
 """Begins the name of a directory with the files that a restore has replaced."""

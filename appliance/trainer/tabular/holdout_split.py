@@ -6,6 +6,8 @@ from collections.abc import Sequence
 import numpy as np
 from numpy.typing import NDArray
 
+from appliance.trainer.sample_keys import earlier_copies
+
 _GOLDEN_GAMMA = np.uint64(0x9E3779B97F4A7C15)
 _MIX_MULTIPLIER_1, _MIX_MULTIPLIER_2 = np.uint64(0xBF58476D1CE4E5B9), np.uint64(0x94D049BB133111EB)
 
@@ -71,18 +73,7 @@ def _row_scores(rows: NDArray[np.float32], labels: NDArray[np.unsignedinteger], 
     words = np.ascontiguousarray(rows).view(np.uint32)
     # Multilinear hashing (Carter and Wegman 1979): different rows rarely collide.
     hashes = np.einsum("ij,j->i", words, factors[1:], dtype=np.uint64, casting="unsafe") + labels * factors[0]
-    return _splitmix64(_splitmix64(hashes) + _GOLDEN_GAMMA * _occurrence_index(hashes)) / 2.0**64
-
-
-def _occurrence_index(values: NDArray[np.uint64]) -> NDArray[np.uint64]:
-    """Return, for each value, the number of equal values before it."""
-    order = np.argsort(values, kind="stable")
-    sorted_values = values[order]
-    is_first = np.append(True, sorted_values[1:] != sorted_values[:-1])
-    positions = np.arange(len(values))
-    occurrences = np.empty(len(values), np.uint64)
-    occurrences[order] = positions - np.maximum.accumulate(np.where(is_first, positions, 0))
-    return occurrences
+    return _splitmix64(_splitmix64(hashes) + _GOLDEN_GAMMA * earlier_copies(hashes).astype(np.uint64)) / 2.0**64
 
 
 def _splitmix64(values: NDArray[np.uint64]) -> NDArray[np.uint64]:

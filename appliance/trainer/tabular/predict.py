@@ -25,10 +25,11 @@ from appliance.tables.table_writer import write_table
 from appliance.tables.value_matching import is_missing, normalize_value
 from appliance.trainer.personalization import ensemble
 from appliance.trainer.personalization.ensemble import EnsembleModule, PersonalizedModel
+from appliance.trainer.sample_keys import Keys
 from appliance.trainer.tabular.feature_encoder import Encoder, feature_matrix, read_table
 from appliance.trainer.tabular.regression import to_predictions
 from appliance.trainer.tabular.schema_check import prediction_warnings
-from appliance.trainer.tabular.task import build_network
+from appliance.trainer.tabular.task import build_network, row_keys
 from appliance.trainer.trees.model import load_model
 
 _MAX_BATCH_ROWS = 10_000
@@ -36,6 +37,7 @@ _BATCH_VALUES = 2**22
 """The number of values in a batch at the network's widest layer."""
 _SIGNIFICANT_DIGITS = 7
 """Significant decimal digits reported for a float32."""
+_FindTrained = Callable[[Keys], tuple[NDArray[np.bool_], str]]
 
 
 def predict(
@@ -49,6 +51,7 @@ def predict(
     personalized: PersonalizedModel | None = None,
     threshold: float | None = None,
     report: Callable[[str], None] = lambda _: None,
+    find_trained: _FindTrained = lambda keys: (np.zeros(len(keys), np.bool_), ""),
 ) -> tuple[int, dict[str, float]]:
     """Write the rows of ``source`` to ``target``, with the model's predictions as additional columns.
 
@@ -60,6 +63,7 @@ def predict(
         personalized: this site's local model, which is ensembled with ``model``.
         threshold: for two classes, the probability from which the last class is predicted.
         report: receives each ``WarningLine``, and the results on the table's own labels.
+        find_trained: returns a mask of the rows that trained the model, and why it may be incomplete.
 
     Returns:
         The number of rows, and a summary: the number of rows per predicted class, or the sum and the mean of the
@@ -100,7 +104,8 @@ def predict(
         names, columns = ["predicted", *settings.classes], [np.array(settings.classes)[predicted], *written.T]
         counts = np.bincount(predicted, minlength=len(settings.classes)).tolist()
         summary = dict(zip(settings.classes, counts, strict=True))
-        lines += _binary_results(table, settings, predicted, 0.5 if threshold is None else threshold)
+        cutoff = 0.5 if threshold is None else threshold
+        lines += _binary_results(table, settings, rows, predicted, threshold=cutoff, find_trained=find_trained)
     else:
         names, (columns, summary) = ["predicted", "low", "high"], _regression_columns(outputs)
     wanted = [f"{settings.label}_{name}" for name in names]
@@ -142,8 +147,16 @@ def _unused_names(wanted: Iterable[str], existing: Iterable[str]) -> list[str]:
     return names
 
 
-def _binary_results(table: Table, settings: Options, predicted: NDArray[np.int64], threshold: float) -> Iterator[str]:
-    """Yield the sensitivity and the specificity on the rows that have a label, if there are two classes."""
+def _binary_results(
+    table: Table,
+    settings: Options,
+    features: Tensor,
+    predicted: NDArray[np.int64],
+    *,
+    threshold: float,
+    find_trained: _FindTrained,
+) -> Iterator[str]:
+    """Yield sensitivity and specificity on the labelled rows that did not train the model, if there are two classes."""
     if len(settings.classes) != 2:
         return
     try:
@@ -158,6 +171,15 @@ def _binary_results(table: Table, settings: Options, predicted: NDArray[np.int64
         yield warning_line(f"{unknown} values of {label} are not classes of the study, and count as missing")
     if (labels < 0).all():
         return
+    labelled = np.flatnonzero(labels >= 0)
+    is_trained, doubt = find_trained(row_keys(features.numpy(), labels)[labelled])
+    if doubt:
+        yield warning_line(f"these results may include rows that trained the model: {doubt}")
+    if is_trained.all():
+        yield warning_line("all labelled rows equal rows that trained the model, so these results are too optimistic")
+    elif is_trained.any():
+        labels[labelled[is_trained]] = -1
+        yield f"without the {is_trained.sum()} rows that trained the model,"
     yield f"at the threshold {threshold:g}:"
     for name, index in (("sensitivity", 1), ("specificity", 0)):
         rows, correct = (labels == index).sum(), ((labels == index) & (predicted == index)).sum()

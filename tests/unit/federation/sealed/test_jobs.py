@@ -31,6 +31,7 @@ from appliance.federation.storage.evaluations import EvaluationStore
 from appliance.federation.storage.models import ModelStore, PendingUpdate, ResidualStore, UpdateStore
 from appliance.federation.storage.site_statistics import ColumnSumsStore
 from appliance.node.handlers.aggregator_jobs import AggregatorJobs
+from appliance.node.handlers.overlap_reports import OverlapStore
 from appliance.node.handlers.participant_jobs import ParticipantJobs
 from appliance.protocol.messages import EnvelopeMessage, LeaderKeyAnnouncement, ModelRequest
 from appliance.protocol.model_metadata import Encoding, RoundKind
@@ -101,6 +102,7 @@ class Pair:
             evaluations=EvaluationStore(self.directory / "judgements"),
             encoder=encoder,
             column_sums=ColumnSumsStore(self.directory / "column-sums"),
+            overlaps=OverlapStore(self.directory / "overlaps"),
             datasets={},
         )
 

@@ -1,0 +1,47 @@
+"""The sites' reports on whether their validation sets overlap the training data of a study's initial model."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+
+import msgspec
+
+from appliance.common.data_problems import Overlap
+from appliance.common.ids import NodeName
+from appliance.federation.studies.state import StudyState
+from appliance.protocol.messages import MAX_SITE_OVERLAPS, SiteOverlap
+from appliance.site.work_orders import WorkOrder
+from appliance.system.checksummed import read_or_default, write_checksummed
+
+_MAGIC = b"p2pfl-node overlaps 1\n"
+_NOTES: dict[Overlap, str] = {
+    "removed": "At {sites}, validation rows that trained the initial model are left out; the trainer logs how many.",
+    "unknown": "At {sites}, it is unknown whether validation rows trained the initial model, so the metrics may be too "
+    "optimistic.",
+}
+
+
+class OverlapStore:
+    """Durably stores this site's latest reports. One thread may write, and any thread may read."""
+
+    def __init__(self, path: Path) -> None:
+        """Raises StateError."""
+        self._path = path
+        decode = msgspec.msgpack.Decoder(tuple[SiteOverlap, ...]).decode
+        self.latest: tuple[SiteOverlap, ...] = read_or_default((), path, _MAGIC, decode)
+
+    def add(self, order: WorkOrder, kind: Overlap) -> None:
+        """Keep a result, which holds for a round's metrics whatever later rounds report. Raises StateError."""
+        is_private = kind == "removed" and order.study.privacy.epsilon is not None  # one row can decide it
+        report = SiteOverlap(order.study.name, order.started_at, kind)
+        if kind != "none" and not is_private and report not in self.latest:
+            latest = (*self.latest, report)[-MAX_SITE_OVERLAPS:]
+            write_checksummed(self._path, _MAGIC, msgspec.msgpack.encode(latest))
+            self.latest = latest
+
+
+def overlap_notes(state: StudyState, reports: Mapping[NodeName, Sequence[SiteOverlap]]) -> Iterator[str]:
+    """Yield the notes for the readers of a study's metrics."""
+    for kind, text in _NOTES.items():
+        report = SiteOverlap(state.study.name, state.started_at, kind)
+        if sites := sorted(site for site, each in reports.items() if report in each):
+            yield text.format(sites=", ".join(sites))

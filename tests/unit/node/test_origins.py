@@ -1,0 +1,73 @@
+"""The node tells its trainer which studies a model descends from, and the other sites what the trainer found."""
+
+import pytest
+from msgspec.structs import replace
+
+from appliance.node.handlers.origins import find_new_origins, find_site_origins
+from appliance.node.handlers.overlap_reports import OverlapStore, overlap_notes
+from appliance.protocol.settings import Rounds
+from appliance.site.work_orders import UNKNOWN_ORIGIN, Assignment, WorkOrder, start_id
+from tests.unit.federation.studies.test_provenance import History
+
+
+def origins(log, name, site="node0"):
+    """Return a study's origins, by name."""
+    studies = log.studies.by_name
+    names = {start_id(each.digest, each.started_at): each.study.name for each in studies.values()}
+    return {names.get(key, key): value for key, value in find_site_origins(studies, studies[name], site).items()}
+
+
+@pytest.fixture
+def log():
+    log = History()
+    log.run("a", None)
+    assert log.studies.apply_model(replace(log.next_proposal("a"), updates=3))
+    log.run("b", None, "study:a", last=0)
+    log.run("c", None, "study:b")
+    return log
+
+
+def test_origins_cover_the_chain_and_say_where_the_site_trained(log):
+    assert origins(log, "a") == {}
+    assert origins(log, "c") == {"b": False, "a": True}
+    assert origins(log, "c", "newcomer") == {"b": False, "a": False}
+    state = log.studies.by_name["a"]
+    state.study = replace(state.study, rounds=Rounds(validation_only=("node0",)))
+    assert origins(log, "c") == {"b": False, "a": False}
+
+
+def test_starting_site_gets_the_origins_that_the_study_will_have(log):
+    studies = log.studies.by_name
+    found = find_new_origins(log.studies, studies["c"].study, studies["c"].initial.source, "node0")
+    assert found == find_site_origins(studies, studies["c"], "node0")
+
+
+def test_deleted_origin_and_foreign_file_are_unknown(log):
+    log.set_state("a", "delete")
+    log.run("a", None)
+    log.run("d", None, "foreign.safetensors")
+    assert origins(log, "c") == {"b": False, UNKNOWN_ORIGIN: True}
+    assert origins(log, "d") == {UNKNOWN_ORIGIN: True}
+
+
+def test_study_from_before_the_upgrade_gets_no_origin_to_remove_rows_for():
+    log = History(protocol=2)
+    log.run("a", None)
+    log.run("b", None, "study:a")
+    log.studies.protocol = 3
+    assert origins(log, "b") == {UNKNOWN_ORIGIN: True}
+
+
+@pytest.mark.parametrize(
+    ("budget", "reported", "count"), [(None, None, 1), (None, "none", 0), (None, "removed", 1), (1.0, "removed", 0)]
+)
+def test_note_survives_a_restart_and_covers_a_silent_program_but_no_private_result(
+    log, tmp_path, budget, reported, count
+):
+    log.run("d", budget, "study:a")
+    state = log.studies.by_name["d"]
+    assignment = Assignment(WorkOrder("judge", 9, "", state.study, started_at=state.started_at, origins={"a": True}))
+    OverlapStore(tmp_path / "overlaps").add(assignment.order, reported or assignment.overlap)
+    reports = {"node1": OverlapStore(tmp_path / "overlaps").latest}
+    assert ["node1" in note for note in overlap_notes(state, reports)] == [True] * count
+    assert not [*overlap_notes(log.studies.by_name["c"], reports)]
