@@ -1,5 +1,6 @@
 """``p2pfl-node model predict``: batch prediction for a table."""
 
+import functools
 import math
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -56,7 +57,7 @@ def predict(
 
     TABLE is read like a training table. For classification, each row gets the predicted class and the class
     probabilities. For regression, it gets the predicted value and an 80 % prediction interval. If there are two
-    classes and TABLE has labels, sensitivity and specificity are printed.
+    classes and TABLE has labels, sensitivity and specificity are printed, without the rows that trained the model.
     """
     if threshold is not None and math.isnan(threshold):
         raise click.BadParameter("nan is not a probability.", param_hint="--threshold")
@@ -64,6 +65,7 @@ def predict(
     lines: list[str] = []
     with show_progress("loading PyTorch") as progress:
         from appliance.tables.table_writer import check_target  # noqa: PLC0415 - needs PyArrow
+        from appliance.trainer.sample_history import SampleHistory  # noqa: PLC0415 - imports PyTorch (slow)
         from appliance.trainer.tabular.calibration import recalibrate  # noqa: PLC0415 - imports PyTorch (slow)
         from appliance.trainer.tabular.predict import predict as predict_table  # noqa: PLC0415 - imports PyTorch (slow)
 
@@ -72,7 +74,8 @@ def predict(
         api = model_api(config, study)
         entry = api.lineage_entry(version, study)
         progress.update(f"reading {describe_version(version, entry)}", 1, 3)
-        settings = api.study(entry.study, archived=True).study
+        details = api.study(entry.study, archived=True)
+        settings = details.study
         task = settings.task
         if task.name != "tabular":
             raise OperatorError(f"the study {entry.study} does not use tabular data; export its model instead")
@@ -99,6 +102,9 @@ def predict(
             personalized=personalized,
             threshold=threshold,
             report=lines.append,
+            find_trained=functools.partial(
+                SampleHistory(trainer_dir(config), settings).find_trained, details.at, table
+            ),
         )
     click.echo(f"{out}: {rows} rows{f', by {describe_version(version, entry)}' if isinstance(version, str) else ''}")
     for name, value in summary.items():

@@ -205,7 +205,8 @@ class PrivacyAccount:
         if entry is None:
             sigma = full_budget_sigma(study)
             # A site that only validates counts its training samples in both sizes.
-            sensitivity = 2**0.5 if study.validation_sites else 1.0
+            # With ``initial``, a training sample can keep an equal one in the validation set (``sample_history``).
+            sensitivity = 2**0.5 if study.validation_sites or study.initial else 1.0
             noise = rng.normal(2) * (sensitivity * sigma / SIZES_FRACTION**0.5)
             noisy_sizes = [
                 max(1, count + round(error)) for count, error in zip((train_size, validation_size), noise, strict=True)
