@@ -2,10 +2,14 @@
 
 Only the adapters and the classifier head are exchanged. The base model is small and untrained, so that the example runs
 anywhere. Load your own with ``AutoModelForSequenceClassification.from_pretrained``: every site needs the same one.
+
+For ``PeftModel.from_pretrained``: p2pfl-node model export best --format peft --out adapter
 """
 
+import json
 import sys
 
+import safetensors.torch
 import torch
 
 from p2pfl_node import Site, declare_operators
@@ -52,8 +56,12 @@ def train(epochs: int) -> None:
             optimizer.step()
 
 
+# The study's models keep the initial model's metadata, so any site can export the adapter with its configuration.
+adapter_config = {**model.peft_config["default"].to_dict(), "base_model_name_or_path": None}  # may be a local path
+first = safetensors.torch.save(adapters(), {"adapter_config": json.dumps(adapter_config, default=sorted)})
+
 with Site() as site:
-    for work in site.work(first=adapters()):
+    for work in site.work(first=first):
         set_peft_model_state_dict(model, work.weights)
         metrics = evaluate()  # of the global model, so before training
         train(work.epochs)

@@ -1083,7 +1083,8 @@ def _report_lines(
     yield from audit.analysis_lines({header["result"] for header in headers if "result" in header}, label)
     yield from equivocations([pair for header in headers for pair in header["contradictions"]], keys, histories)
     for name, digest in digests.items():
-        require(f"{name} is not a version of this study", ok=digest in lineage.found)
+        remedy = "only a file from model export --format committed is sure to have a version's bytes"
+        require(f"{name} is not a version of this study; {remedy}", ok=digest in lineage.found)
         version, is_signed = lineage.found[digest]
         yield f"{label}{name} is version {version}{'' if is_signed else ', UNSIGNED'}"
     if root:

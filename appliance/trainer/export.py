@@ -63,10 +63,39 @@ def export_program(
         RemoteError: the model does not match the network's layout.
         OperatorError: the export fails, would contain this site's samples, or changes the predictions.
     """
-    predictor = load(model) if load else _load_network(task, model, seed, layer_store)
+    predictor = load_predictor(task, model, seed, personalized, layer_store=layer_store, load=load)
+    network, program = trace_program(task, predictor)
+    file = io.BytesIO()
+    torch.export.save(program, file, extra_files=dict(extra_files))
+    content = file.getvalue()
+    reloaded = torch.export.load(io.BytesIO(content)).module()
+    with torch.inference_mode():
+        for inputs in verification_batches(task):
+            pairs = zip(tensors_in(reloaded(inputs)), tensors_in(network(inputs)), strict=True)
+            if not all(torch.allclose(*pair, rtol=1e-5, atol=1e-6) for pair in pairs):
+                raise OperatorError("the exported program's outputs differ from the network's; nothing was written")
+    return content
+
+
+def load_predictor(
+    task: Task,
+    model: bytes,
+    seed: int = 0,
+    personalized: PersonalizedModel | None = None,
+    *,
+    layer_store: LocalLayerStore | None = None,
+    load: Callable[[bytes], nn.Module] | None = None,
+) -> nn.Module:
+    """Return the module that predicts. See ``export_program`` for the arguments."""
+    predictor = load(model) if load else load_network(task, model, seed, layer_store).module
     if personalized is not None:
         local_network = load_local_network(personalized.kind, personalized.model, load or Network(task, seed).load)
         predictor = EnsembleModule(predictor, local_network, personalized.weights)
+    return predictor
+
+
+def trace_program(task: Task, predictor: nn.Module) -> tuple[nn.Module, ExportedProgram]:
+    """Return the module from raw features to predictions, and its graph without samples or paths."""
     network = _Program(task, predictor).train(mode=False)
     # The archive stores the example input, so use zeros, not real data. A single sample would fix the batch size at 1.
     example = map_tensors(torch.zeros_like, _validation_features(task, 3))
@@ -78,21 +107,18 @@ def export_program(
         # PyTorch raises many exception types for networks that it can't export.
         first_line = next(iter(str(error).splitlines()), type(error).__name__)
         raise OperatorError(f"torch.export can't export the network of the task {task.name}: {first_line}") from error
-    _check_no_data_leak(task, program)
+    check_no_data_leak(task, {**program.state_dict, **program.constants})
     _remove_stack_traces(program)
-    file = io.BytesIO()
-    torch.export.save(program, file, extra_files=dict(extra_files))
-    content = file.getvalue()
-    reloaded = torch.export.load(io.BytesIO(content)).module()
-    with torch.inference_mode():
-        for inputs in (_validation_features(task, size) for size in _VERIFY_BATCH_SIZES):
-            pairs = zip(tensors_in(reloaded(inputs)), tensors_in(network(inputs)), strict=True)
-            if not all(torch.allclose(*pair, rtol=1e-5, atol=1e-6) for pair in pairs):
-                raise OperatorError("the exported program's outputs differ from the network's; nothing was written")
-    return content
+    return network, program
 
 
-def _load_network(task: Task, model: bytes, seed: int, layer_store: LocalLayerStore | None) -> nn.Module:
+def verification_batches(task: Task) -> list[Nested]:
+    """Return batches of validation features, of several sizes."""
+    return [_validation_features(task, size) for size in _VERIFY_BATCH_SIZES]
+
+
+def load_network(task: Task, model: bytes, seed: int, layer_store: LocalLayerStore | None) -> Network:
+    """Return the task's network with a model and its local layers. Raises OperatorError if those are missing."""
     network = Network(task, seed)
     if network.local_names and layer_store is None:
         raise OperatorError(
@@ -104,7 +130,8 @@ def _load_network(task: Task, model: bytes, seed: int, layer_store: LocalLayerSt
         raise OperatorError(
             "this site has no trained local layers for this version; export a recent version that it has evaluated"
         )
-    return network.load(model)
+    network.load(model)
+    return network
 
 
 def _dynamic_shapes(task: Task, example: Nested) -> Any:
@@ -121,8 +148,8 @@ def _dynamic_shapes(task: Task, example: Nested) -> Any:
     return map_tensors(dimensions, example)
 
 
-def _check_no_data_leak(task: Task, program: ExportedProgram) -> None:
-    """Raise OperatorError if a tensor of the program shares storage with the task's samples.
+def check_no_data_leak(task: Task, tensors: Mapping[str, object]) -> None:
+    """Raise OperatorError if a tensor to export shares storage with the task's samples.
 
     PyTorch saves the entire storage of a view, so even a view of one element would leak all samples.
     """
@@ -130,7 +157,7 @@ def _check_no_data_leak(task: Task, program: ExportedProgram) -> None:
     data_ranges = [
         _storage_range(tensor) for dataset in in_memory for tensor in tensors_in((dataset.features, dataset.targets))
     ]
-    for name, tensor in {**program.state_dict, **program.constants}.items():
+    for name, tensor in tensors.items():
         if isinstance(tensor, Tensor) and tensor.layout is torch.strided:
             start, end = _storage_range(tensor)
             if any(max(start, first) < min(end, last) for first, last in data_ranges):

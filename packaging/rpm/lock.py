@@ -23,8 +23,8 @@ PLATFORMS += [f"manylinux{old}_x86_64" for old in ("2014", "2010", "1")]
 """Platform tags compatible with RHEL 8's glibc 2.28. By default, pip would use the build host's glibc."""
 TRAINER_ONLY = {"dp-accounting", "pyarrow", "python-calamine", "scipy", "torch", "xlsxwriter"}
 """Dependencies that the daemon and most commands don't need."""
-NOT_BUNDLED = {"torchvision"}
-"""Not needed by the packages, and its bundled image decoders need frequent security fixes."""
+NOT_BUNDLED = {"pillow", "torchvision"}
+"""Not needed by the packages, and their bundled image decoders need frequent security fixes."""
 CPU_INDEX = "https://download.pytorch.org/whl/cpu"
 """PyTorch's own index. PyPI has only the CUDA build, which pulls in 3 GB of other packages."""
 

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName, StudyName, compute_digest
 from appliance.config.config import Config
+from appliance.config.exported_model import source_digest
 from appliance.config.initial_schema import validate_initial_schema
 from appliance.config.start_rules import (
     ClusterFacts,
@@ -93,8 +94,8 @@ class StartCheck:
 
 def find_origin(api: NodeApi, model: bytes) -> Study | None:
     """Return the study of this cluster that produced a model, if any."""
-    digest = compute_digest(model)
+    digests = (compute_digest(model), source_digest(model))
     for details in api.studies():
-        if any(entry.digest == digest and entry.base for entry in api.lineage(details.study.name)):
+        if any(entry.digest in digests and entry.base for entry in api.lineage(details.study.name)):
             return details.study
     return None

@@ -21,7 +21,7 @@ def read_features(model: str | Path, table: str | Path, config: str | Path | Non
     """Return a table's rows as the inputs of an exported model, float32 [rows, features]. Raises OperatorError.
 
     Args:
-        model: the file from ``model export --format lightgbm`` or ``torch``. Only its ``FILE.json`` is read.
+        model: the file from ``model export --format lightgbm``, ``onnx`` or ``torch``. Only its ``FILE.json`` is read.
         config: a ``node.toml``, whose mapping of column names and values then applies.
     """
     path = Path(f"{model}.json")
@@ -32,7 +32,7 @@ def read_features(model: str | Path, table: str | Path, config: str | Path | Non
     except msgspec.MsgspecError:
         task = TaskSettings()
     if task.name != "tabular":
-        raise OperatorError(f"{path}: is not from a tabular model's export with --format lightgbm or torch")
+        raise OperatorError(f"{path}: is not from a tabular model's export with --format lightgbm, onnx or torch")
     options, mapping = parse_options(task.options), None
     if config is not None:
         if (data := load(Path(config)).data.get(task.data)) is None:

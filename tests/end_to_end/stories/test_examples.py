@@ -1,14 +1,20 @@
 """The programs of examples/ train for real nodes, or operate one."""
 
 import contextlib
+import itertools
 import os
+import runpy
+import statistics
 import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from unittest import mock
 
 import pytest
+from click.testing import CliRunner
 
+from appliance.cli.main import main
 from appliance.local.cluster import NodeProcess
 from appliance.local.cluster_checks import wait_until
 from appliance.local.demo.scenario import PAPER_PRIVACY
@@ -60,6 +66,24 @@ def trainer_output(folder: Path) -> str:
     return "\n".join(log.read_text() for log in sorted(folder.glob("trainer*.log")))
 
 
+def check_adapter(node: NodeProcess, out: Path, loss: float) -> None:
+    """Check that PEFT loads version 2 of lora.py's study, and that it has the loss that the sites reported."""
+    command = ["model", "export", "2", "--format", "peft", "--out", str(out), "--config", str(node.config_path)]
+    result = CliRunner().invoke(main, command)
+    assert result.exit_code == 0, result.output
+    losses = []
+    for shard in range(SITES):
+        with mock.patch("sys.argv", ["lora.py", str(shard), str(SITES)]), mock.patch("p2pfl_node.Site"):
+            example = runpy.run_path(str(EXAMPLES / "lora.py"))
+        example["torch"].manual_seed(0)
+        base = example["BertForSequenceClassification"](example["config"])
+        model = sys.modules["peft"].PeftModel.from_pretrained(base, out)
+        losses.append(model(input_ids=example["validation_texts"], labels=example["validation_labels"]).loss.item())
+    # A slow site may have missed the round.
+    means = [statistics.mean(each) for count in (2, SITES) for each in itertools.combinations(losses, count)]
+    assert any(mean == pytest.approx(loss, abs=1e-4) for mean in means), (losses, loss)
+
+
 @pytest.mark.parametrize(
     ("name", "privacy"),
     [
@@ -82,6 +106,8 @@ def test_example_trainer_participates_in_study(tmp_path: Path, name: str, privac
         finally:
             print(trainer_output(tmp_path))
         lineage = nodes[0].lineage()
+        if name == "lora":
+            check_adapter(nodes[0], tmp_path / "adapter", lineage[2].metrics.loss)
     assert all(model.updates >= 2 for model in lineage[1:])
     assert len({model.digest for model in lineage}) == len(lineage)
     assert lineage[2].metrics.has_accuracy

@@ -38,6 +38,7 @@ def _exports(node: NodeProcess, version: int, folder: Path) -> Iterator[tuple[st
     for command in (
         ["model", "export", str(version), "--out", str(folder / "model.safetensors")],
         ["model", "export", str(version), "--out", str(folder / "model.pt2"), "--format", "torch"],
+        ["model", "export", str(version), "--out", str(folder / "model.onnx"), "--format", "onnx"],
         ["evidence", "tabular", "--out", str(folder / "evidence.json")],
     ):
         result = CliRunner().invoke(main, [*command, "--config", str(node.config_path)])

@@ -1,0 +1,218 @@
+"""Converts a committed model to each format of ``model export``. Only some formats need PyTorch and the task."""
+# ruff: noqa: PLC0415 - the trainer's modules import PyTorch
+
+import functools
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from appliance.aggregation.model_schema import Schema, find_schema_difference
+from appliance.aggregation.serialization import Arrays, read_layout, read_metadata, serialize_arrays
+from appliance.aggregation.trees.forest import parse_forest
+from appliance.aggregation.trees.lightgbm_text import to_lightgbm
+from appliance.cli.model.adapter_files import adapter_files, program_adapter
+from appliance.cli.shared.model_options import trainer_dir
+from appliance.common.errors import OperatorError
+from appliance.common.ids import compute_digest
+from appliance.config.approvals import Approvals
+from appliance.config.config import Config
+from appliance.config.exported_model import converted_metadata, network_arrays
+from appliance.config.initial_schema import model_schema
+from appliance.config.tabular_options import parse_options
+from appliance.protocol.settings import SCRIPT_TASK
+from appliance.protocol.study import Study
+from appliance.sdk.views.models import LineageEntry
+from appliance.tables.read_mode import read_mode
+
+if TYPE_CHECKING:
+    from appliance.trainer.local_layer_store import LocalLayerStore
+    from appliance.trainer.task import Task
+
+METADATA_FILE = "p2pfl-node.json"
+"""Name of the metadata inside a .pt2 archive or an ONNX model. Every export also writes the metadata to FILE.json."""
+_LOCAL_MODEL_WARNING = (
+    "this program includes a local model trained on one site's data alone; it should not leave that site"
+)
+_COMPLETE_TASKS = (SCRIPT_TASK, "ann", "cnn", "tabular")
+"""The tasks whose models hold the whole state dict. A program's is whatever it submits."""
+_OWN_NEEDS_PROGRAM = "--own combines the global model and this site's part into one program: add --format torch"
+
+
+@dataclass
+class Export:
+    """One export of a committed model. Its methods raise OperatorError.
+
+    Attributes:
+        own: whether to include this site's local model or local layers.
+        notes: what the operator must know to use the result.
+    """
+
+    config: Config
+    approvals: Approvals
+    study: Study
+    entry: LineageEntry
+    model: bytes
+    form: str
+    own: bool
+    notes: list[str] = field(default_factory=list)
+
+    def convert(self, *, complete: bool, adapter_config: Path | None) -> tuple[bytes | dict[str, bytes], bytes]:
+        """Return the file, or a directory's files by name, and the metadata."""
+        if self.own and self._schema and self._schema.label and not self._schema.classes:
+            raise OperatorError("a regression has no personalized model; remove --own")
+        if self.form in ("torch", "onnx"):
+            return self._program()
+        if self.own and (self.form in ("committed", "lightgbm") or self._is_complete or not self._task.local_layers):
+            raise OperatorError(_OWN_NEEDS_PROGRAM)
+        if self.form == "lightgbm":
+            return self._lightgbm(), self._metadata(task=self.study.task)
+        if self.form == "peft":
+            return self._adapter(adapter_config), self._metadata(task=self.study.task)
+        content = self.model if self.form == "committed" else self._weights(complete=complete or self.own)
+        if content is not self.model:
+            self.notes.append("The evidence check needs the committed bytes: export them with --format committed.")
+        return content, self._metadata(file_digest=compute_digest(content))
+
+    def _weights(self, *, complete: bool) -> bytes:
+        """Return a file for ``load_state_dict``: the committed bytes, if they need no change."""
+        arrays = network_arrays(self.model)
+        # As in ``Network.load``, which gave the metrics: quantization may have made a variance negative.
+        negative = [name for name, each in arrays.items() if name.endswith("running_var") and (each < 0).any()]
+        clamped = {} if self.study.task.name == SCRIPT_TASK else {name: arrays[name].clip(0) for name in negative}
+        arrays |= clamped
+        metadata = {**(self._schema or Schema()).to_metadata(), **read_metadata(self.model)}
+        if complete and not self._is_complete:
+            from appliance.trainer.export import load_network
+            from appliance.trainer.export_state_dict import complete_state_dict, find_gaps
+
+            network = load_network(self._task, self.model, self.study.training.seed, self._layer_store).module
+            gaps = find_gaps(network, arrays)
+            arrays |= {alias: arrays[name] for alias, name in gaps.tied.items()}
+            metadata = converted_metadata(metadata, self.entry.digest, [*gaps.tied, *gaps.missing])
+            return complete_state_dict(self._task, network, arrays, gaps, metadata)
+        tied = {} if self._is_complete else self._compare_with_network(arrays)
+        if not tied and not clamped and len(arrays) == len(read_layout(self.model)):
+            return self.model
+        arrays |= {alias: arrays[name] for alias, name in tied.items()}
+        return serialize_arrays(arrays, converted_metadata(metadata, self.entry.digest, tied))
+
+    def _compare_with_network(self, arrays: Arrays) -> dict[str, str]:
+        """Return the further names of tied tensors, and note what else the model lacks."""
+        try:
+            self.approvals.require(self.study)  # the operator has not asked to run the task's code
+            task = self._task
+            from appliance.trainer.export_state_dict import find_gaps
+            from appliance.trainer.shared_tensors import Network
+
+            network = Network(task, self.study.training.seed)
+            tied, missing = find_gaps(network.module, arrays)
+        except Exception as error:  # a plug-in may raise anything, and the weights are of use without it
+            self.notes.append(
+                f"The file was not compared with the task's network: {error}. If that has frozen, tied or local "
+                "tensors, load the file with load_state_dict(..., strict=False)."
+            )
+            return {}
+        if missing:
+            remedy = "--own, which adds this site's local layers" if network.local_names else "--complete"
+            self.notes.append(
+                f"The file lacks {len(missing)} of the network's tensors, which sites don't exchange: "
+                f"{', '.join(missing[:3])}{', ...' * (len(missing) > 3)}. Load it into the task's network with "
+                f"load_state_dict(..., strict=False), or export it with {remedy}."
+            )
+        return tied
+
+    def _lightgbm(self) -> bytes:
+        if not self.study.has_trees or self._schema is None:
+            raise OperatorError(
+                f"the study {self.entry.study} has no trees; use --format torch, or study new --model trees"
+            )
+        if not (forest := parse_forest(self.model)).finished:
+            raise OperatorError(f"version {self.entry.version} has no finished tree; export a later one")
+        return to_lightgbm(forest, [*self._schema.numbers, *self._schema.categories])
+
+    def _adapter(self, config_file: Path | None) -> dict[str, bytes]:
+        if self.study.task.name == SCRIPT_TASK:
+            return adapter_files(*program_adapter(self.model, config_file), self.study.task.options)
+        if self._is_complete:
+            raise OperatorError(f"the study {self.entry.study} has no PEFT adapter; use --format safetensors")
+        if config_file is not None:
+            raise OperatorError("a task's network has its own adapter configuration; remove --adapter-config")
+        task = self._task
+        from appliance.trainer.export import load_network
+        from appliance.trainer.export_adapter import export_adapter
+
+        network = load_network(task, self.model, self.study.training.seed, self._layer_store)
+        return adapter_files(*export_adapter(task, network), self.study.task.options)
+
+    def _program(self) -> tuple[bytes, bytes]:
+        from appliance.trainer.export import TORCH_VERSION, export_program, load_predictor
+        from appliance.trainer.export_onnx import export_onnx, require_onnx
+        from appliance.trainer.personalization.ensemble import load_personalized
+        from appliance.trainer.tabular.calibration import recalibrate
+        from appliance.trainer.trees.model import load_model
+
+        if self.form == "onnx":
+            if self.study.has_trees:
+                raise OperatorError("a study's boosted trees can't be exported to ONNX; use --format lightgbm or torch")
+            require_onnx()
+        study, task, layers = self.study, self._task, self._layer_store
+        # Record the PyTorch version: exported programs are not guaranteed to load in another one.
+        metadata = self._metadata(task=study.task, torch=TORCH_VERSION)
+        personalized = None
+        if self.own and not layers:
+            personalized = load_personalized(trainer_dir(self.config), self.entry.study, self.entry.digest, task)
+        load = functools.partial(load_model, parse_options(study.task.options)) if study.has_trees else None
+        model, files = recalibrate(self.model, self.entry.metrics), {METADATA_FILE: metadata.decode()}
+        seed = study.training.seed
+        if self.form == "torch":
+            return export_program(task, model, files, seed, personalized, layer_store=layers, load=load), metadata
+        predictor = load_predictor(task, model, seed, personalized, layer_store=layers, load=load)
+        return export_onnx(task, predictor, files), metadata
+
+    @property
+    def _is_complete(self) -> bool:
+        return self.study.task.name in _COMPLETE_TASKS
+
+    @functools.cached_property
+    def _schema(self) -> Schema | None:
+        return model_schema(self.model, self.study)
+
+    @functools.cached_property
+    def _task(self) -> "Task":
+        settings, config = self.study.task, self.config
+        if settings.name == SCRIPT_TASK:
+            raise OperatorError("only the sites' own program has this study's network; use --format safetensors")
+        if settings.data not in config.data:
+            raise OperatorError(f"this site has no dataset {settings.data}, which is needed to create the task")
+        from appliance.trainer import task_loader
+
+        data, mode = config.data[settings.data], read_mode(self.study)
+        task = task_loader.load(settings, data, config.state / "data", config.studies.code, mode)
+        if difference := find_schema_difference(self._schema or Schema(), task.model_schema()):
+            raise OperatorError(f"this site's task no longer matches the model: {difference}")
+        return task
+
+    @property
+    def _layer_store(self) -> "LocalLayerStore | None":
+        from appliance.trainer.local_layer_store import LocalLayerStore
+
+        return LocalLayerStore(trainer_dir(self.config), self.study) if self.own and self._task.local_layers else None
+
+    def _metadata(self, **extra: object) -> bytes:
+        """Return the metadata as JSON. ``extra`` adds keys such as the task, which names the input columns."""
+        entry = self.entry
+        # An export may be passed on, and the sites share their results only with the members.
+        omitted = ("here", "answer", "sites")
+        metadata = {
+            "cluster": self.config.cluster.name,
+            "version": entry.version,
+            "digest": entry.digest,
+            "format": self.form,
+            "lineage": {name: getattr(entry, name) for name in entry.__struct_fields__ if name not in omitted},
+            **({"schema": self._schema} if self._schema else {}),
+            **extra,
+            **({"warning": _LOCAL_MODEL_WARNING} if self.own else {}),
+        }
+        return msgspec.json.format(msgspec.json.encode(metadata), indent=2)

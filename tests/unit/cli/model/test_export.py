@@ -1,0 +1,328 @@
+"""``model export`` against a fake node: each file loads in the library that it is for."""
+
+import importlib
+import json
+import re
+import shutil
+import sys
+import threading
+
+import numpy as np
+import pytest
+import safetensors.torch
+import torch
+from msgspec.structs import replace
+from safetensors.torch import load_file
+from torch import nn
+
+from appliance.aggregation.serialization import read_metadata, serialize_arrays, state_name
+from appliance.cli.check.start import find_origin
+from appliance.cli.scaffold.from_code import render_plugin
+from appliance.common.ids import compute_digest
+from appliance.config.approvals import Approvals
+from appliance.config.config import load
+from appliance.config.exported_model import network_arrays
+from appliance.config.study_file import read_initial_model
+from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
+from appliance.protocol.settings import TaskSettings, Training
+from appliance.protocol.study import Study
+from appliance.sdk.client import NodeApi
+from appliance.trainer import task_loader
+from appliance.trainer.export_onnx import _open_session
+from appliance.trainer.local_layer_state import LocalLayerState
+from appliance.trainer.local_layer_store import LocalLayerStore
+from appliance.trainer.shared_tensors import Network
+from appliance.trainer.task import fingerprint
+from appliance.trainer.task_code import code_digest
+from appliance.trainer.trainer import Trainer
+from appliance.trainer.vision import declare_operators
+from tests.canary_search import found_in
+from tests.ports import free_ports
+from tests.unit.cli.model.test_command import _error_message, _invoke
+from tests.unit.node.api.entries import details, entry
+from tests.unit.node.api.fake import FakeNode
+
+pytestmark = pytest.mark.slow
+
+STATES = {"fedavg": (), "fedavgm": ("first",), "fedadam": ("first", "second")}
+CODE = """
+import torch
+from torch import nn
+from p2pfl_node import Samples, Task
+
+ROWS = torch.rand(40, 4, generator=torch.Generator().manual_seed(0))
+
+class Plain(Task):
+    name, classes = "plain", 3
+
+    def network(self):
+        layers = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4), nn.Linear(4, 4), nn.Linear(4, 3))
+        if "tied" in self.options:
+            layers[2].weight = layers[0].weight
+        if "frozen" in self.options:
+            layers[3].requires_grad_(False)
+            layers.register_buffer("order", torch.arange(3))
+        if "view" in self.options:
+            layers.register_parameter("row", nn.Parameter(ROWS[0], requires_grad=False))
+        if "adapter" in self.options:
+            import peft
+            layers = peft.get_peft_model(layers, peft.LoraConfig(r=2, target_modules=["0"], modules_to_save=["3"]))
+        return nn.Sequential(layers, nn.Linear(3, 3)) if "outer" in self.options else layers
+
+def make(data, options, cache):
+    task = Plain(*[Samples(ROWS, (3 * ROWS[:, 0]).long())] * 2)
+    task.options, task.local_layers = options, options.get("local", ())
+    return task
+"""
+
+
+class Site:
+    """A node with one trained model of the task in its code directory."""
+
+    def __init__(self, root):
+        self.file = create_cluster(root / "c", ClusterPlan(nodes=1, base_port=free_ports(3)))[0]
+        text = re.sub(r"(?m)^first = .*", 'code = "tasks"', self.file.read_text())
+        self.file.write_text(text.replace('accept = "all"', 'accept = "ask"'))
+        self.config, self.out, self.node = load(self.file), root / "out", FakeNode()
+        self.code = self.config.studies.code
+        self.code.mkdir(exist_ok=True)
+        (self.code / "exported_task.py").write_text(CODE)
+
+    def load_task(self, settings):
+        return task_loader.load(settings, self.config.data["digits"], self.config.state, self.code)
+
+    def train(self, strategy="fedavg", module="exported_task", **options):
+        """Return the trained network."""
+        importlib.invalidate_caches()
+        name = f"{module}:make"
+        settings = TaskSettings(name, code=code_digest(name, self.code), options=options)
+        self.task = self.load_task(settings)
+        self.trainer = Trainer(Training(learning_rate=0.02, epochs=1, batch_size=80), self.task)
+        model = self.trainer.train(self.trainer.initial_model(), round=1, stop=threading.Event()).weights
+        self.commit(settings, model, strategy)
+        return self.trainer.network.load(model).eval()
+
+    def commit(self, settings, model, strategy):
+        arrays = network_arrays(model)
+        state = {state_name(moment, name): array + 1 for moment in STATES[strategy] for name, array in arrays.items()}
+        self.model, self.study = serialize_arrays(arrays | state, read_metadata(model)), Study("digits", task=settings)
+        self.node.entries = [replace(entry(1, 0.9), digest=compute_digest(self.model), base=compute_digest(b"base"))]
+        self.node.bytes, self.node.details = {compute_digest(self.model): self.model}, [details(self.study)]
+        Approvals(self.file.parent, "ask").add(self.study, "operator")
+
+    async def invoke(self, *options):
+        return await _invoke(self.file.parent, self.node, "export", 1, "--out", self.out, "--force", *options)
+
+    async def export(self, *options):
+        """Return the notes, on one line."""
+        result = await self.invoke(*options)
+        assert result.exit_code == 0, result.output
+        return " ".join(result.stderr.split())
+
+    def as_initial_model(self):
+        return read_initial_model(replace(self.study, initial=self.out.name), self.out.parent)
+
+
+@pytest.fixture
+def site(tmp_path, monkeypatch):
+    declare_operators()
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    yield Site(tmp_path)
+    for name in ("exported_task", "letters_task"):
+        sys.modules.pop(name, None)
+
+
+def assert_same_outputs(network, trained):
+    rows = torch.rand(9, 4)
+    assert torch.equal(network.eval()(rows), trained(rows))
+
+
+@pytest.mark.parametrize("strategy", STATES)
+@pytest.mark.parametrize("options", [{}, {"tied": True}], ids=["batch norm", "tied"])
+async def test_weights_of_task_load_strictly_and_start_another_study(site, strategy, options):
+    trained = site.train(strategy, **options)
+    notes = await site.export()
+    network = site.task.network()
+    network.load_state_dict(load_file(site.out))
+    assert_same_outputs(network, trained)
+    is_committed = strategy == "fedavg" and not options
+    assert (site.out.read_bytes() == site.model) == is_committed
+    assert ("--format committed" in notes) != is_committed
+    assert "strict=False" not in notes
+    metadata = json.loads(site.out.with_suffix(".json").read_text())
+    assert metadata["digest"] == compute_digest(site.model)
+    assert metadata["file_digest"] == compute_digest(site.out.read_bytes())
+    assert site.trainer.initial_model(site.as_initial_model()) == site.trainer.initial_model(site.model)
+
+
+@pytest.mark.parametrize("strategy", STATES)
+async def test_weights_of_program_load_strictly_and_name_their_study(site, strategy, monkeypatch):
+    trained = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4))
+    trained(torch.rand(9, 4))
+    state = {name: tensor.float().numpy() for name, tensor in trained.state_dict().items()}
+    site.commit(TaskSettings("script"), serialize_arrays(state), strategy)
+    await site.export()
+    network = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4))
+    network.load_state_dict(load_file(site.out))
+    assert_same_outputs(network, trained.eval())
+    assert network[1].num_batches_tracked == 1
+    monkeypatch.setattr(NodeApi, "studies", lambda *_, **__: site.node.details)
+    monkeypatch.setattr(NodeApi, "lineage", lambda *_: site.node.entries)
+    assert find_origin(NodeApi(site.config.state), site.as_initial_model()) == site.study
+    await site.export("--format", "committed")
+    assert site.out.read_bytes() == site.model
+
+
+async def test_negative_variance_is_exported_as_sites_evaluate_it(site):
+    site.train()
+    model = serialize_arrays({**network_arrays(site.model), "1.running_var": np.float32([-0.1, 0, 1, 2])})
+    site.commit(site.study.task, model, "fedavg")
+    await site.export()
+    network = site.task.network()
+    network.load_state_dict(load_file(site.out))
+    assert_same_outputs(network, site.trainer.network.load(model).eval())
+
+
+async def test_frozen_tensors_are_named_and_complete_adds_them(site):
+    trained = site.train("fedadam", frozen=True, tied=True)
+    assert "order, 3.weight, 3.bias" in await site.export()
+    assert {*trained.load_state_dict(load_file(site.out), strict=False).missing_keys} == {"order", "3.weight", "3.bias"}
+    await site.export("--complete")
+    network = site.task.network()
+    network.load_state_dict(load_file(site.out))
+    assert_same_outputs(network, trained)
+    assert site.trainer.initial_model(site.as_initial_model()) == site.trainer.initial_model(site.model)
+
+
+async def test_complete_rejects_frozen_view_of_row(site):
+    site.train(view=True)
+    assert "site's data" in _error_message(await site.invoke("--complete"))
+    assert not site.out.exists()
+
+
+async def test_local_layers_are_added_only_with_own(site):
+    trained = site.train(local=["3"])
+    layers = LocalLayerState(site.trainer.network, store := LocalLayerStore(site.config.state / "trainer", site.study))
+    layers.assign(Network(site.task, 1).to_bytes(), is_first_round=True)
+    nn.init.normal_(trained[3].weight)
+    layers.save()
+    LocalLayerState(Network(site.task, 0), store).assign(site.model)
+    assert "--own" in await site.export()
+    assert "3.weight" not in load_file(site.out)
+    assert "--own" in _error_message(await site.invoke("--complete"))
+    await site.export("--own")
+    network = site.task.network()
+    network.load_state_dict(load_file(site.out))
+    assert_same_outputs(network, trained)
+    assert "warning" in json.loads(site.out.with_suffix(".json").read_text())
+
+
+@pytest.mark.parametrize("lacking", ["approval", "code"])
+async def test_weights_are_exported_without_running_task_that_site_lacks(site, lacking):
+    site.train(tied=True)
+    del sys.modules["exported_task"]
+    if lacking == "approval":
+        Approvals(site.file.parent, "ask").remove(site.study)
+    else:
+        (site.code / "exported_task.py").unlink()
+    assert "strict=False" in await site.export()
+    assert site.out.read_bytes() == site.model
+    assert "exported_task" not in sys.modules
+
+
+async def test_onnx_model_predicts_like_network_and_carries_metadata(site):
+    trained, rows = site.train("fedadam", frozen=True), torch.rand(9, 4)
+    await site.export("--format", "onnx")
+    session = _open_session(site.out.read_bytes())
+    (found,) = session.run(["predictions"], {"features": rows.numpy()})
+    np.testing.assert_allclose(found, trained(rows).detach(), atol=1e-5)
+    embedded = session.get_modelmeta().custom_metadata_map["p2pfl-node.json"]
+    assert json.loads(embedded) == json.loads(site.out.with_suffix(".json").read_text())
+
+
+async def test_onnx_for_boosted_trees_names_other_formats(site):
+    options = {"label": "y", "numbers": ["a"], "model": "trees"}
+    site.commit(TaskSettings("tabular", options=options), serialize_arrays({"splits": np.float32([0])}), "fedavg")
+    assert "--format lightgbm" in _error_message(await site.invoke("--format", "onnx"))
+
+
+# --- PEFT -------------------------------------------------------------------------------------------------------------
+
+
+def load_adapter(base, directory):
+    return importlib.import_module("peft").PeftModel.from_pretrained(base, directory)
+
+
+@pytest.fixture
+def letters(site):
+    """The LoRA template, and a base model whose checkpoint has neither a pooler nor a classifier."""
+    transformers = importlib.import_module("transformers")
+    file, source, _ = render_plugin("letters", "lora", site.code)
+    file.write_text(source)
+    words = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", "staff", "was", "good", "kind", "bad", "rude"]
+    sizes = {"hidden_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2, "intermediate_size": 8}
+    transformers.BertForMaskedLM(transformers.BertConfig(vocab_size=11, **sizes)).save_pretrained(site.code / "bert")
+    tokenizer = transformers.BertTokenizer(vocab={word: index for index, word in enumerate(words)})
+    tokenizer.save_pretrained(site.code / "bert")
+    return {"module": "letters_task", "rank": 2, "max_tokens": 8}
+
+
+@pytest.mark.parametrize("options", [{}, {"base_model": "bert"}], ids=["generated", "pretrained"])
+async def test_adapter_of_lora_template_predicts_like_network(site, letters, options, tmp_path):
+    trained = site.train("fedadam", **letters, **options)
+    await site.export("--format", "peft")
+    base, _ = sys.modules["letters_task"].load_base_model(site.task.base_model)
+    features = site.task.held_out.features
+    torch.testing.assert_close(load_adapter(base, site.out)(**features).logits, trained(features))
+    config = json.loads((site.out / "adapter_config.json").read_text())
+    assert (config["base_model_name_or_path"] or None) == options.get("base_model")
+    assert not any(found_in(file.read_bytes(), [str(tmp_path)]) for file in site.out.iterdir())
+
+
+@pytest.mark.parametrize(("file", "is_same"), [("model.safetensors", False), ("tokenizer.json", False), ("", True)])
+def test_fingerprint_of_lora_template_covers_base_model(site, letters, file, is_same):
+    name = f"{letters.pop('module')}:make"
+    shutil.copytree(site.code / "bert", site.code / "copy")
+    if file:
+        with (site.code / "copy" / file).open("ab") as changed:
+            changed.write(b" ")
+    settings = TaskSettings(name, code=code_digest(name, site.code))
+    ours, theirs = (
+        fingerprint(site.load_task(replace(settings, options={**letters, "base_model": directory})), ())
+        for directory in ("bert", "copy")
+    )
+    assert (ours == theirs) == is_same
+
+
+async def test_adapter_includes_batch_norm_statistics_of_base_model(site):
+    trained = site.train(adapter=True)
+    await site.export("--format", "peft")
+    site.task.options = {}
+    assert_same_outputs(load_adapter(Network(site.task, 0).module, site.out), trained)
+
+
+@pytest.mark.parametrize(
+    ("options", "cause"), [({}, "0 adapters"), ({"adapter": True, "outer": True}, "tensor 1.bias")]
+)
+async def test_network_that_is_more_than_base_model_and_adapter_is_rejected(site, options, cause):
+    site.train(**options)
+    assert cause in _error_message(await site.invoke("--format", "peft"))
+    assert not site.out.exists()
+
+
+async def test_adapter_of_program_needs_its_configuration_and_peft_names(site, tmp_path):
+    trained, peft = site.train(adapter=True), importlib.import_module("peft")
+    trained.peft_config["default"].base_model_name_or_path = str(tmp_path)
+    trained.peft_config["default"].save_pretrained(tmp_path)
+    options = "--format", "peft", "--adapter-config", tmp_path / "adapter_config.json"
+    site.commit(TaskSettings("script"), site.model, "fedadam")
+    assert "get_peft_model_state_dict" in _error_message(await site.invoke(*options))
+    state = peft.get_peft_model_state_dict(trained, save_embedding_layers=False)
+    site.commit(TaskSettings("script"), safetensors.torch.save(state), "fedadam")
+    assert "--adapter-config" in _error_message(await site.invoke("--format", "peft"))
+    await site.export(*options)
+    assert str(tmp_path) not in (site.out / "adapter_config.json").read_text()
+    site.task.options = {}
+    base = Network(site.task, 0).module
+    base[1].load_state_dict(trained.base_model.model[1].state_dict())
+    assert_same_outputs(load_adapter(base, site.out), trained)
