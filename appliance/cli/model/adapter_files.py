@@ -25,8 +25,8 @@ def program_adapter(model: bytes, config_file: Path | None) -> tuple[dict[str, A
         raise OperatorError(f"{config_file or CONFIG_KEY}: can't be read as a JSON object ({error})") from None
     if "peft_type" not in config:
         raise OperatorError(
-            f"{config_file or 'the model'} has no PEFT configuration; save the program's with "
-            f"LoraConfig.save_pretrained(DIR), and add --adapter-config DIR/{CONFIG_FILE}"
+            f"{config_file or 'the model'} has no PEFT configuration; if a program trained an adapter, save that "
+            f"with LoraConfig.save_pretrained(DIR), and add --adapter-config DIR/{CONFIG_FILE}"
         )
     arrays = network_arrays(model)
     for name in arrays:

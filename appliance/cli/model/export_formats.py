@@ -12,7 +12,7 @@ from appliance.aggregation.model_schema import Schema, find_schema_difference
 from appliance.aggregation.serialization import Arrays, read_layout, read_metadata, serialize_arrays
 from appliance.aggregation.trees.forest import parse_forest
 from appliance.aggregation.trees.lightgbm_text import to_lightgbm
-from appliance.cli.model.adapter_files import adapter_files, program_adapter
+from appliance.cli.model.adapter_files import CONFIG_KEY, adapter_files, program_adapter
 from appliance.cli.shared.model_options import trainer_dir
 from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
@@ -133,12 +133,9 @@ class Export:
         return to_lightgbm(forest, [*self._schema.numbers, *self._schema.categories])
 
     def _adapter(self, config_file: Path | None) -> dict[str, bytes]:
-        if self.study.task.name == SCRIPT_TASK:
+        # Programs may also train a study that names a task, at sites without the built-in trainer.
+        if self._is_complete or config_file or CONFIG_KEY in read_metadata(self.model):
             return adapter_files(*program_adapter(self.model, config_file), self.study.task.options)
-        if self._is_complete:
-            raise OperatorError(f"the study {self.entry.study} has no PEFT adapter; use --format safetensors")
-        if config_file is not None:
-            raise OperatorError("a task's network has its own adapter configuration; remove --adapter-config")
         task = self._task
         from appliance.trainer.export import load_network
         from appliance.trainer.export_adapter import export_adapter
