@@ -50,7 +50,8 @@ def without_added_tensors(model: bytes) -> bytes:
         added = msgspec.json.decode(metadata.pop(_ADDED_KEY, "null"), type=set[str] | None)
         if added is None:
             return model
-        tensors = {name: tensor for name, tensor in safetensors.deserialize(model) if name not in added}
+        stored = safetensors.deserialize(model)  # type: ignore[no-untyped-call]  # the library has no annotation
+        tensors = {name: tensor for name, tensor in stored if name not in added}
     except (RemoteError, msgspec.MsgspecError, safetensors.SafetensorError):
         return model  # the trainer reports a malformed model
     if any(tensor["dtype"] != "F32" for tensor in tensors.values()):

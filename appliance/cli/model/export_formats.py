@@ -72,7 +72,7 @@ class Export:
             return self._adapter(adapter_config), self._metadata(task=self.study.task)
         content = self.model if self.form == "committed" else self._weights(complete=complete or self.own)
         if content is not self.model:
-            self.notes.append("The evidence check needs the committed bytes: export them with --format committed.")
+            self.notes.append("For the evidence check, export the signed bytes with --format committed.")
         return content, self._metadata(file_digest=compute_digest(content))
 
     def _weights(self, *, complete: bool) -> bytes:
@@ -118,7 +118,7 @@ class Export:
             remedy = "--own, which adds this site's local layers" if network.local_names else "--complete"
             self.notes.append(
                 f"The file lacks {len(missing)} of the network's tensors, which sites don't exchange: "
-                f"{', '.join(missing[:3])}{', ...' * (len(missing) > 3)}. Load it into the task's network with "
+                f"{', '.join(missing[:3])}{' and others' * (len(missing) > 3)}. Load it into the task's network with "
                 f"load_state_dict(..., strict=False), or export it with {remedy}."
             )
         return tied

@@ -255,7 +255,7 @@ def load_adapter(base, directory):
 
 @pytest.fixture
 def letters(site):
-    """The LoRA template, and a base model whose checkpoint has neither a pooler nor a classifier."""
+    """The LoRA template, and base models without a pooler or a classifier. PEFT has no defaults for DistilBERT."""
     transformers = importlib.import_module("transformers")
     file, source, _ = render_plugin("letters", "lora", site.code)
     file.write_text(source)
@@ -264,14 +264,21 @@ def letters(site):
     transformers.BertForMaskedLM(transformers.BertConfig(vocab_size=11, **sizes)).save_pretrained(site.code / "bert")
     tokenizer = transformers.BertTokenizer(vocab={word: index for index, word in enumerate(words)})
     tokenizer.save_pretrained(site.code / "bert")
+    config = transformers.DistilBertConfig(vocab_size=11, dim=8, n_layers=1, n_heads=2, hidden_dim=8)
+    for part in (transformers.DistilBertForMaskedLM(config), tokenizer):
+        part.save_pretrained(site.code / "distilbert")
     return {"module": "letters_task", "rank": 2, "max_tokens": 8}
 
 
-@pytest.mark.parametrize("options", [{}, {"base_model": "bert"}], ids=["generated", "pretrained"])
+@pytest.mark.parametrize("options", [{}, {"base_model": "bert"}, {"base_model": "distilbert"}], ids=str)
 async def test_adapter_of_lora_template_predicts_like_network(site, letters, options, tmp_path):
     trained = site.train("fedadam", **letters, **options)
     await site.export("--format", "peft")
-    base, _ = sys.modules["letters_task"].load_base_model(site.task.base_model)
+    code = sys.modules["letters_task"]
+    if options:
+        base = code.AutoModelForSequenceClassification.from_pretrained(site.task.base_model)
+    else:
+        base, _ = code.load_base_model(None)
     features = site.task.held_out.features
     torch.testing.assert_close(load_adapter(base, site.out)(**features).logits, trained(features))
     config = json.loads((site.out / "adapter_config.json").read_text())
