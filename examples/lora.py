@@ -60,8 +60,11 @@ def train(epochs: int) -> None:
 adapter_config = {**model.peft_config["default"].to_dict(), "base_model_name_or_path": None}  # may be a local path
 first = safetensors.torch.save(adapters(), {"adapter_config": json.dumps(adapter_config, default=sorted)})
 
+# A site with another base model is refused.
+frozen = {name: parameter for name, parameter in model.named_parameters() if not parameter.requires_grad}
+
 with Site() as site:
-    for work in site.work(first=first):
+    for work in site.work(first=first, frozen=frozen):
         set_peft_model_state_dict(model, work.weights)
         metrics = evaluate()  # of the global model, so before training
         train(work.epochs)

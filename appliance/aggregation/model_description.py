@@ -41,11 +41,15 @@ class Description(Struct, frozen=True, omit_defaults=True):
         frozen: the digest of the network's frozen parameters that the model lacks. Empty if there are none, and None
             if the program did not say.
         has_roles: false if nothing told the statistics from the parameters.
+        tied: the further names of tied tensors in the network's state dict, each with its name in ``tensors``.
+        omitted: the number of other entries that the state dict needs: frozen, constant or local tensors.
     """
 
     tensors: tuple[TensorDescription, ...]
     frozen: Annotated[str, Meta(pattern=r"^(sha256:[0-9a-f]{64})?\Z")] | None = None
     has_roles: bool = True
+    tied: dict[str, str] = {}
+    omitted: Annotated[int, Meta(ge=0)] = 0
 
     def to_metadata(self) -> Metadata:
         return {DESCRIPTION_KEY: msgspec.json.encode({"format": _FORMAT, **msgspec.to_builtins(self)}).decode()}
@@ -60,7 +64,8 @@ def read_description(model: Buffer) -> Description | None:
         description = msgspec.json.decode(text, type=Description)
     except (msgspec.MsgspecError, RecursionError):
         raise RemoteError("the description of the model's tensors can't be read") from None
-    if sorted(each.name for each in description.tensors) != [each.name for each in read_network_layout(model)]:
+    names, tied = [each.name for each in read_network_layout(model)], description.tied
+    if sorted(each.name for each in description.tensors) != names or not {*tied.values()} <= {*names} - tied.keys():
         raise RemoteError("the model's metadata describes other tensors than it has")
     return description
 

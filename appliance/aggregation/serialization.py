@@ -268,6 +268,13 @@ def parse_model(content: bytes | memoryview, layout: ModelLayout) -> Arrays:
     return parse(content, *model_layouts(layout))
 
 
+def network_arrays(model: bytes) -> Arrays:
+    """Return the tensors of a global model, without the server optimizer's state. Raises RemoteError."""
+    layout = read_network_layout(model)
+    arrays = parse_model(model, layout)
+    return {tensor.name: arrays[tensor.name] for tensor in layout}
+
+
 def has_state(arrays: Mapping[str, Array], moments: tuple[Moment, ...], layout: ModelLayout) -> bool:
     """Return whether a model from ``parse_model`` carries server optimizer state with exactly these moments."""
     return len(arrays) == len(_layout_with_state(moments, layout))

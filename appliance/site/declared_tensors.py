@@ -12,7 +12,7 @@ from appliance.aggregation.model_description import Description, TensorDescripti
 from appliance.aggregation.serialization import (
     Arrays,
     Metadata,
-    parse_model,
+    network_arrays,
     read_network_layout,
     serialize_arrays,
 )
@@ -29,7 +29,11 @@ class DeclaredTensors:
     """
 
     def __init__(
-        self, exchanged: Mapping[str, Any], statistics: Collection[str] | None, frozen: Mapping[str, Any] | None
+        self,
+        exchanged: Mapping[str, Any],
+        statistics: Collection[str] | None,
+        frozen: Mapping[str, Any] | None,
+        others: Mapping[str, str] | None = None,
     ) -> None:
         """Raises OperatorError.
 
@@ -37,8 +41,9 @@ class DeclaredTensors:
             exchanged: the tensors that sites train or average, in the network's order.
             statistics: the names of those that are not trained. None selects PyTorch's names.
             frozen: the other parameters; None if they are unknown. ``digests`` reads their values on first use.
+            others: the other entries that the network's state dict needs, each with the first name of its tensor.
         """
-        self.frozen = frozen
+        self.frozen, self._others = frozen, others or {}
         self._statistics = (
             None if statistics is None else {*([statistics] if isinstance(statistics, str) else statistics)}
         )
@@ -80,13 +85,14 @@ class DeclaredTensors:
         has_roles |= any(each.role == "statistic" for each in tensors)
         inherited = origin.frozen if origin else None
         digest = inherited if self.frozen is None else _combine(self.digests, without=arrays)
-        description = Description(tuple(tensors), digest, has_roles)
+        tied = {name: first for name, first in self._others.items() if first in arrays}
+        omitted = len({*frozen, *self._others} - arrays.keys() - tied.keys())
+        description = Description(tuple(tensors), digest, has_roles, tied, omitted)
         return serialize_arrays(arrays, {**(metadata or {}), **description.to_metadata()})
 
     def _continue(self, own: Arrays, given: bytes, origin: Description | None) -> Arrays:
         """Return the tensors of a study that starts from ``given``, which may freeze or unfreeze layers."""
-        known = parse_model(given, layout := read_network_layout(given))
-        arrays = {each.name: known[each.name] for each in layout}
+        arrays = network_arrays(given)
         added = {name: own[name] for name in self._shapes if name not in arrays}
         self._check_shapes({name: each.shape for name, each in (arrays | added).items()})
         expected = origin.frozen if origin else None

@@ -5,7 +5,7 @@ from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
 from appliance.aggregation.model_description import unknown_roles_warning
-from appliance.aggregation.serialization import Arrays, parse_model, read_network_layout
+from appliance.aggregation.serialization import Arrays, network_arrays, read_metadata
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.protocol.strategies import SERVER_OPTIMIZERS
 from appliance.site.declared_tensors import DeclaredTensors
@@ -23,6 +23,7 @@ class ProgramModel:
         frozen: Mapping[str, Any] | None = None,
     ) -> None:
         weights = network_in(first) if isinstance(first, bytes) else first or {}
+        self._metadata = read_metadata(first) if isinstance(first, bytes) else {}
         self.has_first = first is not None
         self.declared = DeclaredTensors(weights, statistics, None if frozen is None else dict(frozen))
         # A state dict shares memory with the model, and a later study must not start from trained weights.
@@ -37,7 +38,7 @@ class ProgramModel:
             declared.declare_exchanged(weights)
             own = _copy_arrays(weights, declared)
         try:
-            return declared.initial_model(own, base or None)
+            return declared.initial_model(own, base or None, self._metadata)
         except RemoteError as error:
             raise OperatorError(f"initial: this program trains another model: {error.reason}") from None
 
@@ -61,7 +62,7 @@ class ProgramModel:
         frozen = self.declared.frozen
         if isinstance(weights, bytes) or not frozen:
             return encode_weights(weights)
-        base = parse_model(content := read_base(), read_network_layout(content))
+        base = network_arrays(read_base())
         trained = {name: value for name, value in weights.items() if name not in frozen}
         return encode_weights(trained | {name: base[name] for name in frozen if name in base})
 

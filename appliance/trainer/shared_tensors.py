@@ -7,12 +7,12 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
+from appliance.aggregation.model_description import read_description, role_by_name
 from appliance.aggregation.serialization import (
     Array,
     Arrays,
     Metadata,
-    parse_model,
-    read_network_layout,
+    network_arrays,
     serialize_arrays,
 )
 from appliance.common.errors import OperatorError
@@ -64,12 +64,7 @@ class Network:
         self.layout: ModelLayout = tuple(
             TensorLayout(name, "F32", tuple(tensor.shape)) for name, tensor in sorted(shared.items())
         )
-        parameters = dict(self.module.named_parameters())
-        self._declared = DeclaredTensors(
-            {name: shared[name] for name in self.module.state_dict(keep_vars=True) if name in shared} | shared,
-            [name for name in shared if name not in parameters],
-            {name: each for name, each in parameters.items() if not each.requires_grad},
-        )
+        self._declared, self._first_names = _declare_tensors(self.module, shared)
         self._initial_buffers = {name: buffer.clone() for name, buffer in unshared.items()}
         for name, tensor in self.shared_tensors().items():
             if not is_finite(tensor):
@@ -95,7 +90,7 @@ class Network:
         Raises RemoteError if the model doesn't belong to this network.
         """
         self._declared.check(model)
-        arrays = parse_model(model, read_network_layout(model))
+        arrays = network_arrays(model)
         self._load_frozen({name: arrays[name] for name in self._declared.frozen or () if name in arrays})
         self.load_state_dict(arrays)
         for name, buffer in self._lookup(self._initial_buffers).items():
@@ -112,7 +107,13 @@ class Network:
         self._inherited = {name: values.copy() for name, values in inherited.items()}
 
     def initial_model(self, metadata: Metadata, given: bytes | None = None) -> bytes:
-        """Return a study's initial model (``DeclaredTensors.initial_model``). The network must be fresh."""
+        """Return a study's initial model (``DeclaredTensors.initial_model``). The network must be fresh.
+
+        ``given`` may be a whole state dict, with tied tensors under any of their names, and with integer buffers.
+        """
+        if given is not None and read_description(given) is None:
+            arrays = {self._first_names.get(name, name): each for name, each in network_arrays(given).items()}
+            given = serialize_arrays({name: each for name, each in arrays.items() if name not in self._initial_buffers})
         return self._declared.initial_model(self._arrays(), given, metadata)
 
     def to_bytes(self) -> bytes:
@@ -174,6 +175,21 @@ class Network:
             raise OperatorError(
                 f"the network's tensor {missing.args[0]} is missing; it was removed during training"
             ) from None
+
+
+def _declare_tensors(module: nn.Module, shared: Mapping[str, Tensor]) -> tuple[DeclaredTensors, dict[str, str]]:
+    """Return a module's tensors, and for each entry of its state dict the name under which sites know its tensor."""
+    parameters, state = dict(module.named_parameters()), module.state_dict(keep_vars=True)
+    names = {id(tensor): name for name, tensor in (*module.named_buffers(), *parameters.items())}
+    first_names = {name: names.get(id(tensor), name) for name, tensor in state.items()}
+    frozen = {name: each for name, each in parameters.items() if not each.requires_grad}
+    others = {
+        name: first
+        for name, first in first_names.items()
+        if name not in shared and name not in frozen and role_by_name(name) != "counter"  # BatchNorm loads without it
+    }
+    exchanged = {name: shared[name] for name in (*state, *shared) if name in shared}
+    return DeclaredTensors(exchanged, shared.keys() - parameters.keys(), frozen, others), first_names
 
 
 def _to_array(name: str, tensor: Tensor) -> Array:

@@ -7,9 +7,8 @@ from typing import Any
 
 import msgspec
 
-from appliance.aggregation.serialization import read_metadata, serialize_arrays
+from appliance.aggregation.serialization import network_arrays, read_metadata, serialize_arrays
 from appliance.common.errors import OperatorError
-from appliance.config.exported_model import network_arrays
 
 CONFIG_FILE, WEIGHTS_FILE = "adapter_config.json", "adapter_model.safetensors"
 CONFIG_KEY = "adapter_config"

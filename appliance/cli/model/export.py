@@ -13,7 +13,6 @@ from appliance.cli.shared.progress import show_progress
 from appliance.common.errors import OperatorError
 from appliance.common.ids import StudyName, Version
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.config.approvals import Approvals
 from appliance.config.config import load
 from appliance.sdk.model_versions import describe_version
 from appliance.system.files import state_errors, write_atomically
@@ -77,7 +76,7 @@ def export(
         model = api.model(entry)
         progress.update(f"converting {description}", 1, 3)
         settings = api.study(entry.study, archived=True).study
-        job = Export(config, Approvals(file.parent, config.studies.accept), settings, entry, model, form, own)
+        job = Export(config, settings, entry, model, form, own)
         content, metadata = job.convert(complete=complete, adapter_config=adapter_config)
         progress.update(f"writing {out.name}", 2, 3)
         if isinstance(content, dict):

@@ -8,17 +8,17 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from appliance.aggregation.model_description import read_description
 from appliance.aggregation.model_schema import Schema, find_schema_difference
-from appliance.aggregation.serialization import Arrays, read_layout, read_metadata, serialize_arrays
+from appliance.aggregation.serialization import network_arrays, read_layout, read_metadata, serialize_arrays
 from appliance.aggregation.trees.forest import parse_forest
 from appliance.aggregation.trees.lightgbm_text import to_lightgbm
 from appliance.cli.model.adapter_files import CONFIG_KEY, adapter_files, program_adapter
 from appliance.cli.shared.model_options import trainer_dir
 from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
-from appliance.config.approvals import Approvals
 from appliance.config.config import Config
-from appliance.config.exported_model import converted_metadata, network_arrays
+from appliance.config.exported_model import converted_metadata
 from appliance.config.initial_schema import model_schema
 from appliance.config.tabular_options import parse_options
 from appliance.protocol.settings import SCRIPT_TASK
@@ -50,7 +50,6 @@ class Export:
     """
 
     config: Config
-    approvals: Approvals
     study: Study
     entry: LineageEntry
     model: bytes
@@ -92,36 +91,24 @@ class Export:
             arrays |= {alias: arrays[name] for alias, name in gaps.tied.items()}
             metadata = converted_metadata(metadata, self.entry.digest, [*gaps.tied, *gaps.missing])
             return complete_state_dict(self._task, network, arrays, gaps, metadata)
-        tied = {} if self._is_complete else self._compare_with_network(arrays)
+        tied = self._tied_names()
         if not tied and not clamped and len(arrays) == len(read_layout(self.model)):
             return self.model
         arrays |= {alias: arrays[name] for alias, name in tied.items()}
         return serialize_arrays(arrays, converted_metadata(metadata, self.entry.digest, tied))
 
-    def _compare_with_network(self, arrays: Arrays) -> dict[str, str]:
+    def _tied_names(self) -> dict[str, str]:
         """Return the further names of tied tensors, and note what else the model lacks."""
-        try:
-            self.approvals.require(self.study)  # the operator has not asked to run the task's code
-            task = self._task
-            from appliance.trainer.export_state_dict import find_gaps
-            from appliance.trainer.shared_tensors import Network
-
-            network = Network(task, self.study.training.seed)
-            tied, missing = find_gaps(network.module, arrays)
-        except Exception as error:  # a plug-in may raise anything, and the weights are of use without it
-            self.notes.append(
-                f"The file was not compared with the task's network: {error}. If that has frozen, tied or local "
-                "tensors, load the file with load_state_dict(..., strict=False)."
-            )
-            return {}
-        if missing:
-            remedy = "--own, which adds this site's local layers" if network.local_names else "--complete"
-            self.notes.append(
-                f"The file lacks {len(missing)} of the network's tensors, which sites don't exchange: "
-                f"{', '.join(missing[:3])}{' and others' * (len(missing) > 3)}. Load it into the task's network with "
-                f"load_state_dict(..., strict=False), or export it with {remedy}."
-            )
-        return tied
+        description = read_description(self.model)
+        remedy = "Load it with load_state_dict(..., strict=False)"
+        if not self._is_complete:
+            remedy += ", or export it with --complete, or with --own if the task has local layers"
+        if description is None and not self._is_complete:
+            self.notes.append(f"The file lacks any frozen, tied or local tensors of the network. {remedy}.")
+        elif description and description.omitted:
+            lacking = f"{description.omitted} of the network's tensors"
+            self.notes.append(f"The file lacks {lacking}, which sites don't exchange. {remedy}.")
+        return description.tied if description else {}
 
     def _lightgbm(self) -> bytes:
         if not self.study.has_trees or self._schema is None:

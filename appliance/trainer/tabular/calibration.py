@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from appliance.aggregation.serialization import (
+    network_arrays,
     parse_model,
     read_metadata,
     read_network_layout,
@@ -75,9 +76,7 @@ def match_calibration(model: bytes, layout: ModelLayout) -> bytes:
         raise OperatorError("initial: its prediction interval is calibrated; set task.options.calibrate = true")
     if has_factor == needs_factor:
         return model
-    arrays = parse_model(model, own)
-    neutral = IntervalCalibration().running_mean.numpy()
-    return serialize_arrays({CALIBRATION_TENSOR: neutral, **{each.name: arrays[each.name] for each in own}})
+    return serialize_arrays({CALIBRATION_TENSOR: IntervalCalibration().running_mean.numpy(), **network_arrays(model)})
 
 
 def recalibrate(model: bytes, metrics: Metrics | None) -> bytes:

@@ -15,13 +15,11 @@ from msgspec.structs import replace
 from safetensors.torch import load_file
 from torch import nn
 
-from appliance.aggregation.serialization import read_metadata, serialize_arrays, state_name
+from appliance.aggregation.serialization import network_arrays, read_metadata, serialize_arrays, state_name
 from appliance.cli.check.start import find_origin
 from appliance.cli.scaffold.from_code import render_plugin
 from appliance.common.ids import compute_digest
-from appliance.config.approvals import Approvals
 from appliance.config.config import load
-from appliance.config.exported_model import network_arrays
 from appliance.config.study_file import read_initial_model
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.protocol.settings import TaskSettings, Training
@@ -98,7 +96,9 @@ class Site:
         settings = TaskSettings(name, code=code_digest(name, self.code), options=options)
         self.task = self.load_task(settings)
         self.trainer = Trainer(Training(learning_rate=0.02, epochs=1, batch_size=80), self.task)
-        model = self.trainer.train(self.trainer.initial_model(), round=1, stop=threading.Event()).weights
+        initial = self.trainer.initial_model()
+        update = self.trainer.train(initial, round=1, stop=threading.Event()).weights
+        model = serialize_arrays(network_arrays(update), read_metadata(initial))
         self.commit(settings, model, strategy)
         return self.trainer.network.load(model).eval()
 
@@ -108,7 +108,6 @@ class Site:
         self.model, self.study = serialize_arrays(arrays | state, read_metadata(model)), Study("digits", task=settings)
         self.node.entries = [replace(entry(1, 0.9), digest=compute_digest(self.model), base=compute_digest(b"base"))]
         self.node.bytes, self.node.details = {compute_digest(self.model): self.model}, [details(self.study)]
-        Approvals(self.file.parent, "ask").add(self.study, "operator")
 
     async def invoke(self, *options):
         return await _invoke(self.file.parent, self.node, "export", 1, "--out", self.out, "--force", *options)
@@ -185,7 +184,7 @@ async def test_negative_variance_is_exported_as_sites_evaluate_it(site):
 
 async def test_frozen_tensors_are_named_and_complete_adds_them(site):
     trained = site.train("fedadam", frozen=True, tied=True)
-    assert "order, 3.weight, 3.bias" in await site.export()
+    assert "lacks 3 of" in await site.export()
     assert {*trained.load_state_dict(load_file(site.out), strict=False).missing_keys} == {"order", "3.weight", "3.bias"}
     await site.export("--complete")
     network = site.task.network()
@@ -217,17 +216,34 @@ async def test_local_layers_are_added_only_with_own(site):
     assert "warning" in json.loads(site.out.with_suffix(".json").read_text())
 
 
-@pytest.mark.parametrize("lacking", ["approval", "code"])
-async def test_weights_are_exported_without_running_task_that_site_lacks(site, lacking):
-    site.train(tied=True)
+async def test_tied_weights_are_exported_without_the_tasks_code(site):
+    trained = site.train(tied=True)
     del sys.modules["exported_task"]
-    if lacking == "approval":
-        Approvals(site.file.parent, "ask").remove(site.study)
-    else:
-        (site.code / "exported_task.py").unlink()
-    assert "strict=False" in await site.export()
+    (site.code / "exported_task.py").unlink()
+    await site.export()
+    assert load_file(site.out).keys() == trained.state_dict().keys() - {"1.num_batches_tracked"}
+
+
+async def test_stored_model_without_description_is_exported_unchanged_and_complete_loads_strictly(site):
+    trained = site.train(tied=True)
+    site.commit(site.study.task, serialize_arrays(network_arrays(site.model)), "fedavg")
+    assert "--complete" in await site.export()
     assert site.out.read_bytes() == site.model
-    assert "exported_task" not in sys.modules
+    await site.export("--complete")
+    network = site.task.network()
+    network.load_state_dict(load_file(site.out))
+    assert_same_outputs(network, trained)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16, torch.float64])
+def test_state_dict_that_a_user_saved_starts_a_study(site, dtype):
+    site.train(tied=True, frozen=True)
+    network = site.task.network().to(dtype)
+    network(torch.rand(9, 4, dtype=dtype))
+    safetensors.torch.save_model(network, site.out)
+    assert_same_outputs(
+        site.trainer.network.load(site.trainer.initial_model(site.as_initial_model())).eval(), network.float().eval()
+    )
 
 
 async def test_onnx_model_predicts_like_network_and_carries_metadata(site):
