@@ -215,6 +215,8 @@ def _render_details(state: Status, *, brief: bool) -> Table:
         grid.add_row(
             "", Text(f"{wait.who}: {wait.reason} (for {format_duration(wait.since_s)}{remaining})", style="dim")
         )
+    if state.device and not brief:
+        grid.add_row("device", Text(state.device))
     if brief and len(state.studies) > 1:
         grid.add_row("studies", _format_study_counts(state.studies))
     for index, text in enumerate(() if brief else _describe_participation(state)):

@@ -10,7 +10,7 @@ from torch import Tensor
 from appliance.common.errors import OperatorError
 from appliance.trainer.classification import require_logits
 from appliance.trainer.forward_pass import run_network
-from appliance.trainer.nested_tensors import map_tensors, repeat_twice
+from appliance.trainer.nested_tensors import map_tensors, repeat_twice, to_device
 from appliance.trainer.seeding import seeded
 
 if TYPE_CHECKING:
@@ -23,8 +23,9 @@ def is_class_last(task: "Task") -> bool:
     A new network is run on a sample, shortened if necessary. Raises OperatorError if that leaves both possible.
     """
     with seeded(0), torch.no_grad():
-        network = task.network().train(mode=False)
-        features, targets = repeat_twice(next(iter(task.held_out.batches([torch.zeros(1, dtype=torch.int64)]))))
+        network = task.network().to(task.device).train(mode=False)
+        sample = next(iter(task.held_out.batches([torch.zeros(1, dtype=torch.int64)])))
+        features, targets = repeat_twice(tuple(to_device(part, task.device) for part in sample))
         length: int = targets.shape[-1]
         for axis, removed in ((1, 0), (1, 1), (-1, 1)):
             shorten = functools.partial(_shorten, axis=axis, length=length, removed=removed)

@@ -1,9 +1,21 @@
-"""Selection of the training device."""
+"""Selects the training device, and moves a task's own tensors and modules between it and the CPU."""
+
+import contextlib
+import copy
+import functools
+from collections.abc import Iterator
 
 import torch
+from torch import nn
 
 from appliance.common.errors import OperatorError
 from appliance.protocol.settings import Machine
+from appliance.trainer.nested_tensors import CPU, leaves, tensors_in, to_device
+from appliance.trainer.task import Stored, Task
+
+MAX_MOVED_BYTES = 2**24
+"""A task's attribute with more bytes in tensors stays on the CPU, so that a dataset doesn't fill the device."""
+_CPU_STATE = "_p2pfl_cpu_state"
 
 
 def select_device(settings: Machine) -> torch.device:
@@ -11,5 +23,73 @@ def select_device(settings: Machine) -> torch.device:
     if settings.device != "cpu" and torch.cuda.is_available():
         return torch.device("cuda")
     if settings.device == "cuda":
-        raise OperatorError("trainer.device is cuda, but PyTorch finds no CUDA device; auto falls back to the CPU")
-    return torch.device("cpu")
+        raise OperatorError(f"trainer.device is cuda, but {_no_cuda_reason()}; auto falls back to the CPU")
+    return CPU
+
+
+def describe_device(device: torch.device, settings: Machine) -> str:
+    """Return the device's name for the operator, with the reason if ``auto`` has fallen back to the CPU."""
+    if device.type == "cuda":
+        return f"cuda ({torch.cuda.get_device_name(device)})"
+    return f"cpu ({_no_cuda_reason()})" if device == CPU and settings.device == "auto" else device.type
+
+
+def _no_cuda_reason() -> str:
+    return "PyTorch finds no CUDA device" if torch.version.cuda else "this PyTorch is built without CUDA"
+
+
+def move_task(task: Task, device: torch.device) -> None:
+    """Set ``Task.device``, and move the tensors and modules among the task's attributes there.
+
+    Their values also stay on the CPU, for ``on_cpu``: nothing can be read back from a device that has failed.
+    """
+    if device == CPU and _CPU_STATE not in vars(task):
+        return
+    members = {name: value for owner in (*reversed(type(task).__mro__), task) for name, value in vars(owner).items()}
+    members.pop(_CPU_STATE, None)
+    modules = nn.ModuleList(leaf for leaf in leaves(members) if isinstance(leaf, nn.Module)).cpu()
+    # ``Module.to`` changes a parameter in place, and replaces a buffer.
+    tensors = [
+        (holder, name, copy.deepcopy(tensor) if isinstance(tensor, nn.Parameter) else tensor)
+        for module in modules.modules()
+        for holder in (module._parameters, module._buffers)
+        for name, tensor in holder.items()
+    ]
+    modules.to(device)
+    attributes = {}
+    for name, value in members.items():
+        if 0 < sum(tensor.nbytes for tensor in tensors_in(value)) <= MAX_MOVED_BYTES:
+            attributes[name], vars(task)[name] = to_device(value, CPU), to_device(value, device)
+    if isinstance(members["device"], torch.device):  # otherwise the task has its own meaning for this name
+        attributes["device"], task.device = CPU, device
+    vars(task)[_CPU_STATE] = attributes, tensors
+    for dataset in (task.training, task.held_out):
+        if isinstance(dataset, Stored):  # it may call the task's methods, also in a forked worker
+            dataset.loading = functools.partial(_use_cpu_values, task)
+
+
+@contextlib.contextmanager
+def on_cpu(task: Task) -> Iterator[None]:
+    """Undo ``move_task`` temporarily, without using the device. Attributes that the task sets meanwhile are dropped."""
+    before = dict(vars(task))
+    try:
+        with _use_cpu_values(task):
+            yield
+    finally:
+        if _CPU_STATE in before:  # a tensor that it has cached is on the CPU
+            vars(task).clear()
+            vars(task).update(before)
+
+
+@contextlib.contextmanager
+def _use_cpu_values(task: Task) -> Iterator[None]:
+    attributes, tensors = vars(task).get(_CPU_STATE, ({}, []))
+    slots = [*((vars(task), *each) for each in attributes.items()), *tensors]
+    current = [(holder, name, holder[name]) for holder, name, _ in slots]
+    try:
+        for holder, name, value in slots:
+            holder[name] = value
+        yield
+    finally:
+        for holder, name, value in current:
+            holder[name] = value

@@ -12,7 +12,7 @@ from appliance.trainer.task import Task
 
 
 def format_report(
-    task: Task, network: Network, fingerprint: str, searched: int, batch: str, *, warnings: list[str]
+    task: Task, network: Network, fingerprint: str, searched: int, batch: str, *, device: str, warnings: list[str]
 ) -> str:
     """
     Args:
@@ -39,7 +39,7 @@ def format_report(
         parameters = sum(tensor.numel() for name, tensor in tensors.items() if name in named)
         buffers = sum(tensor.numel() for tensor in tensors.values()) - parameters
         rows.append(("local", f"{parameters} parameters and {buffers} buffer values stay at this site"))
-    rows.append(("one batch", batch))
+    rows += [("device", device), ("one batch", batch)]
     for warning in filter(None, warnings):
         rows += [("", line) for line in textwrap.wrap(f"WARNING: {warning}", 66, break_long_words=False)]
     return format_rows(rows)

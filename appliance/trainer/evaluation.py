@@ -22,10 +22,11 @@ from appliance.common.errors import OperatorError
 from appliance.protocol.model_metadata import MAX_CLASSES, MAX_LOSS, MAX_METRICS, MetricNames
 from appliance.trainer.classification import IGNORE_INDEX, binary_labels, class_indices, main_output, require_logits
 from appliance.trainer.forward_pass import compute_loss, ignores_all_targets, run_network
-from appliance.trainer.nested_tensors import Nested, batch_length, map_tensors, tensors_in, to_device
+from appliance.trainer.nested_tensors import CPU, Nested, batch_length, map_tensors, tensors_in
 from appliance.trainer.sample_checks import SampleChecker
-from appliance.trainer.sample_datasets import Batch, Samples, UnevenSamplesError, split_indices
+from appliance.trainer.sample_datasets import Batch, Samples, UnevenSamplesError, batch_to, split_indices
 from appliance.trainer.sample_isolation import OUT_OF_MEMORY, ModuleSnapshot, read_batches
+from appliance.trainer.sample_screening import SampleScreening
 from appliance.trainer.seeding import secret_seed, seed_each
 from appliance.trainer.task import Task
 
@@ -35,7 +36,7 @@ MIN_VALIDATION_SAMPLES = 10
 _MAX_BATCH_SIZE = 500
 """Samples per forward pass, which gives 4 MB of activations. Larger batches need more memory and are no faster."""
 _BATCH_SIZE_FACTOR = 8
-"""Evaluation batches may be this many times as large as training batches. They need less memory per sample, because no
+"""Evaluation batches may be this many times as large as micro-batches. They need less memory per sample, because no
 activations are kept for a backward pass."""
 
 _MAX_THREADS = 4
@@ -77,7 +78,10 @@ class Evaluator:
     Attributes:
         empty: all-zero statistics with the task's classes and metrics, the starting value for summing batches.
         batch_size: the maximum number of samples per forward pass; 1 once samples of different shapes were found.
+        screening: selects the samples that may run on the device; None for all.
     """
+
+    screening: SampleScreening | None = None
 
     def __init__(
         self, task: Task, device: torch.device, threads: int, batch_size: int, *, omit_bad_samples: bool = False
@@ -109,7 +113,7 @@ class Evaluator:
         self._warnings = set[str]()
         self._task = task
         self._device = device
-        self.batch_size = min(_BATCH_SIZE_FACTOR * batch_size, _MAX_BATCH_SIZE)
+        self.batch_size = min(_BATCH_SIZE_FACTOR * -(-batch_size // task.parts), _MAX_BATCH_SIZE)
         if omit_bad_samples and type(task.held_out) is not Samples:
             self.batch_size = 1  # an unreadable sample must not take others with it
         # Evaluate serially if PyTorch is already multithreaded or runs on a GPU. Threads share the network, and only
@@ -139,6 +143,10 @@ class Evaluator:
         network.train(mode=False)
         if indices is None:
             indices = torch.arange(min(len(self._task.held_out), MAX_EVALUATED_SAMPLES))
+        if self.screening is not None:
+            if not self.screening.run(stop, heartbeat):
+                return self.empty
+            indices = self.screening.select(indices)
         if snapshot is not None:
             snapshot.save()
             return self._total(self._evaluate_batches(network, stop, heartbeat, indices, 1, snapshot=snapshot))
@@ -196,7 +204,8 @@ class Evaluator:
         if batch is None:
             self._warn_once(_OMISSION_WARNING)
             return Scored(self.empty)
-        features, targets = (to_device(part, self._device) for part in batch)
+        batch = batch_to(batch, CPU)  # after a failure, nothing can be read back from the device
+        features, targets = batch_to(batch, self._device)
         try:
             # Not inference_mode: a network may cache a tensor from this pass and use it in training later.
             with torch.no_grad():  # thread-local
@@ -204,8 +213,8 @@ class Evaluator:
         except Exception as error:  # a plug-in may raise anything
             if isinstance(error, OperatorError) and not self._omit_bad_samples:
                 raise
-            return _Failure((features, targets), indices, error)
-        return scored if scored.is_finite else _Failure((features, targets), indices, scored.counts)
+            return _Failure(batch, indices, error)
+        return scored if scored.is_finite else _Failure(batch, indices, scored.counts)
 
     def _score_outputs(self, outputs: Nested, targets: Nested, count: int) -> Scored:
         try:

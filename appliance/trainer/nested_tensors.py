@@ -9,6 +9,7 @@ from torch import Tensor
 from torch.nn.utils.rnn import PackedSequence
 
 Nested = Tensor | Any
+CPU = torch.device("cpu")
 
 
 def leaves(value: Nested) -> Iterator[Any]:
@@ -43,8 +44,10 @@ def map_tensors(function: Callable[[Tensor], Any], value: Nested) -> Any:
 
 
 def to_device(value: Nested, device: torch.device) -> Any:
-    """Move a nested value, or any object with a method ``to``, to a device."""
-    return value.to(device) if hasattr(value, "to") else map_tensors(lambda tensor: tensor.to(device), value)
+    """Move a nested value, or any object with a method ``to``, to a device. The given value stays where it is."""
+    if hasattr(value, "to") and not isinstance(value, Tensor):
+        return copy.copy(value).to(device)  # in transformers and PyG, it works in place
+    return map_tensors(lambda tensor: tensor.to(device), value)
 
 
 def select(value: Nested, samples: slice | Tensor) -> Any:

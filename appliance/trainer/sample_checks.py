@@ -1,10 +1,12 @@
 """Tells bad data from a diverged model, and finds the bad sample.
 
 A sample is bad if even a newly initialized network fails on it. NaN that the network or the loss handles, such as a
-missing value in a table, is therefore valid. Rounds come here only after a failure.
+missing value in a table, is therefore valid. Rounds come here only after a failure. Samples are examined on the CPU:
+after an index out of range, a CUDA device is unusable for the rest of the process.
 """
 
 import contextlib
+import copy
 import functools
 from collections.abc import Callable, Hashable, Iterator
 from dataclasses import KW_ONLY, dataclass
@@ -19,18 +21,19 @@ from appliance.common.errors import OperatorError
 from appliance.protocol.model_metadata import MAX_LOSS
 from appliance.trainer.backward_pass import compute_gradients
 from appliance.trainer.classification import IGNORE_INDEX, binary_labels, class_indices, main_output, require_logits
+from appliance.trainer.device import on_cpu
 from appliance.trainer.forward_pass import ignores_all_targets, run_network
 from appliance.trainer.nested_tensors import (
+    CPU,
     Nested,
     is_stacked,
     map_tensors,
     repeat_twice,
     select,
     tensors_in,
-    to_device,
 )
-from appliance.trainer.sample_datasets import Batch, UnevenSamplesError, split_indices
-from appliance.trainer.sample_isolation import ModuleSnapshot
+from appliance.trainer.sample_datasets import Batch, UnevenSamplesError, batch_to, split_indices
+from appliance.trainer.sample_isolation import OUT_OF_MEMORY, ModuleSnapshot
 from appliance.trainer.shared_tensors import Network
 from appliance.trainer.task import Task
 
@@ -58,7 +61,8 @@ class BadSampleError(OperatorError):
 class SampleChecker:
     """Examines the samples of a task's training set or validation set.
 
-    ``network`` is the one in use. Unless it ``is_untrained``, a second one is built when it is needed.
+    ``network`` is the one in use. Unless it ``is_untrained`` and on the CPU, a second one is built when it is needed.
+    Create the checker before the device may fail, and give it batches that are on the CPU.
     """
 
     task: Task
@@ -71,16 +75,19 @@ class SampleChecker:
 
     def __post_init__(self) -> None:
         self._dataset = self.task.training if self.is_training else self.task.held_out
+        buffers = self.network.named_buffers()
+        self._pooled = {name: each.to(CPU) for name, each in buffers if name.rpartition(".")[2] == POOLED_BUFFER}
 
     @functools.cached_property
     def _reference(self) -> nn.Module:
-        if self.is_untrained:
+        if self.is_untrained and self.device == CPU:
             return self.network
-        reference = Network(self.task, 0, self.device, is_private=self.is_private).module
-        buffers = dict(self.network.named_buffers())
+        reference = Network(self.task, 0, is_private=self.is_private).module
+        if any(parameter.device != CPU for parameter in reference.parameters()):  # they may be the ones in use
+            reference = copy.deepcopy(reference).to(CPU)
         for name, buffer in reference.named_buffers():
-            if name.rpartition(".")[2] == POOLED_BUFFER and name in buffers and buffers[name].isfinite().all():
-                buffer.copy_(buffers[name])
+            if name in self._pooled and self._pooled[name].isfinite().all():
+                buffer.copy_(self._pooled[name])
         return reference
 
     @functools.cached_property
@@ -89,14 +96,46 @@ class SampleChecker:
 
     def is_bad(self, sample: Batch) -> bool:
         """Return whether a batch of one sample has a defect, regardless of the samples examined before."""
-        snapshot = self._snapshot
-        try:
+        with self._isolated():
             return bool(self.find_defect(sample))
-        finally:
-            snapshot.restore()
+
+    def may_break_device(self, sample: Batch) -> bool:
+        """Return whether a batch of one sample raises an exception that would be a device-side assert on a GPU.
+
+        That is an index out of range, or any exception that zeros in place of its values avoid. Others, as from a
+        kernel that only a GPU has, say nothing about the sample.
+        """
+        error = self._find_exception(sample)
+        return isinstance(error, IndexError) or bool(
+            error and not self._find_exception(map_tensors(torch.zeros_like, sample))
+        )
+
+    def _find_exception(self, sample: Batch) -> Exception | None:
+        with self._isolated(), torch.no_grad():
+            reference = self._reference.train(self.is_training)
+            try:
+                self.task.loss(run_network(self.task, reference, sample[0]), sample[1])
+            except OUT_OF_MEMORY:
+                raise
+            except Exception as error:  # a plug-in may raise anything
+                return error
+        return None
+
+    @contextlib.contextmanager
+    def _isolated(self) -> Iterator[None]:
+        with on_cpu(self.task):
+            snapshot = self._snapshot
+            try:
+                yield
+            finally:
+                snapshot.restore()
 
     def check_batch(self, batch: Batch, indices: Tensor) -> None:
         """Raise BadSampleError if a batch has a bad sample."""
+        with on_cpu(self.task):
+            self._check_batch(batch, indices)
+
+    def _check_batch(self, batch: Batch, indices: Tensor) -> None:
         outcome, found = self._run(batch), None
         if outcome == "too large" and not _has_gaps(batch):
             self._check_outliers(batch, indices)
@@ -154,7 +193,7 @@ class SampleChecker:
         """Yield each sample of a batch as a batch of its own."""
         if is_stacked(batch, len(indices)):
             return (select(batch, slice(index, index + 1)) for index in range(len(indices)))
-        return (to_device(sample, self.device) for sample in self._dataset.batches(split_indices(indices, 1)))
+        return (batch_to(sample, CPU) for sample in self._dataset.batches(split_indices(indices, 1)))
 
     def find_defect(self, sample: Batch) -> str:
         """Return what is wrong with a batch of one sample, with the placeholder {sample}; empty if nothing is."""
@@ -203,10 +242,10 @@ class SampleChecker:
     def _run(self, batch: Batch) -> _Outcome:
         task, (features, targets) = self.task, batch
         reference = self._reference.train(mode=False)
-        # NaN may reach the gradients although the loss is finite. cuDNN has no RNN gradients in evaluation mode.
+        # NaN may reach the gradients although the loss is finite.
         needs_gradients = self.is_training and _has_gaps(batch)
         try:
-            with torch.set_grad_enabled(needs_gradients), torch.backends.cudnn.flags(enabled=False):
+            with torch.set_grad_enabled(needs_gradients):
                 with _watch_running_statistics(reference if needs_gradients else nn.Identity()) as overflows:
                     outputs = run_network(task, reference, features)
                 if any(overflows):
@@ -244,7 +283,7 @@ class SampleChecker:
         while start < len(self._dataset) and clock() < deadline:
             indices = torch.arange(start, min(start + step, len(self._dataset)))
             try:
-                features, targets = to_device(next(iter(self._dataset.batches([indices]))), self.device)
+                features, targets = batch_to(next(iter(self._dataset.batches([indices]))), CPU)
             except UnevenSamplesError:
                 if needs_one_shape:
                     raise
@@ -257,7 +296,7 @@ class SampleChecker:
             if seen.add(features, targets):
                 parts = split_indices(indices, batch_size)
                 for part, batch in zip(parts, self._dataset.batches(parts), strict=True):
-                    self.check_batch(to_device(batch, self.device), part)
+                    self.check_batch(batch_to(batch, CPU), part)
                     if heartbeat is not None:
                         heartbeat()
             if not start:

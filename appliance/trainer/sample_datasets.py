@@ -1,5 +1,6 @@
 """Datasets for training and evaluation, either held in memory or loaded lazily."""
 
+import contextlib
 import functools
 import hashlib
 import logging
@@ -12,7 +13,7 @@ import torch
 from torch import Tensor
 
 from appliance.common.errors import OperatorError
-from appliance.trainer.nested_tensors import Nested, batch_length, leaves, map_tensors, tensors_in
+from appliance.trainer.nested_tensors import CPU, Nested, batch_length, leaves, map_tensors, tensors_in, to_device
 from appliance.trainer.seeding import seed_all
 
 log = logging.getLogger(__name__)
@@ -28,6 +29,10 @@ class UnevenSamplesError(OperatorError):
 def split_indices(indices: Tensor, size: int) -> list[Tensor]:
     """Split indices into consecutive batches of at most ``size``."""
     return [indices[start : start + size] for start in range(0, len(indices), size)]
+
+
+def batch_to(batch: Batch, device: torch.device) -> Batch:
+    return to_device(batch[0], device), to_device(batch[1], device)
 
 
 class Rows(Protocol):
@@ -53,7 +58,7 @@ class Samples:
         features: [samples, ...] of any dtype; ``Task.inputs`` converts a batch of them to network inputs.
         targets: [samples, ...], in the form that ``Task.loss`` expects.
 
-    Each is a tensor, or a mapping or tuple of tensors.
+    Each is a tensor, or a mapping or tuple of tensors. Tensors on a GPU are copied to the CPU.
     """
 
     features: Nested
@@ -65,6 +70,8 @@ class Samples:
                 raise TypeError(f"Samples needs tensors, not {type(leaf).__name__}; convert with torch.as_tensor")
             if len(leaf) != len(self):
                 raise ValueError(f"{len(leaf)} features and {len(self)} targets")
+        for name in ("features", "targets"):
+            object.__setattr__(self, name, map_tensors(lambda tensor: tensor.to(CPU), getattr(self, name)))
 
     def __len__(self) -> int:
         return batch_length(self.targets)
@@ -97,6 +104,9 @@ class Stored:
         collate_fn: merges a list of samples into (features, targets), for example with padding. None stacks them.
     """
 
+    loading: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
+    """The context in which a batch is loaded (``device.move_task``)."""
+
     def __init__(self, dataset: Any, workers: int = 0, *, collate_fn: Callable[[list[Any]], Any] | None = None) -> None:
         self._dataset = dataset
         self._workers = workers
@@ -110,7 +120,7 @@ class Stored:
         from torch.utils.data import DataLoader  # noqa: PLC0415 - few tasks need it
 
         # The loader treats a whole batch as one item, so the worker that loads a batch also receives its seed.
-        batches: Any = _SeededBatches(self._dataset, self.collate_fn)
+        batches: Any = _SeededBatches(self)
         sampler = [(batch_seed, indices.tolist()) for batch_seed, indices in enumerate(places, start=seed)]
         workers = self._workers if len(sampler) > 1 else 0
         # Python 3.14's default, forkserver, would pickle the dataset and import PyTorch again in every worker.
@@ -133,15 +143,17 @@ class Stored:
 class _SeededBatches:
     """A view of a dataset whose items are batches, keyed by (seed, indices)."""
 
-    def __init__(self, dataset: Any, collate_fn: Callable[[list[Any]], Any] | None) -> None:
-        self._dataset = dataset
-        self._collate_fn = collate_fn
+    def __init__(self, stored: Stored) -> None:
+        self._dataset, self._collate_fn, self._loading = stored._dataset, stored.collate_fn, stored.loading
 
     def __getitem__(self, key: tuple[int, list[int]]) -> Any:
+        with self._loading():
+            return self._load(*key)
+
+    def _load(self, seed: int, indices: list[int]) -> Any:
         """Return a batch or an OperatorError. A worker that raised it would add a traceback to its message."""
         from torch.utils.data import default_collate  # noqa: PLC0415 - few tasks need it
 
-        seed, indices = key
         seed_all(seed)
         samples = []
         for index in indices:
@@ -150,6 +162,8 @@ class _SeededBatches:
             except OperatorError as error:
                 return error
             except Exception as error:  # a plug-in may raise anything
+                if isinstance(error, RuntimeError) and "CUDA" in str(error):  # the sample is not the cause
+                    raise
                 # Only in this site's log, because the exception's text may quote a value.
                 log.warning("sample %d can't be read", index, exc_info=error)
                 return OperatorError(

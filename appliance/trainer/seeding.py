@@ -9,8 +9,9 @@ from typing import TypeVar
 import numpy as np
 import torch
 
+from appliance.trainer.nested_tensors import CPU
+
 _T = TypeVar("_T")
-_CPU = torch.device("cpu")
 
 
 def derive_seed(*entropy: int) -> int:
@@ -23,7 +24,7 @@ def secret_seed() -> int:
     return secrets.randbits(62)
 
 
-def seed_all(seed: int, device: torch.device = _CPU) -> None:
+def seed_all(seed: int, device: torch.device = CPU) -> None:
     """Seed the generators of PyTorch, NumPy and Python in this process."""
     _seed_torch(seed, device)
     _seed_numpy_and_python(seed)

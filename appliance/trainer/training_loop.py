@@ -1,7 +1,7 @@
 """The local training loop of one round, with a reproducible batch order."""
 
 from collections.abc import Container, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 import numpy as np
 import torch
@@ -13,10 +13,10 @@ from appliance.protocol.settings import Training
 from appliance.trainer.backward_pass import compute_gradients
 from appliance.trainer.checkpoint import StateView, TrainingState, restore_state, view_state
 from appliance.trainer.forward_pass import compute_loss, ignores_all_targets, run_network
-from appliance.trainer.nested_tensors import Nested, is_stacked, select, to_device
+from appliance.trainer.nested_tensors import CPU, Nested, is_stacked, select
 from appliance.trainer.optimizers import Adam, Gradients, LocalOptimizer, ProximalTerm, TorchOptimizer
 from appliance.trainer.sample_checks import SampleChecker
-from appliance.trainer.sample_datasets import Batch, split_indices
+from appliance.trainer.sample_datasets import Batch, batch_to, split_indices
 from appliance.trainer.seeding import derive_seed, seed_each
 from appliance.trainer.shared_tensors import Network, is_finite
 from appliance.trainer.task import Task
@@ -27,7 +27,7 @@ _MAX_NAMES = 12
 
 
 class TrainingLoop:
-    """Trains a network in place. Bit-reproducible given the same seed, data, base model, round and thread count.
+    """Trains a network in place. On the CPU, the same seed, data, base, round and threads give the same bits.
 
     Attributes:
         num_batches: the number of mini-batches per epoch.
@@ -98,11 +98,9 @@ class TrainingLoop:
         order = torch.from_numpy(np.random.default_rng(seeds).permutation(len(self._task.training)))
         seed = derive_seed(*seeds) + skip
         indices = _mini_batches(order, self._settings.batch_size)[skip:]
-        for index, (features, targets) in enumerate(
-            seed_each(self._task.training.batches(indices, seed), seed, self._device)
-        ):
+        for index, batch in enumerate(seed_each(self._task.training.batches(indices, seed), seed, self._device)):
             self._indices = indices[index]
-            yield to_device(features, self._device), to_device(targets, self._device)
+            yield batch_to(batch, CPU)  # also those of a dataset on the device: ``_diagnose`` can't read them back
 
     def _train_step(self, features: Nested, targets: Nested, fraction: float) -> None:
         task = self._task
@@ -113,7 +111,7 @@ class TrainingLoop:
 
     def _compute_gradients(self, features: Nested, targets: Nested) -> Gradients:
         try:
-            gradients = self._accumulate_gradients((features, targets))
+            gradients = self._accumulate_gradients(batch_to((features, targets), self._device))
         except OperatorError:
             raise
         except Exception:
@@ -126,7 +124,8 @@ class TrainingLoop:
     def _diagnose(self, batch: Batch) -> None:
         """Raise BadSampleError if the batch is the reason for a failed step."""
         if not self._has_diverged:
-            self._has_diverged = not all(is_finite(parameter.detach()) for parameter in self._network.parameters)
+            with suppress(RuntimeError):  # the device has failed
+                self._has_diverged = not all(is_finite(parameter.detach()) for parameter in self._network.parameters)
         if not self._has_diverged:  # otherwise the cause is an earlier step
             self._checker.check_batch(batch, self._indices)
 

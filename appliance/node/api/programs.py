@@ -47,6 +47,7 @@ class Program:
     Attributes:
         assignment: the latest work that it was given.
         connections: those on which it has polled. They close when it dies.
+        device: the device that it has named.
     """
 
     caller: Caller
@@ -55,6 +56,7 @@ class Program:
     pending_polls: int = 0
     assignment: Assignment | None = None
     connections: list[asyncio.BaseTransport] = field(default_factory=list)
+    device: str = ""
 
     @property
     def open_connections(self) -> list[asyncio.BaseTransport]:

@@ -96,6 +96,11 @@ class WorkQueue:
             return TrainerStatus("trainer", "no program serves this study", unserved_study=self.round_study)
         return TrainerStatus(job_wait=self._job_wait())
 
+    @property
+    def device(self) -> str:
+        """The devices that the running programs have named; empty if none has."""
+        return ", ".join(sorted({each.device for each in self._holders.values() if self._is_alive(each)} - {""}))
+
     def _job_wait(self) -> WaitReason | None:
         """Return the wait for a queued job, unless a program has begun the current work."""
         current = self.current
@@ -229,6 +234,12 @@ class WorkQueue:
         if order is None or program.study not in {None, order.study.name}:
             return None
         return None if self._find_rival(order.study.name, program.caller) else order
+
+    def on_device(self, assignment: Assignment, name: str) -> None:
+        """Record the device of the program that has this assignment."""
+        for program in self._holders.values():
+            if program.assignment is assignment:
+                program.device = name
 
     def on_validation_metrics(self, number: int, metrics: ValidationMetrics) -> None:
         """Record the validation metrics of the most recently submitted weights."""

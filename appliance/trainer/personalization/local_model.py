@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from appliance.aggregation.column_statistics import read_statistics
 from appliance.aggregation.serialization import Array
 from appliance.common.clock import Clock
-from appliance.common.errors import ApplianceError, StateError
+from appliance.common.errors import ApplianceError, OperatorError, StateError
 from appliance.common.ids import Digest, compute_digest
 from appliance.protocol.model_metadata import Gain
 from appliance.protocol.study import Study
@@ -124,8 +124,10 @@ class LocalModel:
         while not stop.is_set():
             try:
                 if not self._is_up_to_date(record):
+                    self._require_valid_samples(stop)
                     record = self._train(record, fetch, stop)
                 elif record.waiting:
+                    self._require_valid_samples(stop)
                     record = self._compare_next(record, fetch, stop, report)
                 else:
                     return
@@ -140,6 +142,14 @@ class LocalModel:
                     record = self._save_record(replace(record, waiting=()))
                 else:
                     record = self._disable(record, f"local-only training failed: {error or type(error).__name__}"[:500])
+
+    def _require_valid_samples(self, stop: Event) -> None:
+        """Fail like on the CPU, but before a bad sample breaks the GPU that the next private round needs."""
+        for screening in filter(None, (self.trainer.screening, self.trainer.evaluator.screening)):
+            if not screening.run(stop):
+                raise Interrupted
+            if screening.omitted:
+                raise OperatorError("the data has a bad sample; p2pfl-node check names it")
 
     def _is_up_to_date(self, record: LocalModelRecord) -> bool:
         return record.rows == self._data_digest and not record.is_outdated

@@ -156,6 +156,7 @@ class Cluster:
         self.folder = folder
         files = create_cluster(folder, plan)
         self.nodes = {node.name: node for node in map(NodeProcess, files)}
+        self.trainer_command = cli("trainer")
         self._trainer: subprocess.Popen[bytes] | None = None
         self._seen: dict[int, list[str]] = {}
         self._longest: list[str] = []
@@ -182,7 +183,7 @@ class Cluster:
         if self._trainer is None:
             config_options = [part for node in self.nodes.values() for part in ("--config", node.config_path)]
             with self.trainer_log.open("wb") as log:
-                command = cli("trainer", *config_options, "--parent", str(os.getpid()))
+                command = [*self.trainer_command, *map(str, config_options), "--parent", str(os.getpid())]
                 self._trainer = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
 
     @property

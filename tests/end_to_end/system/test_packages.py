@@ -75,7 +75,7 @@ def test_core_package_trains_with_sites_own_python(bare: Guest) -> None:
     bare.run(f"echo P2PFL_PYTHON={OWN_PYTHON} >>/etc/sysconfig/p2pfl-trainer")
     train_single_node(bare, "--task ann")
     assert _trainer_command(bare).startswith(OWN_PYTHON)
-    assert "PyTorch is not installed in this Python" in bare.run("p2pfl-node check")
+    assert f"python      {OWN_PYTHON}" in bare.run("p2pfl-node check")
     refused = bare.run("p2pfl-node simulate /root/made/node0/study.toml 2>&1 || true")
     assert "install the package p2pfl-trainer" in refused, refused
     report(f"p2pfl-node-core alone trains with {OWN_PYTHON}")
