@@ -1,6 +1,7 @@
 # make demo   five real nodes on this machine, a leader killed in mid-round, the paper's tables
 # make test   the linters, the quick tests of every package, and one real cluster
 # make test-slow   the other tests of the code: simulated clusters, real processes, the browser, attacks
+# make test-gpu   the trainer's tests that use the device, and one study on real nodes, on a simulated GPU
 # make test-stories   end-to-end tests of the docs, the examples and the demos, on real clusters
 # make test-lowest   the tests that need no PyTorch, on the newest Python 3.11 with the lowest allowed libraries; needs micromamba
 # make test-newest   the same tests on the newest Python 3.14 with the newest libraries
@@ -43,7 +44,7 @@ CPU_INDEX := https://download.pytorch.org/whl/cpu
 
 .DEFAULT_GOAL := help
 .PHONY: help setup setup-pythons setup-system demo docs test test-slow test-stories test-lowest test-newest test-system-smoke test-system
-.PHONY: setup-fuzz test-wheels nightly lint lock rpm repo clean
+.PHONY: setup-fuzz test-gpu test-wheels nightly lint lock rpm repo clean
 
 help:
 	@sed -n '1,/^$$/s/^# //p' Makefile

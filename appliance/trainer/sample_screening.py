@@ -16,6 +16,7 @@ from appliance.trainer.nested_tensors import CPU
 from appliance.trainer.sample_checks import SampleChecker
 from appliance.trainer.sample_datasets import batch_to, split_indices
 from appliance.trainer.sample_isolation import read_batches
+from appliance.trainer.seeding import secret_seed, seed_each
 from appliance.trainer.task import Task
 
 log = logging.getLogger(__name__)
@@ -41,7 +42,7 @@ class SampleScreening:
         if self._checker is None:
             return True
         places = split_indices(torch.arange(self._done, len(self._dataset)), 1)
-        for sample in read_batches(self._dataset, places, self._done):
+        for sample in seed_each(read_batches(self._dataset, places, secret_seed()), secret_seed(), CPU):
             if stop is not None and stop.is_set():
                 return False
             if sample is not None and self._checker.may_break_device(batch_to(sample, CPU)):

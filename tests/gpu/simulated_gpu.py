@@ -11,6 +11,7 @@ range, every later operation raises, as after a device-side assert.
 Not modelled: CUDA's kernels and their rounding, asynchronous errors, memory limits, autocast and sparse tensors.
 """
 
+import importlib
 import os
 
 import torch
@@ -186,5 +187,6 @@ def pytest_runtest_setup():
 
 
 if __name__ == "__main__":
+    importlib.import_module("torch._dynamo")  # the device needs it: once, instead of in each task process
     install()
     main()

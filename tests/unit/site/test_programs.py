@@ -71,6 +71,18 @@ def test_second_process_is_refused_until_the_holder_is_killed(node):
         assert next(site.work()).number == assignment.order.number
 
 
+def test_device_is_known_while_the_program_that_named_it_runs(node):
+    node.assign(order(node))
+    with Site(node.socket) as site:
+        path = f"/v1/work/{site._connection.poll(None)['number']}/device"
+        assert node.queue.device == ""  # as with a trainer of release 0.3
+        with pytest.raises(OperatorError):
+            site.ask("PUT", path, b'{"name": "\\u001b[2J"}')
+        site.ask("PUT", path, b'{"name": "cuda (NVIDIA L4)"}')
+        assert node.queue.device == "cuda (NVIDIA L4)"
+    until(lambda: not node.queue.device, "the node forgets the device")
+
+
 @pytest.mark.parametrize(("first", "second"), [(None, None), ("s", "s"), (None, "s")])
 def test_second_program_is_refused_also_between_rounds(node, program, first, second):
     holder, rival = program(first), program(second)
