@@ -38,6 +38,10 @@ WITHOUT_TORCH := --ignore-glob '*_page.py' tests/end_to_end/process/test_numpy_s
 	$(addprefix tests/unit/,aggregation/trees analysis/display cluster/crypto cluster/mesh cluster/pki common config) \
 	$(addprefix tests/unit/,federation node protocol sdk/test_node.py site system) \
 	tests/unit/tables/test_table.py tests/unit/trainer/tabular/test_boosting.py
+# The trainer's tests that use the device. Those of whole architectures, clipping and tables take minutes on the simulated one.
+ON_GPU := tests/gpu $(addprefix tests/unit/trainer/,test_any_model.py test_bad_samples.py test_custom_task_results.py) \
+	$(addprefix tests/unit/trainer/,test_evaluation.py test_fedprox.py test_gradient_checkpointing.py test_local_layers.py) \
+	$(addprefix tests/unit/trainer/,privacy/test_sample_isolation.py tabular/test_task.py personalization/test_local_model.py)
 # These have no wheels, but are pure Python.
 SOURCE_ONLY := autograd-gamma sdnotify
 CPU_INDEX := https://download.pytorch.org/whl/cpu
@@ -108,6 +112,9 @@ test: lint
 
 test-slow: $(READY) $(UPSTREAM)/raftos
 	$(PYTEST) -m "slow and not nightly"
+
+test-gpu: $(READY)
+	PYTHONHASHSEED=0 $(BIN)/python -m pytest -n 2 --dist worksteal -p tests.gpu.simulated_gpu -m "not nightly" $(ON_GPU)
 
 test-stories: $(READY)
 	$(BIN)/pytest -n 2 --dist worksteal -m "not alone and not nightly" $(STORIES)

@@ -8,12 +8,14 @@ It is a PrivateUse1 backend in Python, an experimental API of PyTorch 2.13. ``tr
 Modelled: an operation on tensors of two devices raises, except for scalars, copies and CPU indices; ``numpy()`` raises;
 the device has its own random generator; a forked child can't use it once the parent has; and after an index out of
 range, every later operation raises, as after a device-side assert.
-Not modelled: CUDA's kernels and their rounding, asynchronous errors, memory limits, autocast and sparse tensors.
+Not modelled: CUDA's kernels and their rounding, asynchronous errors, memory limits, autocast, sparse tensors and lazy
+buffers.
 """
 
 import importlib
 import os
 
+import pytest
 import torch
 from torch import Tensor
 from torch.utils import backend_registration
@@ -24,6 +26,7 @@ from appliance.trainer import seeding, trainer
 
 aten = torch.ops.aten
 _ASSERTING = {"embedding", "nll_loss_forward", "nll_loss2d_forward", "index", "index_select", "gather", "scatter_"}
+_NOT_MODELLED = ("autocast", "[sparse buffer]", "[sparse adam]", "[lazy]")
 _ASSERT_MESSAGE = "CUDA error: device-side assert triggered (simulated)"
 
 
@@ -182,7 +185,9 @@ def pytest_configure():
     install()
 
 
-def pytest_runtest_setup():
+def pytest_runtest_setup(item):
+    if any(part in item.name for part in _NOT_MODELLED):
+        pytest.skip("the simulated GPU has no autocast, sparse tensors or lazy buffers")
     State.has_asserted = False
 
 

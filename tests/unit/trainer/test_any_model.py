@@ -24,6 +24,8 @@ from appliance.protocol.study import Study
 from appliance.site.connection import Ending
 from appliance.site.work_orders import WorkOrder
 from appliance.trainer.checkpoint import StateView, TrainingState
+from appliance.trainer.device import move_task
+from appliance.trainer.nested_tensors import CPU
 from appliance.trainer.process.study_session import Session
 from appliance.trainer.task import Rows, Samples, Task
 from appliance.trainer.trainer import Trainer
@@ -83,6 +85,7 @@ def reference_training(
     task: CustomTask, optimizer: Optimizer, clip: float | None = None, schedule: Callable[[float], float] | None = None
 ) -> nn.Module:
     """Return the network after a plain PyTorch training loop over the same batches."""
+    move_task(task, CPU)
     torch.manual_seed(SETTINGS.seed)
     network, samples = task.network().train(), rows()
     steps = optimizer([parameter for parameter in network.parameters() if parameter.requires_grad])
@@ -193,7 +196,7 @@ class OddGradientLayout(nn.Module):
         self.matrix, self.one, self.other = (nn.Parameter(torch.randn(shape)) for shape in ((3, 4), (3,), (3,)))
 
     def forward(self, inputs: Tensor) -> Tensor:
-        return inputs @ (self.matrix.t() * torch.arange(12.0).view(4, 3)) + (self.one + self.other)
+        return inputs @ (self.matrix.t() * torch.arange(12.0).view(4, 3).to(inputs)) + (self.one + self.other)
 
 
 @pytest.mark.parametrize("hooks", [{}, {"largest_gradient": 0.5}])
@@ -367,7 +370,7 @@ class CustomLoop(CustomTask):
         steps, samples = adam(network.parameters()), rows()
         for step in range(4):
             steps.zero_grad()
-            self.loss(network(samples.features), samples.targets).backward()  # type: ignore[no-untyped-call]
+            self.loss(network(samples.features.to(self.device)), samples.targets.to(self.device)).backward()  # type: ignore[no-untyped-call]
             steps.step()
             tell((step + 1) / 4)
 
@@ -397,10 +400,11 @@ class DoublePrecisionLoop(CustomTask):
         network.double()
         optimizer = torch.optim.SGD(network.parameters(), settings.learning_rate)
         assert isinstance(self.training, Samples)
-        nn.functional.cross_entropy(network(self.training.features.double()), self.training.targets).backward()  # type: ignore[no-untyped-call]
+        features, targets = self.training.features.to(self.device), self.training.targets.to(self.device)
+        nn.functional.cross_entropy(network(features.double()), targets).backward()  # type: ignore[no-untyped-call]
         optimizer.step()
         network.float()
-        self.final_state = {name: tensor.clone() for name, tensor in network.state_dict().items()}
+        self.final_state = {name: tensor.cpu().clone() for name, tensor in network.state_dict().items()}
 
 
 def test_update_contains_buffers_replaced_by_custom_loop() -> None:

@@ -14,6 +14,7 @@ from torch.nn import functional
 from appliance.common.errors import OperatorError
 from appliance.protocol.settings import Data, TaskSettings, Training
 from appliance.trainer import image_tasks, task_loader
+from appliance.trainer.nested_tensors import CPU, to_device
 from appliance.trainer.personalization.federation_gain import compare_without_ensemble
 from appliance.trainer.sample_checks import BadSampleError
 from appliance.trainer.task import Samples, Stored
@@ -25,7 +26,8 @@ from tests.unit.trainer.test_bad_samples import INDEX, LINEAR, check, damaged, t
 def evaluated(task):
     """Return the metrics of the untrained network, and its outputs for the whole validation set."""
     trainer = Trainer(SETTINGS, task)
-    return trainer.evaluate_loaded(), trainer.network.module(task.held_out.features)
+    metrics, outputs = trainer.evaluate_loaded(), trainer.network.module(task.held_out.features.to(trainer.device))
+    return metrics, to_device(outputs, CPU)
 
 
 def accuracy(logits, targets):
@@ -80,7 +82,7 @@ def test_weighted_loss_is_not_biased_by_sorted_rows():
     order = data.targets.argsort()
     data = Samples(data.features[order] * 3, data.targets[order])
     metrics, logits = evaluated(CustomTask(LINEAR, held_out=data, loss=loss))
-    assert metrics.loss == pytest.approx(loss(logits, data.targets).item(), rel=0.01)
+    assert metrics.loss == pytest.approx(loss.cpu()(logits, data.targets).item(), rel=0.01)
 
 
 class Squeezed(nn.Linear):

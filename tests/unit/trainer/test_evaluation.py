@@ -164,7 +164,7 @@ class CachingModule(nn.Module):
     def forward(self, values: Tensor) -> Tensor:
         self.modes.append(self.training)
         if self._cached is None:
-            self._cached = torch.ones(2) * 2
+            self._cached = torch.ones(2, device=values.device) * 2
         outputs: Tensor = self.layer(values) * self._cached
         return outputs
 

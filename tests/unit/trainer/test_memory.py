@@ -11,7 +11,7 @@ import torch
 
 from appliance.aggregation.serialization import parse, serialize
 from appliance.common.ids import compute_digest
-from appliance.protocol.settings import Training
+from appliance.protocol.settings import Machine, Training
 from appliance.protocol.study import Study
 from appliance.site.work_orders import WorkOrder
 from appliance.trainer.checkpoint import CheckpointStore
@@ -53,7 +53,7 @@ def peak_in_models(run: Callable[[], object]) -> float:
 
 @pytest.fixture
 def trainer() -> Trainer:
-    trainer = Trainer(STUDY.training, Wide())
+    trainer = Trainer(STUDY.training, Wide(), Machine(device="cpu"))
     trainer.train(trainer.initial_model(), round=0, stop=threading.Event())  # loads PyTorch's kernels
     return trainer
 

@@ -202,7 +202,7 @@ def test_parallel_evaluation_is_bit_identical_to_serial(monkeypatch: pytest.Monk
     def evaluate(cores: int, threads: int = 1) -> tuple[Metrics, int]:
         monkeypatch.setattr("os.sched_getaffinity", lambda _: set(range(cores)))
         thread_names.clear()
-        trainer = Trainer(Training(), AnnTask(many), Machine(threads=threads))
+        trainer = Trainer(Training(), AnnTask(many), Machine(threads=threads, device="cpu"))
         return trainer.evaluate(trainer.initial_model()), len(thread_names)
 
     serial, serial_threads = evaluate(cores=1)

@@ -15,6 +15,7 @@ from tests.unit.cli.check.test_command import STUDY, check, config  # noqa: F401
 
 pytestmark = pytest.mark.slow
 
+ANALYSES = {"numbers": ["a"], "analyses": [{"method": "summary"}]}
 OWN_PYTHON = f"""#!{sys.executable}
 import runpy, sys
 sys.modules.update(dict.fromkeys(["aiohttp", "cryptography", "rich", *%r]))
@@ -37,7 +38,7 @@ def use_python(directory, monkeypatch, *missing):
     return python
 
 
-@pytest.mark.parametrize("task", [STUDY.task, TaskSettings("statistics", "table", kind="analysis", options={})])
+@pytest.mark.parametrize("task", [STUDY.task, TaskSettings("statistics", "table", kind="analysis", options=ANALYSES)])
 def test_check_gives_same_report_from_trainers_python(file, tmp_path, monkeypatch, task):
     study = replace(STUDY, task=task, privacy=Privacy("sum"))
     expected = check(file, study)

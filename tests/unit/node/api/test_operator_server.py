@@ -137,7 +137,6 @@ async def test_members_endpoint_lists_voters_and_learners(api: aiohttp.ClientSes
             "cluster_fingerprint": "",
             "record": None,
             "trust_notice": "",
-            "device": "",
         }
 
 

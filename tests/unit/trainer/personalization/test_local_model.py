@@ -60,7 +60,7 @@ class CustomLoop(Sums):
         for done in range(5):
             optimizer.zero_grad()
             rows, targets = next(self.training.batches([torch.arange(len(self.training))]))
-            self.loss(network(rows), targets).backward()  # type: ignore[no-untyped-call]
+            self.loss(network(rows.to(self.device)), targets.to(self.device)).backward()  # type: ignore[no-untyped-call]
             optimizer.step()
             tell(done / 5)
 

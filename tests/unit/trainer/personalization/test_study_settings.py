@@ -40,13 +40,13 @@ OPTIONS = {"label": "y", "classes": ["no", "yes"], "numbers": ["a", "b", "c"], "
 
 class Weighted(Sums):
     def loss(self, outputs, targets):
-        return functional.cross_entropy(outputs, targets, WEIGHTS)
+        return functional.cross_entropy(outputs, targets, WEIGHTS.to(outputs))
 
 
 class Focal(Sums):
     def loss(self, outputs, targets):
         losses = functional.cross_entropy(outputs, targets, reduction="none")
-        return (WEIGHTS[targets] / 21 * (1 - (-losses).exp()) ** 2 * losses).mean()
+        return (WEIGHTS.to(outputs)[targets] / 21 * (1 - (-losses).exp()) ** 2 * losses).mean()
 
 
 class WeightedLoop(Sums):
@@ -54,9 +54,10 @@ class WeightedLoop(Sums):
 
     def fit(self, network, settings, tell):
         optimizer = torch.optim.SGD(network.parameters(), 0.5)
+        features, targets = self.training.features.to(self.device), self.training.targets.to(self.device)
         for _ in range(10):
             optimizer.zero_grad()
-            functional.cross_entropy(network(self.training.features), self.training.targets, WEIGHTS).backward()
+            functional.cross_entropy(network(features), targets, WEIGHTS.to(self.device)).backward()
             optimizer.step()
 
 
@@ -195,7 +196,9 @@ def test_personalized_model_in_use_is_no_worse_on_validation_set(tmp_path):
         outcomes.add(personalized is None)
         if personalized is not None:
             networks = personalized, personalized.common
-            own, common = (Trainer(TRAINING, task).evaluator.evaluate(each).metrics() for each in networks)
+            own, common = (
+                Trainer(TRAINING, task).evaluator.evaluate(each.to(task.device)).metrics() for each in networks
+            )
             assert own.loss <= common.loss
             assert own.accuracy >= common.accuracy
     assert outcomes == {False, True}

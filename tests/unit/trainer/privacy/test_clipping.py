@@ -44,7 +44,7 @@ class Remembering(nn.Linear):
         self.frozen = nn.Parameter(torch.zeros(4), requires_grad=False)
 
     def forward(self, rows):
-        shift = self.mean + self.last + sum(self.history) + torch.tensor(self.array) + self.frozen
+        shift = self.mean + self.last + sum(self.history) + torch.tensor(self.array).to(rows.device) + self.frozen
         value = rows.detach().mean(0)
         match self.way:
             case "buffer":
@@ -56,7 +56,7 @@ class Remembering(nn.Linear):
             case "list":
                 self.history.append(value)
             case "array":
-                self.array += value.float().numpy()
+                self.array += value.float().numpy(force=True)
             case "frozen":
                 self.frozen.data.add_(value)
             case "parameter":
