@@ -3,6 +3,7 @@
 import contextlib
 import copy
 import functools
+import inspect
 from collections.abc import Iterator
 
 import torch
@@ -46,7 +47,8 @@ def move_task(task: Task, device: torch.device) -> None:
     if device == CPU and _CPU_STATE not in vars(task):
         return
     members = {name: value for owner in (*reversed(type(task).__mro__), task) for name, value in vars(owner).items()}
-    members.pop(_CPU_STATE, None)
+    kinds = torch.Tensor, nn.Module, dict, list, tuple  # no other mapping: it may be a file, as in h5py
+    members = {name: value for name, value in members.items() if isinstance(value, kinds) and name != _CPU_STATE}
     modules = nn.ModuleList(leaf for leaf in leaves(members) if isinstance(leaf, nn.Module)).cpu()
     # ``Module.to`` changes a parameter in place, and replaces a buffer.
     tensors = [
@@ -60,7 +62,7 @@ def move_task(task: Task, device: torch.device) -> None:
     for name, value in members.items():
         if 0 < sum(tensor.nbytes for tensor in tensors_in(value)) <= MAX_MOVED_BYTES:
             attributes[name], vars(task)[name] = to_device(value, CPU), to_device(value, device)
-    if isinstance(members["device"], torch.device):  # otherwise the task has its own meaning for this name
+    if isinstance(inspect.getattr_static(task, "device"), torch.device):  # or the task has its own use for this name
         attributes["device"], task.device = CPU, device
     vars(task)[_CPU_STATE] = attributes, tensors
     for dataset in (task.training, task.held_out):

@@ -6,6 +6,7 @@ import string
 from pathlib import Path
 from threading import Event
 
+import numpy as np
 import pytest
 import safetensors.torch
 import torch
@@ -155,8 +156,10 @@ def test_dataset_may_use_tensors_and_modules_of_its_task(workers):
     assert_trains_as_on_cpu(Augmented)
 
 
-def test_large_tensor_and_unrelated_device_attribute_stay_as_they_are():
-    task = make_task(rows=torch.zeros(5_000_000), device="scanner 2")
+def test_large_tensor_file_and_unrelated_device_attribute_stay_as_they_are(tmp_path):
+    np.savez(tmp_path / "rows.npz", rows=np.zeros(3))
+    with np.load(tmp_path / "rows.npz") as file:
+        task = make_task(rows=torch.zeros(5_000_000), file=file, device="scanner 2")
     assert train(Trainer(points.TRAINING, task))
     assert (task.rows.device, task.device) == (CPU, "scanner 2")
 

@@ -15,6 +15,7 @@ from appliance.common.ids import Digest, compute_digest
 from appliance.system.checksummed import Absent
 from appliance.system.files import read_if_exists, remove_durably, write_atomically
 from appliance.trainer.checkpoint import CheckpointHeader, CheckpointStore, StateView, TrainingId, TrainingState
+from appliance.trainer.device import on_cpu
 from appliance.trainer.personalization.cross_fitting import OutOfFoldLogits, has_plain_logits, predict_logits
 from appliance.trainer.personalization.study_loss import Interrupted, StudyLoss
 from appliance.trainer.task import Task
@@ -210,7 +211,9 @@ class LocalTraining:
 
     def _initial_model(self, columns: Array | None) -> bytes:
         """Return a newly initialized model, with column statistics if the task needs them."""
-        model, table = self._trainer.initial_model(), self._trainer.task.table
+        model = self._trainer.initial_model()
+        with on_cpu(self._trainer.task):
+            table = self._trainer.task.table
         if table is None:
             return model
         return with_statistics(model, ColumnSums.from_table(table).pooled_statistics() if columns is None else columns)
