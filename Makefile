@@ -1,6 +1,7 @@
 # make demo   five real nodes on this machine, a leader killed in mid-round, the paper's tables
 # make test   the linters, the quick tests of every package, and one real cluster
 # make test-slow   the other tests of the code: simulated clusters, real processes, the browser, attacks
+# make test-gpu   the trainer's tests that use the device, and one study on real nodes, on a simulated GPU
 # make test-stories   end-to-end tests of the docs, the examples and the demos, on real clusters
 # make test-lowest   the tests that need no PyTorch, on the newest Python 3.11 with the lowest allowed libraries; needs micromamba
 # make test-newest   the same tests on the newest Python 3.14 with the newest libraries
@@ -37,13 +38,17 @@ WITHOUT_TORCH := --ignore-glob '*_page.py' tests/end_to_end/process/test_numpy_s
 	$(addprefix tests/unit/,aggregation/trees analysis/display cluster/crypto cluster/mesh cluster/pki common config) \
 	$(addprefix tests/unit/,federation node protocol sdk/test_node.py site system) \
 	tests/unit/tables/test_table.py tests/unit/trainer/tabular/test_boosting.py
+# The trainer's tests that use the device. Those of whole architectures, clipping and tables take minutes on the simulated one.
+ON_GPU := tests/gpu $(addprefix tests/unit/trainer/,test_any_model.py test_bad_samples.py test_custom_task_results.py) \
+	$(addprefix tests/unit/trainer/,test_evaluation.py test_fedprox.py test_gradient_checkpointing.py test_local_layers.py) \
+	$(addprefix tests/unit/trainer/,privacy/test_sample_isolation.py tabular/test_task.py personalization/test_local_model.py)
 # These have no wheels, but are pure Python.
 SOURCE_ONLY := autograd-gamma sdnotify
 CPU_INDEX := https://download.pytorch.org/whl/cpu
 
 .DEFAULT_GOAL := help
 .PHONY: help setup setup-pythons setup-system demo docs test test-slow test-stories test-lowest test-newest test-system-smoke test-system
-.PHONY: setup-fuzz test-wheels nightly lint lock rpm repo clean
+.PHONY: setup-fuzz test-gpu test-wheels nightly lint lock rpm repo clean
 
 help:
 	@sed -n '1,/^$$/s/^# //p' Makefile
@@ -107,6 +112,9 @@ test: lint
 
 test-slow: $(READY) $(UPSTREAM)/raftos
 	$(PYTEST) -m "slow and not nightly"
+
+test-gpu: $(READY)
+	PYTHONHASHSEED=0 $(BIN)/python -m pytest -n 2 --dist worksteal -p tests.gpu.simulated_gpu -m "not nightly" $(ON_GPU)
 
 test-stories: $(READY)
 	$(BIN)/pytest -n 2 --dist worksteal -m "not alone and not nightly" $(STORIES)

@@ -5,8 +5,7 @@ The keys are stored, so the hash functions are part of a format.
 
 import hashlib
 import math
-from collections.abc import Iterable, Sequence
-from typing import Protocol, runtime_checkable
+from collections.abc import Iterable
 
 import numpy as np
 import torch
@@ -21,18 +20,10 @@ _MAX_ROW_BYTES = 4096
 """Larger samples are digested first, because the multilinear hash needs a factor for each byte."""
 
 
-@runtime_checkable
-class HasSampleIds(Protocol):
-    """A task that identifies its samples itself, which it must if they are loaded lazily."""
-
-    def sample_ids(self, dataset: Rows) -> Sequence[str]:
-        """Return an ID for each sample of ``training`` or ``held_out``, in order, that does not depend on the split."""
-
-
 def find_keys(task: Task, dataset: Rows) -> Keys | None:
     """Return the keys of one of a task's datasets, or None if its samples can't be identified."""
-    if isinstance(task, HasSampleIds):
-        keys = _digests(str(each).encode(errors="surrogatepass") for each in task.sample_ids(dataset))
+    if (ids := task.sample_ids(dataset)) is not None:
+        keys = _digests(str(each).encode(errors="surrogatepass") for each in ids)
         if len(keys) != len(dataset):
             raise ValueError(f"sample_ids returns {len(keys)} IDs for {len(dataset)} samples")
         return keys
