@@ -26,6 +26,7 @@ __all__ = [
     "declare_operators",
     "load",
     "read_features",
+    "read_images",
     "together",
 ]
 
@@ -37,6 +38,7 @@ if TYPE_CHECKING:
     from appliance.sdk.node import Node
     from appliance.site.client import RoundOverError, Site, Work, WorkHeldError
     from appliance.trainer.datasets import load
+    from appliance.trainer.images.dataset import read_images
     from appliance.trainer.tabular.exported_features import read_features
     from appliance.trainer.task import Samples, Stored, Task
     from appliance.trainer.vision import declare_operators
@@ -62,6 +64,7 @@ else:
         "declare_operators": "appliance.trainer.vision",
         "load": "appliance.trainer.datasets",
         "read_features": "appliance.trainer.tabular.exported_features",
+        "read_images": "appliance.trainer.images.dataset",
         "together": "appliance.analysis.interface",
     }
 

@@ -208,6 +208,8 @@ def _validate_data(config: Config, reject: Callable[[str, str], None]) -> None:
             reject(f"data.{name}.path", "is missing; source mnist needs the directory that contains MNIST/raw")
         if data.source == "table" and data.path is None:
             reject(f"data.{name}.path", "is missing; source table needs the path of the file")
+        if data.source == "images" and data.path is None:
+            reject(f"data.{name}.path", "is missing; source images needs the directory with the classes")
         if data.date_format is not msgspec.UNSET and not _is_date_format(data.date_format):
             reject(f"data.{name}.date_format", 'must be a strptime format with a year, such as "%d/%m/%Y"')
         for column, local_name in () if data.columns is msgspec.UNSET else data.columns.items():

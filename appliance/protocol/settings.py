@@ -299,14 +299,17 @@ class Machine(Section, frozen=True):
 
 SCRIPT_TASK = "script"
 """The task name of a study that each site trains with its own program, through the site API."""
+IMAGE_TASK = "image-classification"
+"""The name of the built-in task for a directory of images."""
+SourceName = Literal["digits", "mnist", "table", "images"]
 
 
 class TaskSettings(Section, frozen=True):
     """The learning task of a study.
 
     Attributes:
-        name: ``ann`` (the network of Behera et al.), ``cnn``, ``tabular``, an installed plug-in's name, or
-            ``module:factory``.
+        name: ``ann`` (the network of Behera et al.), ``cnn``, ``tabular``, ``image-classification``, an installed
+            plug-in's name, or ``module:factory``.
         data: the dataset's name, which each site maps to its own data in ``node.toml`` (``[data.NAME]``).
         code: the SHA-256 of a plug-in's source. A site's trainer runs no other code. Built-in tasks need none.
         packages: the required versions of the Python packages that affect the result, by name.
@@ -329,23 +332,24 @@ class Data(Section, frozen=True):
     """This site's source for a named dataset.
 
     Attributes:
-        source: ``digits`` (bundled), ``mnist`` (a directory with the IDX files in ``MNIST/raw``) or ``table`` (CSV,
-            Parquet or .xlsx). A plug-in may read other formats.
-        path: the directory for ``mnist``, the file for ``table``.
-        held_out: for ``table``, a separate file with the validation set. None holds out some rows of ``path``.
+        source: ``digits`` (bundled), ``mnist`` (a directory with the IDX files in ``MNIST/raw``), ``table`` (CSV,
+            Parquet or .xlsx) or ``images`` (a subdirectory for each class). A plug-in may read other formats.
+        path: the directory for ``mnist`` and ``images``, the file for ``table``.
+        held_out: a separate table or directory of images with the validation set. None holds out some of ``path``.
         shard: the zero-based index of this node's partition, out of ``shards``.
         alpha: the concentration of the Dirichlet distribution over labels for non-IID shards (smaller is more skewed).
             None gives IID shards.
         seed: the seed of the partitioning; must be the same on every node.
         epsilon: the dataset's total privacy budget across all studies; None is unlimited.
         columns: for ``table``, maps a study's column to its name in the file, or to false if the site lacks it.
-        values: for ``table``, maps the file's codes in a column to the study's values.
+        values: for ``table``, maps the file's codes in a column to the study's values. For ``images``, the column
+            ``class`` maps the names of subdirectories.
         decimal: for ``table``, the decimal mark in columns whose values allow either, such as 38.000. In a study with
             differential privacy, it is that of all columns.
         date_format: for ``table``, the ``strptime`` format of dates that are ambiguous or look like numbers.
     """
 
-    source: Literal["digits", "mnist", "table"] = "digits"
+    source: SourceName = "digits"
     path: Path | None = None
     held_out: Path | None = None
     shard: AtLeastZero = 0

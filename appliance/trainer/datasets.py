@@ -12,7 +12,7 @@ import numpy as np
 
 from appliance.common.errors import OperatorError
 from appliance.common.ids import DataName, compute_digest
-from appliance.protocol.settings import Data
+from appliance.protocol.settings import IMAGE_TASK, Data
 from appliance.protocol.study import Study
 from appliance.system.files import remove_durably, state_errors
 from appliance.trainer.shards import Examples, Shard, partition, read_shard
@@ -42,6 +42,8 @@ def load(data: Data, cache: Path) -> Shard:
     """
     if data.source == "table":
         raise OperatorError("data.source is table, but image tasks need digits or mnist; use task.name tabular")
+    if data.source == "images":
+        raise OperatorError(f"data.source is images, but this task needs digits or mnist; use task.name {IMAGE_TASK}")
     if data.source == "digits":
         return Shard(data.shard, *cut_shard(*read_shard(_DIGITS), data))
     return _load_mnist(data, cache)

@@ -1,6 +1,6 @@
 """Operator messages for import errors, which might otherwise be mistaken for problems with the data."""
 
-_DISTRIBUTIONS = {"dp_accounting": "dp-accounting"}
+_DISTRIBUTIONS = {"dp_accounting": "dp-accounting", "PIL": "pillow"}
 """PyPI names of the trainer's dependencies, where they differ from the module name."""
 
 

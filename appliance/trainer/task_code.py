@@ -14,7 +14,7 @@ from pathlib import Path
 
 from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest
-from appliance.protocol.settings import SCRIPT_TASK, TaskSettings
+from appliance.protocol.settings import IMAGE_TASK, SCRIPT_TASK, TaskSettings
 
 ENTRY_POINT_GROUP = "p2pfl_node.tasks"
 """The entry point group under which installed packages register tasks."""
@@ -22,6 +22,7 @@ BUILT_IN = {
     "ann": "appliance.trainer.image_tasks:ann",
     "cnn": "appliance.trainer.image_tasks:cnn",
     "tabular": "appliance.trainer.tabular.task:tabular",
+    IMAGE_TASK: "appliance.trainer.images.task:ImageClassification",
 }
 STATISTICS = "statistics"
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.protocol.settings import Data, TaskSettings
+from appliance.protocol.settings import IMAGE_TASK, Data, TaskSettings
 from appliance.protocol.stored_texts import is_warning_note
 from appliance.tables.read_mode import ReadMode
 from appliance.tables.report_lines import WarningLine
@@ -30,7 +30,7 @@ def load(
     Args:
         cache: a directory for preprocessed data.
         code_dir: the directory of modules that are not installed.
-        mode: how the task ``tabular`` reads its table.
+        mode: how a built-in task reads its table or images.
 
     Raises:
         OperatorError: the local code differs from the study's, or the task can't be created.
@@ -45,7 +45,10 @@ def load(
             create = getattr(importlib.import_module(module), factory)
             if inspect.isgeneratorfunction(create):
                 raise OperatorError(f'task.name: {settings.name} is an analysis; add to [task]: kind = "analysis"')
-            task = create(data, settings.options, cache, *([mode] if is_tabular else []))
+            if settings.name == IMAGE_TASK:
+                task = create(settings, code_dir, data, mode)
+            else:
+                task = create(data, settings.options, cache, *([mode] if is_tabular else []))
     except OperatorError:
         raise
     except Exception as error:
@@ -65,7 +68,7 @@ def load(
     for note in task.notes:
         # In private training, a warning may stand for an error.
         is_warning = mode is ReadMode.PRIVATE and (
-            isinstance(note, WarningLine) if is_tabular else is_warning_note(note)
+            isinstance(note, WarningLine) if is_tabular or settings.name == IMAGE_TASK else is_warning_note(note)
         )
         is_warning |= isinstance(note, WarningLine) and note.problem is not None
         log.log(logging.WARNING if is_warning else logging.INFO, "data %s: %s", settings.data, note)

@@ -217,6 +217,7 @@ BENCHMARKS: Mapping[str, Benchmark] = {
     "trees": Benchmark("python -m bench.tabular", _by_case, opt_in=True),
     "network": Benchmark("python -m bench.tabular --model network --splits 1 --nine", _by_case, opt_in=True),
     "tree_cost": Benchmark("python -m bench.tree_cost", _by_case),
+    "images": Benchmark("python -m bench.images", _by_case, opt_in=True),
     "fraud": Benchmark("python -m bench.fraud --seeds 3", dict),
     "joining": Benchmark("python -m bench.personalization", _personalization),
     "table1": Benchmark("p2pfl-node experiment table1 --data mnist:DATA --seeds 3 --out OUT", _table_one),

@@ -1,6 +1,7 @@
-"""``p2pfl-node model predict``: batch prediction for a table."""
+"""``p2pfl-node model predict``: batch prediction for a table or a directory of images."""
 
 import math
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -14,6 +15,7 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import StudyName, Version
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.config import Config, load
+from appliance.protocol.settings import IMAGE_TASK
 from appliance.sdk.model_versions import describe_version
 from appliance.sdk.views.models import LineageEntry
 from appliance.tables.read_mode import read_mode
@@ -25,10 +27,10 @@ if TYPE_CHECKING:  # imports PyTorch (slow)
 _MIN_COVERAGE, _MAX_COVERAGE = 0.75, 0.85
 
 
-@click.command()
+@click.command(short_help="Predict the rows of a table, or a directory of images.")
 @config_option
 @click.argument("version", type=VERSION)
-@click.argument("table", type=click.Path(path_type=Path))
+@click.argument("table", metavar="TABLE|DIR", type=click.Path(path_type=Path))
 @click.option(
     "--out", type=click.Path(path_type=Path), required=True, help="Output: .csv, .tsv, .csv.gz, .parquet or .xlsx."
 )
@@ -57,6 +59,8 @@ def predict(
     TABLE is read like a training table. For classification, each row gets the predicted class and the class
     probabilities. For regression, it gets the predicted value and an 80 % prediction interval. If there are two
     classes and TABLE has labels, sensitivity and specificity are printed.
+
+    For a study of images, each image below DIR gets a row. If DIR has class directories, the accuracy is printed.
     """
     if threshold is not None and math.isnan(threshold):
         raise click.BadParameter("nan is not a probability.", param_hint="--threshold")
@@ -74,8 +78,11 @@ def predict(
         progress.update(f"reading {describe_version(version, entry)}", 1, 3)
         settings = api.study(entry.study, archived=True).study
         task = settings.task
-        if task.name != "tabular":
-            raise OperatorError(f"the study {entry.study} does not use tabular data; export its model instead")
+        if task.name not in {"tabular", IMAGE_TASK}:
+            raise OperatorError(
+                f"the study {entry.study} does not use tabular data or the built-in task for images; export its model "
+                "instead"
+            )
         personalized, model_description = (
             _load_personalized_model(config, entry) if "classes" in task.options and not common else (None, "")
         )
@@ -89,16 +96,15 @@ def predict(
             lines.append(warning_line(f"the interval covers {100 * coverage:.0f} % of the validation rows, not 80 %"))
         content = recalibrate(api.model(entry), entry.metrics)
         progress.update(f"predicting the rows of {table.name}", 2, 3)
-        rows, summary = predict_table(
-            task.options,
-            content,
-            table,
-            out,
-            config.data.get(task.data),
-            mode=read_mode(settings, strict=True),
-            personalized=personalized,
-            threshold=threshold,
-            report=lines.append,
+        if task.name == IMAGE_TASK:
+            from appliance.trainer.images.predict import predict_images  # noqa: PLC0415 - imports PyTorch (slow)
+
+            write = partial(predict_images, settings, code_dir=config.studies.code)
+        else:
+            write = partial(predict_table, task.options, mode=read_mode(settings, strict=True))
+        data = config.data.get(task.data)
+        rows, summary = write(
+            content, table, out, data, personalized=personalized, threshold=threshold, report=lines.append
         )
     click.echo(f"{out}: {rows} rows{f', by {describe_version(version, entry)}' if isinstance(version, str) else ''}")
     for name, value in summary.items():

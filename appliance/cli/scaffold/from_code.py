@@ -5,7 +5,7 @@ import importlib.resources
 import re
 import string
 import tomllib
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import msgspec
@@ -25,7 +25,7 @@ _TRAINING = Training(learning_rate=0.003, epochs=2, batch_size=32)
 _LORA_TRAINING = Training(learning_rate=0.002, epochs=1, batch_size=16)
 
 
-def draft_from_template(name: str, template: str, code_dir: Path, target: Target) -> Draft:
+def draft_from_template(name: str, template: str, code_dir: Path, target: Target, classes: Sequence[str] = ()) -> Draft:
     """Draft a study together with its code, which belongs into ``code_dir``."""
     if template == "script":
         file, source = _render_code(name, template, code_dir, "train")
@@ -35,7 +35,7 @@ def draft_from_template(name: str, template: str, code_dir: Path, target: Target
         task += f"\n[task.options]\n{pair('script', file.name, 'the file that code pins, beside this one')}"
     else:
         file, source, task = render_plugin(name, template, code_dir)
-        task += f"\n[task.options]\n{_render_options(template)}"
+        task += f"\n[task.options]\n{_render_options(template, classes)}"
     training = _LORA_TRAINING if template == "lora" else _TRAINING
     report = [("code", f"{short_path(file)}: it trains on generated data until you replace read_data")]
     return Draft(render(name, task, training, "loss", target), report, code={file: source})
@@ -57,9 +57,10 @@ def render_plugin(name: str, template: str, code_dir: Path) -> tuple[Path, str, 
     return file, source, pair("name", f"{file.stem}:{function}", f"MODULE:{note}") + pin
 
 
-def _render_options(template: str) -> str:
+def _render_options(template: str, classes: Sequence[str]) -> str:
     if template == "pytorch":
-        return pair("hidden", 64, "the task's own settings, passed to make")
+        names = pair("classes", [*(classes or ("a", "b", "c"))], "the classes of all sites, the positive one last")
+        return names + pair("hidden", 64, "the task's own settings, passed to make")
     base_model = "a directory beside the task's code, written by save_pretrained of the model and of its tokenizer"
     return "".join(
         [

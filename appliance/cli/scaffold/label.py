@@ -95,7 +95,7 @@ def infer_label(
             f"fewer than {MIN_VALUE_ROWS} rows have the class {', '.join(sort_values(rare))}. A rare value "
             "can identify a person, or be a typing error."
         )
-    return Label(name, _order_classes(counts), f"classification{reason}", warnings)
+    return Label(name, order_classes(counts), f"classification{reason}", warnings)
 
 
 def _add_classes(counts: Counter[str], others: list[Counter[str]]) -> None:
@@ -127,7 +127,8 @@ def _is_mostly_numbers(counts: Counter[str]) -> bool:
     return numbers > max(_MAX_NUMERIC_CLASSES, len(counts) // 2)
 
 
-def _order_classes(counts: Counter[str]) -> list[str]:
+def order_classes(counts: Counter[str]) -> list[str]:
+    """Return the classes sorted, but of two the likely positive one last."""
     classes = sort_values([*counts])
     if len(classes) > _BINARY or all(isinstance(code_value(normalize_value(each)), Decimal) for each in classes):
         return classes

@@ -59,9 +59,9 @@ def program_command() -> str:
 
 
 class DataSource(click.ParamType[tuple[str, Path | None]]):
-    """Parameter type for ``digits``, ``mnist:PATH`` or ``table:FILE``."""
+    """Parameter type for ``digits``, ``mnist:PATH``, ``table:FILE`` or ``images:DIR``."""
 
-    name = "digits|mnist:PATH|table:FILE"
+    name = "digits|mnist:PATH|table:FILE|images:DIR"
 
     def get_metavar(self, param: click.Parameter, ctx: click.Context) -> str:  # noqa: ARG002 - an override
         return self.name  # click would print it in capitals
@@ -72,6 +72,7 @@ class DataSource(click.ParamType[tuple[str, Path | None]]):
         source, _, path = str(value).partition(":")
         if (source, path) == ("digits", ""):
             return "digits", None
-        if source in {"mnist", "table"} and path:
+        if source in {"mnist", "table", "images"} and path:
             return source, Path(os.path.expanduser(path))  # the shell leaves a ~ after the colon
-        return self.fail(f"{value!r} is not one of digits, mnist:PATH (with MNIST/raw in it), table:FILE", param, ctx)
+        known = "digits, mnist:PATH (with MNIST/raw in it), table:FILE, images:DIR"
+        return self.fail(f"{value!r} is not one of {known}", param, ctx)

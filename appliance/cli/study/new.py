@@ -1,4 +1,4 @@
-"""``p2pfl-node study new``: writes a study file from a table, a template, a task or another study."""
+"""``p2pfl-node study new``: writes a study file from a table, images, a template, a task or another study."""
 
 import os
 import shlex
@@ -6,6 +6,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import click
 import msgspec
@@ -25,16 +26,17 @@ from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.config import Config, load
 from appliance.config.local_sites import read_local_sites
 from appliance.config.study_file import parse_valid_study
-from appliance.protocol.settings import MIN_UPDATES, SCRIPT_TASK, Data
+from appliance.protocol.settings import IMAGE_TASK, MIN_UPDATES, SCRIPT_TASK, Data
 from appliance.protocol.study import Study
 from appliance.site.client import SOCKET
 
-_TABLE_OPTIONS = ("classes", "is_regression", "hash_categories")
+_TABLE_OPTIONS = ("is_regression", "hash_categories")
+_NETWORK_OPTIONS = ("architecture", "weights", "freeze")
 _ANALYSIS_TEMPLATES = ("statistics", "analysis")
 _MAX_SHOWN_VALUES = 20
 
 
-@click.command(name="new", short_help="Write a study file from a table or a template.")
+@click.command(name="new", short_help="Write a study file from a table, images or a template.")
 @config_option
 @click.argument("name")
 @click.option("--label", metavar="COLUMN", help="Predict this column from the others; or an outcome or event.")
@@ -55,15 +57,20 @@ _MAX_SHOWN_VALUES = 20
 @click.option(
     "--data",
     "datasets",
-    metavar="NAME|FILE",
+    metavar="NAME|PATH",
     multiple=True,
-    help="A dataset in node.toml, or a table. Repeat for other sites' tables.  [default: the only dataset]",
+    help="A dataset in node.toml, a table, or images:DIR. Repeat for other sites.  [default: the only dataset]",
 )
 @click.option("--site", "sites", metavar="NODE", multiple=True, help="Repeat for each site.  [default: any member]")
 @click.option("--class", "classes", metavar="VALUE", multiple=True, help="Repeat for all classes, the positive last.")
 @click.option("--regression/--classification", "is_regression", default=None, help="[default: inferred]")
 @click.option("--hash-categories", is_flag=True, help="Copy no category values into the study.")
-@click.option("--yes", "-y", is_flag=True, help="Copy values from the table without asking.")
+@click.option("--architecture", metavar="MODEL", help="Images: one of torchvision's classifiers.  [default: resnet18]")
+@click.option("--weights", metavar="FILE", type=FILE, help="Images: pretrained weights (safetensors) in studies.code.")
+@click.option("--freeze", is_flag=True, help="Images: train only the last layer.")
+@click.option("--size", type=int, metavar="PIXELS", help="Images: resize to this height and width.  [default: 224]")
+@click.option("--group", metavar="REGEX", help="Images: split by the patient that this finds in the relative path.")
+@click.option("--yes", "-y", is_flag=True, help="Copy values from the data without asking.")
 @click.option("--force", is_flag=True, help="Overwrite NAME.toml. Changed code is never overwritten.")
 def new(
     *,
@@ -83,12 +90,15 @@ def new(
     force: bool,
     time: str | None,
     terms: tuple[str, ...],
+    **image_options: Any,
 ) -> None:
-    """Write the study file NAME.toml. Give one of --label, --template, --task and --from.
+    """Write the study file NAME.toml. Give one of --label, --template, --task and --from; for images, none.
 
     With --label, the columns' types and the classes are inferred from this site's table, and from the other tables
     that init got for nodes on this machine. The study suits the cluster of the node's
     configuration; without one, a new cluster of at least three sites. Nothing is sent.
+
+    For images, the classes are the subdirectories of this site's directory, and of the others that init got.
 
     With --site, only those members take part, and the quorum and the approvals follow from them. All members still
     store every model.
@@ -97,21 +107,37 @@ def new(
     too, survival curves and a Cox regression. If the first --term is a category, it groups the summary and the curves.
     """
     data = datasets[0] if datasets else None
-    if datasets[1:] and (label is None or template):
-        raise click.UsageError("--data can be repeated only with --label, and no --template")
+    config, sites = _load_config(file), tuple(dict.fromkeys(sites))
+    may_have_images = label is None and source is None and template in {None, "pytorch"} and task in {None, IMAGE_TASK}
+    images = _find_images(config, name.removesuffix(".toml"), datasets) if may_have_images else None
+    if datasets[1:] and (label is None or template) and not images:
+        raise click.UsageError("--data can be repeated only for images, or with --label and no --template")
     others: list[Data] = []
+    _validate_image_options(has_images=images is not None, template=template, task=task)
     _validate_statistics_options(template, label=label, time=time)
     sources = [None if template == "statistics" else label, template, task, source]
+    sources += [images] if not any(sources) else []
+    if classes and label is None and template != "pytorch" and not images:
+        raise click.UsageError("--class needs --label, images, or --template pytorch")
     _validate_options(sources, label=label, task=task, has_data=bool(source and data))
     name = _validate_name(name.removesuffix(".toml"))
     out = Path(f"{name}.toml")
     if os.path.lexists(out) and not force and not (source and source.resolve() == out.resolve()):
         raise OperatorError(f"{out} exists; choose another name, or overwrite it with --force")
-    config = _load_config(file)
-    code_dir, sites = config.studies.code if config else None, tuple(dict.fromkeys(sites))
+    code_dir = config.studies.code if config else None
     target_for = partial(_target, _observe_cluster(config, sites), sites)
     if source is not None:
         draft = draft_from_study(name, source, code_dir or source.absolute().parent)
+    elif images is not None:
+        from appliance.cli.scaffold.from_images import ImageChoices, draft_from_images  # noqa: PLC0415 - needs Pillow
+
+        dataset, own = images
+        local = _local_data(file, dataset, sites, "images") if config and config.data.get(dataset) == own else []
+        others = _other_data(own, datasets[1:], local)
+        wanted = ImageChoices(classes, has_code=template is not None, **image_options)
+        draft = draft_from_images(
+            name, [own, *others], wanted, code_dir or (None if config else Path()), target_for(dataset)
+        )
     elif template in _ANALYSIS_TEMPLATES:
         from appliance.cli.scaffold import analysis_from_table as analysis  # noqa: PLC0415 - needs PyArrow
 
@@ -127,12 +153,12 @@ def new(
         dataset, table = _find_table(config, name, data)
         choices = TableChoices(label, classes, is_regression, hash_categories, has_trees=model == "trees")
         is_own = config is not None and config.data.get(dataset) == table
-        others = _other_tables(table, datasets[1:], _local_tables(file, dataset, sites) if is_own else [])
+        others = _other_data(table, datasets[1:], _local_data(file, dataset, sites, "table") if is_own else [])
         draft = draft_from_table(name, table, choices, target_for(dataset), others)
     else:
         target = target_for(_find_dataset(config, name, data, task))
         if template is not None:
-            draft = draft_from_template(name, template, (template != "script" and code_dir) or Path(), target)
+            draft = draft_from_template(name, template, (template != "script" and code_dir) or Path(), target, classes)
         else:
             draft = draft_from_task(name, str(task), code_dir or Path.cwd(), target)
     text = with_sites(draft.text, sites) if sites else draft.text
@@ -142,6 +168,8 @@ def new(
     if draft.copied:
         remedy = "use --hash-categories and --class" if study.kind.has_model else "choose other columns with --term"
         origin = "the tables above" if others else "this site's table"
+        if images:
+            remedy, origin = "name the classes with --class", "the names of the directories"
         _confirm_copy(out, draft.copied, origin, remedy, asks=not yes and sys.stdin.isatty())
     for path, content in {**draft.code, out: text}.items():
         _write(path, content)
@@ -157,13 +185,23 @@ def _validate_statistics_options(template: str | None, *, label: str | None, tim
         raise click.UsageError("an analysis lists the values of its categories; remove --hash-categories")
 
 
+def _validate_image_options(*, has_images: bool, template: str | None, task: str | None) -> None:
+    if not has_images and (task == IMAGE_TASK or any(map(is_given, (*_NETWORK_OPTIONS, "size", "group")))):
+        raise click.UsageError(
+            f"--task {IMAGE_TASK}, --architecture, --weights, --freeze, --size and --group are for a new study of "
+            "images: give --data images:DIR, or the --config of a node that has images"
+        )
+    if template and any(map(is_given, _NETWORK_OPTIONS)):
+        raise click.UsageError("a template's code defines its network; remove --architecture, --weights and --freeze")
+
+
 def _validate_options(sources: Sequence[object], *, label: str | None, task: str | None, has_data: bool) -> None:
     if sum(source is not None for source in sources) != 1:
         raise click.UsageError("give one of --label COLUMN (for a table), --template, --task and --from")
     if task == "tabular":
         raise click.UsageError("for the task tabular, give --label COLUMN instead of --task")
     if label is None and any(map(is_given, _TABLE_OPTIONS)):
-        raise click.UsageError("--class, --regression, --classification and --hash-categories need --label")
+        raise click.UsageError("--regression, --classification and --hash-categories need --label")
     if is_given("model") and (label is None or is_given("template")):
         raise click.UsageError("--model needs --label, and no --template")
     if is_given("classes") and click.get_current_context().params["is_regression"]:
@@ -231,8 +269,23 @@ def _find_table(config: Config | None, study: str, given: str | None) -> tuple[s
     return dataset, msgspec.structs.replace(tables[dataset], path=path, shards=1)
 
 
-def _local_tables(file: Path, dataset: str, sites: Sequence[str]) -> list[Data]:
-    """Return a dataset's tables at the other nodes that ``init`` created on this machine."""
+def _find_images(config: Config | None, study: str, given: Sequence[str]) -> tuple[str, Data] | None:
+    """Return the name by which the study refers to its images, and their source; None if its data is not images."""
+    datasets = config.data if config else {}
+    images = {key: data for key, data in datasets.items() if data.source == "images"}
+    if not given or given[0] in datasets:
+        dataset = given[0] if given else _choose(datasets, study) if images else ""
+        return (dataset, images[dataset]) if dataset in images else None
+    path = Path(os.path.expanduser(given[0].removeprefix("images:")))
+    if not given[0].startswith("images:") and not (path.is_dir() and (images or not is_given("template"))):
+        return None
+    if same := {key: data for key, data in images.items() if data.path and data.path.resolve() == path.resolve()}:
+        return next(iter(same.items()))
+    return _choose(images, study) if images else study if config else "images", Data("images", path)
+
+
+def _local_data(file: Path, dataset: str, sites: Sequence[str], source: str) -> list[Data]:
+    """Return a dataset's sources at the other nodes that ``init`` created on this machine."""
     found = []
     for other in read_local_sites(file):
         try:
@@ -240,22 +293,22 @@ def _local_tables(file: Path, dataset: str, sites: Sequence[str]) -> list[Data]:
             found.append(config.data.get(dataset) if not sites or config.node in sites else None)
         except OperatorError as error:
             click.echo(format_warning(f"the study may not suit another site: {error}"), err=True)
-    return [data for data in found if data and data.source == "table"]
+    return [data for data in found if data and data.source == source]
 
 
-def _other_tables(own: Data, given: Sequence[str], local: Sequence[Data]) -> list[Data]:
-    """Return the tables of other sites, each once. A local node's table keeps the mapping of its node.toml."""
-    paths = [Path(os.path.expanduser(each.removeprefix("table:"))) for each in given]
+def _other_data(own: Data, given: Sequence[str], local: Sequence[Data]) -> list[Data]:
+    """Return the data of other sites, each once. That of a local node keeps the mapping of its node.toml."""
+    paths = [Path(os.path.expanduser(each.removeprefix(f"{own.source}:"))) for each in given]
     if missing := [path for path in paths if not os.path.exists(path)]:
         raise OperatorError(f"{missing[0]}: does not exist")
-    tables = [*(Data("table", path) for path in paths), *local, own]
+    tables = [*(Data(own.source, path) for path in paths), *local, own]
     return [data for data in {each.path and each.path.resolve(): each for each in tables}.values() if data is not own]
 
 
 def _find_dataset(config: Config | None, study: str, given: str | None, task: str | None) -> str:
     datasets = config.data if config else {}
     if task in {"ann", "cnn"}:
-        datasets = {key: data for key, data in datasets.items() if data.source != "table"}
+        datasets = {key: data for key, data in datasets.items() if data.source in {"digits", "mnist"}}
     if given is None:
         return _choose(datasets, study) if datasets else "digits"
     if datasets and given not in datasets:

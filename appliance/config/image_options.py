@@ -1,0 +1,69 @@
+"""Schema and validation of the image task's ``task.options``."""
+
+import re
+import unicodedata
+from typing import Annotated, Literal
+
+import msgspec
+from msgspec import Meta
+
+from appliance.common.config_errors import format_validation_error
+from appliance.common.errors import OperatorError
+from appliance.protocol.model_metadata import MAX_CLASSES
+from appliance.protocol.settings import Section, TaskSettings
+
+Augmentation = Literal["crop", "flip", "vertical-flip", "rotate", "color"]
+BitDepth = Annotated[int, Meta(ge=8, le=16)] | Literal["min-max"]
+NOT_SAFETENSORS = (
+    "is not a safetensors file. A .pth file is a pickle, which no site loads; convert one that you trust: "
+    'python -c "import torch, safetensors.torch as s; s.save_file({k: v.contiguous() for k, v in '
+    "torch.load('IN.pth', 'cpu', weights_only=True).items()}, 'OUT.safetensors')\""
+)
+
+
+class ImageOptions(Section, frozen=True):
+    """The table ``task.options`` of a study of images.
+
+    Attributes:
+        classes: the names of the class directories.
+        architecture: the name of one of torchvision's classification models.
+        weights: a safetensors file with pretrained weights, which ``task.files`` pins.
+        freeze: whether only the last layer is trained.
+        size: the height and width to which each image is resized.
+        bit_depth: the bits in use in images of more than 8 bits; ``min-max`` stretches each to its own range.
+        held_out: the fraction of a site's images used for validation.
+        group: a regular expression that finds the patient in an image's relative path.
+    """
+
+    classes: Annotated[tuple[Annotated[str, Meta(min_length=1)], ...], Meta(min_length=2, max_length=MAX_CLASSES)]
+    architecture: str = "resnet18"
+    weights: str | None = None
+    freeze: bool = False
+    size: Annotated[int, Meta(ge=16, le=2048)] = 224
+    augment: tuple[Augmentation, ...] = ()
+    bit_depth: BitDepth = 16
+    held_out: Annotated[float, Meta(gt=0, lt=1)] = 0.2
+    group: str | None = None
+
+
+def parse_image_options(task: TaskSettings, *, is_private: bool = False) -> ImageOptions:
+    """Return a task's validated options. ``is_private`` if the study has a privacy budget. Raises OperatorError."""
+    try:
+        options = msgspec.convert(task.options, ImageOptions)
+        re.compile(options.group or "")
+    except msgspec.ValidationError as error:
+        raise OperatorError(f"task.options.{format_validation_error(error, task.options, ImageOptions)}") from None
+    except re.error as error:
+        raise OperatorError(f"task.options.group: is not a regular expression ({error})") from None
+    if len({unicodedata.normalize("NFC", name) for name in options.classes}) < len(options.classes):
+        raise OperatorError("task.options.classes: a name is repeated")
+    if options.weights is not None and options.weights not in task.files:
+        raise OperatorError(f"task.options.weights: pin {options.weights} in task.files, as study new --weights does")
+    if options.freeze and options.weights is None:
+        raise OperatorError("task.options.freeze: would keep a random backbone; set task.options.weights")
+    if is_private and options.group is not None:
+        raise OperatorError(
+            "task.options.group can't be used with privacy.epsilon, which protects one image, not all images of a "
+            "patient; remove one of the two"
+        )
+    return options

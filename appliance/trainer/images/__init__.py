@@ -1,0 +1,1 @@
+"""The built-in task for directories of images, with one subdirectory for each class."""
