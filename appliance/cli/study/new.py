@@ -33,6 +33,8 @@ from appliance.site.client import SOCKET
 _TABLE_OPTIONS = ("is_regression", "hash_categories")
 _NETWORK_OPTIONS = ("architecture", "weights", "freeze")
 _ANALYSIS_TEMPLATES = ("statistics", "analysis")
+_FOR_IMAGES = {(None, None), ("pytorch", None), (None, IMAGE_TASK)}
+"""The values of --template and --task with which a dataset of images gives the classes."""
 _MAX_SHOWN_VALUES = 20
 
 
@@ -107,23 +109,16 @@ def new(
     too, survival curves and a Cox regression. If the first --term is a category, it groups the summary and the curves.
     """
     data = datasets[0] if datasets else None
+    name = _validate_name(name.removesuffix(".toml"))
     config, sites = _load_config(file), tuple(dict.fromkeys(sites))
-    may_have_images = label is None and source is None and template in {None, "pytorch"} and task in {None, IMAGE_TASK}
-    images = _find_images(config, name.removesuffix(".toml"), datasets) if may_have_images else None
-    if datasets[1:] and (label is None or template) and not images:
-        raise click.UsageError("--data can be repeated only for images, or with --label and no --template")
+    images = _find_images(config, name, data) if not (label or source) and (template, task) in _FOR_IMAGES else None
     others: list[Data] = []
-    _validate_image_options(has_images=images is not None, template=template, task=task)
+    if images is None:
+        _validate_options_without_images(datasets, label=label, template=template, task=task)
     _validate_statistics_options(template, label=label, time=time)
     sources = [None if template == "statistics" else label, template, task, source]
-    sources += [images] if not any(sources) else []
-    if classes and label is None and template != "pytorch" and not images:
-        raise click.UsageError("--class needs --label, images, or --template pytorch")
-    _validate_options(sources, label=label, task=task, has_data=bool(source and data))
-    name = _validate_name(name.removesuffix(".toml"))
-    out = Path(f"{name}.toml")
-    if os.path.lexists(out) and not force and not (source and source.resolve() == out.resolve()):
-        raise OperatorError(f"{out} exists; choose another name, or overwrite it with --force")
+    _validate_options([images] if images else sources, label=label, task=task, has_data=bool(source and data))
+    out = _output_path(name, source, force=force)
     code_dir = config.studies.code if config else None
     target_for = partial(_target, _observe_cluster(config, sites), sites)
     if source is not None:
@@ -132,12 +127,9 @@ def new(
         from appliance.cli.scaffold.from_images import ImageChoices, draft_from_images  # noqa: PLC0415 - needs Pillow
 
         dataset, own = images
-        local = _local_data(file, dataset, sites, "images") if config and config.data.get(dataset) == own else []
-        others = _other_data(own, datasets[1:], local)
+        others = _other_data(own, datasets[1:], _local_data(config, file, dataset, own, sites))
         wanted = ImageChoices(classes, has_code=template is not None, **image_options)
-        draft = draft_from_images(
-            name, [own, *others], wanted, code_dir or (None if config else Path()), target_for(dataset)
-        )
+        draft = draft_from_images(name, [own, *others], wanted, code_dir if config else Path(), target_for(dataset))
     elif template in _ANALYSIS_TEMPLATES:
         from appliance.cli.scaffold import analysis_from_table as analysis  # noqa: PLC0415 - needs PyArrow
 
@@ -152,8 +144,7 @@ def new(
 
         dataset, table = _find_table(config, name, data)
         choices = TableChoices(label, classes, is_regression, hash_categories, has_trees=model == "trees")
-        is_own = config is not None and config.data.get(dataset) == table
-        others = _other_data(table, datasets[1:], _local_data(file, dataset, sites, "table") if is_own else [])
+        others = _other_data(table, datasets[1:], _local_data(config, file, dataset, table, sites))
         draft = draft_from_table(name, table, choices, target_for(dataset), others)
     else:
         target = target_for(_find_dataset(config, name, data, task))
@@ -165,12 +156,7 @@ def new(
     study = parse_valid_study(text, out)
     _require_no_other_code(draft.code)
     _print_report(draft, [*draft.warnings, *_setup_warnings(study, config, file)])
-    if draft.copied:
-        remedy = "use --hash-categories and --class" if study.kind.has_model else "choose other columns with --term"
-        origin = "the tables above" if others else "this site's table"
-        if images:
-            remedy, origin = "name the classes with --class", "the names of the directories"
-        _confirm_copy(out, draft.copied, origin, remedy, asks=not yes and sys.stdin.isatty())
+    _confirm_copy(out, draft.copied, *_copy_origin(study, images, others), asks=not yes and sys.stdin.isatty())
     for path, content in {**draft.code, out: text}.items():
         _write(path, content)
     _print_next_steps(study, out, config)
@@ -185,14 +171,18 @@ def _validate_statistics_options(template: str | None, *, label: str | None, tim
         raise click.UsageError("an analysis lists the values of its categories; remove --hash-categories")
 
 
-def _validate_image_options(*, has_images: bool, template: str | None, task: str | None) -> None:
-    if not has_images and (task == IMAGE_TASK or any(map(is_given, (*_NETWORK_OPTIONS, "size", "group")))):
+def _validate_options_without_images(
+    datasets: Sequence[str], *, label: str | None, template: str | None, task: str | None
+) -> None:
+    if datasets[1:] and (label is None or template):
+        raise click.UsageError("--data can be repeated only for images, or with --label and no --template")
+    if is_given("classes") and label is None and template != "pytorch":
+        raise click.UsageError("--class needs --label, images, or --template pytorch")
+    if task == IMAGE_TASK or any(map(is_given, (*_NETWORK_OPTIONS, "size", "group"))):
         raise click.UsageError(
             f"--task {IMAGE_TASK}, --architecture, --weights, --freeze, --size and --group are for a new study of "
             "images: give --data images:DIR, or the --config of a node that has images"
         )
-    if template and any(map(is_given, _NETWORK_OPTIONS)):
-        raise click.UsageError("a template's code defines its network; remove --architecture, --weights and --freeze")
 
 
 def _validate_options(sources: Sequence[object], *, label: str | None, task: str | None, has_data: bool) -> None:
@@ -206,6 +196,8 @@ def _validate_options(sources: Sequence[object], *, label: str | None, task: str
         raise click.UsageError("--model needs --label, and no --template")
     if is_given("classes") and click.get_current_context().params["is_regression"]:
         raise click.UsageError("regression has no classes; remove --class or --regression")
+    if is_given("template") and any(map(is_given, _NETWORK_OPTIONS)):
+        raise click.UsageError("a template's code defines its network; remove --architecture, --weights and --freeze")
     if has_data:
         raise click.UsageError("--from keeps the study's dataset; remove --data")
 
@@ -218,6 +210,13 @@ def _validate_name(name: str) -> StudyName:
             f"the name {name!r} must be 1 to 63 lowercase letters, digits, dots, hyphens or underscores, and begin "
             "with a letter or a digit"
         ) from None
+
+
+def _output_path(name: str, source: Path | None, *, force: bool) -> Path:
+    out = Path(f"{name}.toml")
+    if os.path.lexists(out) and not force and not (source and source.resolve() == out.resolve()):
+        raise OperatorError(f"{out} exists; choose another name, or overwrite it with --force")
+    return out
 
 
 def _load_config(file: Path) -> Config | None:
@@ -269,31 +268,31 @@ def _find_table(config: Config | None, study: str, given: str | None) -> tuple[s
     return dataset, msgspec.structs.replace(tables[dataset], path=path, shards=1)
 
 
-def _find_images(config: Config | None, study: str, given: Sequence[str]) -> tuple[str, Data] | None:
+def _find_images(config: Config | None, study: str, given: str | None) -> tuple[str, Data] | None:
     """Return the name by which the study refers to its images, and their source; None if its data is not images."""
     datasets = config.data if config else {}
     images = {key: data for key, data in datasets.items() if data.source == "images"}
-    if not given or given[0] in datasets:
-        dataset = given[0] if given else _choose(datasets, study) if images else ""
+    if not given or given in datasets:
+        dataset = given or (_choose(datasets, study) if images else "")
         return (dataset, images[dataset]) if dataset in images else None
-    path = Path(os.path.expanduser(given[0].removeprefix("images:")))
-    if not given[0].startswith("images:") and not (path.is_dir() and (images or not is_given("template"))):
+    path = Path(os.path.expanduser(given.removeprefix("images:")))
+    if not given.startswith("images:") and not (path.is_dir() and (images or not is_given("template"))):
         return None
     if same := {key: data for key, data in images.items() if data.path and data.path.resolve() == path.resolve()}:
         return next(iter(same.items()))
     return _choose(images, study) if images else study if config else "images", Data("images", path)
 
 
-def _local_data(file: Path, dataset: str, sites: Sequence[str], source: str) -> list[Data]:
-    """Return a dataset's sources at the other nodes that ``init`` created on this machine."""
+def _local_data(config: Config | None, file: Path, dataset: str, own: Data, sites: Sequence[str]) -> list[Data]:
+    """Return a dataset's sources at the other nodes that ``init`` created here, if ``own`` is this node's."""
     found = []
-    for other in read_local_sites(file):
+    for path in read_local_sites(file) if config and config.data.get(dataset) == own else ():
         try:
-            config = load(other)
-            found.append(config.data.get(dataset) if not sites or config.node in sites else None)
+            other = load(path)
+            found.append(other.data.get(dataset) if not sites or other.node in sites else None)
         except OperatorError as error:
             click.echo(format_warning(f"the study may not suit another site: {error}"), err=True)
-    return [data for data in found if data and data.source == source]
+    return [data for data in found if data and data.source == own.source]
 
 
 def _other_data(own: Data, given: Sequence[str], local: Sequence[Data]) -> list[Data]:
@@ -360,7 +359,17 @@ def _print_report(draft: Draft, warnings: list[str]) -> None:
         click.echo(format_warning(escape_unprintable(warning)), err=True)
 
 
+def _copy_origin(study: Study, images: object, others: Sequence[Data]) -> tuple[str, str]:
+    """Return where the copied values come from, and how to copy none."""
+    if images:
+        return "the directories above", "name the classes with --class"
+    remedy = "use --hash-categories and --class" if study.kind.has_model else "choose other columns with --term"
+    return "the tables above" if others else "this site's table", remedy
+
+
 def _confirm_copy(out: Path, copied: Mapping[str, list[str]], origin: str, remedy: str, *, asks: bool) -> None:
+    if not copied:
+        return
     text = f"{out} will contain these values from {origin}. All members can read them once the study starts."
     click.echo(format_warning(text), err=True)
     for column, values in copied.items():
