@@ -25,6 +25,7 @@ nav:
   - Tutorials:
       - Installation: tutorials/installation.md
       - Tabular data: tutorials/tabular-data.md
+      - Images: tutorials/images.md
       - A PyTorch task: tutorials/pytorch-task.md
       - From Flower or NVFlare: tutorials/from-flower.md
       - Statistics and survival analysis: tutorials/statistics.md
@@ -62,6 +63,7 @@ nav:
       - Problems: reference/problems.md
       - Configuration: reference/configuration.md
       - Table formats: reference/table-formats.md
+      - Image directories: reference/images.md
       - Tables with differential privacy: reference/private-tables.md
       - Python API: reference/python-api.md
       - Task API: reference/task-api.md

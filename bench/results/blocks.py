@@ -297,6 +297,17 @@ aggregation | {links[base flower-start_server round_s]:.1f} s with Flower's fast
             for fault, label in FAULTS.items()
         ),
     ),
+    "images": """
+| Training | Test accuracy, % |
+|---|---|
+| federated, three sites | {images[federated accuracy]:.1f} |
+| one site with all images | {images[pooled accuracy]:.1f} |
+
+| Images at a site | Peak memory of the trainer, MB |
+|---|---|
+| {images[few images]:,.0f} | {images[few peak_mb]:,.0f} |
+| {images[many images]:,.0f} | {images[many peak_mb]:,.0f} |
+""",
     "alarms": """
 | In {alarms[studies]:.0f} honest studies | Count |
 |---|---|

@@ -21,10 +21,8 @@ ROOT = HERE.parent.parent
 PLATFORMS = [f"manylinux_2_{minor}_x86_64" for minor in (28, 27, 26, 24, 17, 12, 5)]
 PLATFORMS += [f"manylinux{old}_x86_64" for old in ("2014", "2010", "1")]
 """Platform tags compatible with RHEL 8's glibc 2.28. By default, pip would use the build host's glibc."""
-TRAINER_ONLY = {"dp-accounting", "pyarrow", "python-calamine", "scipy", "torch", "xlsxwriter"}
+TRAINER_ONLY = {"dp-accounting", "pillow", "pyarrow", "python-calamine", "scipy", "torch", "torchvision", "xlsxwriter"}
 """Dependencies that the daemon and most commands don't need."""
-NOT_BUNDLED = {"torchvision"}
-"""Not needed by the packages, and its bundled image decoders need frequent security fixes."""
 CPU_INDEX = "https://download.pytorch.org/whl/cpu"
 """PyTorch's own index. PyPI has only the CUDA build, which pulls in 3 GB of other packages."""
 
@@ -36,11 +34,11 @@ def main() -> None:
     python = parser.parse_args().python
     listed = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
     dependencies = {re.split(r"[^\w-]", each)[0]: each for each in listed}
-    core = _lock_lines(python, (dependencies[name] for name in dependencies.keys() - TRAINER_ONLY - NOT_BUNDLED))
+    core = _lock_lines(python, (dependencies[name] for name in dependencies.keys() - TRAINER_ONLY))
     _write("core", python, core)
     build = _lock_lines(python, ["setuptools"])
     _write("build", python, build)
-    everything = _lock_lines(python, (dependencies[name] for name in dependencies.keys() - NOT_BUNDLED))
+    everything = _lock_lines(python, dependencies.values())
     _write("trainer", python, everything - core - build)
 
 
@@ -71,7 +69,7 @@ def _lock_lines(python: str, requirements: Iterable[str]) -> set[str]:
 def _resolve(*arguments: str | Path) -> list[dict[str, str]]:
     """Return the name, version and SHA-256 of each package that pip would install, using the CPU build of PyTorch."""
     command = [sys.executable, "-m", "pip", "install", "--quiet", "--dry-run", "--ignore-installed", "--report", "-"]
-    if any(str(each).startswith("torch") for each in arguments):
+    if any(re.match(r"torch\b", str(each)) for each in arguments):
         # With the default five retries, an unreachable index would cost several seconds per package.
         command += ["--extra-index-url", CPU_INDEX, "--retries", "1"]
     report = subprocess.run([*command, *map(str, arguments)], check=True, stdout=subprocess.PIPE)

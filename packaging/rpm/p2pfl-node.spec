@@ -149,7 +149,9 @@ cd / && PYTHONDONTWRITEBYTECODE=1 %{python} -I -S -c "import sys; sys.path.appen
 import appliance.node.process, appliance.cli.main, appliance.trainer.prepare"
 %if %{with_trainer}
 cd / && PYTHONDONTWRITEBYTECODE=1 %{python} -I -S -c "import sys; sys.path.append('%{buildroot}%{site}'); \
-import torch.export, torch.optim, appliance.trainer.process.study_session, appliance.tables.table"
+import torch.export, torch.optim, appliance.trainer.process.study_session, appliance.tables.table; \
+import appliance.trainer.images.predict, appliance.trainer.vision as vision; vision.declare_operators(); \
+import torchvision"
 %endif
 
 %pre core

@@ -31,6 +31,14 @@ UNDECLARED_LIBRARIES = {
         "libquadmath": "LGPL-2.1-or-later",
     },
     "torch": {"libgomp": GCC, "Intel oneMKL": "LicenseRef-Intel-Simplified-Software-License"},
+    "torchvision": {
+        "CUDA runtime": "LicenseRef-NVIDIA-CUDA-EULA",
+        "nvJPEG": "LicenseRef-NVIDIA-CUDA-EULA",
+        "libjpeg-turbo": "IJG AND BSD-3-Clause",
+        "libpng": "libpng-2.0",
+        "libwebp": "BSD-3-Clause",
+        "zlib": "Zlib",
+    },
 }
 """Libraries inside wheels that their metadata does not declare."""
 LICENCES = {
@@ -52,6 +60,7 @@ LICENCES = {
     "scipy": "BSD-2-Clause AND BSD-3-Clause AND BSL-1.0 AND MIT AND Qhull",
     "sdnotify": "MIT",
     "sympy": "BSD-3-Clause",
+    "torchvision": "BSD-3-Clause",
     "yarl": "Apache-2.0",
 }
 """Licences of wheels whose metadata has no SPDX expression, taken from their licence files."""

@@ -38,7 +38,8 @@ def read_image(path: Path, size: int, bit_depth: BitDepth) -> tuple[NDArray[np.f
         # Pillow warns of damaged metadata, and of sizes that are rejected here.
         with (
             warnings.catch_warnings(action="ignore"),
-            Image.open(path, formats=[each for each in _FORMATS if each in Image.OPEN]) as image,
+            path.open("rb") as file,  # given a path, Pillow maps the file, and garbles a rotated TIFF
+            Image.open(file, formats=[each for each in _FORMATS if each in Image.OPEN]) as image,
         ):
             return _decode(image, size, bit_depth)
     except ImageError as error:

@@ -100,8 +100,10 @@ def test_packages_list_licences_of_bundled_software(cluster: Cluster) -> None:
     ):
         assert licence in reported, reported
     bundled = cluster.guests[0].run("rpm -q --provides p2pfl-node-core p2pfl-trainer")
-    assert "bundled(python3dist(torch))" in bundled
-    assert not re.search("torchvision|pillow", bundled), "their decoders would need many security updates"
+    for package in ("torch", "torchvision", "pillow"):
+        assert f"bundled(python3dist({package}))" in bundled
+    core = cluster.guests[0].run("rpm -q --provides p2pfl-node-core")
+    assert not re.search("torchvision|pillow", core), "their decoders would need many security updates"
 
 
 def test_man_page_and_bash_completion_are_installed(cluster: Cluster) -> None:

@@ -1,0 +1,188 @@
+"""The built-in task for images, from ``init`` and ``study new`` to training, prediction and export."""
+
+import csv
+import io
+import re
+import sys
+from pathlib import Path
+from threading import Event
+
+import numpy as np
+import pytest
+import torch
+from click.testing import CliRunner
+from PIL import Image
+from safetensors.torch import save_file
+
+from appliance.cli.main import main
+from appliance.common.errors import OperatorError
+from appliance.config.config import load
+from appliance.config.image_options import ImageOptions
+from appliance.config.study_file import load_study
+from appliance.protocol.settings import Machine
+from appliance.protocol.versioning import required_features
+from appliance.trainer.export import export_program
+from appliance.trainer.images.network import build_network
+from appliance.trainer.images.predict import predict_images
+from appliance.trainer.process.study_session import create_trainer
+from appliance.trainer.vision import declare_operators
+from tests.unit.trainer.images.samples import save, write_classes
+
+pytestmark = pytest.mark.slow
+CONFIG = ("--config", "c/node0/node.toml")
+SMALL = ("--architecture", "squeezenet1_1", "--size", 32)
+
+
+def run(*arguments, status=0):
+    result = CliRunner().invoke(main, [*map(str, arguments)], catch_exceptions=False)
+    assert result.exit_code == status, result.output
+    return " ".join(result.output.split())
+
+
+@pytest.fixture
+def sites(tmp_path, monkeypatch):
+    """Three sites, of which this one lacks the first class."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("P2PFL_CONFIG", raising=False)
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    for site, classes in {"n": ["cat", "dog"], "s": ["ant", "Cat"], "w": ["dog"]}.items():
+        write_classes(Path(site), classes)
+    run("init", "c", *(f"--data=images:{site}" for site in "nsw"), "--task-folder", ".")
+
+
+def trainer_of(name):
+    config = load(Path(CONFIG[1]))
+    return create_trainer(load_study(Path(f"{name}.toml")), config.data, Machine(), Path("state"), config.studies.code)
+
+
+def edit(name, old, new):
+    path = Path(f"{name}.toml")
+    path.write_text(re.sub(old, new, path.read_text(), count=1))
+
+
+def write_weights(path, architecture, **arguments):
+    declare_operators()
+    from torchvision import models  # noqa: PLC0415 - after declare_operators
+
+    state = models.get_model(architecture, num_classes=5, **arguments).state_dict()
+    save_file(state, path)
+    return state
+
+
+@pytest.mark.parametrize(
+    ("architecture", "head"),
+    [
+        ("resnet18", "fc"),
+        ("efficientnet_b0", "classifier.1"),
+        ("mobilenet_v3_small", "classifier.3"),
+        ("mnasnet0_5", "classifier.1"),
+        ("densenet121", "classifier"),
+        ("squeezenet1_1", "classifier.1"),
+        pytest.param("convnext_tiny", "classifier.2", marks=pytest.mark.nightly),
+        pytest.param("vit_b_32", "heads.head", marks=pytest.mark.nightly),
+    ],
+)
+def test_architecture_gets_the_backbone_and_a_new_head(tmp_path, architecture, head):
+    state = write_weights(tmp_path / "w", architecture, **({"image_size": 32} if "vit" in architecture else {}))
+    # The names in torchvision's own files.
+    published = {re.sub(r"(layer\d+\.(?:norm|conv))([12])", r"\1.\2", key): value for key, value in state.items()}
+    save_file(published if "dense" in architecture else state, tmp_path / "w")
+    network = build_network(ImageOptions(("a", "b"), architecture, freeze=True, size=32), tmp_path / "w").eval()
+    assert network(torch.rand(2, 3, 32, 32)).shape == (2, 2)
+    trainable = {name for name, each in network.named_parameters() if each.requires_grad}
+    assert trainable == {f"{head}.weight", f"{head}.bias"}
+    assert all(each.equal(state[name]) for name, each in network.state_dict().items() if name not in trainable)
+
+
+@pytest.mark.usefixtures("sites")
+def test_study_has_the_classes_of_all_sites_and_passes_check_and_simulate():
+    save(Path("w/dog/deep.png"), Image.fromarray(np.full((8, 8), 4000, np.uint16)))
+    run("study", "new", "s", *SMALL, *CONFIG)
+    study = load_study(Path("s.toml"))
+    assert (study.task.options["classes"], study.task.options["bit_depth"]) == (["ant", "cat", "dog"], 12)
+    assert required_features(study)['task.name = "image-classification"'] == 3
+    assert "3 classes" in run("check", "s.toml", *CONFIG)
+    assert "on 2 sites" in run("simulate", "s.toml", "--data=images:n", "--data=images:s", "--rounds", 1)
+    assert "ant" in run("study", "new", "t", "--class", "cat", "--class", "dog", *CONFIG, status=1)
+    Path("n/cat/scan.dcm").write_bytes(bytes(128) + b"DICM")
+    assert "scan.dcm" in run("study", "new", "u", *CONFIG)
+    assert "scan.dcm" in run("check", "s.toml", *CONFIG, status=1)
+
+
+@pytest.mark.usefixtures("sites")
+def test_template_numbers_the_classes_as_the_study_does():
+    run("study", "new", "own", "--template", "pytorch", *CONFIG)
+    run("check", "own.toml", *CONFIG)
+    task = trainer_of("own").task
+    [(_, targets)] = task.training.batches([torch.arange(len(task.training))])
+    assert (task.class_names, set(targets.tolist())) == (["ant", "cat", "dog"], {1, 2})
+
+
+@pytest.mark.usefixtures("sites")
+def test_weights_must_be_the_pinned_safetensors_of_the_architecture():
+    torch.save(write_weights("w.safetensors", "squeezenet1_1"), "w.pth")
+    assert "weights_only=True" in run("study", "new", "s", "--weights", "w.pth", *CONFIG, status=1)
+    run("study", "new", "s", "--weights", "w.safetensors", "--freeze", *SMALL, *CONFIG)
+    assert "frozen" in run("check", "s.toml", *CONFIG)
+    run("study", "new", "other", "--weights", "w.safetensors", "--architecture", "squeezenet1_0", *CONFIG)
+    assert "task.options.weights" in run("check", "other.toml", *CONFIG, status=1)
+    write_weights("w.safetensors", "squeezenet1_1")
+    assert "task.files" in run("check", "s.toml", *CONFIG, status=1)
+    edit("s", r"\[task.files\]\n.*\n", "")
+    with pytest.raises(OperatorError, match=r"task\.options\.weights"):
+        load_study(Path("s.toml"))
+
+
+@pytest.mark.usefixtures("sites")
+@pytest.mark.parametrize(
+    ("options", "error"),
+    [
+        (SMALL, None),
+        ((*SMALL, "--group", "[0-9]+"), "task.options.group"),
+        (("--architecture", "shufflenet_v2_x0_5"), "task.options.architecture"),
+    ],
+)
+def test_differential_privacy_rejects_patients_and_batch_norm(options, error):
+    run("study", "new", "s", *options, *CONFIG)
+    edit("s", 'site_metrics = "shared"', "epsilon = 8.0")
+    edit("s", "patience = .*", "")
+    assert (error or "can run") in run("check", "s.toml", *CONFIG, status=int(bool(error)))
+
+
+@pytest.mark.usefixtures("sites")
+def test_augmentation_changes_only_training_and_resumes_exactly():
+    run("study", "new", "s", *SMALL, *CONFIG)
+    edit("s", r'\["crop"\]', '["crop", "flip", "vertical-flip", "rotate", "color"]')
+    edit("s", "batch_size = 32", "batch_size = 4")
+    trainer, saved = trainer_of("s"), []
+    for dataset, is_same in ((trainer.task.training, False), (trainer.task.held_out, True)):
+        (first, _), (second, _) = dataset.batches([torch.tensor([0])] * 2)
+        assert first.equal(second) is is_same
+
+    base = trainer.initial_model()
+    whole = trainer.train(base, round=1, stop=Event(), checkpoint=lambda view: saved.append(view().copy()))
+    assert len(saved) > 2
+    assert trainer_of("s").train(base, round=1, stop=Event(), resume=saved[1]).weights == whole.weights != base
+
+
+@pytest.mark.usefixtures("sites")
+def test_prediction_agrees_with_the_exported_program_on_the_documented_inputs():
+    run("study", "new", "s", *SMALL, *CONFIG)
+    trainer, study = trainer_of("s"), load_study(Path("s.toml"))
+    model = trainer.initial_model()
+    save(Path("s/=loose.jpg"))
+    assert predict_images(study, model, Path("s"), Path("out.csv"))[0] == 21
+    loose, *rows = csv.DictReader(Path("out.csv").read_text().splitlines())
+    assert (loose["file"], loose["label"]) == ("'=loose.jpg", "")
+    program = torch.export.load(io.BytesIO(export_program(trainer.task, model, {}))).module()
+    for row in rows:
+        image = Image.open(Path("s", row["file"])).convert("RGB").resize((32, 32), Image.Resampling.BILINEAR)
+        expected = program(torch.tensor(np.array(image)).permute(2, 0, 1)[None] / 255).softmax(1)[0].tolist()
+        assert [float(row[f"probability_{name}"]) for name in ("ant", "cat", "dog")] == pytest.approx(
+            expected, abs=1e-5
+        )
+        assert row["label"] == row["file"][:3].lower()
+    Path("s/ant/broken.png").write_bytes(b"")
+    with pytest.raises(OperatorError, match=r"broken\.png"):
+        predict_images(study, model, Path("s"), Path("none.csv"))
+    assert not Path("none.csv").exists()
