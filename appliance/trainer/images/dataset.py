@@ -28,10 +28,14 @@ Transform = Callable[[Tensor], Tensor]
 
 
 class LabelledImage(NamedTuple):
-    """An image file. Those with the same ``group`` are on the same side of the split."""
+    """An image file. Those with the same ``group`` are on the same side of the split.
+
+    ``name`` is its path below the class directory, so that a corrected label does not make it another image.
+    """
 
     path: str
     label: int
+    name: str
     group: str
 
 
@@ -59,10 +63,14 @@ class StoredImages(Stored):
         super().__init__(_Decoder(images, options, transform))
         self.images = images
 
+    def sample_ids(self) -> list[str]:
+        """Return each file's name and size, which identify it also after the directory has moved."""
+        return [f"{each.name} {os.path.exists(each.path) and os.path.getsize(each.path)}" for each in self.images]
+
     def digest(self) -> bytes:
         """Return a digest of the files' names, classes, sizes and modification times."""
         hasher = hashlib.sha256()
-        for path, label, _ in self.images:
+        for path, label, *_ in self.images:
             status = os.stat(path) if os.path.exists(path) else None
             hasher.update(ascii((path, label, status and (status.st_size, status.st_mtime_ns))).encode())
         return hasher.digest()
@@ -134,16 +142,16 @@ def _list_labelled(
         if mode is not ReadMode.PRIVATE:
             raise DataError(text, "unknown-class")
         notes.append(warning_line(f"{text}. Its images are left out"))
-    return [
-        LabelledImage(os.path.join(root, file), label, _find_group(root, canonical(file), options.group))
-        for file, label in zip(directory.files, labels, strict=True)
-        if label >= 0
-    ]
+    images = []
+    for file, label in zip(directory.files, labels, strict=True):
+        if label >= 0:
+            name = canonical(file).partition("/")[2]
+            group = name if options.group is None else _find_group(root, canonical(file), options.group)
+            images.append(LabelledImage(os.path.join(root, file), label, name, group))
+    return images
 
 
-def _find_group(root: Path, file: str, pattern: str | None) -> str:
-    if pattern is None:
-        return file.partition("/")[2]  # without the class, so that a corrected label keeps the image on its side
+def _find_group(root: Path, file: str, pattern: str) -> str:
     match = re.search(pattern, file)
     if group := match and ("/".join(filter(None, match.groups())) if match.re.groups else match[0]):
         return group

@@ -77,7 +77,10 @@ def predict_images(
         listing = Path(scratch, "files.parquet")
         pyarrow.parquet.write_table(pa.table({"file": [*map(to_text, files)]}), listing)
         write_table(Table(listing, text_columns=()), target, {key: pa.array(each) for key, each in columns.items()})
-    results = _results(options, names, labels, predicted)
+    results = [*_results(options, names, labels, predicted)]
+    own = data.path.resolve() if data and data.path else None
+    if results and own and (own.is_relative_to(source.resolve()) or source.resolve().is_relative_to(own)):
+        results.append(warning_line("these results include this site's training images, so they are too good"))
     for line in (*directory.notes, *survey.depth_warnings(options.bit_depth), *results):
         report(line)
     return len(files), dict(zip(options.classes, np.bincount(predicted, minlength=task.classes).tolist(), strict=True))

@@ -58,6 +58,10 @@ class ImageClassification(Task):
         mean, std = (torch.tensor(each, device=features.device) for each in (_IMAGENET_MEAN, _IMAGENET_STD))
         return (features - mean[:, None, None]) / std[:, None, None]
 
+    def sample_ids(self, dataset: StoredImages) -> list[str]:
+        """Identify the images, so that none that trained a model validates a later study."""
+        return dataset.sample_ids()
+
     def with_all_rows_held_out(self) -> Task:
         """Return a task that evaluates on all images, or on the site's validation directory if it has one."""
         task = copy.copy(self)

@@ -12,9 +12,11 @@ def save(path, image=None, **options):
 
 def write_classes(root, classes, count=10):
     """Write noise whose brightness depends on the class's name."""
-    rng = np.random.default_rng(0)
     for name in classes:
         for index in range(count):
-            pixels = rng.integers(0, 50, (20 + index, 24, 3), np.uint8) + ord(name[0].lower()) % 5 * 50
+            pixels = (
+                np.random.default_rng(index).integers(0, 50, (20 + index, 24, 3), np.uint8)
+                + ord(name[0].lower()) % 5 * 50
+            )
             save(root / name / f"{name}{index}.png", Image.fromarray(pixels))
     return root

@@ -76,11 +76,13 @@ def test_bad_data_is_an_error_but_in_private_training_a_warning(tmp_path, name, 
 def test_split_stays_when_images_are_added_relabelled_or_moved(tmp_path):
     root = write_classes(tmp_path / "a", ["cat", "dog"], 20)
     before = read_images(Data("images", root), ["cat", "dog"])[:2]
+    ids = [set(each.sample_ids()) for each in before]
     root = write_classes(root.rename(tmp_path / "b"), ["ant", "cat"], 30)
     for file in (root / "dog").iterdir():
         file.rename(root / "ant" / file.name)
     after = read_images(Data("images", root), ["ant", "cat", "dog"])[:2]
     assert all(set() < names(old) < names(new) for old, new in zip(before, after, strict=True))
+    assert all(old < set(new.sample_ids()) for old, new in zip(ids, after, strict=True))
 
 
 @pytest.mark.parametrize("group", ["p[0-9]+", "/p([0-9]+)_"])

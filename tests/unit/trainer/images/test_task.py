@@ -19,8 +19,9 @@ from appliance.common.errors import OperatorError
 from appliance.config.config import load
 from appliance.config.image_options import ImageOptions
 from appliance.config.study_file import load_study
-from appliance.protocol.settings import Machine
+from appliance.protocol.settings import Data, Machine
 from appliance.protocol.versioning import required_features
+from appliance.tables.report_lines import WarningLine
 from appliance.trainer.export import export_program
 from appliance.trainer.images.network import build_network
 from appliance.trainer.images.predict import predict_images
@@ -171,7 +172,12 @@ def test_prediction_agrees_with_the_exported_program_on_the_documented_inputs():
     trainer, study = trainer_of("s"), load_study(Path("s.toml"))
     model = trainer.initial_model()
     save(Path("s/=loose.jpg"))
-    assert predict_images(study, model, Path("s"), Path("out.csv"))[0] == 21
+    lines = []
+    assert (
+        predict_images(study, model, Path("s"), Path("out.csv"), Data("images", Path("s")), report=lines.append)[0]
+        == 21
+    )
+    assert ["of 20 images" in lines[0], isinstance(lines[1], WarningLine)] == [True, True]
     loose, *rows = csv.DictReader(Path("out.csv").read_text().splitlines())
     assert (loose["file"], loose["label"]) == ("'=loose.jpg", "")
     program = torch.export.load(io.BytesIO(export_program(trainer.task, model, {}))).module()
