@@ -26,7 +26,7 @@ from appliance.local.cluster import LocalCluster, cli_command, find_free_base_po
 from bench import isolation
 
 CLASSES = ("top", "trouser", "pullover", "dress", "coat", "sandal", "shirt", "sneaker", "bag", "boot")
-SITES = {"large": 1800, "medium": 900, "small": 300}
+SITES = {"large": 1200, "medium": 600, "small": 200}
 LACKING_SITE, LACKING_CLASS = "medium", CLASSES.index("bag")
 TEST_IMAGES = 2000
 MEMORY_IMAGES, MEMORY_SIZE = 400, 96
@@ -84,7 +84,7 @@ def train(work, name, sites, options, settings, *, tests=True):
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--data", type=Path, default=Path("/usr/share/datasets/fashion-mnist"))
-    parser.add_argument("--rounds", type=int, default=6)
+    parser.add_argument("--rounds", type=int, default=10)
     arguments = parser.parse_args()
     isolation.exit_on_sigterm()
     images, labels = read_idx(arguments.data, "train")
@@ -101,7 +101,7 @@ def main():
             for name in (site, "all"):
                 write_images(work / name, images, labels, indices)
         write_images(work / "test", *read_idx(arguments.data, "t10k"), range(TEST_IMAGES))
-        options, settings = ["--size", 32], {"last": arguments.rounds}
+        options, settings = ["--size", 32], {"last": arguments.rounds, "learning_rate": 0.001}
         results = {
             "federated": train(work, "federated", list(SITES), options, settings),
             "pooled": train(work, "pooled", ["all"], options, settings),

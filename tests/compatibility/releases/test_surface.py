@@ -69,6 +69,11 @@ def _is_call_compatible(new: str, old: str) -> bool:
     return parameters[: len(before)] == before and all(each.endswith("?") for each in parameters[len(before) :])
 
 
+def _alternatives(kinds: list[str]) -> list[str]:
+    """Split the name of an option's type, such as ``digits|mnist:PATH``, into what it accepts."""
+    return [each for kind in kinds for each in kind.split("|")]
+
+
 def _changes(old: dict[str, Any], new: dict[str, Any], *, is_output: bool) -> Iterator[str]:
     """Yield each incompatible change to an option or field."""
     if is_output:
@@ -80,8 +85,8 @@ def _changes(old: dict[str, Any], new: dict[str, Any], *, is_output: bool) -> It
     for key in ("type", "choices"):
         if lost := [
             each
-            for each in old.get(key, ())
-            if each not in new.get(key, old[key]) and not _is_accepted_as_string(each, new)
+            for each in _alternatives(old.get(key, ()))
+            if each not in _alternatives(new.get(key, old[key])) and not _is_accepted_as_string(each, new)
         ]:
             yield f"no longer accepts {lost}"
     if new.get("required") and not old.get("required"):
@@ -162,6 +167,7 @@ def test_removed_item_is_detected(current_surface: Surface, place: tuple[str, ..
         ({"type": ["int"], "le": 5}, {"type": ["int"], "le": 4}, ["le changed from 5 to 4"]),
         ({"type": ["int"]}, {"type": ["int"], "ge": 0}, ["ge changed from None to 0"]),
         ({"type": ["int", "none"]}, {"type": ["int"]}, ["no longer accepts ['none']"]),
+        ({"type": ["a|b:PATH"]}, {"type": ["a|c:DIR"]}, ["no longer accepts ['b:PATH']"]),
         ({"type": ["int"]}, {"type": ["int"], "required": True}, ["became required"]),
         ({"type": ["int"], "default": 1}, {"type": ["int"]}, ["default changed from 1 to None"]),
         ({"type": ["int"], "required": True}, {"type": ["int"], "default": 1}, []),
