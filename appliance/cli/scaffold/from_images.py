@@ -1,6 +1,7 @@
 """Drafts a study of images from the directories that are available."""
 
 import hashlib
+import math
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -15,6 +16,9 @@ from appliance.config.image_options import NOT_SAFETENSORS
 from appliance.protocol.settings import IMAGE_TASK, Data, Training
 from appliance.trainer.images.decoding import survey_images
 from appliance.trainer.images.directory import class_indices, class_names, format_examples, list_images
+
+_MIN_IMAGES_PER_ROUND, _MAX_EPOCHS = 800, 10
+"""About 20 steps. With fewer, early stopping ends a study before BatchNorm's running statistics are usable."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,7 +41,7 @@ def draft_from_images(
     if not target.has_protocol_3 and not choices.has_code:
         raise OperatorError("images need protocol 3; once all members are upgraded: p2pfl-node member finalize")
     report, warnings, paths = list[tuple[str, str]](), list[str](), list[Path]()
-    classes, counts = [*choices.classes], Counter[str]()
+    classes, counts, largest = [*choices.classes], Counter[str](), 0
     for data, root in [(site, path) for site in sites for path in (site.path, site.held_out) if path]:
         directory = list_images(root)
         found = Counter(class_names(directory.files, data))
@@ -49,6 +53,7 @@ def draft_from_images(
             counts[classes[index]] += count
         report.append(("images", f"{short_path(root)}, {len(directory.files)} images in {len(found)} classes"))
         report += [("", note) for note in directory.notes]
+        largest = max(largest, len(directory.files) // data.shards, 1)
         paths += [root / file for file in directory.files]
     if len(classes) < 2:
         raise OperatorError(f"the only class here is {format_examples(classes)}; name those of all sites with --class")
@@ -79,7 +84,8 @@ def draft_from_images(
         start = f"pretrained ({choices.weights.name})" if choices.weights else "untrained; see --weights"
         report.append(("model", f"{choices.architecture or 'resnet18'}, {start}"))
     rate = 0.0003 if choices.weights and not choices.freeze else 0.001
-    text = render(name, task + options, Training(learning_rate=rate, batch_size=32), "loss", target)
+    epochs = min(_MAX_EPOCHS, math.ceil(_MIN_IMAGES_PER_ROUND / largest))
+    text = render(name, task + options, Training(rate, epochs, batch_size=32), "loss", target)
     return Draft(text, report, warnings, {} if choices.classes else {"classes": classes}, code)
 
 

@@ -155,6 +155,7 @@ def test_augmentation_changes_only_training_and_resumes_exactly():
     run("study", "new", "s", *SMALL, *CONFIG)
     edit("s", r'\["crop"\]', '["crop", "flip", "vertical-flip", "rotate", "color"]')
     edit("s", "batch_size = 32", "batch_size = 4")
+    edit("s", "epochs = 10", "epochs = 2")
     trainer, saved = trainer_of("s"), []
     for dataset, is_same in ((trainer.task.training, False), (trainer.task.held_out, True)):
         (first, _), (second, _) = dataset.batches([torch.tensor([0])] * 2)
