@@ -54,7 +54,7 @@ def test_installed_plugin_is_resolved_by_entry_point_name(code_dir: Path, monkey
     installed.mkdir()
     (installed / "METADATA").write_text("Metadata-Version: 2.1\nName: trap\nVersion: 1.0\n")
     (installed / "entry_points.txt").write_text(f"[{ENTRY_POINT_GROUP}]\nloans = trap:make\n")
-    with pytest.raises(OperatorError, match=r"no task loans.*ann, cnn, tabular.*MODULE:FACTORY"):
+    with pytest.raises(OperatorError, match=r"no task loans.*ann, cnn, image-classification, tabular.*MODULE:FACTORY"):
         code_digest("loans", None)
     monkeypatch.syspath_prepend(code_dir)
     digest = code_digest("loans", None)

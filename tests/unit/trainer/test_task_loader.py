@@ -99,7 +99,7 @@ def test_plugin_task_loads_and_invalid_factories_are_rejected(tmp_path: Path, mo
         ("line_task:number", "line_task:number can't be created (TypeError: 'int' object is not callable)"),
         ("line_task:other", "line_task:other can't be created (AttributeError: "),
         ("no_such_module:make", "the module no_such_module is not on this machine"),
-        ("unheard-of", "no task unheard-of; use one of ann, cnn, tabular, or MODULE:FACTORY"),
+        ("unheard-of", "no task unheard-of; use one of ann, cnn, image-classification, tabular, or MODULE:FACTORY"),
     ):
         with pytest.raises(OperatorError) as raised:
             load(name)

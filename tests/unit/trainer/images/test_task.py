@@ -25,6 +25,8 @@ from appliance.tables.report_lines import WarningLine
 from appliance.trainer.export import export_program
 from appliance.trainer.images.network import build_network
 from appliance.trainer.images.predict import predict_images
+from appliance.trainer.personalization.ensemble import PersonalizedModel
+from appliance.trainer.personalization.ensemble_weights import EnsembleWeights
 from appliance.trainer.process.study_session import create_trainer
 from appliance.trainer.vision import declare_operators
 from tests.unit.trainer.images.samples import save, write_classes
@@ -80,11 +82,14 @@ def write_weights(path, architecture, **arguments):
         ("densenet121", "classifier"),
         ("squeezenet1_1", "classifier.1"),
         pytest.param("convnext_tiny", "classifier.2", marks=pytest.mark.nightly),
+        pytest.param("googlenet", "fc", marks=pytest.mark.nightly),
+        pytest.param("swin_t", "head", marks=pytest.mark.nightly),
         pytest.param("vit_b_32", "heads.head", marks=pytest.mark.nightly),
     ],
 )
 def test_architecture_gets_the_backbone_and_a_new_head(tmp_path, architecture, head):
-    state = write_weights(tmp_path / "w", architecture, **({"image_size": 32} if "vit" in architecture else {}))
+    arguments = {"vit_b_32": {"image_size": 32}, "googlenet": {"init_weights": False}}.get(architecture, {})
+    state = write_weights(tmp_path / "w", architecture, **arguments)
     # The names in torchvision's own files.
     published = {re.sub(r"(layer\d+\.(?:norm|conv))([12])", r"\1.\2", key): value for key, value in state.items()}
     save_file(published if "dense" in architecture else state, tmp_path / "w")
@@ -102,6 +107,7 @@ def test_study_has_the_classes_of_all_sites_and_passes_check_and_simulate():
     study = load_study(Path("s.toml"))
     assert (study.task.options["classes"], study.task.options["bit_depth"]) == (["ant", "cat", "dog"], 12)
     assert required_features(study)['task.name = "image-classification"'] == 3
+    assert len(trainer_of("s").task.with_all_rows_held_out().held_out) == 20
     assert "3 classes" in run("check", "s.toml", *CONFIG)
     assert "on 2 sites" in run("simulate", "s.toml", "--data=images:n", "--data=images:s", "--rounds", 1)
     assert "ant" in run("study", "new", "t", "--class", "cat", "--class", "dog", *CONFIG, status=1)
@@ -189,6 +195,8 @@ def test_prediction_agrees_with_the_exported_program_on_the_documented_inputs():
             expected, abs=1e-5
         )
         assert row["label"] == row["file"][:3].lower()
+    shifted = PersonalizedModel(model, "network", EnsembleWeights(0.1, [0, 0, 99]))
+    assert predict_images(study, model, Path("s"), Path("own.parquet"), personalized=shifted)[1]["dog"] == 21
     Path("s/ant/broken.png").write_bytes(b"")
     with pytest.raises(OperatorError, match=r"broken\.png"):
         predict_images(study, model, Path("s"), Path("none.csv"))
