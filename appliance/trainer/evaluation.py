@@ -119,6 +119,7 @@ class Evaluator:
         # Evaluate serially if PyTorch is already multithreaded or runs on a GPU. Threads share the network, and only
         # the built-in ones are known to keep no state between calls.
         is_serial = threads > 1 or device.type != "cpu" or not type(task).__module__.startswith("appliance.trainer.")
+        is_serial |= type(task.held_out) is not Samples  # each thread would hold the activations of large images
         self._threads = 1 if is_serial else min(len(os.sched_getaffinity(0)), _MAX_THREADS)
 
     def evaluate(

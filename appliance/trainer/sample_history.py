@@ -5,7 +5,7 @@ trained-samples/START_ID        the keys of the samples that trained in that sta
 """
 
 import logging
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import TypeVar
 
@@ -23,6 +23,7 @@ from appliance.protocol.study import Study
 from appliance.site.work_orders import UNKNOWN_ORIGIN, WorkOrder, start_id
 from appliance.system.checksummed import read_or_default, write_checksummed
 from appliance.system.files import prepare_directory, remove_durably
+from appliance.tables.report_lines import warning_line
 from appliance.trainer.evaluation import MIN_VALIDATION_SAMPLES
 from appliance.trainer.sample_datasets import Batch, Rows, Samples, Stored
 from appliance.trainer.sample_keys import Keys, count_in, earlier_copies, find_keys, merge
@@ -36,6 +37,8 @@ MAX_FILES, MAX_BYTES = 2000, 2**30
 _MAGIC = b"p2pfl-node trained samples 1\n"
 _CHANGED = "training rows were edited or removed since, and an edited row is not recognized"
 T = TypeVar("T")
+FindTrained = Callable[[Keys], tuple[NDArray[np.bool_], str]]
+"""``SampleHistory.find_trained`` for one study and one table or directory."""
 
 log = logging.getLogger(__name__)
 
@@ -196,6 +199,21 @@ class SampleHistory:
             size += path.stat().st_size
             if (count > MAX_FILES or size > MAX_BYTES) and path.name != name:
                 remove_durably(path)
+
+
+def leave_out_trained(labels: NDArray[np.int64], keys: Keys, find: FindTrained, noun: str) -> Iterator[str]:
+    """Set the labels of the samples that trained a model to -1, and yield what a reader of the results must know."""
+    labelled = np.flatnonzero(labels >= 0)
+    is_trained, doubt = find(keys[labelled])
+    if doubt:
+        yield warning_line(f"these results may include {noun} that trained the model: {doubt}")
+    if is_trained.all():
+        yield warning_line(
+            f"all labelled {noun} equal {noun} that trained the model, so these results are too optimistic"
+        )
+    elif is_trained.any():
+        labels[labelled[is_trained]] = -1
+        yield f"without the {is_trained.sum()} {noun} that trained the model,"
 
 
 def _keys(content: bytes) -> Keys:

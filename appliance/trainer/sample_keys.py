@@ -23,11 +23,15 @@ _MAX_ROW_BYTES = 4096
 def find_keys(task: Task, dataset: Rows) -> Keys | None:
     """Return the keys of one of a task's datasets, or None if its samples can't be identified."""
     if (ids := task.sample_ids(dataset)) is not None:
-        keys = _digests(str(each).encode(errors="surrogatepass") for each in ids)
+        keys = id_keys(ids)
         if len(keys) != len(dataset):
             raise ValueError(f"sample_ids returns {len(keys)} IDs for {len(dataset)} samples")
         return keys
     return content_keys(dataset) if isinstance(dataset, Samples) else None
+
+
+def id_keys(ids: Iterable[str]) -> Keys:
+    return _digests(str(each).encode(errors="surrogatepass") for each in ids)
 
 
 def content_keys(samples: Samples) -> Keys:

@@ -74,7 +74,7 @@ Requires:       %{name}-core = %{version}-%{release}
 @BUNDLED_TRAINER@
 
 %description -n p2pfl-trainer
-CPU-only PyTorch, and the libraries for tabular data. To use a GPU, omit this
+CPU-only PyTorch, and libraries for tables and images. To use a GPU, omit this
 package and set your own Python interpreter in /etc/sysconfig/p2pfl-trainer.
 %endif
 
@@ -149,7 +149,9 @@ cd / && PYTHONDONTWRITEBYTECODE=1 %{python} -I -S -c "import sys; sys.path.appen
 import appliance.node.process, appliance.cli.main, appliance.trainer.prepare"
 %if %{with_trainer}
 cd / && PYTHONDONTWRITEBYTECODE=1 %{python} -I -S -c "import sys; sys.path.append('%{buildroot}%{site}'); \
-import torch.export, torch.optim, appliance.trainer.process.study_session, appliance.tables.table"
+import torch.export, torch.optim, appliance.trainer.process.study_session, appliance.tables.table; \
+import appliance.trainer.images.predict, appliance.trainer.vision as vision; vision.declare_operators(); \
+import torchvision"
 %endif
 
 %pre core

@@ -52,6 +52,7 @@ LICENCES = {
     "scipy": "BSD-2-Clause AND BSD-3-Clause AND BSL-1.0 AND MIT AND Qhull",
     "sdnotify": "MIT",
     "sympy": "BSD-3-Clause",
+    "torchvision": "BSD-3-Clause",
     "yarl": "Apache-2.0",
 }
 """Licences of wheels whose metadata has no SPDX expression, taken from their licence files."""

@@ -27,6 +27,8 @@ PRUNED_PATHS = (
     "torch/include",
     "torch/share",
     "torch/testing/_internal/py312_intrinsics.py",  # a test that needs Python 3.12 syntax
+    # Built for CUDA, so they don't load with the CPU's PyTorch. The models and transforms are Python.
+    *("torchvision.libs", "torchvision/_C.so", "torchvision/image.so"),
 )
 # Removed everywhere: sources, headers, Windows executables, build leftovers, and PyTorch's test libraries.
 PRUNED_PATTERNS = (

@@ -25,7 +25,7 @@ from appliance.tables.table_writer import write_table
 from appliance.tables.value_matching import is_missing, normalize_value
 from appliance.trainer.personalization import ensemble
 from appliance.trainer.personalization.ensemble import EnsembleModule, PersonalizedModel
-from appliance.trainer.sample_keys import Keys
+from appliance.trainer.sample_history import FindTrained, leave_out_trained
 from appliance.trainer.tabular.feature_encoder import Encoder, feature_matrix, read_table
 from appliance.trainer.tabular.regression import to_predictions
 from appliance.trainer.tabular.schema_check import prediction_warnings
@@ -37,7 +37,6 @@ _BATCH_VALUES = 2**22
 """The number of values in a batch at the network's widest layer."""
 _SIGNIFICANT_DIGITS = 7
 """Significant decimal digits reported for a float32."""
-_FindTrained = Callable[[Keys], tuple[NDArray[np.bool_], str]]
 
 
 def predict(
@@ -51,7 +50,7 @@ def predict(
     personalized: PersonalizedModel | None = None,
     threshold: float | None = None,
     report: Callable[[str], None] = lambda _: None,
-    find_trained: _FindTrained = lambda keys: (np.zeros(len(keys), np.bool_), ""),
+    find_trained: FindTrained = lambda keys: (np.zeros(len(keys), np.bool_), ""),
 ) -> tuple[int, dict[str, float]]:
     """Write the rows of ``source`` to ``target``, with the model's predictions as additional columns.
 
@@ -154,7 +153,7 @@ def _binary_results(
     predicted: NDArray[np.int64],
     *,
     threshold: float,
-    find_trained: _FindTrained,
+    find_trained: FindTrained,
 ) -> Iterator[str]:
     """Yield sensitivity and specificity on the labelled rows that did not train the model, if there are two classes."""
     if len(settings.classes) != 2:
@@ -171,15 +170,7 @@ def _binary_results(
         yield warning_line(f"{unknown} values of {label} are not classes of the study, and count as missing")
     if (labels < 0).all():
         return
-    labelled = np.flatnonzero(labels >= 0)
-    is_trained, doubt = find_trained(row_keys(features.numpy(), labels)[labelled])
-    if doubt:
-        yield warning_line(f"these results may include rows that trained the model: {doubt}")
-    if is_trained.all():
-        yield warning_line("all labelled rows equal rows that trained the model, so these results are too optimistic")
-    elif is_trained.any():
-        labels[labelled[is_trained]] = -1
-        yield f"without the {is_trained.sum()} rows that trained the model,"
+    yield from leave_out_trained(labels, row_keys(features.numpy(), labels), find_trained, "rows")
     yield f"at the threshold {threshold:g}:"
     for name, index in (("sensitivity", 1), ("specificity", 0)):
         rows, correct = (labels == index).sum(), ((labels == index) & (predicted == index)).sum()
