@@ -67,7 +67,7 @@ def move_task(task: Task, device: torch.device) -> None:
     vars(task)[_CPU_STATE] = attributes, tensors
     for dataset in (task.training, task.held_out):
         if isinstance(dataset, Stored):  # it may call the task's methods, also in a forked worker
-            dataset.loading = functools.partial(_use_cpu_values, task)
+            dataset._loading = functools.partial(_use_cpu_values, task)
 
 
 @contextlib.contextmanager

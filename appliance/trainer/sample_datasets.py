@@ -104,7 +104,7 @@ class Stored:
         collate_fn: merges a list of samples into (features, targets), for example with padding. None stacks them.
     """
 
-    loading: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
+    _loading: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
     """The context in which a batch is loaded (``device.move_task``)."""
 
     def __init__(self, dataset: Any, workers: int = 0, *, collate_fn: Callable[[list[Any]], Any] | None = None) -> None:
@@ -144,7 +144,7 @@ class _SeededBatches:
     """A view of a dataset whose items are batches, keyed by (seed, indices)."""
 
     def __init__(self, stored: Stored) -> None:
-        self._dataset, self._collate_fn, self._loading = stored._dataset, stored.collate_fn, stored.loading
+        self._dataset, self._collate_fn, self._loading = stored._dataset, stored.collate_fn, stored._loading
 
     def __getitem__(self, key: tuple[int, list[int]]) -> Any:
         with self._loading():

@@ -142,7 +142,7 @@ def test_non_persistent_buffer_is_usable_but_not_shared() -> None:
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="there is a CUDA device")
 def test_cuda_device_is_rejected_when_unavailable() -> None:
-    with pytest.raises(OperatorError, match="no CUDA device"):
+    with pytest.raises(OperatorError, match=r"trainer\.device is cuda"):
         Trainer(Training(), _StubTask(_WithBuffer()), Machine(device="cuda"))
 
 
