@@ -59,8 +59,6 @@ def parse_image_options(task: TaskSettings, *, is_private: bool = False) -> Imag
         raise OperatorError("task.options.classes: a name is repeated")
     if options.weights is not None and options.weights not in task.files:
         raise OperatorError(f"task.options.weights: pin {options.weights} in task.files, as study new --weights does")
-    if options.freeze and options.weights is None:
-        raise OperatorError("task.options.freeze: would keep a random backbone; set task.options.weights")
     if is_private and options.group is not None:
         raise OperatorError(
             "task.options.group can't be used with privacy.epsilon, which protects one image, not all images of a "

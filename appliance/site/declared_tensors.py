@@ -10,6 +10,7 @@ import numpy as np
 
 from appliance.aggregation.model_description import Description, TensorDescription, read_description, role_by_name
 from appliance.aggregation.serialization import (
+    STATE_PREFIX,
     Arrays,
     Metadata,
     network_arrays,
@@ -55,6 +56,8 @@ class DeclaredTensors:
         if tensors and (unknown := sorted(name for name in self._statistics or () if name not in tensors)):
             raise OperatorError(f"statistics names {unknown[0]!r}, but the initial model has no such tensor")
         tensors = {name: value for name, value in tensors.items() if name not in (self.frozen or ())}
+        if reserved := [name for name in tensors if name.startswith(STATE_PREFIX)]:
+            raise OperatorError(f"rename the tensor {reserved[0]}: {STATE_PREFIX} is the server optimizer's prefix")
         self._shapes = {name: tuple(np.shape(value)) for name, value in tensors.items()}
         dtypes = {name: dtype_name(value) for name, value in tensors.items()}
         self.tensors = {
@@ -124,13 +127,17 @@ class DeclaredTensors:
                 "pretrained weights"
             )
         for each in description.tensors:
-            own = self.tensors.get(each.name)
-            # Under another role, it would escape the parameters' norm limit.
-            if own and own.role == "parameter" != each.role and (self._is_declared or each.role == "frozen"):
+            own = "frozen" if each.name in (self.frozen or ()) else self.role(each.name) or each.role
+            # A parameter under another role would escape its norm limit.
+            is_conflict = "frozen" in (own, each.role) or (own == "parameter" and self._is_declared)
+            if own != each.role and is_conflict:
                 raise RemoteError(
-                    f"the tensor {each.name} is trained at this site, but its role in the study is {each.role}"
+                    f"the tensor {each.name} has the role {each.role} in the study, and {own} at this site"
                 )
         return description
+
+    def role(self, name: str) -> TensorRole | None:
+        return self.tensors[name].role if name in self.tensors else None
 
     def _check_shapes(self, shapes: Mapping[str, tuple[int, ...]]) -> None:
         frozen = self.frozen or {}

@@ -4,13 +4,13 @@ import copy
 from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
-from appliance.aggregation.model_description import unknown_roles_warning
+from appliance.aggregation.model_description import read_layout_with_roles, role_of, unknown_roles_warning
 from appliance.aggregation.serialization import Arrays, network_arrays, read_metadata
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.protocol.strategies import SERVER_OPTIMIZERS
 from appliance.site.declared_tensors import DeclaredTensors
 from appliance.site.float32_conversion import to_float32
-from appliance.site.payloads import encode_weights, network_in
+from appliance.site.payloads import Weights, encode_weights, network_in
 
 
 class ProgramModel:
@@ -29,6 +29,18 @@ class ProgramModel:
         # A state dict shares memory with the model, and a later study must not start from trained weights.
         self._first = _copy_arrays(weights, self.declared)
         _ = self.declared.digests
+        self._own_frozen: Arrays = {}
+
+    def weights(self, base: bytes, *, has_dtypes: bool = False) -> Weights:
+        """Return the tensors that the program must load.
+
+        If an earlier study has replaced frozen tensors that ``base`` lacks, these include their original values.
+        """
+        frozen, weights = self.declared.frozen or {}, network_in(base, self.declared.tensors, has_dtypes=has_dtypes)
+        for name in frozen.keys() & weights.keys() - self._own_frozen.keys():
+            self._own_frozen[name] = to_float32(name, frozen[name]).copy()
+        restored = {name: values for name, values in self._own_frozen.items() if name not in weights}
+        return weights | network_in(encode_weights(restored)) if restored else weights
 
     def initial_model(self, base: bytes, weights: Mapping[str, Any] | None = None) -> bytes:
         """Return a study's initial model: ``base`` if the study has ``initial``, or else ``weights`` or ``first``."""
@@ -53,7 +65,17 @@ class ProgramModel:
             warnings.append("its network has frozen weights; pass frozen= to Site.work, to compare this site's")
         if description and description.frozen is None and self.declared.frozen:
             warnings.append("the site that started it did not pass frozen=, so this site's are not compared")
-        if description and not description.has_roles and strategy in SERVER_OPTIMIZERS:
+        statistics = [
+            each.name
+            for each in read_layout_with_roles(base)
+            if self.declared.role(each.name) == "statistic" != role_of(each)
+        ]
+        if statistics:
+            warnings.append(
+                f"it treats the statistic {statistics[0]} as a parameter, because the site that started it did not "
+                "declare that one, or the cluster was not on protocol 3"
+            )
+        elif description and not description.has_roles and strategy in SERVER_OPTIMIZERS:
             warnings.append(unknown_roles_warning(strategy))
         return warnings
 

@@ -9,7 +9,7 @@ from typing import Any, Protocol
 
 from appliance.common.errors import OperatorError
 from appliance.site.connection import Ending, FailureKind, Requester
-from appliance.site.payloads import encode_metrics, encode_weights, network_in, to_count
+from appliance.site.payloads import encode_metrics, encode_weights, to_count
 from appliance.site.program_model import ProgramModel
 
 log = logging.getLogger(__name__)
@@ -90,11 +90,11 @@ class Work:
     @property
     def weights(self) -> dict[str, Any]:
         """The base model's float32 tensors in the order of ``first``: PyTorch's if torch is imported, else NumPy's."""
-        return network_in(self._read_base(), self._model.declared.tensors)
+        return self._model.weights(self._read_base())
 
     def state_dict(self) -> dict[str, Any]:
         """Return ``weights`` in the dtypes of ``first``. The mean of integers is rounded."""
-        return network_in(self._read_base(), self._model.declared.tensors, has_dtypes=True)
+        return self._model.weights(self._read_base(), has_dtypes=True)
 
     def _read_base(self) -> bytes:
         if self.base is None:

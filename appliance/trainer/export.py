@@ -1,7 +1,7 @@
 """Exports a committed model with ``torch.export``, for serving without this package."""
 
 import io
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import torch
@@ -13,7 +13,7 @@ from appliance.common.errors import OperatorError
 from appliance.trainer.forward_pass import run_network
 from appliance.trainer.local_layer_state import LocalLayerState
 from appliance.trainer.local_layer_store import LocalLayerStore
-from appliance.trainer.nested_tensors import Nested, map_tensors, tensors_in
+from appliance.trainer.nested_tensors import Nested, leaves, map_tensors, tensors_in
 from appliance.trainer.personalization.ensemble import EnsembleModule, PersonalizedModel, load_local_network
 from appliance.trainer.sample_datasets import UnevenSamplesError, split_indices
 from appliance.trainer.shared_tensors import Network
@@ -153,10 +153,7 @@ def check_no_data_leak(task: Task, tensors: Mapping[str, object]) -> None:
 
     PyTorch saves the entire storage of a view, so even a view of one element would leak all samples.
     """
-    in_memory = [dataset for dataset in (task.training, task.held_out) if isinstance(dataset, Samples)]
-    data_ranges = [
-        _storage_range(tensor) for dataset in in_memory for tensor in tensors_in((dataset.features, dataset.targets))
-    ]
+    data_ranges = [_storage_range(each) for dataset in (task.training, task.held_out) for each in _tensors_of(dataset)]
     for name, tensor in tensors.items():
         if isinstance(tensor, Tensor) and tensor.layout is torch.strided:
             start, end = _storage_range(tensor)
@@ -165,6 +162,19 @@ def check_no_data_leak(task: Task, tensors: Mapping[str, object]) -> None:
                     f"the task {task.name} uses a view of this site's data as the tensor {name}, so the file would "
                     "contain the data; nothing was written"
                 )
+
+
+def _tensors_of(dataset: object, depth: int = 4) -> Iterator[Tensor]:
+    """Yield the tensors that a dataset holds, also in the datasets that it wraps, such as a ``TensorDataset``."""
+    for value in leaves(
+        (dataset.features, dataset.targets) if isinstance(dataset, Samples) else getattr(dataset, "__dict__", {})
+    ):
+        if isinstance(value, Tensor) and value.layout is torch.strided:
+            yield value
+        elif (
+            depth and hasattr(value, "__getitem__") and hasattr(value, "__dict__") and not isinstance(value, nn.Module)
+        ):
+            yield from _tensors_of(value, depth - 1)
 
 
 def _storage_range(tensor: Tensor) -> tuple[int, int]:

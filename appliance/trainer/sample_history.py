@@ -117,7 +117,7 @@ class SampleHistory:
         keys = find_keys(task, task.held_out)
         if keys is None or self._training is None:
             if any(record.training or not record.is_complete for record in records):
-                doubt = "the task's samples can't be identified, because it lacks sample_ids"
+                doubt = "the task's samples can't be identified, because its sample_ids gives none"
             is_trained, has_changed = np.zeros(len(task.held_out), np.bool_), False
         else:
             is_trained = _find_trained(records, keys, self._candidates)
@@ -237,7 +237,7 @@ def _has_changed(records: Iterable[_Record], keys: Keys, present: Keys, sources:
     """Return whether some of ``keys`` may be edited training samples: they are new, and training samples are gone."""
     for record in records:
         is_present = count_in(_keys(record.training), present) > 0
-        is_same_data = bool(sources & record.sources) or 2 * is_present.sum() > len(is_present)
+        is_same_data = bool(sources & record.sources) or is_present.any()
         if is_same_data and not is_present.all() and not count_in(keys, _keys(record.validation)).all():
             return True
     return False

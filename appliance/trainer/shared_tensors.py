@@ -162,7 +162,8 @@ class Network:
             ]
             for name, tensor in self._lookup(names).items():
                 _copy_into(tensor, values[name])
-                if name.endswith(_VARIANCE_SUFFIX):  # quantization or a server optimizer may have made it negative
+                # Quantization may have made it negative, in a study that began before protocol 3.
+                if name.endswith(_VARIANCE_SUFFIX) and self._declared.role(name) == "statistic":
                     tensor.clamp_(min=0.0)
 
     def _lookup(self, names: Iterable[str]) -> dict[str, Tensor]:

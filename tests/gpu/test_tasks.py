@@ -92,7 +92,10 @@ def test_tutorial_task_passes_check_and_trains(factory, tmp_path):
     assert train(trainer)
 
 
-@pytest.mark.parametrize(("template", "options"), [("pytorch", {"hidden": 8}), ("lora", {"rank": 2, "max_tokens": 20})])
+@pytest.mark.parametrize(
+    ("template", "options"),
+    [("pytorch", {"hidden": 8, "classes": ["a", "b", "c"]}), ("lora", {"rank": 2, "max_tokens": 20})],
+)
 def test_template_passes_check_and_trains(template, options, tmp_path):
     declare_operators()
     text = (ROOT / f"appliance/cli/scaffold/templates/{template}.py.txt").read_text()
@@ -301,3 +304,17 @@ def test_parts_also_limit_the_evaluation_batch():
 
     train(Trainer(Training(batch_size=32), make_task(lambda: Recording(4, 2), parts=16)))
     assert sizes == {True: 2, False: 16}
+
+
+def test_plain_tensor_attribute_of_a_loss_module_is_moved():
+    class Focal(nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.alpha = WEIGHTS
+
+        def forward(self, outputs, targets):
+            return nn.functional.cross_entropy(outputs, targets, self.alpha)
+
+    assert train(
+        Trainer(points.TRAINING, make_task(criterion=Focal(), loss=lambda self, *batch: self.criterion(*batch)))
+    )

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from appliance.aggregation.model_description import read_description
+from appliance.aggregation.model_description import read_description, read_layout_with_roles, role_of
 from appliance.aggregation.model_schema import Schema, find_schema_difference
 from appliance.aggregation.serialization import network_arrays, read_layout, read_metadata, serialize_arrays
 from appliance.aggregation.trees.forest import parse_forest
@@ -78,7 +78,8 @@ class Export:
         """Return a file for ``load_state_dict``: the committed bytes, if they need no change."""
         arrays = network_arrays(self.model)
         # As in ``Network.load``, which gave the metrics: quantization may have made a variance negative.
-        negative = [name for name, each in arrays.items() if name.endswith("running_var") and (each < 0).any()]
+        statistics = [each.name for each in read_layout_with_roles(self.model) if role_of(each) == "statistic"]
+        negative = [name for name in statistics if name.endswith("running_var") and (arrays[name] < 0).any()]
         clamped = {} if self.study.task.name == SCRIPT_TASK else {name: arrays[name].clip(0) for name in negative}
         arrays |= clamped
         metadata = {**(self._schema or Schema()).to_metadata(), **read_metadata(self.model)}

@@ -1,5 +1,6 @@
 """Drafts a study of images from the directories that are available."""
 
+import contextlib
 import hashlib
 import math
 from collections import Counter
@@ -7,6 +8,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from safetensors import SafetensorError, safe_open
+
+from appliance.aggregation.model_description import DESCRIPTION_KEY
+from appliance.aggregation.model_schema import SCHEMA_KEY
 from appliance.cli.scaffold.draft import Draft, short_path
 from appliance.cli.scaffold.from_code import render_plugin
 from appliance.cli.scaffold.label import order_classes
@@ -19,6 +24,10 @@ from appliance.trainer.images.directory import class_indices, class_names, forma
 
 _MIN_IMAGES_PER_ROUND, _MAX_EPOCHS = 800, 10
 """About 20 steps. With fewer, early stopping ends a study before BatchNorm's running statistics are usable."""
+_EXPORT_WARNING = (
+    "--weights names a study's model, so images that trained it may validate this study. Keep that study's held_out "
+    "and group, or name the file as initial, which leaves them out."
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,12 +90,19 @@ def draft_from_images(
         report.append(("code", f"{short_path(file)}: a small CNN; replace network with your own"))
     else:
         task, options = pair("name", IMAGE_TASK), options + _render_model(choices, code_dir)
+        warnings += [_EXPORT_WARNING] if choices.weights and _is_export(choices.weights) else []
         start = f"pretrained ({choices.weights.name})" if choices.weights else "untrained; see --weights"
         report.append(("model", f"{choices.architecture or 'resnet18'}, {start}"))
     rate = 0.0003 if choices.weights and not choices.freeze else 0.001
     epochs = min(_MAX_EPOCHS, math.ceil(_MIN_IMAGES_PER_ROUND / largest))
     text = render(name, task + options, Training(rate, epochs, batch_size=32), "loss", target)
     return Draft(text, report, warnings, {} if choices.classes else {"classes": classes}, code)
+
+
+def _is_export(weights: Path) -> bool:
+    with contextlib.suppress(SafetensorError), safe_open(weights, "numpy") as file:  # the trainer reports a damaged one
+        return not {SCHEMA_KEY, DESCRIPTION_KEY}.isdisjoint(file.metadata() or ())
+    return False
 
 
 def _render_model(choices: ImageChoices, code_dir: Path | None) -> str:

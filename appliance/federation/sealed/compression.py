@@ -102,7 +102,7 @@ def encode(
     for index, tensor in enumerate(layout):
         name, shape = tensor.name, tensor.shape
         delta = _CorrectedDelta(arrays[name], base[name], None if residual is None else residual[name])
-        values, scales[index], error = _quantize(delta, number_format)
+        values, scales[index], error = _quantize(delta, number_format, keeps_sign=tensor.role == "statistic")
         encoded[name], new_residual[name] = values.reshape(shape), error.reshape(shape)
     return serialize(encoded, encoded_layout(layout, encoding)), new_residual
 
@@ -170,13 +170,13 @@ class _CorrectedDelta:
     def __init__(self, trained: Array, base: Array, residual: Array | None) -> None:
         if not trained.shape == base.shape == (trained.shape if residual is None else residual.shape):
             raise ValueError("the weights, the base and the residual differ in shape")
-        self._trained, self.base = trained.reshape(-1), base.reshape(-1)
+        self.trained, self.base = trained.reshape(-1), base.reshape(-1)
         self._residual = None if residual is None else residual.reshape(-1)
-        self.size = self._trained.size
+        self.size = self.trained.size
 
     def read(self, chunk: slice) -> NDArray[np.float64]:
         """Compute one chunk."""
-        delta = self._trained[chunk].astype(np.float64)
+        delta = self.trained[chunk].astype(np.float64)
         delta -= self.base[chunk]
         if self._residual is not None:
             delta += self._residual[chunk]
@@ -187,8 +187,10 @@ class _CorrectedDelta:
         return max((float(np.abs(self.read(chunk)).max()) for chunk in chunk_slices(self.size)), default=0.0)
 
 
-def _quantize(delta: _CorrectedDelta, number_format: _Format) -> tuple[NDArray[Any], np.float32, Array]:
-    """Return the quantized values, their scale, and the residual."""
+def _quantize(
+    delta: _CorrectedDelta, number_format: _Format, *, keeps_sign: bool
+) -> tuple[NDArray[Any], np.float32, Array]:
+    """Return the quantized values, their scale, and the residual. ``keeps_sign``: no variance may become negative."""
     scale = np.float32(delta.max_abs() / number_format.max_value)
     if scale < _FLOAT32.tiny:
         scale = np.float32(0.0)  # not every CPU can divide by a subnormal, so the whole delta becomes residual
@@ -198,6 +200,10 @@ def _quantize(delta: _CorrectedDelta, number_format: _Format) -> tuple[NDArray[A
         if scale:
             scaled = exact / float(scale)
             values[chunk] = np.rint(scaled) if number_format.dtype.kind == "i" else scaled
+            if keeps_sign:
+                flips = (delta.trained[chunk] >= 0) & (base >= 0) & (_dequantize(float(scale), base, values[chunk]) < 0)
+                # Integers are truncated towards zero, and the margin exceeds the rounding error of float16.
+                values[chunk][flips] = base[flips] * (-0.998 / float(scale))
         decoded = _dequantize(float(scale), base, values[chunk]).astype(np.float64) - base
         residual[chunk] = exact - decoded
     return values, scale, residual

@@ -4,7 +4,8 @@ import logging
 import threading
 from dataclasses import dataclass
 
-from appliance.aggregation.serialization import Arrays, parse, parse_model, read_network_layout, serialize
+from appliance.aggregation.model_description import read_layout_with_roles
+from appliance.aggregation.serialization import Arrays, parse, parse_model, serialize
 from appliance.aggregation.update_validation import parse_update
 from appliance.common.errors import RemoteError, StateError
 from appliance.common.ids import StudyName
@@ -54,7 +55,7 @@ class UpdateEncoder:
         if encoding == "float32":
             return update.weights
         content = self._models.require(update.base, "the base model")
-        layout = read_network_layout(content)
+        layout = read_layout_with_roles(content)
         base = parse_model(content, layout)
         with self._lock:
             weights = parse(update.weights, layout)

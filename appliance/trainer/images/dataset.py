@@ -3,6 +3,7 @@
 import hashlib
 import os
 import re
+import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -25,7 +26,8 @@ from appliance.trainer.shards import partition
 from appliance.trainer.tabular.holdout_split import group_mask
 
 Transform = Callable[[Tensor], Tensor]
-_ID_BLOCK_BYTES = 2**14
+ID_TIMEOUT_S = 60.0
+_ID_BLOCKS, _ID_BLOCK_BYTES = 32, 4096
 
 
 class LabelledImage(NamedTuple):
@@ -58,11 +60,16 @@ class StoredImages(Stored):
         self, images: Sequence[LabelledImage], options: ImageOptions, transform: Transform | None = None
     ) -> None:
         super().__init__(_Decoder(images, options, transform))
-        self.images = images
+        self.images, self._ids = images, list[str]()
 
-    def sample_ids(self) -> list[str]:
-        """See ``Task.sample_ids``."""
-        return [image_id(each.path) for each in self.images]
+    def sample_ids(self) -> list[str] | None:
+        """See ``Task.sample_ids``. None if reading them takes so long that the trainer would seem to hang."""
+        deadline = time.monotonic() + ID_TIMEOUT_S
+        for image in self.images[len(self._ids) :]:
+            if time.monotonic() > deadline:
+                return None
+            self._ids.append(image_id(image.path))
+        return self._ids
 
     def digest(self) -> bytes:
         """Return a digest of the files' names, classes, sizes and modification times."""
@@ -74,13 +81,13 @@ class StoredImages(Stored):
 
 
 def image_id(path: str) -> str:
-    """Identify a file under any name, by its size and three blocks of its content. Reading all of it would be slow."""
+    """Identify a file under any name, by its size and evenly spaced blocks. Reading all of it would be slow."""
     if not os.path.isfile(path):  # opening a pipe would block
         return path
     try:
         with open(path, "rb") as file:
             size = os.fstat(file.fileno()).st_size
-            starts = (0, size // 2, max(0, size - _ID_BLOCK_BYTES))
+            starts = range(0, size, max(_ID_BLOCK_BYTES, size // _ID_BLOCKS))
             blocks = b"".join(os.pread(file.fileno(), _ID_BLOCK_BYTES, start) for start in starts)
     except OSError:
         return path  # decoding reports it
@@ -156,8 +163,8 @@ def _list_labelled(
     images = []
     for file, label in zip(directory.files, labels, strict=True):
         if label >= 0:
-            name = canonical(file).partition("/")[2]  # without the class, so that a corrected label keeps its side
-            group = name if options.group is None else _find_group(root, canonical(file), options.group)
+            name = canonical(file)
+            group = name if options.group is None else _find_group(root, name, options.group)
             images.append(LabelledImage(os.path.join(root, file), label, group))
     return images
 

@@ -14,6 +14,7 @@ from appliance.aggregation.serialization import parse_model, read_metadata, read
 from appliance.aggregation.strategies.factory import create_study_strategy, update_layout
 from appliance.common.errors import RemoteError
 from appliance.common.ids import compute_digest
+from appliance.federation.sealed.compression import encode, parse_encoded
 from appliance.federation.secagg.encoding import LocalResult
 from appliance.local.simulation.log import SimulatedLog
 from appliance.local.simulation.secure_sum import SimulatedSum, SiteBehavior
@@ -140,3 +141,16 @@ def test_other_programs_metadata_is_no_description():
 def test_description_of_many_tensors_fits_in_a_header():
     model = ProgramModel({str(index): np.zeros(()) for index in range(20_000)}).initial_model(b"")
     assert len(parse_model(model, read_network_layout(model))) == 20_000
+
+
+@pytest.mark.parametrize("encoding", ["int8", "float16"])
+def test_compression_never_makes_a_variance_negative(encoding):
+    random, residual = np.random.default_rng(0), None
+    base = {"1": np.ones(500, "f4")}
+    layout = read_layout_with_roles(ProgramModel(base, ["1"]).initial_model(b""))
+    variances = {"1": (10 ** random.uniform(-6, 2, 500)).astype("f4")}
+    for _ in range(5):
+        content, residual = encode(variances, base, layout, encoding, residual)
+        base = {"1": parse_encoded(content, layout, encoding).decode(base)["1"][0:500]}
+        assert base["1"].min() >= 0
+    assert base["1"] == pytest.approx(variances["1"], abs=0.5)

@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 import torch
 from torch import Tensor, nn
+from torch.utils.data import Subset, TensorDataset
 
 import appliance
 from appliance.common.errors import OperatorError
@@ -87,9 +88,10 @@ def test_canary_search_finds_data_and_paths_in_plain_torch_export() -> None:
     assert found_in(file.getvalue(), [*CELLS, PATHS[-1]]) == {*CELLS[:12], PATHS[-1]}
 
 
-def test_export_rejects_task_that_captures_view_of_data() -> None:
+@pytest.mark.parametrize("rows", [ROWS, Stored(Subset(TensorDataset(FEATURES, ROWS.targets), range(60)))])
+def test_export_rejects_task_that_captures_view_of_data(rows) -> None:
     first = FEATURES[0]
-    task = CustomTask(Nested, ROWS, inputs=lambda features: features - first)
+    task = CustomTask(Nested, rows, held_out=rows, inputs=lambda features: features - first)
     with pytest.raises(OperatorError, match=r"view .*site's data"):
         exported(task)
 

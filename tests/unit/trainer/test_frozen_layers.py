@@ -134,3 +134,14 @@ def test_parameter_that_the_study_calls_a_counter_is_refused():
     site = trainer(0)
     with pytest.raises(RemoteError, match="counter"):
         site.evaluate(site.initial_model().replace(b'parameter\\"', b'counter\\"  ', 1))
+
+
+def test_parameter_with_the_name_of_a_variance_may_be_negative():
+    class LogVariance(Layers):
+        def network(self):
+            network = super().network()
+            network.log_running_var = nn.Parameter(torch.tensor(-3.0))
+            return network
+
+    site = Trainer(Training(), LogVariance(0))
+    assert site.network.load(site.initial_model()).log_running_var.item() == -3

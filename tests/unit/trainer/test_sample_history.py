@@ -247,3 +247,10 @@ def test_keys_depend_on_a_samples_content_alone(dtype, width):
     for indices in ([3, 1], []):
         part = Samples(*next(samples.batches([torch.tensor(indices, dtype=torch.int64)])))
         assert content_keys(part).tolist() == [keys[index] for index in indices]
+
+
+def test_table_exported_again_with_other_rounding_is_unknown_under_any_name(site):
+    site.write([(x + (x % 50) / 1000, *rest) for x, *rest in ROWS])
+    first = site.run()
+    rounded = Data("table", site.write(ROWS, "rounded.csv"))
+    assert site.run(first, data="other", dataset=rounded, held_out=0.9).history.overlap == "unknown"

@@ -283,12 +283,19 @@ def letters(site):
     config = transformers.DistilBertConfig(vocab_size=11, dim=8, n_layers=1, n_heads=2, hidden_dim=8)
     for part in (transformers.DistilBertForMaskedLM(config), tokenizer):
         part.save_pretrained(site.code / "distilbert")
+    config = transformers.ElectraConfig(vocab_size=11, embedding_size=8, **sizes)  # its head has layers of its own
+    for part in (transformers.ElectraForMaskedLM(config), tokenizer):
+        part.save_pretrained(site.code / "electra")
     return {"module": "letters_task", "rank": 2, "max_tokens": 8}
 
 
-@pytest.mark.parametrize("options", [{}, {"base_model": "bert"}, {"base_model": "distilbert"}], ids=str)
+@pytest.mark.parametrize(
+    "options", [{}, *({"base_model": each} for each in ("bert", "distilbert", "electra"))], ids=str
+)
 async def test_adapter_of_lora_template_predicts_like_network(site, letters, options, tmp_path):
-    trained = site.train("fedadam", **letters, **options)
+    site.train("fedadam", **letters, **options)
+    assert "WARNING" not in site.trainer.dry_run(site.model)
+    trained = site.trainer.network.load(site.model).eval()
     await site.export("--format", "peft")
     code = sys.modules["letters_task"]
     if options:

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from PIL import Image
 
 from appliance.common.data_problems import DataError
 from appliance.config.image_options import ImageOptions
@@ -73,13 +74,11 @@ def test_bad_data_is_an_error_but_in_private_training_a_warning(tmp_path, name, 
     assert "fox" in note
 
 
-def test_split_stays_when_images_are_added_relabelled_or_moved(tmp_path):
+def test_split_stays_when_images_are_added_or_the_directory_moves(tmp_path):
     root = write_classes(tmp_path / "a", ["cat", "dog"], 20)
     before = read_images(Data("images", root), ["cat", "dog"])[:2]
     ids = [set(each.sample_ids()) for each in before]
     root = write_classes(root.rename(tmp_path / "b"), ["ant", "cat"], 30)
-    for file in (root / "dog").iterdir():
-        file.rename(root / "ant" / file.name)
     after = read_images(Data("images", root), ["ant", "cat", "dog"])[:2]
     assert all(set() < names(old) < names(new) for old, new in zip(before, after, strict=True))
     assert all(old < set(new.sample_ids()) for old, new in zip(ids, after, strict=True))
@@ -116,3 +115,24 @@ def test_images_are_read_for_each_batch_and_change_the_digest(tmp_path):
     shutil.rmtree(path.parent)
     with pytest.raises(DataError, match=path.name):
         next(training.batches([torch.tensor([0])]))
+
+
+def test_files_that_are_numbered_in_each_class_are_split_independently(tmp_path):
+    classes = [f"class{index}" for index in range(20)]
+    for name in classes:
+        (tmp_path / name).mkdir()
+        for index in range(5):
+            Image.new("L", (8, 8)).save(tmp_path / name / f"{index}.png")
+    assert 10 <= len(read_images(Data("images", tmp_path), classes)[1]) <= 30
+
+
+def test_ids_tell_apart_uncompressed_images_with_black_areas_or_are_unknown(tmp_path, monkeypatch):
+    for index in range(20):
+        (tmp_path / "ab"[index % 2]).mkdir(exist_ok=True)
+        image = Image.new("L", (512, 512))
+        image.paste(index + 1, (100, 100, 200, 200))
+        image.save(tmp_path / "ab"[index % 2] / f"{index}.tif")
+    training, validation, _ = read_images(Data("images", tmp_path), ["a", "b"])
+    assert len(set(training.sample_ids())) == len(training)
+    monkeypatch.setattr("appliance.trainer.images.dataset.ID_TIMEOUT_S", -1)
+    assert validation.sample_ids() is None

@@ -14,6 +14,7 @@ from click.testing import CliRunner
 from PIL import Image
 from safetensors.torch import save_file
 
+from appliance.aggregation.model_schema import Schema
 from appliance.cli.main import main
 from appliance.common.errors import OperatorError
 from appliance.config.config import load
@@ -21,13 +22,13 @@ from appliance.config.image_options import ImageOptions
 from appliance.config.study_file import load_study
 from appliance.protocol.settings import Data, Machine
 from appliance.protocol.versioning import required_features
-from appliance.tables.report_lines import WarningLine
 from appliance.trainer.export import export_program
 from appliance.trainer.images.network import build_network
 from appliance.trainer.images.predict import predict_images
 from appliance.trainer.personalization.ensemble import PersonalizedModel
 from appliance.trainer.personalization.ensemble_weights import EnsembleWeights
 from appliance.trainer.process.study_session import create_trainer
+from appliance.trainer.sample_keys import find_keys
 from appliance.trainer.vision import declare_operators
 from tests.unit.trainer.images.samples import save, write_classes
 
@@ -179,12 +180,11 @@ def test_prediction_agrees_with_the_exported_program_on_the_documented_inputs():
     trainer, study = trainer_of("s"), load_study(Path("s.toml"))
     model = trainer.initial_model()
     save(Path("s/=loose.jpg"))
-    lines = []
-    assert (
-        predict_images(study, model, Path("s"), Path("out.csv"), Data("images", Path("s")), report=lines.append)[0]
-        == 21
-    )
-    assert ["of 20 images" in lines[0], isinstance(lines[1], WarningLine)] == [True, True]
+    lines, trained = [], find_keys(trainer.task, trainer.task.training)
+    options = {"report": lines.append, "find_trained": lambda keys: (np.isin(keys, trained), "")}
+    assert predict_images(study, model, Path("s"), Path("out.csv"), Data("images", Path("s")), **options)[0] == 21
+    assert f"the {len(trained)} images" in lines[0]
+    assert f"of {len(trainer.task.held_out)} images" in lines[1]
     loose, *rows = csv.DictReader(Path("out.csv").read_text().splitlines())
     assert (loose["file"], loose["label"]) == ("'=loose.jpg", "")
     program = torch.export.load(io.BytesIO(export_program(trainer.task, model, {}))).module()
@@ -201,3 +201,16 @@ def test_prediction_agrees_with_the_exported_program_on_the_documented_inputs():
     with pytest.raises(OperatorError, match=r"broken\.png"):
         predict_images(study, model, Path("s"), Path("none.csv"))
     assert not Path("none.csv").exists()
+
+
+@pytest.mark.usefixtures("sites")
+def test_follow_up_may_freeze_without_weights_and_an_export_as_weights_gives_a_warning():
+    state = write_weights("w.safetensors", "squeezenet1_1")
+    save_file(state, "export.safetensors", Schema(classes=("a", "b")).to_metadata())
+    assert "initial" in run("study", "new", "s", "--weights", "export.safetensors", "--freeze", *SMALL, *CONFIG)
+    assert "initial" not in run("study", "new", "t", "--weights", "w.safetensors", *SMALL, *CONFIG)
+    edit("s", r"(?m)^weights = .*", "")
+    with pytest.raises(OperatorError, match=r"task\.options\.freeze"):
+        load_study(Path("s.toml"))
+    Path("s.toml").write_text('initial = "study:t"\n' + Path("s.toml").read_text())
+    assert load_study(Path("s.toml")).task.options["freeze"]
