@@ -23,12 +23,13 @@ from appliance.config.study_file import load_study
 from appliance.protocol.settings import Data, Machine
 from appliance.protocol.versioning import required_features
 from appliance.trainer.export import export_program
+from appliance.trainer.images.dataset import image_id
 from appliance.trainer.images.network import build_network
 from appliance.trainer.images.predict import predict_images
 from appliance.trainer.personalization.ensemble import PersonalizedModel
 from appliance.trainer.personalization.ensemble_weights import EnsembleWeights
 from appliance.trainer.process.study_session import create_trainer
-from appliance.trainer.sample_keys import find_keys
+from appliance.trainer.sample_keys import id_keys
 from appliance.trainer.vision import declare_operators
 from tests.unit.trainer.images.samples import save, write_classes
 
@@ -180,11 +181,11 @@ def test_prediction_agrees_with_the_exported_program_on_the_documented_inputs():
     trainer, study = trainer_of("s"), load_study(Path("s.toml"))
     model = trainer.initial_model()
     save(Path("s/=loose.jpg"))
-    lines, trained = [], find_keys(trainer.task, trainer.task.training)
+    lines, trained = [], id_keys(map(image_id, sorted(Path("s").glob("*/*"))[:3]))
     options = {"report": lines.append, "find_trained": lambda keys: (np.isin(keys, trained), "")}
     assert predict_images(study, model, Path("s"), Path("out.csv"), Data("images", Path("s")), **options)[0] == 21
-    assert f"the {len(trained)} images" in lines[0]
-    assert f"of {len(trainer.task.held_out)} images" in lines[1]
+    assert "the 3 images" in lines[0]
+    assert "of 17 images" in lines[1]
     loose, *rows = csv.DictReader(Path("out.csv").read_text().splitlines())
     assert (loose["file"], loose["label"]) == ("'=loose.jpg", "")
     program = torch.export.load(io.BytesIO(export_program(trainer.task, model, {}))).module()
