@@ -43,6 +43,7 @@ class Description(Struct, frozen=True, omit_defaults=True):
         has_roles: false if nothing told the statistics from the parameters.
         tied: the further names of tied tensors in the network's state dict, each with its name in ``tensors``.
         omitted: the number of other entries that the state dict needs: frozen, constant or local tensors.
+        unfrozen: the tensors that the model of the study's ``initial`` lacked.
     """
 
     tensors: tuple[TensorDescription, ...]
@@ -50,6 +51,7 @@ class Description(Struct, frozen=True, omit_defaults=True):
     has_roles: bool = True
     tied: dict[str, str] = {}
     omitted: Annotated[int, Meta(ge=0)] = 0
+    unfrozen: tuple[str, ...] = ()
 
     def to_metadata(self) -> Metadata:
         return {DESCRIPTION_KEY: msgspec.json.encode({"format": _FORMAT, **msgspec.to_builtins(self)}).decode()}

@@ -3,7 +3,7 @@
 import numpy as np
 
 from appliance.aggregation.lazy_arrays import chunk_slices, read_weights
-from appliance.aggregation.serialization import Array, Arrays, parse
+from appliance.aggregation.serialization import Array, Arrays, model_layouts, parse
 from appliance.common.errors import RemoteError
 from appliance.common.zero_copy import CHUNK_BYTES, Buffer
 from appliance.protocol.model_metadata import MAX_SAMPLES, ModelLayout
@@ -24,6 +24,14 @@ def validate_update(content: Buffer, layout: ModelLayout) -> None:
     for name, values in read_weights(content, layout).items():
         if not all(is_finite(values[chunk]) for chunk in chunk_slices(len(values), CHUNK_BYTES // 4)):
             raise RemoteError(f"the tensor {name} holds a value that is not finite")
+
+
+def validate_frozen(update: Buffer, base: Buffer, layout: ModelLayout) -> None:
+    """Raise RemoteError if an update changes a tensor that its study has frozen."""
+    new, old = read_weights(update, layout), read_weights(base, *model_layouts(layout))
+    for name in (tensor.name for tensor in layout if tensor.role == "frozen"):
+        if not all(np.array_equal(new[name][chunk], old[name][chunk]) for chunk in chunk_slices(len(new[name]))):
+            raise RemoteError(f"the study has frozen the tensor {name}, but the update changes it; name it in frozen=")
 
 
 def check_samples(samples: int, max_samples: int = MAX_SAMPLES) -> None:

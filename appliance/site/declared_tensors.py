@@ -90,7 +90,8 @@ class DeclaredTensors:
         digest = inherited if self.frozen is None else _combine(self.digests, without=arrays)
         tied = {name: first for name, first in self._others.items() if first in arrays}
         omitted = len({*frozen, *self._others} - arrays.keys() - tied.keys())
-        description = Description(tuple(tensors), digest, has_roles, tied, omitted)
+        unfrozen = () if origin is None else sorted(arrays.keys() - {each.name for each in origin.tensors})
+        description = Description(tuple(tensors), digest, has_roles, tied, omitted, tuple(unfrozen))
         return serialize_arrays(arrays, {**(metadata or {}), **description.to_metadata()})
 
     def _continue(self, own: Arrays, given: bytes, origin: Description | None) -> Arrays:
@@ -106,17 +107,17 @@ class DeclaredTensors:
         if self.frozen is not None and expected is not None and _combine(digests, without=arrays) != expected:
             raise RemoteError(
                 "it was trained with other frozen weights than this network has; use the pretrained weights, the "
-                "layers and the training.seed of the study that trained it"
+                "layers and the training.seed of the study that trained it, and don't freeze its local layers"
             )
         unchanged = {
             name for name in self.digests if name in arrays and digests[name] == _tensor_digest(name, arrays[name])
         }
         return {name: values for name, values in (arrays | added).items() if name not in unchanged}
 
-    def check(self, model: bytes) -> Description | None:
+    def check(self, model: bytes, *, compares_shapes: bool = True) -> Description | None:
         """Verify that a study's model belongs to this network, and return its description."""
         shapes = {each.name: each.shape for each in read_network_layout(model)}
-        if self.tensors:  # a program need not declare them
+        if self.tensors and compares_shapes:  # a program need not declare them
             self._check_shapes(shapes)
         description = read_description(model)
         if description is None:
@@ -137,7 +138,10 @@ class DeclaredTensors:
         return description
 
     def role(self, name: str) -> TensorRole | None:
-        return self.tensors[name].role if name in self.tensors else None
+        """Return an exchanged tensor's role at this site, if it is declared."""
+        if name in self.tensors:
+            return self.tensors[name].role
+        return "statistic" if name in (self._statistics or ()) else None
 
     def _check_shapes(self, shapes: Mapping[str, tuple[int, ...]]) -> None:
         frozen = self.frozen or {}

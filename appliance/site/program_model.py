@@ -29,7 +29,9 @@ class ProgramModel:
         # A state dict shares memory with the model, and a later study must not start from trained weights.
         self._first = _copy_arrays(weights, self.declared)
         _ = self.declared.digests
-        self._own_frozen: Arrays = {}
+        self._own_frozen: Weights = {}
+        self._order = [*weights]
+        self.is_declared = self.has_first or statistics is not None or frozen is not None
 
     def weights(self, base: bytes, *, has_dtypes: bool = False) -> Weights:
         """Return the tensors that the program must load.
@@ -38,9 +40,9 @@ class ProgramModel:
         """
         frozen, weights = self.declared.frozen or {}, network_in(base, self.declared.tensors, has_dtypes=has_dtypes)
         for name in frozen.keys() & weights.keys() - self._own_frozen.keys():
-            self._own_frozen[name] = to_float32(name, frozen[name]).copy()
-        restored = {name: values for name, values in self._own_frozen.items() if name not in weights}
-        return weights | network_in(encode_weights(restored)) if restored else weights
+            self._own_frozen[name] = _copy_tensor(frozen[name])
+        weights |= {name: _copy_tensor(each) for name, each in self._own_frozen.items() if name not in weights}
+        return {name: weights[name] for name in self._order if name in weights} | weights
 
     def initial_model(self, base: bytes, weights: Mapping[str, Any] | None = None) -> bytes:
         """Return a study's initial model: ``base`` if the study has ``initial``, or else ``weights`` or ``first``."""
@@ -54,10 +56,10 @@ class ProgramModel:
         except RemoteError as error:
             raise OperatorError(f"initial: this program trains another model: {error.reason}") from None
 
-    def check(self, base: bytes, study: Mapping[str, Any]) -> list[str]:
+    def check(self, base: bytes, study: Mapping[str, Any], *, compares_shapes: bool = True) -> list[str]:
         """Verify that a round's base model belongs to this program, and return warnings."""
         try:
-            description = self.declared.check(base)
+            description = self.declared.check(base, compares_shapes=compares_shapes)
         except RemoteError as error:
             raise OperatorError(f"this program trains another model: {error.reason}") from None
         strategy, warnings = study["aggregation"]["strategy"], []
@@ -87,6 +89,10 @@ class ProgramModel:
         base = network_arrays(read_base())
         trained = {name: value for name, value in weights.items() if name not in frozen}
         return encode_weights(trained | {name: base[name] for name in frozen if name in base})
+
+
+def _copy_tensor(value: Any) -> Any:
+    return value.detach().clone() if hasattr(value, "detach") else copy.deepcopy(value)
 
 
 def _copy_arrays(weights: Mapping[str, Any], declared: DeclaredTensors) -> Arrays:

@@ -47,8 +47,9 @@ class WorkIterator:
                 if work.kind == "first" and model.has_first:
                     work.submit(model.initial_model(node.model(work.base) if work.base else b""))
                     continue
-                if work.kind != "first" and work.base and model.declared.frozen is not None:
-                    for warning in model.check(node.model(work.base), work.study):
+                if work.kind != "first" and work.base and model.is_declared:
+                    # Unlike the loop, this returns the work of studies with other tensors.
+                    for warning in model.check(node.model(work.base), work.study, compares_shapes=False):
                         log.warning("study %s: %s", work.study["name"], warning)
             except _INTERRUPTIONS:
                 raise

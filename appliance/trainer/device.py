@@ -57,12 +57,15 @@ def move_task(task: Task, device: torch.device) -> None:
         for holder in (module._parameters, module._buffers)
         for name, tensor in holder.items()
     ]
-    plain = [
-        (vars(each), *item) for each in modules.modules() for item in vars(each).items() if torch.is_tensor(item[1])
-    ]
-    for holder, name, tensor in plain:  # such as a focal loss's weights, which ``Module.to`` leaves behind
-        tensors.append((holder, name, tensor.to(CPU)))
-        holder[name] = tensor.to(device)
+    for holder in map(vars, modules.modules()):  # ``Module.to`` leaves plain attributes, such as a focal loss's weights
+        for name, value in holder.items():
+            if (
+                name not in ("_parameters", "_buffers")
+                and isinstance(value, kinds)
+                and any(True for _ in tensors_in(value))
+            ):
+                tensors.append((holder, name, to_device(value, CPU)))
+                holder[name] = to_device(value, device)
     modules.to(device)
     attributes = {}
     for name, value in members.items():

@@ -1,9 +1,11 @@
 """Exports a committed model with ``torch.export``, for serving without this package."""
 
 import io
+import math
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.export import Dim, ExportedProgram
@@ -13,11 +15,11 @@ from appliance.common.errors import OperatorError
 from appliance.trainer.forward_pass import run_network
 from appliance.trainer.local_layer_state import LocalLayerState
 from appliance.trainer.local_layer_store import LocalLayerStore
-from appliance.trainer.nested_tensors import Nested, leaves, map_tensors, tensors_in
+from appliance.trainer.nested_tensors import Nested, map_tensors, tensors_in
 from appliance.trainer.personalization.ensemble import EnsembleModule, PersonalizedModel, load_local_network
 from appliance.trainer.sample_datasets import UnevenSamplesError, split_indices
 from appliance.trainer.shared_tensors import Network
-from appliance.trainer.task import Samples, Task
+from appliance.trainer.task import Samples, Stored, Task
 
 TORCH_VERSION = str(torch.__version__)
 
@@ -153,7 +155,7 @@ def check_no_data_leak(task: Task, tensors: Mapping[str, object]) -> None:
 
     PyTorch saves the entire storage of a view, so even a view of one element would leak all samples.
     """
-    data_ranges = [_storage_range(each) for dataset in (task.training, task.held_out) for each in _tensors_of(dataset)]
+    data_ranges = [each for rows in (task.training, task.held_out) for each in _data_ranges(rows, len(rows), set())]
     for name, tensor in tensors.items():
         if isinstance(tensor, Tensor) and tensor.layout is torch.strided:
             start, end = _storage_range(tensor)
@@ -164,17 +166,27 @@ def check_no_data_leak(task: Task, tensors: Mapping[str, object]) -> None:
                 )
 
 
-def _tensors_of(dataset: object, depth: int = 4) -> Iterator[Tensor]:
-    """Yield the tensors that a dataset holds, also in the datasets that it wraps, such as a ``TensorDataset``."""
-    for value in leaves(
-        (dataset.features, dataset.targets) if isinstance(dataset, Samples) else getattr(dataset, "__dict__", {})
-    ):
-        if isinstance(value, Tensor) and value.layout is torch.strided:
-            yield value
-        elif (
-            depth and hasattr(value, "__getitem__") and hasattr(value, "__dict__") and not isinstance(value, nn.Module)
-        ):
-            yield from _tensors_of(value, depth - 1)
+def _data_ranges(value: Any, count: int, seen: set[int]) -> Iterator[tuple[int, int]]:
+    """Yield the memory of a dataset's samples: its arrays and lists of at least ``count`` items, unlike constants."""
+    if id(value) in seen:
+        return
+    seen.add(id(value))
+    if isinstance(value, Samples):
+        yield from map(_storage_range, tensors_in((value.features, value.targets)))
+    elif isinstance(value, Tensor | np.ndarray):
+        if math.prod(value.shape[:1]) >= count and getattr(value, "layout", torch.strided) is torch.strided:
+            yield _storage_range(value) if isinstance(value, Tensor) else np.lib.array_utils.byte_bounds(value)
+    elif isinstance(value, list | tuple | dict):
+        for item in value.values() if isinstance(value, dict) else value:
+            yield from _data_ranges(item, 0 if len(value) >= count else count, seen)
+    elif isinstance(value, Stored) or (count and _is_dataset(value)):
+        for item in vars(value).values():
+            yield from _data_ranges(item, min(count, len(value)), seen)
+
+
+def _is_dataset(value: object) -> bool:
+    has_items = all(hasattr(value, name) for name in ("__getitem__", "__len__", "__dict__"))
+    return has_items and not isinstance(value, nn.Module | Mapping | type)
 
 
 def _storage_range(tensor: Tensor) -> tuple[int, int]:

@@ -2,6 +2,7 @@
 
 import logging
 
+from appliance.aggregation.model_description import read_description
 from appliance.common.errors import OperatorError
 from appliance.trainer.checkpoint import parse_tensors, serialize_tensors
 from appliance.trainer.local_layer_store import LocalLayerStore, model_key
@@ -37,7 +38,9 @@ class LocalLayerState:
         """Load the layers for a round's base model (``LocalLayerStore.assign``)."""
         if self._store is None:
             return
-        self._restore(self._store.assign(model_key(model)))
+        description = read_description(model)
+        origin = model_key(model, description.unfrozen) if description and description.unfrozen else ""
+        self._restore(self._store.assign(model_key(model), origin))
         self.fit_model |= is_first_round and not self._store.has_initial_model  # the whole network is untrained
         if not self.fit_model:
             log.warning("this site has no trained local layers for this model, so it shares no metrics for it")

@@ -16,7 +16,7 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct
 
-from appliance.aggregation.serialization import parse_model, read_network_layout
+from appliance.aggregation.serialization import network_arrays
 from appliance.common.ids import Digest, compute_digest
 from appliance.protocol.study import Study
 from appliance.system.checksummed import Absent, read_checksummed, write_checksummed
@@ -50,12 +50,12 @@ class _Index(Struct, forbid_unknown_fields=True):
     latest: str = _UNTRAINED
 
 
-def model_key(model: bytes) -> str:
+def model_key(model: bytes, without: Collection[str] = ()) -> str:
     """Identify a model by its weights alone: as another study's initial model, it has a different header."""
-    layout = read_network_layout(model)
-    arrays, hasher = parse_model(model, layout), hashlib.sha256()
-    for tensor in layout:
-        hasher.update(arrays[tensor.name].reshape(-1).data)
+    hasher = hashlib.sha256()
+    for name, values in network_arrays(model).items():
+        if name not in without:
+            hasher.update(values.reshape(-1).data)
     return hasher.hexdigest()
 
 
@@ -76,14 +76,17 @@ class LocalLayerStore:
         """Return the trained layers that belong to a model, or None."""
         return _read_layers(self._directory, self._read_index(self._directory).models.get(model, _UNTRAINED))
 
-    def assign(self, model: str) -> bytes | None:
-        """Like ``get``, for a round's base model. A new model gets the latest layers."""
+    def assign(self, model: str, origin: str = "") -> bytes | None:
+        """Like ``get``, for a round's base model. A new model gets the latest layers.
+
+        ``origin`` is the key that the model would have in the study of ``initial``, if that is another one.
+        """
         index = self._read_index(self._directory)
         digest = index.models.pop(model, index.latest)
         content = _read_layers(self._directory, digest)
         if content is None and digest != _UNTRAINED:
             log.warning("the local layers of this model are missing or corrupt; training them again")
-        if content is None and self.has_initial_model and (content := self._find_in_other_studies(model)):
+        if content is None and self.has_initial_model and (content := self._find_in_other_studies(origin or model)):
             digest = self._write_layers(content)
         index.models[model] = digest = _UNTRAINED if content is None else digest
         if index.base != model:

@@ -310,10 +310,10 @@ def test_plain_tensor_attribute_of_a_loss_module_is_moved():
     class Focal(nn.Module):
         def __init__(self):
             super().__init__()
-            self.alpha = WEIGHTS
+            self.alpha, self.factors = WEIGHTS, [WEIGHTS]
 
         def forward(self, outputs, targets):
-            return nn.functional.cross_entropy(outputs, targets, self.alpha)
+            return nn.functional.cross_entropy(outputs, targets, self.alpha * self.factors[0])
 
     assert train(
         Trainer(points.TRAINING, make_task(criterion=Focal(), loss=lambda self, *batch: self.criterion(*batch)))

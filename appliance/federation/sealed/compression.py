@@ -200,10 +200,10 @@ def _quantize(
         if scale:
             scaled = exact / float(scale)
             values[chunk] = np.rint(scaled) if number_format.dtype.kind == "i" else scaled
-            if keeps_sign:
+            # Integers are truncated towards zero. The margin exceeds float16's rounding error, except near 0.
+            for margin in (0.998, 0.0) if keeps_sign else ():
                 flips = (delta.trained[chunk] >= 0) & (base >= 0) & (_dequantize(float(scale), base, values[chunk]) < 0)
-                # Integers are truncated towards zero, and the margin exceeds the rounding error of float16.
-                values[chunk][flips] = base[flips] * (-0.998 / float(scale))
+                values[chunk][flips] = base[flips].astype(np.float64) * (-margin / float(scale))
         decoded = _dequantize(float(scale), base, values[chunk]).astype(np.float64) - base
         residual[chunk] = exact - decoded
     return values, scale, residual

@@ -147,8 +147,10 @@ def test_description_of_many_tensors_fits_in_a_header():
 def test_compression_never_makes_a_variance_negative(encoding):
     random, residual = np.random.default_rng(0), None
     base = {"1": np.ones(500, "f4")}
+    base["1"][:100] = 10 ** random.uniform(-11, -7, 100)
     layout = read_layout_with_roles(ProgramModel(base, ["1"]).initial_model(b""))
     variances = {"1": (10 ** random.uniform(-6, 2, 500)).astype("f4")}
+    variances["1"][:100] = 0
     for _ in range(5):
         content, residual = encode(variances, base, layout, encoding, residual)
         base = {"1": parse_encoded(content, layout, encoding).decode(base)["1"][0:500]}

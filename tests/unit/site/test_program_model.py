@@ -23,6 +23,7 @@ def test_program_gets_its_own_frozen_weights_back_after_a_follow_up_study():
         for name, values in program.weights(model).items():
             own[name][:] = np.asarray(values)
         assert own["backbone"].tolist() == [expected] * 2
+        assert [*program.weights(model)] == ["backbone", "head"]
 
 
 def test_layer_that_only_one_of_two_sites_freezes_is_refused():

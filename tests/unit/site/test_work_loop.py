@@ -301,3 +301,21 @@ def test_work_from_next_is_refused_for_other_frozen_weights(node, site):
 def test_statistics_must_name_tensors_of_the_model(site):
     with pytest.raises(OperatorError, match="variance"):
         site.work(first=weights(0), statistics=["variance"])
+
+
+def test_update_that_changes_a_frozen_tensor_is_rejected_whatever_the_program_declares(node, site):
+    first = weights(0) | {"backbone": np.zeros(2)}
+    starter = ProgramModel(first, frozen={"backbone": first["backbone"]})
+    model = starter.initial_model(safetensors.numpy.save({name: np.ones(2, "f4") for name in first}))
+    node.assign(WorkOrder("train", 1, node.models.put(model), Study("s")))
+    work = next(site.work())
+    with pytest.raises(OperatorError, match="backbone"):
+        work.submit(first, samples=10)
+    with pytest.raises(OperatorError, match="backbone"):
+        next(site.work(first=first))
+
+
+def test_work_from_next_warns_of_a_statistic_that_the_study_lacks(node, site, caplog):
+    node.assign(order(node))
+    next(site.work(statistics=["w"]))
+    assert [record.levelname for record in caplog.records if "statistic w" in record.message] == ["WARNING"]

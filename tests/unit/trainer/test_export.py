@@ -96,6 +96,26 @@ def test_export_rejects_task_that_captures_view_of_data(rows) -> None:
         exported(task)
 
 
+class ArrayDataset:
+    def __init__(self):
+        self.rows, self.mean, self.tree = FEATURES.numpy().copy(), FEATURES.mean(0), {}
+        self.tree["parent"] = self.tree
+
+    def __len__(self):
+        return len(self.rows)
+
+    def __getitem__(self, index):
+        return self.rows[index], ROWS.targets[index]
+
+
+def test_export_rejects_view_of_lazy_datasets_array_but_not_its_constants() -> None:
+    dataset = ArrayDataset()
+    rows, first = Stored(dataset), torch.from_numpy(dataset.rows)[0]
+    assert exported(CustomTask(Nested, rows, held_out=rows, inputs=lambda features: features - dataset.mean))
+    with pytest.raises(OperatorError, match=r"view .*site's data"):
+        exported(CustomTask(Nested, rows, held_out=rows, inputs=lambda features: features - first))
+
+
 def test_export_supports_bfloat16_features() -> None:
     rows = Samples(FEATURES.bfloat16(), ROWS.targets)
     program = torch.export.load(io.BytesIO(exported(CustomTask(Nested, rows, held_out=rows, inputs=Tensor.float))))

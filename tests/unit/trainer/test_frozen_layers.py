@@ -11,6 +11,8 @@ from appliance.aggregation.model_description import read_description
 from appliance.aggregation.serialization import read_metadata, with_metadata
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.protocol.settings import Training
+from appliance.protocol.study import Study
+from appliance.trainer.local_layer_store import LocalLayerStore
 from appliance.trainer.trainer import Trainer
 from p2pfl_node import Samples, Task
 
@@ -145,3 +147,17 @@ def test_parameter_with_the_name_of_a_variance_may_be_negative():
 
     site = Trainer(Training(), LogVariance(0))
     assert site.network.load(site.initial_model()).log_running_var.item() == -3
+
+
+@pytest.mark.parametrize(("before", "after"), [(1, 0), (0, 1)])
+def test_follow_up_continues_from_the_sites_local_layers(tmp_path, before, after):
+    def site(frozen, study):
+        task = Layers(frozen)
+        task.local_layers = ("2",)
+        return Trainer(Training(epochs=1, learning_rate=0.03), task, layer_store=LocalLayerStore(tmp_path, study))
+
+    first = site(before, Study("first"))
+    origin = trained(first, first.initial_model())
+    expected = first.evaluate_shared(origin).metrics()
+    second = site(after, Study("second", initial="study:first"))
+    assert second.evaluate_shared(second.initial_model(origin)).metrics() == expected is not None
