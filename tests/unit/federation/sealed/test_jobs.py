@@ -12,7 +12,7 @@ import safetensors.numpy
 
 from appliance.aggregation.column_statistics import column_count
 from appliance.aggregation.counts import Counts
-from appliance.aggregation.serialization import Array, parse, parse_model, serialize
+from appliance.aggregation.serialization import Array, parse, parse_model, read_metadata, serialize, with_metadata
 from appliance.cluster.crypto.envelope.header import parse_header
 from appliance.cluster.crypto.envelope.keys import load_recipient
 from appliance.common.clock import system_clock
@@ -199,7 +199,9 @@ def test_full_round_from_model_fetch_to_stored_proposal(pair: Pair) -> None:
     assert pair.sealed.store_proposed(body, receipt.receipt.round_key, proposed) == proposed
     pending = pair.updates.get()
     assert isinstance(pending, PendingUpdate)
-    assert pair.models.get(proposed) == bytes(pending.weights), "the average of one update is that update"
+    assert pair.models.get(proposed) == with_base_metadata(pair, bytes(pending.weights)), (
+        "the average of one update is that update"
+    )
     pair.participant.discard_update(b"another one's id", b"")
     assert isinstance(pair.updates.get(), PendingUpdate)
     pair.participant.discard_update(finished.update_id, b"")
@@ -314,13 +316,17 @@ def test_configured_robust_strategy_tolerates_one_attacker(
         assert np.abs(array - expected[name]).max() <= tolerance
 
 
+def with_base_metadata(pair: Pair, update: bytes) -> bytes:
+    return b"".join(with_metadata(update, read_metadata(pair.models.get(pair.base))))
+
+
 def test_updates_do_not_carry_over_between_rounds(tmp_path: Path, keys: KeyPool) -> None:
     pair = Pair(tmp_path, keys, Aggregation("median"))
     for step in (0.5, 1.5):
         update = modified_base(pair, lambda array, step=step: array + np.float32(step))  # type: ignore[misc]
         pair.start_round()
         add_updates(pair, update, update, update)
-        assert pair.leader_models.get(pair.leader.sealed.aggregate().digest) == update
+        assert pair.leader_models.get(pair.leader.sealed.aggregate().digest) == with_base_metadata(pair, update)
         with pytest.raises(ApplianceError):
             pair.leader.sealed.aggregate()
 

@@ -10,6 +10,7 @@ import pytest
 from aiohttp import web
 
 from appliance.aggregation.counts import Counts
+from appliance.aggregation.serialization import with_metadata
 from appliance.common.errors import OperatorError, PrivacyError
 from appliance.common.ids import Digest
 from appliance.config import template
@@ -163,7 +164,8 @@ def test_trainer_runs_whole_study_and_uses_new_process_for_next(trainer: Trainer
     # The next study starts from that model, in a new process that never held the first study's data.
     other = msgspec.structs.replace(trainer.study, name="line2")
     trainer.approvals.add(other, "alice")
-    assert trainer.store_model(trainer.execute("first", model, other)) == model
+    initial = trainer.node.models.get(trainer.store_model(trainer.execute("first", model, other)))
+    assert b"".join(with_metadata(initial, {})) == trainer.node.models.get(model)
     assert trainer.task_pid != child
 
 
