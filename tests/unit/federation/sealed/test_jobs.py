@@ -317,7 +317,7 @@ def test_configured_robust_strategy_tolerates_one_attacker(
 
 
 def with_base_metadata(pair: Pair, update: bytes) -> bytes:
-    return b"".join(with_metadata(update, read_metadata(pair.models.get(pair.base))))
+    return b"".join(with_metadata(update, read_metadata(pair.leader_models.get(pair.base))))
 
 
 def test_updates_do_not_carry_over_between_rounds(tmp_path: Path, keys: KeyPool) -> None:
