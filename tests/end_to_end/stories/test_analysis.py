@@ -1,5 +1,6 @@
 """Analyses on four real nodes equal statsmodels and lifelines on the pooled rows, also if processes are killed."""
 
+import contextlib
 import json
 import os
 import signal
@@ -76,7 +77,8 @@ def task_processes(cluster):
 def kill_leader_and_trainer(cluster, trainer):
     leader = cluster.wait_leader()
     leader.kill()
-    os.kill(trainer, signal.SIGKILL)
+    with contextlib.suppress(ProcessLookupError):  # a task process exits by itself when its analysis is paused
+        os.kill(trainer, signal.SIGKILL)
     cluster.wait_leader(other_than=leader)
     cluster.start(leader.name)
 
