@@ -3,6 +3,7 @@
 # make test-slow   the other tests of the code: simulated clusters, real processes, the browser, attacks
 # make test-gpu   the trainer's tests that use the device, and one study on real nodes, on a simulated GPU
 # make test-stories   end-to-end tests of the docs, the examples and the demos, on real clusters
+# make test-flower   Flower apps against Flower's own results, with the oldest and the newest supported flwr
 # make test-lowest   the tests that need no PyTorch, on the newest Python 3.11 with the lowest allowed libraries; needs micromamba
 # make test-newest   the same tests on the newest Python 3.14 with the newest libraries
 # make test-wheels   checks that make demo and make test need no compiler on any supported Python and processor
@@ -28,7 +29,7 @@ UPSTREAM := $(VENV)/upstream
 STORIES := tests/end_to_end/stories
 # Three workers on two cores, because many tests wait for their subprocesses. test-lowest and test-newest run the NumPy sites.
 # The order of sets is part of a seeded history, so the hash seed is fixed.
-PYTEST := PYTHONHASHSEED=0 $(BIN)/pytest -n 3 --dist worksteal --ignore $(STORIES) --ignore tests/end_to_end/process/test_numpy_sites.py
+PYTEST := PYTHONHASHSEED=0 $(BIN)/pytest -n 3 --dist worksteal --ignore $(STORIES) --ignore tests/end_to_end/flower --ignore tests/end_to_end/process/test_numpy_sites.py
 KEY ?= $(P2PFL_SIGNING_KEY)
 PYTHONS := .pythons
 # The tests that run on other Python versions. Tests in these places that import PyTorch are skipped, and pytest lists them.
@@ -44,11 +45,13 @@ ON_GPU := tests/gpu $(addprefix tests/unit/trainer/,test_any_model.py test_bad_s
 	$(addprefix tests/unit/trainer/,privacy/test_sample_isolation.py tabular/test_task.py personalization/test_local_model.py)
 # These have no wheels, but are pure Python.
 SOURCE_ONLY := autograd-gamma sdnotify
+FLOWER_OLDEST := 1.23.0
+FLOWER_NEWEST := 1.42.0
 CPU_INDEX := https://download.pytorch.org/whl/cpu
 
 .DEFAULT_GOAL := help
 .PHONY: help setup setup-pythons setup-system demo docs test test-slow test-stories test-lowest test-newest test-system-smoke test-system
-.PHONY: setup-fuzz test-gpu test-wheels nightly lint lock rpm repo clean
+.PHONY: setup-flower test-flower setup-fuzz test-gpu test-wheels nightly lint lock rpm repo clean
 
 help:
 	@sed -n '1,/^$$/s/^# //p' Makefile
@@ -120,6 +123,19 @@ test-stories: $(READY)
 	$(BIN)/pytest -n 2 --dist worksteal -m "not alone and not nightly" $(STORIES)
 	$(BIN)/pytest -m alone $(STORIES)
 
+# flwr conflicts with the node's libraries, so it has its own environments. The oldest has nothing else.
+setup-flower: $(PYTHONS)/flower-oldest/.ready $(PYTHONS)/flower-newest/.ready
+
+$(PYTHONS)/flower-%/.ready: Makefile | $(READY)
+	$(BIN)/python -m venv --clear $(@D)
+	$(@D)/bin/python -m pip install --quiet --prefer-binary flwr==$(if $(filter oldest,$*),$(FLOWER_OLDEST),$(FLOWER_NEWEST))
+	@# The newest also finds the PyTorch and scikit-learn of .venv, after its own packages.
+	@test $* = oldest || echo "$(CURDIR)"/$(VENV)/lib/python3*/site-packages >"$$(echo $(@D)/lib/python3*/site-packages)/node.pth"
+	@touch $@
+
+test-flower: setup-flower
+	$(BIN)/pytest -n 2 --dist loadscope -m "not nightly" tests/end_to_end/flower
+
 # $(1): the version of Python, which conda-forge has in its newest patch release; $(2): options of .ci/requirements.py
 define environment
 	@command -v micromamba >/dev/null || { echo "make: micromamba is needed to install Python $(1); see CONTRIBUTING.md" >&2; exit 1; }
@@ -159,7 +175,7 @@ test-wheels: $(BIN)/uv
 			--only-binary :all: $(SOURCE_ONLY:%=--no-binary %) >/dev/null || exit 1; done; done
 
 # Each of these commands also runs alone, and each has --help.
-nightly: $(FUZZER)
+nightly: $(FUZZER) setup-flower
 	tests/simulated/model_checking/check.sh
 	tests/simulated/model_checking/check.sh large
 	$(BIN)/python -m tests.simulated.raft.chaos --seeds 100000 --processes 2
@@ -173,7 +189,7 @@ nightly: $(FUZZER)
 	$(BIN)/pytest -n 2 --dist worksteal --hypothesis-profile nightly --timeout 1200 tests/unit
 	$(BIN)/python -m tests.security.fuzz --all --seconds 600 --at-once 2
 	$(BIN)/python -m tests.security.mutations
-	$(BIN)/pytest -m nightly tests/end_to_end/process tests/security/anonymity
+	$(BIN)/pytest -m nightly tests/end_to_end/flower tests/end_to_end/process tests/security/anonymity
 	@! command -v podman >/dev/null || P2PFL_CONTAINERS=1 $(BIN)/pytest --timeout 3600 $(STORIES)/test_containers.py
 
 # Needs root and the packages of tests/end_to_end/system/packages.txt. Caches its builds in .system/.

@@ -12,9 +12,11 @@ from appliance.analysis.run import recompute
 from appliance.cli.shared.result_tables import print_tables
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.common.text_sanitizing import escape_unprintable
+from appliance.config.bundle_files import read_bundle
 from appliance.protocol.settings import TaskSettings
 from appliance.protocol.transcript import Transcript
 from appliance.trainer import task_code
+from appliance.trainer.bundle_folder import code_folder
 from appliance.trainer.process.analysis_loader import load_analysis
 
 
@@ -40,6 +42,9 @@ def recompute_result(evidence: dict[str, Any], code_dir: Path | None) -> None:
         raise OperatorError("the file has no totals; ask a member to export it with --totals")
     if task.name != "statistics":
         _require_supplied(task, code_dir)
+    if task.bundle and code_dir is not None:
+        folder = code_folder(read_bundle(code_dir, task.bundle), task, code_dir)
+        code_dir = click.get_current_context().with_resource(folder)
     analysis = load_analysis(task, code_dir)
     try:
         transcript = Transcript.decode(base64.b64decode(evidence["totals"]))
@@ -59,6 +64,8 @@ def _require_supplied(task: TaskSettings, code_dir: Path | None) -> None:
             f"the analysis is the plug-in {escape_unprintable(task.name)}, and recomputing runs its code; "
             "review that code, and give its directory with --code"
         )
+    if task.bundle:
+        return  # it runs only from its own files
     module = task_code.resolve_factory(task.name).partition(":")[0].partition(".")[0]
     sources = code_dir / f"{module}.py", code_dir / module / "__init__.py"
     if not (module.isidentifier() and any(source.is_file() for source in sources)):

@@ -51,23 +51,26 @@ def trainer(files: Sequence[Path], folder: Path | None, parent: int | None) -> N
     log_setup.configure_logging(configs[0].node, configs[0].logging.level)
     from appliance.trainer.process.supervisor import SupervisedProcess, Supervisor, exit_with_parent  # noqa: PLC0415 - imports PyTorch
     from appliance.trainer.process.task_process import ProcessSetup  # noqa: PLC0415 - as above
+    from appliance.trainer.programs.program import SiteSettings  # noqa: PLC0415 - imports NumPy (slow)
 
     if parent is not None:
         exit_with_parent(parent)
     setups = [
         ProcessSetup(
-            Approvals(file.parent, config.studies.accept),
+            Approvals.of_node(file, config.studies),
             functools.partial(_create_session, config, folder or config.state / "trainer"),
             config.state / SOCKET,
             folder or config.state / "trainer",
             personalization=config.trainer.personalization,
+            code_dir=config.studies.code,
+            program_settings=functools.partial(SiteSettings.of_node, config),
         )
         for file, config in zip(files, configs, strict=True)
     ]
     Supervisor([SupervisedProcess(setup) for setup in setups]).run()
 
 
-def _create_session(config: Config, folder: Path, study: Study) -> "Session | AnalysisSession":
+def _create_session(config: Config, folder: Path, study: Study, code_dir: Path | None) -> "Session | AnalysisSession":
     from appliance.trainer.personalization.local_model import LocalModel  # noqa: PLC0415 - imports PyTorch (slow)
     from appliance.trainer.process.analysis_session import AnalysisSession  # noqa: PLC0415 - imports NumPy (slow)
     from appliance.trainer.process.study_session import Session, create_trainer  # noqa: PLC0415 - as above
@@ -75,10 +78,10 @@ def _create_session(config: Config, folder: Path, study: Study) -> "Session | An
 
     log_setup.configure_logging(config.node, config.logging.level)
     if not study.kind.has_model:
-        return AnalysisSession(study, config.data, folder, config.studies.code, config.node)
+        return AnalysisSession(study, config.data, folder, code_dir, config.node)
     history = SampleHistory(folder, study)
     study_trainer = create_trainer(
-        study, config.data, config.trainer, folder, config.studies.code, node=config.node, history=history
+        study, config.data, config.trainer, folder, code_dir, node=config.node, history=history
     )
     checkpoint_interval_s = config.trainer.checkpoint_s
     local_model = (

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Literal
 
 from appliance.common.errors import OperatorError
+from appliance.protocol.settings import StudiesSettings
 from appliance.protocol.study import Study
 from appliance.system.files import fsync_directory, remove_durably, write_atomically
 
@@ -24,14 +25,23 @@ APPROVALS_DIR = "approved"
 class Approvals:
     """The studies that a site's operator has approved for its data."""
 
-    def __init__(self, directory: Path, accept: Literal["ask", "all"]) -> None:
-        """``directory`` contains the node's configuration; ``accept`` is its ``studies.accept`` setting."""
+    def __init__(self, directory: Path, accept: Literal["ask", "all"], *, accept_code: bool = False) -> None:
+        """``directory`` contains the node's configuration, whose ``[studies]`` has the other arguments."""
         self._directory = directory / APPROVALS_DIR
-        self._accept = accept
+        self._accept, self._accept_code = accept, accept_code
+
+    @classmethod
+    def of_node(cls, file: Path, settings: StudiesSettings) -> "Approvals":
+        """Return the approvals of the node with this configuration file."""
+        return cls(file.parent, settings.accept, accept_code=settings.accept_code)
+
+    def is_automatic(self, study: Study) -> bool:
+        """Return whether the configuration approves a study."""
+        return self._accept == "all" and (self._accept_code or not study.task.bundle)
 
     def require(self, study: Study) -> None:
         """Raise OperatorError unless the study is approved with exactly these settings."""
-        if self._accept == "ask" and not self._path(study).is_file():
+        if not self.is_automatic(study) and not self._path(study).is_file():
             name = study.name
             raise OperatorError(
                 f"this site has not approved the study {name}; review it (p2pfl-node study show {name}), then "
@@ -39,8 +49,8 @@ class Approvals:
             )
 
     def add(self, study: Study, approved_by: str) -> None:
-        """Approve a study. Writes nothing if this site approves all studies. Raises OperatorError."""
-        if self._accept == "all":
+        """Approve a study. Writes nothing if the configuration approves it. Raises OperatorError."""
+        if self.is_automatic(study):
             return
         now = datetime.now(UTC).isoformat(timespec="seconds")
         with self._translate_os_errors():

@@ -191,6 +191,8 @@ def _validate(config: Config, path: Path) -> None:
         reject("consensus.period_s", f"must be at least ten election timeouts ({10 * timing.election_timeout_s:g} s)")
     if config.studies.first is not None and config.studies.accept == "ask":
         reject("studies.first", 'needs studies.accept = "all"; or start it yourself: p2pfl-node study start FILE')
+    if config.studies.accept_code and config.studies.accept == "ask":
+        reject("studies.accept_code", 'has no effect without studies.accept = "all"')
     _validate_data(config, reject)
     try:
         Hours(config.trainer.hours)

@@ -36,6 +36,7 @@ from appliance.node.status.membership import (
 from appliance.node.status.model_views import lineage_view
 from appliance.node.status.study_details import study_details
 from appliance.node.study_start import StudyStarter
+from appliance.protocol.bundle import Bundle
 from appliance.protocol.members import member_fingerprint
 from appliance.protocol.messages import ResignRequest
 from appliance.protocol.operator_requests import RemoveMember, Request
@@ -148,13 +149,13 @@ class Backend:
         """Store and pin the initial model of a study that is about to start."""
         return await self._study_starter.receive_initial_model(chunks, size)
 
-    async def start_study(self, study: Study, initial: Digest | None) -> None:
-        """Start a study in the cluster. ``initial``: the digest of its initial model, if the study names a file.
-
-        Raises OperatorError.
-        """
+    async def start_study(self, study: Study, initial: Digest | None, bundle: Digest | None = None) -> None:
+        """Start a study in the cluster, with the digests of its uploads. Raises OperatorError."""
         self._require_membership()
-        await self._study_starter.start(study, initial)
+        await self._study_starter.start(study, initial, bundle)
+
+    def bundle(self, digest: Digest) -> Bundle:
+        return self._dispatcher.handlers.bundles.read(digest)
 
     async def submit_request(self, request: Request) -> None:
         """Submit a request to the leader and wait for the result. Raises OperatorError."""

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 
 from appliance.common.ids import DataName
-from appliance.protocol.settings import SCRIPT_TASK, Data
+from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
 
 LIMIT_DELTA = 1e-5
@@ -28,7 +28,7 @@ def find_budget_conflict(study: Study, datasets: Mapping[DataName, Data]) -> str
             "add privacy.epsilon to the study"
         )
     # No ledger stops a script at the limit, so the whole study must fit.
-    if study.task.name == SCRIPT_TASK and (privacy.epsilon > limit or privacy.delta > LIMIT_DELTA):
+    if study.task.is_script and (privacy.epsilon > limit or privacy.delta > LIMIT_DELTA):
         return (
             f"the study {study.name} lets a script spend epsilon {privacy.epsilon:g} at delta {privacy.delta:g}, but "
             f"this site allows {limit:g} at {LIMIT_DELTA:g} ({key}): lower privacy.epsilon or privacy.delta"

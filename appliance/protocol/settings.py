@@ -288,6 +288,7 @@ class Machine(Section, frozen=True):
         hours: the windows of local time in which this site may train, such as ``22:00-06:00`` or
             ``Sat-Sun 00:00-24:00`` (``appliance.common.training_hours``). Empty means always.
         personalization: whether the built-in trainer also trains a local model for each study.
+        python: the interpreter for the scripts and Flower apps of bundles; None is the trainer's own.
     """
 
     threads: AtLeastOne = 1
@@ -295,10 +296,13 @@ class Machine(Section, frozen=True):
     checkpoint_s: NonNegative = 300.0
     hours: tuple[str, ...] = ()
     personalization: bool = True
+    python: Path | None = None
 
 
 SCRIPT_TASK = "script"
 """The task name of a study that each site trains with its own program, through the site API."""
+FLOWER_TASK = "flower"
+"""The task name of a bundle with a Flower app."""
 IMAGE_TASK = "image-classification"
 """The name of the built-in task for a directory of images."""
 SourceName = Literal["digits", "mnist", "table", "images"]
@@ -317,6 +321,7 @@ class TaskSettings(Section, frozen=True):
             code directory.
         options: task-specific settings.
         kind: ``analysis`` if the task computes statistics from sums, rather than training a model.
+        bundle: the digest of the code that the study carries (``appliance.protocol.bundle``), instead of ``code``.
     """
 
     name: Annotated[str, Meta(min_length=1, max_length=200)] = "ann"
@@ -326,6 +331,12 @@ class TaskSettings(Section, frozen=True):
     files: dict[str, Digest] = {}
     options: dict[str, Any] = {}
     kind: KindName | UnsetType = UNSET
+    bundle: Digest | UnsetType = UNSET
+
+    @property
+    def is_script(self) -> bool:
+        """Whether a program trains through the site API: one that each site starts, or that of a bundle."""
+        return self.name == SCRIPT_TASK or (self.name == FLOWER_TASK and bool(self.bundle))
 
 
 class Data(Section, frozen=True):
@@ -347,6 +358,7 @@ class Data(Section, frozen=True):
         decimal: for ``table``, the decimal mark in columns whose values allow either, such as 38.000. In a study with
             differential privacy, it is that of all columns.
         date_format: for ``table``, the ``strptime`` format of dates that are ambiguous or look like numbers.
+        node_config: a Flower app's ``context.node_config``. None of it leaves the site.
     """
 
     source: SourceName = "digits"
@@ -361,6 +373,7 @@ class Data(Section, frozen=True):
     values: dict[str, dict[str, str | int | float | bool]] | UnsetType = UNSET
     decimal: Literal[".", ","] | UnsetType = UNSET
     date_format: str | UnsetType = UNSET
+    node_config: dict[str, str | int | float | bool] | UnsetType = UNSET
 
 
 class Envelopes(Section, frozen=True):
@@ -465,7 +478,9 @@ class StudiesSettings(Section, frozen=True):
     """This site's policy for taking part in studies.
 
     Attributes:
-        accept: ``ask``: only studies that the operator approves. ``all``: every study that a member starts.
+        accept: ``ask``: only studies that the operator approves. ``all``: every study that a member starts, unless
+            it has a bundle.
+        accept_code: whether ``all`` includes studies with a bundle, so that any member can run code at this site.
         code: the directory with the modules of tasks that are not installed as packages.
         first: a study file, which is started automatically if the cluster has never had a study.
         first_optional: whether ``first`` may be missing when the node starts. No study then starts automatically.
@@ -475,6 +490,7 @@ class StudiesSettings(Section, frozen=True):
     code: Path | None = None
     first: Path | None = None
     first_optional: bool = False
+    accept_code: bool = False
 
 
 class Operator(Section, frozen=True):

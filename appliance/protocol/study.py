@@ -124,6 +124,7 @@ class InitialModel(Struct, frozen=True, forbid_unknown_fields=True):
         multi_label: true, and otherwise unset, if a sample may belong to any number of the classes.
         source: the committed model from which it was made, if ``initial`` names its study or export. From protocol 3.
         has_roles: true, and otherwise unset, if the model describes which of its tensors are statistics.
+        bundle: the digest of the archive with the study's code. Each reader verifies its files against ``task.bundle``.
     """
 
     digest: Digest
@@ -135,6 +136,7 @@ class InitialModel(Struct, frozen=True, forbid_unknown_fields=True):
     multi_label: bool | UnsetType = UNSET
     source: Digest | UnsetType = UNSET
     has_roles: bool | UnsetType = UNSET
+    bundle: Digest | UnsetType = UNSET
 
     @property
     def is_multi_label(self) -> bool:

@@ -8,7 +8,7 @@ import msgspec
 from appliance.common.absence_reasons import format_names
 from appliance.common.ids import NodeName, StudyName
 from appliance.protocol.metrics import BUILTIN_METRICS, REGRESSION_METRICS
-from appliance.protocol.settings import MIN_UPDATES, Delivery, Rounds, Training
+from appliance.protocol.settings import FLOWER_TASK, MIN_UPDATES, Delivery, Rounds, Training
 from appliance.protocol.stored_texts import display_text
 from appliance.protocol.strategies import STRATEGIES
 from appliance.protocol.study import Study
@@ -50,6 +50,8 @@ def _study_errors(study: Study, members: int | None) -> Iterator[str]:
     yield from study.kind.find_errors(study)
     if study.has_trees:
         yield from _tree_errors(study)
+    if study.task.bundle:
+        yield from _bundle_errors(study)
     if study.validation_sites:
         yield from _validation_site_errors(study)
     yield from _size_errors(study, members)
@@ -127,6 +129,15 @@ def _tree_errors(study: Study) -> Iterator[str]:
         _ = study.tree_settings
     except msgspec.ValidationError:
         yield "task.options.trees: may have learning_rate (up to 0.25), max_depth (1 to 6) and l2 (1 or more)"
+
+
+def _bundle_errors(study: Study) -> Iterator[str]:
+    if study.task.code:
+        yield "task.code: has no effect with task.bundle; remove this key"
+    if study.task.is_script and not study.kind.has_model:
+        yield f"task.kind: {study.task.name} trains a model; remove this key"
+    if study.task.name == FLOWER_TASK and study.privacy.epsilon is not None:
+        yield "privacy.epsilon: is not available for a Flower app, whose own noise the node can't account for"
 
 
 def _validation_site_errors(study: Study) -> Iterator[str]:

@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from appliance.common.errors import NodeGoneError, OperatorError
-from appliance.common.ids import StudyName, Version, compute_digest
+from appliance.common.ids import Digest, StudyName, Version, compute_digest
+from appliance.protocol.bundle import Bundle
 from appliance.protocol.operator_requests import Request
 from appliance.protocol.study import Study
 from appliance.sdk.model_versions import default_study, resolve_alias
@@ -124,12 +125,19 @@ class NodeApi:
             except http.client.IncompleteRead:
                 raise OperatorError("the node did not send all of the evidence; see its log") from None
 
-    def start_study(self, study: Study, initial: bytes | None) -> None:
+    def bundle(self, digest: Digest) -> Bundle:
+        """Return the code with this value of ``task.bundle``, verified. Raises OperatorError."""
+        return Bundle.decode(self.get(f"/v1/bundles/{digest}"), digest)
+
+    def start_study(self, study: Study, initial: bytes | None, bundle: Bundle | None = None) -> None:
         """Start a study on the cluster. ``initial`` is its initial model, if the study names a file."""
-        query = ""
-        if initial is not None:
-            query = f"?initial={self._post('/v1/models', initial, LONG_TIMEOUT_S).decode()}"
-        self._post(f"/v1/studies{query}", msgspec.json.encode(study), LONG_TIMEOUT_S)
+        uploads = {"initial": initial, "bundle": None if bundle is None else bundle.encode()}
+        digests = {
+            key: self._post("/v1/models", content, LONG_TIMEOUT_S).decode()
+            for key, content in uploads.items()
+            if content is not None
+        }
+        self._post(f"/v1/studies?{urllib.parse.urlencode(digests)}", msgspec.json.encode(study), LONG_TIMEOUT_S)
 
     def submit_request(self, request: Request) -> None:
         """Send a request to the leader through this node, and wait for it to complete."""

@@ -21,6 +21,7 @@ from msgspec import UNSET
 
 from appliance.common.errors import NodeGoneError, OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
+from appliance.config.bundle_files import changed_source_warning, read_study_bundle
 from appliance.config.config import DEFAULT_PATH, load
 from appliance.config.study_file import load_study, read_initial_model, study_from_mapping
 from appliance.protocol.guarantee import Guarantee
@@ -215,7 +216,10 @@ class Node:
             parsed, folder = study_from_mapping(study), Path()
         else:
             parsed, folder = load_study(Path(study)), Path(study).parent
-        approval.approve_and_start(self._file, parsed, read_initial_model(parsed, folder))
+        if warning := changed_source_warning(parsed, folder):
+            log.warning("%s", warning)
+        initial, bundle = read_initial_model(parsed, folder), read_study_bundle(parsed, folder)
+        approval.approve_and_start(self._file, parsed, initial, bundle)
         return parsed.name
 
     def approve(self, study: str, digest: str = "") -> None:

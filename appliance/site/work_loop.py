@@ -11,7 +11,7 @@ from typing import Any
 
 from appliance.common.errors import NodeGoneError, OperatorError
 from appliance.site.connection import RETRY_S, Connection, Ending, RoundOverError
-from appliance.site.order_source import OrderSource, reject_analysis
+from appliance.site.order_source import OrderSource
 from appliance.site.program_model import ProgramModel
 from appliance.site.work import Result, Work, send_result
 
@@ -178,8 +178,9 @@ class WorkLoop:
                     is_overdue = time.monotonic() > deadline
                     if not self.model.has_first or not (is_overdue or (has_ended and self.latest_metrics is not None)):
                         continue
-                    order = node.poll(self._orders.study)
-                    if order and order["kind"] == "first" and not done.is_set() and not reject_analysis(node, order):
+                    order = self._orders.poll(node)
+                    is_first = order and order["kind"] == "first" and not done.is_set()
+                    if order and is_first and not self._orders.reject(node, order):
                         self._submit_initial_model(node, order)
 
     def _submit_initial_model(self, node: Connection, order: Mapping[str, Any]) -> None:

@@ -1,13 +1,14 @@
 """Work orders from a node to its trainer, and their results."""
 
 from concurrent.futures import Future
-from typing import Literal
+from typing import Annotated, Literal
 
-from msgspec import Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
 
 from appliance.common.data_problems import DataProblem, Overlap
 from appliance.common.errors import OperatorError, PrivacyError, TrainerDiskFullError
 from appliance.common.ids import Digest, Round, StudyName
+from appliance.protocol.messages import CodeFailure
 from appliance.protocol.model_metadata import Accuracy, ClassCount, Loss, MetricNames, RoundKind, SampleCount
 from appliance.protocol.settings import NonNegative
 from appliance.protocol.stored_texts import is_disk_full
@@ -128,10 +129,40 @@ class SiteInfo(Struct, frozen=True):
 
     Attributes:
         studies: the state of each study, or None if this node does not currently know them.
+        refused: the studies that this site has refused.
+        work, work_study: the number of the unfinished work and the digest of its study; None if there is none.
     """
 
     name: str = ""
     studies: dict[StudyName, str] | None = None
+    refused: tuple[StudyName, ...] = ()
+    work: int | None = None
+    work_study: Digest | None = None
+
+
+class FollowedRound(Struct, frozen=True):
+    """The model after a round, and its pooled metrics by name, which are None until the sites have evaluated it."""
+
+    model: Digest
+    is_stored: bool
+    metrics: dict[str, float] | None
+
+
+class FollowedStudy(Struct, frozen=True):
+    """A Flower study that this site has started, and whose ServerApp it must run. ``id`` is its ``start_id``."""
+
+    study: Study
+    id: str
+    is_finished: bool
+    rounds: list[FollowedRound]
+
+
+class ServerAppOutcome(Struct, frozen=True, forbid_unknown_fields=True):
+    """How the ServerApp of a ``FollowedStudy`` has ended. ``text`` is the cause of a failure, or else its directory."""
+
+    id: str
+    kind: Literal["agreed", "stopped", "failed"]
+    text: Annotated[str, Meta(max_length=5000)]
 
 
 class Assignment:
@@ -141,6 +172,7 @@ class Assignment:
         fraction_done: the progress, 0 to 1.
         problem: a warning for the operator that does not stop the work, or empty.
         data_problem: the kind of problem that the trainer has found in its data, if any.
+        code_failure: where the code of the study's bundle has raised an exception, if it has.
         overlap: the result of the trainer's check of its validation set. A program may have none.
         ending: ``pause`` or ``stop`` if the work was cancelled, else empty.
         validation_metrics: metrics of the new weights, or None until the trainer has reported them.
@@ -151,6 +183,7 @@ class Assignment:
         self.fraction_done = 0.0
         self.problem = ""
         self.data_problem: DataProblem | None = None
+        self.code_failure: CodeFailure | UnsetType = UNSET
         self.overlap: Overlap = "unknown" if any(order.origins.values()) else "none"
         self.ending: Ending = ""
         self.validation_metrics: ValidationMetrics | None = None

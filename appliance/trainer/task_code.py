@@ -9,12 +9,15 @@ import importlib.metadata
 import importlib.util
 import os
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest
+from appliance.config.bundle_files import read_bundle
 from appliance.protocol.settings import IMAGE_TASK, SCRIPT_TASK, TaskSettings
+from appliance.trainer.pinned_source import pin_sources
+from appliance.trainer.programs.probe import find_package_mismatches
 
 ENTRY_POINT_GROUP = "p2pfl_node.tasks"
 """The entry point group under which installed packages register tasks."""
@@ -62,11 +65,21 @@ def code_digest(name: str, code_dir: Path | None) -> Digest | None:
     Raises:
         OperatorError: the module is not on this machine, or can't be read.
     """
-    if name in BUILT_IN:
-        return None
-    top_module = resolve_factory(name).partition(":")[0].partition(".")[0]
+    return None if name in BUILT_IN else _hash_sources(*_read_sources(name, code_dir))
+
+
+def _top_module(name: str) -> str:
+    return resolve_factory(name).partition(":")[0].partition(".")[0]
+
+
+def _read_sources(name: str, code_dir: Path | None) -> tuple[Path, dict[Path, bytes]]:
+    """Return the directory of a task's module or package, and its source files."""
     try:
-        return _hash_source(_find_source(top_module, code_dir))
+        root = _find_source(_top_module(name), code_dir)
+        if root.name == "__init__.py":
+            list(os.walk(root.parent, onerror=_raise_if_importable))  # rglob skips unreadable directories in silence
+        files = sorted(root.parent.rglob("*.py")) if root.name == "__init__.py" else [root]
+        return root.parent, {file: file.read_bytes() for file in files}
     except PermissionError as error:
         importlib.invalidate_caches()  # a change of permissions does not refresh the cached directory listing
         raise OperatorError(
@@ -81,14 +94,10 @@ def _raise_if_importable(error: OSError) -> None:
         raise error
 
 
-def _hash_source(root: Path) -> Digest:
-    if root.name == "__init__.py":
-        list(os.walk(root.parent, onerror=_raise_if_importable))  # rglob skips unreadable directories in silence
-    files = sorted(root.parent.rglob("*.py")) if root.name == "__init__.py" else [root]
+def _hash_sources(root: Path, sources: Mapping[Path, bytes]) -> Digest:
     hasher = hashlib.sha256()
-    for file in files:
-        file_hash = hashlib.sha256(file.read_bytes()).hexdigest()
-        hasher.update(f"{file_hash}  {file.relative_to(root.parent).as_posix()}\n".encode())
+    for file, content in sources.items():
+        hasher.update(f"{hashlib.sha256(content).hexdigest()}  {file.relative_to(root).as_posix()}\n".encode())
     return f"sha256:{hasher.hexdigest()}"
 
 
@@ -124,7 +133,7 @@ def _find_errors(task: TaskSettings, code_dir: Path | None) -> Iterator[Operator
             f'task.name: {task.name} trains a model; remove task.kind, or use the analysis "{STATISTICS}"'
         )
         return
-    if task.name != SCRIPT_TASK:  # only the script can verify its code
+    if task.name != SCRIPT_TASK and not task.bundle:  # only the script can verify its code
         try:
             actual = None if is_statistics(task) else code_digest(task.name, code_dir)
         except OperatorError as error:
@@ -138,22 +147,13 @@ def _find_errors(task: TaskSettings, code_dir: Path | None) -> Iterator[Operator
             yield CodeMismatchError(
                 f"task.code: the study needs {task.code}, but the code of {task.name} here is {actual or 'built in'}"
             )
-    yield from map(OperatorError, _package_mismatches(task.packages.items()))
-    yield from map(OperatorError, _file_mismatches(task.files.items(), code_dir))
+    if not (task.bundle and task.is_script):  # that has the site's own interpreter
+        yield from map(OperatorError, find_package_mismatches(task.packages))
+    yield from map(OperatorError, find_file_mismatches(task, code_dir))
 
 
-def _package_mismatches(required: Iterable[tuple[str, str]]) -> Iterable[str]:
-    for package, version in required:
-        try:
-            actual = importlib.metadata.version(package)
-        except importlib.metadata.PackageNotFoundError:
-            actual = "not installed"
-        if actual.partition("+")[0] != version:
-            yield f"task.packages: the study needs {package} {version}, but here it is {actual}"
-
-
-def _file_mismatches(required: Iterable[tuple[str, Digest]], code_dir: Path | None) -> Iterable[str]:
-    for name, digest in required:
+def find_file_mismatches(task: TaskSettings, code_dir: Path | None) -> Iterator[str]:
+    for name, digest in task.files.items():
         if code_dir is None:
             yield f"task.files: the study needs {name}, but its directory, studies.code, is not set in node.toml"
             continue
@@ -169,6 +169,30 @@ def _file_mismatches(required: Iterable[tuple[str, Digest]], code_dir: Path | No
 
 
 def verify_requirements(task: TaskSettings, code_dir: Path | None) -> None:
-    """Raise OperatorError unless this site has exactly the code, files and packages that the study pins."""
+    """Raise OperatorError unless this site has exactly the code, files and packages that the study pins.
+
+    Importing the task then runs the code that was verified. For a bundle, ``code_dir`` is where it was unpacked.
+    """
     if errors := [*_find_errors(task, code_dir)]:
         raise type(errors[0])("; ".join(map(str, errors)))
+    if task.bundle:
+        _add_bundle_to_path(task, code_dir)
+    elif task.code and task.name != SCRIPT_TASK:
+        root, sources = _read_sources(task.name, code_dir)
+        if _hash_sources(root, sources) != task.code:
+            raise CodeMismatchError(f"task.code: the code of {task.name} has just changed")
+        pin_sources(_top_module(task.name), sources)
+
+
+def _add_bundle_to_path(task: TaskSettings, folder: Path | None) -> None:
+    if folder is None:
+        raise OperatorError("task.bundle: the study's code was not unpacked")
+    read_bundle(folder, task.bundle or "").require_entry(task)
+    if str(folder) not in sys.path:
+        sys.path.insert(0, str(folder))
+    module, spec = _top_module(task.name), None
+    with contextlib.suppress(ImportError, ValueError):
+        spec = importlib.util.find_spec(module)
+    places = [*(spec.submodule_search_locations or [spec.origin or ""])] if spec else [""]
+    if not Path(places[0]).is_relative_to(folder):
+        raise OperatorError(f"task.name: an installed module is named {module} too; rename the bundle's")

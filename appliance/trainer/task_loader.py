@@ -36,7 +36,7 @@ def load(
         OperatorError: the local code differs from the study's, or the task can't be created.
     """
     task_code.verify_requirements(settings, code_dir)
-    if settings.code is not None:  # a plug-in
+    if settings.code or settings.bundle:  # a plug-in
         declare_operators()
     module, _, factory = task_code.resolve_factory(settings.name).partition(":")
     is_tabular = f"{module}:{factory}" == task_code.BUILT_IN["tabular"]

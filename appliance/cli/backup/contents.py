@@ -16,8 +16,8 @@ ROUND_STATE = ("update", "locks", "tokens.seed", "collected", "arriving")
 """A round's updates, secret shares and token seed. Restoring them could make a site use a mask or a token twice."""
 TRAINER_ROUND_STATE = ("checkpoint",)
 """Resuming from it could release the same differential privacy noise twice."""
-TRAINER_STATE = ("privacy", "local-layers", "own", "analyses", "trained-samples")
-"""The ledgers, local layers, local models, and the digests of rows. The site's data may be there too."""
+TRAINER_STATE = ("privacy", "local-layers", "own", "analyses", "trained-samples", "programs")
+"""The ledgers, local layers, local models, digests of rows, and what bundles wrote. The data may be there too."""
 REPLICATED_STATE = ("consensus", "models", "evidence")
 ASIDE_PREFIX = "before-restore-"
 """Begins the name of a directory with the files that a restore has replaced."""
@@ -33,9 +33,9 @@ def is_backed_up(area: str, name: str) -> bool:
 
 
 def site_owned_paths(config: Config) -> list[Path]:
-    """Return the data and the task code, which a backup leaves out."""
+    """Return the data, the task code and the interpreter, which a backup leaves out."""
     paths = (*(path for data in config.data.values() for path in (data.path, data.held_out)), config.studies.code)
-    return list(dict.fromkeys(path for path in paths if path is not None))
+    return list(dict.fromkeys(path for path in (*paths, config.trainer.python) if path is not None))
 
 
 def configuration_files(config: Config, directory: Path) -> list[Path]:

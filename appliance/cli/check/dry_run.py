@@ -73,7 +73,7 @@ def dry_run(config: Config, study: Study, initial: bytes | None, python: str = "
         result, failure = msgspec.msgpack.decode(response.read_bytes(), type=tuple[DryRun, _Failure | None])
     if failure is not None:
         raise (CodeMismatchError if failure.is_code_mismatch else OperatorError)(failure.reason)
-    return DryRun("\n".join([*_report_rows("python", [python]), result.report]), result.model)
+    return DryRun("\n".join([*report_rows("python", [python]), result.report]), result.model)
 
 
 def _serve(directory: Path) -> None:
@@ -90,7 +90,7 @@ def _run_analysis(config: Config, study: Study) -> DryRun:
     from appliance.cli.check.analysis import dry_run_analysis  # noqa: PLC0415 - only analyses need it
 
     report = dry_run_analysis(config, study)
-    return DryRun("\n".join(row for heading, lines in report.items() for row in _report_rows(heading, lines)))
+    return DryRun("\n".join(row for heading, lines in report.items() for row in report_rows(heading, lines)))
 
 
 def _run_training(config: Config, study: Study, initial: bytes | None) -> DryRun:
@@ -116,7 +116,7 @@ def _run_training(config: Config, study: Study, initial: bytes | None) -> DryRun
             training, validation = len(trainer.task.training), len(trainer.task.held_out)
             rounding = rounding_report(study.privacy, training, validation)
             warning = no_metrics_warning(study.privacy, validation, MIN_VALIDATION_SAMPLES)
-            lines = [report, *_report_rows("columns", columns), *_report_rows("rounding", rounding), warning]
+            lines = [report, *report_rows("columns", columns), *report_rows("rounding", rounding), warning]
             return DryRun("\n".join(filter(None, lines)), metadata)
         except StateError as error:  # the operator must find the ledger, not its copy
             raise OperatorError(str(error.for_original(f"{trainer_dir(config)}/privacy", f"{cache}/privacy"))) from None
@@ -132,7 +132,7 @@ def _copy_privacy_ledger(config: Config, study: Study, directory: Path) -> None:
             (directory / name).write_bytes(content)
 
 
-def _report_rows(heading: str, lines: Iterable[str]) -> list[str]:
+def report_rows(heading: str, lines: Iterable[str]) -> list[str]:
     return [f"  {'' if index else heading:12}{wrap_warning(text, ' ' * 14)}" for index, text in enumerate(lines)]
 
 

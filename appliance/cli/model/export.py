@@ -1,7 +1,9 @@
 """``p2pfl-node model export``: writes a committed model to a file."""
 
 import textwrap
+from collections.abc import Callable
 from pathlib import Path
+from typing import NamedTuple
 
 import click
 
@@ -10,12 +12,23 @@ from appliance.cli.model.export_formats import Export
 from appliance.cli.shared.model_options import VERSION, check_overwrite, model_api, study_option
 from appliance.cli.shared.options import config_option
 from appliance.cli.shared.progress import show_progress
+from appliance.cli.shared.service_user import TRAINER_USER, run_as_service
 from appliance.common.errors import OperatorError
 from appliance.common.ids import StudyName, Version
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.config.config import load
+from appliance.config.approvals import Approvals
+from appliance.config.config import Config, load
+from appliance.protocol.bundle import Bundle
+from appliance.protocol.study import Study
+from appliance.sdk.client import NodeApi
 from appliance.sdk.model_versions import describe_version
 from appliance.system.files import state_errors, write_atomically
+
+
+class _Converted(NamedTuple):
+    content: bytes | dict[str, bytes]
+    metadata: bytes
+    notes: list[str]
 
 
 @click.command(short_help="Export a model version to a file.")
@@ -72,13 +85,18 @@ def export(
     api = model_api(config, study)
     entry = api.lineage_entry(version, study)
     description = describe_version(version, entry)
-    with show_progress(f"reading {description}") as progress:
-        model = api.model(entry)
-        progress.update(f"converting {description}", 1, 3)
-        settings = api.study(entry.study, archived=True).study
-        job = Export(config, settings, entry, model, form, own)
-        content, metadata = job.convert(complete=complete, adapter_config=adapter_config)
-        progress.update(f"writing {out.name}", 2, 3)
+    with show_progress(f"reading {description}"):
+        model, settings = api.model(entry), api.study(entry.study, archived=True).study
+    job = Export(config, settings, entry, model, form, own, _approved_bundle(file, config, api, settings))
+
+    def convert() -> _Converted:
+        with show_progress(f"converting {description}"), job.cleanup:
+            return _Converted(*job.convert(complete=complete, adapter_config=adapter_config), job.notes)
+
+    # Another site's code must not run as root, beside the node's keys.
+    is_foreign = settings.task.bundle and not settings.task.is_script
+    content, metadata, notes = run_as_service(TRAINER_USER, config if is_foreign else None, convert, _Converted)
+    with show_progress(f"writing {out.name}"):
         if isinstance(content, dict):
             with state_errors("create", out):
                 out.mkdir(exist_ok=True)
@@ -88,5 +106,22 @@ def export(
             if path.read_bytes() != written:
                 raise OperatorError(f"{path} differs from what was written to it; check the disk")
     click.echo(f"{out}: {description}, {form}, {sum(map(len, files.values()))} bytes; {metadata_file}: metadata")
-    for note in job.notes:
+    for note in notes:
         click.echo(textwrap.fill(escape_unprintable(note), 80, break_on_hyphens=False), err=True)
+
+
+def _approved_bundle(file: Path, config: Config, api: NodeApi, study: Study) -> Callable[[], Bundle | None]:
+    """Read a task's bundle. The result raises OperatorError if this site may not run it: most formats don't need to."""
+    try:
+        if study.task.bundle and not study.task.is_script:
+            Approvals.of_node(file, config.studies).require(study)
+            bundle = api.bundle(study.task.bundle)
+            return lambda: bundle
+    except OperatorError as error:
+        problem = f"this format runs the study's code, but {error}"
+
+        def refuse() -> None:
+            raise OperatorError(problem)
+
+        return refuse
+    return lambda: None

@@ -1,7 +1,9 @@
 """Converts a committed model to each format of ``model export``. Only some formats need PyTorch and the task."""
 # ruff: noqa: PLC0415 - the trainer's modules import PyTorch
 
+import contextlib
 import functools
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -21,10 +23,11 @@ from appliance.config.config import Config
 from appliance.config.exported_model import converted_metadata
 from appliance.config.initial_schema import model_schema
 from appliance.config.tabular_options import parse_options
-from appliance.protocol.settings import SCRIPT_TASK
+from appliance.protocol.bundle import Bundle
 from appliance.protocol.study import Study
 from appliance.sdk.views.models import LineageEntry
 from appliance.tables.read_mode import read_mode
+from appliance.trainer.bundle_folder import code_folder
 
 if TYPE_CHECKING:
     from appliance.trainer.local_layer_store import LocalLayerStore
@@ -35,7 +38,7 @@ METADATA_FILE = "p2pfl-node.json"
 _LOCAL_MODEL_WARNING = (
     "this program includes a local model trained on one site's data alone; it should not leave that site"
 )
-_COMPLETE_TASKS = (SCRIPT_TASK, "ann", "cnn", "tabular")
+_COMPLETE_TASKS = ("ann", "cnn", "tabular")
 """The tasks whose models hold the whole state dict. A program's is whatever it submits."""
 _OWN_NEEDS_PROGRAM = "--own combines the global model and this site's part into one program: add --format torch"
 
@@ -46,7 +49,9 @@ class Export:
 
     Attributes:
         own: whether to include this site's local model or local layers.
+        bundle: returns the study's code, if it has any.
         notes: what the operator must know to use the result.
+        cleanup: removes the unpacked bundle.
     """
 
     config: Config
@@ -55,7 +60,9 @@ class Export:
     model: bytes
     form: str
     own: bool
+    bundle: Callable[[], Bundle | None] = lambda: None
     notes: list[str] = field(default_factory=list)
+    cleanup: contextlib.ExitStack = field(default_factory=contextlib.ExitStack)
 
     def convert(self, *, complete: bool, adapter_config: Path | None) -> tuple[bytes | dict[str, bytes], bytes]:
         """Return the file, or a directory's files by name, and the metadata."""
@@ -80,7 +87,7 @@ class Export:
         # As in ``Network.load``, which gave the metrics: quantization may have made a variance negative.
         statistics = [each.name for each in read_layout_with_roles(self.model) if role_of(each) == "statistic"]
         negative = [name for name in statistics if name.endswith("running_var") and (arrays[name] < 0).any()]
-        clamped = {} if self.study.task.name == SCRIPT_TASK else {name: arrays[name].clip(0) for name in negative}
+        clamped = {} if self.study.task.is_script else {name: arrays[name].clip(0) for name in negative}
         arrays |= clamped
         metadata = {**(self._schema or Schema()).to_metadata(), **read_metadata(self.model)}
         if complete and not self._is_complete:
@@ -158,7 +165,7 @@ class Export:
 
     @property
     def _is_complete(self) -> bool:
-        return self.study.task.name in _COMPLETE_TASKS
+        return self.study.task.is_script or self.study.task.name in _COMPLETE_TASKS
 
     @functools.cached_property
     def _schema(self) -> Schema | None:
@@ -167,14 +174,16 @@ class Export:
     @functools.cached_property
     def _task(self) -> "Task":
         settings, config = self.study.task, self.config
-        if settings.name == SCRIPT_TASK:
+        if settings.is_script:
             raise OperatorError("only the sites' own program has this study's network; use --format safetensors")
         if settings.data not in config.data:
             raise OperatorError(f"this site has no dataset {settings.data}, which is needed to create the task")
         from appliance.trainer import task_loader
 
         data, mode = config.data[settings.data], read_mode(self.study)
-        task = task_loader.load(settings, data, config.state / "data", config.studies.code, mode)
+        code = self.cleanup.enter_context(code_folder(self.bundle(), settings, config.studies.code))
+        cache = code.parent / "data" if code and settings.bundle else config.state / "data"
+        task = task_loader.load(settings, data, cache, code, mode)
         if difference := find_schema_difference(self._schema or Schema(), task.model_schema()):
             raise OperatorError(f"this site's task no longer matches the model: {difference}")
         return task

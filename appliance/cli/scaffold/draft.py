@@ -3,6 +3,8 @@
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from appliance.protocol.bundle import Bundle
+
 
 def short_path(path: Path) -> Path:
     """Return a path relative to the working directory if it is below it."""
@@ -18,6 +20,7 @@ class Draft:
         report: what was inferred, as headings with their texts.
         copied: the values from this site's table that the file contains, by column.
         code: the source files to write with it.
+        bundle, source: the code that the study carries, and the directory that it comes from.
     """
 
     text: str
@@ -25,3 +28,5 @@ class Draft:
     warnings: list[str] = field(default_factory=list)
     copied: dict[str, list[str]] = field(default_factory=dict)
     code: dict[Path, str] = field(default_factory=dict)
+    bundle: Bundle | None = None
+    source: Path | None = None

@@ -32,7 +32,7 @@ def draft_from_template(name: str, template: str, code_dir: Path, target: Target
         task = pair("name", SCRIPT_TASK, "each site runs its own training program")
         task += _render_pin(name, compute_digest(source.encode()))
         task += comment("Remove the key code if the sites' scripts differ.")
-        task += f"\n[task.options]\n{pair('script', file.name, 'the file that code pins, beside this one')}"
+        task += f"\n[task.options]\n{pair('script', file.name, 'the file with the program')}"
     else:
         file, source, task = render_plugin(name, template, code_dir)
         task += f"\n[task.options]\n{_render_options(template, classes)}"
@@ -131,6 +131,8 @@ def _replace_string(text: str, old: str, new: str, is_wanted: Callable[[dict[str
 
 
 def _current_digest(task: TaskSettings, study_file: Path, code_dir: Path | None) -> Digest | None:
+    if task.bundle:
+        return None
     if task.name != SCRIPT_TASK:
         return None if is_statistics(task) else code_digest(task.name, code_dir)
     return task.code and script_digest(task, study_file)

@@ -68,7 +68,7 @@ def render(name: str, task: str, training: Training | None, watch: str, target: 
     last, patience, interval_s = (ROUNDS, PATIENCE, 1.0) if training else (TREE_ROUNDS, TREE_PATIENCE, 0.0)
     return "".join(
         [
-            _render_head(name, target),
+            render_head(name, target),
             task,
             _render_training(training) if training else "",
             "\n[rounds]\n",
@@ -82,7 +82,7 @@ def render(name: str, task: str, training: Training | None, watch: str, target: 
             else "",
             "\n[privacy]\n",
             "" if training else comment("Members see noisy sums of histograms. This is not differential privacy."),
-            _render_privacy(target, has_norms=training is not None),
+            render_privacy(target, has_norms=training is not None),
         ]
     )
 
@@ -94,7 +94,7 @@ def render_analysis(name: str, task: str, target: Target) -> str:
     is_small = target.members < MIN_UPDATES
     return "".join(
         [
-            _render_head(name, target),
+            render_head(name, target),
             pair("kind", "analysis"),
             task,
             "\n",
@@ -123,7 +123,7 @@ def with_sites(text: str, sites: Sequence[str]) -> str:
     raise OperatorError(f"the study file's layout can't be edited; set privacy.sites = {format_value([*sites])} in it")
 
 
-def _render_head(name: str, target: Target) -> str:
+def render_head(name: str, target: Target) -> str:
     return "".join(
         [
             comment("A p2pfl-node study. All members receive its settings, but not its comments."),
@@ -146,7 +146,7 @@ def _render_training(training: Training) -> str:
     )
 
 
-def _render_privacy(target: Target, *, has_norms: bool) -> str:
+def render_privacy(target: Target, *, has_norms: bool) -> str:
     if target.members < MIN_UPDATES:
         return "".join(
             [

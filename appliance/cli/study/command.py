@@ -15,10 +15,12 @@ from rich.text import Text
 from appliance.cli.check.start import find_origin
 from appliance.cli.shared import disclosure
 from appliance.cli.shared.analysis_disclosure import disclosure_sections
+from appliance.cli.shared.bundles import find_local_bundle
 from appliance.cli.shared.disclosure import format_warning
 from appliance.cli.shared.options import config_argument, config_option, is_given, with_config
 from appliance.cli.shared.rendering import console, details_grid, table
 from appliance.cli.shared.site_results import print_site_results
+from appliance.cli.study.code import code, read_command, review_code
 from appliance.cli.study.metrics import metrics
 from appliance.cli.study.new import new
 from appliance.cli.study.result import result
@@ -34,6 +36,7 @@ from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName, short_digest
 from appliance.common.text_sanitizing import escape_unprintable
+from appliance.config.approvals import Approvals
 from appliance.config.config import Config, load
 from appliance.config.initial_schema import missing_schema_warning
 from appliance.config.study_file import load_study, load_study_with_warning, read_initial_model, render_study
@@ -44,6 +47,7 @@ from appliance.node.status.formatting import (
     format_study_metric,
     pause_command,
 )
+from appliance.protocol.bundle import Bundle
 from appliance.protocol.metrics import MetricSpec
 from appliance.protocol.operator_requests import SetStudyState
 from appliance.protocol.privacy_limit import find_budget_conflict
@@ -72,7 +76,7 @@ _TEXT_WIDTH = 64
 """Redirected output is not wrapped, and all rows are padded to the longest."""
 
 
-@click.group(commands=[metrics, new, result, wait], short_help="Start, approve, inspect and control studies.")
+@click.group(commands=[code, metrics, new, result, wait], short_help="Start, approve, inspect and control studies.")
 def study() -> None:
     """Start, approve, inspect and control studies (training or analyses). Every command works on any node."""
 
@@ -90,11 +94,11 @@ def start(file: Path, study_file: Path, *, follows: bool) -> None:
     """Start the study in FILE on the cluster. This approves it for this site; the other sites decide for themselves."""
     config = load(file)
     api, (new_study, notice) = NodeApi(config.state), load_study_with_warning(study_file, len(config.cluster.members))
-    initial = read_initial_model(new_study, study_file.parent)
+    initial, bundle = read_initial_model(new_study, study_file.parent), find_local_bundle(new_study, study_file)
     name = new_study.name
     if notice:
         click.echo(notice, err=True)
-    submit = functools.partial(_submit_study, file, api, new_study, initial, gives_up=follows)
+    submit = functools.partial(_submit_study, file, api, new_study, initial, bundle, gives_up=follows)
     with explain_interrupt(f"interrupted; to see whether {name} was started: p2pfl-node study list"):
         if follows:
             start_when_ready(api, new_study, submit, skips_first=_first_is_trial(config))
@@ -104,7 +108,8 @@ def start(file: Path, study_file: Path, *, follows: bool) -> None:
         click.echo(f"started the study {name}")
         follow_study(api, name)
         return
-    view = await_automatic_approvals(api, name) if config.studies.accept == "all" else api.study(name).view
+    is_automatic = Approvals.of_node(file, config.studies).is_automatic(new_study)
+    view = await_automatic_approvals(api, name) if is_automatic else api.study(name).view
     click.echo(f"started the study {name}; it {view.text}")
     if view.lacks and view.command:
         click.echo(with_config(describe_command(view)))
@@ -130,14 +135,18 @@ def _describe_wait(view: StudyView) -> Iterator[str]:
         yield f"to train {view.name} first: {with_config(pause_command(view.behind))}"
 
 
-def _submit_study(file: Path, api: NodeApi, new_study: Study, initial: bytes | None, *, gives_up: bool) -> None:
+def _submit_study(
+    file: Path, api: NodeApi, new_study: Study, initial: bytes | None, bundle: Bundle | None, *, gives_up: bool
+) -> None:
     # Searching all lineages is needed only for a file that has no schema itself.
     origin = find_origin(api, initial) if initial and missing_schema_warning(new_study, initial, None) else None
     if warning := missing_schema_warning(new_study, initial, origin):
         click.echo(format_warning(warning), err=True)
     suffix = " and creating the initial model" if new_study.kind.has_model and not new_study.is_evaluation_only else ""
+    if bundle is not None:
+        click.echo(f"sending {len(bundle.files)} files of code to all members", err=True)
     click.echo(f"testing the study on this site's trainer{suffix}", err=True)
-    run_on_trainer(api, lambda: approval.approve_and_start(file, new_study, initial), gives_up=gives_up)
+    run_on_trainer(api, lambda: approval.approve_and_start(file, new_study, initial, bundle), gives_up=gives_up)
 
 
 @study.command(name="list")
@@ -184,6 +193,8 @@ def show(file: Path, name: str) -> None:
     for line in _describe_wait(view):
         click.echo(line)
     console().print("", grid, "", sep="\n")
+    if details.study.task.bundle:
+        click.echo(read_command(details.study))
     here = view.sites.get(config.node)
     if view.state != "finished" and here is not None and here.absence in disclosure.NOT_APPROVED:
         # Outside the table, whose cells wrap, so that the command can be copied.
@@ -235,9 +246,11 @@ def _review_rows(details: StudyDetails, config: Config, studies: list[StudyDetai
     )
     for index, line in enumerate(_column_report(details.study, data_config)):
         yield "" if index else "columns", line
-    yield "task", f"{task.name}, {'built in' if task.code is None else f'code {short_digest(task.code)}'}"
+    code_rows, missing_packages = review_code(details.study, config)
+    for heading, texts in code_rows:
+        yield heading, "\n".join(map(_fill, texts))
     yield from (_training_rows if details.study.kind.has_model else _analysis_rows)(details, config.node, studies)
-    unmet = find_mismatches(task, config.studies.code)
+    unmet = [*find_mismatches(task, config.studies.code), *map(_fill, missing_packages)]
     if conflict := find_budget_conflict(details.study, config.data):
         unmet.append(conflict)
     if data_config is None:
@@ -250,6 +263,10 @@ def _review_rows(details: StudyDetails, config: Config, studies: list[StudyDetai
     for heading, texts in (("sites", sites), ("notes", details.view.notes)):
         for index, text in enumerate(texts):
             yield "" if index else heading, textwrap.fill(text, _TEXT_WIDTH, subsequent_indent="  ")
+
+
+def _fill(text: str) -> str:
+    return textwrap.fill(escape_unprintable(text), _TEXT_WIDTH, subsequent_indent="  ", break_on_hyphens=False)
 
 
 def _describe_site(details: StudyDetails, site: NodeName) -> str:

@@ -14,11 +14,13 @@ from click.core import ParameterSource
 
 from appliance.cli.check.start import StartCheck
 from appliance.cli.scaffold.draft import Draft
-from appliance.cli.scaffold.from_code import TEMPLATES, draft_from_study, draft_from_task, draft_from_template
+from appliance.cli.scaffold.from_bundle import write_copy
+from appliance.cli.scaffold.from_code import TEMPLATES, draft_from_study
 from appliance.cli.scaffold.study_text import Target, with_sites
 from appliance.cli.shared.disclosure import format_warning
 from appliance.cli.shared.options import FILE, config_argument, config_option, is_given, program_command
 from appliance.cli.shared.wrapping import wrap
+from appliance.cli.study.code_options import CodeOptions, code_options
 from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
 from appliance.common.ids import StudyName
@@ -38,7 +40,7 @@ _FOR_IMAGES = {(None, None), ("pytorch", None), (None, IMAGE_TASK)}
 _MAX_SHOWN_VALUES = 20
 
 
-@click.command(name="new", short_help="Write a study file from a table, images or a template.")
+@click.command(name="new", short_help="Write a study file from a table, images, code or an app.")
 @config_option
 @click.argument("name")
 @click.option("--label", metavar="COLUMN", help="Predict this column from the others; or an outcome or event.")
@@ -56,6 +58,7 @@ _MAX_SHOWN_VALUES = 20
 @click.option("--term", "terms", metavar="COLUMN", multiple=True, help="Statistics: repeat for each.  [default: all]")
 @click.option("--task", metavar="TASK", help="Use an existing task: ann, cnn, script or MODULE:FACTORY.")
 @click.option("--from", "source", metavar="FILE", type=FILE, help="Copy a study file, and pin the code as it is now.")
+@code_options
 @click.option(
     "--data",
     "datasets",
@@ -72,7 +75,7 @@ _MAX_SHOWN_VALUES = 20
 @click.option("--freeze", is_flag=True, help="Images: train only the last layer.")
 @click.option("--size", type=int, metavar="PIXELS", help="Images: resize to this height and width.  [default: 224]")
 @click.option("--group", metavar="REGEX", help="Images: split by the patient that this finds in the relative path.")
-@click.option("--yes", "-y", is_flag=True, help="Copy values from the data without asking.")
+@click.option("--yes", "-y", is_flag=True, help="Copy values from the data, or code, without asking.")
 @click.option("--force", is_flag=True, help="Overwrite NAME.toml. Changed code is never overwritten.")
 def new(
     *,
@@ -92,9 +95,9 @@ def new(
     force: bool,
     time: str | None,
     terms: tuple[str, ...],
-    **image_options: Any,
+    **options: Any,
 ) -> None:
-    """Write the study file NAME.toml. Give one of --label, --template, --task and --from; for images, none.
+    """Write the study file NAME.toml. Give one of --label, --template, --task, --from and --flower; for images, none.
 
     With --label, the columns' types and the classes are inferred from this site's table, and from the other tables
     that init got for nodes on this machine. The study suits the cluster of the node's
@@ -105,21 +108,26 @@ def new(
     With --site, only those members take part, and the quorum and the approvals follow from them. All members still
     store every model.
 
+    With --bundle or --flower, the study carries the .py, .toml and .yaml files of DIR, of which NAME.bundle gets a
+    copy. --flower runs the app at this site, to record what its ServerApp sends.
+
     --template statistics writes an analysis with a summary table. With --label it adds a regression, and with --time
     too, survival curves and a Cox regression. If the first --term is a category, it groups the summary and the curves.
     """
     data = datasets[0] if datasets else None
     name = _validate_name(name.removesuffix(".toml"))
     config, sites = _load_config(file), tuple(dict.fromkeys(sites))
-    images = _find_images(config, name, data) if not (label or source) and (template, task) in _FOR_IMAGES else None
+    code = CodeOptions.take(options, has_code=bool(source or task or template not in (None, "statistics")))
+    is_for_images = not (label or source or code.flower) and (template, task) in _FOR_IMAGES
+    images = _find_images(config, name, data) if is_for_images else None
     others: list[Data] = []
     if images is None:
         _validate_options_without_images(datasets, label=label, template=template, task=task)
     _validate_statistics_options(template, label=label, time=time)
-    sources = [None if template == "statistics" else label, template, task, source]
+    sources = [None if template == "statistics" else label, template, task, source, code.flower]
     _validate_options([images] if images else sources, label=label, task=task, has_data=bool(source and data))
     out = _output_path(name, source, force=force)
-    code_dir = config.studies.code if config else None
+    code_dir = code.bundle or (config.studies.code if config else None)
     target_for = partial(_target, _observe_cluster(config, sites), sites)
     if source is not None:
         draft = draft_from_study(name, source, code_dir or source.absolute().parent)
@@ -128,8 +136,10 @@ def new(
 
         dataset, own = images
         others = _other_data(own, datasets[1:], _local_data(config, file, dataset, own, sites))
-        wanted = ImageChoices(classes, has_code=template is not None, **image_options)
-        draft = draft_from_images(name, [own, *others], wanted, code_dir if config else Path(), target_for(dataset))
+        wanted = ImageChoices(classes, has_code=template is not None, **options)
+        draft = draft_from_images(
+            name, [own, *others], wanted, code_dir if config or code.bundle else Path(), target_for(dataset)
+        )
     elif template in _ANALYSIS_TEMPLATES:
         from appliance.cli.scaffold import analysis_from_table as analysis  # noqa: PLC0415 - needs PyArrow
 
@@ -148,18 +158,26 @@ def new(
         draft = draft_from_table(name, table, choices, target_for(dataset), others)
     else:
         target = target_for(_find_dataset(config, name, data, task))
-        if template is not None:
-            draft = draft_from_template(name, template, (template != "script" and code_dir) or Path(), target, classes)
-        else:
-            draft = draft_from_task(name, str(task), code_dir or Path.cwd(), target)
+        draft = code.draft(out, config, target, template=template, task=str(task), classes=classes)
+    draft = code.attach(draft, out, source)
     text = with_sites(draft.text, sites) if sites else draft.text
     study = parse_valid_study(text, out)
     _require_no_other_code(draft.code)
     _print_report(draft, [*draft.warnings, *_setup_warnings(study, config, file)])
     _confirm_copy(out, draft.copied, *_copy_origin(study, images, others), asks=not yes and sys.stdin.isatty())
+    _write_draft(draft, study, text, out, asks=not yes and sys.stdin.isatty())
+    _print_next_steps(study, out, config)
+
+
+def _write_draft(draft: Draft, study: Study, text: str, out: Path, *, asks: bool) -> None:
+    if draft.bundle is not None:
+        draft.bundle.require_entry(study.task)
+        if asks and not click.confirm("Put these files into the study?", err=True):
+            raise OperatorError("nothing was written; move the files that must stay at this site out of the directory")
+        folder = write_copy(draft.bundle, draft.source, out, replaces=is_given("force") or out.exists())
+        click.echo(f"Copied them to {folder}, which study start sends.")
     for path, content in {**draft.code, out: text}.items():
         _write(path, content)
-    _print_next_steps(study, out, config)
 
 
 def _validate_statistics_options(template: str | None, *, label: str | None, time: str | None) -> None:
@@ -187,7 +205,7 @@ def _validate_options_without_images(
 
 def _validate_options(sources: Sequence[object], *, label: str | None, task: str | None, has_data: bool) -> None:
     if sum(source is not None for source in sources) != 1:
-        raise click.UsageError("give one of --label COLUMN (for a table), --template, --task and --from")
+        raise click.UsageError("give one of --label COLUMN (for a table), --template, --task, --from and --flower")
     if task == "tabular":
         raise click.UsageError("for the task tabular, give --label COLUMN instead of --task")
     if label is None and any(map(is_given, _TABLE_OPTIONS)):
@@ -320,11 +338,11 @@ def _find_dataset(config: Config | None, study: str, given: str | None, task: st
 def _setup_warnings(study: Study, config: Config | None, file: Path) -> list[str]:
     """Return what keeps this node from starting the study, or from keeping its update private."""
     warnings, task = [], study.task
-    is_plugin = ":" in task.name
+    is_plugin = ":" in task.name and not task.bundle
     if config is None:
         code = ", and this directory as studies.code (init --task-folder .)" if is_plugin else ""
         return [f"without --config, the study assumes {MIN_UPDATES} or more sites with the dataset {task.data}{code}."]
-    if task.data not in config.data and task.name != SCRIPT_TASK:
+    if task.data not in config.data and (task.bundle or task.name != SCRIPT_TASK):
         warnings.append(f"{file} has no dataset {task.data}: add [data.{task.data}] with its source and path.")
     if is_plugin and config.studies.code is None:
         warnings.append(
@@ -392,7 +410,7 @@ def _print_next_steps(study: Study, out: Path, config: Config | None) -> None:
     program, option = program_command(), config_argument()
     click.echo(f"Wrote {out}. Review it, and then:")
     click.echo(f"  {program} check {out}{option}")
-    if study.task.name == SCRIPT_TASK:
+    if study.task.name == SCRIPT_TASK and not study.task.bundle:
         socket = shlex.quote(os.path.relpath(config.state / SOCKET)) if config else "STATE/site/site.sock"
         script = shlex.quote(str(study.task.options.get("script", "SCRIPT")))
         click.echo(f"  {program} run --no-trainer{option} &  # at each site")

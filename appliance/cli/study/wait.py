@@ -52,7 +52,7 @@ def wait(file: Path, name: str) -> None:
     """Show a study's progress until it finishes, then print its best model, or how to see its result.
 
     Exits with 1 if the study pauses itself or is deleted, if it lacks a class of some site, or if an analysis fails or
-    is stopped. Ctrl-C leaves the study running.
+    is stopped, or a ServerApp fails. Ctrl-C leaves the study running.
     """
     api = NodeApi(load(file).state)
     with explain_interrupt(f"stopped waiting; this does not affect the study {name}"):
@@ -214,6 +214,8 @@ def follow_study(api: NodeApi, name: StudyName) -> None:
         click.echo(f"latest model: version {view.model.version}; no trained model was evaluated, so none is the best")
     for note in view.notes:
         click.echo(escape_unprintable(note), err=True)
+    if view.server_app == "failed":
+        raise OperatorError(f"the ServerApp of {name} did not follow it to its end")
 
 
 def _poll_until_finished(api: NodeApi, name: StudyName, progress: ProgressReporter) -> StudyView:
@@ -230,7 +232,7 @@ def _poll_until_finished(api: NodeApi, name: StudyName, progress: ProgressReport
         else:
             responded_at, view = time.monotonic(), _find_study(status, name)
             _require_known_classes(status, name)
-            if view is not None and view.state == "finished":
+            if view is not None and view.state == "finished" and not _awaits_server_app(status, view):
                 return view
             _require_can_finish(status, name, view)
             notices = {} if view is None else dict(_notices(status, view))
@@ -240,6 +242,10 @@ def _poll_until_finished(api: NodeApi, name: StudyName, progress: ProgressReport
             progress.log(with_config(line))
         reported = notices
         time.sleep(POLL_INTERVAL_S)
+
+
+def _awaits_server_app(status: Status, view: StudyView) -> bool:
+    return view.server_app == "running" and _why_no_trainer(status) != _TRAINER
 
 
 def _find_study(status: Status, name: StudyName) -> StudyView | None:
@@ -264,7 +270,7 @@ def _require_can_finish(status: Status, name: StudyName, view: StudyView | None)
     if view.is_preempted:
         raise OperatorError(f"the study {name} {view.text}; to continue: {with_config(view.command)}")
     for problem in view.problems:
-        if problem.kind == "study-paused":
+        if problem.kind in ("study-paused", "server-app-failed"):
             raise OperatorError(f"{problem.what} {problem.todo} To resume: {with_config(problem.command)}")
 
 
@@ -291,6 +297,9 @@ def _describe_problem(problem: ProblemView) -> list[str]:
 
 
 def _update_bar(progress: ProgressReporter, view: StudyView) -> None:
+    if view.state == "finished":
+        progress.update("waiting for the ServerApp")
+        return
     if view.state != "training" or not view.kind.has_model:
         progress.update(view.step or with_privacy(view.phrase, view.privacy))
         return

@@ -1,15 +1,17 @@
 """Interfaces that the worker threads depend on, so that tests can substitute fakes."""
 
+from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from cryptography.hazmat.primitives.asymmetric.rsa import RSAPrivateKey
 
 from appliance.cluster.crypto.envelope.keys import PrivateKey
-from appliance.common.ids import StudyName
+from appliance.common.ids import Digest, StudyName
 from appliance.federation.rounds.participant_state import TrainerStatus
+from appliance.protocol.bundle import Bundle
 from appliance.protocol.messages import SiteProblem
-from appliance.site.work_orders import Assignment, IdlePolicy, SiteInfo, WorkResult
+from appliance.site.work_orders import Assignment, FollowedStudy, IdlePolicy, ServerAppOutcome, SiteInfo, WorkResult
 
 
 class KeyPool(AbstractContextManager["KeyPool", None], Protocol):
@@ -24,11 +26,20 @@ class KeyPool(AbstractContextManager["KeyPool", None], Protocol):
     def acquire_token_key(self) -> RSAPrivateKey: ...
 
 
+class StudyCode(NamedTuple):
+    """What a trainer needs from the node to run bundles. Documented in ``appliance.node.handlers``."""
+
+    read_bundle: Callable[[Digest], Bundle]
+    followed: Callable[[], list[FollowedStudy]]
+    on_outcome: Callable[[ServerAppOutcome], Awaitable[None]]
+
+
 class SiteTrainer(Protocol):
     """The node's interface to the site's trainer. Documented in ``appliance.node.api.work_queue``."""
 
     idle_policy: IdlePolicy
     info: SiteInfo
+    code: StudyCode | None
     round_study: StudyName | None
     problems: tuple[SiteProblem, ...]
 

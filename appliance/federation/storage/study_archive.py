@@ -72,7 +72,7 @@ class StudyArchive:
             return False  # such as a study that ended before this site joined
         path = self._directory / key
         models = ModelStore(path)
-        for digest in digests:
+        for digest in digests.union([state.initial.bundle] if state.initial.bundle else ()):
             self._copy_model(digest, models)
         fsync_directory(path)
         write_checksummed(path / "study", _STUDY_MAGIC, msgspec.msgpack.encode(record))

@@ -79,14 +79,15 @@ def admin_routes(backend: BackendSlot) -> list[web.RouteDef]:
 
     async def upload_model(request: web.Request) -> web.Response:
         chunks, size = request.content.iter_chunked(CHUNK_BYTES), request.content_length or 0
-        async with _audited(request, "uploads the initial model for a new study"):
+        async with _audited(request, "uploads the initial model or the code for a new study"):
             return web.Response(text=await backend.node.store_initial_model(chunks, size))
 
     async def start_study(request: web.Request) -> web.Response:
         study = _parse_body(await request.clone(client_max_size=MAX_DOCUMENT_BYTES).read(), Study, "a study")
         initial = _parse_query_value(request.query.get("initial"), Digest | None)
+        bundle = _parse_query_value(request.query.get("bundle"), Digest | None)
         async with _audited(request, f"starts the study {study.name} ({study.digest})"):
-            await backend.node.start_study(study, initial)
+            await backend.node.start_study(study, initial, bundle)
         return web.Response(status=204)
 
     async def submit_request(request: web.Request) -> web.Response:
@@ -116,6 +117,7 @@ def admin_routes(backend: BackendSlot) -> list[web.RouteDef]:
         web.get("/v1/model", get_served_model),
         web.get("/v1/models/{which}", get_model),
         web.get("/v1/evidence", evidence),
+        web.get("/v1/bundles/{digest}", functools.partial(_get_bundle, backend)),
         web.post("/v1/models", upload_model),
         web.post("/v1/studies", start_study),
         web.post("/v1/requests", submit_request),
@@ -124,6 +126,12 @@ def admin_routes(backend: BackendSlot) -> list[web.RouteDef]:
         web.post("/v1/reload", reload),
         web.post("/v1/revocations", revoke),
     ]
+
+
+async def _get_bundle(backend: BackendSlot, request: web.Request) -> web.Response:
+    digest = _parse_query_value(request.match_info["digest"], Digest)
+    with on_operator_error(web.HTTPNotFound):
+        return web.Response(body=backend.node.bundle(digest).encode(), content_type="application/octet-stream")
 
 
 async def _remove_archived(backend: BackendSlot, request: web.Request) -> web.Response:

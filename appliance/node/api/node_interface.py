@@ -9,6 +9,7 @@ from aiohttp import web
 from appliance.analysis.result_view import ResultView
 from appliance.common.ids import Digest, StudyName
 from appliance.common.zero_copy import Buffer
+from appliance.protocol.bundle import Bundle
 from appliance.protocol.operator_requests import Request
 from appliance.protocol.study import Study
 from appliance.sdk.views.members import MembersView
@@ -42,11 +43,14 @@ class NodeBackend(Protocol):
     async def store_initial_model(self, chunks: AsyncIterable[bytes], size: int) -> Digest:
         """Durably store the initial model of a new study on this node. ``size``: its length, or 0 if unknown."""
 
-    async def start_study(self, study: Study, initial: Digest | None) -> None:
+    async def start_study(self, study: Study, initial: Digest | None, bundle: Digest | None = None) -> None:
         """Start a study on the cluster. ``initial`` is the digest of its initial model, if the study names a file.
 
-        Raises OperatorError.
+        ``bundle`` is that of its code's archive, which is stored in the same way. Raises OperatorError.
         """
+
+    def bundle(self, digest: Digest) -> Bundle:
+        """Return the code with this value of ``task.bundle``. Raises OperatorError."""
 
     async def submit_request(self, request: Request) -> None:
         """Send a request to the leader. Raises OperatorError."""

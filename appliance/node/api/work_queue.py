@@ -12,6 +12,7 @@ from appliance.common.ids import Monotonic, StudyName
 from appliance.common.log_throttle import Throttle
 from appliance.federation.rounds.actions import WaitReason
 from appliance.federation.rounds.participant_state import TrainerStatus
+from appliance.federation.runtime.job_dependencies import StudyCode
 from appliance.federation.storage.evaluations import EvaluationStore
 from appliance.node.api.programs import Caller, Program, QueuedJobs
 from appliance.protocol.messages import MAX_SITE_PROBLEMS, SiteProblem
@@ -48,6 +49,7 @@ class WorkQueue:
         evaluations: evaluation results on this site's validation set.
         idle_policy: limits on the trainer's local work while there is no assignment.
         info: this site's name and its studies. The node keeps it up to date.
+        code: the studies' bundles and ServerApps. The node sets it once it runs.
         problems: what all sites may know of this site's problems. A failure remains until a retry makes progress.
     """
 
@@ -72,6 +74,7 @@ class WorkQueue:
         self._problem = ""
         self.idle_policy = IdlePolicy()
         self.info = SiteInfo()
+        self.code: StudyCode | None = None
         self.problems: tuple[SiteProblem, ...] = ()
 
     # --- called by the node ------------------------------------------------------------------------------------------
@@ -273,14 +276,16 @@ class WorkQueue:
 
     def _record_outcome(self, assignment: Assignment, *, has_failed: bool) -> None:
         order, study = assignment.order, assignment.order.study
-        if order.kind == "first" or not study.kind.has_model:
+        if order.kind == "first" or not (study.kind.has_model or study.task.bundle):
             return
         # The kind depends on the rows and has no noise, so differential privacy would not cover it.
         kind: DataProblem | None = None if study.privacy.epsilon else assignment.data_problem
         if is_failure(kind) != has_failed:
             kind = "other" if has_failed else None
+        is_shared = has_failed and study.task.bundle and not study.privacy.epsilon
+        failure = assignment.code_failure if is_shared else msgspec.UNSET
         problems = [each for each in self.problems if each.study != study.name]
-        problems += [SiteProblem(study.name, order.started_at, kind)] if kind else []
+        problems += [SiteProblem(study.name, order.started_at, kind, failure)] if kind else []
         self.problems = tuple(problems[-MAX_SITE_PROBLEMS:])
 
     def _record_contact(self, number: int) -> None:

@@ -3,13 +3,13 @@
 from collections.abc import Collection, Mapping
 
 from appliance.common.absence_reasons import OFFLINE_REASONS, Absence
-from appliance.common.data_problems import DataProblem, is_failure
+from appliance.common.data_problems import is_failure
 from appliance.common.ids import NodeName, StudyName
 from appliance.federation.rounds.core import NodeCore
 from appliance.federation.studies.state import StudyState
 from appliance.node.status.host_diagnostics import is_disk_low
 from appliance.node.status.peer_liveness import PeerLiveness
-from appliance.protocol.messages import NodeReport
+from appliance.protocol.messages import NodeReport, SiteProblem
 from appliance.sdk.views.status import NodeView
 from appliance.sdk.views.studies import SiteView
 
@@ -23,10 +23,10 @@ def current_state(core: NodeCore, peers: PeerLiveness) -> StudyState | None:
     return latest if can_continue else core.studies.latest_training
 
 
-def current_data_problems(core: NodeCore, node: NodeName, report: NodeReport) -> dict[StudyName, DataProblem]:
+def current_data_problems(core: NodeCore, node: NodeName, report: NodeReport) -> dict[StudyName, SiteProblem]:
     """Return a site's reported problems, except with studies that were deleted, or that it has refused since."""
     return {
-        each.study: each.kind
+        each.study: each
         for each in report.problems or ()
         if (state := core.studies.by_name.get(each.study))
         and state.started_at == each.started_at

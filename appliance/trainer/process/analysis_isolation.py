@@ -32,6 +32,8 @@ class IsolatedPlugin:
         self._module, _, self._function = task_code.resolve_factory(task.name).partition(":")
         self._package = self._module.partition(".")[0]
         self._pinned = {self._package, *(name.removesuffix(".py") for name in task.files if name.endswith(".py"))}
+        if task.bundle and code_dir:
+            self._pinned |= {path.name.removesuffix(".py") for path in code_dir.iterdir()} - sys.modules.keys()
 
     def load(self, modules: _Modules) -> Analysis:
         """Import the function into ``modules``. Raises OperatorError, or whatever the import raises."""
@@ -79,7 +81,7 @@ class IsolatedPlugin:
 
     def find_spec(self, name: str, path: Sequence[str] | None, _: object = None, /) -> None:
         """As an import hook: raise for a module of the code directory or of the plug-in that no hash covers."""
-        if self._is_unpinned(name, path):
+        if not self._task.bundle and self._is_unpinned(name, path):
             raise UnpinnedImportError(
                 f"the analysis imports {name}, which task.code does not cover; put the analysis and its helpers into "
                 "one package, without linked directories, or pin the file in task.files"

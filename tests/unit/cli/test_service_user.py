@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from appliance.cli.check.command import _run_as_service
+from appliance.cli.shared.service_user import run_as_service
 from appliance.common.errors import OperatorError
 from appliance.site.client import INSTALLED
 
@@ -12,4 +12,4 @@ from appliance.site.client import INSTALLED
 def test_missing_service_user_is_named_and_nothing_runs_as_root(monkeypatch):
     monkeypatch.setattr("os.geteuid", lambda: 0)
     with pytest.raises(OperatorError, match="p2pfl-no-such-user"):
-        _run_as_service("p2pfl-no-such-user", SimpleNamespace(state=INSTALLED), pytest.fail)
+        run_as_service("p2pfl-no-such-user", SimpleNamespace(state=INSTALLED), pytest.fail, str)

@@ -1,0 +1,66 @@
+"""The bundle beside a study file, and the options for the program in it."""
+
+import re
+import shutil
+import tomllib
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from typing import Any
+
+import click
+
+from appliance.cli.shared.disclosure import format_warning
+from appliance.common.errors import OperatorError
+from appliance.config.bundle_files import SUFFIX, changed_source_warning, read_study_bundle
+from appliance.protocol.bundle import Bundle
+from appliance.protocol.study import Study
+
+
+def find_local_bundle(study: Study, study_file: Path) -> Bundle | None:
+    """Return the study's bundle if it is beside its file, and warn if it is outdated. Raises OperatorError."""
+    if warning := changed_source_warning(study, study_file.parent):
+        click.echo(format_warning(warning), err=True)
+    return read_study_bundle(study, study_file.parent)
+
+
+def require_local_bundle(study: Study, study_file: Path) -> Bundle | None:
+    """Like ``find_local_bundle``, but return None only for a study without a bundle."""
+    if (bundle := find_local_bundle(study, study_file)) is None and study.task.bundle:
+        folder = study_file.with_name(study.name + SUFFIX)
+        raise OperatorError(
+            f"task.bundle: {folder} does not have this code, which this command would run; for a study of the "
+            f"cluster, write it with p2pfl-node study code NAME --out {folder}, and review it"
+        )
+    return bundle
+
+
+def _find_python(_: click.Context, __: click.Parameter, value: str | None) -> Path | None:
+    if value is not None and (found := shutil.which(value)) is None:
+        raise click.BadParameter(f"{value} is not an executable file")
+    # Not resolved: the link to its base interpreter would leave a virtual environment.
+    return None if value is None else Path(found or "").absolute()
+
+
+def python_option(help_text: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
+    return click.option("--python", metavar="PATH", callback=_find_python, help=help_text)
+
+
+def parse_flower_config(option: str, texts: Iterable[str]) -> dict[str, Any]:
+    """Parse Flower's syntax for config values, such as ``rounds=3 name="a b"``."""
+    values: dict[str, Any] = {}
+    for text in texts:
+        pairs = re.findall(r"""[^\s=]+=(?:"[^"]*"|'[^']*'|\S*)|\S+""", text)
+        try:
+            values |= _flatten(tomllib.loads("\n".join(pairs)))
+        except (tomllib.TOMLDecodeError, TypeError):
+            raise click.UsageError(f"""{option} needs numbers, true, false or quoted text: 'a=1 b="x"'""") from None
+    return values
+
+
+def _flatten(table: dict[str, Any], prefix: str = "") -> dict[str, Any]:
+    values: dict[str, Any] = {}
+    for key, value in table.items():
+        if not isinstance(value, dict | str | int | float):
+            raise TypeError
+        values |= _flatten(value, f"{prefix}{key}.") if isinstance(value, dict) else {prefix + key: value}
+    return values

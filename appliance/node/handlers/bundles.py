@@ -1,0 +1,90 @@
+"""Keeps the code bundle of every study on this node, so that its operator can review the code before approving it."""
+
+import asyncio
+import contextlib
+import functools
+from collections.abc import Callable, Iterator
+
+from appliance.common.errors import OperatorError
+from appliance.common.ids import Digest
+from appliance.federation.runtime.handler import Context, Handler
+from appliance.federation.storage.models import ModelStore
+from appliance.federation.storage.study_archive import StudyArchive
+from appliance.node.handlers.block_download import ModelDownload
+from appliance.protocol.bundle import MAX_ARCHIVE_BYTES, Bundle
+from appliance.system.checksummed import Absent
+
+RETRY_INTERVAL_S = 10.0
+
+
+class BundleHandler(Handler):
+    """Downloads bundles into the model store, and reads them. Runs on the event loop.
+
+    Attributes:
+        starting: the archive of each bundle whose study this node is starting, by ``task.bundle``.
+    """
+
+    def __init__(self, context: Context, archive: StudyArchive) -> None:
+        super().__init__(context)
+        self._archive = archive
+        self._downloads: dict[Digest, asyncio.Task[None]] = {}
+        self.starting: dict[Digest, Digest] = {}
+        self.read_cached: Callable[[Digest], Bundle] = functools.lru_cache(maxsize=8)(self.read)
+
+    def tick(self) -> None:
+        """Download the missing bundles, and cancel the downloads of deleted studies."""
+        missing = self._core.studies.bundles() - self._core.stored if self._core.is_member else frozenset()
+        for digest in self._downloads.keys() - missing:
+            self._downloads.pop(digest).cancel()
+        for digest in sorted(missing - self._downloads.keys()):
+            self._downloads[digest] = self._executor.spawn(self._download(digest))
+
+    async def _download(self, digest: Digest) -> None:
+        try:
+            await ModelDownload(
+                digest,
+                range(1, MAX_ARCHIVE_BYTES + 1),
+                peers=lambda: {*self._consensus.live_peers(), self._core.leader or ""} & {*self._mesh.peers},
+                blobs=self._mesh.transfers.blobs,
+                models=self._models,
+                on_too_large=lambda _: None,
+            ).run()
+        except OperatorError as error:
+            self._executor.report_fault("state", error)
+            await asyncio.sleep(RETRY_INTERVAL_S)
+        else:
+            self._dispatch(self._core.on_model_stored(digest, self._clock()))
+        del self._downloads[digest]
+
+    def read(self, digest: Digest) -> Bundle:
+        """Return the bundle with this value of ``task.bundle``. Raises OperatorError."""
+        problem = OperatorError(
+            "task.bundle: this node has not received the study's code yet; it needs a member that has it to be up"
+        )
+        # A Byzantine member can start a study with the same ``task.bundle`` and another archive.
+        for store, archive in self._candidates(digest):
+            if store.has(archive) and store.path(archive).stat().st_size > MAX_ARCHIVE_BYTES:
+                continue
+            if not isinstance(content := store.get(archive), Absent):
+                try:
+                    return Bundle.decode(content, digest)
+                except OperatorError as error:
+                    problem = error
+            elif store is self._models and archive in self._core.stored:
+                self._core.on_models_removed(frozenset({archive}))  # it was corrupt, and is downloaded again
+        raise problem
+
+    def _candidates(self, digest: Digest) -> Iterator[tuple[ModelStore, Digest]]:
+        if digest in self.starting:
+            yield self._models, self.starting[digest]
+        states = [(self._models, state) for state in self._core.studies.by_name.values()]
+        states += [(item.models, item.state) for item in self._archive.by_name(self._core.studies).values()]
+        for store, state in states:
+            if state.study.task.bundle == digest and state.initial.bundle:
+                yield store, state.initial.bundle
+
+    def location(self, digest: Digest, file: int, line: int) -> str:
+        """Return a line that a site has reported, or "" unless the bundle has it."""
+        with contextlib.suppress(OperatorError):
+            return self.read_cached(digest).location(file, line)
+        return ""

@@ -1,0 +1,110 @@
+"""Supplies the ServerApp of each Flower study that this site has started, and pauses the study if it disagrees."""
+
+import asyncio
+import logging
+from pathlib import Path
+
+import msgspec
+from msgspec.structs import replace
+
+from appliance.common.problems import studies as table
+from appliance.common.text_sanitizing import escape_unprintable
+from appliance.federation.runtime.handler import Context, Handler
+from appliance.federation.studies.state import StudyState
+from appliance.node.handlers.operator_requests import RequestHandler
+from appliance.node.status.problem_views import report
+from appliance.protocol.metrics import ACCURACY, REPORTED_PROPORTIONS
+from appliance.protocol.model_metadata import Metrics
+from appliance.protocol.operator_requests import SetStudyState
+from appliance.protocol.settings import FLOWER_TASK
+from appliance.sdk.views.studies import StudyView
+from appliance.site.work_orders import FollowedRound, FollowedStudy, ServerAppOutcome, start_id
+from appliance.system.checksummed import read_or_default, write_checksummed
+
+_MAGIC = b"p2pfl-node server apps 1\n"
+_decoder = msgspec.msgpack.Decoder(dict[str, tuple[ServerAppOutcome, bool]])
+_NOTES = {
+    "agreed": "The ServerApp agrees with every round. Its log and its files are in {}",
+    "stopped": "The study ended before the ServerApp, which agrees up to there. Its log is in {}",
+    "failed": "The ServerApp stopped following the study, whose models may differ from Flower's: {}",
+}
+
+log = logging.getLogger(__name__)
+
+
+class ServerAppHandler(Handler):
+    """Stores each outcome durably, with whether it paused the study. Runs on the event loop."""
+
+    def __init__(self, context: Context, requests: RequestHandler, path: Path) -> None:
+        super().__init__(context)
+        self._requests, self._path = requests, path
+        self._outcomes: dict[str, tuple[ServerAppOutcome, bool]] = read_or_default({}, path, _MAGIC, _decoder.decode)
+        # A ServerApp that restarts needs all models again.
+        self._core.retains_all_models = self._is_followed
+
+    def _is_followed(self, state: StudyState) -> bool:
+        task, node = state.study.task, self._core.node
+        is_own_app = task.is_script and task.name == FLOWER_TASK and state.started_by == node
+        is_pending = start_id(state.digest, state.started_at) not in self._outcomes
+        return is_own_app and is_pending and not state.study.is_evaluation_only and bool(state.approvals.get(node))
+
+    def followed(self) -> list[FollowedStudy]:
+        """Return the studies whose ServerApp has not ended."""
+        return [self._describe(state) for state in self._core.studies.by_name.values() if self._is_followed(state)]
+
+    def _describe(self, state: StudyState) -> FollowedStudy:
+        numbers, stored, is_finished = dict(state.study_rounds()), self._core.stored, state.state == "finished"
+        rounds: list[FollowedRound] = []
+        for model in state.lineage.models:
+            if numbers[model.version] is None and len(rounds) > 1:
+                continue  # a rollback
+            is_evaluated = is_finished or model is not state.lineage.head
+            metrics = _by_name(state.lineage.get_metrics(model.version)) if is_evaluated else None
+            if (numbers[model.version] or 0) > len(rounds):
+                break  # the lineage has dropped a round
+            # Round 0 is the base of round 1.
+            rounds[numbers[model.version] or 0 :] = [FollowedRound(model.digest, model.digest in stored, metrics)]
+        if len(rounds) == 1 and not is_finished:
+            rounds = [replace(rounds[0], metrics=None)]
+        return FollowedStudy(state.study, start_id(state.digest, state.started_at), is_finished, rounds)
+
+    async def on_outcome(self, outcome: ServerAppOutcome) -> None:
+        """Raises OperatorError if the study can't be paused at the moment."""
+        states = {start_id(each.digest, each.started_at): each for each in self._core.studies.by_name.values()}
+        if (state := states.get(outcome.id)) is None or not self._is_followed(state):
+            return
+        if outcome.kind == "failed":
+            log.warning("study %s: %s", state.study.name, escape_unprintable(outcome.text))
+            if state.state == "open":
+                await self._requests.submit(SetStudyState(state.study.name, "pause"))
+        is_paused = (
+            outcome.kind == "failed" and self._core.studies.by_name.get(state.study.name, state).state == "paused"
+        )
+        outcomes = {key: each for key, each in self._outcomes.items() if key in states}
+        outcomes[outcome.id] = outcome, is_paused
+        await asyncio.to_thread(write_checksummed, self._path, _MAGIC, msgspec.msgpack.encode(outcomes))
+        self._outcomes = outcomes
+
+    def annotate(self, view: StudyView) -> StudyView:
+        """Add the state of the ServerApp to a study's view."""
+        state = self._core.studies.by_name[view.name]
+        if self._is_followed(state):
+            notes = ["This site's trainer has not finished running the ServerApp."] * (state.state == "finished")
+            return replace(view, server_app="running", notes=[*view.notes, *notes])
+        outcome, has_paused = self._outcomes.get(start_id(state.digest, state.started_at), (None, False))
+        if outcome is None:
+            return view
+        text = escape_unprintable(outcome.text)
+        if outcome.kind == "failed" and state.state == "paused":
+            problem = report(table.SERVER_APP_FAILED, study=view.name, reason=text)
+            return replace(view, server_app="failed", problems=[*view.problems, problem])
+        kind = "overruled" if has_paused else outcome.kind
+        return replace(view, server_app=kind, notes=[*view.notes, _NOTES[outcome.kind].format(text)])
+
+
+def _by_name(metrics: Metrics | None) -> dict[str, float]:
+    if metrics is None:
+        return {}
+    values = {name: getattr(metrics, field) for name, field in REPORTED_PROPORTIONS.items()}
+    values |= {"loss": metrics.loss, "accuracy": ACCURACY.get_value(metrics), **metrics.own}
+    return {name: value for name, value in values.items() if value is not None}

@@ -1,0 +1,65 @@
+"""Unpacks a study's bundle into a fresh directory, from which its code runs."""
+
+import contextlib
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import msgspec
+
+from appliance.common.code_failures import Failure
+from appliance.common.errors import OperatorError
+from appliance.config.bundle_files import write_bundle
+from appliance.protocol.bundle import Bundle
+from appliance.protocol.messages import CodeFailure
+from appliance.protocol.settings import TaskSettings
+from appliance.site.client import Site
+from appliance.system.files import state_errors
+from appliance.trainer.task_code import find_file_mismatches
+
+SCRATCH_DIR = "code"
+"""Holds unpacked bundles, in the trainer's state directory. Each task process empties it when it starts."""
+
+
+def fetch_bundle(site: Site, task: TaskSettings) -> Bundle:
+    """Return a task's bundle from the node, verified against the digest in the study. Raises OperatorError."""
+    return Bundle.decode(site.ask("GET", f"/v1/bundles/{task.bundle}"), task.bundle or "")
+
+
+def unpack(bundle: Bundle, task: TaskSettings, code_dir: Path | None, parent: Path) -> Path:
+    """Write the files into a new directory below ``parent``, and return it. Raises OperatorError.
+
+    Args:
+        code_dir: ``studies.code``. Of its files, only those that ``task.files`` pins appear beside the bundle's.
+    """
+    bundle.require_entry(task)
+    if problems := [*find_file_mismatches(task, code_dir)]:
+        raise OperatorError("; ".join(problems))
+    with state_errors("write", parent):
+        parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        folder = Path(tempfile.mkdtemp(prefix="bundle-", dir=parent)).resolve()
+        write_bundle(bundle, folder)
+        for name in task.files:
+            (folder / name).parent.mkdir(parents=True, exist_ok=True)
+            (folder / name).symlink_to(((code_dir or Path()) / name).absolute())
+    return folder
+
+
+@contextlib.contextmanager
+def code_folder(bundle: Bundle | None, task: TaskSettings, code_dir: Path | None) -> Iterator[Path | None]:
+    """Yield the directory from which a command imports a task: ``code_dir``, or else a temporary one."""
+    if bundle is None:
+        yield code_dir
+        return
+    with tempfile.TemporaryDirectory(prefix="p2pfl-node.code.") as parent:
+        yield unpack(bundle, task, code_dir, Path(parent))
+
+
+def report_code_failure(site: Site, number: int, bundle: Bundle, failure: Failure) -> None:
+    """Tell the node what other sites may know of a failure in the work with this number."""
+    if failure.exception is None:
+        return
+    place = (bundle.paths.index(failure.file), failure.line) if failure.file in bundle.files else (0, 0)
+    report = CodeFailure(failure.exception, *(place if bundle.location(*place) else (0, 0)))
+    with contextlib.suppress(OperatorError):  # the work may have ended
+        site.ask("PUT", f"/v1/work/{number}/code-failure", msgspec.json.encode(report))

@@ -1,0 +1,201 @@
+"""Starts and ends the process of a bundle's script or Flower app."""
+
+import contextlib
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+from dataclasses import dataclass
+from pathlib import Path
+from typing import IO
+
+import msgspec
+from msgspec import UNSET, Struct
+
+import appliance
+from appliance.common.code_failures import Failure
+from appliance.common.errors import OperatorError
+from appliance.config.config import Config
+from appliance.protocol.bundle import Bundle
+from appliance.protocol.privacy_limit import find_budget_conflict
+from appliance.protocol.settings import FLOWER_TASK, Data, Machine, TaskSettings
+from appliance.protocol.study import Study
+from appliance.site.order_source import STUDY_VARIABLE
+from appliance.system.files import state_errors
+from appliance.trainer.bundle_folder import unpack
+from appliance.trainer.datasets import find_data
+from appliance.trainer.programs import bootstrap, probe
+
+PROBE_TIMEOUT_S, TERMINATION_TIMEOUT_S = 60.0, 5.0
+_CLIENT_MODULES, _FLOWER_MODULES = ("msgspec", "numpy", "safetensors"), ("flwr", "numpy")
+_UNINHERITED = ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID", "PYTHONPATH", "P2PFL_CONFIG", "P2PFL_DATA")
+
+
+class MissingPackages(Struct, frozen=True):
+    """What an interpreter lacks. The code can't start with ``errors``, and may not need the ``warnings``."""
+
+    errors: list[str]
+    warnings: list[str] = []
+
+
+# Created at import time, because msgspec crashes if two threads use a type for the first time concurrently.
+_missing_decoder = msgspec.json.Decoder(MissingPackages)
+
+
+@dataclass(frozen=True, slots=True)
+class SiteSettings:
+    """What a site gives a program: the study's dataset, and ``[trainer]`` and ``studies.code`` of its node.toml."""
+
+    data: Data
+    machine: Machine
+    code_dir: Path | None = None
+
+    @classmethod
+    def of_node(cls, config: Config, study: Study) -> "SiteSettings":
+        """Raises OperatorError if the site lacks the study's dataset, or its privacy budget excludes the study."""
+        if conflict := find_budget_conflict(study, config.data):
+            raise OperatorError(conflict)
+        return cls(find_data(study, config.data), config.trainer, config.studies.code)
+
+    def with_python(self, python: Path | str | None) -> "SiteSettings":
+        """Return these settings with another interpreter, if one is given."""
+        machine = msgspec.structs.replace(self.machine, python=Path(python)) if python else self.machine
+        return SiteSettings(self.data, machine, self.code_dir)
+
+    @property
+    def python(self) -> str:
+        return str(self.machine.python or sys.executable)
+
+    @property
+    def node_config(self) -> dict[str, str | int | float | bool]:
+        """The dataset's ``node_config``, or else its other keys under the names that Flower's templates use."""
+        if self.data.node_config is not UNSET:
+            return self.data.node_config
+        data = self.data
+        path: dict[str, str | int | float | bool] = {"data-path": str(data.path.absolute())} if data.path else {}
+        return (
+            path if path and data.shards == 1 else {**path, "partition-id": data.shard, "num-partitions": data.shards}
+        )
+
+
+def find_missing_packages(python: str, task: TaskSettings, bundle: Bundle) -> MissingPackages:
+    """Ask an interpreter, by default this one, what it lacks for a task. None of the bundle's code runs."""
+    python = python or sys.executable
+    modules = () if not task.is_script else _FLOWER_MODULES if task.name == FLOWER_TASK else _CLIENT_MODULES
+    packages = task.packages if task.is_script else {}  # ``task_code`` checks those of a task
+    request = json.dumps({"files": dict(bundle.files), "modules": modules, "packages": packages}).encode()
+    try:
+        output = subprocess.run(  # noqa: S603 - the operator's own Python
+            [python, probe.__file__],
+            input=request,
+            env=_inherited_environment(),
+            capture_output=True,
+            timeout=PROBE_TIMEOUT_S,
+            check=True,
+        ).stdout
+        found = _missing_decoder.decode(output.rpartition(b"\n")[2])
+    except (OSError, subprocess.SubprocessError, msgspec.MsgspecError) as error:
+        reason = getattr(error, "strerror", "it is not Python 3.11 or later, or can't parse the code")
+        return MissingPackages([f"trainer.python: {python} can't be run ({reason})"])
+    where = f" in {python}{' (trainer.python)' * task.is_script}"
+    return MissingPackages([each + where for each in found.errors], found.warnings)
+
+
+def _inherited_environment() -> dict[str, str]:
+    return {name: value for name, value in os.environ.items() if name not in _UNINHERITED}
+
+
+class Program:
+    """A bundle's program, in its own process group. The caller must ``close`` it. Raises OperatorError.
+
+    Attributes:
+        scratch: holds the unpacked bundle and temporary files, until ``close``.
+    """
+
+    def __init__(self, study: Study, bundle: Bundle, site: SiteSettings, parent: Path) -> None:
+        if errors := find_missing_packages(site.python, study.task, bundle).errors:
+            raise OperatorError(f"this site lacks {'; '.join(errors)}")
+        self._study, self._site = study, site
+        self._process: subprocess.Popen[bytes] | None = None
+        with state_errors("write", parent):
+            parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            self.scratch = Path(tempfile.mkdtemp(prefix="program-", dir=parent)).resolve()
+            (self.scratch / "lib").mkdir()
+            for package in ("appliance", "p2pfl_node"):  # without the libraries, which are compiled for this Python
+                (self.scratch / "lib" / package).symlink_to(Path(appliance.__file__).parents[1] / package)
+        try:
+            self._code = unpack(bundle, study.task, site.code_dir, self.scratch)
+        except OperatorError:
+            self.close()
+            raise
+
+    def start_training(self, workspace: Path, socket: Path, output: IO[bytes] | None = None) -> None:
+        """Start the program that does the study's work."""
+        task = self._study.task
+        if task.name == FLOWER_TASK:
+            self.start(["appliance.trainer.flower.rounds"], workspace, socket, output, python=sys.executable)
+        else:
+            self.start([task.options["script"], self._study.name], workspace, socket, output)
+
+    def start(
+        self, arguments: list[object], workspace: Path, socket: Path, output: IO[bytes] | None, *, python: str = ""
+    ) -> None:
+        """Start a script or a module in the working directory ``workspace``, by default in the site's interpreter."""
+        site, command = self._site, bootstrap.command(python or self._site.python, *arguments)
+        setup = {"code": self._code, "scratch": self.scratch, "python": site.python, "node_config": site.node_config}
+        environment = {"OMP_NUM_THREADS": str(site.machine.threads), **_inherited_environment()} | {
+            "PYTHONPATH": str(self.scratch / "lib"),
+            "PYTHONUNBUFFERED": "1",
+            "P2PFL_SITE": str(socket.absolute()),
+            STUDY_VARIABLE: f"{self._study.name}@{self._study.digest}",
+            bootstrap.SETUP_VARIABLE: json.dumps(setup, default=str),
+            "FLWR_TELEMETRY_ENABLED": "0",
+            "FLWR_DISABLE_UPDATE_CHECK": "1",
+            "FLWR_HOME": str(self.scratch / "flwr"),
+            **({"P2PFL_DATA": str(site.data.path.absolute())} if site.data.path else {}),
+            **({"CUDA_VISIBLE_DEVICES": ""} if site.machine.device == "cpu" else {}),
+        }
+        with state_errors("start a program in", workspace):
+            workspace.mkdir(mode=0o700, parents=True, exist_ok=True)
+            self._process = subprocess.Popen(  # noqa: S603 - approved code, in the operator's own Python
+                command,
+                cwd=workspace,
+                env=environment,
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                process_group=0,
+            )
+
+    def wait(self, timeout_s: float | None) -> int | None:
+        """Return the exit status, which is negative for a signal, or None if the program is still running."""
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            return None if self._process is None else self._process.wait(timeout_s)
+        return None
+
+    def failure(self) -> Failure:
+        """Return why the program has exited."""
+        with contextlib.suppress(OSError, ValueError, TypeError):
+            return Failure(*json.loads(bootstrap.failure_path(self.scratch).read_bytes()))
+        return Failure(describe_exit(self.wait(0) or 0))
+
+    def close(self) -> None:
+        """End the program with its descendants, and remove its files."""
+        if self._process is not None:
+            for number in (signal.SIGTERM, signal.SIGKILL):
+                with contextlib.suppress(ProcessLookupError):
+                    os.killpg(self._process.pid, number)
+                self.wait(TERMINATION_TIMEOUT_S)
+        self._process = None
+        shutil.rmtree(self.scratch, ignore_errors=True)
+
+
+def describe_exit(status: int) -> str:
+    if status == -signal.SIGKILL:
+        return "the program was killed, perhaps for lack of memory; give the trainer more (MemoryMax)"
+    if status < 0:
+        return f"the program was killed by a signal ({signal.strsignal(-status)})"
+    return f"the program exited with status {status} before it submitted its work"

@@ -1,0 +1,146 @@
+"""The trainer's supervision of bundled programs: the one that does a study's work, and the ServerApps."""
+
+import contextlib
+import logging
+import math
+import threading
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+import msgspec
+
+from appliance.common.clock import system_clock
+from appliance.common.errors import ApplianceError, NodeGoneError, OperatorError
+from appliance.config.approvals import Approvals
+from appliance.protocol.bundle import Bundle
+from appliance.protocol.study import Study
+from appliance.site.client import Site
+from appliance.site.work_orders import FollowedStudy, ServerAppOutcome, SiteInfo, WorkOrder
+from appliance.trainer.bundle_folder import SCRATCH_DIR, fetch_bundle, report_code_failure
+from appliance.trainer.flower.exchange_files import STUDY_ENDED_STATUS, server_folder
+from appliance.trainer.programs.program import Program, SiteSettings
+
+WORKSPACES_DIR = "programs"
+POLL_INTERVAL_S, SERVER_APP_POLL_INTERVAL_S = 0.25, 1.0
+EXIT_GRACE_S = 10.0
+"""The time for a program to exit by itself once its study is no longer open."""
+SWITCH_GRACE_S = 2.0
+"""The same if another study has work. The node may not have said yet that the program's study has finished."""
+
+# Created at import time, because msgspec crashes if two threads use a type for the first time concurrently.
+info_decoder = msgspec.json.Decoder(SiteInfo)
+followed_decoder = msgspec.json.Decoder(list[FollowedStudy])
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(eq=False)
+class ProgramRunner:
+    """Runs only approved studies.
+
+    Attributes:
+        settings_for: returns this site's settings for a study. Raises OperatorError if they exclude it.
+        directory: the trainer's state directory.
+    """
+
+    approvals: Approvals
+    settings_for: Callable[[Study], SiteSettings]
+    socket: Path
+    directory: Path
+
+    def __post_init__(self) -> None:
+        self._retried_work: int | None = None
+        self._server_apps: dict[str, tuple[Program, int]] = {}
+
+    def _prepare(self, site: Site, study: Study) -> tuple[Program, Bundle]:
+        self.approvals.require(study)
+        settings, bundle = self.settings_for(study), fetch_bundle(site, study.task)
+        return Program(study, bundle, settings, self.directory / SCRATCH_DIR), bundle
+
+    def _workspace(self, study: Study) -> Path:
+        return self.directory.absolute() / WORKSPACES_DIR / f"{study.name}-{study.digest.removeprefix('sha256:')[:12]}"
+
+    def run(self, site: Site, order: WorkOrder) -> None:
+        """Run a study's program until it exits or must end. The node gives it this order again."""
+        study, workspace = order.study, self._workspace(order.study)
+        try:
+            with site:  # closing its connection lets the program take the work
+                program, bundle = self._prepare(site, study)
+            with contextlib.closing(program):
+                log.info("study %s (%s): starting its program in %s", study.name, study.digest, workspace)
+                program.start_training(workspace, self.socket)
+                if (status := self._wait(site, study, program)) is None:
+                    return
+                failure, info = program.failure(), info_decoder.decode(site.ask("GET", "/v1/site"))
+        except NodeGoneError:
+            raise
+        except OperatorError as error:
+            log.warning("study %s: %s", study.name, error)
+            site.fail(str(error), order.number)
+            return
+        number = info.work if info.work_study == study.digest else None
+        if status:
+            log.warning("study %s: %s", study.name, failure)
+        if number is None or (not status and number != order.number):
+            return
+        if status < 0 and self._retried_work != number:  # a failure would cost this site its round
+            self._retried_work = number
+            return
+        report_code_failure(site, number, bundle, failure)
+        site.fail(str(failure), number)
+
+    def _wait(self, site: Site, study: Study, program: Program) -> int | None:
+        """Return the exit status, or None if the program must be ended."""
+        unneeded_since = math.inf
+        while (status := program.wait(POLL_INTERVAL_S)) is None:
+            self.approvals.require(study)  # the operator may revoke the approval at any time
+            with contextlib.suppress(NodeGoneError):
+                info = info_decoder.decode(site.ask("GET", "/v1/site"))
+                is_open = info.studies is None or info.studies.get(study.name) == "open"
+                is_needed = info.work_study == study.digest or (is_open and info.work is None)
+                unneeded_since = math.inf if is_needed else min(unneeded_since, system_clock())
+                is_refused = study.name in info.refused and info.work_study != study.digest
+                if is_refused or system_clock() > unneeded_since + (SWITCH_GRACE_S if is_open else EXIT_GRACE_S):
+                    return None
+        return status
+
+    def start_server_apps(self) -> None:
+        """Start the thread that runs the ServerApp of each Flower study that this site has started."""
+        threading.Thread(target=self._serve, name="server-apps", daemon=True).start()
+
+    def _serve(self) -> None:
+        with Site(self.socket) as site:
+            while not threading.Event().wait(SERVER_APP_POLL_INTERVAL_S):
+                try:
+                    followed = {each.id: each for each in followed_decoder.decode(site.ask("GET", "/v1/server-apps"))}
+                    for key in self._server_apps.keys() - followed.keys():
+                        self._server_apps.pop(key)[0].close()
+                    for each in followed.values():
+                        if (each.rounds or each.is_finished) and (outcome := self._poll_server_app(site, each)):
+                            site.ask("POST", "/v1/server-apps", msgspec.json.encode(outcome))
+                except ApplianceError as error:  # such as a node that is down, or of release 0.3
+                    log.debug("can't follow the Flower studies: %s", error)
+
+    def _poll_server_app(self, site: Site, followed: FollowedStudy) -> ServerAppOutcome | None:
+        """Keep a ServerApp running, and return its outcome once it has one."""
+        program, starts = self._server_apps.get(followed.id, (None, 0))
+        status, folder = program and program.wait(0), server_folder(self._workspace(followed.study), followed.id)
+        try:
+            self.approvals.require(followed.study)
+            if program is None or ((status or 0) < 0 and starts == 1):
+                if program is not None:
+                    program.close()
+                program, _ = self._prepare(site, followed.study)
+                self._server_apps[followed.id] = program, starts + 1
+                folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+                with (folder / "server-app.log").open("wb") as output:
+                    program.start(["appliance.trainer.flower.follower", followed.id], folder, self.socket, output)
+                return None
+        except NodeGoneError:
+            raise
+        except (OperatorError, OSError) as error:
+            return ServerAppOutcome(followed.id, "failed", str(error)[:1000])
+        if status in (0, STUDY_ENDED_STATUS):
+            return ServerAppOutcome(followed.id, "stopped" if status else "agreed", str(folder))
+        return None if status is None else ServerAppOutcome(followed.id, "failed", str(program.failure()))

@@ -1,0 +1,64 @@
+"""Flower's own result: an app's ServerApp and ClientApps in one process. It uses nothing of p2pfl-node.
+
+    python reference.py APP RUN_CONFIG_JSON OUT.npz
+
+It writes the last model that the ServerApp sends, which is the final one, because these apps evaluate it.
+"""
+
+import contextlib
+import copy
+import json
+import pkgutil
+import sys
+import threading
+import tomllib
+import types
+from pathlib import Path
+
+import numpy as np
+from flwr.app import Context, RecordDict
+from flwr.common.config import flatten_dict
+
+with contextlib.suppress(ImportError):
+    from flwr.supercore.task_identity import TaskIdentity
+
+    TaskIdentity.run_id = TaskIdentity.node_id = TaskIdentity.task_id = 1
+
+SITES = 4
+
+
+class Grid:
+    run = types.SimpleNamespace(run_id=1)
+
+    def __init__(self, client, run_config):
+        self.client, self.model, self.lock = client, {}, threading.Lock()
+        configs = ({"partition-id": site, "num-partitions": SITES} for site in range(SITES))
+        self.contexts = {
+            node: Context(1, node, each, RecordDict(), run_config) for node, each in enumerate(configs, 10)
+        }
+
+    def get_node_ids(self):
+        return [*self.contexts]
+
+    def send_and_receive(self, messages, *, timeout=None):
+        replies = []
+        with self.lock:
+            for message in map(copy.deepcopy, messages):
+                for record in message.content.array_records.values():
+                    self.model = {name: array.numpy() for name, array in record.items()}
+                replies.append(self.client(message, self.contexts[message.metadata.dst_node_id]))
+        return replies
+
+
+def main(folder, overrides, out):
+    sys.path.insert(0, folder)
+    app = tomllib.loads(Path(folder, "pyproject.toml").read_text())["tool"]["flwr"]["app"]
+    run_config = flatten_dict(app["config"]) | json.loads(overrides)
+    server, client = (pkgutil.resolve_name(app["components"][name]) for name in ("serverapp", "clientapp"))
+    grid = Grid(client, run_config)
+    server(grid, Context(1, 1, {}, RecordDict(), run_config))
+    np.savez(out, **grid.model)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,72 @@
+"""``study new --flower`` refuses by name what a study can't reproduce, and writes nothing then."""
+
+import json
+import subprocess
+import tomllib
+
+import pytest
+
+from tests.end_to_end.flower.environments import CASES, LOGISTIC, NEWEST, OLDEST, run_config_option
+from tests.end_to_end.process.cluster import cli
+
+REFUSED = {
+    **{name: name for name in ("FedAdam", "FedYogi", "FedAdagrad", "FedMedian", "Krum", "FedTrimmedAvg", "QFedAvg")},
+    **dict.fromkeys(("noise", "clipping", "loose-clipping"), "DifferentialPrivacyServerSideFixedClipping"),
+    "own-noise": "Postprocessing",
+    "filtering": "Filtering",
+    "sampling": "--accept all-sites",
+    "more-nodes": "min_available_nodes",
+    "by-site": "lr depends on the site",
+    "plateau": "lr depends on the results",
+    "echo": "peer depends on the results",
+    "early-stopping": "rounds.patience",
+    "query": "query messages",
+    "network": "tracker.invalid",
+}
+
+
+def run(folder, *arguments):
+    done = subprocess.run(cli(*arguments), cwd=folder, capture_output=True, text=True, check=False)
+    return done.returncode, " ".join((done.stdout + done.stderr).split())
+
+
+def new(folder, case, *options, python=OLDEST):
+    sites = [part for site in "abcd" for part in ("--site", site)]
+    app = "--flower", CASES, "--python", python, *run_config_option({"case": case})
+    return run(folder, "study", "new", "app", *app, *sites, *options)
+
+
+@pytest.mark.parametrize(("case", "cause"), REFUSED.items())
+def test_app_is_refused_with_its_cause(tmp_path, case, cause):
+    status, output = new(tmp_path, case, python=(OLDEST, NEWEST)[[*REFUSED].index(case) % 2])
+    assert (status, cause in output) == (1, True), output
+    assert not [*tmp_path.iterdir()]
+
+
+@pytest.mark.parametrize(("case", "key"), [("sampling", "all-sites"), ("plateau", "lr")])
+def test_accepted_difference_is_recorded_and_the_replies_of_this_site_are_not(tmp_path, case, key):
+    status, output = new(tmp_path, case, "--accept", key)
+    assert status == 0, output
+    plan = (tmp_path / "app.bundle" / "flower-plan.json").read_text()
+    assert json.loads(plan)["accepted"] == [key]
+    assert "secret" not in plan
+
+
+def test_server_momentum_is_identified_and_simulated(tmp_path):
+    assert new(tmp_path, "FedAvgM")[0] == 0
+    text = (tmp_path / "app.toml").read_text()
+    expected = {"strategy": "fedavgm", "server_learning_rate": 0.7, "momentum": 0.6, "most_drop": 1.0}
+    assert tomllib.loads(text)["aggregation"] == expected
+    sites = [part for site in range(3) for part in ("--node-config", f"partition-id={site}")]
+    (tmp_path / "app.toml").write_text(text.replace('sites = ["a", "b", "c", "d"]', ""))
+    status, output = run(tmp_path, "simulate", "app.toml", "--python", OLDEST, "--rounds", "2", *sites)
+    assert status == 0, output
+    *_, first, _, second = output.split()
+    assert float(second) < float(first)
+
+
+def test_missing_package_and_unknown_config_key_are_named(tmp_path):
+    status, output = run(tmp_path, "study", "new", "app", "--flower", LOGISTIC, "--python", OLDEST)
+    assert (status, "sklearn" in output, "logistic_app.py, line" in output) == (1, True, True), output
+    assert "flwr" in run(tmp_path, "study", "new", "app", "--flower", LOGISTIC)[1]
+    assert "no key round" in new(tmp_path, "FedAvg", "--run-config", "round=1")[1]

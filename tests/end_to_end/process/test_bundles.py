@@ -1,0 +1,197 @@
+"""Studies that carry a task, an analysis or a script, on real nodes whose sites have none of the code."""
+
+import contextlib
+import hashlib
+import json
+import os
+import re
+
+import numpy as np
+import pytest
+from msgspec.structs import replace
+
+from appliance.protocol.settings import Data
+from p2pfl_node import Node
+from tests.end_to_end.process.bundle_cluster import BundleCluster
+from tests.end_to_end.process.waiting import until
+
+pytestmark = pytest.mark.timeout(300)
+
+SECRET = "patient-4711"
+SCRIPT = """\
+import os, pathlib, sys
+import numpy as np
+from p2pfl_node import Site
+from helpers.step import STEP
+
+pathlib.Path("started").touch()
+site = Site()
+for work in site.work(first={"w": np.zeros(2)}):
+    if work.kind == "train" and site.name == work.study["task"]["options"].get("fails"):
+        raise type("PatientError", (KeyError,), {})(open(os.environ["P2PFL_DATA"].replace(".csv", ".id")).read())
+    work.submit({"w": work.weights["w"] + STEP}, samples=20, metrics={"loss": 1.0}, epsilon=0.5)
+pathlib.Path("finished").touch()
+"""
+FAILING_LINE = 10
+OTHERS = ("node1", "node2")
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    """Its sites have ``accept = "all"``, and node1 has a module in ``studies.code`` that no bundle may import."""
+    folder = tmp_path_factory.mktemp("bundles")
+    with contextlib.closing(BundleCluster(folder, 3, accept_code=False)) as cluster:
+        for number, node in enumerate(cluster.nodes.values()):
+            table, code = folder / f"{node.name}.csv", folder / f"{node.name}-code"
+            table.write_text("age\n" + "".join(f"{20 + number + row % 7}.5\n" for row in range(30)))
+            table.with_suffix(".id").write_text(SECRET)
+            code.mkdir()
+            (code / "site_helper.py").write_text("")
+            node.reconfigure(data={"table": Data("table", table)}, studies=replace(node.config.studies, code=code))
+        cluster.start()
+        cluster.wait_leader()
+        yield cluster
+
+
+def edit(cluster, name, **values):
+    path = cluster.work_dir / f"{name}.toml"
+    text = path.read_text()
+    for key, value in {"last": 2, "interval_s": 0.0, **values}.items():
+        text = re.sub(rf"(?m)^{key} = .*$", f"{key} = {value}", text)
+    path.write_text(text)
+    return path
+
+
+def new_script(cluster, name, step=1.0, options="", privacy=""):
+    source = cluster.work_dir / f"{name}-source"
+    (source / "helpers").mkdir(parents=True)
+    (source / "train.py").write_text(SCRIPT)
+    (source / "helpers" / "step.py").write_text(f"STEP = {step}\n")
+    (source / "rows.csv").write_text(SECRET)
+    output = cluster.run("study", "new", name, "--bundle", source, "--task", "train.py")
+    path = edit(cluster, name)
+    path.write_text(path.read_text().replace("[task.options]", f"[task.options]\n{options}") + privacy)
+    return output
+
+
+def start_and_approve(cluster, name):
+    cluster.run("study", "start", f"{name}.toml")
+    for node in OTHERS:
+        until(lambda node=node: cluster.invoke("study", "approve", name, node=node).returncode == 0, "the approval")
+
+
+def workspaces(cluster, name, node):
+    return [*(cluster[node].config.state / "trainer" / "programs").glob(f"{name}-*")]
+
+
+def failure_at(cluster, name, node):
+    def texts():
+        return [each.what for each in cluster.view(name).problems if (each.kind, each.node) == ("code-failed", node)]
+
+    return until(texts, "the proposer sees the failure", within_s=60)[0]
+
+
+def test_script_runs_only_after_a_review_that_accept_all_does_not_replace(cluster):
+    listed = new_script(cluster, "script")
+    assert "helpers/step.py" in listed
+    assert "weight 20" in cluster.run("check", "script.toml")
+    assert "2 1.0000" in cluster.run("simulate", "script.toml", "--sites", "3")
+    cluster.run("study", "start", "script.toml")
+    until(lambda: cluster.invoke("study", "code", "script", node="node1").returncode == 0, "node1 has the code")
+    assert "helpers/step.py train.py" in cluster.run("study", "show", "script", node="node1")
+    cluster.run("study", "code", "script", "--out", "review", node="node1")
+    review = cluster.work_dir / "review"
+    assert sorted(path.name for path in review.rglob("*.*")) == ["step.py", "train.py"]
+    bundle = cluster["node1"].api.study("script").study.task.bundle
+    assert bundle == f"sha256:{hashlib.sha256((review / 'SHA256SUMS').read_bytes()).hexdigest()}"
+
+    # A study without code is approved automatically, so the sites have had the time to approve this one too.
+    cluster.run("study", "new", "table1", "--template", "statistics", "--yes")
+    cluster.run("study", "start", "table1.toml", "--wait")
+    assert cluster.view("script").lacks == 2
+    assert not any(workspaces(cluster, "script", node) for node in OTHERS)
+
+    for node in OTHERS:
+        cluster.run("study", "approve", "script", node=node)
+    cluster.run("study", "wait", "script")
+    np.testing.assert_allclose(np.asarray(Node(cluster["node1"].config_path).weights("script", "latest")["w"]), 2)
+    until(lambda: all((workspaces(cluster, "script", node)[0] / "finished").exists() for node in OTHERS), "its end")
+    until(lambda: not cluster.processes("train.py"), "the scripts to exit")
+    cluster.run("evidence", "script")
+    assert bundle in json.loads((cluster.work_dir / "script-evidence.json").read_text())["study"]
+
+
+def test_failure_shows_the_proposer_its_type_and_line_but_only_the_site_its_message(cluster):
+    new_script(cluster, "fails", step=2.0, options='fails = "node2"')
+    start_and_approve(cluster, "fails")
+    assert f"KeyError in train.py, line {FAILING_LINE}" in failure_at(cluster, "fails", "node2")
+    assert SECRET in cluster["node2"].api.get("/v1/status").decode()
+    for node in ("node0", "node1"):
+        seen = b"".join(map(cluster[node].api.get, ("/v1/status", "/v1/studies"))).decode() + cluster[node].log()
+        assert SECRET not in seen
+        assert "PatientError" not in seen
+
+    # Revoking the approval ends the program that waits for the round.
+    def running(node):
+        cwd = workspaces(cluster, "fails", node)[0].resolve()
+        return [pid for pid in cluster.processes("train.py") if os.path.realpath(f"/proc/{pid}/cwd") == str(cwd)]
+
+    assert running("node1")
+    cluster.run("study", "refuse", "fails", node="node1")
+    until(lambda: not running("node1"), "the program to end")
+    cluster.run("study", "stop", "fails")
+
+    new_script(cluster, "private", step=3.0, options='fails = "node2"', privacy="epsilon = 1.0\n")
+    start_and_approve(cluster, "private")
+    status = until(
+        lambda: (each := cluster["node0"].status()).nodes["node2"].data_problems.get("private") and each, "it"
+    )
+    assert "private" not in status.nodes["node2"].code_failures
+    difference = cluster.run("study", "code", "private", "--diff", "fails", node="node1")
+    assert "-STEP = 2.0 +STEP = 3.0" in difference
+    assert "+epsilon = 1.0" in difference
+    assert "train.py: changed" not in difference
+    cluster.run("study", "stop", "private")
+
+
+def test_task_trains_and_exports_only_where_it_is_approved(cluster):
+    cluster.run("study", "new", "task", "--template", "pytorch", "--bundle", "task-source")
+    edit(cluster, "task", last=1)
+    start_and_approve(cluster, "task")
+    cluster.run("study", "wait", "task")
+    export = "model", "export", "latest", "--study", "task", "--force", "--out", "model"
+    cluster.run("study", "refuse", "task", node="node2")
+    assert "not approved" in cluster.invoke(*export, "--complete", node="node2").stdout
+    cluster.run(*export, node="node2")
+    cluster.run(*export, "--complete", node="node1")
+    cluster.run("check", "task.toml")
+
+
+def test_task_can_not_import_from_the_code_directory_of_a_site(cluster):
+    cluster.run("study", "new", "imports", "--template", "pytorch", "--bundle", "imports-source")
+    with (cluster.work_dir / "imports-source" / "imports_task.py").open("a") as file:
+        file.write("import site_helper\n")
+    assert "has changed" in cluster.run("study", "start", "imports.toml")
+    cluster.run("study", "delete", "imports", "--yes")
+    cluster.run("study", "new", "imports", "--from", "imports.toml")
+    result = cluster.invoke("study", "start", "imports.toml")
+    assert (result.returncode, "site_helper" in result.stdout) == (1, True)
+
+
+def test_analysis_runs_survives_a_restart_and_is_recomputed_from_the_reviewed_files(cluster):
+    cluster.run("study", "new", "mean", "--template", "analysis", "--bundle", "mean-source", "--yes")
+    assert "23.33" in cluster.run("simulate", "mean.toml", "--data", "table:node0.csv", "--sites", "1")
+    cluster["node2"].kill()
+    cluster.run("study", "start", "mean.toml")
+    cluster.start("node2")
+    for node in OTHERS:
+        until(lambda node=node: cluster.invoke("study", "approve", "mean", node=node).returncode == 0, "the approval")
+    cluster.run("study", "wait", "mean")
+    assert Node(cluster["node0"].config_path).result("mean")["mean"]["mean"] == pytest.approx([24.5 - 1 / 6])
+    cluster.run("study", "code", "mean", "--out", "audited", node="node2")
+    cluster.run("evidence", "mean", "--totals")
+    trust = "--trust", cluster["node0"].config.identity.ca, "--founders", "node0,node1,node2"
+    recompute = "evidence", "--recompute", "mean-evidence.json", *trust, "--code", "audited"
+    assert "recomputed" in cluster.run(*recompute)
+    (cluster.work_dir / "audited" / "mean_analysis.py").write_text("raise SystemExit")
+    assert "was edited" in cluster.invoke(*recompute).stdout
