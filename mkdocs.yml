@@ -27,11 +27,13 @@ nav:
       - Tabular data: tutorials/tabular-data.md
       - Images: tutorials/images.md
       - A PyTorch task: tutorials/pytorch-task.md
+      - A Flower app: tutorials/flower-app.md
       - From Flower or NVFlare: tutorials/from-flower.md
       - Statistics and survival analysis: tutorials/statistics.md
       - Three machines: tutorials/three-machines.md
   - Guides:
       - Run studies: guides/studies.md
+      - Send code with a study: guides/code-bundles.md
       - Boosted trees: guides/boosted-trees.md
       - Regression: guides/regression.md
       - Your own training program: guides/training-script.md
@@ -65,6 +67,7 @@ nav:
       - Table formats: reference/table-formats.md
       - Image directories: reference/images.md
       - Tables with differential privacy: reference/private-tables.md
+      - Flower apps: reference/flower-apps.md
       - Python API: reference/python-api.md
       - Task API: reference/task-api.md
       - Operator API: reference/operator-api.md

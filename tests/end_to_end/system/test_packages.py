@@ -19,6 +19,28 @@ from cyclonedx.validation.json import JsonStrictValidator
 print(JsonStrictValidator(SchemaVersion.V1_6).validate_str(sys.stdin.read()))
 """
 OWN_PYTHON = "/opt/torch/bin/python"
+BUNDLED_SCRIPT = """
+import os, pwd, socket
+import numpy as np
+from p2pfl_node import Site
+
+def tried(action):
+    try:
+        action()
+    except OSError:
+        return "denied"
+    return "DONE"
+
+actions = [
+    lambda: socket.create_connection(("127.0.0.1", 7000), 2),
+    lambda: open("/etc/p2pfl-node/pki/node.key").close(),
+    lambda: socket.socket(socket.AF_UNIX).connect("/var/lib/p2pfl-node/operator.sock"),
+]
+with open("found", "w") as file:
+    print(pwd.getpwuid(os.getuid()).pw_name, *map(tried, actions), file=file)
+for work in Site().work(first={"w": np.zeros(2)}):
+    work.submit({"w": work.weights["w"] + 1}, samples=20, metrics={"loss": 1.0})
+"""
 
 
 @pytest.fixture
@@ -66,6 +88,27 @@ def test_dnf_installs_node_that_trains(bare: Guest) -> None:
     for package in ("p2pfl-node-core", "p2pfl-trainer"):
         _check_sbom(bare, package)
     report(f"dnf install p2pfl-node: {', '.join(_packages(bare))}; it trains")
+
+
+@pytest.mark.smoke
+def test_bundled_script_runs_as_the_trainer_without_network_or_keys(bare: Guest) -> None:
+    bare.run(f"{INSTALL} p2pfl-node")
+    train_single_node(bare, "--task ann")
+    output = bare.run(f"""
+mkdir -p /root/study/src && cd /root/study
+cat >src/train.py <<'END'
+{BUNDLED_SCRIPT}
+END
+p2pfl-node study new bundled --bundle src --task train.py
+sed -i 's/^last = .*/last = 2/' bundled.toml
+p2pfl-node check bundled.toml
+timeout 120 p2pfl-node study start bundled.toml --wait
+p2pfl-node study show bundled
+cat /var/lib/p2pfl-trainer/programs/bundled-*/found
+""")
+    assert "it has trained 2 rounds" in output, output
+    assert output.split()[-4:] == ["p2pfl-trainer", "denied", "denied", "denied"], output
+    report("the trainer ran a bundled script, which reached neither the node's port, its key nor its operator API")
 
 
 def test_core_package_trains_with_sites_own_python(bare: Guest) -> None:
