@@ -12,6 +12,14 @@ DataProblem = Literal[
 Overlap = Literal["none", "removed", "unknown"]
 """Whether a site's validation set had samples that trained a study's initial model. Part of the wire format."""
 
+ExceptionType = Literal[
+    "AssertionError", "AttributeError", "ConnectionError", "Exception", "FileNotFoundError", "ImportError",
+    "IndexError", "KeyError", "MemoryError", "ModuleNotFoundError", "NameError", "NotImplementedError", "OSError",
+    "OverflowError", "PermissionError", "RuntimeError", "SyntaxError", "SystemExit", "TypeError", "UnicodeError",
+    "ValueError", "ZeroDivisionError",
+]  # fmt: skip
+"""What other sites may know of a bundle's exception. Part of the wire format. Another type counts as its base."""
+
 
 def is_failure(problem: DataProblem | None) -> bool:
     return problem not in (None, "merged-categories")

@@ -6,12 +6,10 @@ import unicodedata
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from functools import cached_property
-from pathlib import PurePosixPath
 
 import msgspec
 
 from appliance.common.errors import OperatorError
-from appliance.common.flower_plan import PLAN_FILE
 from appliance.common.ids import Digest, compute_digest
 from appliance.protocol.settings import FLOWER_TASK, SCRIPT_TASK, TaskSettings
 
@@ -88,14 +86,17 @@ class Bundle:
         module = task.name.partition(":")[0].replace(".", "/")
         if task.name == SCRIPT_TASK:
             script = str(task.options.get("script"))
-            is_found, problem = script.endswith(".py") and script in self.files, "task.options.script: must name"
+            is_found, problem = (
+                script.endswith(".py") and script in self.files,
+                "task.options.script: must name a .py file among",
+            )
         elif task.name == FLOWER_TASK:
-            is_found, problem = {"pyproject.toml", PLAN_FILE} <= self.files.keys(), "task.name: flower needs an app in"
+            is_found, problem = "pyproject.toml" in self.files, "task.name: flower needs a pyproject.toml among"
         else:
             is_found = ":" in task.name and not {f"{module}.py", f"{module}/__init__.py"}.isdisjoint(self.files)
             problem = "task.name: must be MODULE:FACTORY, with a module among"
         if not is_found:
-            raise OperatorError(f"{problem} the Python files of task.bundle")
+            raise OperatorError(f"{problem} the files of task.bundle")
         validate_paths([*self.files, *task.files])
 
 
@@ -110,7 +111,7 @@ def validate_paths(paths: Collection[str]) -> None:
         if (key := unicodedata.normalize("NFC", path).casefold()) in files:
             raise OperatorError(f"the path {path!r} is reserved, or occurs twice but for its case")
         files.add(key)
-    if clashes := files.intersection(str(parent) for path in files for parent in PurePosixPath(path).parents):
+    if clashes := files.intersection(path[: slash.start()] for path in files for slash in re.finditer("/", path)):
         raise OperatorError(f"{min(clashes)!r} is both a file and a directory of the bundle")
 
 

@@ -7,7 +7,6 @@ from pathlib import Path
 
 import msgspec
 
-from appliance.common.code_failures import Failure
 from appliance.common.errors import OperatorError
 from appliance.config.bundle_files import write_bundle
 from appliance.protocol.bundle import Bundle
@@ -15,6 +14,7 @@ from appliance.protocol.messages import CodeFailure
 from appliance.protocol.settings import TaskSettings
 from appliance.site.client import Site
 from appliance.system.files import state_errors
+from appliance.trainer.programs.failures import Failure
 from appliance.trainer.task_code import find_file_mismatches
 
 SCRATCH_DIR = "code"

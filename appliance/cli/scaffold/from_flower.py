@@ -16,7 +16,6 @@ from appliance.cli.scaffold.study_text import Target, comment, pair, render_head
 from appliance.cli.shared.progress import show_progress
 from appliance.cli.shared.service_user import TRAINER_USER, run_as_service
 from appliance.common.errors import OperatorError
-from appliance.common.flower_plan import ALL_SITES, PLAN_FILE, Plan, metric_items, scalar_metrics
 from appliance.config.bundle_files import collect_files
 from appliance.config.config import Config
 from appliance.node.api.reported_metrics import MAX_CUSTOM_METRICS
@@ -29,6 +28,7 @@ from appliance.trainer.flower.capture import (
     identify_aggregation,
     require_supported_strategy,
 )
+from appliance.trainer.flower.plan import ALL_SITES, PLAN_FILE, Plan, metric_items, scalar_metrics
 from appliance.trainer.programs.program import Program, SiteSettings
 
 _ERROR_METRIC = re.compile(r"err|r?mse|mae|mape|perplexity|distance", re.IGNORECASE)

@@ -16,9 +16,9 @@ from typing import Any
 import numpy as np
 from flwr.app import Array, ArrayRecord, ConfigRecord, Context, Message, Metadata, MetricRecord, RecordDict
 
-from appliance.common import flower_plan
-from appliance.common.flower_plan import Records
+from appliance.trainer.flower import plan
 from appliance.trainer.flower.exchange_files import Arrays
+from appliance.trainer.flower.plan import Records
 from appliance.trainer.programs.bootstrap import fail, read_setup
 
 with contextlib.suppress(ImportError):  # the one private name, without which later releases create no message
@@ -56,7 +56,7 @@ class App:
             run_config=dict(self._run_config),
         )
 
-    def call_client(self, message: flower_plan.Message, content: Any, context: Any) -> Any:
+    def call_client(self, message: plan.Message, content: Any, context: Any) -> Any:
         """Return the content of the ClientApp's reply. Flower's ``ClientApp`` handles mods and ``NumPyClient``."""
         route = 1, uuid.uuid4().hex, 1, context.node_id, ""
         metadata = Metadata(*route, message["group"], time.time(), _TTL_S, message["type"])
@@ -92,7 +92,7 @@ class LocalGrid:
         self._round_key: object = None
         self._lock = threading.Lock()  # the strategies of flwr.server send from a thread pool
 
-    def answer(self, site: int, message: flower_plan.Message, content: Any) -> Any:
+    def answer(self, site: int, message: plan.Message, content: Any) -> Any:
         """Return the content of a site's reply."""
         raise NotImplementedError
 
@@ -127,7 +127,7 @@ class LocalGrid:
             with self._lock:
                 try:
                     records = encode(each.content)
-                    message = flower_plan.Message(type=about.message_type, group=about.group_id, records=records)
+                    message = plan.Message(type=about.message_type, group=about.group_id, records=records)
                     content = self.answer(about.dst_node_id - FIRST_NODE_ID, message, each.content)
                     self._replies[ids[-1]] = Message(content, reply_to=each)
                 except Exception as error:  # a strategy would count it as one site's failure, and continue

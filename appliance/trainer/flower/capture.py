@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from appliance.common.errors import OperatorError
-from appliance.common.flower_plan import ALL_SITES, Message, differing_keys
+from appliance.trainer.flower.plan import ALL_SITES, Message, differing_keys
 
 Recording = Mapping[str, Any]
 """The result of ``appliance.trainer.flower.recording``."""

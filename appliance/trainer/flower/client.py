@@ -6,9 +6,9 @@ It seeds nothing: with a seed that other sites know, they could subtract an app'
 import sys
 from pathlib import Path
 
-from appliance.common.flower_plan import read_plan
 from appliance.trainer.flower.app import App, arrays_in, decode, encode, with_dtypes
 from appliance.trainer.flower.exchange_files import read_arrays, read_json, write_arrays, write_json
+from appliance.trainer.flower.plan import read_plan
 from appliance.trainer.programs.bootstrap import read_setup
 
 

@@ -2,7 +2,6 @@
 
 import json
 import os
-from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -27,25 +26,32 @@ def server_folder(workspace: Path, start_id: str) -> Path:
     return workspace / f"server-{start_id.partition('-')[2]}"
 
 
-def write_arrays(path: Path, arrays: Mapping[str, Any]) -> None:
+def write_arrays(path: Path, arrays: Arrays) -> None:
+    """Write arrays in their order, like safetensors but with NumPy's dtypes. The app's interpreter may lack that."""
+    header, end = {}, 0
+    for name, each in arrays.items():
+        header[name] = {"dtype": each.dtype.str, "shape": each.shape, "data_offsets": [end, end := end + each.nbytes]}
+    encoded = json.dumps(header).encode()
     with path.open("wb") as file:
-        np.savez(file, np.array([*arrays], dtype=str), *arrays.values())
+        file.write(len(encoded).to_bytes(8, "little") + encoded)
+        file.writelines(each.tobytes() for each in arrays.values())
 
 
-def read_arrays(path: Path) -> Arrays:
-    with np.load(path, allow_pickle=False) as file:
-        return {str(name): file[f"arr_{number}"] for number, name in enumerate(file["arr_0"], 1)}
-
-
-def parse_model(content: bytes) -> Arrays:
-    """Return the tensors of a committed model, which are float32. The app's interpreter may lack safetensors."""
+def parse_arrays(content: bytes) -> Arrays:
+    """Return the arrays of ``write_arrays``, or of a committed model."""
     start = 8 + int.from_bytes(content[:8], "little")
     header = {name: each for name, each in json.loads(content[8:start]).items() if name != "__metadata__"}
     data = memoryview(content)[start:]
     return {
-        name: np.frombuffer(data[slice(*each["data_offsets"])], "<f4").reshape(each["shape"])
+        name: np.frombuffer(data[slice(*each["data_offsets"])], each["dtype"].replace("F32", "<f4")).reshape(
+            each["shape"]
+        )
         for name, each in header.items()
     }
+
+
+def read_arrays(path: Path) -> Arrays:
+    return parse_arrays(path.read_bytes())
 
 
 def write_json(path: Path, content: object) -> None:

@@ -15,10 +15,10 @@ from typing import Any
 
 import numpy as np
 
-from appliance.common.flower_plan import ALL_SITES, Message, Records, differing_keys, metric_items, read_plan
 from appliance.system.unix_sockets import UnixConnection
 from appliance.trainer.flower import exchange_files as files
 from appliance.trainer.flower.app import FIRST_NODE_ID, App, LocalGrid, arrays_in, decode, encode, serialize
+from appliance.trainer.flower.plan import ALL_SITES, Message, Records, differing_keys, metric_items, read_plan
 from appliance.trainer.programs.bootstrap import exit_now, fail, read_setup
 
 POLL_INTERVAL_S, REQUEST_TIMEOUT_S = 0.25, 60.0
@@ -106,7 +106,7 @@ class FollowingGrid(LocalGrid):
         deadline = None
         while self._committed[0] != number:
             if content := _get(f"/v1/models/{self._wait_for(number, lambda _: True)['model']}"):
-                self._committed = number, files.parse_model(content)
+                self._committed = number, files.parse_arrays(content)
             elif time.monotonic() > (deadline := deadline or time.monotonic() + MISSING_MODEL_TIMEOUT_S):
                 fail(f"this node was away in round {number}, and has not got that model from its peers")
             else:

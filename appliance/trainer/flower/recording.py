@@ -15,9 +15,16 @@ from typing import Any
 
 import numpy as np
 
-from appliance.common.flower_plan import Message, config_values, differing_keys, metric_items, read_plan, scalar_metrics
 from appliance.trainer.flower.app import FIRST_NODE_ID, App, LocalGrid, arrays_in, decode, encode, with_dtypes
 from appliance.trainer.flower.exchange_files import Arrays, read_json, write_arrays, write_json
+from appliance.trainer.flower.plan import (
+    Message,
+    config_values,
+    differing_keys,
+    metric_items,
+    read_plan,
+    scalar_metrics,
+)
 from appliance.trainer.programs.bootstrap import exit_now, fail, read_setup
 
 MAX_ROUNDS = 1000

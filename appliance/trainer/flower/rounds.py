@@ -12,11 +12,11 @@ from typing import Any
 import numpy as np
 
 from appliance.common.errors import OperatorError
-from appliance.common.flower_plan import read_plan, scalar_metrics
 from appliance.site.client import Site, Work
 from appliance.site.order_source import STUDY_VARIABLE
 from appliance.site.work_orders import start_id
 from appliance.trainer.flower import exchange_files as files
+from appliance.trainer.flower.plan import read_plan, scalar_metrics
 from appliance.trainer.programs import bootstrap
 from appliance.trainer.programs.program import describe_exit
 from appliance.trainer.programs.runner import POLL_INTERVAL_S, followed_decoder

@@ -13,7 +13,7 @@ import traceback
 from pathlib import Path
 from typing import Any, NoReturn, TypedDict
 
-from appliance.common.code_failures import Failure, locate_failure
+from appliance.trainer.programs.failures import Failure, locate_failure
 
 SETUP_VARIABLE = "P2PFL_PROGRAM"
 _PR_SET_PDEATHSIG = 1  # prctl(2)

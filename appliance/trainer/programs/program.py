@@ -16,7 +16,6 @@ import msgspec
 from msgspec import UNSET, Struct
 
 import appliance
-from appliance.common.code_failures import Failure
 from appliance.common.errors import OperatorError
 from appliance.config.config import Config
 from appliance.protocol.bundle import Bundle
@@ -28,6 +27,7 @@ from appliance.system.files import state_errors
 from appliance.trainer.bundle_folder import unpack
 from appliance.trainer.datasets import find_data
 from appliance.trainer.programs import bootstrap, probe
+from appliance.trainer.programs.failures import Failure
 
 PROBE_TIMEOUT_S, TERMINATION_TIMEOUT_S = 60.0, 5.0
 _CLIENT_MODULES, _FLOWER_MODULES = ("msgspec", "numpy", "safetensors"), ("flwr", "numpy")

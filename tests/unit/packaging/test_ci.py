@@ -9,7 +9,16 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[3]
-TESTS = ["test", "test-slow", "test-gpu", "test-stories", "test-lowest", "test-newest", "test-system-smoke"]
+TESTS = [
+    "test",
+    "test-slow",
+    "test-gpu",
+    "test-stories",
+    "test-flower",
+    "test-lowest",
+    "test-newest",
+    "test-system-smoke",
+]
 STEPS = ["setup-fuzz", "docs", *TESTS]
 
 

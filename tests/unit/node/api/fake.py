@@ -121,7 +121,7 @@ class FakeNode:
         self.bytes[digest] = content
         return digest
 
-    async def start_study(self, study: Study, initial: Digest | None) -> None:
+    async def start_study(self, study: Study, initial: Digest | None, bundle=None) -> None:
         self._raise_if_refusing()
         self.started.append((study, initial))
         self.details.append(details(study))

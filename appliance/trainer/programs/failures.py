@@ -5,15 +5,10 @@ A site's own interpreter imports this module, so it needs only the standard libr
 
 import traceback
 from pathlib import Path
-from typing import Literal, NamedTuple, cast, get_args
+from typing import NamedTuple, cast, get_args
 
-ExceptionType = Literal[
-    "AssertionError", "AttributeError", "ConnectionError", "Exception", "FileNotFoundError", "ImportError",
-    "IndexError", "KeyError", "MemoryError", "ModuleNotFoundError", "NameError", "NotImplementedError", "OSError",
-    "OverflowError", "PermissionError", "RuntimeError", "SyntaxError", "SystemExit", "TypeError", "UnicodeError",
-    "ValueError", "ZeroDivisionError",
-]  # fmt: skip
-"""Part of the wire format. Another type counts as its nearest base class among these."""
+from appliance.common.data_problems import ExceptionType
+
 _MAX_CAUSES = 20
 
 

@@ -1,7 +1,4 @@
-"""What a Flower app's ServerApp sends in each round. ``study new --flower`` records it in the study's bundle.
-
-The app's own interpreter imports this module, so it needs only the standard library.
-"""
+"""What a Flower app's ServerApp sends in each round. ``study new --flower`` records it in the study's bundle."""
 
 import json
 from pathlib import Path
