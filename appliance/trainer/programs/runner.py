@@ -3,6 +3,7 @@
 import contextlib
 import logging
 import math
+import signal
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -23,6 +24,8 @@ from appliance.trainer.programs.program import Program, SiteSettings
 
 WORKSPACES_DIR = "programs"
 POLL_INTERVAL_S, SERVER_APP_POLL_INTERVAL_S = 0.25, 1.0
+INITIAL_MODEL_TIMEOUT_S = 540.0
+"""No other study trains at this site meanwhile, and ``study start`` waits for ten minutes."""
 EXIT_GRACE_S = 10.0
 """The time for a program to exit by itself once its study is no longer open."""
 SWITCH_GRACE_S = 2.0
@@ -51,6 +54,7 @@ class ProgramRunner:
 
     def __post_init__(self) -> None:
         self._retried_work: int | None = None
+        self._program: Program | None = None
         self._server_apps: dict[str, tuple[Program, int]] = {}
 
     def _prepare(self, site: Site, study: Study) -> tuple[Program, Bundle]:
@@ -67,10 +71,11 @@ class ProgramRunner:
         try:
             with site:  # closing its connection lets the program take the work
                 program, bundle = self._prepare(site, study)
+            self._program = program
             with contextlib.closing(program):
                 log.info("study %s (%s): starting its program in %s", study.name, study.digest, workspace)
                 program.start_training(workspace, self.socket)
-                if (status := self._wait(site, study, program)) is None:
+                if (status := self._wait(site, order, program)) is None:
                     return
                 failure, info = program.failure(), info_decoder.decode(site.ask("GET", "/v1/site"))
         except NodeGoneError:
@@ -90,13 +95,15 @@ class ProgramRunner:
         report_code_failure(site, number, bundle, failure)
         site.fail(str(failure), number)
 
-    def _wait(self, site: Site, study: Study, program: Program) -> int | None:
+    def _wait(self, site: Site, order: WorkOrder, program: Program) -> int | None:
         """Return the exit status, or None if the program must be ended."""
-        unneeded_since = math.inf
+        study, unneeded_since, deadline = order.study, math.inf, system_clock() + INITIAL_MODEL_TIMEOUT_S
         while (status := program.wait(POLL_INTERVAL_S)) is None:
             self.approvals.require(study)  # the operator may revoke the approval at any time
             with contextlib.suppress(NodeGoneError):
                 info = info_decoder.decode(site.ask("GET", "/v1/site"))
+                if order.kind == "first" and info.work == order.number and system_clock() > deadline:
+                    raise OperatorError(f"the program has no initial model after {INITIAL_MODEL_TIMEOUT_S:g} s")
                 is_open = info.studies is None or info.studies.get(study.name) == "open"
                 is_needed = info.work_study == study.digest or (is_open and info.work is None)
                 unneeded_since = math.inf if is_needed else min(unneeded_since, system_clock())
@@ -104,6 +111,11 @@ class ProgramRunner:
                 if is_refused or system_clock() > unneeded_since + (SWITCH_GRACE_S if is_open else EXIT_GRACE_S):
                     return None
         return status
+
+    def kill_all(self) -> None:
+        """Kill the programs with their descendants, because this process exits."""
+        for program in filter(None, (self._program, *(each for each, _ in [*self._server_apps.values()]))):
+            program.send_signal(signal.SIGKILL)
 
     def start_server_apps(self) -> None:
         """Start the thread that runs the ServerApp of each Flower study that this site has started."""
@@ -130,7 +142,7 @@ class ProgramRunner:
             self.approvals.require(followed.study)
             if program is None or ((status or 0) < 0 and starts == 1):
                 if program is not None:
-                    program.close()
+                    self._server_apps.pop(followed.id)[0].close()
                 program, _ = self._prepare(site, followed.study)
                 self._server_apps[followed.id] = program, starts + 1
                 folder.mkdir(mode=0o700, parents=True, exist_ok=True)
