@@ -70,9 +70,13 @@ class Run:
 
     A second generator runs on an empty table, and must give the same shapes, result and error. Therefore nothing but
     the masked numbers depends on this site's rows, and an auditor can recompute the result from the totals.
+
+    Attributes:
+        shares_errors: whether an exception on the empty table becomes the result, instead of being raised.
     """
 
     def __init__(self, analysis: Analysis, rows: Rows, options: Mapping[str, Any]) -> None:
+        self.shares_errors = True
         self._own = None if isinstance(rows, EmptyRows) else _Stepper(analysis, rows, options)
         self._empty = _Stepper(analysis, EmptyRows(), options)
         self._received: list[Totals] | None = None
@@ -122,7 +126,10 @@ class Run:
         except MemoryError:
             raise
         except Exception as error:  # a plug-in may raise anything
-            self._step = _End(error=f"it must also run on a table without rows: {type(error).__name__}: {error}")
+            text = f"it must also run on a table without rows: {type(error).__name__}: {error}"
+            if not self.shares_errors:
+                raise OperatorError(text) from error
+            self._step = _End(error=text)
             return
         expected = self._empty.step
         self._step = step = expected if self._own is None else self._own.step

@@ -31,7 +31,7 @@ def collect_files(folder: Path, include: Collection[str], skip: Path) -> tuple[d
     files: dict[str, str] = {}
     omitted, size = list[str](), 0
     for name in _walk(folder, "", include, omitted):
-        is_code = name.endswith(CODE_SUFFIXES) and "/." not in f"/{name}"
+        is_code = name.endswith(CODE_SUFFIXES) and "/." not in f"/{name}" and name not in _NOT_SOURCE
         if not (is_code or any(fnmatch.fnmatchcase(name, each) for each in include)):
             omitted.append(name)
         elif (folder / name).resolve() != skip.resolve():

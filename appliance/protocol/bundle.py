@@ -105,7 +105,7 @@ def validate_paths(paths: Collection[str]) -> None:
     files = {LISTING_FILE.casefold()}
     for path in paths:
         parts = path.lower().split("/")
-        is_plain = path.isprintable() and "\\" not in path and len(path.encode()) <= MAX_PATH_BYTES
+        is_plain = path.isprintable() and not re.search(r"\\|  |^ | $", path) and len(path.encode()) <= MAX_PATH_BYTES
         if not is_plain or _FORBIDDEN_PARTS.intersection(parts) or parts[-1].endswith(_FORBIDDEN_SUFFIXES):
             raise OperatorError(f"a bundle can't have the path {path[:MAX_PATH_BYTES]!r}")
         if (key := unicodedata.normalize("NFC", path).casefold()) in files:

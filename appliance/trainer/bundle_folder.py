@@ -8,6 +8,7 @@ from pathlib import Path
 import msgspec
 
 from appliance.common.errors import OperatorError
+from appliance.common.ids import compute_digest
 from appliance.config.bundle_files import write_bundle
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.messages import CodeFailure
@@ -39,9 +40,15 @@ def unpack(bundle: Bundle, task: TaskSettings, code_dir: Path | None, parent: Pa
         parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         folder = Path(tempfile.mkdtemp(prefix="bundle-", dir=parent)).resolve()
         write_bundle(bundle, folder)
-        for name in task.files:
-            (folder / name).parent.mkdir(parents=True, exist_ok=True)
-            (folder / name).symlink_to(((code_dir or Path()) / name).absolute())
+        for name, digest in task.files.items():
+            source, target = ((code_dir or Path()) / name).absolute(), folder / name
+            target.parent.mkdir(parents=True, exist_ok=True)
+            if not name.endswith(".py"):
+                target.symlink_to(source)  # weights may be large
+            elif compute_digest(content := source.read_bytes()) == digest:
+                target.write_bytes(content)
+            else:
+                raise OperatorError(f"task.files: {source} has just changed")
     return folder
 
 

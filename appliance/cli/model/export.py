@@ -19,9 +19,9 @@ from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.approvals import Approvals
 from appliance.config.config import Config, load
 from appliance.protocol.bundle import Bundle
-from appliance.protocol.study import Study
 from appliance.sdk.client import NodeApi
 from appliance.sdk.model_versions import describe_version
+from appliance.sdk.views.studies import StudyDetails
 from appliance.system.files import state_errors, write_atomically
 
 
@@ -86,8 +86,9 @@ def export(
     entry = api.lineage_entry(version, study)
     description = describe_version(version, entry)
     with show_progress(f"reading {description}"):
-        model, settings = api.model(entry), api.study(entry.study, archived=True).study
-    job = Export(config, settings, entry, model, form, own, _approved_bundle(file, config, api, settings))
+        model, details = api.model(entry), api.study(entry.study, archived=True)
+    settings = details.study
+    job = Export(config, settings, entry, model, form, own, _approved_bundle(file, config, api, details))
 
     def convert() -> _Converted:
         with show_progress(f"converting {description}"), job.cleanup:
@@ -110,10 +111,13 @@ def export(
         click.echo(textwrap.fill(escape_unprintable(note), 80, break_on_hyphens=False), err=True)
 
 
-def _approved_bundle(file: Path, config: Config, api: NodeApi, study: Study) -> Callable[[], Bundle | None]:
+def _approved_bundle(file: Path, config: Config, api: NodeApi, details: StudyDetails) -> Callable[[], Bundle | None]:
     """Read a task's bundle. The result raises OperatorError if this site may not run it: most formats don't need to."""
+    study = details.study
     try:
         if study.task.bundle and not study.task.is_script:
+            if config.node in details.refused_by:
+                raise OperatorError(f"this site has refused the study {study.name}")
             Approvals.of_node(file, config.studies).require(study)
             bundle = api.bundle(study.task.bundle)
             return lambda: bundle

@@ -14,6 +14,7 @@ from pathlib import Path
 from appliance.cli.scaffold.draft import Draft, short_path
 from appliance.cli.scaffold.study_text import Target, pair, render
 from appliance.common.errors import OperatorError
+from appliance.common.ids import compute_digest
 from appliance.config.bundle_files import (
     SOURCE_LINK,
     SUFFIX,
@@ -89,9 +90,21 @@ def write_copy(bundle: Bundle, source: Path | None, out: Path, *, replaces: bool
     """Write the copy that the study file ``out`` pins, and return its directory. Raises OperatorError."""
     folder = out.with_suffix(SUFFIX)
     with state_errors("write", folder):
-        if replaces and (folder / LISTING_FILE).exists():
+        if source is not None and source.resolve().is_relative_to(folder.resolve()):
+            raise OperatorError(f"{folder} is for the study's copy of the code; rename the source directory")
+        if folder.exists() and any(folder.iterdir()):
+            if not replaces or not _is_unchanged_copy(folder):
+                raise OperatorError(f"{folder} exists; remove it{', or replace it with --force' * (not replaces)}")
             shutil.rmtree(folder)
         write_bundle(bundle, folder)
         if source is not None and SOURCE_LINK not in bundle.files:
             (folder / SOURCE_LINK).symlink_to(os.path.relpath(source.resolve(), folder.resolve()))
     return short_path(folder)
+
+
+def _is_unchanged_copy(folder: Path) -> bool:
+    with contextlib.suppress(OSError, OperatorError):
+        copied = read_bundle(folder, compute_digest((folder / LISTING_FILE).read_bytes())).files
+        found = (path for path in folder.rglob("*") if not path.is_dir() and "__pycache__" not in path.parts)
+        return {path.relative_to(folder).as_posix() for path in found} <= {*copied, LISTING_FILE, SOURCE_LINK}
+    return False

@@ -22,7 +22,6 @@ from appliance.sdk.client import NodeApi
 from appliance.trainer.task_code import BUILT_IN, is_statistics
 
 _MAX_LISTED_FILES = 40
-_SETTINGS = "(the study file)"
 
 
 @click.command(name="code", short_help="Print, write or compare the code that a study carries.")
@@ -43,8 +42,8 @@ def code(file: Path, name: str, out: Path | None, other: str | None) -> None:
     if other is not None:
         earlier = api.study(other, archived=True).study
         files = api.bundle(earlier.task.bundle).files if earlier.task.bundle else {}
-        lines = _diff({**files, _SETTINGS: render_study(earlier)}, {**bundle.files, _SETTINGS: render_study(study)})
-        click.echo("\n".join(lines))
+        settings = ({"/ the study's settings": render_study(each)} for each in (earlier, study))  # no path begins so
+        click.echo("\n".join([*_diff(*settings), *_diff({**files}, {**bundle.files})]))
     elif out is None:
         for path in bundle.paths:
             numbered = (f"{number:5}  {line}".rstrip() for number, line in enumerate(_lines(bundle.files[path]), 1))
@@ -87,7 +86,10 @@ def review_code(study: Study, config: Config) -> tuple[list[tuple[str, list[str]
     more = [f"and {len(bundle.paths) - _MAX_LISTED_FILES} more files"] * (len(bundle.paths) > _MAX_LISTED_FILES)
     risks = ["it can read all data of this site's trainer, and put rows into what it shares"]
     risks += ["the installed packages that it imports are not verified"]
-    risks += ["only its own code adds the noise for privacy.epsilon"] * bool(task.is_script and study.privacy.epsilon)
+    if task.is_script and study.privacy.epsilon:
+        risks += ["only its own code adds noise, and its epsilon is not charged to this site's ledger"]
+    if not study.kind.has_model:
+        risks += ["all members read its result, and the text of an AnalysisError that it raises"]
     failure = "the exception's type and the line of the bundle, but never its message"
     rows += [
         ("code", [*bundle.paths[:_MAX_LISTED_FILES], *more]),

@@ -87,6 +87,7 @@ class AnalysisSession:
             rows = state[0]
         # Without sums, this may be a study that was deleted and started again.
         run = state[1] if state and transcript.sums else Run(self._analysis, rows, self._study.task.options)
+        run.shares_errors = not self._study.task.bundle
         record = self._load_record(order) if transcript.sums else None
         try:
             contribution = run.contribute(transcript)

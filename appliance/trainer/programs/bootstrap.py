@@ -65,8 +65,20 @@ def fail(cause: BaseException | str) -> NoReturn:
     exit_now(1)
 
 
+def _end_with_trainer() -> None:
+    """Have the kernel kill this process with its parent, and a child of it kill the rest of its process group then."""
+    prctl, leader = ctypes.CDLL(None).prctl, os.getpid()
+    prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    if os.getpgrp() == leader and not os.fork():
+        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+        prctl(_PR_SET_PDEATHSIG, signal.SIGHUP)
+        while os.getppid() == leader:
+            signal.sigwait({signal.SIGHUP})
+        os.killpg(leader, signal.SIGKILL)
+
+
 def main() -> None:
-    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    _end_with_trainer()
     del sys.argv[0]
     try:
         if sys.argv[0].endswith(".py"):

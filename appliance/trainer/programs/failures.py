@@ -46,4 +46,5 @@ def locate_failure(error: BaseException, folder: Path) -> Failure:
 def _describe(error: BaseException, file: str, line: int) -> Failure:
     names = (each.__name__ for each in type(error).__mro__ if each.__module__ == "builtins")
     allowed = next((name for name in names if name in get_args(ExceptionType)), "Exception")
-    return Failure(f"{type(error).__name__}: {error}"[:800], cast(ExceptionType, allowed), file, line)
+    message = error.msg if isinstance(error, SyntaxError) and file else error
+    return Failure(f"{type(error).__name__}: {message}"[:800], cast(ExceptionType, allowed), file, line)

@@ -28,17 +28,22 @@ def find_package_mismatches(required: Mapping[str, str]) -> Iterator[str]:
 
 def _find_missing_imports(files: Mapping[str, str]) -> Iterator[str]:
     """Only imports at a module's top level count: the others may be optional."""
-    seen = {"appliance", "p2pfl_node", *(part for path in files for part in path.removesuffix(".py").split("/"))}
+    seen = {"appliance", "p2pfl_node", *(path.partition("/")[0].removesuffix(".py") for path in files)}
     for path in (path for path in files if path.endswith(".py")):
         try:
             statements = ast.parse(files[path].encode()).body
         except (SyntaxError, ValueError, RecursionError, MemoryError):
             yield f"{path} is not valid for this version of Python"
             continue
+        for block in [each for each in statements if isinstance(each, ast.If) and "__main__" in ast.dump(each.test)]:
+            statements += block.body
+        folder = path[: path.rfind("/") + 1]  # a script can import its siblings
         names = [alias.name for each in statements if isinstance(each, ast.Import) for alias in each.names]
         names += [each.module or "" for each in statements if isinstance(each, ast.ImportFrom) and not each.level]
         for name in (each.partition(".")[0] for each in names):  # finding a submodule would import its package
-            if name not in seen and name not in sys.modules and importlib.util.find_spec(name) is None:
+            if name in seen or any(each.startswith((f"{folder}{name}.py", f"{folder}{name}/")) for each in files):
+                continue
+            if name not in sys.modules and importlib.util.find_spec(name) is None:
                 yield f"the module {name}, which {path} imports"
             seen.add(name)
 

@@ -182,17 +182,13 @@ class Program:
             return Failure(*json.loads(bootstrap.failure_path(self.scratch).read_bytes()))
         return Failure(describe_exit(self.wait(0) or 0))
 
-    def send_signal(self, number: int) -> None:
-        """Signal the program's process group, if it has been started and not closed."""
-        if self._process is not None:
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(self._process.pid, number)
-
     def close(self) -> None:
         """End the program with its descendants, and remove its files."""
-        for number in (signal.SIGTERM, signal.SIGKILL):
-            self.send_signal(number)
-            self.wait(TERMINATION_TIMEOUT_S)
+        if self._process is not None:
+            for number in (signal.SIGTERM, signal.SIGKILL):
+                with contextlib.suppress(ProcessLookupError):
+                    os.killpg(self._process.pid, number)
+                self.wait(TERMINATION_TIMEOUT_S)
         self._process = None
         shutil.rmtree(self.scratch, ignore_errors=True)
 

@@ -3,7 +3,6 @@
 import contextlib
 import logging
 import math
-import signal
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -54,7 +53,6 @@ class ProgramRunner:
 
     def __post_init__(self) -> None:
         self._retried_work: int | None = None
-        self._program: Program | None = None
         self._server_apps: dict[str, tuple[Program, int]] = {}
 
     def _prepare(self, site: Site, study: Study) -> tuple[Program, Bundle]:
@@ -71,7 +69,6 @@ class ProgramRunner:
         try:
             with site:  # closing its connection lets the program take the work
                 program, bundle = self._prepare(site, study)
-            self._program = program
             with contextlib.closing(program):
                 log.info("study %s (%s): starting its program in %s", study.name, study.digest, workspace)
                 program.start_training(workspace, self.socket)
@@ -107,15 +104,21 @@ class ProgramRunner:
                 is_open = info.studies is None or info.studies.get(study.name) == "open"
                 is_needed = info.work_study == study.digest or (is_open and info.work is None)
                 unneeded_since = math.inf if is_needed else min(unneeded_since, system_clock())
-                is_refused = study.name in info.refused and info.work_study != study.digest
-                if is_refused or system_clock() > unneeded_since + (SWITCH_GRACE_S if is_open else EXIT_GRACE_S):
+                if _is_refused(info, study) or system_clock() > unneeded_since + (
+                    SWITCH_GRACE_S if is_open else EXIT_GRACE_S
+                ):
                     return None
         return status
 
-    def kill_all(self) -> None:
-        """Kill the programs with their descendants, because this process exits."""
-        for program in filter(None, (self._program, *(each for each, _ in [*self._server_apps.values()]))):
-            program.send_signal(signal.SIGKILL)
+    def is_revoked(self, site: Site, study: Study) -> bool:
+        """Return whether this site has withdrawn its consent. With ``accept_code``, only the node knows that."""
+        try:
+            self.approvals.require(study)
+        except OperatorError:
+            return True
+        with contextlib.suppress(NodeGoneError):
+            return _is_refused(info_decoder.decode(site.ask("GET", "/v1/site")), study)
+        return False
 
     def start_server_apps(self) -> None:
         """Start the thread that runs the ServerApp of each Flower study that this site has started."""
@@ -156,3 +159,8 @@ class ProgramRunner:
         if status in (0, STUDY_ENDED_STATUS):
             return ServerAppOutcome(followed.id, "stopped" if status else "agreed", str(folder))
         return None if status is None else ServerAppOutcome(followed.id, "failed", str(program.failure()))
+
+
+def _is_refused(info: SiteInfo, study: Study) -> bool:
+    """The list may be a second old, and the node has no work for a study that is refused."""
+    return study.name in info.refused and info.work_study != study.digest

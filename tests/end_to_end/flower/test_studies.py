@@ -55,7 +55,7 @@ def kill_leader_and_app(cluster, name):
     """In the second round, kill a ClientApp, the program that drives one, and the leader."""
     until(lambda: cluster.view(name).trained_rounds, "the first round", within_s=200)
     os.kill(until(lambda: cluster.processes("flower.client"), "a ClientApp")[0], signal.SIGKILL)
-    os.kill(cluster.processes("flower.rounds")[-1], signal.SIGKILL)
+    os.kill(cluster.processes("flower.rounds")[0], signal.SIGKILL)
     leader = cluster.wait_leader()
     leader.kill()
     cluster.wait_leader(other_than=leader)

@@ -50,4 +50,4 @@ class BundleCluster(Cluster):
         def is_descendant(pid):
             return pid == self._trainer.pid or (pid in parents and is_descendant(parents[pid]))
 
-        return [pid for pid in matches if is_descendant(pid)]
+        return sorted(pid for pid in matches if is_descendant(pid))

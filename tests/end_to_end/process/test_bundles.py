@@ -5,6 +5,8 @@ import hashlib
 import json
 import os
 import re
+import signal
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -19,12 +21,12 @@ pytestmark = pytest.mark.timeout(300)
 
 SECRET = "patient-4711"
 SCRIPT = """\
-import os, pathlib, sys
+import os, pathlib, subprocess, sys
 import numpy as np
 from p2pfl_node import Site
 from helpers.step import STEP
 
-pathlib.Path("started").touch()
+subprocess.Popen([sys.executable, "-c", "import signal; signal.pause()  # child-of-script"])
 site = Site()
 for work in site.work(first={"w": np.zeros(2)}):
     if work.kind == "train" and site.name == work.study["task"]["options"].get("fails"):
@@ -139,6 +141,11 @@ def test_failure_shows_the_proposer_its_type_and_line_but_only_the_site_its_mess
     assert running("node1")
     cluster.run("study", "refuse", "fails", node="node1")
     until(lambda: not running("node1"), "the program to end")
+    # Its children end with the task process too.
+    cwd = workspaces(cluster, "fails", "node0")[0].resolve()
+    [child] = [pid for pid in cluster.processes("child-of-script") if Path(f"/proc/{pid}/cwd").resolve() == cwd]
+    os.kill(int(Path(f"/proc/{os.getpgid(child)}/stat").read_text().split()[3]), signal.SIGKILL)
+    until(lambda: not os.path.exists(f"/proc/{child}/cwd"), "the script's child to end")
     cluster.run("study", "stop", "fails")
 
     new_script(cluster, "private", step=3.0, options='fails = "node2"', privacy="epsilon = 1.0\n")
@@ -156,12 +163,18 @@ def test_failure_shows_the_proposer_its_type_and_line_but_only_the_site_its_mess
 
 def test_task_trains_and_exports_only_where_it_is_approved(cluster):
     cluster.run("study", "new", "task", "--template", "pytorch", "--bundle", "task-source")
+    with (cluster.work_dir / "task-source" / "task_task.py").open("a") as file:
+        file.write("import os\nopen(os.path.join(os.path.dirname(__file__), f'{os.getpid()}.pid'), 'w').close()\n")
+    cluster.run("study", "new", "task", "--from", "task.toml")
     edit(cluster, "task", last=1)
     start_and_approve(cluster, "task")
     cluster.run("study", "wait", "task")
     export = "model", "export", "latest", "--study", "task", "--force", "--out", "model"
+    [loaded] = (cluster["node2"].config.state / "trainer" / "code").glob("*/*.pid")
+    assert os.path.exists(f"/proc/{loaded.stem}")
     cluster.run("study", "refuse", "task", node="node2")
-    assert "not approved" in cluster.invoke(*export, "--complete", node="node2").stdout
+    until(lambda: not os.path.exists(f"/proc/{loaded.stem}"), "the process with the code to end")
+    assert "refused" in cluster.invoke(*export, "--complete", node="node2").stdout
     cluster.run(*export, node="node2")
     cluster.run(*export, "--complete", node="node1")
     cluster.run("check", "task.toml")
@@ -195,3 +208,15 @@ def test_analysis_runs_survives_a_restart_and_is_recomputed_from_the_reviewed_fi
     assert "recomputed" in cluster.run(*recompute)
     (cluster.work_dir / "audited" / "mean_analysis.py").write_text("raise SystemExit")
     assert "was edited" in cluster.invoke(*recompute).stdout
+
+
+def test_analysis_that_fails_without_rows_keeps_its_message_at_the_site(cluster):
+    cluster.run("study", "new", "empty", "--template", "analysis", "--bundle", "empty-source", "--yes")
+    source = cluster.work_dir / "empty-source" / "empty_analysis.py"
+    failure = f"    if not len(values):\n        raise ValueError({SECRET!r})\n"
+    source.write_text(source.read_text().replace("    (total,) = yield", f"{failure}    (total,) = yield"))
+    cluster.run("study", "new", "empty", "--from", "empty.toml")
+    start_and_approve(cluster, "empty")
+    assert "ValueError in empty_analysis.py, line" in failure_at(cluster, "empty", "node1")
+    assert SECRET not in cluster["node0"].api.get("/v1/studies").decode()
+    cluster.run("study", "stop", "empty")
