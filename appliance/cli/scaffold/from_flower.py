@@ -50,7 +50,7 @@ def draft_from_flower(out: Path, folder: Path, choices: FlowerChoices, config: C
     if not (folder / "pyproject.toml").is_file():
         raise OperatorError(f"--flower: {folder} has no pyproject.toml, so it is not a Flower app")
     files, omitted = collect_files(folder, choices.include, out)
-    bundle = Bundle(files | {PLAN_FILE: json.dumps({"run_config": choices.run_config})})
+    bundle = Bundle(files | {PLAN_FILE: json.dumps({"run_config": choices.run_config, "accepted": choices.accepted})})
     study = Study(out.stem, task=TaskSettings(FLOWER_TASK, target.data, bundle=bundle.digest))
     site = SiteSettings.of_node(config, study) if config else SiteSettings(Data(shards=target.members), Machine())
     site = site.with_python(choices.python or site.machine.python or (trainer_python(config) if config else None))
@@ -125,7 +125,10 @@ def _name_metrics(values: Mapping[str, float]) -> dict[str, str]:
 def _differences(plan: Plan, run: Recording, dropped: Sequence[str]) -> Iterator[str]:
     if ALL_SITES in plan["accepted"]:
         yield "all sites train in each round"
-    if frozen := [key for key in plan["accepted"] if key != ALL_SITES]:
+    replied = {key for real in run["real"].values() for _, key in metric_items(real["records"])}
+    if texts := [key for key in plan["accepted"] if key in replied]:
+        yield f"the ServerApp reads only this site's {', '.join(texts)}; check that {PLAN_FILE} reveals nothing of it"
+    if frozen := [key for key in plan["accepted"] if key not in (ALL_SITES, *texts)]:
         yield f"all sites get the recorded values of {', '.join(frozen)}"
     if any("evaluate" in each for each in plan["rounds"]):
         yield "all sites evaluate, and the study shows the weighted means of their metrics"
@@ -135,6 +138,9 @@ def _differences(plan: Plan, run: Recording, dropped: Sequence[str]) -> Iterator
     yield 'the weights are exact only with sealed updates, or privacy.site_metrics = "shared"'
     if run.get("is_initialized_by_client"):
         yield "the initial model, which all members receive, comes from this site's ClientApp"
+    if not run["rounds"][-1]["results"]:
+        yield "the last round is taken to aggregate as the others do, because the ServerApp never sends its model"
+    yield "all members get the last aggregate; what the ServerApp then does to it, such as adding noise, stays here"
     yield "this site runs the ServerApp too, and keeps all models until that ends"
 
 

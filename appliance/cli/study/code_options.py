@@ -22,7 +22,7 @@ _OPTIONS = (
     click.option("--flower", metavar="DIR", type=FILE, help="Run the Flower app in DIR, and send it to the sites."),
     click.option("--include", metavar="PATTERN", multiple=True, help="Send these files of DIR too."),
     click.option("--run-config", metavar="'KEY=VALUE ...'", multiple=True, help="Flower: override the app's config."),
-    click.option("--accept", metavar="KEY", multiple=True, help="Flower: freeze this config value; or all-sites."),
+    click.option("--accept", metavar="KEY", multiple=True, help="Flower: accept a difference that a refusal names."),
     python_option("Flower: the app's interpreter.  [default: trainer.python]"),
 )
 

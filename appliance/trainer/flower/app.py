@@ -15,6 +15,7 @@ from typing import Any
 
 import numpy as np
 from flwr.app import Array, ArrayRecord, ConfigRecord, Context, Message, Metadata, MetricRecord, RecordDict
+from flwr.common import Code, parameters_to_ndarrays
 
 from appliance.trainer.flower import plan
 from appliance.trainer.flower.exchange_files import Arrays
@@ -27,6 +28,7 @@ with contextlib.suppress(ImportError):  # the one private name, without which la
     TaskIdentity.run_id = TaskIdentity.node_id = TaskIdentity.task_id = 1
 
 FIRST_NODE_ID = 100
+NO_TRAINING = "the ServerApp sends no training message to {} nodes; check its minimum number of nodes"
 _TTL_S = 1e9
 _RECORD_TYPES = {"ArrayRecord": ArrayRecord, "ConfigRecord": ConfigRecord, "MetricRecord": MetricRecord}
 
@@ -65,6 +67,8 @@ class App:
             raise RuntimeError(f"the ClientApp replied with an error: {reply.error.reason}")
         for name, record in reply.content.config_records.items():
             if name.endswith("res.status") and record["code"]:
+                if record["code"] == Code.EVALUATE_NOT_IMPLEMENTED.value:
+                    fail("the client has no evaluate method; add one, or give the strategy fraction_evaluate=0")
                 raise RuntimeError(f"the ClientApp replied with an error: {record['message']}")
         return reply.content
 
@@ -104,6 +108,8 @@ class LocalGrid:
             self.round, self._round_key = self.round + 1, round_key
             self.recipients = {"train": set(), "evaluate": set()}
         if site in self.recipients[step]:
+            if not self.round:
+                fail(NO_TRAINING.format(self.sites))
             fail("the ServerApp evaluates one model twice; if it stops training early, use rounds.patience instead")
         self.recipients[step].add(site)
 
@@ -136,6 +142,22 @@ class LocalGrid:
 
     def pull_messages(self, message_ids: Iterable[str]) -> list[Any]:
         return [self._replies.pop(each) for each in message_ids if each in self._replies]
+
+
+def observe_aggregation(strategy: type, on_model: Callable[[Arrays], None]) -> None:
+    """Have a strategy's class report each model that it aggregates."""
+    name = "aggregate_fit" if hasattr(strategy, "aggregate_fit") else "aggregate_train"
+    aggregate = getattr(strategy, name)
+
+    def observed(*arguments: Any, **options: Any) -> Any:
+        model, _ = result = aggregate(*arguments, **options)
+        if hasattr(model, "tensors"):
+            model = ArrayRecord(parameters_to_ndarrays(model))
+        if isinstance(model, ArrayRecord):
+            on_model(arrays_in(RecordDict({"model": model})))
+        return result
+
+    setattr(strategy, name, observed)
 
 
 def arrays_in(content: Any) -> Arrays:

@@ -47,13 +47,13 @@ def identify_aggregation(runs: Sequence[Recording]) -> tuple[str, float, float]:
         if not np.isfinite(rows).all():
             break
         fitted = np.linalg.lstsq(inputs, steps, rcond=None)[0]
-        for rate, momentum in ((1.0, 0.0), fitted.round(4), fitted.round(7)):
+        for rate, momentum in ((1.0, 0.0), fitted.round(2), fitted.round(4), fitted.round(7)):
             if abs(inputs @ [rate, momentum] - steps).max() <= 1 and rate > 0 and 0 <= momentum < 1:
                 return key, float(rate), abs(float(momentum))
     name = next(iter(runs[0]["strategies"]), "the ServerApp")
     raise OperatorError(
-        f"{name} computes neither FedAvg nor FedAvgM of all updates: it may filter, reweight or clip them, or add "
-        "noise, which a study would drop"
+        f"{name} computes neither FedAvg nor FedAvgM of all updates, weighted by an integer metric: it may filter, "
+        "reweight or clip them, or add noise, which a study would drop"
     )
 
 
@@ -85,7 +85,7 @@ def common_messages(runs: Sequence[Recording], sites: int, accepted: Collection[
         )
     pairs = ((left[step], right[step]) for left, right in zip(one, other, strict=True) for step in left)
     varying = {key for pair in pairs for key in differing_keys(*pair)}
-    causes = dict.fromkeys([*varying, *runs[0]["echoed"]], "the results, the time or chance")
+    causes = dict.fromkeys(varying, "the results, the time or chance")
     causes |= dict.fromkeys([key for run in runs for key in run["by_site"]], "the site")
     if keys := causes.keys() - accepted:
         key = min(keys)

@@ -1,7 +1,9 @@
 """Runs a ServerApp against synthetic replies, and records what it sends. ``capture`` interprets the recordings.
 
 The replies have the structure of one real reply of this site's ClientApp. The run ``falling`` has small updates and
-falling metrics, and ``rising`` the opposite. The run ``initial`` only writes the ServerApp's initial model.
+counts and falling metrics, and ``rising`` the opposite. No value of the real reply reaches the ServerApp, which might
+put it into a message, and so into the bundle, except for a text that the user accepts. The run ``initial`` only
+writes the ServerApp's initial model.
 """
 
 import os
@@ -9,23 +11,28 @@ import sys
 import threading
 import time
 import traceback
+from collections.abc import Collection
 from pathlib import Path
 from types import FrameType
 from typing import Any
 
 import numpy as np
 
-from appliance.trainer.flower.app import FIRST_NODE_ID, App, LocalGrid, arrays_in, decode, encode, with_dtypes
-from appliance.trainer.flower.exchange_files import Arrays, read_json, write_arrays, write_json
-from appliance.trainer.flower.plan import (
-    Message,
-    config_values,
-    differing_keys,
-    metric_items,
-    read_plan,
-    scalar_metrics,
+from appliance.trainer.flower.app import (
+    FIRST_NODE_ID,
+    NO_TRAINING,
+    App,
+    LocalGrid,
+    arrays_in,
+    decode,
+    encode,
+    observe_aggregation,
+    with_dtypes,
 )
+from appliance.trainer.flower.exchange_files import Arrays, read_json, write_arrays, write_json
+from appliance.trainer.flower.plan import Message, differing_keys, metric_items, read_plan, scalar_metrics
 from appliance.trainer.programs.bootstrap import exit_now, fail, read_setup
+from appliance.trainer.programs.failures import locate_failure
 
 MAX_ROUNDS = 1000
 MAX_POLLS = 10
@@ -40,20 +47,22 @@ def sample(arrays: Arrays) -> Any:
 
 
 class RecordingGrid(LocalGrid):
-    def __init__(self, app: App, run: str, sites: int) -> None:
+    def __init__(self, app: App, run: str, sites: int, accepted: Collection[str]) -> None:
         super().__init__(sites)
+        self._accepted = accepted
+        self.replaced_texts: set[str] = set()
+        self._aggregated: Any = None
         self._app, self._run, self._setup = app, run, read_setup()
         self._context = app.context(FIRST_NODE_ID, self._setup["node_config"])
         self._random = np.random.default_rng(int(run == "rising"))
         self._folder = Path.cwd().parent  # the app may change the working directory
         self._shapes: dict[str, tuple[int, ...]] = {}
         self._polls, self._polled_at = 0, 0.0
-        self._sent_texts: set[str] = set()
         self._updates: list[tuple[Any, dict[str, float]]] = []
         # The second run reuses the real replies, which take a round of local training.
         self.real: dict[str, Any] = read_json(self._folder / "falling.json")["real"] if run == "rising" else {}
         self.rounds: list[dict[str, Any]] = [{"results": []}]
-        self.facts: dict[str, Any] = {"dtypes": [], "strategies": [], "min_sites": 0, "by_site": [], "echoed": []}
+        self.facts: dict[str, Any] = {"dtypes": [], "strategies": [], "min_sites": 0, "by_site": []}
 
     def get_node_ids(self) -> list[int]:
         if threading.current_thread() is not threading.main_thread():  # flwr.server polls every 5 s
@@ -118,17 +127,22 @@ class RecordingGrid(LocalGrid):
                 self.facts["strategies"] += [kind.__name__ for kind in type(each).__mro__]
                 minimum = getattr(each, "min_train_nodes", getattr(each, "min_fit_clients", 0))
                 self.facts["min_sites"] = max(self.facts["min_sites"], int(minimum))
+                if _is_flower(each):
+                    observe_aggregation(type(each), lambda arrays: setattr(self, "_aggregated", sample(arrays)))
                 each = _wrapped(each)
         write_json(self._folder / "strategies.json", self.facts["strategies"])
 
     def _begin_round(self, model: Any) -> None:
         self._end_round()
+        self._aggregated = None
         if self.round == MAX_ROUNDS:
             fail(f"the ServerApp runs more than {MAX_ROUNDS} rounds")
         self.rounds[-1]["results"].append(model.tolist())
         self.rounds.append({"base": model.tolist(), "results": []})
 
     def save(self) -> None:
+        if not self.rounds[-1]["results"] and self._aggregated is not None:  # no message has the last model
+            self.rounds[-1]["results"].append(self._aggregated.tolist())
         self._end_round()
         write_json(self._folder / f"{self._run}.json", {**self.facts, "rounds": self.rounds, "real": self.real})
 
@@ -153,13 +167,6 @@ class RecordingGrid(LocalGrid):
             if kind == "ArrayRecord":
                 message["records"][name] = kind, known.index([*dtypes.items()])
         self.facts["by_site"] = sorted(differing_keys(first, message).union(self.facts["by_site"]))
-        # Texts are not synthesized, so one that returns from a reply would put this site's value into the bundle.
-        replied = {repr(value) for real in self.real.values() for value in metric_items(real["records"]).values()}
-        for (_, key), value in config_values(message["records"]).items():
-            if value and isinstance(value, str | dict | list) and repr(value) in replied - self._sent_texts:
-                self.facts["echoed"] = sorted({key, *self.facts["echoed"]})
-            else:
-                self._sent_texts.add(repr(value))
 
     def _call_client(self, message: Message, content: Any, sent: Arrays) -> dict[str, Any]:
         reply = self._app.call_client(message, decode(encode(content, with_arrays=True)), self._context)
@@ -186,14 +193,20 @@ class RecordingGrid(LocalGrid):
     def _synthesize(self, site: int, records: Any) -> Any:
         def synthetic(key: str, value: Any) -> Any:
             if isinstance(value, bool):
-                return value != (site == 0)
+                return (site == 0) == is_rising
             if isinstance(value, list):
                 return [synthetic(key, each) for each in value]
             if isinstance(value, int) or (isinstance(value, float) and "examples" in key):
-                return int(self._random.integers(50, 500))
-            level = self._random.uniform(0.7, 1) / (self.round + 1) ** 3
-            return abs((self._run == "rising") - level) if isinstance(value, float) else value
+                return int(self._random.integers(10**5, 10**6) if is_rising else self._random.integers(2, 10))
+            if isinstance(value, float):
+                return abs(is_rising - self._random.uniform(0.7, 1) / (self.round + 1) ** 3)
+            if key in self._accepted:
+                return value
+            self.replaced_texts.add(key)
+            text = f"text{self._random.integers(1000, 10000)}"
+            return text if isinstance(value, str) else {"bytes": text}
 
+        is_rising = self._run == "rising"
         copy = {name: (kind, dict(items)) for name, (kind, items) in records.items()}
         for (name, key), value in metric_items(records).items():
             copy[name][1][key] = synthetic(key, value)
@@ -207,9 +220,12 @@ def _epsilon(*arrays: Any) -> float:
     return max(float(np.finfo(dtype).eps) for dtype in (np.float32, *(each.dtype for each in arrays)))
 
 
+def _is_flower(owner: object) -> bool:
+    return any(kind.__module__.startswith("flwr") for kind in type(owner).__mro__)
+
+
 def _wrapped(owner: object) -> object:
-    is_flower = any(kind.__module__.startswith("flwr") for kind in type(owner).__mro__)
-    return getattr(owner, "strategy", None) if is_flower else None
+    return getattr(owner, "strategy", None) if _is_flower(owner) else None
 
 
 def _main_frames() -> list[FrameType]:
@@ -227,11 +243,22 @@ def _deny_network(event: str, arguments: tuple[Any, ...]) -> None:
 def main(run: str, sites: str) -> None:
     os.environ.update(HF_HUB_OFFLINE="1", WANDB_MODE="disabled")
     sys.addaudithook(_deny_network)
-    app = App(read_plan(Path(read_setup()["code"]))["run_config"])
-    grid = RecordingGrid(app, run, int(sites))
-    app.run_server(grid)
+    code = Path(read_setup()["code"])
+    plan = read_plan(code)
+    app = App(plan["run_config"])
+    grid = RecordingGrid(app, run, int(sites), plan["accepted"])
+    try:
+        app.run_server(grid)
+    except Exception as error:
+        if not grid.replaced_texts:
+            raise
+        cause, keys = locate_failure(error, code), " or ".join(sorted(grid.replaced_texts))
+        fail(
+            f"the ServerApp fails on synthetic replies, with {cause}. If it parses their text {keys}, and only logs "
+            "it, add --accept with that key"
+        )
     if not grid.round:
-        fail(f"the ServerApp sends no training message to {sites} nodes; check its minimum number of nodes")
+        fail(NO_TRAINING.format(sites))
     grid.save()
     exit_now(0)
 

@@ -19,7 +19,7 @@ def evaluate_centrally(_, arrays):
 @app.main()
 def main(grid, context):
     torch.manual_seed(0)
-    result = FedAvg(min_available_nodes=3).start(
+    result = FedAvg(min_train_nodes=3, min_available_nodes=3).start(
         grid=grid,
         initial_arrays=ArrayRecord(task.network().state_dict()),
         train_config=ConfigRecord({"lr": context.run_config["learning-rate"]}),

@@ -13,7 +13,9 @@ REFUSED = {
     **{name: name for name in ("FedAdam", "FedYogi", "FedAdagrad", "FedMedian", "Krum", "FedTrimmedAvg", "QFedAvg")},
     **dict.fromkeys(("noise", "clipping", "loose-clipping"), "DifferentialPrivacyServerSideFixedClipping"),
     "own-noise": "Postprocessing",
-    "filtering": "Filtering",
+    **dict.fromkeys(("filtering", "min-examples"), "Filtering"),
+    "max-weight": "Capping",
+    "parsing": "text host",
     "sampling": "--accept all-sites",
     "more-nodes": "min_available_nodes",
     "by-site": "lr depends on the site",
@@ -43,13 +45,20 @@ def test_app_is_refused_with_its_cause(tmp_path, case, cause):
     assert not [*tmp_path.iterdir()]
 
 
-@pytest.mark.parametrize(("case", "key"), [("sampling", "all-sites"), ("plateau", "lr")])
+@pytest.mark.parametrize(
+    ("case", "key"), [("sampling", "all-sites"), ("plateau", "lr"), ("echo", "peer"), ("parsing", "host")]
+)
 def test_accepted_difference_is_recorded_and_the_replies_of_this_site_are_not(tmp_path, case, key):
     status, output = new(tmp_path, case, "--accept", key)
     assert status == 0, output
     plan = (tmp_path / "app.bundle" / "flower-plan.json").read_text()
     assert json.loads(plan)["accepted"] == [key]
-    assert "secret" not in plan
+    assert "secret" not in plan.lower()
+
+
+def test_noise_in_a_last_round_that_no_message_shows_is_refused(tmp_path):
+    status, output = new(tmp_path, "last-noise", "--run-config", "rounds=2")
+    assert (status, "Postprocessing" in output) == (1, True), output
 
 
 def test_server_momentum_is_identified_and_simulated(tmp_path):

@@ -32,22 +32,41 @@ class Scheduled(flower.FedAvg):
 
 class Echoing(Scheduled):
     def aggregate_train(self, server_round, replies):
-        self.extra = {"peer": min(each.content["flags"]["host"] for each in replies)}
+        self.extra = {"peer": min(each.content["flags"]["host"] for each in replies).upper()}
+        return super().aggregate_train(server_round, replies)
+
+
+class Parsing(Scheduled):
+    def aggregate_train(self, server_round, replies):
+        print([int(each.content["flags"]["host"].split("-")[1]) for each in replies])
         return super().aggregate_train(server_round, replies)
 
 
 class Filtering(flower.FedAvg):
+    def __init__(self, keeps):
+        super().__init__()
+        self.keeps = keeps
+
     def aggregate_train(self, server_round, replies):
-        return super().aggregate_train(server_round, [each for each in replies if each.content["flags"]["usable"]])
+        return super().aggregate_train(server_round, [each for each in replies if self.keeps(each.content)])
+
+
+class Capping(flower.FedAvg):
+    def aggregate_train(self, server_round, replies):
+        for metrics in (each.content["metrics"] for each in replies):
+            metrics["num-examples"] = min(metrics["num-examples"], 1000)
+        return super().aggregate_train(server_round, replies)
 
 
 class Postprocessing(flower.FedAvg):
-    def __init__(self, change):
-        super().__init__()
-        self.change = change
+    def __init__(self, change, first_round=1, **options):
+        super().__init__(**options)
+        self.change, self.first_round = change, first_round
 
     def aggregate_train(self, server_round, replies):
         arrays, metrics = super().aggregate_train(server_round, replies)
+        if server_round < self.first_round:
+            return arrays, metrics
         return ArrayRecord(
             {name: Array(np.asarray(self.change(each.numpy()))) for name, each in arrays.items()}
         ), metrics
@@ -67,7 +86,11 @@ CASES = {
     "QFedAvg": lambda: flower.QFedAvg(client_learning_rate=0.1),
     "noise": lambda: private(0.1, 1.0),
     "clipping": lambda: private(0.0, 5.0),
-    "filtering": Filtering,
+    "filtering": lambda: Filtering(lambda reply: reply["flags"]["usable"]),
+    "min-examples": lambda: Filtering(lambda reply: reply["metrics"]["num-examples"] >= 50),
+    "max-weight": Capping,
+    "last-noise": lambda: Postprocessing(lambda values: values + np.random.normal(), 2, fraction_evaluate=0),
+    "parsing": lambda: Parsing(lambda *_: 0.1),
     "sampling": lambda: flower.FedAvg(fraction_train=0.5),
     "more-nodes": lambda: flower.FedAvg(min_available_nodes=10),
     "by-site": lambda: Scheduled(lambda _, number, node: 0.1 + node % 2 / 10),
