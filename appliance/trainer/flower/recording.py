@@ -30,7 +30,14 @@ from appliance.trainer.flower.app import (
     with_dtypes,
 )
 from appliance.trainer.flower.exchange_files import Arrays, read_json, write_arrays, write_json
-from appliance.trainer.flower.plan import Message, differing_keys, metric_items, read_plan, scalar_metrics
+from appliance.trainer.flower.plan import (
+    Message,
+    config_values,
+    differing_keys,
+    metric_items,
+    read_plan,
+    scalar_metrics,
+)
 from appliance.trainer.programs.bootstrap import exit_now, fail, read_setup
 from appliance.trainer.programs.failures import locate_failure
 
@@ -190,6 +197,10 @@ class RecordingGrid(LocalGrid):
         step = (self._random.random(values.shape, np.float32) - 0.5) * (30 if self._run == "rising" else 0.03)
         return abs(values + step) if (values >= 0).all() else values + step
 
+    @property
+    def _has_float16(self) -> bool:
+        return any("float16" in real["dtypes"].values() for real in self.real.values())
+
     def _synthesize(self, site: int, records: Any) -> Any:
         def synthetic(key: str, value: Any) -> Any:
             if isinstance(value, bool):
@@ -197,19 +208,22 @@ class RecordingGrid(LocalGrid):
             if isinstance(value, list):
                 return [synthetic(key, each) for each in value]
             if isinstance(value, int) or (isinstance(value, float) and "examples" in key):
-                return int(self._random.integers(10**5, 10**6) if is_rising else self._random.integers(2, 10))
+                # Flower multiplies arrays by counts, so float16 would overflow.
+                scale = 10**5 if is_rising and not self._has_float16 else 30 if site else 1
+                return int(self._random.integers(2, 10)) * scale
             if isinstance(value, float):
                 return abs(is_rising - self._random.uniform(0.7, 1) / (self.round + 1) ** 3)
             if key in self._accepted:
                 return value
-            self.replaced_texts.add(key)
-            text = f"text{self._random.integers(1000, 10000)}"
+            self.replaced_texts |= {key} & {each for _, each in metric_items(records)}
+            text = self._random.bytes(4).hex()
             return text if isinstance(value, str) else {"bytes": text}
 
         is_rising = self._run == "rising"
         copy = {name: (kind, dict(items)) for name, (kind, items) in records.items()}
-        for (name, key), value in metric_items(records).items():
-            copy[name][1][key] = synthetic(key, value)
+        for (name, key), value in config_values(records).items():
+            is_success = "res.status" in name and key == "code"
+            copy[name][1][key] = value if is_success else synthetic(key, value)
         return copy
 
 

@@ -3,12 +3,14 @@
 python -m appliance.trainer.programs.bootstrap SCRIPT|MODULE [ARGUMENT...]
 """
 
+import contextlib
 import ctypes
 import json
 import os
 import runpy
 import signal
 import sys
+import time
 import traceback
 from pathlib import Path
 from typing import Any, NoReturn, TypedDict
@@ -16,6 +18,7 @@ from typing import Any, NoReturn, TypedDict
 from appliance.trainer.programs.failures import Failure, locate_failure
 
 SETUP_VARIABLE = "P2PFL_PROGRAM"
+_WATCH_INTERVAL_S = 0.25
 _PR_SET_PDEATHSIG = 1  # prctl(2)
 
 
@@ -66,15 +69,20 @@ def fail(cause: BaseException | str) -> NoReturn:
 
 
 def _end_with_trainer() -> None:
-    """Have the kernel kill this process with its parent, and a child of it kill the rest of its process group then."""
-    prctl, leader = ctypes.CDLL(None).prctl, os.getpid()
-    prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-    if os.getpgrp() == leader and not os.fork():
+    """Have the kernel kill this process with its parent, and a watcher kill the rest of its process group then."""
+    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    if os.getpgrp() != (leader := os.getpid()):
+        return
+    if child := os.fork():
+        os.waitpid(child, 0)
+        return
+    if not os.fork():  # not a child of the program, which may wait for all of its own
         signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
-        prctl(_PR_SET_PDEATHSIG, signal.SIGHUP)
-        while os.getppid() == leader:
-            signal.sigwait({signal.SIGHUP})
+        with contextlib.suppress(OSError):
+            while Path(f"/proc/{leader}/stat").read_bytes().rpartition(b")")[2].split()[0] != b"Z":
+                time.sleep(_WATCH_INTERVAL_S)
         os.killpg(leader, signal.SIGKILL)
+    os._exit(0)
 
 
 def main() -> None:

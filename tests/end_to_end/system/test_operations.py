@@ -47,11 +47,12 @@ def test_remove_node_removes_leader(control: Control, cluster: Cluster) -> None:
     )
 
 
-def test_rejected_removal_changes_nothing(control: Control, cluster: Cluster) -> None:
-    guest = cluster.guests[0]
+def test_unconfirmed_removal_changes_nothing(control: Control, cluster: Cluster) -> None:
+    guest, hosts = cluster.guests[0], control.hosts
+    control.hosts = {guest.name: hosts[guest.name]}  # so no other node requests it
     refused = control.play_failing("remove_node.yml", p2pfl_node_gone=guest.name)
+    control.hosts = hosts
     output = " ".join(refused.output.split())
-    assert "study digits needs 3 updates per round" in output, refused.output
     assert f"No node has confirmed the removal of {guest.name}" in output, refused.output
     assert refused.changed == 0, refused.output
     assert show(guest, "ActiveState") == {"ActiveState": "active"}

@@ -24,6 +24,11 @@
   changed_when: "'is not a member any more' in p2pfl_node_removed.stdout"
   failed_when: p2pfl_node_removed.rc != 0 and 'is not a member of the cluster' not in p2pfl_node_removed.stderr
 
+- name: Show which studies the removal affects
+  when: "'Warning' in p2pfl_node_removed.stderr | default('')"
+  ansible.builtin.debug:
+    msg: "{{ p2pfl_node_removed.stderr }}"
+
 - name: Check that the node was removed
   when:
     - not ansible_check_mode

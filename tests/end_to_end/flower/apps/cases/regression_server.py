@@ -48,7 +48,7 @@ class Filtering(flower.FedAvg):
         self.keeps = keeps
 
     def aggregate_train(self, server_round, replies):
-        return super().aggregate_train(server_round, [each for each in replies if self.keeps(each.content)])
+        return super().aggregate_train(server_round, [each for each in replies if self.keeps(each.content)] or replies)
 
 
 class Capping(flower.FedAvg):
