@@ -67,6 +67,7 @@ nav:
       - Table formats: reference/table-formats.md
       - Image directories: reference/images.md
       - Tables with differential privacy: reference/private-tables.md
+      - Options of statistics: reference/analyses.md
       - Flower apps: reference/flower-apps.md
       - Python API: reference/python-api.md
       - Task API: reference/task-api.md

@@ -28,8 +28,28 @@ class Rows(Protocol):
         """Return each row's index in ``values``, or -1 if its value is missing. Any other value is an error."""
 
 
+class SiteRows(Rows, Protocol):
+    """What the built-in analysis needs besides. Like the rows, it may affect the result only through sums."""
+
+    site: str
+
+    def holds_dates(self, column: str) -> bool:
+        """Return whether a column that ``numbers`` has returned is one of dates."""
+
+    def warn(self, text: str) -> None:
+        """Tell this site's operator, and nobody else."""
+
+
 class EmptyRows:
     """A table that has every column, and no row."""
+
+    site = ""
+
+    def holds_dates(self, column: str) -> bool:  # noqa: ARG002 - implements SiteRows
+        return False
+
+    def warn(self, text: str) -> None:
+        pass
 
     def numbers(self, column: str) -> NDArray[np.float64]:  # noqa: ARG002 - implements Rows
         return np.empty(0, np.float64)
@@ -42,6 +62,14 @@ Sums = Generator[Sequence[ArrayLike], list[NDArray[Any]], T]
 """Yields this site's arrays, receives their totals as int64 or float64, and returns a ``T``."""
 Analysis = Callable[[Rows, dict[str, Any]], Sums[Mapping[str, Any]]]
 """Takes the site's rows and the study's ``task.options``, and returns tables by name (``result.encode_tables``)."""
+
+
+def with_error(part: Sums[T]) -> Sums[T | str]:
+    """Run a generator, and return the message of its AnalysisError instead of raising it."""
+    try:
+        return (yield from part)
+    except AnalysisError as error:
+        return str(error)
 
 
 def together(parts: Mapping[K, Sums[T]]) -> Sums[dict[K, T]]:

@@ -17,6 +17,32 @@ _TABLE_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}")
 """A table's name is also the name of its files."""
 
 
+class TermTest(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """A chi-squared test of a term. ``p`` is added for display, like the other p-values."""
+
+    kind: str
+    term: str
+    statistic: float
+    df: int
+    p: float | None = None
+
+
+class Layout(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """How to show a table.
+
+    Attributes:
+        title: that of its plot; empty for none, and None for the table's.
+        labels: the names of columns, and of values by ``column=value``.
+        times: those at which to show a curve.
+        dates: the columns whose numbers are days since 1970.
+    """
+
+    title: str | None = None
+    labels: dict[str, str] = {}
+    times: list[float] = []
+    dates: list[str] = []
+
+
 class ResultTable(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """One table of a result.
 
@@ -27,6 +53,9 @@ class ResultTable(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
         method: the built-in method that produced it, which selects its derived columns and its plot.
         details: further values, such as the number of events.
         error: the reason why this table could not be computed. The other tables are valid.
+        sites: the number of sites that have rows in it, if known.
+        warnings: what a reader must know before relying on it.
+        covariance: that of a regression's estimates, in their order.
     """
 
     columns: dict[str, list[Cell]] = {}
@@ -36,6 +65,11 @@ class ResultTable(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
     method: str = ""
     details: dict[str, Cell] = {}
     error: str = ""
+    sites: int | None = None
+    warnings: list[str] = []
+    covariance: list[list[float]] = []
+    tests: list[TermTest] = []
+    layout: Layout | None = None
 
     def __post_init__(self) -> None:
         if len({len(column) for column in self.columns.values()}) > 1:
@@ -77,6 +111,8 @@ def _validate(plain: object) -> dict[str, ResultTable]:
 def _to_builtins(value: Any) -> object:
     if isinstance(value, np.ndarray | np.generic):
         return _to_builtins(value.tolist()) if value.dtype != np.longdouble else _to_builtins(value.astype(float))
+    if isinstance(value, TermTest | Layout):
+        return _to_builtins(msgspec.structs.asdict(value))
     if isinstance(value, Mapping):
         return {key: _to_builtins(item) for key, item in value.items()}
     if isinstance(value, list | tuple | range):

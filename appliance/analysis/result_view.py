@@ -38,6 +38,8 @@ class ResultView(Struct, frozen=True):
                 "rows_left_out": table.rows_left_out,
                 "error": table.error,
             }
+            if table.sites is not None:
+                record |= {"sites_with_rows": table.sites, "warnings": " ".join(table.warnings)}
             own = {f"details.{key}" if key in record else key: value for key, value in table.details.items()}
             records[name] = record | own
         return records

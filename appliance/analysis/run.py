@@ -149,6 +149,12 @@ def recompute(analysis: Analysis, options: Mapping[str, Any], transcript: Transc
     return result
 
 
+def begins_with(analysis: Analysis, options: Mapping[str, Any], transcript: Transcript) -> bool:
+    """Return whether a transcript's first totals answer this analysis's first question."""
+    question = Run(analysis, EmptyRows(), options).contribute(Transcript(transcript.study)).question
+    return any(totals.question == question.digest for totals in transcript.sums[:1])
+
+
 def run_locally(
     analysis: Analysis, options: Mapping[str, Any], sites: Mapping[str, Rows], study: Digest = _NO_STUDY
 ) -> tuple[Transcript, str]:

@@ -21,7 +21,7 @@ from appliance.trainer.process.analysis_loader import load_analysis, load_rows
 
 
 def simulate_analysis(
-    study: Study, files: Mapping[str, Path], shards: int, code: Path | None, folder: Path | None
+    study: Study, files: Mapping[str, Data], shards: int, code: Path | None, folder: Path | None
 ) -> None:
     """Print the result, and write it to ``folder`` if given. Raises OperatorError, also if only one table has failed.
 
@@ -31,13 +31,15 @@ def simulate_analysis(
     task, summary = study.task, f"the analysis {study.task.name} fails"
     with task_errors(summary, code), show_progress("running the analysis"):
         analysis = load_analysis(task, code)
-        sites = tables = {name: load_rows(task, Data("table", path)) for name, path in files.items()}
+        sites = tables = {name: load_rows(task, data) for name, data in files.items()}
         if len(tables) == 1:
             sites = {f"site{number}": rows for number, rows in enumerate(next(iter(tables.values())).split(shards))}
+        for name, rows in sites.items():
+            rows.site = name
         transcript, error = run_locally(analysis, task.options, sites)
-    for name, rows in tables.items():
-        for text in rows.warnings:
-            click.echo(wrap_warning(warning_line(escape_unprintable(f"{name}: {text}"))), err=True)
+    warnings = [(name, text) for name, rows in tables.items() for text in rows.warnings]
+    for name, text in (*warnings, *((name, text) for name, rows in sites.items() for text in rows.findings)):
+        click.echo(wrap_warning(warning_line(escape_unprintable(f"{name}: {text}"))), err=True)
     result = build_result(study.name, sites, len(transcript.sums), transcript.result or b"{}", error)
     origin = "one for each table" if len(tables) > 1 else "random shards of one table"
     sums = f"{result.sums} sum{'s' * (result.sums != 1)}"

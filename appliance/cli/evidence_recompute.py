@@ -8,7 +8,8 @@ import click
 import msgspec
 
 from appliance.analysis.result import decode_tables
-from appliance.analysis.run import recompute
+from appliance.analysis.run import begins_with, recompute
+from appliance.analysis.versions import VERSIONS
 from appliance.cli.shared.result_tables import print_tables
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.common.text_sanitizing import escape_unprintable
@@ -45,9 +46,13 @@ def recompute_result(evidence: dict[str, Any], code_dir: Path | None) -> None:
     if task.bundle and code_dir is not None:
         folder = code_folder(read_bundle(code_dir, task.bundle), task, code_dir)
         code_dir = click.get_current_context().with_resource(folder)
-    analysis = load_analysis(task, code_dir)
+    # The first sum differs between the versions of statistics. Those of a plug-in only read the rows differently.
+    analyses = [
+        load_analysis(task, code_dir, version) for version in VERSIONS[: None if task.name == "statistics" else 1]
+    ]
     try:
         transcript = Transcript.decode(base64.b64decode(evidence["totals"]))
+        analysis = next((each for each in analyses if begins_with(each, task.options, transcript)), analyses[0])
         result = recompute(analysis, task.options, transcript)
     except (OperatorError, RemoteError) as error:
         raise OperatorError(f"the result can't be recomputed: {error}; use the release that the sites ran") from None

@@ -15,7 +15,7 @@ from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.protocol.settings import Section
 from appliance.protocol.tree_settings import TreeSettings
-from appliance.tables.value_matching import normalize_value
+from appliance.tables.value_matching import listed_keys, normalize_value
 
 _Values = Annotated[list[str], Meta(min_length=1, max_length=1000)]
 MAX_TABLE_CLASSES = 256
@@ -75,6 +75,7 @@ class Options(Section, frozen=True):
         unlisted_buckets: the number of hash buckets for the values that a category's list lacks. The default is one.
         calibrate: whether a network's prediction interval is calibrated on the validation rows.
         optional: feature columns that a site's table may lack. All their values are then missing.
+        reader: the version of the rules for reading tables. Without it, they are those of version 0.3.
     """
 
     label: str
@@ -94,6 +95,7 @@ class Options(Section, frozen=True):
     unlisted_buckets: HashBuckets | UnsetType = UNSET
     calibrate: bool | UnsetType = UNSET
     optional: tuple[str, ...] | UnsetType = UNSET
+    reader: Literal[2] | UnsetType = UNSET
 
     @property
     def untyped(self) -> list[str]:
@@ -136,9 +138,15 @@ class Options(Section, frozen=True):
     @property
     def protocol_3_keys(self) -> list[str]:
         """The options in use that the trainers of version 0.3 can't read."""
-        keys = ("model", "trees", "unlisted_buckets", "calibrate", "optional")
+        keys = ("model", "trees", "unlisted_buckets", "calibrate", "optional", "reader")
         untyped = [f"categories.{escape_unprintable(name)}, which is in numbers too," for name in self.untyped]
-        return [key for key in keys if getattr(self, key) is not UNSET] + untyped
+        lists = {"classes": self.classes, **{f"categories.{name}": each for name, each in self.categories.items()}}
+        cased = [
+            f"{escape_unprintable(key)}, whose values differ only in case,"
+            for key, values in lists.items()
+            if isinstance(values, list) and len({*map(normalize_value, values)}) < len(values)
+        ]
+        return [key for key in keys if getattr(self, key) is not UNSET] + untyped + cased
 
 
 def parse_options(options: Mapping[str, object]) -> Options:
@@ -158,7 +166,7 @@ def parse_options(options: Mapping[str, object]) -> Options:
         ("numbers", parsed.untyped),
         *((f"categories.{name}", values) for name, values in parsed.categories.items() if isinstance(values, list)),
     ):
-        if duplicate := _first_duplicate(names):
+        if duplicate := _first_duplicate(names, ignores_case=key.startswith(("label", "numbers"))):
             raise OperatorError(
                 f"task.options.{escape_unprintable(key)}: {escape_unprintable(duplicate)} is listed twice"
             )
@@ -229,10 +237,11 @@ def find_privacy_conflict(options: Options) -> str:
     return ""
 
 
-def _first_duplicate(names: list[str]) -> str | None:
+def _first_duplicate(names: list[str], *, ignores_case: bool) -> str | None:
     """Return the first name that occurs more than once after normalization."""
-    count = Counter(map(normalize_value, names))
-    return next((name for name in names if count[normalize_value(name)] > 1), None) if len(count) < len(names) else None
+    keys = [*map(normalize_value, names)] if ignores_case else listed_keys(names)
+    count = Counter(keys)
+    return next((name for name, key in zip(names, keys, strict=True) if count[key] > 1), None)
 
 
 def _stringify_options(options: Mapping[str, object]) -> dict[str, object]:

@@ -358,6 +358,7 @@ class Data(Section, frozen=True):
         decimal: for ``table``, the decimal mark in columns whose values allow either, such as 38.000. In a study with
             differential privacy, it is that of all columns.
         date_format: for ``table``, the ``strptime`` format of dates that are ambiguous or look like numbers.
+        sheet: for ``table``, the sheet of a workbook.
         node_config: a Flower app's ``context.node_config``. None of it leaves the site.
     """
 
@@ -374,6 +375,7 @@ class Data(Section, frozen=True):
     decimal: Literal[".", ","] | UnsetType = UNSET
     date_format: str | UnsetType = UNSET
     node_config: dict[str, str | int | float | bool] | UnsetType = UNSET
+    sheet: str | UnsetType = UNSET
 
 
 class Envelopes(Section, frozen=True):

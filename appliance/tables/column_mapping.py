@@ -19,9 +19,13 @@ class ColumnMapping:
 
     Attributes:
         decimal, date_format: the site's settings for ambiguous numbers and dates; empty if not set.
+        sheet: the sheet of a workbook; empty for the first.
+        is_legacy: whether to read as version 0.3 does, for a study that has recorded no later rules.
     """
 
     def __init__(self, data: Data | None = None) -> None:
+        self.has_dataset, self.is_legacy = data is not None, False
+        self.sheet = "" if data is None else data.sheet or ""
         columns = {} if data is None or data.columns is UNSET else data.columns
         values = {} if data is None or data.values is UNSET else data.values
         self.decimal: str = "" if data is None or data.decimal is UNSET else data.decimal
@@ -33,7 +37,14 @@ class ColumnMapping:
             for name, codes in values.items()
         }
         self._codes = {name: CodeList(codes) for name, codes in self._values.items()}
+        self._exact = {normalize_value(name): codes for name, codes in values.items()}
         self._optional = frozenset[str]()
+
+    def with_rules(self, *, is_legacy: bool) -> "ColumnMapping":
+        """Return a copy with the reading rules of a study."""
+        result = copy.copy(self)
+        result.is_legacy = is_legacy
+        return result
 
     def with_optional(self, columns: Iterable[str]) -> "ColumnMapping":
         """Return a copy for a study that lets a file lack these columns."""
@@ -64,7 +75,11 @@ class ColumnMapping:
         if key not in self._values:
             return [None] * len(cells)
         codes = [self._codes[key].find(normalize_value(cell)) for cell in cells]
-        return [None if code is None else self._values[key][code] for code in codes]
+        exact = {} if self.is_legacy else self._exact[key]
+        return [
+            None if code is None else str(exact.get(cell.strip(), self._values[key][code]))
+            for cell, code in zip(cells, codes, strict=True)
+        ]
 
     def unused_entries(self, has_column: Callable[[str], bool], optional: str = "") -> Iterator[str]:
         """Yield a warning for each entry that names no column of a file, except those of the column ``optional``."""

@@ -36,9 +36,25 @@ def as_text(column: pa.ChunkedArray) -> pa.ChunkedArray | None:
     if column.type == pa.uuid():
         return pa.chunked_array([[value and str(value) for value in column.to_pylist()]], pa.string())
     try:
-        return decoded(column).cast(pa.string())
+        return _shortest_text(decoded(column))
     except (pa.ArrowInvalid, pa.ArrowNotImplementedError):
         return None
+
+
+def to_float64(column: pa.ChunkedArray) -> pa.ChunkedArray:
+    """Return the numbers that the same table has as CSV: a float32 0.1 becomes 0.1, and not 0.10000000149."""
+    if pa.types.is_decimal(column.type):
+        return column.cast(pa.string()).cast(pa.float64())
+    widened = column.cast(pa.float64(), safe=False)
+    if column.type not in (pa.float16(), pa.float32()):
+        return widened
+    return pc.if_else(pc.equal(pc.floor(widened), widened), widened, _shortest_text(column).cast(pa.float64()))
+
+
+def _shortest_text(column: pa.ChunkedArray) -> pa.ChunkedArray:
+    if column.type == pa.float16():  # PyArrow would print all digits
+        return pa.chunked_array([pa.array(column.to_numpy().astype(str), mask=column.is_null().to_numpy())])
+    return column.cast(pa.string())
 
 
 def is_blank(column: pa.ChunkedArray) -> pa.ChunkedArray:

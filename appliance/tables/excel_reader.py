@@ -1,4 +1,4 @@
-"""Reads the first sheet of an .xlsx workbook."""
+"""Reads a sheet of an .xlsx workbook."""
 
 import datetime
 import re
@@ -7,60 +7,59 @@ from pathlib import Path
 
 import pyarrow as pa
 
-from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
+from appliance.tables.column_mapping import ColumnMapping
 from appliance.tables.header_detection import SAMPLE_RECORDS, count_names, find_header, numeric_positions
-from appliance.tables.table_file import TableFile
+from appliance.tables.table_file import MAX_NAMED_ROWS, TableFile
+from appliance.tables.workbook import Sheet, load_sheet
 
 
 class ExcelFile(TableFile):
-    """The first visible sheet that is not empty. A formula has the value that the spreadsheet last stored.
+    """One sheet of a workbook. A formula has the value that the spreadsheet last stored.
 
     Attributes:
         rows: the cells below the header, each with its own type.
     """
 
-    def __init__(self, path: Path, expected: Collection[str] | None = None) -> None:
+    def __init__(self, path: Path, mapping: ColumnMapping, expected: Collection[str] | None = None) -> None:
         """See ``open_table``. With ``expected``, ``read`` gives only text: a column's type depends on all its cells."""
         super().__init__(path)
         self._infers_types = expected is None
-        first_row, rows = self._load_sheet()
+        sheet = load_sheet(path, mapping.sheet)
+        rows, self.warnings = sheet.rows, sheet.warnings
+        self.origin = " ".join([f"That is the sheet {escape_unprintable(sheet.name)}:", *sheet.warnings[:1]]).rstrip(
+            ":"
+        )
         texts = [[*map(_cell_text, row)] for row in rows[:SAMPLE_RECORDS]]
         if expected is None:
             header = find_header(texts)
         else:
             header = max(range(len(texts)), key=lambda index: count_names(texts[index], expected))
-        self.set_header([*enumerate(texts, start=first_row)], header)
+        self.set_header([*zip(sheet.row_numbers, texts, strict=False)], header)
+        self.rows, self._row_numbers = rows[header + 1 :], sheet.row_numbers[header + 1 :]
+        # With ``expected``, no row may affect how another is read.
+        self._unmerge(sheet, header, fills=expected is None and not mapping.is_legacy)
         self.likely_numeric = numeric_positions(texts[header + 1 :])
-        self.rows = rows[header + 1 :]
-        self._first_row = first_row + header + 1
 
-    def _load_sheet(self) -> tuple[int, Sequence[Sequence[object]]]:
-        """Return the number of the sheet's first used row, and its cells."""
-        try:
-            import python_calamine as calamine  # noqa: PLC0415 - a trainer's own Python may lack it
-        except ImportError:
-            raise OperatorError(f"{self.path} is a workbook; install python-calamine, or save it as CSV") from None
-        try:
-            with self.path.open("rb") as file, calamine.CalamineWorkbook.from_filelike(file) as book:
-                names = [
-                    sheet.name
-                    for sheet in book.sheets_metadata
-                    if (sheet.typ, sheet.visible)
-                    == (calamine.SheetTypeEnum.WorkSheet, calamine.SheetVisibleEnum.Visible)
-                ]
-                used = (sheet for sheet in map(book.get_sheet_by_name, names) if sheet.start is not None)
-                sheet, other = next(used, None), next(used, None)
-        except calamine.CalamineError as error:
-            raise OperatorError(f"{self.path} is a damaged workbook ({escape_unprintable(str(error))})") from None
-        if sheet is None or sheet.start is None:
-            raise OperatorError(f"{self.path} is empty")
-        if other is not None:
+    def _unmerge(self, sheet: Sheet, header: int, *, fills: bool) -> None:
+        """Copy the value of cells that are merged down a column to their rows, and warn of other merged cells."""
+        unfilled = []
+        for rows, columns in sheet.merged:
+            value = sheet.rows[rows[0]][columns[0]]
+            cases = [row for row in (sheet.rows[index] for index in rows) if any(cell != "" for cell in row)]
+            if rows[0] <= header or value == "":
+                continue
+            if fills and len(columns) == 1:
+                for row in cases:
+                    row[columns[0]] = value
+            else:
+                unfilled.append(f"{sheet.cell_name(rows[0], columns[0])}:{sheet.cell_name(rows[-1], columns[-1])}")
+        if unfilled:
+            names = ", ".join(unfilled[:MAX_NAMED_ROWS]) + ", ..." * (len(unfilled) > MAX_NAMED_ROWS)
             self.warnings.append(
-                f"only the first sheet is read, {escape_unprintable(sheet.name)}; "
-                f"to read another, such as {escape_unprintable(other.name)}, move it to the front"
+                f"of the merged cells {names}, only the first has the value, and the others are missing; unmerge "
+                "and fill them"
             )
-        return sheet.start[0] + 1, sheet.to_python()
 
     def read(self, columns: Collection[int], plain_numbers: Collection[int] = ()) -> dict[int, pa.ChunkedArray]:  # noqa: ARG002
         """See ``TableFile.read``. A column with cells of several types is text."""
@@ -83,7 +82,7 @@ class ExcelFile(TableFile):
 
     def positions(self, rows: Sequence[int]) -> list[int]:
         """Return the sheet's row numbers."""
-        return [self._first_row + row for row in rows]
+        return [self._row_numbers[row] for row in rows]
 
 
 def _to_array(cells: Sequence[object], to_text: Callable[[object], str]) -> pa.Array:

@@ -13,6 +13,7 @@ import pyarrow as pa
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.tables.byte_stream import ByteStream
+from appliance.tables.column_mapping import ColumnMapping
 from appliance.tables.csv_reader import CsvFile
 from appliance.tables.excel_reader import ExcelFile
 from appliance.tables.parquet_reader import ParquetFile, ParquetFolder
@@ -55,7 +56,7 @@ _OTHER_ZIP_FORMATS = {
 }
 
 
-def open_table(path: Path, expected: Collection[str] | None = None) -> TableFile:
+def open_table(path: Path, mapping: ColumnMapping, expected: Collection[str] | None = None) -> TableFile:
     """Open a table. Raises OperatorError, and the errors that ``read_errors`` converts.
 
     Args:
@@ -72,7 +73,7 @@ def open_table(path: Path, expected: Collection[str] | None = None) -> TableFile
         with zipfile.ZipFile(path) as archive:
             members = set(archive.namelist())
         if "xl/workbook.xml" in members:
-            return ExcelFile(path, expected)
+            return ExcelFile(path, mapping, expected)
         for member in members & _OTHER_ZIP_FORMATS.keys():
             raise _unsupported(path, _OTHER_ZIP_FORMATS[member])
     stream = ByteStream(path)

@@ -1,5 +1,6 @@
 """Converts a column to numbers so that each value depends only on its cell and on node.toml."""
 
+import re
 from decimal import Decimal
 from typing import Any, NamedTuple
 
@@ -12,7 +13,7 @@ from appliance.common.text_sanitizing import escape_unprintable
 from appliance.tables.column_mapping import ColumnMapping
 from appliance.tables.column_types import decoded, is_number, is_text, matches
 from appliance.tables.date_parsing import has_format, is_numeric_format, looks_like_date, parse_day
-from appliance.tables.number_parsing import NotANumberError, number_readings
+from appliance.tables.number_parsing import TRAILING_PLUS, NotANumberError, number_readings
 from appliance.tables.numeric_column import THOUSANDS, NumericColumn, require_text
 from appliance.tables.total_rows import Mask
 from appliance.tables.value_matching import MISSING_MARKERS, code_value
@@ -118,7 +119,8 @@ class PrivateColumn(NumericColumn):
         if text in MISSING_MARKERS:
             return _Cell()
         is_date = bool(date_format) and has_format(text, date_format)
-        readings, unit = ({}, "") if is_date else number_readings(text)
+        is_grade = not self._mapping.is_legacy and re.search(TRAILING_PLUS, text)
+        readings, unit = ({}, "") if is_date or is_grade else number_readings(text)
         if readings:
             return self._choose_reading(text, readings, unit, decimal)
         if not (is_date or looks_like_date(text)):

@@ -31,6 +31,7 @@ class TableFile(ABC):
         likely_numeric: the columns that hold numbers, judging by their type or their first rows.
         default_decimal: the decimal mark to assume if the values are ambiguous; empty if there is no default.
         decimal_mark: the decimal mark that the file appears to use.
+        origin: a sentence that says which part of the file is read, if it has several.
         unit: what ``positions`` counts.
         warnings: what was left out or assumed so far.
         invalid_lines: the malformed lines that were left out, by reason, if each row is read on its own.
@@ -38,6 +39,7 @@ class TableFile(ABC):
     """
 
     unit = "row"
+    origin = ""
     default_decimal = ""
     decimal_mark = "."
     encoding = TextEncoding("utf-8", has_quotes=False)

@@ -2,7 +2,8 @@
 
 import re
 import unicodedata
-from collections.abc import Iterable
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable
 from decimal import Decimal
 
 MISSING_MARKERS = frozenset(
@@ -20,6 +21,22 @@ def normalize_value(text: str) -> str:
     """
     text = unicodedata.normalize("NFKC", text).strip().casefold()
     return text.partition(".")[0] if re.fullmatch(r"-?\d+\.0*", text) else text
+
+
+def normalizer(listed: Iterable[str]) -> Callable[[str], str]:
+    """Return ``normalize_value``, but keeping the case of values that are listed in several cases, as AA and Aa."""
+    counts = Counter(map(normalize_value, listed))
+
+    def normalize(text: str) -> str:
+        value = normalize_value(text)
+        return unicodedata.normalize("NFKC", text).strip() if counts[value] > 1 and value.upper() != value else value
+
+    return normalize
+
+
+def listed_keys(listed: Collection[str]) -> list[str]:
+    """Return the normalized form of each listed value."""
+    return [*map(normalizer(listed), listed)]
 
 
 _NORMALIZED_MISSING_MARKERS = frozenset(map(normalize_value, MISSING_MARKERS))

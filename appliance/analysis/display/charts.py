@@ -2,6 +2,7 @@
 
 import bisect
 import math
+from collections.abc import Sequence
 from typing import Any
 
 from msgspec import Struct
@@ -72,9 +73,10 @@ class Forest(Struct, frozen=True):
     high: float
     ticks: list[Tick]
     terms: list[Term]
+    note: str = ""
 
 
-def build_survival(rows: list[dict[str, Any]], time: str, step: Cell) -> Survival:
+def build_survival(rows: list[dict[str, Any]], time: str, step: Cell, chosen: Sequence[float] = ()) -> Survival:
     """Raises LookupError, TypeError or ValueError if the rows are not those of survival curves."""
     groups: dict[str, list[dict[str, Any]]] = {}
     for row in sorted(rows, key=lambda row: _coordinate(row["time"], low=0)):
@@ -84,6 +86,7 @@ def build_survival(rows: list[dict[str, Any]], time: str, step: Cell) -> Surviva
     # Ticks at multiples of the step are times of the table, so the numbers at risk are those of exactly that time.
     spacing = unit * tick_steps(math.ceil(end / unit - 1e-9)) if unit else _round_step((end or 1) / 6)
     times = [float(f"{index * spacing:.10g}") for index in range(int(end / spacing + 1e-9) + 1)]
+    times = sorted({0.0, *(each for each in chosen if each <= end)}) if chosen else times
     curves = []
     for group in dict.fromkeys(format_cell(row["group"]) for row in rows):
         own = [row for row in groups[group] if row["survival"] is not None]

@@ -41,7 +41,8 @@ def render(shown: DisplayTable, suffixes: Iterable[str]) -> tuple[dict[str, byte
             _draw_survival(figure, shown.survival)
         elif shown.forest:
             _draw_forest(figure, shown.forest)
-        title = "\n".join(_label(line, 70) for line in (shown.title, shown.facts, shown.caption) if line)
+        lines = (shown.title, shown.facts, shown.caption) if shown.plot_title is None else (shown.plot_title,)
+        title = "\n".join(_label(line, 70) for line in lines if line)
         figure.axes[0].set_title(title, loc="left", fontsize=9, pad=8 if shown.survival else 24)
         for suffix in suffixes:
             content = io.BytesIO()
@@ -107,6 +108,8 @@ def _draw_forest(figure: Figure, forest: Forest) -> None:
         axes.annotate(text, (1, row), (10, rise), va="center", **style)
         axes.annotate(p, (1, row), (p_offset, rise), va="center", ha="right", **style)
 
+    note = "\n".join(_label(line, 100) for line in forest.note.splitlines())
+    axes.annotate(note, (0, 0), (0, -36), xycoords="axes fraction", textcoords="offset points", va="top", fontsize=7)
     beside(-0.6, heading, "p", 7, weight="bold")
     for row, term in enumerate(forest.terms):
         axes.plot([term.lower, term.upper], [row, row], color=_COLOURS[0], linewidth=1.3)

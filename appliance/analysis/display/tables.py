@@ -5,6 +5,7 @@ A plug-in may name any method and return any columns. A table that does not suit
 
 import contextlib
 from collections.abc import Sequence
+from datetime import date, timedelta
 from typing import Any
 
 import msgspec
@@ -13,16 +14,18 @@ from msgspec.structs import replace
 
 from appliance.analysis.display.charts import Forest, Survival, build_forest, build_survival
 from appliance.analysis.display.numbers import format_cell, format_estimate, format_p, format_percent, format_spread
-from appliance.analysis.result import ResultTable
+from appliance.analysis.result import Layout, ResultTable, TermTest
 from appliance.analysis.result_view import ResultView
+from appliance.analysis.statistics.subgroups import HETEROGENEITY
 
 MAX_ROWS = 200
 """The number of rows that are shown of a plug-in's table."""
 _ESTIMATE_NAMES = {"linear": "coefficient", "logistic": "odds ratio", "poisson": "rate ratio", "cox": "hazard ratio"}
 _REGRESSION_COLUMNS = {"term", "estimate", "std_error", "lower", "upper", "p", "ratio", "ratio_lower", "ratio_upper"}
+_GROUP_COLUMNS = {"group", "rows", "residual_df"}
 _SURVIVAL_COLUMNS = {"group", "time", "at_risk", "events", "censored", "survival", "std_error", "lower", "upper"}
 _SUMMARY_COLUMNS = {"variable", "level", "group", "count", "missing", "percent", "mean", "sd", "q1", "median", "q3"}
-_SETTINGS = {"outcome", "time", "event", "by", "by_site", "step"}
+_SETTINGS = {"outcome", "time", "event", "by", "by_site", "step", "exposure", "shown_terms"}
 """The details that repeat the study file."""
 _INDENT = "  "
 
@@ -37,6 +40,7 @@ class DisplayTable(Struct, frozen=True):
         rows: a first cell that begins with spaces belongs to the row above.
         notes: lines below the table.
         caption: the one among them that a plot needs too.
+        plot_title: the study's title for the plot, which replaces the title, the facts and the caption.
     """
 
     name: str
@@ -49,6 +53,7 @@ class DisplayTable(Struct, frozen=True):
     survival: Survival | None = None
     forest: Forest | None = None
     caption: str = ""
+    plot_title: str | None = None
 
 
 def encode_display(result: ResultView) -> bytes:
@@ -64,18 +69,21 @@ def display_table(name: str, table: ResultTable, sites: Sequence[str]) -> Displa
         _facts(table, sites),
         error=table.error,
         caption=format_cell(table.details.get("note") or ""),
+        plot_title=(table.layout or Layout()).title,
     )
     if table.error:
         return shown
     rows = [dict(zip(table.columns, cells, strict=True)) for cells in zip(*table.columns.values(), strict=True)]
     with contextlib.suppress(ArithmeticError, LookupError, TypeError, ValueError):
-        if table.method in _ESTIMATE_NAMES and rows and table.columns.keys() <= _REGRESSION_COLUMNS:
+        if table.method in _ESTIMATE_NAMES and rows and table.columns.keys() <= _REGRESSION_COLUMNS | _GROUP_COLUMNS:
             return _regression(shown, table, rows)
         if table.method == "survival" and rows and table.columns.keys() <= _SURVIVAL_COLUMNS:
             return _survival(shown, table, rows)
         if table.method == "summary" and rows and table.columns.keys() == _SUMMARY_COLUMNS:
             return _summary(shown, table, rows)
     cells = [[format_cell(cell, digits=6) for cell in row.values()] for row in rows[:MAX_ROWS]]
+    if table.method == "count":
+        cells = [[_label(table, cell) for cell in row] for row in cells]
     cut = [f"The first {MAX_ROWS} of {len(rows):,} rows; study result --out writes all."] * (len(rows) > MAX_ROWS)
     notes = [*cut, *_notes(table, _SETTINGS if table.method == "count" else set())]
     return replace(shown, headings=list(table.columns), rows=cells, notes=notes)
@@ -94,7 +102,9 @@ def _facts(table: ResultTable, sites: Sequence[str]) -> str:
     counts = {"rows": table.rows, "left out": table.rows_left_out, "events": table.details.get("events")}
     facts = [f"{format_cell(count)} {noun}" for noun, count in counts.items() if count is not None]
     facts += ["rows not stated"] * (table.rows is None and not table.error)
-    return ", ".join([f"{len(sites)} site{'s' * (len(sites) != 1)}"] * bool(sites) + facts)
+    size = len(sites) or table.sites or 0
+    part = f"{table.sites} of " * (table.sites not in {None, size})
+    return ", ".join([f"{part}{size} site{'s' * (size != 1)}"] * bool(size) + facts)
 
 
 def _notes(table: ResultTable, shown: set[str]) -> list[str]:
@@ -104,24 +114,53 @@ def _notes(table: ResultTable, shown: set[str]) -> list[str]:
     }
     note = format_cell(details.pop("note", ""))
     values = ", ".join(f"{key} = {format_cell(value, digits=6)}" for key, value in details.items())
-    return [line for line in (values, note) if line]
+    return [line for line in (values, note, *(f"Warning: {text}" for text in table.warnings)) if line]
+
+
+def _label(table: ResultTable, cell: Any) -> str:
+    return (table.layout or Layout()).labels.get(format_cell(cell), format_cell(cell))
+
+
+def _p_text(p: float | None) -> str:
+    text = format_p(p)
+    return f"p {text[0]} {text[1:]}" if text[0] in "<>" else f"p = {text}"
+
+
+def _describe_test(table: ResultTable, test: TermTest) -> str:
+    text = f"chi-squared {format_cell(test.statistic)}, {test.df} df, {_p_text(test.p)}"
+    if test.kind == HETEROGENEITY:
+        text += f", I\N{SUPERSCRIPT TWO} = {100 * (1 - test.df / max(test.statistic, test.df)):.0f} %"
+    return f"{test.kind[:1].upper()}{test.kind[1:]} test, {_label(table, test.term)}: {text}"
 
 
 def _regression(shown: DisplayTable, table: ResultTable, rows: list[_Row]) -> DisplayTable:
     name, is_ratio = _ESTIMATE_NAMES[table.method], table.method != "linear"
-    cells = []
-    for row in rows:
+    if table.method == "poisson" and not table.details.get("exposure"):
+        name = "ratio of means"
+    is_grouped, tests, cells, keys, heading = "group" in table.columns, table.tests, [], ["term"], "term"
+    if is_grouped:  # the first term is the one of interest, and the others adjust it
+        terms = [*dict.fromkeys(table.columns["term"])][: int(format_cell(table.details["shown_terms"]))]
+        rows, tests = [row for row in rows if row["term"] in terms], [test for test in tests if test.term in terms]
+        keys, heading = (["term", "group"], heading) if terms[1:] else (["group"], _label(table, terms[0]))
+    names = [", ".join(_label(table, row[key]) for key in keys) for row in rows]
+    for term, row in zip(names, rows, strict=True):
         estimate, interval = format_estimate(row["estimate"], row["lower"], row["upper"], is_ratio=is_ratio)
-        error = [] if is_ratio else [format_cell(row["std_error"])]
-        cells.append([format_cell(row["term"]), estimate, *error, interval, format_p(row["p"])])
-    headings = ["term", name, *([] if is_ratio else ["std. error"]), "95 % interval", "p"]
-    forest = build_forest(rows, name, is_ratio=is_ratio)
-    return replace(shown, headings=headings, rows=cells, notes=_notes(table, _SETTINGS), forest=forest)
+        size, error = [format_cell(row.get("rows"))] * is_grouped, [format_cell(row["std_error"])] * (not is_ratio)
+        cells.append([term, *size, estimate, *error, interval, format_p(row["p"])])
+    headings = [heading, *["rows"] * is_grouped, name, *["std. error"] * (not is_ratio), "95 % interval", "p"]
+    forest = build_forest(
+        [row | {"term": term} for term, row in zip(names, rows, strict=True)], name, is_ratio=is_ratio
+    )
+    notes = [_describe_test(table, test) for test in tests]
+    forest = forest and replace(forest, note="\n".join(notes) * is_grouped)
+    notes += ["The files of study result --out have the other terms too."] * (len(rows) < len(table.columns["term"]))
+    return replace(shown, headings=headings, rows=cells, notes=notes + _notes(table, _SETTINGS), forest=forest)
 
 
 def _survival(shown: DisplayTable, table: ResultTable, rows: list[_Row]) -> DisplayTable:
-    details = table.details
-    chart = build_survival(rows, format_cell(details.get("time") or "time"), details.get("step"))
+    details, times = table.details, (table.layout or Layout()).times
+    chart = build_survival(rows, _label(table, details.get("time") or "time"), details.get("step"), times)
+    chart = replace(chart, curves=[replace(curve, group=_label(table, curve.group)) for curve in chart.curves])
     cells, notes = [], []
     for curve in chart.curves:
         cells.append([curve.group, "", "", ""])
@@ -139,7 +178,7 @@ def _survival(shown: DisplayTable, table: ResultTable, rows: list[_Row]) -> Disp
         )
     test = ""
     if isinstance(p := details.get("log_rank_p"), float):
-        test = f"p {'' if format_p(p)[0] in '<>' else '= '}{format_p(p).replace('<', '< ').replace('>', '> ')}"
+        test = _p_text(p)
         statistic, df = format_cell(details["log_rank"]), format_cell(details["log_rank_df"])
         notes.append(f"Log-rank test: chi-squared {statistic}, {df} df, {test}")
     notes += [chart.note] * bool(chart.note)
@@ -162,26 +201,36 @@ def _summary(shown: DisplayTable, table: ResultTable, rows: list[_Row]) -> Displ
             sizes[row["group"]] = format_cell(row["count"])
             continue
         lines = variables.setdefault(format_cell(row["variable"]), {})
-        for label, text in _summary_cells(row, first_sds.get(row["variable"], 0)).items():
+        for label, text in _summary_cells(table, row, first_sds.get(row["variable"], 0)).items():
             lines.setdefault((label, False), {})[row["group"]] = text
         lines.setdefault(("(missing)", True), {})[row["group"]] = format_cell(row["missing"])
     cells = [["rows", *(sizes.get(group, "") for group in groups)]] * bool(sizes)
     for variable, lines in variables.items():
         is_number = ("mean (SD)", False) in lines
-        cells.append([variable if is_number else f"{variable}, n (%)", *[""] * len(groups)])
+        cells.append([_label(table, variable) + ", n (%)" * (not is_number), *[""] * len(groups)])
         for (label, is_missing), texts in sorted(lines.items(), key=lambda line: line[0][1]):
             if not is_missing or set(texts.values()) != {"0"}:
                 cells.append([_INDENT + label, *(texts.get(group, "") for group in groups)])
-    return replace(shown, headings=["variable", *map(format_cell, groups)], rows=cells, notes=_notes(table, _SETTINGS))
+    return replace(
+        shown,
+        headings=["variable", *(_label(table, each) for each in groups)],
+        rows=cells,
+        notes=_notes(table, _SETTINGS),
+    )
 
 
-def _summary_cells(row: _Row, overall_sd: float) -> dict[str, str]:
+def _summary_cells(table: ResultTable, row: _Row, overall_sd: float) -> dict[str, str]:
     if row["level"] is not None:
         percent = "" if row["percent"] is None else f" ({format_percent(row['percent'] / 100)})"
-        return {format_cell(row["level"]): format_cell(row["count"]) + percent}
+        level, variable = format_cell(row["level"]), _label(table, row["variable"])
+        label = _label(table, name := f"{row['variable']}={level}")
+        return {level if label == name else label.removeprefix(f"{variable}: "): format_cell(row["count"]) + percent}
     mean, sd, q1, median, q3 = (format_cell(row[key]) for key in ("mean", "sd", "q1", "median", "q3"))
     if row["mean"] is not None and row["sd"]:
         mean, sd = format_spread(row["mean"], row["sd"], overall_sd)
+    if row["mean"] is not None and row["variable"] in (table.layout or Layout()).dates:
+        mean, q1, median, q3 = (str(date(1970, 1, 1) + timedelta(row[key])) for key in ("mean", "q1", "median", "q3"))
+        sd = f"{row['sd']:.0f} days"
     return {
         "mean (SD)": mean if row["mean"] is None else f"{mean} ({sd})",
         "median [Q1, Q3]": median if row["median"] is None else f"{median} [{q1}, {q3}]",

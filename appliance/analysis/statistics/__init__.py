@@ -1,9 +1,11 @@
 """The built-in analysis ``statistics``. Each method gives the result that the pooled rows would give.
 
-- ``options``: the schema of ``task.options``.
-- ``analysis``: the generator, which runs all methods in the same sums.
-- ``cohort``: selects the rows, and counts them before any value is summed.
-- ``summary`` with ``quartiles``, ``survival``, and ``regression`` with ``model_counts``: the methods.
+- ``options`` with ``methods``, ``conditions`` and ``derived``: the schema of ``task.options``; ``option_parsing``.
+- ``analysis``: the generator, which runs all methods in the same sums; ``version_1``: that of stored studies.
+- ``columns``: a site's rows. ``cohorts`` and ``differencing`` choose each table's, before any value is summed.
+- ``summary`` with ``quartiles``, ``survival``, and ``regression`` with ``model_counts``, ``model_tests`` and
+  ``subgroups``: the methods, which ``plans`` selects.
+- ``site_differences``: the warnings about sites that differ.
 - ``likelihoods``, ``newton``: a site's share of a model's likelihood, and its maximization from the totals.
 - ``suppression``: hides small counts in a result.
 - ``disclosure``: tells an approver which totals all members see.

@@ -3,6 +3,7 @@
 The distributions are computed here because SciPy is installed only with the trainer.
 """
 
+import functools
 import math
 from collections.abc import Callable
 
@@ -18,6 +19,7 @@ _MAX_CHI_SQUARED_DF = 1000
 
 def with_inference(table: ResultTable) -> ResultTable:
     """Add 95 % intervals, p-values and ratios to a table of a built-in method. Return any other table unchanged."""
+    table = replace(table, tests=[replace(each, p=_chi_squared_p(each.statistic, each.df)) for each in table.tests])
     if table.method in {"linear", "logistic", "poisson", "cox"} and {"estimate", "std_error"} <= set(table.columns):
         return _with_wald_tests(table)
     if table.method == "survival" and {"survival", "std_error"} <= set(table.columns):
@@ -40,17 +42,18 @@ def _exp(value: float) -> float:
 
 def _with_wald_tests(table: ResultTable) -> ResultTable:
     estimates, errors = ([_number(cell) for cell in table.columns[key]] for key in ("estimate", "std_error"))
-    pairs = list(zip(estimates, errors, strict=True))
-    tail: Callable[[float], float] = _normal_tails
-    quantile = _Z
+    tails: list[Callable[[float], float]] = [_normal_tails] * len(estimates)
+    quantiles = [_Z] * len(estimates)
     if table.method == "linear":
-        if not (df := _number(table.details.get("residual_df"))) >= 1:
+        dfs = [*map(_number, table.columns.get("residual_df", [table.details.get("residual_df")] * len(estimates)))]
+        if not all(df >= 1 for df in dfs):
             return table
-        tail, quantile = (lambda t: _student_tails(t, df)), _student_quantile(df)
+        tails, quantiles = [functools.partial(_student_tails, df=df) for df in dfs], [*map(_student_quantile, dfs)]
+    rows = list(zip(estimates, errors, quantiles, tails, strict=True))
     added = {
-        "lower": [estimate - quantile * error for estimate, error in pairs],
-        "upper": [estimate + quantile * error for estimate, error in pairs],
-        "p": [tail(abs(estimate / error)) if error > 0 else math.nan for estimate, error in pairs],
+        "lower": [estimate - quantile * error for estimate, error, quantile, _ in rows],
+        "upper": [estimate + quantile * error for estimate, error, quantile, _ in rows],
+        "p": [tail(abs(estimate / error)) if error > 0 else math.nan for estimate, error, _, tail in rows],
     }
     if table.method != "linear":
         logs = {"ratio": estimates, "ratio_lower": added["lower"], "ratio_upper": added["upper"]}
@@ -69,10 +72,12 @@ def _with_survival_intervals(table: ResultTable) -> ResultTable:
     }
     details = dict(table.details)
     if "log_rank" in details:
-        statistic, df = _number(details["log_rank"]), _number(details.get("log_rank_df"))
-        is_valid = statistic >= 0 and 1 <= df <= _MAX_CHI_SQUARED_DF
-        details["log_rank_p"] = _chi_squared_tail(statistic, int(df)) if is_valid else None
+        details["log_rank_p"] = _chi_squared_p(_number(details["log_rank"]), _number(details.get("log_rank_df")))
     return replace(table, columns=table.columns | added, details=details)
+
+
+def _chi_squared_p(statistic: float, df: float) -> float | None:
+    return _chi_squared_tail(statistic, int(df)) if statistic >= 0 and 1 <= df <= _MAX_CHI_SQUARED_DF else None
 
 
 def _normal_tails(z: float) -> float:
@@ -107,6 +112,7 @@ def _incomplete_beta(x: float, rest: float, a: float, b: float) -> float:
     return math.exp(a * math.log(x) + b * math.log(rest) - log_beta) / (a * fraction)
 
 
+@functools.lru_cache(maxsize=256)
 def _student_quantile(df: float) -> float:
     """Return the 97.5 % quantile, by bisection."""
     low, high = 1.9, 13.0

@@ -8,19 +8,14 @@ import numpy as np
 from numpy.typing import NDArray
 
 from appliance.analysis.interface import AnalysisError, Sums
-from appliance.analysis.statistics.cohort import Columns
-from appliance.analysis.statistics.options import (
-    MIN_ROWS,
-    Cox,
-    Glm,
-    Linear,
-    Logistic,
-    Options,
-    Poisson,
-)
-from appliance.analysis.statistics.suppression import is_few
+from appliance.analysis.statistics.columns import Columns
+from appliance.analysis.statistics.methods import Cox, Glm, Linear, Logistic, Poisson
+from appliance.analysis.statistics.options import MIN_ROWS, Options
+from appliance.analysis.statistics.suppression import MERGE, is_few
 
 _CHUNK_ROWS = 2**14
+_ROWS_PER_VALUE = 5
+"""A category's coefficient needs fewer rows than a number's, because the rows of its values are checked themselves."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,9 +30,10 @@ class _Value:
 def count_model_rows(analysis: Glm | Cox, columns: Columns) -> Sums[tuple[int, int]]:
     """Return the numbers of rows and of events. Raises AnalysisError unless the model's sums may be computed."""
     options, outcome = columns.options, analysis.event if isinstance(analysis, Cox) else analysis.outcome
+    factors = analysis.weights, getattr(analysis, "exposure", None)
     labels = [
         (column, label, code)
-        for column in (outcome, *analysis.terms)
+        for column in (outcome, *(each for each in analysis.terms if each in options), *filter(None, factors))
         for code, label in enumerate(
             options.labels(column) if column in options.categories else [f"{column}=0", f"{column}=1"]
         )
@@ -52,7 +48,8 @@ def count_model_rows(analysis: Glm | Cox, columns: Columns) -> Sums[tuple[int, i
     values = [_Value(column, label, index) for index, (column, label, _) in enumerate(labels)]
     problems = itertools.chain(
         _size_errors(analysis, options, values, int(rows), pairs.diagonal().tolist()),
-        _pair_errors(analysis, values, int(rows), pairs),
+        _pair_errors(analysis, options, values, int(rows), pairs),
+        _interaction_errors(analysis, options, values, pairs),
     )
     if problem := next(problems, ""):
         raise AnalysisError(problem)
@@ -62,10 +59,13 @@ def count_model_rows(analysis: Glm | Cox, columns: Columns) -> Sums[tuple[int, i
 def _size_errors(
     analysis: Glm | Cox, options: Options, values: list[_Value], rows: int, counts: list[int]
 ) -> Iterator[str]:
-    if rows < (needed := MIN_ROWS * len(options.coefficients(analysis.terms))):
+    plain = [term for term in analysis.terms if term in options.categories and options.version > 1]
+    discount = (MIN_ROWS - _ROWS_PER_VALUE) * len(options.coefficients(plain))
+    if rows < (needed := MIN_ROWS * len(options.coefficients(analysis.terms)) - discount):
+        rule = f"{MIN_ROWS} for each coefficient" + f", or {_ROWS_PER_VALUE} if it is a category's" * bool(plain)
         yield (
-            f"too few complete rows: the terms {', '.join(analysis.terms)} need {needed}, which is {MIN_ROWS} for each "
-            "coefficient; use fewer terms, or select more rows"
+            f"too few complete rows: the terms {', '.join(analysis.terms)} need {needed}, which is {rule}; use fewer "
+            "terms, or select more rows"
         )
     if isinstance(analysis, Poisson) and rows - counts[0] < MIN_ROWS:
         yield f"{analysis.outcome} is above 0 in fewer than {MIN_ROWS} complete rows; select more rows"
@@ -76,11 +76,13 @@ def _size_errors(
             if is_few(rows - count):
                 yield f"all but fewer than {MIN_ROWS} complete rows have {value.label}; {remedy}"
         elif count < MIN_ROWS and not (isinstance(analysis, Cox) and value.index == 0):
-            remedy += "" if is_outcome else ", or exclude this value with where"
+            remedy += "" if is_outcome else f", or {_rare_value_remedy(options)}"
             yield f"{value.label} has fewer than {MIN_ROWS} complete rows; {remedy}"
 
 
-def _pair_errors(analysis: Glm | Cox, values: list[_Value], rows: int, pairs: NDArray[np.int64]) -> Iterator[str]:
+def _pair_errors(
+    analysis: Glm | Cox, options: Options, values: list[_Value], rows: int, pairs: NDArray[np.int64]
+) -> Iterator[str]:
     counts, outcome = pairs.diagonal().tolist(), values[0].column
     # A number that has only the values 0 and 1 is a category in effect.
     levels = [
@@ -97,7 +99,7 @@ def _pair_errors(analysis: Glm | Cox, values: list[_Value], rows: int, pairs: ND
         if level.column != outcome and is_separated and not isinstance(analysis, Linear):
             yield (
                 f"separation: {outcome} is the same in all rows with {level.label}, so its estimate is infinite; "
-                "remove the term, or exclude this value with where"
+                f"remove the term, or {_rare_value_remedy(options)}"
             )
     summed = [level for level in levels if level.column != outcome or not isinstance(analysis, Cox)]
     for a, b in itertools.combinations(summed, 2):
@@ -107,3 +109,21 @@ def _pair_errors(analysis: Glm | Cox, values: list[_Value], rows: int, pairs: ND
                 f"{a.label} and {b.label} differ in fewer than {MIN_ROWS} rows, which their sums would disclose; "
                 f"remove the term {b.column}"
             )
+
+
+def _interaction_errors(
+    analysis: Glm | Cox, options: Options, values: list[_Value], pairs: NDArray[np.int64]
+) -> Iterator[str]:
+    for term in analysis.terms:
+        levels = [
+            [each for each in values if each.column == column]
+            for column in options.factors(term)
+            if column in options.categories
+        ]
+        for a, b in itertools.product(*levels) if len(levels) > 1 else ():
+            if pairs[a.index, b.index] < MIN_ROWS:
+                yield f"{a.label} with {b.label} has fewer than {MIN_ROWS} complete rows; remove {term}, or {MERGE}"
+
+
+def _rare_value_remedy(options: Options) -> str:
+    return "exclude this value with where" if options.version == 1 else MERGE

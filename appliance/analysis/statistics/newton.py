@@ -34,11 +34,18 @@ class DivergenceError(Exception):
 
 
 class Evaluation(NamedTuple):
-    """A log-likelihood, its gradient, and its negative Hessian."""
+    """A log-likelihood, its gradient, and its negative Hessian.
+
+    Attributes:
+        score_residuals: for a site's share, returns each row's contribution to the gradient.
+        schoenfeld: for a site's share of a Cox model, returns each event's time and Schoenfeld residuals.
+    """
 
     likelihood: float
     score: Floats
     information: Floats
+    score_residuals: Callable[[], Floats] = lambda: np.empty((0, 0))
+    schoenfeld: Callable[[], tuple[Floats, Floats]] = lambda: (np.empty(0), np.empty((0, 0)))
 
 
 class Fit(NamedTuple):

@@ -1,94 +1,168 @@
 """Linear, logistic and Poisson regression, and Cox regression stratified by site."""
 
+import itertools
 import math
+from collections.abc import Hashable, Iterator
+from functools import partial
 
 import numpy as np
 
 from appliance.analysis.interface import AnalysisError, Sums
 from appliance.analysis.result import Cell, ResultTable
 from appliance.analysis.statistics import likelihoods
-from appliance.analysis.statistics.cohort import Columns
+from appliance.analysis.statistics.columns import Columns
+from appliance.analysis.statistics.differencing import Plan, RowSet, column_families
+from appliance.analysis.statistics.methods import Cox, Glm, Linear, Logistic, Regression
 from appliance.analysis.statistics.model_counts import count_model_rows
+from appliance.analysis.statistics.model_tests import proportional_hazards_tests, sandwich, wald_tests
 from appliance.analysis.statistics.newton import (
     DivergenceError,
     Fit,
     Floats,
+    Likelihood,
     SingularError,
     dot,
     least_squares,
     maximize,
     multiply,
 )
-from appliance.analysis.statistics.options import MIN_ROWS, Cox, Glm, Linear, Logistic, Options
+from appliance.analysis.statistics.options import MIN_ROWS, Options
 from appliance.analysis.statistics.suppression import HIDDEN
 
 _LOG_2 = 0.6931471805599453
 _LARGE_MEAN_COUNT = 2
+_KEEP_ROWS = "move it from terms to require, which keeps the rows: other rows would disclose their difference"
 
 
-def cox_table(analysis: Cox, columns: Columns) -> Sums[ResultTable]:
+def plan_regression(
+    analysis: Regression, columns: Columns, scope: str = "", present: tuple[str, ...] = ()
+) -> Sums[Plan]:
+    """``scope`` and ``present`` describe the rows of a subgroup, as in ``RowSet``."""
+    assert isinstance(analysis, Cox | Glm)  # noqa: S101 - there is no other regression
     rows, events = yield from count_model_rows(analysis, columns)
-    names = columns.options.coefficients(analysis.terms)
-    likelihood = likelihoods.cox(_design(columns, analysis.terms), columns[analysis.time], columns[analysis.event] == 1)
-    fit = yield from _explain_errors(maximize(likelihood, np.zeros(len(names)), events), names, has_intercept=False)
+    sets = [*_summed_sets(analysis, columns, rows, scope or analysis.name, present)]
+    if isinstance(analysis, Cox):
+        return Plan(sets, partial(_cox_table, analysis, columns, rows, events))
+    return Plan(sets, partial(_glm_table, analysis, columns, rows, events))
+
+
+def _summed_sets(
+    analysis: Cox | Glm, columns: Columns, rows: int, scope: str, present: tuple[str, ...]
+) -> Iterator[RowSet]:
+    options, used = columns.options, columns.options.used_columns(analysis)
+    whole = families = column_families(columns, used)
+    terms = [getattr(analysis, "outcome", ""), *analysis.terms]
+    if isinstance(analysis, Cox):
+        # Risk sets mix the levels, so only models of the same number of rows give their difference.
+        same_rows: Hashable = "cox", rows
+        whole, families = ("cox", same_rows), (same_rows,)
+        if analysis.ph_test:
+            yield RowSet(columns, column_families(columns, [analysis.time]), scope, ((analysis.event, 1),), present)
+    yield RowSet(columns, whole, scope, (), present)
+    for factors in map(options.factors, terms):
+        if all(column in options.categories for column in factors):
+            for levels in itertools.product(*([(x, code) for code in range(len(options.levels(x)))] for x in factors)):
+                yield RowSet(columns, families, scope, levels, present)
+
+
+def _weights(analysis: Regression, columns: Columns) -> Floats:
+    return columns[analysis.weights] if analysis.weights else np.ones(len(columns))
+
+
+def _cox_table(analysis: Cox, columns: Columns, rows: int, events: int) -> Sums[ResultTable]:
+    options, weights = columns.options, _weights(analysis, columns)
+    names, design = options.coefficients(analysis.terms), _design(columns, analysis.terms)
+    likelihood = likelihoods.cox(design, columns[analysis.time], columns[analysis.event] == 1, weights)
+    scale = float((yield [weights.sum()])[0]) / rows if analysis.weights else 1
+    fit = yield from _explain_errors(
+        maximize(likelihood, np.zeros(len(names)), events * scale), names, options, has_intercept=False
+    )
     details: dict[str, Cell] = {"time": analysis.time, "event": analysis.event}
     details |= {"events": events if rows - events >= MIN_ROWS else HIDDEN, "log_likelihood": fit.likelihood}
-    details |= _coding(columns.options, analysis.event, analysis.terms)
-    return _table(names, fit.estimates, fit.covariance.diagonal(), details)
+    covariance = (yield from sandwich(likelihood, fit)) if analysis.is_robust else fit.covariance
+    table = _table(analysis, options, fit.estimates, covariance, details)
+    if analysis.ph_test:
+        table.tests.extend((yield from proportional_hazards_tests(likelihood, fit, events, _places(analysis, options))))
+    return table
 
 
-def glm_table(analysis: Glm, columns: Columns) -> Sums[ResultTable]:
+def _glm_table(analysis: Glm, columns: Columns, rows: int, events: int) -> Sums[ResultTable]:
     """Fit on centered columns, so that a large offset costs no digits, and transform the intercept back."""
-    rows, events = yield from count_model_rows(analysis, columns)
-    names, by_site = columns.options.coefficients(analysis.terms), analysis.by_site
+    options, by_site, weights = columns.options, analysis.by_site, _weights(analysis, columns)
+    names = options.coefficients(analysis.terms)
     design, outcome = _design(columns, analysis.terms), columns[analysis.outcome].astype(np.float64)
     if by_site:
         total, sites = yield [outcome.sum(), np.array(len(columns) > 0)]
-        design, means, intercepts = likelihoods.center(design), np.empty(0), int(sites)
+        design, means, intercepts = likelihoods.center(design, weights), np.empty(0), int(sites)
     else:
         total, sums = yield [outcome.sum(), design.sum(axis=0)]
         means, intercepts = sums / rows, 1
         design = np.column_stack([np.ones(len(design)), design - means])
     mean = float(total) / rows
-    fit = yield from _explain_errors(_fit_glm(analysis, design, outcome, rows, mean), names, has_intercept=not by_site)
-    estimates, variances = fit.estimates.copy(), fit.covariance.diagonal().copy()
+    likelihood, fitting = yield from _prepare_glm(analysis, columns, design, rows, mean)
+    fit = yield from _explain_errors(fitting, names, options, has_intercept=not by_site)
+    covariance = ((yield from sandwich(likelihood, fit)) if analysis.is_robust else fit.covariance).copy()
+    estimates = fit.estimates.copy()
     if not by_site:
         origin = np.concatenate([[1.0], -means])
         estimates[0] = dot(origin, estimates) + (mean if isinstance(analysis, Linear) else 0)
-        variances[0] = dot(origin, multiply(fit.covariance, origin))
+        covariance[0] = covariance[:, 0] = column = multiply(covariance, origin)
+        covariance[0, 0] = dot(origin, column)
     details: dict[str, Cell] = {"outcome": analysis.outcome, "by_site": by_site}
     if isinstance(analysis, Linear):
         if (df := rows - len(names) - intercepts) < 1:
             raise AnalysisError("too few complete rows for an intercept at each site; remove by_site")
         variance = -2 * fit.likelihood / df
-        variances *= variance
+        covariance *= 1 if analysis.is_robust else variance
         details |= {"residual_df": df, "residual_sd": math.sqrt(variance)}
     else:
         details |= {"events": events} if isinstance(analysis, Logistic) else {}
         details["log_likelihood"] = fit.likelihood
-    details |= _coding(columns.options, analysis.outcome, analysis.terms)
-    return _table(names if by_site else ["intercept", *names], estimates, variances, details)
+    if exposure := getattr(analysis, "exposure", None):
+        details["exposure"] = exposure
+    return _table(analysis, options, estimates, covariance, details)
 
 
-def _fit_glm(analysis: Glm, design: Floats, outcome: Floats, rows: int, mean: float) -> Sums[Fit]:
-    by_site, start = analysis.by_site, np.zeros(design.shape[1])
+def _prepare_glm(
+    analysis: Glm, columns: Columns, design: Floats, rows: int, mean: float
+) -> Sums[tuple[Likelihood, Sums[Fit]]]:
+    """Return this site's share of the likelihood, and the generator that maximizes the total."""
+    by_site, start, weights = analysis.by_site, np.zeros(design.shape[1]), _weights(analysis, columns)
+    outcome = columns[analysis.outcome].astype(np.float64)
     if isinstance(analysis, Linear):
-        centered = likelihoods.center(outcome) if by_site else outcome - mean
-        return least_squares(likelihoods.linear(design, centered), len(start))
+        likelihood = likelihoods.linear(
+            design, likelihoods.center(outcome, weights) if by_site else outcome - mean, weights
+        )
+        return likelihood, least_squares(likelihood, len(start))
+    size = float((yield [weights.sum()])[0]) if analysis.weights else rows
     if isinstance(analysis, Logistic):
         start[0] = 0 if by_site else _approximate_log(mean / (1 - mean))
-        return maximize(likelihoods.logistic(design, outcome, by_site), start, rows * mean * (1 - mean))
-    start[0] = 0 if by_site else _approximate_log(mean)
-    approximation = likelihoods.poisson_approximation(design, outcome, by_site) if mean > _LARGE_MEAN_COUNT else None
-    return maximize(likelihoods.poisson(design, outcome, by_site), start, rows * mean, approximation)
+        likelihood = likelihoods.logistic(design, outcome, weights, by_site)
+        return likelihood, maximize(likelihood, start, size * mean * (1 - mean))
+    rate, offset = mean, np.zeros(len(columns))
+    if exposure := getattr(analysis, "exposure", None):
+        rate, offset = mean * rows / float((yield [columns[exposure].sum()])[0]), np.log(columns[exposure])
+    start[0] = 0 if by_site else _approximate_log(rate)
+    arguments = design, outcome, weights, offset, by_site
+    approximation = likelihoods.poisson_approximation(*arguments) if mean > _LARGE_MEAN_COUNT else None
+    likelihood = likelihoods.poisson(*arguments)
+    return likelihood, maximize(likelihood, start, size * mean, approximation)
 
 
-def _coding(options: Options, outcome: str, terms: list[str]) -> dict[str, Cell]:
-    """Return a note that names the event and the references, without which the estimates can't be read."""
+def describe_model(analysis: Regression, options: Options) -> str:
+    """Return what was modelled, without which the estimates can't be read."""
+    outcome = getattr(analysis, "outcome", getattr(analysis, "event", ""))
     sentences = [f"Event: {options.labels(outcome)[1]}."] if outcome in options.categories else []
-    if references := [options.labels(term)[0] for term in terms if term in options.categories]:
+    if references := [options.labels(term)[0] for term in analysis.terms if term in options.categories]:
         sentences.append(f"Reference: {', '.join(references)}.")
-    return {"note": " ".join(sentences)} if sentences else {}
+    if options.version > 1:
+        facts = {
+            "Per unit": ", ".join(term for term in analysis.terms if term in options.numbers),
+            **{key.capitalize(): getattr(analysis, key, None) for key in ("time", "exposure", "weights")},
+            "Standard errors": "robust" * analysis.is_robust,
+        }
+        sentences += [f"{heading}: {text}." for heading, text in facts.items() if text]
+    return " ".join(sentences)
 
 
 def _approximate_log(value: float) -> float:
@@ -99,32 +173,52 @@ def _approximate_log(value: float) -> float:
 
 
 def _design(columns: Columns, terms: list[str]) -> Floats:
-    options, design = columns.options, []
-    for term in terms:
-        is_number = term in options.numbers
-        design += (
-            [columns[term]] if is_number else [columns[term] == code for code in range(1, len(options.levels(term)))]
-        )
-    return np.array(design, np.float64).T
+    def coded(name: str) -> list[Floats]:
+        if name in options.numbers:
+            return [columns[name]]
+        return [columns[name] == code for code in range(1, len(options.levels(name)))]
+
+    options = columns.options
+    products = (each for term in terms for each in itertools.product(*map(coded, options.factors(term))))
+    return np.array([math.prod(each) for each in products], np.float64).T
 
 
-def _explain_errors(fit: Sums[Fit], names: list[str], *, has_intercept: bool) -> Sums[Fit]:
+def _places(analysis: Regression, options: Options) -> dict[str, slice]:
+    """Return each term's coefficients among those without the intercept."""
+    ends = [0, *itertools.accumulate(len(options.coefficients([term])) for term in analysis.terms)]
+    return {term: slice(*place) for term, place in zip(analysis.terms, itertools.pairwise(ends), strict=True)}
+
+
+def _explain_errors(fit: Sums[Fit], names: list[str], options: Options, *, has_intercept: bool) -> Sums[Fit]:
+    """Values have been summed by then, so the advice must not change the rows."""
+    remedies = "remove it", "remove it, or check it for extreme values"
+    if options.version > 1:
+        remedies = (_KEEP_ROWS,) * 2
     try:
         return (yield from fit)
     except SingularError as error:
         scope = "" if has_intercept else " within every site"
         raise AnalysisError(
             f"collinearity: {names[error.index - has_intercept]} is constant{scope}, or (almost) a linear combination "
-            "of the terms before it; remove it"
+            f"of the terms before it; {remedies[0]}"
         ) from None
     except DivergenceError as error:
         name = names[int(np.argmax(error.growth[int(has_intercept) :]))]
         raise AnalysisError(
             f"separation: the estimate of {name} grows without limit. Alone or with other terms, it predicts the "
-            "outcome of some rows perfectly; remove it, or check it for extreme values"
+            f"outcome of some rows perfectly; {remedies[1]}"
         ) from None
 
 
-def _table(names: list[str], estimates: Floats, variances: Floats, details: dict[str, Cell]) -> ResultTable:
-    columns = {"term": names, "estimate": estimates.tolist(), "std_error": np.sqrt(variances).tolist()}
-    return ResultTable(columns, details=details)
+def _table(
+    analysis: Regression, options: Options, estimates: Floats, covariance: Floats, details: dict[str, Cell]
+) -> ResultTable:
+    names = options.coefficients(analysis.terms)
+    first, errors = len(estimates) - len(names), np.sqrt(covariance.diagonal().clip(0))
+    columns = {"term": ["intercept"] * first + names, "estimate": estimates.tolist(), "std_error": errors.tolist()}
+    if note := describe_model(analysis, options):
+        details["note"] = note
+    if options.version == 1:
+        return ResultTable(columns, details=details)
+    tests = [*wald_tests(estimates[first:], covariance[first:, first:], _places(analysis, options))]
+    return ResultTable(columns, details=details, covariance=covariance.tolist(), tests=tests)

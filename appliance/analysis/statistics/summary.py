@@ -1,6 +1,7 @@
 """Counts of rows, and the summary table ("Table 1")."""
 
 import math
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -8,8 +9,11 @@ from numpy.typing import NDArray
 
 from appliance.analysis.interface import AnalysisError, Sums, together
 from appliance.analysis.result import Cell, ResultTable
-from appliance.analysis.statistics.cohort import Columns
-from appliance.analysis.statistics.options import MIN_ROWS, Count, Options, Summary, format_value
+from appliance.analysis.statistics.columns import Columns
+from appliance.analysis.statistics.conditions import format_value
+from appliance.analysis.statistics.differencing import Plan, RowSet, column_families
+from appliance.analysis.statistics.methods import Count, Summary
+from appliance.analysis.statistics.options import MIN_ROWS, Options
 from appliance.analysis.statistics.quartiles import quartiles
 from appliance.analysis.statistics.suppression import Shown, is_few, show_count, suppress_margin, suppress_table
 
@@ -20,19 +24,47 @@ _ALL = -1
 _Row = dict[str, Cell]
 
 
-def count_table(analysis: Count, columns: Columns) -> Sums[ResultTable]:
+def plan_count(analysis: Count, columns: Columns) -> Sums[Plan]:
     (sizes,) = yield [columns.count(analysis.by)]
-    rows = _size_rows(_group_names(columns.options, analysis.by, sizes), sizes)
-    return ResultTable({key: [row[key] for row in rows] for key in ("group", "count")}, details={"by": analysis.by})
+
+    def compute() -> Sums[ResultTable]:
+        yield from ()
+        rows = _size_rows(_group_names(columns.options, analysis.by, sizes), sizes)
+        return ResultTable({key: [row[key] for row in rows] for key in ("group", "count")}, details={"by": analysis.by})
+
+    return Plan([], compute)
 
 
-def summary_table(analysis: Summary, columns: Columns) -> Sums[ResultTable]:
-    options, by = columns.options, analysis.by
-    variables = [name for name in (*options.numbers, *options.categories) if name != by]
+def plan_summary(analysis: Summary, columns: Columns) -> Sums[Plan]:
+    options, by, variables = columns.options, analysis.by, columns.options.variables(analysis)
     sizes, *totals = yield [columns.count(by), *(_count_values(columns, name, by) for name in variables)]
     if sizes.sum() < MIN_ROWS:
         raise AnalysisError(f"fewer than {MIN_ROWS} rows are selected; check where, or add sites")
-    counts = dict(zip(variables, totals, strict=True))
+    counts, groups = dict(zip(variables, totals, strict=True)), [*_group_names(options, by, sizes)]
+    summed = [
+        (name, each) for name in variables if name in options.numbers for each in _summable_groups(counts[name], groups)
+    ]
+    sets = [
+        RowSet(
+            columns,
+            column_families(columns, [name]),
+            analysis.name,
+            ((by, group),) if by and group != _ALL else (),
+            (name,),
+        )
+        for name, group in summed
+    ]
+    return Plan(sets, partial(_summary_table, analysis, columns, sizes, counts, summed))
+
+
+def _summary_table(
+    analysis: Summary,
+    columns: Columns,
+    sizes: NDArray[np.int64],
+    counts: dict[str, NDArray[np.int64]],
+    summed: list[tuple[str, int]],
+) -> Sums[ResultTable]:
+    options, by = columns.options, analysis.by
     groups, codes = _group_names(options, by, sizes), columns.groups(by)[0]
     described = yield from together(
         {
@@ -40,14 +72,13 @@ def summary_table(analysis: Summary, columns: Columns) -> Sums[ResultTable]:
                 columns[name][columns.has_values([name]) & ((codes == group) | (group == _ALL))],
                 int(counts[name][0].sum() if group == _ALL else counts[name][0, group]),
             )
-            for name in options.numbers
-            for group in _summable_groups(counts[name], list(groups))
+            for name, group in summed
         }
     )
     rows = [{"variable": "rows", **row} for row in _size_rows(groups, sizes)]
-    for name in variables:
+    for name, own in counts.items():
         is_number = name in options.numbers
-        present = counts[name][:1] if is_number else counts[name]
+        present = own[:1] if is_number else own
         shown, missing = _suppress(
             present, sizes, len(groups) - 1 or 1, is_transposed=not is_number and name < (by or "")
         )

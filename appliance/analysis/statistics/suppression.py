@@ -7,6 +7,8 @@ from collections.abc import Sequence
 from appliance.analysis.statistics.options import MIN_ROWS
 
 SMALL, HIDDEN = f"<{MIN_ROWS}", "hidden"
+MERGE = "merge this value with another in task.options.derived"
+"""The advice for a rare value. Excluding its rows would let two studies differ by them."""
 Shown = int | str
 _Position = tuple[int, int]
 _Graph = list[dict[int, _Position]]

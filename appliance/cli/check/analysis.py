@@ -7,7 +7,7 @@ from typing import Any
 from appliance.analysis.interface import Analysis, AnalysisError, Rows, Sums
 from appliance.analysis.result import ResultTable, decode_tables
 from appliance.analysis.run import run_locally
-from appliance.analysis.statistics.options import analysis_fingerprint
+from appliance.analysis.versions import analysis_fingerprint
 from appliance.cli.shared.task_errors import task_errors
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 from appliance.cli.scaffold.columns import Column, Kind, infer_column, kind_elsewhere, sort_values, value_counts
 from appliance.tables.table import Table
-from appliance.tables.value_matching import CodeList, code_value, normalize_value
+from appliance.tables.value_matching import CodeList, code_value, normalize_value, normalizer
 
 _MAX_MERGED_VALUES = 100
 
@@ -54,12 +54,17 @@ def _merge(found: Sequence[Column]) -> Column:
         return first
     distinct, is_disjoint = first.distinct, False
     for column in found:
-        listed = CodeList(map(normalize_value, values))
-        new = [value for value in column.values if listed.find(normalize_value(value)) is None]
+        normalize = normalizer(column.values if _count_cased(column.values) > _count_cased(values) else values)
+        listed = CodeList(map(normalize, values))
+        new = [value for value in column.values if listed.find(normalize(value)) is None]
         is_disjoint |= bool(first.values and new and new == column.values)
         values, distinct = values + new, max(distinct + len(new), column.distinct)
     values = sort_values(values) if first.values and len(values) <= _MAX_MERGED_VALUES else []
     return replace(first, values=values, distinct=distinct, is_disjoint=is_disjoint)
+
+
+def _count_cased(values: Sequence[str]) -> int:
+    return len(values) - len({*map(normalize_value, values)})
 
 
 def _merge_constant(found: Sequence[Column], tables: Sequence[Table], *, is_complete: bool) -> Column:

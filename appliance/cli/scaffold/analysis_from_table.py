@@ -3,12 +3,14 @@
 import dataclasses
 import math
 import re
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
 
+from appliance.analysis.statistics.option_parsing import MAX_VALUES
 from appliance.cli.scaffold.columns import (
     MAX_LISTED_VALUES,
     MIN_VALUE_ROWS,
@@ -21,7 +23,8 @@ from appliance.cli.scaffold.columns import (
 from appliance.cli.scaffold.draft import Draft, short_path
 from appliance.cli.scaffold.from_code import render_plugin
 from appliance.cli.scaffold.from_table import format_columns, group_column
-from appliance.cli.scaffold.label import infer_label, order_event_values
+from appliance.cli.scaffold.label import find_positive, infer_label
+from appliance.cli.scaffold.questions import ask, ask_categories, ask_event, find_value
 from appliance.cli.scaffold.study_text import Target, comment, pair, render_analysis
 from appliance.common.errors import OperatorError
 from appliance.config.template import Value, format_value
@@ -35,28 +38,47 @@ _MAX_COLUMNS = 40
 """The number of columns that are used if the user names none."""
 _TIME_STEPS = 100
 _BINARY = ["0", "1"]
+_MAX_CODES = 12
+_NO_EVENT = re.compile(
+    r"cens|cnsr|zens|alive|living|surviv|free|lost|lebt|lebend|vivant|\bno(t|n)?(\b|_)", re.IGNORECASE
+)
+"""Names of columns in which 1 or yes may mean that there was no event."""
+_DEATH = re.compile(r"dead|died|death|deceased", re.IGNORECASE)
 _MANY_VALUES = "rare, long or many values"
 
 
 @dataclass(frozen=True, slots=True)
 class AnalysisChoices:
-    """The user's choices. ``label`` is the outcome, or with ``time`` the event; no ``terms`` means all columns."""
+    """The user's choices. ``label`` is the outcome, or with ``time`` the event; no ``terms`` means all columns.
+
+    Attributes:
+        event: the label's value that is the event.
+        references: each as ``COLUMN=VALUE``.
+        as_categories, as_numbers: columns of numbers, by how to model them.
+        asks: whether to ask for what is ambiguous, instead of failing.
+    """
 
     label: str | None = None
-    time: str | None = None
-    terms: Sequence[str] = ()
     classes: Sequence[str] = ()
     is_regression: bool | None = None
+    asks: bool = False
+    time: str | None = None
+    terms: Sequence[str] = ()
+    event: str | None = None
+    references: Sequence[str] = ()
+    as_categories: Sequence[str] = ()
+    as_numbers: Sequence[str] = ()
 
 
 class _Columns:
     """Infers the columns of a table for an analysis, in which a category must list all of its values."""
 
-    def __init__(self, data: Data) -> None:
+    def __init__(self, data: Data, target: Target) -> None:
         assert data.path is not None  # noqa: S101 - a table source always has a path
-        self.table = Table(data.path, mapping=ColumnMapping(data))
+        self.table = Table(data.path, mapping=ColumnMapping(data).with_rules(is_legacy=not target.has_protocol_3))
         self.report = [("table", f"{short_path(data.path)}, {self.table.num_rows} rows")]
         self.warnings: list[str] = []
+        self.derived: dict[str, Value] = {}
 
     def infer(self, file_name: str) -> Column:
         column = infer_column(self.table, file_name, self.table.mapping.study_name(file_name))
@@ -68,6 +90,7 @@ class _Columns:
         """Warn of values such as "None", which count as missing unless the study lists them."""
         for name, listed in categories.items():
             values, _ = self.table.categorical_column(name, listed)
+            self.warnings += [f"{name} {text} in the study." for text in self.table.merged_spellings(name, listed)]
             for value in sorted(DOUBTFUL_MARKERS.intersection(values).difference(map(normalize_value, listed))):
                 self.warnings.append(
                     f"{name} has the value {value!r}, which is read as missing. If it is a category, add it to the "
@@ -87,6 +110,9 @@ class _Columns:
         if column.kind not in {Kind.CATEGORY, Kind.CONSTANT} or len(counts) > MAX_LISTED_VALUES:
             reason = f"over {MAX_LISTED_VALUES} values" if column.kind == Kind.CATEGORY else column.kind
             raise OperatorError("; ".join([f"{column.name} can't be a term ({reason})", *self.table.warnings]))
+        return self._category(column, counts)
+
+    def _category(self, column: Column, counts: Counter[str]) -> Column:
         if rare := sort_values([value for value, count in counts.items() if count < MIN_VALUE_ROWS]):
             self.warnings.append(
                 f"fewer than {MIN_VALUE_ROWS} rows here have {column.name} = {', '.join(rare)}. A rare value can "
@@ -94,28 +120,100 @@ class _Columns:
             )
         return Column(column.name, Kind.CATEGORY, len(counts), values=sort_values([*counts]))
 
+    def settle_codes(self, terms: Sequence[Column], choices: AnalysisChoices) -> list[Column]:
+        """Make categories of the numbers that are codes. Two values give the same model either way."""
+        known = {column.name: column for column in terms}
+        categories, numbers = ({*map(self._study_name, each)} for each in (choices.as_categories, choices.as_numbers))
+        for name in sorted((categories | numbers) - known.keys() | categories & numbers):
+            raise OperatorError(f"--category and --number: {name} must be a term, and can have only one of them")
+        few = {name: self._codes(name) for name, each in known.items() if each.kind == Kind.NUMBER}
+        few = {name: counts for name, counts in few.items() if counts and name not in categories | numbers}
+        # Without a regression, no estimate depends on it, and a rare value is not copied without need.
+        common = {name for name, counts in few.items() if min(counts.values()) >= MIN_VALUE_ROWS}
+        clear = {name for name in common if len(few[name]) == len(_BINARY) or not choices.label}
+        categories |= clear.union(
+            ask_categories([x for x in few if x not in clear and choices.label], asks=choices.asks)
+        )
+        for name in sorted(categories):
+            if len(counts := value_counts(self.table, self.table.file_name(name))) > MAX_VALUES:
+                raise OperatorError(f"--category: {name} has over {MAX_VALUES} values")
+            known[name] = self._category(known[name], counts) if known[name].kind == Kind.NUMBER else known[name]
+        for name in sorted(numbers):
+            if self.table.summary(self.table.file_name(name)).minimum is None:
+                raise OperatorError("; ".join([f"--number: {name} does not hold numbers", *self.table.warnings]))
+            known[name] = Column(name, Kind.NUMBER)
+        return [*known.values()]
+
+    def _study_name(self, name: str) -> str:
+        return self.table.mapping.study_name(self.table.file_name(name))
+
+    def _codes(self, name: str) -> Counter[str]:
+        """Count a column's values if they are a few whole numbers."""
+        summary = self.table.summary(self.table.file_name(name))
+        is_few = summary.distinct <= min(_MAX_CODES, len(summary.values) // 3) and not summary.is_days
+        return (
+            value_counts(self.table, self.table.file_name(name))
+            if is_few and not (summary.values % 1).any()
+            else Counter()
+        )
+
+    def settle_references(self, terms: Sequence[Column], choices: AnalysisChoices) -> list[Column]:
+        """Put each category's reference first. It changes the comparisons but not the model, so it has a default."""
+        known, given = {column.name: column for column in terms}, {}
+        for text in choices.references:
+            name, equals, value = text.partition("=")
+            if not equals or not (column := known.get(self._study_name(name))) or not column.values:
+                raise OperatorError(f"--reference: must be COLUMN=VALUE, of a term that is a category; not {text}")
+            given[column.name] = find_value(column.values, value, "--reference")
+        for column in (each for each in terms if each.values and (choices.label or each.name in given)):
+            positive = find_positive(column.values) if len(column.values) == len(_BINARY) else None
+            first = given.get(column.name) or next(value for value in column.values if value != positive)
+            if choices.asks and choices.terms and positive is None and column.name not in given:
+                first = ask(f"Which value of {column.name} is the reference?", column.values, first)
+            known[column.name] = dataclasses.replace(column, values=sorted(column.values, key=lambda x: x != first))
+        if choices.label and (texts := [f"{x.name}={x.values[0]}" for x in known.values() if x.values]):
+            self.report.append(("reference", f"{', '.join(texts)} (to change one: --reference COLUMN=VALUE)"))
+        return [*known.values()]
+
     def outcome(self, name: str, choices: AnalysisChoices) -> Column:
-        file_name = self.table.file_name(name)
-        name = self.table.mapping.study_name(file_name)
-        label = infer_label(self.table, file_name, name, choices.classes, is_regression=choices.is_regression)
+        file_name, name = self.table.file_name(name), self._study_name(name)
+        label = infer_label(
+            self.table, file_name, name, choices.classes, is_regression=choices.is_regression, is_analysis=True
+        )
         self.warnings += label.warnings
-        if len(label.classes) == len(_BINARY):
-            values = label.classes
-            if choices.time and not choices.classes:
-                values = order_event_values(name, values)
-                if re.search("cens|alive|surviv", name.casefold()):
-                    self.warnings.append(f"check that {name} = {values[1]} is the event; its name suggests otherwise.")
-            text = f"{name} = {values[1]} (to reverse it: --class {values[1]} --class {values[0]})"
-            self.report.append(("event" if choices.time else "outcome", text))
+        if len(values := label.classes) == len(_BINARY):
+            event = values[1] if choices.classes else choices.event and find_value(values, choices.event, "--event")
+            is_doubtful = choices.time and _NO_EVENT.search(name) and not any(map(_DEATH.fullmatch, values))
+            if not event and not is_doubtful:
+                event = find_positive(values)
+            event = event or ask_event(name, values, asks=choices.asks)
+            values = sorted(values, key=lambda each: each == event)
+            self.report.append(("event", f"{name} = {event} (to reverse it: --event {values[0]})"))
             return Column(name, Kind.CATEGORY, len(_BINARY), values=values)
-        if choices.time:
+        if choices.event and label.classes:
+            return self._merged_event(name, values, find_value(values, choices.event, "--event"))
+        if choices.event:
+            raise OperatorError(f"--event: {name} is a number; if its values are classes, add --classification")
+        if choices.time and not label.classes:
             raise OperatorError(f"the event {name} must have two values, such as 0 for censored and 1 for an event")
+        if label.classes and (choices.time or self.table.summary(file_name).minimum is None) and choices.asks:
+            return self._merged_event(name, values, ask_event(name, values, asks=True))
         if label.classes:
             raise OperatorError(
-                f"{name} has {len(label.classes)} classes, not two; if it is a number, use --regression"
+                f"{name} has {len(values)} classes, not two values; name the event with --event VALUE"
+                + ", or if it is a number, use --regression" * (not choices.time)
             )
         self.report.append(("outcome", f"{name}, a number"))
         return Column(name, Kind.NUMBER)
+
+    def _merged_event(self, name: str, values: list[str], event: str) -> Column:
+        """Return the column of a status with several values, and derive from it whether it is the event."""
+        if self.table.mapping.is_legacy:
+            raise OperatorError("an event among several values needs protocol 3; upgrade all nodes, and finalize")
+        others: list[Value] = [value for value in values if value != event]
+        self.derived[f"{name} {event}"] = {"of": name, "merge": [others, [event]], "names": ["no", "yes"]}
+        self.report.append(("event", f"{name} = {event}; its other values count as no event"))
+        return Column(name, Kind.CATEGORY, len(values), values=values)
 
     def time_grid(self, name: str) -> tuple[Column, dict[str, Value]]:
         """Return the time, and a grid for it. That follows from the rounded mean, so it reveals no single row."""
@@ -141,7 +239,7 @@ def _is_usable(column: Column) -> bool:
 
 def draft_statistics(name: str, data: Data, choices: AnalysisChoices, target: Target) -> Draft:
     """Draft a summary table, and a regression or a survival analysis if there is a label. Raises OperatorError."""
-    columns = _Columns(data)
+    columns = _Columns(data, target)
     outcome = columns.outcome(choices.label, choices) if choices.label else None
     time, grid = columns.time_grid(choices.time) if choices.time else (None, {})
     terms = [*map(columns.term, choices.terms)]
@@ -150,11 +248,18 @@ def draft_statistics(name: str, data: Data, choices: AnalysisChoices, target: Ta
         raise OperatorError(f"{max(named, key=named.count)} is given twice; name each column once")
     others = [each for each in map(columns.infer, columns.table.names) if each.name not in named]
     others += [Column(each, Kind.UNREADABLE) for each in columns.table.unreadable]
-    by = terms[0].name if terms and terms[0].kind == Kind.CATEGORY else None
     left_out = [] if terms else [*_left_out(others)]
     if not (terms := terms or [*filter(_is_usable, others)][:_MAX_COLUMNS]) and not time:
         raise OperatorError("; ".join([f"{data.path} has no usable column; name one with --term", *left_out]))
-    analyses = [*_analyses(outcome, time, [each.name for each in terms], by, grid)]
+    terms = columns.settle_references(columns.settle_codes(terms, choices), choices)
+    by = terms[0].name if choices.terms and terms[0].kind == Kind.CATEGORY else None
+    modelled = outcome and dataclasses.replace(outcome, name=next(iter(columns.derived), outcome.name))
+    analyses = [*_analyses(modelled, time, [each.name for each in terms], by, grid)]
+    if target.has_protocol_3:
+        if variables := [each.name for each in (*terms, time, modelled) if each and each.name != by]:
+            analyses[0][0]["variables"] = [*variables]
+        if time and terms:
+            analyses[-1][0]["ph_test"] = True
     used = [column for column in (*terms, time, outcome) if column]
     categories = {column.name: column.values for column in used if column.kind == Kind.CATEGORY}
     columns.warn_of_doubtful_values(categories)
@@ -162,14 +267,17 @@ def draft_statistics(name: str, data: Data, choices: AnalysisChoices, target: Ta
         ("analyses", ", ".join(str(each["method"]) for each, _ in analyses) + (f"; by {by}" * bool(by)))
     )
     if terms:
-        hint = "" if choices.terms else " (to choose them, use --term)"
-        columns.report.append(("terms" if outcome else "columns", format_columns(terms) + hint))
+        for heading, kind in (("numbers", Kind.NUMBER), ("categories", Kind.CATEGORY)):
+            columns.report += [
+                (heading, text) for text in [format_columns([x for x in terms if x.kind == kind])] if text
+            ]
+        columns.report += [("", "to choose them, use --term")] * (not choices.terms)
     columns.report += [("left out", each) for each in left_out]
     if group := group_column(others):
         columns.warnings.append(
             f"values of {group.name} repeat. Counts and standard errors treat each row as another person."
         )
-    draft = columns.draft(render_analysis(name, _render_task(used, analyses, left_out), target))
+    draft = columns.draft(render_analysis(name, _render_task(used, columns.derived, analyses, left_out), target))
     given = outcome.name if outcome and choices.classes else None
     draft.copied.update({key: values for key, values in categories.items() if values != _BINARY and key != given})
     return draft
@@ -203,7 +311,12 @@ def _analyses(
         yield {"method": method, "outcome": outcome.name, "terms": terms}, note
 
 
-def _render_task(used: Sequence[Column], analyses: list[tuple[dict[str, Value], str]], left_out: list[str]) -> str:
+def _render_task(
+    used: Sequence[Column],
+    derived: Mapping[str, Value],
+    analyses: list[tuple[dict[str, Value], str]],
+    left_out: list[str],
+) -> str:
     parts = [pair("name", "statistics"), "\n[task.options]\n"]
     if numbers := [column.name for column in used if column.kind == Kind.NUMBER]:
         parts += [comment("Move a column of numeric codes to the categories."), pair("numbers", [*numbers])]
@@ -213,6 +326,8 @@ def _render_task(used: Sequence[Column], analyses: list[tuple[dict[str, Value], 
         note = "The first value is the reference. Add those of other sites: a value that is not listed is an error."
         parts += ["\n", comment(note), "[task.options.categories]\n"]
         parts += [pair(each.name, [0, 1] if each.values == _BINARY else [*each.values]) for each in categories]
+    if derived:
+        parts += ["\n[task.options.derived]\n", *(pair(*each) for each in derived.items())]
     for analysis, note in analyses:
         parts += ["\n", comment(note), "[[task.options.analyses]]\n", *(pair(*each) for each in analysis.items())]
     return "".join(parts)
@@ -220,7 +335,7 @@ def _render_task(used: Sequence[Column], analyses: list[tuple[dict[str, Value], 
 
 def draft_plugin(name: str, data: Data, code_dir: Path, target: Target) -> Draft:
     """Draft an analysis together with its code, for the table's first numeric column. Raises OperatorError."""
-    columns = _Columns(data)
+    columns = _Columns(data, target)
     numbers = (each for each in columns.table.names if columns.table.summary(each).minimum is not None)
     column = next((each for each in map(columns.infer, numbers) if each.kind != Kind.IDENTIFIER), None)
     if column is None:

@@ -24,7 +24,7 @@ from appliance.protocol.study_validation import MAX_STUDY_BYTES
 from appliance.tables.column_mapping import ColumnMapping
 from appliance.tables.report_lines import warning_line
 from appliance.tables.table import Table
-from appliance.tables.value_matching import is_missing, normalize_value
+from appliance.tables.value_matching import is_missing, listed_keys
 
 _MAX_OPTIONS_BYTES = MAX_STUDY_BYTES - 2048
 """Leaves room for the study's other settings."""
@@ -71,11 +71,11 @@ def draft_from_table(
     has_trees = choices.has_trees
     if has_trees and not target.has_protocol_3:
         raise OperatorError("--model trees needs protocol 3; upgrade all nodes, and run p2pfl-node member finalize")
-    mapping = ColumnMapping(data)
+    mapping = ColumnMapping(data).with_rules(is_legacy=not target.has_protocol_3)
     table = Table(data.path, mapping=mapping)
     label_in_file = table.file_name(choices.label)
     label_name = mapping.study_name(label_in_file)
-    other_tables, unread = _read_others(others, label_name)
+    other_tables, unread = _read_others(others, label_name, is_legacy=mapping.is_legacy)
     tables = [table, *other_tables]
     label = infer_label(
         table, label_in_file, label_name, choices.classes, is_regression=choices.is_regression, others=other_tables
@@ -114,19 +114,25 @@ def draft_from_table(
             *table.warnings,
             *(f"in {short_path(each.file.path)}, {text}" for each in other_tables for text in each.warnings),
             *unread,
+            *(
+                f"{column.name} {text} in the study"
+                for column in features
+                if column.values and not column.table
+                for text in table.merged_spellings(column.name, column.values)
+            ),
             *_warnings(label, columns, leaks, target),
         ],
         copied | {column.name: column.values for column in features if column.values},
     )
 
 
-def _read_others(others: Sequence[Data], label: str) -> tuple[list[Table], list[str]]:
+def _read_others(others: Sequence[Data], label: str, *, is_legacy: bool) -> tuple[list[Table], list[str]]:
     """Return the tables that can be read and have the label, and a warning for each of the rest."""
     tables, warnings = [], []
     for data in others:
         assert data.path is not None  # noqa: S101 - a table source always has a path
         try:
-            table = Table(data.path, mapping=ColumnMapping(data))
+            table = Table(data.path, mapping=ColumnMapping(data).with_rules(is_legacy=is_legacy))
             table.file_name(label)
             tables.append(table)
         except OperatorError as error:
@@ -191,7 +197,7 @@ def _find_leaks(whole: Table, features: Sequence[Column], label: Label) -> list[
     target: NDArray[Any]
     if label.classes:
         values, indices = table.categorical_column(label.name, label.classes)
-        index_by_class = {normalize_value(each): index for index, each in enumerate(label.classes)}
+        index_by_class = {each: index for index, each in enumerate(listed_keys(label.classes))}
         target = np.array([index_by_class.get(value, -1) for value in values])[indices]
         labelled = target >= 0
     else:
@@ -260,6 +266,7 @@ def _render_model(label: Label, target: Target, *, has_trees: bool) -> Iterator[
     else:
         yield pair("hidden", [64, 32], "the sizes of the hidden layers")
     if target.has_protocol_3:
+        yield pair("reader", 2, "the version of the rules for reading tables")
         buckets = _TREE_BUCKETS if has_trees else _UNLISTED_BUCKETS
         yield pair("unlisted_buckets", buckets, "hash buckets for the category values of other sites")
         if not has_trees and not label.classes:

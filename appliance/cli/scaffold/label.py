@@ -13,16 +13,25 @@ from appliance.cli.scaffold.draft import short_path
 from appliance.common.errors import OperatorError
 from appliance.config.tabular_options import MAX_TABLE_CLASSES
 from appliance.tables.table import Table
-from appliance.tables.value_matching import CodeList, code_value, is_missing, normalize_value
+from appliance.tables.value_matching import (
+    CodeList,
+    canonical_spelling,
+    code_value,
+    is_missing,
+    listed_keys,
+    normalize_value,
+    normalizer,
+)
 
 _MAX_NUMERIC_CLASSES = 10
 _BINARY = 2
-_POSITIVE = re.compile(r"y|yes|t|true|pos|positive|\+|ja|j|oui|si|sí|m|malignant|present|fraud|>.*")
 _NEGATIVE = re.compile(
-    r"n|no|false|neg|negative|nein|non|none|normal|healthy|control|benign|absent|(no|not|non)[ _-].*"
+    r"0|-1|n|no|false|neg|negative|nein|non|none|normal|healthy|control|benign|absent|alive|living|survived|censored"
+    r"|-|<.*|(no|not|non)[ _-].*"
 )
-_EVENT = re.compile(r"y|yes|dead|died|death|deceased|event")
-_CENSORED = re.compile(r"n|no|alive|living|censored|(no|not)[ _-].*")
+_POSITIVE = re.compile(
+    r"1|y|yes|t|true|pos|positive|\+|ja|j|oui|si|sí|m|malignant|present|fraud|dead|died|death|deceased|event|>.*"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +59,7 @@ def infer_label(
     *,
     is_regression: bool | None,
     others: Sequence[Table] = (),
+    is_analysis: bool = False,
 ) -> Label:
     """Infer the target. ``classes`` and ``is_regression`` are the user's choices, if any. Raises OperatorError.
 
@@ -95,7 +105,13 @@ def infer_label(
             f"fewer than {MIN_VALUE_ROWS} rows have the class {', '.join(sort_values(rare))}. A rare value "
             "can identify a person, or be a typing error."
         )
-    return Label(name, order_classes(counts), f"classification{reason}", warnings)
+    ordered = order_classes(counts)
+    if len(counts) == _BINARY and not is_analysis and find_positive(ordered) is None and summary.minimum is None:
+        warnings.append(
+            f"check that {ordered[1]} is the positive class of {name}, which only sorts last. To reverse it: --class "
+            f"{ordered[1]} --class {ordered[0]}"
+        )
+    return Label(name, ordered, f"classification{reason}", warnings)
 
 
 def _add_classes(counts: Counter[str], others: list[Counter[str]]) -> None:
@@ -128,36 +144,23 @@ def _is_mostly_numbers(counts: Counter[str]) -> bool:
 
 
 def order_classes(counts: Counter[str]) -> list[str]:
-    """Return the classes sorted, but of two the likely positive one last."""
+    """Return the classes sorted, but of two the positive one last, if their names tell. Their sizes don't."""
     classes = sort_values([*counts])
-    if len(classes) > _BINARY or all(isinstance(code_value(normalize_value(each)), Decimal) for each in classes):
-        return classes
-
-    def positivity(value: str) -> tuple[int, int]:
-        word = normalize_value(value)
-        return bool(_POSITIVE.fullmatch(word)) - bool(_NEGATIVE.fullmatch(word)), -counts[value]
-
-    return sorted(classes, key=positivity)
+    positive = find_positive(classes) if len(classes) == _BINARY else None
+    return sorted(classes, key=lambda each: each == positive)
 
 
-def order_event_values(name: str, values: Sequence[str]) -> list[str]:
-    """Return the value for a censored row, and then that for an event. Raises OperatorError rather than guess."""
-
-    def rank(value: str) -> Decimal | int:
-        if isinstance(number := code_value(word := normalize_value(value)), Decimal):
-            return number
-        return bool(_EVENT.fullmatch(word)) - bool(_CENSORED.fullmatch(word))
-
-    if rank(values[0]) == rank(values[1]):
-        raise OperatorError(
-            f"{name} is {values[0]} or {values[1]}; say which is the event: --class CENSORED --class EVENT"
-        )
-    return sorted(values, key=rank)
+def find_positive(values: Sequence[str]) -> str | None:
+    """Return the one of two values that stands for the event, as yes or dead does; None if they don't tell."""
+    words = [canonical_spelling(normalize_value(value)) for value in values]
+    a, b = (bool(_POSITIVE.fullmatch(word)) - bool(_NEGATIVE.fullmatch(word)) for word in words)
+    is_numeric = all(isinstance(code_value(word), Decimal) for word in words)
+    return None if a == b or (is_numeric and a != -b) else values[b > a]
 
 
 def _require_listed(name: str, counts: Counter[str], classes: Sequence[str]) -> None:
-    listed = CodeList(map(normalize_value, classes))
-    if unlisted := [value for value in counts if listed.find(normalize_value(value)) is None]:
+    listed, normalize = CodeList(listed_keys(classes)), normalizer(classes)
+    if unlisted := [value for value in counts if listed.find(normalize(value)) is None]:
         raise OperatorError(f"{name} also has the values {', '.join(unlisted)[:200]}; give --class once for each class")
 
 

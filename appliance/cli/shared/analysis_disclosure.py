@@ -3,7 +3,8 @@
 from collections.abc import Iterable, Iterator
 
 from appliance.analysis.statistics.disclosure import describe_totals, describe_where
-from appliance.analysis.statistics.options import parse_options
+from appliance.analysis.statistics.option_parsing import parse_options
+from appliance.analysis.versions import VERSION, find_version
 from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
@@ -24,7 +25,7 @@ def disclosure_sections(details: StudyDetails, studies: Iterable[StudyDetails], 
     return {
         "summed over": [_describe_sites(details) + outside],
         "rows": [_describe_rows(task)],
-        "totals": _describe_totals(task),
+        "totals": _describe_totals(task, find_version(task, details.fingerprint) or VERSION),
         "seen by": list(_describe_audience(details)),
         "risks": list(_describe_risks(details)),
         "same data": others or ["no other analysis, unless it was deleted"],
@@ -51,14 +52,14 @@ def _describe_rows(task: TaskSettings) -> str:
         return "unknown, because its options are invalid"
 
 
-def _describe_totals(task: TaskSettings) -> list[str]:
+def _describe_totals(task: TaskSettings, version: int) -> list[str]:
     if task.name != STATISTICS:
         return [
             "unknown: a plug-in can sum anything, even the values of a single row. Reviewing its code is the only "
             "control"
         ]
     try:
-        return [f"- {line}" for line in describe_totals(parse_options(task.options))]
+        return [f"- {line}" for line in describe_totals(parse_options(task.options, version))]
     except OperatorError as error:  # another site's software may have committed them
         return [f"unknown, so refuse the study: {error}"]
 

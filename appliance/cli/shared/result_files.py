@@ -3,18 +3,20 @@
 import importlib
 import importlib.util
 import re
+import textwrap
 from pathlib import Path
 
 import click
 import msgspec
 
-from appliance.analysis.display.tables import display_table
+from appliance.analysis.display.tables import DisplayTable, display_table
 from appliance.analysis.result import Cell, ResultTable
 from appliance.analysis.result_view import ResultView
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 
 JSON_FILE = "result.json"
+PRINTED_SUFFIX = ".printed.csv"
 PLOT_SUFFIXES = (".pdf", ".svg", ".png")
 _FORMULA_START = re.compile(r"[\t\r]|\s*[=@+-]")
 _HARMLESS = re.compile(r"[+-]+|[+-][\d.,]+([eE][+-]?\d+)? ?%?")
@@ -26,7 +28,8 @@ def write_result(result: ResultView, folder: Path) -> None:
     valid = {name: table for name, table in result.tables.items() if not table.error}
     contents = {f"{name}.csv": render_csv(table).encode() for name, table in valid.items()}
     contents[JSON_FILE] = msgspec.json.format(msgspec.json.encode(result), indent=2) + b"\n"
-    shown = (display_table(name, table, result.sites) for name, table in valid.items())
+    shown = [display_table(name, table, result.sites) for name, table in valid.items()]
+    contents |= {each.name + PRINTED_SUFFIX: _render_printed(each) for each in shown if valid[each.name].method}
     plotted = [each for each in shown if each.survival or each.forest]
     notes = []
     if plotted and importlib.util.find_spec("matplotlib") is None:
@@ -47,17 +50,29 @@ def write_result(result: ResultView, folder: Path) -> None:
         raise OperatorError(
             f"can't write {error.filename or folder}: {error.strerror}; choose another folder"
         ) from None
-    others = (name + suffix for name in result.tables for suffix in (".csv", *PLOT_SUFFIXES))
+    others = (name + suffix for name in result.tables for suffix in (".csv", PRINTED_SUFFIX, *PLOT_SUFFIXES))
     if stale := [name for name in others if name not in contents and (folder / name).exists()]:
         notes.append(f"not from this result, but already in the folder: {', '.join(stale)}")
     for line in (f"wrote to {folder}: {', '.join(contents)}", *notes):
-        click.echo(click.wrap_text(escape_unprintable(line), subsequent_indent="  "), err=True)
+        click.echo(
+            textwrap.fill(escape_unprintable(line), 78, subsequent_indent="  ", break_on_hyphens=False), err=True
+        )
 
 
 def render_csv(table: ResultTable) -> str:
     """Return a header and the rows, with all digits. A missing value is an empty field."""
     rows = [list(table.columns), *zip(*table.columns.values(), strict=True)]
     return "".join((",".join(map(_field, row)) or '""') + "\n" for row in rows)  # readers skip an empty line
+
+
+def _render_printed(shown: DisplayTable) -> bytes:
+    """Return the table as it is printed. A spreadsheet needs the byte order mark, and takes a minus sign for text."""
+    notes = [[line, *[""] * (len(shown.headings) - 1)] for line in (shown.facts, *shown.notes)]
+    rows = (
+        [re.sub(r"(?<![^ (\[])-(?=\d)", "\N{MINUS SIGN}", cell) for cell in row]
+        for row in (shown.headings, *shown.rows, *notes)
+    )
+    return "".join(",".join(map(_field, row)) + "\n" for row in rows).encode("utf-8-sig")
 
 
 def _field(cell: Cell) -> str:

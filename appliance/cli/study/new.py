@@ -37,6 +37,7 @@ _NETWORK_OPTIONS = ("architecture", "weights", "freeze")
 _ANALYSIS_TEMPLATES = ("statistics", "analysis")
 _FOR_IMAGES = {(None, None), ("pytorch", None), (None, IMAGE_TASK)}
 """The values of --template and --task with which a dataset of images gives the classes."""
+_STATISTICS_OPTIONS = ("time", "terms", "event", "references", "as_categories", "as_numbers")
 _MAX_SHOWN_VALUES = 20
 
 
@@ -56,6 +57,12 @@ _MAX_SHOWN_VALUES = 20
 )
 @click.option("--time", metavar="COLUMN", help="Statistics: the follow-up time, for survival curves and Cox.")
 @click.option("--term", "terms", metavar="COLUMN", multiple=True, help="Statistics: repeat for each.  [default: all]")
+@click.option("--event", metavar="VALUE", help="Statistics: the label's value that is the event.")
+@click.option(
+    "--reference", "references", metavar="COLUMN=VALUE", multiple=True, help="Statistics: a term's reference."
+)
+@click.option("--category", "as_categories", metavar="COLUMN", multiple=True, help="Statistics: a term that has codes.")
+@click.option("--number", "as_numbers", metavar="COLUMN", multiple=True, help="Statistics: a term that has a slope.")
 @click.option("--task", metavar="TASK", help="Use an existing task: ann, cnn, script or MODULE:FACTORY.")
 @click.option("--from", "source", metavar="FILE", type=FILE, help="Copy a study file, and pin the code as it is now.")
 @code_options
@@ -66,6 +73,7 @@ _MAX_SHOWN_VALUES = 20
     multiple=True,
     help="A dataset in node.toml, a table, or images:DIR. Repeat for other sites.  [default: the only dataset]",
 )
+@click.option("--sheet", metavar="NAME", help="The workbook's sheet.  [default: as in node.toml, or the first]")
 @click.option("--site", "sites", metavar="NODE", multiple=True, help="Repeat for each site.  [default: any member]")
 @click.option("--class", "classes", metavar="VALUE", multiple=True, help="Repeat for all classes, the positive last.")
 @click.option("--regression/--classification", "is_regression", default=None, help="[default: inferred]")
@@ -93,8 +101,7 @@ def new(
     hash_categories: bool,
     yes: bool,
     force: bool,
-    time: str | None,
-    terms: tuple[str, ...],
+    sheet: str | None,
     **options: Any,
 ) -> None:
     """Write the study file NAME.toml. Give one of --label, --template, --task, --from and --flower; for images, none.
@@ -113,17 +120,19 @@ def new(
 
     --template statistics writes an analysis with a summary table. With --label it adds a regression, and with --time
     too, survival curves and a Cox regression. If the first --term is a category, it groups the summary and the curves.
+    If the event or a term's type is ambiguous, it asks on a terminal, and otherwise names the option.
     """
     data = datasets[0] if datasets else None
     name = _validate_name(name.removesuffix(".toml"))
     config, sites = _load_config(file), tuple(dict.fromkeys(sites))
     code = CodeOptions.take(options, has_code=bool(source or task or template not in (None, "statistics")))
+    statistics, asks = {key: options.pop(key) for key in _STATISTICS_OPTIONS}, not yes and sys.stdin.isatty()
     is_for_images = not (label or source or code.flower) and (template, task) in _FOR_IMAGES
     images = _find_images(config, name, data) if is_for_images else None
     others: list[Data] = []
     if images is None:
         _validate_options_without_images(datasets, label=label, template=template, task=task)
-    _validate_statistics_options(template, label=label, time=time)
+    _validate_statistics_options(template, label=label, time=statistics["time"])
     sources = [None if template == "statistics" else label, template, task, source, code.flower]
     _validate_options([images] if images else sources, label=label, task=task, has_data=bool(source and data))
     out = _output_path(name, source, force=force)
@@ -143,16 +152,16 @@ def new(
     elif template in _ANALYSIS_TEMPLATES:
         from appliance.cli.scaffold import analysis_from_table as analysis  # noqa: PLC0415 - needs PyArrow
 
-        dataset, table = _find_table(config, name, data)
+        dataset, table = _with_sheet(*_find_table(config, name, data), sheet)
         if template == "statistics":
-            chosen = analysis.AnalysisChoices(label, time, terms, classes, is_regression)
+            chosen = analysis.AnalysisChoices(label, classes, is_regression, asks, **statistics)
             draft = analysis.draft_statistics(name, table, chosen, target_for(dataset))
         else:
             draft = analysis.draft_plugin(name, table, code_dir or Path(), target_for(dataset))
     elif label is not None:
         from appliance.cli.scaffold.from_table import TableChoices, draft_from_table  # noqa: PLC0415 - needs PyArrow
 
-        dataset, table = _find_table(config, name, data)
+        dataset, table = _with_sheet(*_find_table(config, name, data), sheet)
         choices = TableChoices(label, classes, is_regression, hash_categories, has_trees=model == "trees")
         others = _other_data(table, datasets[1:], _local_data(config, file, dataset, table, sites))
         draft = draft_from_table(name, table, choices, target_for(dataset), others)
@@ -164,8 +173,8 @@ def new(
     study = parse_valid_study(text, out)
     _require_no_other_code(draft.code)
     _print_report(draft, [*draft.warnings, *_setup_warnings(study, config, file)])
-    _confirm_copy(out, draft.copied, *_copy_origin(study, images, others), asks=not yes and sys.stdin.isatty())
-    _write_draft(draft, study, text, out, asks=not yes and sys.stdin.isatty())
+    _confirm_copy(out, draft.copied, *_copy_origin(study, images, others), asks=asks)
+    _write_draft(draft, study, text, out, asks=asks)
     _print_next_steps(study, out, config)
 
 
@@ -181,8 +190,14 @@ def _write_draft(draft: Draft, study: Study, text: str, out: Path, *, asks: bool
 
 
 def _validate_statistics_options(template: str | None, *, label: str | None, time: str | None) -> None:
-    if template != "statistics" and (time is not None or is_given("terms")):
-        raise click.UsageError("--time and --term need --template statistics")
+    if template != "statistics" and any(map(is_given, _STATISTICS_OPTIONS)):
+        raise click.UsageError(
+            "--time, --term, --event, --reference, --category and --number need --template statistics"
+        )
+    if is_given("event") and (label is None or is_given("classes")):
+        raise click.UsageError("--event needs --label, and no --class")
+    if is_given("sheet") and label is None and template not in _ANALYSIS_TEMPLATES:
+        raise click.UsageError("--sheet needs --label, or an analysis")
     if time is not None and label is None:
         raise click.UsageError("--time needs the column of the event: add --label COLUMN")
     if template == "statistics" and is_given("hash_categories"):
@@ -286,6 +301,15 @@ def _find_table(config: Config | None, study: str, given: str | None) -> tuple[s
     return dataset, msgspec.structs.replace(tables[dataset], path=path, shards=1)
 
 
+def _with_sheet(dataset: str, table: Data, sheet: str | None) -> tuple[str, Data]:
+    if sheet is None or sheet == table.sheet:
+        return dataset, table
+    click.echo(
+        format_warning(f'training and analyses read the sheet of node.toml: set sheet = "{sheet}" there.'), err=True
+    )
+    return dataset, msgspec.structs.replace(table, sheet=sheet)
+
+
 def _find_images(config: Config | None, study: str, given: str | None) -> tuple[str, Data] | None:
     """Return the name by which the study refers to its images, and their source; None if its data is not images."""
     datasets = config.data if config else {}
@@ -318,7 +342,7 @@ def _other_data(own: Data, given: Sequence[str], local: Sequence[Data]) -> list[
     paths = [Path(os.path.expanduser(each.removeprefix(f"{own.source}:"))) for each in given]
     if missing := [path for path in paths if not os.path.exists(path)]:
         raise OperatorError(f"{missing[0]}: does not exist")
-    tables = [*(Data(own.source, path) for path in paths), *local, own]
+    tables = [*(Data(own.source, path, sheet=own.sheet) for path in paths), *local, own]
     return [data for data in {each.path and each.path.resolve(): each for each in tables}.values() if data is not own]
 
 

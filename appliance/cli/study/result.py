@@ -22,8 +22,8 @@ from appliance.sdk.client import NodeApi
 def result(file: Path, name: str, folder: Path | None, *, as_json: bool) -> None:
     """Print the tables of a finished analysis. The exit status is 1 if the analysis or one of its tables has failed.
 
-    --out writes a CSV file with all digits for each table, and result.json, which also has details such as the
-    log-rank test. With matplotlib, it adds survival curves and forest plots as PDF, SVG and PNG.
+    --out writes each table as CSV, with all digits and as printed, and result.json, which also has the tests and the
+    covariances. With matplotlib, it adds survival curves and forest plots as PDF, SVG and PNG.
     """
     try:
         found = NodeApi(load(file).state).result(name)

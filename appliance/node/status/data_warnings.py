@@ -1,14 +1,15 @@
-"""The warnings about this site's data (``aggregation.data_checks``), with the study's names of columns and classes."""
+"""The warnings about this site's data, with the study's names of columns and classes."""
 
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
+from appliance.aggregation.column_comparison import compare_columns, is_outlying
 from appliance.aggregation.column_statistics import MIN_ROWS, ColumnSums
 from appliance.aggregation.serialization import Array
 from appliance.common.fault_registry import Fault
 from appliance.common.problems.faults import SUSPECT_DATA
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.node.status.data_checks import HIGH_RECALL, LOW_RECALL, compare_columns, is_outlying
+from appliance.node.status.data_checks import HIGH_RECALL, LOW_RECALL
 from appliance.protocol.study import Study
 
 MAX_NAMES = 3

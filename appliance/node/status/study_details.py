@@ -24,6 +24,7 @@ def study_details(view: StudyView, state: StudyState, residuals: BinsByModel) ->
         file=render_study(state.study),
         classes=_class_names(state.study),
         residuals=_residuals_view(state.lineage, residuals) if residuals else None,
+        fingerprint=state.initial.task,
         refused_by=sorted(site for site, approves in state.approvals.items() if not approves),
     )
 

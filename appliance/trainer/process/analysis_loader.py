@@ -1,12 +1,14 @@
 """Loads a study's analysis and the rows that it runs on. Does not import PyTorch."""
 
+import functools
 import inspect
 import logging
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from appliance.analysis.interface import Analysis
-from appliance.analysis.statistics.options import parse_options
+from appliance.analysis.statistics.option_parsing import parse_options
+from appliance.analysis.versions import VERSION
 from appliance.common.errors import OperatorError
 from appliance.protocol.settings import Data, TaskSettings
 from appliance.trainer import task_code
@@ -19,13 +21,13 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 
-def load_analysis(task: TaskSettings, code_dir: Path | None) -> Analysis:
+def load_analysis(task: TaskSettings, code_dir: Path | None, version: int = VERSION) -> Analysis:
     """Import an analysis, if this site has exactly the code that the study pins. Raises OperatorError."""
     task_code.verify_requirements(task, code_dir)
     if task_code.is_statistics(task):
         from appliance.analysis.statistics.analysis import statistics  # noqa: PLC0415 - a node needs only its version
 
-        return statistics
+        return functools.partial(statistics, version=version)
     analysis = IsolatedPlugin(task, code_dir)
     try:
         signature = inspect.signature(analysis.load({}))
@@ -45,16 +47,18 @@ def load_analysis(task: TaskSettings, code_dir: Path | None) -> Analysis:
     return analysis
 
 
-def load_rows(task: TaskSettings, data: Data) -> "TableRows":
+def load_rows(task: TaskSettings, data: Data, version: int = VERSION) -> "TableRows":
     """Read a site's table: only the study's columns if they are known in advance. Raises OperatorError."""
     from appliance.trainer.tabular.analysis_rows import TableRows  # noqa: PLC0415 - imports PyArrow
 
     if task.name != task_code.STATISTICS:
-        return TableRows(data)
+        return TableRows(data, is_legacy=version == 1)
     options = parse_options(task.options)
-    rows = TableRows(data, [*options.numbers, *options.categories])
-    for column in options.numbers:  # a bad value is an error before the first sum, while the file may still change
+    rows = TableRows(data, [*options.declared_numbers, *options.declared_categories], is_legacy=version == 1)
+    for (
+        column
+    ) in options.declared_numbers:  # a bad value is an error before the first sum, while the file may still change
         rows.numbers(column)
-    for column, values in options.categories.items():
+    for column, values in options.declared_categories.items():
         rows.categories(column, values)
     return rows

@@ -11,7 +11,7 @@ from msgspec import Struct
 
 from appliance.aggregation.serialization import serialize
 from appliance.analysis.run import Run
-from appliance.analysis.statistics.options import analysis_fingerprint
+from appliance.analysis.versions import VERSION, analysis_fingerprint, find_version
 from appliance.common.errors import OperatorError
 from appliance.common.ids import DataName, NodeName
 from appliance.protocol.privacy_limit import find_budget_conflict
@@ -27,7 +27,6 @@ if TYPE_CHECKING:
     from appliance.trainer.tabular.analysis_rows import TableRows
 
 RECORDS_DIR = "analyses"
-_START_AGAIN = "delete the study and start another"
 
 log = logging.getLogger(__name__)
 
@@ -66,6 +65,7 @@ class AnalysisSession:
         if not study.includes(node):
             raise OperatorError(f"this site is not in privacy.sites of the study {study.name}, so it takes no part")
         self._study, self._data = study, find_analysis_data(study, datasets)
+        self._node, self._code_dir, self._version = node, code_dir, VERSION
         self._analysis = load_analysis(study.task, code_dir)
         self.fingerprint = analysis_fingerprint(study.task)
         self._record_path = directory / RECORDS_DIR / f"{study.digest.removeprefix('sha256:')}.json"
@@ -80,7 +80,8 @@ class AnalysisSession:
         transcript = self._read_order(order, fetch)
         state, self._state = self._state, None  # a run that raises is not used again
         if state is None or (not transcript.sums and state[0].has_changed):
-            rows = load_rows(self._study.task, self._data)
+            rows = load_rows(self._study.task, self._data, self._version)
+            rows.site = self._node
             text = "study %s (%s) uses %d rows of the data %s: %s"
             log.info(text, order.study.name, transcript.study, rows.count, order.study.task.data, describe(self._data))
         else:
@@ -106,11 +107,14 @@ class AnalysisSession:
         name = self._study.name
         if order.study != self._study or order.kind not in ("first", "analyze"):
             raise OperatorError(f"the study {name} is an analysis, and has no work of the kind {order.kind}")
-        if order.task not in {"", self.fingerprint}:
+        if (version := find_version(self._study.task, order.task) if order.task else VERSION) is None:
             raise OperatorError(
                 f"the study {name} uses {order.task}, but this site has {self.fingerprint}; install the same release "
                 "at all sites"
             )
+        if version != self._version:
+            self._analysis, self._state = load_analysis(self._study.task, self._code_dir, version), None
+            self._version, self.fingerprint = version, analysis_fingerprint(self._study.task, version)
         transcript = Transcript(self._study.digest) if order.kind == "first" else Transcript.decode(fetch())
         if transcript.study != self._study.digest:
             raise OperatorError(f"the totals that the node sent are not those of the study {name}")
@@ -118,7 +122,7 @@ class AnalysisSession:
 
     def _log_warnings(self, rows: "TableRows") -> None:
         changed = ["the file has changed, but the analysis continues with its earlier rows"] * rows.has_changed
-        for text in (*rows.warnings, *changed):
+        for text in (*rows.warnings, *rows.findings, *changed):
             if text not in self._logged:
                 self._logged.add(text)
                 log.warning("data %s: %s", self._study.task.data, text)
@@ -131,7 +135,7 @@ class AnalysisSession:
         raise OperatorError(
             f"this site can't tell which rows the earlier sums of {self._study.name} used, because "
             f"{self._record_path} is missing, damaged or too old; put it back (after a restore, it is in a folder "
-            f"before-restore-*), or {_START_AGAIN}"
+            "before-restore-*), or stop the study. Repeat it only if the rows are unchanged"
         )
 
     def _require_same_rows(self, record: _RowsRecord, rows: "TableRows") -> None:
@@ -146,7 +150,8 @@ class AnalysisSession:
             what = f"[data.{name}] in node.toml" if is_same_file else f"the file {self._data.path}"
             raise OperatorError(
                 f"the rows of {name} have changed since the first sum of {self._study.name}, and further sums would "
-                f"reveal the change; restore {what}{' or held_out' * bool(self._data.held_out)}, or {_START_AGAIN}"
+                f"reveal the change, also those of a new study; restore {what}"
+                f"{' or held_out' * bool(self._data.held_out)}, or stop the study"
             )
 
     def _save_record(self, order: WorkOrder, record: _RowsRecord | None, rows: "TableRows") -> None:

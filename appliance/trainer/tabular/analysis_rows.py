@@ -21,7 +21,7 @@ from appliance.tables.number_parsing import NotANumberError
 from appliance.tables.parquet_reader import visible_files
 from appliance.tables.report_lines import warning_line
 from appliance.tables.table import Table
-from appliance.tables.value_matching import is_missing, normalize_value
+from appliance.tables.value_matching import is_missing, listed_keys
 from appliance.trainer.shards import partition
 
 DOUBTFUL_MARKERS = frozenset(("none", "nil", "-"))
@@ -33,15 +33,17 @@ class TableRows:
 
     Attributes:
         column_digests: the SHA-256 of each array that was returned, by what was asked for.
+        site, findings: the site's name, and the warnings of the analysis about these rows (``SiteRows``).
     """
 
-    def __init__(self, data: Data, columns: Collection[str] | None = None) -> None:
+    def __init__(self, data: Data, columns: Collection[str] | None = None, *, is_legacy: bool = False) -> None:
         """``columns`` are those that will be asked for. Without them, all are read, so the file is parsed only once."""
         if data.path is None or data.source == "mnist":
             raise OperatorError(f'an analysis needs a table, not {data.source}: set source = "table" and a path')
         if data.alpha is not None:
             raise OperatorError("alpha partitions data by its label, and an analysis has none; remove alpha")
-        self._tables = [_ExactTable(path, ColumnMapping(data), columns) for path in (data.path, data.held_out) if path]
+        self.site, mapping = "", ColumnMapping(data).with_rules(is_legacy=is_legacy)
+        self._tables = [_ExactTable(path, mapping, columns) for path in (data.path, data.held_out) if path]
         if len({table.digest for table in self._tables}) < len(self._tables):
             raise OperatorError(f"{data.held_out} equals {data.path}, so each row would count twice; remove held_out")
         self._arrays: dict[str, NDArray[Any]] = {}
@@ -54,7 +56,7 @@ class TableRows:
         return [np.arange(rows)] if shards == 1 else partition(np.zeros(rows, np.uint8), shards, None, seed)
 
     def _select(self, indices: NDArray[np.int64]) -> Self:
-        self._indices = indices
+        self._indices, self.findings = indices, list[str]()
         self.column_digests, self._missing = dict[str, str](), dict[str, int]()
         return self
 
@@ -97,6 +99,14 @@ class TableRows:
         self._missing[column] = int(np.isnan(array).sum())
         return array
 
+    def holds_dates(self, column: str) -> bool:
+        """See ``SiteRows``."""
+        return any(column in table.dates for table in self._tables)
+
+    def warn(self, text: str) -> None:
+        """See ``SiteRows``."""
+        self.findings.append(escape_unprintable(text))
+
     def categories(self, column: str, values: Sequence[Category]) -> NDArray[np.int64]:
         """See ``Rows``."""
         listed = [*map(str, values)]
@@ -118,12 +128,14 @@ class _ExactTable(Table):
 
     Attributes:
         digest: the SHA-256 of the file, or of the files in a folder.
+        dates: the columns that ``numbers`` has read as dates.
     """
 
     def __init__(self, path: Path, mapping: ColumnMapping, columns: Collection[str] | None) -> None:
         with read_errors(path):
             self._status = _file_status(path)
             self.digest = _hash_files(self._status, path)
+        self.dates: set[str] = set()
         super().__init__(path, (), (), mapping)
         self._load(range(len(self.file.names)) if columns is None else self._indices(columns).values())
 
@@ -183,16 +195,17 @@ class _ExactTable(Table):
                 raise NotANumberError(int(is_infinite.argmax()), "is infinite; leave it empty if it is unknown")
         except NotANumberError as error:
             raise self._number_error(name, index, error) from None
+        self.dates |= {name} if column.is_dates else set()
         if column.is_days:
             column.warnings.append("holds dates or durations, which are read as days (dates: since 1970)")
         self._column_warnings[index] = [*column.warnings, *_warn_if_empty(np.isnan(values))]
         return values
 
     def categories(self, name: str, listed: Sequence[str]) -> NDArray[np.int64]:
-        codes = {normalize_value(value): code for code, value in enumerate(listed)}
+        codes = {value: code for code, value in enumerate(listed_keys(listed))}
         shown = escape_unprintable(", ".join(listed))[:300]
         if len(codes) < len(listed):
-            raise OperatorError(f"the study lists a value of {escape_unprintable(name)} twice, ignoring case: {shown}")
+            raise OperatorError(f"the study lists a value of {escape_unprintable(name)} twice: {shown}")
         if (index := self._locate(name)) is None:
             return np.full(self.num_rows, MISSING, np.int64)
         values, rows = self.categorical_column(name, listed)
@@ -207,6 +220,7 @@ class _ExactTable(Table):
             f"has {value!r}, which is read as missing. If it is a category, list it in the study, or map it"
             for value in sorted(DOUBTFUL_MARKERS.intersection(values) - codes.keys())
         ] + _warn_if_empty(result == MISSING)
+        self._column_warnings[index] += self.merged_spellings(name, listed)
         return result
 
 

@@ -14,7 +14,7 @@ from appliance.tables.column_mapping import ColumnMapping, value_mapping_hint
 from appliance.tables.read_mode import ReadMode
 from appliance.tables.report_lines import warning_line
 from appliance.tables.table import Table
-from appliance.tables.value_matching import is_missing, normalize_value
+from appliance.tables.value_matching import is_missing, listed_keys
 from appliance.trainer.tabular import holdout_split
 from appliance.trainer.tabular.feature_encoder import feature_matrix, read_table
 from appliance.trainer.tabular.schema_check import format_report
@@ -148,7 +148,7 @@ def _regression_targets(table: Table, options: Options) -> tuple[Labels, NDArray
 def _class_labels(table: Table, options: Options) -> tuple[Labels, NDArray[np.bool_]]:
     """Return the class indices, and a mask of the rows that have a label."""
     values, indices = table.categorical_column(options.label, options.classes)
-    classes = {normalize_value(name): class_index for class_index, name in enumerate(options.classes)}
+    classes = {name: class_index for class_index, name in enumerate(listed_keys(options.classes))}
     is_unknown = np.array([value not in classes and not is_missing(value) for value in values])[indices]
     if is_unknown.any():
         row = int(is_unknown.argmax())

@@ -11,6 +11,8 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
+from appliance.aggregation.column_comparison import compare_columns, is_outlying
+from appliance.aggregation.column_statistics import ColumnSums, read_statistics
 from appliance.aggregation.serialization import parse_model, read_network_layout
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
@@ -22,7 +24,7 @@ from appliance.tables.read_mode import ReadMode
 from appliance.tables.report_lines import warning_line
 from appliance.tables.table import Table
 from appliance.tables.table_writer import write_table
-from appliance.tables.value_matching import is_missing, normalize_value
+from appliance.tables.value_matching import is_missing, listed_keys, normalize_value
 from appliance.trainer.personalization import ensemble
 from appliance.trainer.personalization.ensemble import EnsembleModule, PersonalizedModel
 from appliance.trainer.sample_history import FindTrained, leave_out_trained
@@ -95,6 +97,8 @@ def predict(
             personalized.weights,
         )
     outputs, lines = _forward(network, rows, settings), prediction_warnings(table, settings)
+    if mode is ReadMode.INFERRED:  # with differential privacy, the noise can exceed any threshold
+        lines += map(warning_line, _shift_warnings(rows, settings, model))
     if settings.classes:
         probabilities = torch.softmax(outputs, dim=1).numpy()
         # Rounded as in the file, so that a threshold read from it selects the rows that it appears to.
@@ -133,6 +137,21 @@ def _forward(network: nn.Module, rows: Tensor, settings: Options) -> Tensor:
     return outputs
 
 
+def _shift_warnings(rows: Tensor, settings: Options, model: bytes) -> Iterator[str]:
+    """Name the numeric features that stand apart from the rows of all sites, by the comparison of training."""
+    count, pooled = len(settings.numbers), read_statistics(model)
+    if pooled is None or pooled.shape[1] < 2 * count:
+        return
+    own = ColumnSums.from_table(Encoder(settings).numbers(rows).numpy())
+    comparisons = compare_columns(own, pooled[:, : 2 * count], is_included=False)
+    for name, values, logarithms in zip(settings.numbers, comparisons, comparisons[count:], strict=False):
+        if values and is_outlying(values, logarithms):
+            yield (
+                f"{escape_unprintable(name)} has a mean of {values.mean:.5g} here and {values.other_mean:.5g} in "
+                "training; check its unit, and whether dates were saved as numbers"
+            )
+
+
 def _unused_names(wanted: Iterable[str], existing: Iterable[str]) -> list[str]:
     """Return the wanted names, each with a number appended if it is taken."""
     taken, names = set(map(normalize_value, existing)), []
@@ -163,7 +182,7 @@ def _binary_results(
     except OperatorError as error:  # prediction does not need the labels
         yield warning_line(f"the labels are not compared with the predictions: {error}")
         return
-    classes = {normalize_value(name): index for index, name in enumerate(settings.classes)}
+    classes = {name: index for index, name in enumerate(listed_keys(settings.classes))}
     labels = np.array([classes.get(value, -1) for value in values])[indices]
     if unknown := np.array([value not in classes and not is_missing(value) for value in values])[indices].sum():
         label = escape_unprintable(settings.label)

@@ -54,7 +54,7 @@ class PrivateTable(Table):
         super().__init__(path, numeric_columns, text_columns, mapping, times=times, optional=optional)
 
     def _open(self) -> TableFile:
-        return open_table(self._path, [*filter(None, map(self.mapping.site_name, self._required))])
+        return open_table(self._path, self.mapping, [*filter(None, map(self.mapping.site_name, self._required))])
 
     def _select_rows(self, *, keep_empty: bool) -> None:
         probe = self.file.read(probe_columns(self.file))

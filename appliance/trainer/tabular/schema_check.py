@@ -15,7 +15,7 @@ from appliance.tables.column_mapping import ColumnMapping, truncate_value, value
 from appliance.tables.read_mode import ReadMode
 from appliance.tables.report_lines import warning_line
 from appliance.tables.table import Table
-from appliance.tables.value_matching import is_missing, normalize_value
+from appliance.tables.value_matching import is_missing, listed_keys
 from appliance.trainer.process.analysis_loader import load_rows
 from appliance.trainer.tabular.feature_encoder import read_table
 from appliance.trainer.task_code import is_statistics
@@ -97,8 +97,8 @@ def check_columns(table: Table, options: Options, labelled: NDArray[np.bool_]) -
             name, rows, matching, is_present=table.has_column(name), is_optional=table.mapping.may_lack(name)
         )
     for name, vocabulary in options.categories.items():
-        listed = {} if isinstance(vocabulary, int) else {normalize_value(value): value for value in vocabulary}
-        values, indices = table.categorical_column(name, listed)
+        listed = {} if isinstance(vocabulary, int) else dict(zip(listed_keys(vocabulary), vocabulary, strict=True))
+        values, indices = table.categorical_column(name, listed.values())
         matching, unexpected = 0, Counter[str]()
         for value, count in zip(values, np.bincount(indices[labelled], minlength=len(values)).tolist(), strict=True):
             if value in listed or (not listed and not is_missing(value)):
@@ -122,7 +122,7 @@ def _labelled_mask(table: Table, options: Options) -> NDArray[np.bool_]:
     if not options.classes:
         return ~np.isnan(table.numeric_column(options.label))
     classes, (labels, indices) = (
-        set(map(normalize_value, options.classes)),
+        set(listed_keys(options.classes)),
         table.categorical_column(options.label, options.classes),
     )
     return np.array([label in classes or not is_missing(label) for label in labels])[indices]

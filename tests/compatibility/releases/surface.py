@@ -31,9 +31,9 @@ INPUTS = {
     "node.toml": "appliance.config.config:Config",
     "study file": "appliance.protocol.study:Study",
     "options of tabular": "appliance.config.tabular_options:Options",
-    "options of statistics": "appliance.analysis.statistics.options:_Content",
+    "options of statistics": "appliance.analysis.statistics.option_parsing:_Content",
     **{
-        f"options of statistics: {name.lower()}": f"appliance.analysis.statistics.options:{name}"
+        f"options of statistics: {name.lower()}": f"appliance.analysis.statistics.methods:{name}"
         for name in ("Count", "Summary", "Survival", "Cox", "Linear", "Logistic", "Poisson")
     },
     "POST /v1/requests": "appliance.protocol.operator_requests:Request",

@@ -1,6 +1,7 @@
 """Runs ``statistics`` on a data frame that is divided among sites, with the arithmetic of a cluster."""
 
 from dataclasses import dataclass
+from functools import partial
 
 import numpy as np
 import pandas as pd
@@ -15,8 +16,14 @@ SHARES = (0.45, 0.7, 0.85, 0.95)
 
 
 class FrameRows:
-    def __init__(self, frame):
-        self._frame = frame
+    def __init__(self, frame, site=""):
+        self._frame, self.site, self.warnings = frame, site, []
+
+    def holds_dates(self, column):
+        return False
+
+    def warn(self, text):
+        self.warnings.append(text)
 
     def numbers(self, column):
         return self._frame[column].to_numpy(float, copy=True)
@@ -52,12 +59,12 @@ def with_sites(frame, skewed_by=None):
     return frame.assign(site=np.searchsorted(SHARES, key.argsort().argsort() / len(frame))).reset_index(drop=True)
 
 
-def analyze(frame, *analyses, numbers=(), categories=None, **more):
+def analyze(frame, *analyses, numbers=(), categories=None, version=2, **more):
     """Run with one further site, which has no row."""
     frame = frame if "site" in frame else with_sites(frame)
-    sites = {f"site-{site}": FrameRows(frame[frame.site == site]) for site in (*sorted(set(frame.site)), -1)}
+    sites = {f"site-{x}": FrameRows(frame[frame.site == x], f"site-{x}") for x in (*sorted(set(frame.site)), -1)}
     options = {"numbers": list(numbers), "categories": categories or {}, "analyses": list(analyses), **more}
-    transcript, _ = run_locally(statistics, options, sites)
+    transcript, _ = run_locally(partial(statistics, version=version), options, sites)
     return Outcome(transcript, decode_tables(transcript.result))
 
 

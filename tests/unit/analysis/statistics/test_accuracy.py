@@ -114,8 +114,8 @@ def test_curves_and_log_rank_equal_lifelines(name, step, until):
         fit = KaplanMeierFitter().fit(times[rows], events[rows], timeline=curve.time)
         assert_allclose(curve.survival, fit.survival_function_.iloc[:, 0], rtol=1e-9)
         assert_allclose(curve[["lower", "upper"]], fit.confidence_interval_, rtol=1e-7)
-        shown = curve[~curve.at_risk.isin(["hidden", "<10"])]
-        assert list(shown.at_risk) == [(frame[time][rows] > (each or -1)).sum() for each in shown.time]
+        at_risk = [(frame[time][rows] >= each).sum() for each in curve.time]
+        assert list(curve.at_risk) == [count if count >= 10 else "<10" for count in at_risk]
     test, details = (
         multivariate_logrank_test(times, frame[by], events),
         with_inference(outcome.tables["survival"]).details,
@@ -236,10 +236,12 @@ def test_term_that_is_constant_within_sites_is_refused_by_site(method):
 
 
 def test_without_events_curves_stay_at_1_and_models_fail():
-    outcome = analyze(PATIENTS.assign(dead=0, visits=0), CURVES, *map(model, OUTCOMES), **DECLARED)
+    frame = PATIENTS.assign(dead=0, visits=0)
+    outcome = analyze(frame, CURVES, **DECLARED)
     assert set(outcome.frame("survival").survival) == {1}
     assert with_inference(outcome.tables["survival"]).details["log_rank_p"] is None
-    assert [name for name, table in outcome.tables.items() if table.error] == ["logistic", "poisson", "cox"]
+    tables = analyze(frame, *map(model, OUTCOMES), **DECLARED).tables
+    assert [name for name, table in tables.items() if "fewer than 10" in table.error] == ["logistic", "poisson", "cox"]
 
 
 @pytest.mark.parametrize(

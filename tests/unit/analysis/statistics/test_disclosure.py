@@ -1,6 +1,7 @@
 """The disclosure rules: what the totals of a transcript contain, and what a result shows."""
 
 import itertools
+from functools import partial
 
 import numpy as np
 import pandas as pd
@@ -8,7 +9,7 @@ import pytest
 from scipy.optimize import Bounds, LinearConstraint, milp
 
 from appliance.analysis.statistics.disclosure import describe_totals, describe_where
-from appliance.analysis.statistics.options import parse_options
+from appliance.analysis.statistics.option_parsing import parse_options
 from appliance.analysis.statistics.suppression import suppress_margin, suppress_table
 from tests.unit.analysis.statistics.sites import CURVES, DECLARED, OUTCOMES, analyze, model, patients
 
@@ -17,6 +18,8 @@ pytestmark = pytest.mark.slow
 PATIENTS = patients()
 BY_ARM, BY_STAGE = {"method": "summary", "by": "arm"}, {"method": "summary", "by": "stage"}
 SMALL_STUDY = {"numbers": ["x", "y"], "categories": DECLARED["categories"]}
+analyze_1 = partial(analyze, version=1)
+"""For the tests that know each sum's position. ``test_differencing`` has those of version 2."""
 
 
 def changed(frame, rows, **values):
@@ -83,7 +86,7 @@ def test_counts_of_two_tables_do_not_reveal_a_small_count():
 
 NINE = range(9)
 REFUSALS = {
-    "x, z, arm need 30": (PATIENTS[:29], OUTCOMES),
+    "x, z, arm need 25": (PATIENTS[:24], OUTCOMES),
     "arm=1 has": (changed(PATIENTS.assign(arm=0), NINE, arm=1), OUTCOMES),
     "arm=0 has": (changed(PATIENTS.assign(arm=1), NINE, arm=0), OUTCOMES),
     "z=1;": (changed(PATIENTS.assign(z=1), NINE, z=0), OUTCOMES),
@@ -112,13 +115,13 @@ def test_summary_group_and_regression_never_differ_by_a_row_if_the_group_is_no_t
     """All complete rows are in one group, as with a test that only men have."""
     frame = PATIENTS.assign(z=PATIENTS.z.where(PATIENTS.arm == 1))
     frame = changed(frame, frame.index[frame.arm == 1][:1], z=np.nan)
-    outcome = analyze(frame, BY_ARM, {"method": "logistic", "outcome": "dead", "terms": ["x", "z"]}, **DECLARED)
+    outcome = analyze_1(frame, BY_ARM, {"method": "logistic", "outcome": "dead", "terms": ["x", "z"]}, **DECLARED)
     assert discloses_sum(outcome, frame.dropna().x)
     assert not discloses_sum(outcome, frame.x[frame.arm == 1])
 
 
 def test_fewer_than_ten_rows_give_only_counts():
-    outcome = analyze(PATIENTS[:9], {"method": "count", "by": "arm"}, BY_ARM, CURVES, model("cox"), **DECLARED)
+    outcome = analyze_1(PATIENTS[:9], {"method": "count", "by": "arm"}, BY_ARM, CURVES, model("cox"), **DECLARED)
     assert outcome.tables["count"].columns["count"] == ["<10"] * 3
     assert [name for name, table in outcome.tables.items() if not table.error] == ["count"]
     assert (len(outcome.transcript.sums), len(outcome.floats)) == (2, 0)
@@ -126,7 +129,7 @@ def test_fewer_than_ten_rows_give_only_counts():
 
 def test_small_count_is_in_the_totals_but_hidden_alike_in_every_table():
     frame = changed(PATIENTS.assign(stage=PATIENTS.stage % 2), range(3), stage=2)
-    outcome = analyze(frame, {"method": "count", "by": "stage"}, BY_STAGE, BY_ARM, **SMALL_STUDY)
+    outcome = analyze_1(frame, {"method": "count", "by": "stage"}, BY_STAGE, BY_ARM, **SMALL_STUDY)
     assert list(outcome.integers[1][:4]) == [*frame.stage.value_counts(sort=False).sort_index(), 0]
     expected = [(frame.stage == 0).sum(), "hidden", "<10"]
     by_stage, by_arm = outcome.frame("summary"), outcome.frame("summary-2").query("variable == 'stage'")
@@ -190,17 +193,17 @@ def test_margin_hides_a_second_cell(counts, shown):
 
 def test_result_depends_on_no_minimum_or_maximum_and_totals_on_no_time_within_a_step():
     extremes = changed(changed(PATIENTS, [PATIENTS.time.idxmax()], time=1e6), [PATIENTS.time.idxmin()], time=0.25)
-    a, b = (analyze(each, CURVES | {"until": 2000}, **DECLARED).frame("survival") for each in (PATIENTS, extremes))
+    a, b = (analyze_1(each, CURVES | {"until": 2000}, **DECLARED).frame("survival") for each in (PATIENTS, extremes))
     assert a.equals(b)
     rounded = PATIENTS.assign(time=np.ceil(PATIENTS.time / 10) * 10)
-    assert analyze(rounded, CURVES, **DECLARED).transcript == analyze(PATIENTS, CURVES, **DECLARED).transcript
-    summary = analyze(PATIENTS, BY_ARM, **SMALL_STUDY)
+    assert analyze_1(rounded, CURVES, **DECLARED).transcript == analyze_1(PATIENTS, CURVES, **DECLARED).transcript
+    summary = analyze_1(PATIENTS, BY_ARM, **SMALL_STUDY)
     published = summary.frame("summary")[["mean", "sd", "q1", "median", "q3"]].to_numpy(float).ravel()
     assert not np.isclose(np.r_[published, summary.floats][:, None], [PATIENTS.x.min(), PATIENTS.x.max()]).any()
 
 
 def test_survival_counts_are_exact_in_the_totals_and_suppressed_in_the_result():
-    outcome = analyze(PATIENTS, CURVES, **DECLARED)
+    outcome = analyze_1(PATIENTS, CURVES, **DECLARED)
     observed = PATIENTS[PATIENTS.time <= 300]
     expected = np.zeros((2, 31, 2), int)
     np.add.at(expected, (observed.arm, np.ceil(observed.time / 10).astype(int), observed.dead), 1)
@@ -234,7 +237,7 @@ def test_description_names_exactly_the_columns_that_affect_the_totals(analysis):
 
 @pytest.mark.parametrize("method", OUTCOMES)
 def test_regression_has_the_described_totals_and_no_others(method):
-    outcome = analyze(PATIENTS, model(method, ["x", "stage"]), **DECLARED)
+    outcome = analyze_1(PATIENTS, model(method, ["x", "stage"]), **DECLARED)
     sizes = [(len(totals.integers) // 8, len(totals.floats) // 8) for totals in outcome.transcript.sums]
     rows, pairs, sums = (2, 0), (1 + (2 + 2 + 3) ** 2, 0), (0, 1 + 3)
     coefficients = 3 if method == "cox" else 4
@@ -248,7 +251,7 @@ def test_regression_has_the_described_totals_and_no_others(method):
 
 
 def test_summary_has_the_described_totals_and_no_others():
-    outcome = analyze(PATIENTS, {"method": "summary"}, numbers=["visits"], categories={"stage": [0, 1, 2]})
+    outcome = analyze_1(PATIENTS, {"method": "summary"}, numbers=["visits"], categories={"stage": [0, 1, 2]})
     visits, (rows, counts, *searches) = PATIENTS.visits, outcome.integers
     assert [*rows, *counts] == [600] * 4 + [(visits != 0).sum(), (visits != 1).sum(), *np.bincount(PATIENTS.stage)]
     assert outcome.floats == pytest.approx([visits.sum(), 0, 599 * visits.var()], abs=1e-9)

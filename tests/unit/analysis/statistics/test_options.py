@@ -7,7 +7,7 @@ import pytest
 
 from appliance.analysis.result import ResultTable
 from appliance.analysis.statistics.inference import with_inference
-from appliance.analysis.statistics.options import parse_options
+from appliance.analysis.statistics.option_parsing import parse_options
 from appliance.common.errors import ConfigurationError
 from appliance.config.study_file import parse_valid_study, render_study
 
@@ -55,7 +55,7 @@ def test_tables_are_named_after_their_method_unless_they_have_a_name():
         ('"grade", "dtime"]', '"grade", "dtime", "death"]', "numbers"),
         ("hormon = [0, 1]", "hormon = 2", "categories.hormon"),
         ("hormon = [0, 1]", "hormon = [1, 1.0]", "categories.hormon"),
-        ("hormon = [0, 1]", 'hormon = ["no", "No"]', "categories.hormon"),
+        ("hormon = [0, 1]", 'hormon = ["no", "no "]', "categories.hormon"),
         ("hormon = [0, 1]", f"hormon = {list(range(21))}", "analyses[0].by"),
         ("hormon = [0, 1]", "hormon = [0]", "analyses[1].terms"),
         ("death = [0, 1]", "death = [0, 1, 2]", "analyses[1].outcome"),

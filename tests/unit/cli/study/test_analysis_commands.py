@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from appliance.analysis.statistics.disclosure import describe_totals
-from appliance.analysis.statistics.options import parse_options
+from appliance.analysis.statistics.option_parsing import parse_options
 from appliance.cli.study import wait as study_wait
 from appliance.common.errors import OperatorError
 from appliance.config.study_file import load_study, parse_study

@@ -7,13 +7,12 @@ import numpy as np
 import pytest
 from numpy.typing import NDArray
 
+from appliance.aggregation.column_comparison import compare_columns, is_outlying
 from appliance.aggregation.column_statistics import ColumnSums
 from appliance.aggregation.counts import Counts
 from appliance.node.status.data_checks import (
     binary_class_totals,
     class_totals,
-    compare_columns,
-    is_outlying,
     low_recall_classes,
 )
 

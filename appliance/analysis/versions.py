@@ -1,0 +1,29 @@
+"""The versions of an analysis's sums, its result, and the rules by which sites read their tables for it.
+
+A study keeps the version with which it started, as part of its task's fingerprint.
+"""
+
+from appliance.protocol.settings import TaskSettings
+from appliance.protocol.versioning import ANALYSIS_2_VERSION
+
+VERSION = 2
+"""Raise it with every change of a sum, a result or a rule, and keep the earlier ones: evidence is recomputed."""
+VERSIONS = (2, 1)
+
+
+def version_for_protocol(protocol: int) -> int:
+    """Return the version that all members know."""
+    return VERSION if protocol >= ANALYSIS_2_VERSION else 1
+
+
+def analysis_fingerprint(task: TaskSettings, version: int = VERSION) -> str:
+    """Return what must match at all sites besides the study."""
+    if task.name == "statistics":
+        return f"{task.name} {version}"
+    code = (task.bundle or task.code or "").removeprefix("sha256:")[:12]
+    return f"{task.name} ({code})" + f" {version}" * (version > 1)
+
+
+def find_version(task: TaskSettings, fingerprint: str) -> int | None:
+    """Return the version that a fingerprint records; None if this release has none with it."""
+    return next((version for version in VERSIONS if analysis_fingerprint(task, version) == fingerprint), None)

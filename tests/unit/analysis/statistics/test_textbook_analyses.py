@@ -1,0 +1,104 @@
+"""One study file gives the textbook analysis of each public table, as statsmodels or lifelines do when pooled."""
+
+import json
+
+import numpy as np
+import pandas as pd
+import pytest
+import statsmodels.formula.api as smf
+from click.testing import CliRunner
+from lifelines import CoxPHFitter, KaplanMeierFitter
+from lifelines.statistics import multivariate_logrank_test, proportional_hazard_test
+from numpy.testing import assert_allclose
+
+from appliance.cli.main import main
+from tests.unit.analysis.statistics.public_tables import write_sites
+
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::DeprecationWarning:lifelines")]
+EXACT = {"precision": 1e-13, "r_precision": 1e-30, "step_size": 1.0}
+
+
+def simulate(name, folder):
+    pooled, files = write_sites(name, folder)
+    data = [f"--data=table:{file}" for file in files]
+    done = CliRunner().invoke(main, ["simulate", str(folder / "paper.toml"), *data, "--plots", str(folder / "out")])
+    assert done.exit_code == 0, done.output
+    assert "Warning" not in done.output
+    return pooled, json.loads((folder / "out/result.json").read_text())["tables"]
+
+
+def assert_fit(table, estimates, errors):
+    assert_allclose([table["columns"]["estimate"], table["columns"]["std_error"]], [estimates, errors], rtol=1e-7)
+
+
+def assert_cox(table, rows, terms):
+    rows = rows[[*terms, "time", "event", "site"]].dropna().astype(float).sort_values(["site", "time"])
+    fit = CoxPHFitter().fit(rows, "time", "event", strata="site", fit_options=EXACT)
+    assert_fit(table, fit.params_, fit.standard_errors_)
+    assert_allclose(table["covariance"], fit.variance_matrix_, rtol=1e-6)
+    expected = proportional_hazard_test(fit, rows, time_transform="identity").summary.test_statistic
+    tests = [each for each in table["tests"] if each["kind"] == "proportional hazards" and each["df"] == 1]
+    assert len(tests) >= 4
+    assert_allclose([each["statistic"] for each in tests], expected[[each["term"] for each in tests]], rtol=1e-7)
+    assert (table["rows"], table["sites"]) == (len(rows), 4)
+
+
+def assert_mayo_model(tables, pooled, sites):
+    logs = {f"log_{name}": np.log(pooled[name]) for name in ("bili", "albumin", "protime")}
+    rows = pooled.assign(event=pooled.status == 2, decades=pooled.age / 10, **logs)
+    terms = ["log_bili", "decades", "edema", "log_albumin", "log_protime"]
+    assert_cox(tables["cox"], rows, terms)
+    by_site = pd.DataFrame(tables["cox-sites"]["columns"])
+    for site, name in enumerate(sites):
+        own = rows[rows.site == site][[*terms, "time", "event"]].dropna()
+        fit = CoxPHFitter().fit(own, "time", "event", fit_options=EXACT | {"step_size": 0.9})
+        assert_fit({"columns": by_site[by_site.group == name]}, fit.params_, fit.standard_errors_)
+
+
+def test_pbc_has_the_mayo_model_its_estimates_by_site_and_labelled_files(tmp_path):
+    pooled, tables = simulate("pbc", tmp_path)
+    assert_mayo_model(tables, pooled, "abcd")
+    curve = pd.DataFrame(tables["survival"]["columns"]).query("group == 'trt=1'").set_index("time")
+    treated = pooled[pooled.trt == 1]
+    expected = KaplanMeierFitter().fit(treated.time / 365.25, treated.status == 2).predict([1, 3, 5, 10])
+    assert_allclose(curve.survival[[1, 3, 5, 10]], expected, rtol=2e-3)  # times are rounded to 3.65 days
+    printed = (tmp_path / "out/summary.printed.csv").read_text(encoding="utf-8-sig").splitlines()
+    assert printed[0].startswith('"variable","all","Placebo","D-penicillamine"')
+    assert "Years since registration" in (plot := (tmp_path / "out/survival.svg").read_text())
+    assert "death by trt" not in plot
+
+
+def test_lung_keeps_all_patients_in_its_curves_beside_an_adjusted_model(tmp_path):
+    pooled, tables = simulate("lung", tmp_path)
+    rows = pooled.assign(event=pooled.status == 2)
+    ecog = rows["ph.ecog"].clip(upper=2)
+    coded = rows.assign(**{f"ecog{x}": (ecog == x).where(ecog.notna()) for x in (1, 2)})
+    assert_cox(tables["cox"], coded, ["sex", "age", "ecog1", "ecog2", "meal.cal", "wt.loss"])
+    assert tables["summary"]["rows"] == tables["survival"]["rows"] == 228
+    test = multivariate_logrank_test(rows.time, rows.sex, rows.event)
+    assert tables["survival"]["details"]["log_rank"] == pytest.approx(test.test_statistic, rel=1e-7)
+    curve, men = pd.DataFrame(tables["survival"]["columns"]).query("group == 'sex=1'"), rows[rows.sex == 1]
+    assert_allclose(curve.survival, KaplanMeierFitter().fit(men.time, men.event).predict(curve.time), rtol=1e-7)
+
+
+def test_birthwt_has_categories_an_interaction_and_a_joint_test(tmp_path):
+    pooled, tables = simulate("birthwt", tmp_path)
+    fit = smf.logit("low ~ age + lwt + C(race) + smoke + I(ptl > 0) + ht + ui + lwt:smoke", pooled).fit(
+        tol=1e-13, disp=0
+    )
+    race = ["C(race)[T.2]", "C(race)[T.3]"]
+    order = ["Intercept", "age", "lwt", *race, "smoke", "I(ptl > 0)[T.True]", "ht", "ui", "lwt:smoke"]
+    assert_fit(tables["logistic"], fit.params[order], fit.bse[order])
+    assert_allclose(tables["logistic"]["covariance"], fit.cov_params().loc[order, order], rtol=1e-6)
+    (test,) = tables["logistic"]["tests"]
+    assert test["p"] == pytest.approx(fit.wald_test([f"{each} = 0" for each in race], scalar=True).pvalue, rel=1e-7)
+
+
+def test_insurance_has_rate_ratios(tmp_path):
+    pooled, tables = simulate("insurance", tmp_path)
+    levels = {name: pd.Categorical(pooled[name], pooled[name].unique()) for name in ("District", "Group", "Age")}
+    fit = smf.poisson("Claims ~ District + Group + Age", pooled.assign(**levels), exposure=pooled.Holders).fit(
+        tol=1e-13, disp=0
+    )
+    assert_fit(tables["poisson"], fit.params, fit.bse)
+    assert "rate ratio" in (tmp_path / "out/poisson.printed.csv").read_text()
