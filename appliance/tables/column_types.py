@@ -36,7 +36,7 @@ def as_text(column: pa.ChunkedArray) -> pa.ChunkedArray | None:
     if column.type == pa.uuid():
         return pa.chunked_array([[value and str(value) for value in column.to_pylist()]], pa.string())
     try:
-        return _shortest_text(decoded(column))
+        return decoded(column).cast(pa.string())
     except (pa.ArrowInvalid, pa.ArrowNotImplementedError):
         return None
 

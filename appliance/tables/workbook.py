@@ -5,6 +5,7 @@ import io
 import posixpath
 import re
 import zipfile
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -15,9 +16,9 @@ from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 
 _CELL = re.compile(rb"""(<(?:\w+:)?c\s[^>]*?\br=["'])([A-Z]{1,3})(\d{1,7})(?=["'][^>]*(?<!/)>)""")
-_DIMENSION = re.compile(rb"""dimension ref=["'][A-Z]+\d+:([A-Z]{1,3})(\d{1,7})""")
-_VALUE = re.compile(rb"</(?:\w+:)?(?:v|is)>")
-_HEAD_BYTES = 2**20
+_CELL_WITHOUT_PLACE = re.compile(rb"<(?:\w+:)?c(?:>|\s(?![^>]*\br=))")
+_VALUE = re.compile(rb"[^>]</(?:\w+:)?[vt]>")
+_CHUNK_BYTES = 2**20
 _SMALL_AREA, _MAX_AREA_PER_CELL = 10**6, 200
 
 
@@ -59,6 +60,8 @@ def load_sheet(path: Path, wanted: str) -> Sheet:
         raise OperatorError(f"{path}: the sheet {escape_unprintable(name)} is empty")
     cells, (top, left) = sheet.to_python(), sheet.start
     rows, columns = rows[top : top + len(cells)], columns[left : left + len(cells[0])]
+    for row in cells:
+        del row[len(columns) :]
     merged = [
         (_span(rows, start[0], end[0]), _span(columns, start[1], end[1]))
         for start, end in sheet.merged_cell_ranges or ()
@@ -97,21 +100,23 @@ def _choose_sheet(path: Path, archive: zipfile.ZipFile, wanted: str) -> tuple[st
 def _list_sheets(archive: zipfile.ZipFile) -> tuple[dict[str, str], list[str]]:
     """Return the member of each worksheet by name, and the names of the visible ones."""
     # Expat resolves no external entities, and limits the expansion of others.
-    book, links = (ET.fromstring(archive.read(f"xl/{each}")) for each in ("workbook.xml", "_rels/workbook.xml.rels"))  # noqa: S314 - see above
+    parts = (archive.read(f"xl/{each}").lstrip() for each in ("workbook.xml", "_rels/workbook.xml.rels"))
+    book, links = (ET.fromstring(each) for each in parts)  # noqa: S314 - see above
     members = {name.lower(): name for name in archive.namelist()}
     targets = {each.get("Id"): each.get("Target", "") for each in links if each.get("Type", "").endswith("/worksheet")}
     sheets, visible = {}, []
     for each in book.iterfind(".//{*}sheet"):
         if target := targets.get(next((value for key, value in each.items() if key.endswith("}id")), "")):
             place = target if target.startswith("xl/") else posixpath.join("xl", target)
-            sheets[each.attrib["name"]] = members[posixpath.normpath(place).lstrip("/").lower()]
+            member = posixpath.normpath(place).lstrip("/")
+            sheets[each.attrib["name"]] = members.get(member.lower(), member)
             visible += [each.attrib["name"]] * (each.get("state", "visible") == "visible")
     return sheets, visible
 
 
 def _has_values(archive: zipfile.ZipFile, member: str) -> bool:
     with archive.open(member) as file:
-        return any(map(_VALUE.search, iter(lambda: file.read(_HEAD_BYTES), b"")))
+        return any(map(_VALUE.search, iter(lambda: file.read(_CHUNK_BYTES), b"")))
 
 
 def _compact(
@@ -122,28 +127,26 @@ def _compact(
     Also return the numbers of the rows and columns that remain.
     """
     unchanged = None, range(1, 2**32), range(1, 2**32)
-    with archive.open(member) as file:
-        declared = _DIMENSION.search(content := file.read(_HEAD_BYTES))
-        size = archive.getinfo(member).file_size
-        if size > _HEAD_BYTES and declared and _number(declared[1]) * int(declared[2]) < size // 4:
-            return unchanged
-        content += file.read()
-    letters, row_set, count = set[bytes](), set[int](), 0
+    content, counts, row_set = archive.read(member), Counter[bytes](), set[int]()
     for cell in _CELL.finditer(content):
-        letters.add(cell[2])
+        counts[cell[2]] += 1
         row_set.add(int(cell[3]))
-        count += 1
-    rows, columns = sorted(row_set), sorted(map(_number, letters))
-    area = len(rows) * len(columns)
-    is_scattered = area > max(_SMALL_AREA, _MAX_AREA_PER_CELL * count)
-    if not count or (rows[-1] * columns[-1] <= max(_SMALL_AREA, 4 * area) and not is_scattered):
+    rows, letters = sorted(row_set), sorted(counts, key=_number)
+    limit = max(_SMALL_AREA, _MAX_AREA_PER_CELL * counts.total())
+    is_dense = not rows or rows[-1] * _number(letters[-1]) <= min(limit, max(_SMALL_AREA, 4 * len(rows) * len(letters)))
+    if is_dense or _CELL_WITHOUT_PLACE.search(content):
         return unchanged
-    extent = f"the sheet extends to {_letters(columns[-1])}{rows[-1]}, far beyond its content"
-    if is_scattered:
-        raise OperatorError(f"{path}: {extent}; delete the cells outside the table")
-    warnings.append(f"{extent}; delete the cells outside the table")
+    extent = f"the sheet extends to {letters[-1].decode()}{rows[-1]}; delete the cells outside the table"
+    kept = letters
+    if len(rows) * len(letters) > limit:  # such as a header that was filled to the last column
+        kept = [each for each in letters if counts[each] > 1]
+        if len(rows) * len(kept) > limit or not kept:
+            raise OperatorError(f"{path}: {extent}")
+        extent += ". Columns with only one cell are left out"
+    warnings.append(extent)
     new_rows = {row: b"%d" % index for index, row in enumerate(rows, 1)}
-    new_columns = {_letters(column).encode(): _letters(index).encode() for index, column in enumerate(columns, 1)}
+    new_columns = dict.fromkeys(letters, _letters(len(kept) + 1).encode())  # beyond those that are returned
+    new_columns |= {each: _letters(index).encode() for index, each in enumerate(kept, 1)}
     content = _CELL.sub(lambda cell: cell[1] + new_columns[cell[2]] + new_rows[int(cell[3])], content)
     with zipfile.ZipFile(result := io.BytesIO(), "w") as copy:
         copy.writestr(member, content)
@@ -151,7 +154,7 @@ def _compact(
             if name != member and re.search(r"(?i)(workbook\.xml(\.rels)?|styles\.xml|strings\.xml|/\.rels)$", name):
                 copy.writestr(name, archive.read(name))
     result.seek(0)
-    return result, rows, columns
+    return result, rows, [*map(_number, kept)]
 
 
 def _number(letters: bytes) -> int:

@@ -5,6 +5,7 @@ import re
 from pathlib import Path
 from typing import Protocol
 
+import msgspec
 import pytest
 
 import p2pfl_node
@@ -29,7 +30,11 @@ def _documented(page):
 def _signature(function):
     parameters = inspect.signature(function).parameters.values()
     plain = [each.replace(annotation=inspect.Parameter.empty) for each in parameters if each.name != "self"]
-    return str(inspect.Signature(plain)).replace("<factory>", "{}")  # msgspec copies an empty default
+    text = str(inspect.Signature(plain))
+    for field in msgspec.structs.fields(function) if hasattr(function, "__struct_fields__") else ():
+        if field.default_factory is not msgspec.NODEFAULT:  # msgspec copies an empty default
+            text = text.replace(f"{field.name}=<factory>", f"{field.name}={field.default_factory()!r}")
+    return text
 
 
 def _members(cls):

@@ -228,10 +228,15 @@ def _summary_cells(table: ResultTable, row: _Row, overall_sd: float) -> dict[str
     mean, sd, q1, median, q3 = (format_cell(row[key]) for key in ("mean", "sd", "q1", "median", "q3"))
     if row["mean"] is not None and row["sd"]:
         mean, sd = format_spread(row["mean"], row["sd"], overall_sd)
-    if row["mean"] is not None and row["variable"] in (table.layout or Layout()).dates:
-        mean, q1, median, q3 = (str(date(1970, 1, 1) + timedelta(row[key])) for key in ("mean", "q1", "median", "q3"))
-        sd = f"{row['sd']:.0f} days"
+    if row["median"] is not None and row["variable"] in (table.layout or Layout()).dates:
+        q1, median, q3 = (_format_day(row[key]) for key in ("q1", "median", "q3"))
+        if row["mean"] is not None:
+            mean, sd = _format_day(row["mean"]), f"{row['sd']:.0f} days"
     return {
         "mean (SD)": mean if row["mean"] is None else f"{mean} ({sd})",
         "median [Q1, Q3]": median if row["median"] is None else f"{median} [{q1}, {q3}]",
     }
+
+
+def _format_day(days: float) -> str:
+    return str(date(1970, 1, 1) + timedelta(days))

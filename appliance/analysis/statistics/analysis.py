@@ -17,7 +17,7 @@ from appliance.analysis.statistics.methods import Count, Cox, Logistic, Method, 
 from appliance.analysis.statistics.option_parsing import parse_options
 from appliance.analysis.statistics.options import MIN_ROWS, Options
 from appliance.analysis.statistics.plans import finish_table
-from appliance.analysis.statistics.site_differences import Coverage, compare_sites, count_sites
+from appliance.analysis.statistics.site_differences import CAUTION, Coverage, compare_sites, count_sites
 from appliance.analysis.statistics.suppression import HIDDEN, is_few, show_count
 from appliance.analysis.versions import VERSION
 
@@ -61,6 +61,8 @@ def _compute_tables(rows: SiteRows, columns: Columns, options: Options) -> Sums[
     tables |= {name: ResultTable(error=x) if isinstance(x, str) else x for name, x in results["tables"].items()}
     for analysis in options.analyses:
         warnings = [*_warnings(analysis, options, coverage, results["differing"])]
+        skipped = [name for name, each in cohorts.compared.items() if each.is_withheld and each.scope == analysis.name]
+        warnings += [f"{name} was not compared between the sites, to protect a few rows." for name in skipped]
         for name in (name for name in table_names(analysis) if not tables[name].error):
             table = _annotate(tables[name], analysis, options, cohorts, coverage)
             tables[name] = _with_sizes(replace(table, warnings=warnings + table.warnings), analysis, results["sizes"])
@@ -107,7 +109,7 @@ def _warnings(analysis: Method, options: Options, coverage: Coverage, differing:
         if count := differing.get(column):
             yield (
                 f"{column} stands apart at {count} of {coverage.sites} sites, perhaps by its unit or a code for "
-                "missing values. Only such a site's log has the means."
+                f"missing values. Only such a site's log has the means. {CAUTION}"
             )
 
 

@@ -1,7 +1,7 @@
 """Chooses each table's rows from counts alone, so that no sums of values differ by only a few rows.
 
-A table has its own complete rows. If missing values make two sums differ by a few rows, both tables leave out the rows
-that either lacks. Any other such difference refuses the study.
+A table has its own complete rows. If two sums would differ by a few rows, a summary withholds that mean, or else both
+tables leave out the rows that either lacks. If that does not help, the study is refused.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -126,8 +126,10 @@ def _widen(required: dict[str, frozenset[str]], sets: Mapping[str, list[RowSet]]
 def _refusal(conflict: Sequence[RowSet]) -> AnalysisError:
     labels = [*dict.fromkeys(each.label for each in conflict)]
     names = "; ".join(labels[:_MAX_NAMED]) + f"; and {len(labels) - _MAX_NAMED} more" * (len(labels) > _MAX_NAMED)
-    finding = "has" if len(conflict) == 1 else "differ in"
+    finding = ("has", "differ in", "add up to a rest, such as a site without an estimate, of")[
+        min(len(conflict), 3) - 1
+    ]
     return AnalysisError(
         f"{names} {finding} fewer than {MIN_ROWS} rows, which sums would disclose. No value was summed; use wider or "
-        "equal groups, or fewer subgroups or site estimates"
+        "equal groups, or remove a by, where, ph_test or site_estimates"
     )

@@ -55,6 +55,14 @@ class Columns:
             mask &= ~np.isnan(self[column]) if is_number else self[column] < len(self.options.levels(column))
         return mask
 
+    def telling_rows(self, number: str) -> list[Mask]:
+        """Return the rows with a value, and among them those other than 0, and than 1, also in each source.
+
+        If one of these has few rows, the number's sum tells their values.
+        """
+        present, names = self.has_values([number]), dict.fromkeys((number, *self.options.sources(number)))
+        return [present, *(present & (self[name] != value) for name in names for value in (0, 1))]
+
     def matches(self, where: Mapping[str, Condition]) -> Mask:
         """Return the rows that meet all conditions. A missing value meets none."""
         mask = np.ones(len(self), bool)
@@ -99,14 +107,22 @@ def read_columns(rows: Rows, options: Options) -> Columns:
     columns = Columns(replace(options, where={}), arrays, np.arange(len(next(iter(arrays.values())))))
     # Before the conditions on derived columns, which would drop an undefined value unnoticed.
     columns = columns.select({column: each for column, each in options.where.items() if column not in options.derived})
-    for name, derived in options.derived.items():
-        if derived.transform:
-            is_undefined = columns.has_values(derived.sources) & ~np.isfinite(derived.number(columns.arrays))
-            _require(columns, derived.of, is_undefined, f"{name} is {derived.describe()}, which is undefined there")
+    _validate_derived(columns, options.where)
     columns = columns.select({column: each for column, each in options.where.items() if column in options.derived})
     for analysis in options.analyses:
-        _validate_values(columns.subset(columns.matches(analysis.where)), analysis)
+        own = columns.subset(
+            columns.matches({x: each for x, each in analysis.where.items() if x not in options.derived})
+        )
+        _validate_derived(own, [*options.used_columns(analysis), *analysis.where, *analysis.require])
+        _validate_values(own.subset(own.matches(analysis.where)), analysis)
     return columns
+
+
+def _validate_derived(columns: Columns, names: Iterable[str]) -> None:
+    for name in names:
+        if (derived := columns.options.derived.get(name)) and derived.transform:
+            is_undefined = columns.has_values(derived.sources) & ~np.isfinite(derived.number(columns.arrays))
+            _require(columns, derived.of, is_undefined, f"{name} is {derived.describe()}, which is undefined there")
 
 
 def _require(columns: Columns, column: str, is_invalid: Mask, problem: str) -> None:

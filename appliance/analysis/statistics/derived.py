@@ -47,7 +47,7 @@ class Derived(Section, frozen=True):
         if not self.cuts:
             return []
         between = (f"{low} to <{high}" for low, high in itertools.pairwise(self.cuts))
-        return [*(self.names or (f"<{self.cuts[0]}", *between, f"≥{self.cuts[-1]}"))]
+        return [*(self.names or (f"below {self.cuts[0]}", *between, f"from {self.cuts[-1]}"))]
 
     def describe(self) -> str:
         text = self.of if self.minus is None else f"{self.of} - {self.minus}"

@@ -22,13 +22,15 @@ _MAX_SWEEPS = 50
 Integers = NDArray[np.int64]
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@dataclass(slots=True, eq=False)
 class RowSet:
     """The rows of ``columns`` that have the given level in each of ``levels``, and a value in each of ``present``.
 
     Attributes:
         families: the kinds of sums over these rows. Only sums of one kind can be subtracted, such as those of a column.
         scope: the table, and any subgroup or site, for messages.
+        dispensability: above 0 if its table can do without its sums. In a conflict, the highest is withheld.
+        is_withheld: set by ``find_conflicts``.
     """
 
     columns: Columns
@@ -36,10 +38,16 @@ class RowSet:
     scope: str
     levels: tuple[tuple[str, int], ...] = ()
     present: tuple[str, ...] = ()
+    dispensability: int = 0
+    is_withheld: bool = False
 
     @property
     def label(self) -> str:
-        names = [[*self.columns.options.labels(column), f"{column} missing"][code] for column, code in self.levels]
+        options = self.columns.options
+        names = [
+            [*options.labels(column), f"{column} missing"][code] if column in options.categories else f"{column}={code}"
+            for column, code in self.levels
+        ]
         return " in ".join(filter(None, (" with ".join(names), self.scope)))
 
     def bits(self, size: int) -> NDArray[np.uint8]:
@@ -67,7 +75,7 @@ def column_families(columns: Columns, names: Iterable[str]) -> tuple[Hashable, .
 def find_conflicts(sets: Sequence[RowSet], *, ignores_small: bool = False) -> Sums[list[list[RowSet]]]:
     """Return, for each family that has some, sets whose sums would together disclose a few rows. It takes one sum.
 
-    ``ignores_small`` leaves out the sets that have few rows themselves.
+    A dispensable set is withheld instead. ``ignores_small`` leaves out the sets that have few rows themselves.
     """
     members: dict[Hashable, dict[RowSet, None]] = {}
     for each in sets:
@@ -82,10 +90,19 @@ def find_conflicts(sets: Sequence[RowSet], *, ignores_small: bool = False) -> Su
     for family, triangle in zip(families, totals, strict=True):
         gram, upper = np.empty((len(family), len(family)), np.int64), np.triu_indices(len(family))
         gram[upper] = gram[upper[::-1]] = triangle
-        kept = np.flatnonzero(gram.diagonal() >= (MIN_ROWS if ignores_small else 1))
-        if found := find_short_combination(gram[np.ix_(kept, kept)]):
-            conflicts.append([family[kept[index]] for index in found])
+        is_counted = gram.diagonal() >= (MIN_ROWS if ignores_small else 1)
+        while conflict := _search(family, gram, is_counted):
+            if not (most := max(each.dispensability for each in conflict)):
+                conflicts.append(conflict)
+                break
+            for each in conflict:
+                each.is_withheld = each.dispensability == most
     return conflicts
+
+
+def _search(family: Sequence[RowSet], gram: Integers, is_counted: NDArray[np.bool_]) -> list[RowSet]:
+    kept = np.flatnonzero(is_counted & [not each.is_withheld for each in family])
+    return [family[kept[index]] for index in find_short_combination(gram[np.ix_(kept, kept)])]
 
 
 def _overlaps(sets: Sequence[RowSet], size: int) -> Integers:

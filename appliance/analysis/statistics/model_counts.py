@@ -27,13 +27,21 @@ class _Value:
     index: int
 
 
-def count_model_rows(analysis: Glm | Cox, columns: Columns) -> Sums[tuple[int, int]]:
-    """Return the numbers of rows and of events. Raises AnalysisError unless the model's sums may be computed."""
+def count_model_rows(analysis: Glm | Cox, columns: Columns) -> Sums[tuple[int, int, list[str]]]:
+    """Return the numbers of rows and of events, and the numbers that are only 0 or 1.
+
+    Raises AnalysisError unless the model's sums may be computed.
+    """
     options, outcome = columns.options, analysis.event if isinstance(analysis, Cox) else analysis.outcome
-    factors = analysis.weights, getattr(analysis, "exposure", None)
+    used = [
+        each
+        for each in (outcome, *analysis.terms, analysis.weights, getattr(analysis, "exposure", None))
+        if each and each in options
+    ]
+    sources = [source for each in used if each in options.numbers for source in options.sources(each)]
     labels = [
         (column, label, code)
-        for column in (outcome, *(each for each in analysis.terms if each in options), *filter(None, factors))
+        for column in dict.fromkeys((*used, *sources))
         for code, label in enumerate(
             options.labels(column) if column in options.categories else [f"{column}=0", f"{column}=1"]
         )
@@ -48,12 +56,13 @@ def count_model_rows(analysis: Glm | Cox, columns: Columns) -> Sums[tuple[int, i
     values = [_Value(column, label, index) for index, (column, label, _) in enumerate(labels)]
     problems = itertools.chain(
         _size_errors(analysis, options, values, int(rows), pairs.diagonal().tolist()),
-        _pair_errors(analysis, options, values, int(rows), pairs),
+        _pair_errors(analysis, options, [each for each in values if each.column in used], int(rows), pairs),
         _interaction_errors(analysis, options, values, pairs),
     )
     if problem := next(problems, ""):
         raise AnalysisError(problem)
-    return int(rows), int(pairs[1, 1])
+    counts = {column: sum(pairs[x.index, x.index] for x in values if x.column == column) for column in used}
+    return int(rows), int(pairs[1, 1]), [each for each in used if each in options.numbers and counts[each] == rows]
 
 
 def _size_errors(

@@ -39,19 +39,21 @@ def plan_regression(
 ) -> Sums[Plan]:
     """``scope`` and ``present`` describe the rows of a subgroup, as in ``RowSet``."""
     assert isinstance(analysis, Cox | Glm)  # noqa: S101 - there is no other regression
-    rows, events = yield from count_model_rows(analysis, columns)
-    sets = [*_summed_sets(analysis, columns, rows, scope or analysis.name, present)]
+    rows, events, binary = yield from count_model_rows(analysis, columns)
+    sets = [*_summed_sets(analysis, columns, rows, binary, scope=scope or analysis.name, present=present)]
     if isinstance(analysis, Cox):
         return Plan(sets, partial(_cox_table, analysis, columns, rows, events))
     return Plan(sets, partial(_glm_table, analysis, columns, rows, events))
 
 
 def _summed_sets(
-    analysis: Cox | Glm, columns: Columns, rows: int, scope: str, present: tuple[str, ...]
+    analysis: Cox | Glm, columns: Columns, rows: int, binary: list[str], *, scope: str, present: tuple[str, ...]
 ) -> Iterator[RowSet]:
-    options, used = columns.options, columns.options.used_columns(analysis)
-    whole = families = column_families(columns, used)
-    terms = [getattr(analysis, "outcome", ""), *analysis.terms]
+    """A required column counts as a term: it may have been one in a study whose fit has failed."""
+    options = columns.options
+    whole = families = column_families(columns, [*options.used_columns(analysis), *analysis.require])
+    terms = [getattr(analysis, "outcome", ""), *analysis.terms, *analysis.require]
+    sizes = {column: len(options.levels(column)) for column in options.categories} | dict.fromkeys(binary, 2)
     if isinstance(analysis, Cox):
         # Risk sets mix the levels, so only models of the same number of rows give their difference.
         same_rows: Hashable = "cox", rows
@@ -60,8 +62,8 @@ def _summed_sets(
             yield RowSet(columns, column_families(columns, [analysis.time]), scope, ((analysis.event, 1),), present)
     yield RowSet(columns, whole, scope, (), present)
     for factors in map(options.factors, terms):
-        if all(column in options.categories for column in factors):
-            for levels in itertools.product(*([(x, code) for code in range(len(options.levels(x)))] for x in factors)):
+        if all(column in sizes for column in factors):
+            for levels in itertools.product(*([(x, code) for code in range(sizes[x])] for x in factors)):
                 yield RowSet(columns, families, scope, levels, present)
 
 

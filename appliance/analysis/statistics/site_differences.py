@@ -11,7 +11,7 @@ from datetime import date, timedelta
 import numpy as np
 from numpy.typing import NDArray
 
-from appliance.aggregation.column_comparison import ColumnComparison, compare_column, is_outlying
+from appliance.aggregation.column_comparison import MAX_Z_SCORE, ColumnComparison, compare_column, is_outlying
 from appliance.analysis.interface import AnalysisError, SiteRows, Sums
 from appliance.analysis.statistics.columns import MAX_MAGNITUDE, Columns
 from appliance.analysis.statistics.conditions import Value, bounds_of
@@ -20,8 +20,8 @@ from appliance.analysis.statistics.methods import Count, Glm, Summary
 from appliance.analysis.statistics.options import MIN_ROWS, Options
 from appliance.analysis.statistics.suppression import is_few
 
-_TIME_RATIO = 8
-"""Times are too skewed for the general rule to tell days from months, or months from years."""
+CAUTION = "Repeating the study after correcting only a few rows would reveal those rows to the members."
+_UNIT_RATIO = 8
 _YEARS, _MIN_DIGIT_DATE = (1800, 2200), 10**5
 
 
@@ -66,24 +66,26 @@ def comparison_sets(options: Options, rows: Mapping[str, Columns]) -> dict[str, 
     """Return the rows in which each number is compared: if possible, those of a table that sums it anyway."""
     sets: dict[str, RowSet] = {}
     tables = (each for each in options.analyses if not isinstance(each, Count))
-    for analysis in sorted(tables, key=lambda each: (not isinstance(each, Summary), not isinstance(each, Glm))):
+    for analysis in sorted(tables, key=lambda each: (not isinstance(each, Glm), not isinstance(each, Summary))):
         for name in options.used_columns(analysis):
             # A derived number may have another unit although its sources don't, as a time between two dates.
             is_difference = name in options.numbers and len(options.sources(name)) > 1
             for column in [name] if is_difference else options.sources(name):
                 if column in options.numbers and column not in sets:
                     own = rows[analysis.name]
-                    sets[column] = RowSet(own, column_families(own, [column]), analysis.name, present=(column,))
+                    sets[column] = RowSet(
+                        own, column_families(own, [column]), analysis.name, (), (column,), dispensability=3
+                    )
     return sets
 
 
 def compare_sites(rows: SiteRows, sets: Mapping[str, RowSet]) -> Sums[dict[str, int]]:
     """Return the number of sites that stand apart in each column. Such a site warns its own operator of the means."""
-    if not sets:
+    if not (sets := {name: each for name, each in sets.items() if not each.is_withheld}):
         return {}
     values = {name: each.columns[name][each.columns.has_values([name])] for name, each in sets.items()}
-    (counts,) = yield [np.array([[len(x), (x != 0).sum(), (x != 1).sum()] for x in values.values()])]
-    sizes = {name: each[0] for name, each in zip(sets, counts.tolist(), strict=True) if not any(map(is_few, each))}
+    counts = yield [np.sum(each.columns.telling_rows(name), axis=1) for name, each in sets.items()]
+    sizes = {name: int(each[0]) for name, each in zip(sets, counts, strict=True) if not any(map(is_few, each))}
     if not (sizes := {name: size for name, size in sizes.items() if size}):
         return {}
     views = {name: _views(values[name]) for name in sizes}
@@ -93,12 +95,13 @@ def compare_sites(rows: SiteRows, sets: Mapping[str, RowSet]) -> Sums[dict[str, 
     times += [options.sources(time)[0] for time in times if time and len(options.sources(time)) == 1]
     for (name, size), total in zip(sizes.items(), totals, strict=True):
         plain, logarithms = (_compare(own, size, sums) for own, sums in zip(views[name], total.tolist(), strict=True))
-        flags.append(plain is not None and (is_outlying(plain, logarithms) or (name in times and _is_rescaled(plain))))
+        is_rescaled = plain and logarithms and _is_rescaled(plain, logarithms, is_time=name in times)
+        flags.append(bool(plain and (is_outlying(plain, logarithms) or is_rescaled)))
         if plain is not None and flags[-1]:
             here, others = (_format(each, is_date=rows.holds_dates(name)) for each in (plain.mean, plain.other_mean))
             rows.warn(
-                f"{name} has a mean of {here} here and {others} at the other sites; check the unit, and whether a code "
-                "such as 0 or 999 stands for a missing value"
+                f"{name} has a mean of {here} here and {others} at the other sites, perhaps by its unit, or by a code "
+                f"such as 999 for a missing value. {CAUTION}"
             )
     (differing,) = yield [flags]
     return dict(zip(sizes, differing.tolist(), strict=True))
@@ -118,8 +121,11 @@ def _compare(own: NDArray[np.float64], size: int, sums: list[float]) -> ColumnCo
     return compare_column(statistics, pooled, is_included=True, is_binary=bool(np.isin(own, (0, 1)).all()))
 
 
-def _is_rescaled(times: ColumnComparison) -> bool:
-    return max(times.mean, times.other_mean) > _TIME_RATIO * min(times.mean, times.other_mean)
+def _is_rescaled(values: ColumnComparison, logarithms: ColumnComparison, *, is_time: bool) -> bool:
+    """The rule of training misses times, which are too skewed, and a unit that several sites share."""
+    low, high = sorted((values.mean, values.other_mean))
+    is_far = is_time or (not values.is_binary and logarithms.distance > MAX_Z_SCORE * logarithms.std)
+    return is_far and 0 <= _UNIT_RATIO * low < high
 
 
 def _format(mean: float, *, is_date: bool) -> str:

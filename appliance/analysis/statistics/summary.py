@@ -41,20 +41,20 @@ def plan_summary(analysis: Summary, columns: Columns) -> Sums[Plan]:
     if sizes.sum() < MIN_ROWS:
         raise AnalysisError(f"fewer than {MIN_ROWS} rows are selected; check where, or add sites")
     counts, groups = dict(zip(variables, totals, strict=True)), [*_group_names(options, by, sizes)]
-    summed = [
-        (name, each) for name in variables if name in options.numbers for each in _summable_groups(counts[name], groups)
-    ]
-    sets = [
-        RowSet(
+    sets = {
+        (name, group): RowSet(
             columns,
             column_families(columns, [name]),
             analysis.name,
             ((by, group),) if by and group != _ALL else (),
             (name,),
+            dispensability=1 if group == _ALL else 2,
         )
-        for name, group in summed
-    ]
-    return Plan(sets, partial(_summary_table, analysis, columns, sizes, counts, summed))
+        for name in variables
+        if name in options.numbers
+        for group in _summable_groups(counts[name], groups)
+    }
+    return Plan([*sets.values()], partial(_summary_table, analysis, columns, sizes, counts, sets))
 
 
 def _summary_table(
@@ -62,7 +62,7 @@ def _summary_table(
     columns: Columns,
     sizes: NDArray[np.int64],
     counts: dict[str, NDArray[np.int64]],
-    summed: list[tuple[str, int]],
+    sets: dict[tuple[str, int], RowSet],
 ) -> Sums[ResultTable]:
     options, by = columns.options, analysis.by
     groups, codes = _group_names(options, by, sizes), columns.groups(by)[0]
@@ -71,8 +71,9 @@ def _summary_table(
             (name, group): _describe(
                 columns[name][columns.has_values([name]) & ((codes == group) | (group == _ALL))],
                 int(counts[name][0].sum() if group == _ALL else counts[name][0, group]),
+                has_moments=not each.is_withheld,
             )
-            for name, group in summed
+            for (name, group), each in sets.items()
         }
     )
     rows = [{"variable": "rows", **row} for row in _size_rows(groups, sizes)]
@@ -109,10 +110,7 @@ def _count_values(columns: Columns, name: str, by: str | None) -> NDArray[np.int
     """Count, in each group, the rows of each level. For a number: with a value, with another than 0, and than 1."""
     values = columns[name]
     if name in columns.options.numbers:
-        present = columns.has_values([name])
-        return np.array(
-            [columns.count(by, mask) for mask in (present, present & (values != 0), present & (values != 1))]
-        )
+        return np.array([columns.count(by, mask) for mask in columns.telling_rows(name)])
     groups, size = columns.groups(by)
     return np.bincount(values * size + groups, minlength=columns.groups(name)[1] * size).reshape(-1, size)[:-1]
 
@@ -150,10 +148,12 @@ def _suppress(
     return shown, shown[-2] if missing.any() else [0] * (groups + 1)
 
 
-def _describe(values: NDArray[np.float64], count: int) -> Sums[_Row]:
-    parts: dict[str, Sums[Any]] = {"moments": _moments(values, count), "quartiles": quartiles(values, count)}
-    results = yield from together(parts)
-    return dict(zip(_STATISTICS, (*results["moments"], *results["quartiles"]), strict=True))
+def _describe(values: NDArray[np.float64], count: int, *, has_moments: bool) -> Sums[_Row]:
+    """Quartiles come from counts, so they can't be subtracted from another table's sums."""
+    parts: dict[str, Sums[Any]] = {"moments": _moments(values, count)} if has_moments else {}
+    results = yield from together(parts | {"quartiles": quartiles(values, count)})
+    found = [each for part in results.values() for each in part]
+    return dict(zip(_STATISTICS[-len(found) :], found, strict=True))
 
 
 def _moments(values: NDArray[np.float64], count: int) -> Sums[tuple[float, float]]:

@@ -24,7 +24,7 @@ from appliance.cli.scaffold.draft import Draft, short_path
 from appliance.cli.scaffold.from_code import render_plugin
 from appliance.cli.scaffold.from_table import format_columns, group_column
 from appliance.cli.scaffold.label import find_positive, infer_label
-from appliance.cli.scaffold.questions import ask, ask_categories, ask_event, find_value
+from appliance.cli.scaffold.questions import ask, ask_categories, ask_event, find_event, find_value
 from appliance.cli.scaffold.study_text import Target, comment, pair, render_analysis
 from appliance.common.errors import OperatorError
 from appliance.config.template import Value, format_value
@@ -38,12 +38,6 @@ _MAX_COLUMNS = 40
 """The number of columns that are used if the user names none."""
 _TIME_STEPS = 100
 _BINARY = ["0", "1"]
-_MAX_CODES = 12
-_NO_EVENT = re.compile(
-    r"cens|cnsr|zens|alive|living|surviv|free|lost|lebt|lebend|vivant|\bno(t|n)?(\b|_)", re.IGNORECASE
-)
-"""Names of columns in which 1 or yes may mean that there was no event."""
-_DEATH = re.compile(r"dead|died|death|deceased", re.IGNORECASE)
 _MANY_VALUES = "rare, long or many values"
 
 
@@ -126,6 +120,7 @@ class _Columns:
         categories, numbers = ({*map(self._study_name, each)} for each in (choices.as_categories, choices.as_numbers))
         for name in sorted((categories | numbers) - known.keys() | categories & numbers):
             raise OperatorError(f"--category and --number: {name} must be a term, and can have only one of them")
+        categories |= {self._study_name(each.partition("=")[0]) for each in choices.references} & known.keys() - numbers
         few = {name: self._codes(name) for name, each in known.items() if each.kind == Kind.NUMBER}
         few = {name: counts for name, counts in few.items() if counts and name not in categories | numbers}
         # Without a regression, no estimate depends on it, and a rare value is not copied without need.
@@ -150,7 +145,7 @@ class _Columns:
     def _codes(self, name: str) -> Counter[str]:
         """Count a column's values if they are a few whole numbers."""
         summary = self.table.summary(self.table.file_name(name))
-        is_few = summary.distinct <= min(_MAX_CODES, len(summary.values) // 3) and not summary.is_days
+        is_few = summary.distinct <= min(MAX_LISTED_VALUES, len(summary.values) // 3) and not summary.is_days
         return (
             value_counts(self.table, self.table.file_name(name))
             if is_few and not (summary.values % 1).any()
@@ -183,9 +178,10 @@ class _Columns:
         self.warnings += label.warnings
         if len(values := label.classes) == len(_BINARY):
             event = values[1] if choices.classes else choices.event and find_value(values, choices.event, "--event")
-            is_doubtful = choices.time and _NO_EVENT.search(name) and not any(map(_DEATH.fullmatch, values))
-            if not event and not is_doubtful:
-                event = find_positive(values)
+            if not event:
+                event, is_certain = find_event(name, values, has_time=bool(choices.time))
+                if event and not is_certain:
+                    self.warnings.append(f"check that {name} = {event} is the event, and does not mean censored.")
             event = event or ask_event(name, values, asks=choices.asks)
             values = sorted(values, key=lambda each: each == event)
             self.report.append(("event", f"{name} = {event} (to reverse it: --event {values[0]})"))
@@ -210,8 +206,12 @@ class _Columns:
         """Return the column of a status with several values, and derive from it whether it is the event."""
         if self.table.mapping.is_legacy:
             raise OperatorError("an event among several values needs protocol 3; upgrade all nodes, and finalize")
-        others: list[Value] = [value for value in values if value != event]
-        self.derived[f"{name} {event}"] = {"of": name, "merge": [others, [event]], "names": ["no", "yes"]}
+        others = [value for value in values if value != event]
+        self.derived[f"{name} {event}"] = {
+            "of": name,
+            "merge": [_typed(others), _typed([event])],
+            "names": ["no", "yes"],
+        }
         self.report.append(("event", f"{name} = {event}; its other values count as no event"))
         return Column(name, Kind.CATEGORY, len(values), values=values)
 
@@ -231,6 +231,11 @@ class _Columns:
 
     def draft(self, text: str) -> Draft:
         return Draft(text, self.report, [*self.table.warnings, *self.warnings])
+
+
+def _typed(values: Sequence[str]) -> list[Value]:
+    """Return plain whole numbers as numbers, which is how a study's other keys will name them."""
+    return [int(value) if re.fullmatch(r"0|-?[1-9][0-9]{0,14}", value) else value for value in values]
 
 
 def _is_usable(column: Column) -> bool:
@@ -279,7 +284,9 @@ def draft_statistics(name: str, data: Data, choices: AnalysisChoices, target: Ta
         )
     draft = columns.draft(render_analysis(name, _render_task(used, columns.derived, analyses, left_out), target))
     given = outcome.name if outcome and choices.classes else None
-    draft.copied.update({key: values for key, values in categories.items() if values != _BINARY and key != given})
+    draft.copied.update(
+        {key: values for key, values in categories.items() if sorted(values) != _BINARY and key != given}
+    )
     return draft
 
 
@@ -325,7 +332,7 @@ def _render_task(
     if categories := [column for column in used if column.kind == Kind.CATEGORY]:
         note = "The first value is the reference. Add those of other sites: a value that is not listed is an error."
         parts += ["\n", comment(note), "[task.options.categories]\n"]
-        parts += [pair(each.name, [0, 1] if each.values == _BINARY else [*each.values]) for each in categories]
+        parts += [pair(each.name, _typed(each.values)) for each in categories]
     if derived:
         parts += ["\n[task.options.derived]\n", *(pair(*each) for each in derived.items())]
     for analysis, note in analyses:

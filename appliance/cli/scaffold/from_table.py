@@ -114,6 +114,7 @@ def draft_from_table(
             *table.warnings,
             *(f"in {short_path(each.file.path)}, {text}" for each in other_tables for text in each.warnings),
             *unread,
+            *(f"{label.name} {text} with --class" for text in table.merged_spellings(label.name, label.classes)),
             *(
                 f"{column.name} {text} in the study"
                 for column in features

@@ -2,6 +2,7 @@
 
 import json
 import sys
+from datetime import date, timedelta
 from pathlib import Path
 
 import numpy as np
@@ -135,3 +136,19 @@ def test_simulate_rejects_a_flag_without_effect(flags):
     result = run("simulate", EXAMPLE, "--data", "table:a", *flags.split())
     assert result.exit_code == 1
     assert flags.split()[0] in result.output
+
+
+def test_dates_select_rows_and_are_printed_as_dates(tmp_path):
+    days = [date(2020, 12, 1) + timedelta(row) for row in range(300)]
+    (tmp_path / "t.csv").write_text("day\n" + "".join(f"{day} 12:00\n" for day in days))
+
+    def simulate(where):
+        (tmp_path / "dates.toml").write_text(
+            'name = "dates"\nprivacy.exchange = "sum"\n[task]\nkind = "analysis"\nname = "statistics"\ndata = "table"\n'
+            f'[task.options]\nnumbers = ["day"]\nwhere.day = {where}\nanalyses = [{{ method = "summary" }}]'
+        )
+        return CliRunner().invoke(main, ["simulate", str(tmp_path / "dates.toml"), f"--data=table:{tmp_path}/t.csv"])
+
+    output = simulate('{ from = "2021-01-01", to = "2021-01-31" }').output
+    assert ("31 rows" in output, "2021-01-16" in output) == (True, True), output
+    assert simulate("{ from = 2021 }").exit_code == 1

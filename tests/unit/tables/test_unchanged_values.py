@@ -144,3 +144,17 @@ def test_sheet_is_chosen_or_named_in_the_error(tmp_path):
         rows_of(path).numbers("age")
     with pytest.raises(OperatorError, match="Cover, Data"):
         rows_of(path, sheet="Dta")
+
+
+def test_trailing_minus_is_a_sign_only_among_amounts(tmp_path):
+    (path := tmp_path / "t.csv").write_text("grade,amount\n4,120\n4-,4-\n3,7\n")
+    assert rows_of(path).numbers("amount").tolist() == [120, -4, 7]
+    with pytest.raises(OperatorError, match="not a number: '4-'"):
+        rows_of(path).numbers("grade")
+
+
+def test_header_that_is_filled_to_the_last_column_opens(tmp_path):
+    header = ["x", "y", *(f"Column{number}" for number in range(3, 16385))]
+    rows = rows_of(write_workbook(tmp_path / "t.xlsx", [header, *([row, 1] for row in range(1000))]))
+    assert rows.numbers("x").tolist() == [*range(1000)]
+    assert "left out" in rows.warnings[0]

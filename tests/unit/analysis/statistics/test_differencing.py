@@ -86,6 +86,35 @@ def test_summary_group_and_regression_never_differ_by_a_row_if_the_group_is_no_t
     assert not np.isclose(floats, frame.x[frame.arm == 1].sum()).any()
 
 
+@pytest.mark.parametrize("size", [3, 10])
+@pytest.mark.parametrize(
+    "options", [{"terms": ["x", "arm"]}, {"terms": ["x"], "require": ["arm"]}, {"terms": ["x", "flag"]}]
+)
+def test_summary_keeps_its_rows_and_withholds_only_a_mean_that_differs_from_a_models_sum_by_few(options, size):
+    frame = PATIENTS.assign(flag=PATIENTS.arm)
+    frame.loc[[*frame.index[frame.arm == 1][:size], *frame.index[frame.arm == 0][:30]], "y"] = np.nan
+    summary = {"method": "summary", "by": "arm", "variables": ["x", "z"]}
+    outcome = analyze(frame, summary, model("linear") | options, **COLUMNS | {"numbers": ["x", "y", "z", "flag"]})
+    table = outcome.frame("summary").set_index("variable")
+    assert (outcome.tables["summary"].rows, table["median"].notna().sum()) == (600, 6)
+    assert table["mean"]["z"].notna().all()
+    assert list(table["mean"]["x"].notna()) == [True, size == 10, size == 10]
+    assert np.isclose(outcome.floats, frame.x[frame.arm == 1].sum()).any() == (size == 10)
+
+
+@pytest.mark.parametrize(("derived", "usual"), [({"of": "x", "minus": "age"}, 0), ({"of": "age", "per": 10}, 1)])
+def test_number_is_not_summed_if_its_source_differs_from_0_or_1_in_few_rows(derived, usual):
+    frame = PATIENTS.assign(age=np.where(PATIENTS.index, usual, 37.25))
+    for analysis in ({"method": "summary", "variables": ["d"]}, model("linear", ["d"])):
+        assert not len(analyze(frame, analysis, **COLUMNS, derived={"d": derived}).floats)
+
+
+def test_proportional_hazards_are_tested_if_few_rows_are_censored():
+    outcome = analyze(PATIENTS.assign(dead=(PATIENTS.index > 8) * 1), model("cox", ph_test=True), **COLUMNS)
+    assert outcome.tables["cox"].tests
+    assert not np.isclose(outcome.floats, PATIENTS.time.sum()).any()
+
+
 def test_search_finds_close_cuts_of_two_partitions_and_nothing_else():
     random, rows = np.random.default_rng(0), np.arange(400)
     for _ in range(300):

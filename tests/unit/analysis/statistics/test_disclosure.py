@@ -69,7 +69,7 @@ def test_few_incomplete_rows_or_rows_without_a_group_affect_no_total(column, siz
 def test_summary_and_regression_never_differ_by_few_rows_of_a_group(size):
     treated, controls = PATIENTS.index[PATIENTS.arm == 1][:size], PATIENTS.index[PATIENTS.arm == 0][:30]
     frame = changed(PATIENTS, [*treated, *controls], y=np.nan)
-    outcome = analyze(frame, BY_ARM, model("linear", ["x", "arm"]), **SMALL_STUDY)
+    outcome = analyze_1(frame, BY_ARM, model("linear", ["x", "arm"]), **SMALL_STUDY)
     summed_by_both = frame.x[(frame.arm == 1) & frame.y.notna()].sum()
     assert np.isclose(outcome.floats, summed_by_both + frame.x[treated].sum()).any() == (size == 10)
     assert outcome.tables["summary"].rows_left_out == (0 if size == 10 else 33)

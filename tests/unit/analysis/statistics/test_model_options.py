@@ -107,6 +107,14 @@ def test_follow_up_in_another_unit_is_reported(factor):
         assert any(each.startswith("time stands apart") for each in table.warnings) == (factor != 1)
 
 
+def test_unit_that_two_sites_share_is_reported():
+    frame = PATIENTS.assign(w=PATIENTS.w * np.where(PATIENTS.site.isin([1, 2]), 88.4, 1))
+    assert any(
+        each.startswith("w stands apart")
+        for each in analyze(frame, model("cox", ["w"]), **COLUMNS).tables["cox"].warnings
+    )
+
+
 def test_poisson_without_exposure_is_no_rate_ratio():
     table = with_inference(analyze(PATIENTS, model("poisson"), **COLUMNS).tables["poisson"])
     assert "rate ratio" not in display_table("poisson", table, ()).headings

@@ -8,10 +8,12 @@ from msgspec.structs import replace
 
 from appliance.analysis.statistics.disclosure import describe_totals
 from appliance.analysis.statistics.option_parsing import parse_options
+from appliance.cli.scaffold.analysis_from_table import AnalysisChoices, draft_statistics
+from appliance.cli.scaffold.study_text import Target
 from appliance.cli.study import wait as study_wait
 from appliance.common.errors import OperatorError
 from appliance.config.study_file import load_study, parse_study
-from appliance.protocol.settings import Privacy, TaskSettings
+from appliance.protocol.settings import Data, Privacy, TaskSettings
 from appliance.protocol.study import Study
 from appliance.sdk.client import NodeApi
 from appliance.sdk.views.studies import SiteView
@@ -73,9 +75,12 @@ def test_new_analysis_passes_check_and_has_no_value_of_a_single_row(flags, metho
     ("values", "flags", "expected"),
     [
         (("dead", "alive"), (), ["alive", "dead"]),
-        ((2, 1), (), ["1", "2"]),
+        ((2, 1), (), None),
+        ((2, 1), ("--event", "1"), [2, 1]),
         (("a", "b"), ("--class", "b", "--class", "a"), ["b", "a"]),
         (("relapse", "well"), (), None),
+        (("non-survivor", "survivor"), (), ["survivor", "non-survivor"]),
+        *((pair, (), None) for pair in (("present", "left"), ("M", "C"), ("alive", "lost"), ("not censored", "cens"))),
     ],
 )
 def test_new_analysis_never_guesses_the_event_from_its_frequency(values, flags, expected):
@@ -85,6 +90,43 @@ def test_new_analysis_never_guesses_the_event_from_its_frequency(values, flags, 
         assert "--class" in output
     else:
         assert load_study(Path("s.toml")).task.options["categories"]["status"] == expected
+
+
+def drafted(*flags):
+    new(*flags, "--force")
+    return parse_options(load_study(Path("s.toml")).task.options)
+
+
+@pytest.mark.parametrize("name", ["CNSR", "censored", "alive", "event_free", "NoEvent", "is_not_dead"])
+def test_flag_that_may_mean_no_event_is_asked_for(name):
+    write_table({**TABLE, name: [0, 1] * 100})
+    assert "--event 0" in new("--label", name, "--time", "days", status=1)
+    assert drafted("--label", name, "--time", "days", "--event", "0").categories[name] == [1, 0]
+
+
+def test_event_among_three_statuses_is_derived():
+    write_table({**TABLE, "status": [0, 1, 2, 2] * 50})
+    options = drafted("--label", "status", "--time", "days", "--event", "2")
+    assert options.derived[options.analyses[-1].event].merge == [[0, 1], [2]]
+
+
+def test_analyst_says_whether_codes_are_categories_and_which_is_the_reference(monkeypatch):
+    write_table({**TABLE, "y": [0, 1, 1, 1, 0] * 40, "race": [1, 2, 3, 3] * 50, "sex": [1, 2] * 100})
+    flags = "--label", "y", "--term", "sex", "--term", "race"
+    assert "--category race" in new(*flags, status=1)
+    assert drafted(*flags, "--number", "race").numbers == ["race"]
+    options = drafted(*flags, "--category", "race", "--reference", "race=3")
+    assert (options.categories["race"], options.analyses[0].by) == ([3, 1, 2], "sex")
+    answers = iter(["category", "2", "3"])
+    monkeypatch.setattr("click.prompt", lambda *_, **__: next(answers))
+    choices = AnalysisChoices("y", asks=True, terms=["sex", "race"])
+    assert "race = [3, 1, 2]" in draft_statistics("s", Data("table", Path("t.csv")), choices, Target("table")).text
+
+
+def test_genotypes_and_grades_are_listed_as_they_are_written():
+    write_table({**TABLE, "gene": ["AA", "Aa", "aa", "unknown"] * 50, "grade": ["4-", "4", "4+", "4"] * 50})
+    categories = drafted("--term", "gene", "--term", "grade").categories
+    assert categories == {"gene": ["AA", "Aa", "aa", "unknown"], "grade": [4, "4+", "4-"]}
 
 
 @pytest.mark.parametrize(

@@ -101,7 +101,9 @@ def test_column_is_inferred_or_left_out_by_name(name, values, expected):
     ("labels", "options", "classes"),
     [
         (["Yes", "Yes", "Yes", "No"], (), ["No", "Yes"]),
-        (["legit", "legit", "legit", "bad"], (), ["legit", "bad"]),
+        (["legit", "legit", "legit", "bad"], (), ["bad", "legit"]),
+        (["legit", "bad", "bad", "bad"], (), ["bad", "legit"]),
+        (["Dead", "Dead", "Dead", "Alive"], (), ["Alive", "Dead"]),
         (["1.0", "1", "0", "1"], (), ["0", "1"]),
         ([10, 2, 1, 2], (), ["1", "2", "10"]),
         ([10, 2, 1, 2], ("--regression",), None),

@@ -104,7 +104,7 @@ async def test_failed_table_gives_status_1_after_the_valid_ones(command, tmp_pat
     assert FAILED.error in result.stdout
     assert "pip install matplotlib" in result.stderr
     assert "logistic.csv" in result.stderr
-    assert {path.name for path in tmp_path.iterdir()} == {"cox.csv", "logistic.csv", "result.json"}
+    assert {path.name for path in tmp_path.iterdir()} == {"cox.csv", "cox.printed.csv", "logistic.csv", "result.json"}
 
 
 async def test_out_writes_all_digits_details_and_plots(command, fake, tmp_path):

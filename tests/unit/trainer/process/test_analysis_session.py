@@ -7,6 +7,7 @@ import pytest
 
 from appliance.aggregation import exact_sums
 from appliance.analysis.result import decode_tables
+from appliance.analysis.versions import analysis_fingerprint
 from appliance.common.errors import OperatorError
 from appliance.protocol.settings import Data, Privacy, TaskSettings
 from appliance.protocol.study import Study
@@ -131,7 +132,7 @@ def test_missing_record_is_refused_after_the_first_sum(site):
     site.add()
     (record,) = (site.folder / "trainer" / RECORDS_DIR).iterdir()
     record.unlink()
-    with pytest.raises(OperatorError, match="delete the study"):
+    with pytest.raises(OperatorError, match="stop the study"):
         site.execute()
 
 
@@ -193,3 +194,12 @@ def test_task_of_the_other_kind_names_the_key(site):
     for task in (TaskSettings("statistics"), msgspec.structs.replace(site.study.task, kind=msgspec.UNSET)):
         with pytest.raises(OperatorError, match='kind = "analysis"'):
             task_loader.load(task, Data(), site.folder, site.folder)
+
+
+def test_table_is_read_by_the_rules_with_which_the_study_started(site):
+    site.file.write_text(TABLE.replace("2,20", "2+,20"))
+    earlier = analysis_fingerprint(site.study.task, 1)
+    site.execute("first", earlier)
+    assert site.session.fingerprint == earlier
+    with pytest.raises(OperatorError, match="not a number"):
+        site.execute("first", analysis_fingerprint(site.study.task))

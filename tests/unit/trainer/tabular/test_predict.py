@@ -17,6 +17,7 @@ import torch
 import xlsxwriter
 from python_calamine import CalamineWorkbook
 
+from appliance.aggregation.column_statistics import ColumnSums
 from appliance.common.errors import OperatorError
 from appliance.config.tabular_options import parse_options
 from appliance.protocol.settings import Data
@@ -236,3 +237,14 @@ def test_pandas_period_comes_back_in_parquet_and_is_refused_elsewhere(tmp_path, 
     for name in ("out.csv", "out.xlsx"):
         with pytest.raises(OperatorError, match="month"):
             run(tmp_path / source, tmp_path / name)
+
+
+@pytest.mark.parametrize(("first_day", "warnings"), [(19_000, 0), (44_569, 1)])
+def test_dates_that_were_saved_as_serial_numbers_cause_a_warning(tmp_path, first_day, warnings):
+    network, lines = build_network(parse_options(OPTIONS)), []
+    training = network[0].numbers(torch.arange(18_800.0, 19_400)[:, None])
+    network[0].pooled[:] = torch.from_numpy(ColumnSums.from_table(training.numpy()).pooled_statistics())
+    (tmp_path / "in.csv").write_text("x\n" + "".join(f"{first_day + day}\n" for day in range(50)))
+    model = safetensors.torch.save(network.state_dict())
+    predict(OPTIONS, model, tmp_path / "in.csv", tmp_path / "out.csv", report=lines.append)
+    assert sum("x has a mean" in line for line in lines) == warnings

@@ -150,7 +150,7 @@ def test_table_that_does_not_match_study_is_rejected(tmp_path: Path) -> None:
         ({"numbers": [], "categories": {}}, "numbers and categories are missing"),
         ({"numbers": ["income", "Repaid"]}, "label, numbers and categories: repaid is listed twice"),
         ({"classes": ["1", "1.0"]}, "classes: 1 is listed twice"),
-        ({"categories": {"job": ["a", "A"]}}, "categories.job: a is listed twice"),
+        ({"categories": {"job": ["a", "a "]}}, "categories.job: a is listed twice"),
         ({"categories": {"job": 1}}, "categories.job: must be an integer >= 2"),
         ({"class_weights": [1.0]}, "class_weights: must be 2 numbers, one for each class"),
         ({"Hiden": [8]}, "task.options.Hiden: unknown key; did you mean hidden?"),
