@@ -1,7 +1,7 @@
 """Chooses each table's rows from counts alone, so that no sums of values differ by only a few rows.
 
-A table has its own complete rows. If two sums would differ by a few rows, a summary withholds that mean, or else both
-tables leave out the rows that either lacks. If that does not help, the study is refused.
+A table has its own complete rows. If two sums would differ by a few rows, a summary withholds that mean. If whole
+tables or two models would, both leave out the rows that either lacks. If that does not help, the study is refused.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -72,7 +72,11 @@ def choose_cohorts(columns: Columns, own: str) -> Sums[Cohorts]:
 
 def _select(columns: Columns, analysis: Method, required: frozenset[str]) -> Columns:
     options = columns.options
-    needed = {source for name in options.used_columns(analysis) for source in (name, *options.sources(name))}
+    needed = {
+        source
+        for name in (*options.used_columns(analysis), *analysis.require)
+        for source in (name, *options.sources(name))
+    }
     columns = columns.only(needed | required)
     return columns.subset(columns.has_values(required)).select(analysis.where)
 

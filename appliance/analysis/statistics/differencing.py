@@ -95,8 +95,10 @@ def find_conflicts(sets: Sequence[RowSet], *, ignores_small: bool = False) -> Su
             if not (most := max(each.dispensability for each in conflict)):
                 conflicts.append(conflict)
                 break
-            for each in conflict:
-                each.is_withheld = each.dispensability == most
+            # All groups of a column go together: a single one would follow from the others and their total.
+            chosen = {(each.scope, each.present) for each in conflict if each.dispensability == most}
+            for each in family:
+                each.is_withheld |= each.dispensability == most and (each.scope, each.present) in chosen
     return conflicts
 
 

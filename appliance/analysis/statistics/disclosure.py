@@ -37,7 +37,7 @@ def describe_totals(options: Options) -> list[str]:
 def _describe_cohorts(options: Options) -> str:
     text = (
         "Rows: the number of rows in each table and group, and in each pair of them. For each column, the number of "
-        "sites that have values, and dates."
+        "sites that have values, dates, and other values than 0, 1 or 2."
     )
     tables = [each for each in options.analyses if not isinstance(each, Count)]
     used = {x for each in tables for name in options.used_columns(each) for x in (name, *options.sources(name))}

@@ -14,6 +14,7 @@ from appliance.analysis.statistics.options import MIN_ROWS, Options
 from appliance.analysis.statistics.suppression import MERGE, is_few
 
 _CHUNK_ROWS = 2**14
+_CODINGS = (0, 1), (1, 2)
 _ROWS_PER_VALUE = 5
 """A category's coefficient needs fewer rows than a number's, because the rows of its values are checked themselves."""
 
@@ -27,11 +28,8 @@ class _Value:
     index: int
 
 
-def count_model_rows(analysis: Glm | Cox, columns: Columns) -> Sums[tuple[int, int, list[str]]]:
-    """Return the numbers of rows and of events, and the numbers that are only 0 or 1.
-
-    Raises AnalysisError unless the model's sums may be computed.
-    """
+def count_model_rows(analysis: Glm | Cox, columns: Columns) -> Sums[tuple[int, int]]:
+    """Return the numbers of rows and of events. Raises AnalysisError unless the model's sums may be computed."""
     options, outcome = columns.options, analysis.event if isinstance(analysis, Cox) else analysis.outcome
     used = [
         each
@@ -61,8 +59,22 @@ def count_model_rows(analysis: Glm | Cox, columns: Columns) -> Sums[tuple[int, i
     )
     if problem := next(problems, ""):
         raise AnalysisError(problem)
-    counts = {column: sum(pairs[x.index, x.index] for x in values if x.column == column) for column in used}
-    return int(rows), int(pairs[1, 1]), [each for each in used if each in options.numbers and counts[each] == rows]
+    return int(rows), int(pairs[1, 1])
+
+
+def find_coded_numbers(analysis: Glm | Cox, columns: Columns) -> Sums[dict[str, tuple[int, ...]]]:
+    """Return the declared numbers of a model that are only 0 and 1, or 1 and 2. They are categories in effect."""
+    options, named = columns.options, [*columns.options.used_columns(analysis), *analysis.require]
+    names = sorted({source for name in named if name in options.numbers for source in options.sources(name)})
+    if options.version == 1 or not names:
+        return {}
+    totals = yield [[(~np.isin(columns[name], codes)).any() for codes in _CODINGS] for name in names]
+    return {
+        name: codes
+        for name, own in zip(names, totals, strict=True)
+        for codes, others in zip(_CODINGS, own, strict=True)
+        if not others
+    }
 
 
 def _size_errors(

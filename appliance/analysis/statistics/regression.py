@@ -4,16 +4,17 @@ import itertools
 import math
 from collections.abc import Hashable, Iterator
 from functools import partial
+from typing import Any
 
 import numpy as np
 
-from appliance.analysis.interface import AnalysisError, Sums
+from appliance.analysis.interface import AnalysisError, Sums, together
 from appliance.analysis.result import Cell, ResultTable
 from appliance.analysis.statistics import likelihoods
 from appliance.analysis.statistics.columns import Columns
 from appliance.analysis.statistics.differencing import Plan, RowSet, column_families
 from appliance.analysis.statistics.methods import Cox, Glm, Linear, Logistic, Regression
-from appliance.analysis.statistics.model_counts import count_model_rows
+from appliance.analysis.statistics.model_counts import count_model_rows, find_coded_numbers
 from appliance.analysis.statistics.model_tests import proportional_hazards_tests, sandwich, wald_tests
 from appliance.analysis.statistics.newton import (
     DivergenceError,
@@ -31,7 +32,7 @@ from appliance.analysis.statistics.suppression import HIDDEN
 
 _LOG_2 = 0.6931471805599453
 _LARGE_MEAN_COUNT = 2
-_KEEP_ROWS = "move it from terms to require, which keeps the rows: other rows would disclose their difference"
+_KEEP_ROWS = "move it from terms to require, or remove it if it is an interaction. That keeps the rows, as it must"
 
 
 def plan_regression(
@@ -39,21 +40,35 @@ def plan_regression(
 ) -> Sums[Plan]:
     """``scope`` and ``present`` describe the rows of a subgroup, as in ``RowSet``."""
     assert isinstance(analysis, Cox | Glm)  # noqa: S101 - there is no other regression
-    rows, events, binary = yield from count_model_rows(analysis, columns)
-    sets = [*_summed_sets(analysis, columns, rows, binary, scope=scope or analysis.name, present=present)]
+    parts: dict[str, Sums[Any]] = {
+        "counts": count_model_rows(analysis, columns),
+        "coded": find_coded_numbers(analysis, columns),
+    }
+    (rows, events), coded = (yield from together(parts)).values()
+    sets = [*_summed_sets(analysis, columns, rows, coded, scope=scope or analysis.name, present=present)]
     if isinstance(analysis, Cox):
         return Plan(sets, partial(_cox_table, analysis, columns, rows, events))
     return Plan(sets, partial(_glm_table, analysis, columns, rows, events))
 
 
 def _summed_sets(
-    analysis: Cox | Glm, columns: Columns, rows: int, binary: list[str], *, scope: str, present: tuple[str, ...]
+    analysis: Cox | Glm,
+    columns: Columns,
+    rows: int,
+    coded: dict[str, tuple[int, ...]],
+    *,
+    scope: str,
+    present: tuple[str, ...],
 ) -> Iterator[RowSet]:
     """A required column counts as a term: it may have been one in a study whose fit has failed."""
     options = columns.options
     whole = families = column_families(columns, [*options.used_columns(analysis), *analysis.require])
     terms = [getattr(analysis, "outcome", ""), *analysis.terms, *analysis.require]
-    sizes = {column: len(options.levels(column)) for column in options.categories} | dict.fromkeys(binary, 2)
+    codes = {column: range(len(options.levels(column))) for column in options.categories}
+    levels = {column: [(column, code) for code in each] for column, each in codes.items()}
+    for column in options.numbers:
+        if len(sources := options.sources(column)) == 1 and sources[0] in coded:
+            levels[column] = [(sources[0], code) for code in coded[sources[0]]]
     if isinstance(analysis, Cox):
         # Risk sets mix the levels, so only models of the same number of rows give their difference.
         same_rows: Hashable = "cox", rows
@@ -62,9 +77,8 @@ def _summed_sets(
             yield RowSet(columns, column_families(columns, [analysis.time]), scope, ((analysis.event, 1),), present)
     yield RowSet(columns, whole, scope, (), present)
     for factors in map(options.factors, terms):
-        if all(column in sizes for column in factors):
-            for levels in itertools.product(*([(x, code) for code in range(sizes[x])] for x in factors)):
-                yield RowSet(columns, families, scope, levels, present)
+        for cell in itertools.product(*(levels.get(column, ()) for column in factors)):
+            yield RowSet(columns, families, scope, cell, present)
 
 
 def _weights(analysis: Regression, columns: Columns) -> Floats:

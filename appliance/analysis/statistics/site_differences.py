@@ -21,7 +21,7 @@ from appliance.analysis.statistics.options import MIN_ROWS, Options
 from appliance.analysis.statistics.suppression import is_few
 
 CAUTION = "Repeating the study after correcting only a few rows would reveal those rows to the members."
-_UNIT_RATIO = 8
+_UNIT_RATIO, _TIME_RATIO = 4, 8
 _YEARS, _MIN_DIGIT_DATE = (1800, 2200), 10**5
 
 
@@ -124,8 +124,8 @@ def _compare(own: NDArray[np.float64], size: int, sums: list[float]) -> ColumnCo
 def _is_rescaled(values: ColumnComparison, logarithms: ColumnComparison, *, is_time: bool) -> bool:
     """The rule of training misses times, which are too skewed, and a unit that several sites share."""
     low, high = sorted((values.mean, values.other_mean))
-    is_far = is_time or (not values.is_binary and logarithms.distance > MAX_Z_SCORE * logarithms.std)
-    return is_far and 0 <= _UNIT_RATIO * low < high
+    is_separate = not values.is_binary and logarithms.distance > MAX_Z_SCORE * logarithms.std
+    return (is_separate and 0 <= _UNIT_RATIO * low < high) or (is_time and _TIME_RATIO * low < high)
 
 
 def _format(mean: float, *, is_date: bool) -> str:

@@ -20,7 +20,7 @@ _NAMED_PAIRS = (
 _NO_EVENT_NAME = re.compile(
     r"\b(cens|zens|surviv|survie|(no|not|non|ltfu|viv[oa]|vivant)\b)|cnsr|alive|living|free|leb[et]"
 )
-_EVENT_NAME = re.compile(r"\b(death|dead|died|deceased|event|status|relapse|recurrence|progression|failure)\b")
+_EVENT_NAME = re.compile(r"((death|dead|died|deceased|event|status|relapse|recurrence|progression|failure) ?)+")
 
 
 def find_event(name: str, values: Sequence[str], *, has_time: bool) -> tuple[str | None, bool]:
@@ -32,7 +32,7 @@ def find_event(name: str, values: Sequence[str], *, has_time: bool) -> tuple[str
             if pair is not _FLAGS or not has_time:
                 return event[0], True
             return None if _NO_EVENT_NAME.search(name_words(name)) else event[0], bool(
-                _EVENT_NAME.search(name_words(name))
+                _EVENT_NAME.fullmatch(name_words(name))
             )
     return None, False
 

@@ -88,13 +88,22 @@ def test_summary_group_and_regression_never_differ_by_a_row_if_the_group_is_no_t
 
 @pytest.mark.parametrize("size", [3, 10])
 @pytest.mark.parametrize(
-    "options", [{"terms": ["x", "arm"]}, {"terms": ["x"], "require": ["arm"]}, {"terms": ["x", "flag"]}]
+    "options",
+    [
+        {"terms": ["x", "arm"]},
+        {"terms": ["x"], "require": ["arm"]},
+        {"terms": ["x", "flag"]},
+        {"terms": ["x", "code"]},
+        {"terms": ["x"], "require": ["flag"]},
+    ],
 )
 def test_summary_keeps_its_rows_and_withholds_only_a_mean_that_differs_from_a_models_sum_by_few(options, size):
-    frame = PATIENTS.assign(flag=PATIENTS.arm)
+    frame = PATIENTS.assign(flag=PATIENTS.arm, code=PATIENTS.arm + 1)
     frame.loc[[*frame.index[frame.arm == 1][:size], *frame.index[frame.arm == 0][:30]], "y"] = np.nan
     summary = {"method": "summary", "by": "arm", "variables": ["x", "z"]}
-    outcome = analyze(frame, summary, model("linear") | options, **COLUMNS | {"numbers": ["x", "y", "z", "flag"]})
+    outcome = analyze(
+        frame, summary, model("linear") | options, **COLUMNS | {"numbers": ["x", "y", "z", "flag", "code"]}
+    )
     table = outcome.frame("summary").set_index("variable")
     assert (outcome.tables["summary"].rows, table["median"].notna().sum()) == (600, 6)
     assert table["mean"]["z"].notna().all()
