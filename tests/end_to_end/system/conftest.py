@@ -20,7 +20,6 @@ ORDER = (
     "test_own_anchor",
     "test_large_model",
     "test_provisioning",
-    "test_analysis",
     "test_failures",
     "test_operations",
 )

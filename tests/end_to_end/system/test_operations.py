@@ -1,8 +1,10 @@
 """Maintenance with the playbooks, while rounds continue."""
 
+import json
 import shutil
 from concurrent.futures import ThreadPoolExecutor
 from itertools import pairwise
+from pathlib import Path
 
 import pytest
 
@@ -10,6 +12,10 @@ from tests.end_to_end.system.cluster import CONFIGURATION, PKI, STATE, Cluster, 
 from tests.end_to_end.system.control import Control, host_variables
 from tests.end_to_end.system.guests import Guest, Lab, until
 from tests.end_to_end.system.repository import INSTALL_RHEL_STUB, VERSIONS
+from tests.unit.analysis.statistics.public_tables import write_sites
+from tests.unit.analysis.statistics.test_textbook_analyses import assert_mayo_model
+
+TABLE = "/var/lib/p2pfl-trainer/pbc.csv"
 
 
 def test_rolling_restart_loses_no_model(control: Control, cluster: Cluster) -> None:
@@ -184,6 +190,33 @@ def test_second_control_machine_with_ca_changes_no_node(
     assert again.changed == 1, f"its own folder for requests, and nothing else:\n{again.output}"
     assert [show(other, "MainPID") for other in cluster.guests] == pids
     report(f"add_node.yml again, from a second control machine: {again.seconds:.1f} s, no changes")
+
+
+def test_mayo_model_on_four_sites_equals_lifelines(cluster: Cluster, tmp_path: Path) -> None:
+    """The packages are numbered 0.1, so the cluster is on protocol 1 up to here."""
+    (pooled, files), guests = write_sites("pbc", tmp_path), cluster.guests[:4]
+    guests[0].run("p2pfl-node member finalize")
+    names = [guest.name for guest in guests]
+    for guest, file in zip(guests, files, strict=True):
+        guest.run(f"""
+cat >{TABLE} <<'END'
+{file.read_text()}END
+chown p2pfl-trainer {TABLE}
+cp -p {CONFIGURATION} /root/node.toml
+printf '[data.table]\\nsource = "table"\\npath = "{TABLE}"\\n' >>{CONFIGURATION}
+systemctl restart p2pfl-trainer
+""")
+    study = (tmp_path / "paper.toml").read_text().replace('"sum" }', f'"sum", sites = {json.dumps(names)} }}')
+    guests[0].run(
+        f"cat >/root/paper.toml <<'END'\n{study}END\ntimeout 300 p2pfl-node study start /root/paper.toml --wait"
+    )
+    assert "results by site are released" in " ".join(guests[1].run("p2pfl-node study show paper").split())
+    result = json.loads(guests[1].run("p2pfl-node study result paper --json"))
+    assert_mayo_model(result["tables"], pooled, names)
+    guests[0].run("p2pfl-node study delete paper --yes")
+    for guest in guests:
+        guest.run(f"cp -p /root/node.toml {CONFIGURATION}; rm {TABLE}; systemctl restart p2pfl-trainer")
+    report(f"the Mayo model of pbc, with each site's estimates, took {result['sums']} sums")
 
 
 def test_package_removal_keeps_state_and_keys(cluster: Cluster) -> None:
