@@ -54,7 +54,7 @@ def test_remove_node_removes_leader(control: Control, cluster: Cluster) -> None:
 
 
 def test_unconfirmed_removal_changes_nothing(control: Control, cluster: Cluster) -> None:
-    guest, hosts = cluster.guests[0], control.hosts
+    (guest, _), hosts = cluster.wait_leader(), control.hosts
     control.hosts = {guest.name: hosts[guest.name]}  # so no other node requests it
     refused = control.play_failing("remove_node.yml", p2pfl_node_gone=guest.name)
     control.hosts = hosts
