@@ -30,7 +30,7 @@ def _routes() -> Iterator[web.RouteDef]:
 
 
 def test_api_page_documents_every_route() -> None:
-    paths = {(route.method, route.path.format(which="VERSION", study="NAME")) for route in _routes()}
+    paths = {(route.method, route.path.format(which="VERSION", study="NAME", digest="DIGEST")) for route in _routes()}
     api = {f"{method} {path}" for method, path in paths if path.startswith("/v1/") or path in {"/healthz", "/metrics"}}
     assert sorted(each for each in api if f"`{each}`" not in PAGE) == []
 
