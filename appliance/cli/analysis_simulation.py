@@ -6,6 +6,7 @@ from pathlib import Path
 import click
 
 from appliance.analysis.run import run_locally
+from appliance.analysis.statistics.subgroups import SITE_NAME_BYTES
 from appliance.cli.shared.progress import show_progress
 from appliance.cli.shared.result_files import write_result
 from appliance.cli.shared.result_tables import print_tables
@@ -35,7 +36,7 @@ def simulate_analysis(
         if len(tables) == 1:
             sites = {f"site{number}": rows for number, rows in enumerate(next(iter(tables.values())).split(shards))}
         for name, rows in sites.items():
-            rows.site = name
+            rows.site = name.encode()[-SITE_NAME_BYTES:].decode(errors="ignore")  # it may be a long path
         transcript, error = run_locally(analysis, task.options, sites)
     warnings = [(name, text) for name, rows in tables.items() for text in rows.warnings]
     for name, text in (*warnings, *((name, text) for name, rows in sites.items() for text in rows.findings)):

@@ -12,6 +12,7 @@ DataProblem = Literal[
 Overlap = Literal["none", "removed", "unknown"]
 """Whether a site's validation set had samples that trained a study's initial model. Part of the wire format."""
 
+# Not formatted, which would give each name its own line.
 ExceptionType = Literal[
     "AssertionError", "AttributeError", "ConnectionError", "Exception", "FileNotFoundError", "ImportError",
     "IndexError", "KeyError", "MemoryError", "ModuleNotFoundError", "NameError", "NotImplementedError", "OSError",

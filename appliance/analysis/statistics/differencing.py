@@ -125,8 +125,8 @@ def find_short_combination(gram: Integers) -> list[int]:
         for a, b in np.argwhere(_is_short(lengths[:, None] + lengths - 2 * abs(gram)))[:1]:
             return [*map(int, np.flatnonzero(basis[a] - np.sign(gram[a, b]) * basis[b]))]
         if not _reduce(gram, basis):
-            break
-    return []
+            return []
+    return [*range(len(gram))]  # a search that has not ended has cleared no set
 
 
 def _is_short(lengths: Integers) -> NDArray[np.bool_]:

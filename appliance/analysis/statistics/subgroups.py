@@ -19,17 +19,17 @@ from appliance.analysis.statistics.regression import describe_model, plan_regres
 
 HETEROGENEITY = "heterogeneity"
 _AT_EACH_SITE = "at each site"
-_SLOTS, _ATTEMPTS, _NAME_BYTES = 2**12, 20, 128
+_SLOTS, _ATTEMPTS, SITE_NAME_BYTES = 2**12, 20, 128
 
 
 def list_sites(own: str) -> Sums[list[str]]:
     """Return the sorted names of all sites, which each adds in the slot of its hash. Raises AnalysisError."""
-    name = own.encode()[:_NAME_BYTES]
+    name = own.encode()[:SITE_NAME_BYTES]
     for attempt in range(_ATTEMPTS):
         slot = int.from_bytes(hashlib.sha256(bytes([attempt]) + own.encode()).digest()) % _SLOTS
         (taken,) = yield [np.arange(_SLOTS) == slot]
         if taken.max() == 1:
-            spelled = np.frombuffer(name.ljust(_NAME_BYTES, b"\0"), np.uint8)
+            spelled = np.frombuffer(name.ljust(SITE_NAME_BYTES, b"\0"), np.uint8)
             (names,) = yield [np.outer(np.flatnonzero(taken) == slot, spelled)]
             return sorted(each.astype(np.uint8).tobytes().rstrip(b"\0").decode(errors="replace") for each in names)
     raise AnalysisError("site_estimates needs sites with different names")

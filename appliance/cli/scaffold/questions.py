@@ -31,9 +31,9 @@ def find_event(name: str, values: Sequence[str], *, has_time: bool) -> tuple[str
         if without and event:
             if pair is not _FLAGS or not has_time:
                 return event[0], True
-            return None if _NO_EVENT_NAME.search(name_words(name)) else event[0], bool(
-                _EVENT_NAME.fullmatch(name_words(name))
-            )
+            spaced = name_words(name)
+            if not _NO_EVENT_NAME.search(spaced):
+                return event[0], bool(_EVENT_NAME.fullmatch(spaced))
     return None, False
 
 

@@ -133,3 +133,10 @@ def test_search_finds_close_cuts_of_two_partitions_and_nothing_else():
         )
         is_close = np.diff(np.unique([0, *cuts[0], *cuts[1], 400])).min() < 10
         assert bool(find_short_combination(sets @ sets.T)) == is_close, cuts
+
+
+def test_search_that_does_not_end_clears_no_set(monkeypatch):
+    gram = np.array([[100, 60], [60, 60]])
+    assert not find_short_combination(gram)
+    monkeypatch.setattr("appliance.analysis.statistics.differencing._MAX_SWEEPS", 1)
+    assert find_short_combination(gram) == [0, 1]
