@@ -111,10 +111,10 @@ def limited_sites(reports: Mapping[NodeName, SiteReport], settings: Aggregation)
     return sorted(site for site, norms in allowed_norms(reports, settings).items() if norms != reports[site].norms)
 
 
-def exceeds_limits(mean: Norms, reports: Mapping[NodeName, SiteReport], settings: Aggregation) -> bool:
-    """Return whether a weighted mean of deltas is longer than the triangle inequality permits."""
+def mean_limits(reports: Mapping[NodeName, SiteReport], settings: Aggregation) -> Norms:
+    """Return the norms that the triangle inequality permits for the weighted mean of the deltas."""
     weights, allowed = site_weights(reports, settings), allowed_norms(reports, settings)
     scale = SUM_TOLERANCE / sum(weights.values())
     parameters = scale * math.fsum(weights[site] * norms.parameters for site, norms in allowed.items())
     batch_norm = scale * math.fsum(weights[site] * norms.batch_norm for site, norms in allowed.items())
-    return mean.parameters > parameters or mean.batch_norm > batch_norm
+    return Norms(parameters, batch_norm)

@@ -3,6 +3,7 @@
 import math
 
 from appliance.common.sizes import MODELS_PER_ROUND
+from appliance.protocol.model_metadata import ENCODING_BITS
 from appliance.protocol.study import Study
 
 SLOWEST_LINK_BYTES_PER_S = 10e6 / 8
@@ -19,11 +20,15 @@ def round_disk_bytes(study: Study, model_bytes: int) -> int:
     return (MODELS_PER_ROUND - 1) * model_bytes + global_model_bytes(study, model_bytes)
 
 
-def bottleneck_bytes(study: Study, model_bytes: int, sites: int, owners: int) -> float:
-    """Return the bytes that the busiest link carries, one after the other, in a round with this many shard owners."""
+def bottleneck_bytes(study: Study, model_bytes: int, sites: int, owners: int, exact_bytes: int = 0) -> float:
+    """Return the bytes that the busiest link carries, one after the other, in a round with this many shard owners.
+
+    ``exact_bytes`` of the model are not compressed in a sum.
+    """
+    ratio = ENCODING_BITS[study.delivery.compression] / 32
     if study.privacy.exchange == "sum":
-        return 2 * (sites - 1) * model_bytes / max(1, owners)
-    return (sites - 1) * (model_bytes + global_model_bytes(study, model_bytes))
+        return 2 * (sites - 1) * (exact_bytes + ratio * (model_bytes - exact_bytes)) / max(1, owners)
+    return (sites - 1) * (ratio * model_bytes + global_model_bytes(study, model_bytes))
 
 
 def suggested_deadline_s(round_s: float) -> int:

@@ -37,7 +37,8 @@ MAX_METRICS = 8
 MetricNames = Annotated[tuple[MetricName, ...], Meta(max_length=MAX_METRICS)]
 
 Encoding = Literal["float32", "float16", "int8"]
-"""The wire encoding of an update's weights (``appliance.federation.sealed.compression``)."""
+"""The wire encoding of an update's weights (``sealed.compression`` and ``secagg.quantization``)."""
+ENCODING_BITS: dict[Encoding, int] = {"float32": 32, "float16": 16, "int8": 8}
 
 
 RoundKind = Literal["describe", "train", "judge", "analyze"]

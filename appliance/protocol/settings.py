@@ -8,7 +8,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 
 from appliance.common.ids import DataName, Digest, NodeName
 from appliance.protocol.metrics import BUILTIN_METRICS, REGRESSION_METRICS, MetricDirection, MetricSpec
-from appliance.protocol.model_metadata import MAX_SAMPLES, Encoding, MetricName
+from appliance.protocol.model_metadata import ENCODING_BITS, MAX_SAMPLES, Encoding, MetricName
 from appliance.protocol.strategies import OPTIMIZER_KEYS, STRATEGIES, StrategySpec
 from appliance.protocol.study_kinds.registry import NAMED_KINDS
 
@@ -400,7 +400,7 @@ class Envelopes(Section, frozen=True):
 
 
 class Delivery(Section, frozen=True):
-    """Anonymous delivery of updates: the leader must not learn which site sent which update.
+    """The delivery of updates. ``mode`` and ``window_s`` hide from the leader which site sent which sealed update.
 
     Attributes:
         mode: the last peer on the anonymous route sends the envelope to the leader only (``direct``), or to all nodes
@@ -408,12 +408,17 @@ class Delivery(Section, frozen=True):
         window_s: once all nodes have finished training, or shortly before the deadline, each update is sent at a random
             time within this window. With 0, it is sent as soon as it is ready, and its timing may reveal its sender.
         compression: the encoding of updates. ``float32`` is lossless. The others quantize the difference to the base
-            model, with error feedback in the next round.
+            model: sealed updates with error feedback in the next round, and masked ones with stochastic rounding.
     """
 
     mode: Literal["direct", "broadcast"] = "direct"
     window_s: NonNegative = 2.0
     compression: Encoding = "float32"
+
+    @property
+    def max_summed_sites(self) -> int:
+        """The most updates in a secure sum. Each needs room to round up, which may take a quarter of the range."""
+        return int(2 ** (ENCODING_BITS[self.compression] - 3))
 
 
 ExchangeName = Literal["sealed", "sum"]

@@ -14,7 +14,7 @@ from appliance.protocol.strategies import STRATEGIES
 from appliance.protocol.study import Study
 from appliance.protocol.study_kinds.kind import TRUSTED_SITES_HINT
 from appliance.protocol.tree_settings import UNTRAINED_ROUNDS
-from appliance.protocol.versioning import STUDY_SITES_VERSION
+from appliance.protocol.versioning import COMPRESSED_SUM_VERSION, PROTOCOL_VERSION, STUDY_SITES_VERSION
 
 MAX_STUDY_BYTES = 16 * 1024
 """The size limit of an encoded study, which is stored in the consensus log and sent to each new member."""
@@ -39,10 +39,10 @@ def stored_study_error(study: Study, protocol: int) -> str:
     """Like ``find_study_error``, but return the message in the legacy wording that the replicated state stores."""
     if study.privacy.sites and study.kind.has_model and protocol < STUDY_SITES_VERSION:
         return 'privacy.sites: has an effect only with task.kind = "analysis"; remove this key'
-    return next(_study_errors(study, None), "")
+    return next(_study_errors(study, None, protocol), "")
 
 
-def _study_errors(study: Study, members: int | None) -> Iterator[str]:
+def _study_errors(study: Study, members: int | None, protocol: int = PROTOCOL_VERSION) -> Iterator[str]:
     # The messages that do not depend on ``members``, here and in the helpers below, must stay byte for byte. If an
     # invalid study is committed, its error becomes replicated state, whose hash nodes of different releases compare.
     rounds, aggregation, privacy = study.rounds, study.aggregation, study.privacy
@@ -63,7 +63,7 @@ def _study_errors(study: Study, members: int | None) -> Iterator[str]:
             'file, or another study, such as "study:NAME"'
         )
     if privacy.exchange == "sum":
-        yield from _secagg_errors(study, members)
+        yield from _secagg_errors(study, members, protocol)
     elif privacy.shares_site_metrics:
         yield 'privacy.site_metrics: needs privacy.exchange = "sum", because sealed updates are anonymous'
     if privacy.epsilon is not None:
@@ -173,7 +173,7 @@ def find_unknown_site_error(study: Study, members: Collection[NodeName]) -> str:
     return f"{key}: {format_names(unknown)} {verb}; the members are {format_names(members)}"
 
 
-def _secagg_errors(study: Study, members: int | None) -> Iterator[str]:
+def _secagg_errors(study: Study, members: int | None, protocol: int) -> Iterator[str]:
     strategy, privacy = study.aggregation.strategy, study.privacy
     if study.aggregation.spec.is_robust:
         # A later strategy must not change the stored message.
@@ -182,12 +182,27 @@ def _secagg_errors(study: Study, members: int | None) -> Iterator[str]:
             f"aggregation.strategy: {strategy} compares single updates, and with privacy.exchange = "
             f'"sum" nobody sees any; take {", ".join(others)} or {last}'
         )
-    if study.delivery != Delivery():
+    if study.delivery.compression != "float32" and protocol >= COMPRESSED_SUM_VERSION:
+        yield from _compression_errors(study, members)
+    elif study.delivery != Delivery():
         yield 'delivery: has no effect with privacy.exchange = "sum"; remove this section'
     if members is not None and (needed := privacy.threshold(members)) > members:
         yield (
             f"privacy.colluding: unmasking a sum needs {needed} members, and the cluster has only {members}; "
             "lower privacy.colluding"
+        )
+
+
+def _compression_errors(study: Study, members: int | None) -> Iterator[str]:
+    delivery = study.delivery
+    for key in ("mode", "window_s"):
+        if getattr(delivery, key) != getattr(Delivery(), key):
+            yield f'delivery.{key}: has no effect with privacy.exchange = "sum"; remove this key'
+    trainers = len(study.privacy.sites or ()) or members or 0
+    if (trainers := trainers - len(study.validation_sites)) > delivery.max_summed_sites:
+        yield (
+            f"delivery.compression: {delivery.compression} is too narrow for a sum of {trainers} sites, because it "
+            f'allows at most {delivery.max_summed_sites}; use "float16"'
         )
 
 

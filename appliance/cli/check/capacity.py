@@ -3,7 +3,11 @@
 import contextlib
 import os
 import shutil
+import textwrap
 from collections.abc import Iterator
+from dataclasses import dataclass
+
+from msgspec.structs import replace
 
 from appliance.cli.shared.disclosure import format_warning
 from appliance.common.errors import OperatorError
@@ -17,9 +21,13 @@ from appliance.protocol.capacity import (
     round_disk_bytes,
     suggested_deadline_s,
 )
+from appliance.protocol.settings import Delivery
 from appliance.protocol.study import Study
 from appliance.sdk.client import NodeApi
 from appliance.sdk.views.status import NetworkView
+
+MIN_SAVING_S = 20.0
+"""Compression is suggested if it saves this much time in each round."""
 
 
 def observed_network(config: Config) -> NetworkView | None:
@@ -29,8 +37,62 @@ def observed_network(config: Config) -> NetworkView | None:
     return None
 
 
-def capacity_warnings(config: Config, study: Study, model_bytes: int, network: NetworkView | None) -> Iterator[str]:
-    """Yield warnings about a model of this size. Raises OperatorError if this node can't train it at all."""
+@dataclass(frozen=True, slots=True)
+class _Links:
+    """The cluster's links. ``bytes_per_s`` is None unless the node has measured it."""
+
+    bytes_per_s: float | None
+    sites: int
+    owners: int
+
+    @classmethod
+    def observe(cls, config: Config, network: NetworkView | None) -> "_Links":
+        bytes_per_s, routes = (None, []) if network is None else (network.bytes_per_s, list(network.routes.values()))
+        sites = len(routes) + 1 if routes else len(config.cluster.members)
+        outbound_only = sum(route.is_indirect for route in routes)
+        outbound_only += any(route.kind == "relayed" for route in routes)  # then so is this node
+        return cls(bytes_per_s, sites, sites - outbound_only)
+
+    @property
+    def text(self) -> str:
+        rate = format_rate(self.bytes_per_s or SLOWEST_LINK_BYTES_PER_S)
+        return f"at the measured {rate}" if self.bytes_per_s else f"if a link has only {rate}"
+
+    def transfer_s(self, study: Study, model_bytes: int, exact_bytes: int) -> float:
+        size = bottleneck_bytes(study, model_bytes, self.sites, self.owners, exact_bytes)
+        return size / (self.bytes_per_s or SLOWEST_LINK_BYTES_PER_S)
+
+
+def compression_hints(
+    config: Config, study: Study, model_bytes: int, network: NetworkView | None, exact_bytes: int = 0
+) -> Iterator[str]:
+    """Yield a suggestion to compress an exact sum, if that would shorten its transfers enough."""
+    is_exact_sum = study.privacy.exchange == "sum" and study.delivery.compression == "float32"
+    if not is_exact_sum or study.has_trees or study.is_evaluation_only:
+        return
+    links, narrow = _Links.observe(config, network), Delivery(compression="int8")
+    sites = len(study.privacy.sites or ()) or links.sites
+    width = (
+        narrow if sites - len(study.validation_sites) <= narrow.max_summed_sites else Delivery(compression="float16")
+    )
+    before_s, after_s = (
+        links.transfer_s(each, model_bytes, exact_bytes) for each in (study, replace(study, delivery=width))
+    )
+    if before_s - after_s >= max(MIN_SAVING_S, before_s / 4):
+        text = (
+            f"Note: {links.text}, a round transfers for {format_duration(before_s)}. With "
+            f'delivery.compression = "{width.compression}", which adds rounding noise, it is {format_duration(after_s)}'
+        )
+        yield textwrap.fill(text, 79, subsequent_indent="  ")
+
+
+def capacity_warnings(
+    config: Config, study: Study, model_bytes: int, network: NetworkView | None, exact_bytes: int = 0
+) -> Iterator[str]:
+    """Yield warnings about a model of this size. Raises OperatorError if this node can't train it at all.
+
+    ``exact_bytes`` of it can't be compressed.
+    """
     size, global_bytes = format_size(model_bytes), global_model_bytes(study, model_bytes)
     if config.max_model_bytes is not None and global_bytes > config.max_model_bytes:
         problem = f"the global model of {format_size(global_bytes)} exceeds envelopes.max_message_mib"
@@ -47,15 +109,11 @@ def capacity_warnings(config: Config, study: Study, model_bytes: int, network: N
             f"the retained models can grow to {format_size(needed)}, and {disk}; "
             "free some space, or lower models.keep, models.hourly and models.daily"
         )
-    bytes_per_s, routes = (None, []) if network is None else (network.bytes_per_s, list(network.routes.values()))
-    rate, sites = bytes_per_s or SLOWEST_LINK_BYTES_PER_S, len(routes) + 1 if routes else len(config.cluster.members)
-    outbound_only = sum(route.is_indirect for route in routes)
-    outbound_only += any(route.kind == "relayed" for route in routes)  # then so is this node
-    transfer_s = bottleneck_bytes(study, model_bytes, sites, sites - outbound_only) / rate
+    links = _Links.observe(config, network)
+    transfer_s = links.transfer_s(study, model_bytes, exact_bytes)
     if transfer_s > study.rounds.deadline_s and not study.is_evaluation_only:
-        links = f"at the measured {format_rate(rate)}" if bytes_per_s else f"if a link has only {format_rate(rate)}"
         yield format_warning(
-            f"{links}, a round with a model of {size} transfers for {format_duration(transfer_s)}, which "
+            f"{links.text}, a round with a model of {size} transfers for {format_duration(transfer_s)}, which "
             f"exceeds rounds.deadline_s = {study.rounds.deadline_s:g}; set it to {suggested_deadline_s(transfer_s)} "
             "plus the time of a round's training"
         )

@@ -24,6 +24,7 @@ from appliance.common.errors import ApplianceError, OperatorError, StateError
 from appliance.common.ids import compute_digest
 from appliance.config.config import Config
 from appliance.config.toml import read_config_text
+from appliance.federation.secagg.encoding import incompressible_bytes
 from appliance.protocol.study import InitialModel, Study
 from appliance.site.client import INSTALLED
 from appliance.trainer.privacy.restore_record import RECORD_NAME
@@ -33,10 +34,15 @@ TRAINER_ENVIRONMENT = Path("/etc/sysconfig/p2pfl-trainer")
 
 
 class DryRun(Struct, frozen=True):
-    """A dry run's report, and its initial model's metadata, which is empty for an analysis."""
+    """A dry run's report, and its initial model's metadata, which is empty for an analysis.
+
+    Attributes:
+        exact_bytes: the part of the model that a sum does not compress.
+    """
 
     report: str
     model: InitialModel = InitialModel(compute_digest(b""))
+    exact_bytes: int = 0
 
 
 class _Failure(Struct, frozen=True):
@@ -73,7 +79,7 @@ def dry_run(config: Config, study: Study, initial: bytes | None, python: str = "
         result, failure = msgspec.msgpack.decode(response.read_bytes(), type=tuple[DryRun, _Failure | None])
     if failure is not None:
         raise (CodeMismatchError if failure.is_code_mismatch else OperatorError)(failure.reason)
-    return DryRun("\n".join([*report_rows("python", [python]), result.report]), result.model)
+    return DryRun("\n".join([*report_rows("python", [python]), result.report]), result.model, result.exact_bytes)
 
 
 def _serve(directory: Path) -> None:
@@ -117,7 +123,7 @@ def _run_training(config: Config, study: Study, initial: bytes | None) -> DryRun
             rounding = rounding_report(study.privacy, training, validation)
             warning = no_metrics_warning(study.privacy, validation, MIN_VALIDATION_SAMPLES)
             lines = [report, *report_rows("columns", columns), *report_rows("rounding", rounding), warning]
-            return DryRun("\n".join(filter(None, lines)), metadata)
+            return DryRun("\n".join(filter(None, lines)), metadata, incompressible_bytes(model))
         except StateError as error:  # the operator must find the ledger, not its copy
             raise OperatorError(str(error.for_original(f"{trainer_dir(config)}/privacy", f"{cache}/privacy"))) from None
 

@@ -9,6 +9,7 @@ from appliance.common.ids import compute_digest
 from appliance.common.sizes import format_size
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.config import Config
+from appliance.federation.secagg.encoding import incompressible_bytes
 from appliance.local.simulation.program_site import ProgramSite
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.study import InitialModel, Study
@@ -35,4 +36,5 @@ def dry_run_program(config: Config, study: Study, bundle: Bundle, initial: bytes
     }
     order = site.order
     report = "\n".join(row for heading, text in rows.items() for row in report_rows(heading, [text]))
-    return DryRun(report, InitialModel(compute_digest(model), order.task, order.classes, 0, len(model), order.metrics))
+    metadata = InitialModel(compute_digest(model), order.task, order.classes, 0, len(model), order.metrics)
+    return DryRun(report, metadata, incompressible_bytes(model))

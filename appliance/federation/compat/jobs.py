@@ -1,37 +1,59 @@
 """The blocking work of secure aggregation, extended to the cohorts and sums of protocol 1."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Mapping
 
 import msgspec
 
 from appliance.aggregation.lazy_arrays import chunk_slices
 from appliance.aggregation.update_size import CHUNK_SIZE
-from appliance.aggregation.wide_ring import WORD_BYTES, Words, add_words, to_words
+from appliance.aggregation.wide_ring import WORD_BYTES, add_words, to_words
+from appliance.cluster.crypto.envelope.keys import Suite
 from appliance.common.ids import Digest, NodeName
+from appliance.common.random import RandomBytes
 from appliance.federation.compat import encoding
 from appliance.federation.secagg.decoding import DecodedSum
 from appliance.federation.secagg.encoding import VectorLayout
-from appliance.federation.secagg.jobs import OpenedUpdate, SecAggJobs, UnmaskingReader
+from appliance.federation.secagg.jobs import SecAggJobs, UnmaskingReader
+from appliance.federation.secagg.masked_vector import MaskedInput
 from appliance.federation.secagg.masking import MaskAgreement
 from appliance.federation.secagg.shards import VectorShape
+from appliance.federation.storage.models import ModelStore, UpdateStore
 from appliance.federation.studies.round_plan import RoundPlan
 from appliance.protocol.model_metadata import MaskedSum
 from appliance.protocol.secagg_messages import Cohort, Ranges
+from appliance.system.checksummed import Absent
+from appliance.system.temp_files import SpoolFile
 
 
 class CompatibleSecAggJobs(SecAggJobs):
     """Uses the encoding that a cohort or a committed sum names, which may be older than the cluster's protocol."""
 
-    def input_vector(
-        self, update: OpenedUpdate, plan: RoundPlan, agreement: MaskAgreement, ranges: Ranges | None
-    ) -> Iterator[Words]:
+    def __init__(
+        self,
+        models: ModelStore,
+        updates: UpdateStore,
+        spool: Callable[[int], SpoolFile],
+        random: RandomBytes,
+        suite: Suite = "rsa",
+    ) -> None:
+        """``spool`` creates a temporary file for a masked update of a given size."""
+        super().__init__(models, updates, random, suite)
+        self._spool = spool
+
+    def mask(self, agreement: MaskAgreement, plan: RoundPlan, ranges: Ranges | None = None) -> MaskedInput | Absent:
         cohort = agreement.cohort
         if not _is_protocol_1(cohort):
-            return super().input_vector(update, plan, agreement, ranges)
+            return super().mask(agreement, plan, ranges)
+        update = self._pending_update(plan)
+        if isinstance(update, Absent):
+            return update
         record = msgspec.structs.replace(update.record, weights=update.weights.view())
         base = self._models.require(plan.base, "the base model")
         encoding.check_scale(record, plan, base, len(cohort.members))
-        return encoding.input_vector(record, plan, base, len(cohort.members))
+        masks, file = agreement.create_masks(), self._spool(self.vector_shape(plan, cohort).size)
+        for chunk in encoding.input_vector(record, plan, base, len(cohort.members)):
+            file.write(masks.apply(chunk).data.cast("B"))
+        return file.buffer()
 
     def vector_shape(self, plan: RoundPlan, cohort: Cohort | MaskedSum) -> VectorShape:
         if not _is_protocol_1(cohort):

@@ -8,6 +8,7 @@ from appliance.federation.rounds.actions import Aggregate
 from appliance.federation.runtime.handler import Context
 from appliance.federation.secagg.aggregator import MaskedUpdateReceived
 from appliance.federation.secagg.aggregator_handler import SecAggAggregatorHandler, check_length
+from appliance.federation.secagg.masked_vector import MaskedInput
 from appliance.federation.secagg.masking import MaskAgreement
 from appliance.federation.secagg.participant_handler import SecAggParticipantHandler
 from appliance.federation.secagg.shard_handler import ShardHandler
@@ -19,11 +20,11 @@ from appliance.system.file_buffer import FileBuffer
 class CompatibleParticipantHandler(SecAggParticipantHandler):
     """Sends the masked update to the leader if the cohort has no shard owners."""
 
-    def _deliver(self, agreement: MaskAgreement, masked: FileBuffer) -> None:
-        if agreement.cohort.owners:
-            super()._deliver(agreement, masked)
-        else:
+    def _deliver(self, agreement: MaskAgreement, masked: MaskedInput) -> None:
+        if isinstance(masked, FileBuffer):
             self._submit(MaskedUpdate(agreement.cohort_id, masked.view()), self._core.transfer)
+        else:
+            super()._deliver(agreement, masked)
 
     def on_ack(self, peer: NodeName, ack: MaskedUpdateAck) -> None:
         """Stop resending the masked update once the leader has it."""

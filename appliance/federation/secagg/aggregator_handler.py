@@ -70,11 +70,12 @@ class SecAggAggregatorHandler(Handler):
         if self._ranges is not None:
             self._mesh.send(peer, self._ranges)
             return
-        check_length("masked range vector", len(message.numbers), WORD_BYTES * range_ring(self._shape.tensors).size)
+        tensors, grid = self._shape.tensors, self._shape.grid
+        check_length("masked range vector", len(message.numbers), WORD_BYTES * range_ring(tensors, grid).size)
         self._masked_ranges.setdefault(peer, message.numbers)
         if len(self._masked_ranges) == len(cohort.members):
             vectors = map(to_words, self._masked_ranges.values())
-            self._ranges = agree_on_ranges(message.roster, vectors, self._shape.tensors)
+            self._ranges = agree_on_ranges(message.roster, vectors, tensors, grid)
             for member in cohort.members:
                 self._mesh.send(member, self._ranges)
         self._dispatch(

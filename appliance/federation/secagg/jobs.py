@@ -4,14 +4,11 @@ Jobs may run on any thread.
 """
 
 import functools
-from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
-import numpy as np
-
 from appliance.aggregation.counts import Counts
-from appliance.aggregation.lazy_arrays import chunk_slices
-from appliance.aggregation.update_size import CHUNK_SIZE, UpdateSize
+from appliance.aggregation.lazy_arrays import LazyArray
+from appliance.aggregation.update_size import UpdateSize
 from appliance.aggregation.wide_ring import WORD_BYTES, WideRing, Words, to_words
 from appliance.cluster.crypto.envelope.keys import Suite
 from appliance.cluster.crypto.envelope.padding import pad, padded_length
@@ -24,6 +21,7 @@ from appliance.federation.runtime.envelopes import seal_to_leader
 from appliance.federation.secagg import analysis_sums
 from appliance.federation.secagg.decoding import DecodedSum, InvalidSumError, decode_sum
 from appliance.federation.secagg.encoding import InputEncoder, LocalResult, VectorLayout
+from appliance.federation.secagg.masked_vector import MaskedInput, MaskedVector, RandomVector
 from appliance.federation.secagg.masking import MaskAgreement, Masks
 from appliance.federation.secagg.ranges import range_ring
 from appliance.federation.secagg.shards import VectorShape
@@ -35,7 +33,6 @@ from appliance.protocol.model_metadata import MaskedSum, SiteReport
 from appliance.protocol.secagg_messages import Cohort, Ranges, UnmaskShares
 from appliance.system.checksummed import Absent
 from appliance.system.file_buffer import FileBuffer
-from appliance.system.temp_files import SpoolFile
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,15 +66,12 @@ class SecAggJobs:
         self,
         models: ModelStore,
         updates: UpdateStore,
-        spool: Callable[[int], SpoolFile],
         random: RandomBytes,
         suite: Suite = "rsa",
     ) -> None:
-        """``spool`` creates a temporary file for a masked update of a given size."""
         self._suite = suite
         self._models = models
         self._updates = updates
-        self._spool = spool
         self._random = random
         self._measured: dict[bytes, UpdateSize] = {}
         """The size of the latest update, by its id."""
@@ -94,42 +88,33 @@ class SecAggJobs:
             return update
         encoder = self._encoder(update, plan)
         vector = encoder.range_vector(agreement.node, agreement.cohort.reports or {}, self._random)
-        return agreement.create_range_masks().apply(vector, range_ring(len(encoder.size.max_changes))).tobytes()
+        ring = range_ring(len(encoder.layout.tensors), encoder.layout.grid)
+        return agreement.create_range_masks().apply(vector, ring).tobytes()
 
-    def mask(self, agreement: MaskAgreement, plan: RoundPlan, ranges: Ranges | None = None) -> FileBuffer | Absent:
-        """Mask the pending update into a temporary file, and return its content. ``ranges``: as the cohort agreed."""
+    def mask(self, agreement: MaskAgreement, plan: RoundPlan, ranges: Ranges | None = None) -> MaskedInput | Absent:
+        """Return the pending update with its masks. ``ranges``: as the cohort agreed."""
         update = self._pending_update(plan)
         if isinstance(update, Absent):
             return update
-        chunks = self.input_vector(update, plan, agreement, ranges)
-        shape = self.vector_shape(plan, agreement.cohort)
-        masks, file = agreement.create_masks(ranges), self._spool(shape.size)
-        file.write(masks.apply(next(chunks), shape.header).tobytes())
-        for chunk in chunks:
-            file.write(masks.apply(chunk).data.cast("B"))
-        return file.buffer()
+        vector, shape = self.input_vector(update, plan, agreement, ranges), self.vector_shape(plan, agreement.cohort)
+        return MaskedVector(vector, shape.header, agreement.create_masks(ranges))
 
     def input_vector(
         self, update: OpenedUpdate, plan: RoundPlan, agreement: MaskAgreement, ranges: Ranges | None
-    ) -> Iterator[Words]:
-        """Return an update's unmasked input: the header, then the rest chunk by chunk."""
+    ) -> LazyArray:
+        """Return the words of an update's unmasked input."""
         cohort, site = agreement.cohort, agreement.node
         if cohort.question is not None:
-            return iter([analysis_sums.input_vector(update.weights.view(), cohort.question)])
+            return analysis_sums.input_vector(update.weights.view(), cohort.question)
         encoder, reports = self._encoder(update, plan), cohort.reports or {}
         if ranges is not None and not encoder.fits(site, reports, ranges):
             # Invalidate the sum. A refusal would tell a Byzantine leader the size of this update, and zeros would leave
             # it a sum of the other members alone.
-            return self._random_vector(self._layout(plan))
+            return RandomVector(encoder.layout.words, self._random(32))
         # The difference from the first sum on this base model would be the exact statistics of the sites that left.
         is_first_cohort = plan.first_cohort in (None, cohort.members)
-        return encoder.vector(site, reports, ranges, with_evaluation=is_first_cohort)
-
-    def _random_vector(self, layout: VectorLayout) -> Iterator[Words]:
-        noise = Masks(added=[self._random(32)])
-        yield noise.apply(np.zeros(layout.header.size, np.uint32))
-        for chunk in chunk_slices(layout.words - layout.header.size, CHUNK_SIZE):
-            yield noise.apply(np.zeros(chunk.stop - chunk.start, np.uint32))
+        sites = len(plan.study.training_sites(cohort.members))
+        return encoder.vector(site, reports, ranges, sites, random=self._random, with_evaluation=is_first_cohort)
 
     def _pending_update(self, plan: RoundPlan) -> OpenedUpdate | Absent:
         opened = self._updates.open()
@@ -163,7 +148,7 @@ class SecAggJobs:
             return analysis_sums.vector_shape(cohort.question)
         base = self._models.open_unverified(plan.base) if plan.kind == "train" else b""
         layout = VectorLayout(plan, base)
-        return VectorShape(WORD_BYTES * layout.words, layout.header, len(layout.tensors))
+        return VectorShape(WORD_BYTES * layout.words, layout.header, len(layout.tensors), layout.grid)
 
     def unmask(self, masked_sum: MaskedSum, seeds: list[bytes], plan: RoundPlan) -> UnmaskedSum:
         """Remove the self-masks from a committed sum, and compute and durably store the resulting model.

@@ -21,6 +21,8 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from numpy.typing import NDArray
 
+from appliance.aggregation.lazy_arrays import chunk_slices
+from appliance.aggregation.update_size import CHUNK_SIZE
 from appliance.aggregation.wide_ring import WORD_BYTES, WideRing, Words
 from appliance.common.errors import RemoteError
 from appliance.common.ids import NodeName
@@ -28,32 +30,39 @@ from appliance.common.random import RandomBytes
 from appliance.federation.secagg.shamir import SECRET_BYTES, create_shares
 from appliance.protocol.secagg_messages import AdvertiseKeys, Cohort, Ranges, SeedShare
 
+_AES_BLOCK_BYTES = 16
+_ZEROS = memoryview(bytes(WORD_BYTES * CHUNK_SIZE))
+
 
 class Masks:
     """Pseudorandom mask streams (AES-256-CTR) that are applied together. A key must mask only one vector."""
 
-    def __init__(self, added: Iterable[bytes] = (), subtracted: Iterable[bytes] = ()) -> None:
-        """Start one stream per 32-byte key."""
-        self._added = [_prg(key) for key in added]
-        self._subtracted = [_prg(key) for key in subtracted]
-        self._zeros, self._output = memoryview(b""), bytearray(AES.block_size // 8)
+    def __init__(self, added: Iterable[bytes] = (), subtracted: Iterable[bytes] = (), start: int = 0) -> None:
+        """Start one stream per 32-byte key, at the word ``start`` of the vector."""
+        self._keys = added, subtracted = list(added), list(subtracted)
+        self._streams: list[tuple[CipherContext, np.ufunc]] = [(_prg(key, start), np.add) for key in added]
+        self._streams += [(_prg(key, start), np.subtract) for key in subtracted]
+
+    def from_word(self, start: int) -> "Masks":
+        """Return the same masks, independently positioned at another word."""
+        return Masks(*self._keys, start)
 
     def apply(self, chunk: Words, ring: WideRing | None = None) -> Words:
         """Apply the masks to the next chunk of the vector. ``ring`` is its layout if it has wide integers."""
-        size = WORD_BYTES * chunk.size
-        if len(self._zeros) < size:
-            self._zeros, self._output = memoryview(bytes(size)), bytearray(size + AES.block_size // 8)
-        zeros, mask = self._zeros[:size], np.frombuffer(self._output, "<u4", chunk.size)
         masked: NDArray[Any] = chunk.astype(np.uint32 if ring is None else np.int64)
-        for streams, operation in ((self._added, np.add), (self._subtracted, np.subtract)):
-            for stream in streams:
-                stream.update_into(zeros, self._output)
-                operation(masked, mask, out=masked)
+        output = np.empty(min(chunk.size, CHUNK_SIZE) + _AES_BLOCK_BYTES // WORD_BYTES, "<u4")
+        for piece in (masked[each] for each in chunk_slices(chunk.size, CHUNK_SIZE)):
+            for stream, operation in self._streams:
+                stream.update_into(_ZEROS[: WORD_BYTES * piece.size], output.data.cast("B"))
+                operation(piece, output[: piece.size], out=piece)
         return masked if ring is None else ring.reduce(masked)
 
 
-def _prg(key: bytes) -> CipherContext:
-    return Cipher(AES(key), CTR(bytes(16))).encryptor()
+def _prg(key: bytes, start: int) -> CipherContext:
+    counter, skipped = divmod(WORD_BYTES * start, _AES_BLOCK_BYTES)
+    stream = Cipher(AES(key), CTR(counter.to_bytes(_AES_BLOCK_BYTES, "big"))).encryptor()
+    stream.update(bytes(skipped))
+    return stream
 
 
 COMMITMENT_BYTES = 32

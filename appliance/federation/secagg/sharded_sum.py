@@ -13,11 +13,11 @@ from appliance.cluster.mesh.meter import Transfer
 from appliance.common.errors import RemoteError
 from appliance.common.ids import NodeName
 from appliance.common.zero_copy import CHUNK_BYTES, Buffer, BufferChain, BufferSlice
+from appliance.federation.secagg.masked_vector import MaskedInput
 from appliance.federation.secagg.shard_statements import ShardSigner
 from appliance.federation.secagg.shards import VectorShape
 from appliance.protocol.secagg_messages import Cohort, ShardDigest, decode_shard_digest
 from appliance.protocol.transfer_messages import BlobRequest
-from appliance.system.file_buffer import FileBuffer
 from appliance.system.temp_files import IncomingFile
 
 STATEMENT_BYTES = 4608
@@ -42,7 +42,7 @@ class ShardedSum:
         self._signer = signer
         self._awaits = awaits
         self._loop = asyncio.get_running_loop()
-        self.masked: asyncio.Future[FileBuffer | None] = self._loop.create_future()
+        self.masked: asyncio.Future[MaskedInput | None] = self._loop.create_future()
         self._own_sum: asyncio.Future[Buffer | None] = self._loop.create_future()
         self._shards: asyncio.Future[dict[NodeName, range]] = self._loop.create_future()
         self.statements: dict[NodeName, ShardDigest] = {}
@@ -73,7 +73,7 @@ class ShardedSum:
         return None if masked is None or shard is None else BufferSlice(masked, shard.start, shard.stop)
 
     def release_masked_update(self) -> None:
-        """Stop serving the masked update, which frees its file."""
+        """Stop serving the masked update, and release its keys and files."""
         if self.masked.done():
             if (masked := self.masked.result()) is not None:
                 masked.discard()

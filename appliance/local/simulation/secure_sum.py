@@ -1,8 +1,10 @@
 """One round of secure aggregation in a simulation: a cluster's encoding, range agreement and decoding, without masks.
 
-Masks cancel exactly, so the result is bit for bit that of a cluster with the same updates.
+Masks cancel exactly, so the result is bit for bit that of a cluster with the same updates. With compression, it
+has other rounding noise, which is seeded.
 """
 
+import random
 import secrets
 from collections.abc import Iterator, Mapping
 
@@ -47,10 +49,13 @@ class SimulatedSum:
         layout, encoders, ranges = self._layout, self._encoders, None
         if layout.plan.kind == "train":
             vectors = (each.range_vector(site, self.reports, secrets.token_bytes) for site, each in encoders.items())
-            ranges = agree_on_ranges(bytes(32), vectors, len(layout.tensors))
+            ranges = agree_on_ranges(bytes(32), vectors, len(layout.tensors), layout.grid)
         headers, total = [], np.zeros(layout.words - layout.header.size, np.uint32)
+        parts = [slice(0, layout.header.size), *(slice(block.start, block.stop) for block in layout.blocks)]
+        rounding = random.Random(f"{layout.plan.study.training.seed} {layout.plan.round}")  # noqa: S311 - not a secret
         for site, encoder in encoders.items():
-            chunks, offset = behavior.vector(site, layout.plan, encoder.vector(site, self.reports, ranges)), 0
+            vector = encoder.vector(site, self.reports, ranges, len(encoders), random=rounding.randbytes)
+            chunks, offset = behavior.vector(site, layout.plan, map(vector.__getitem__, parts)), 0
             headers.append(next(chunks))
             for chunk in chunks:
                 total[offset : offset + chunk.size] += chunk

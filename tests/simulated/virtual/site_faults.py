@@ -55,7 +55,7 @@ def mask_garbage(cluster: Cluster, name: NodeName) -> None:
     """Mask random words instead of the update, as a node with damaged memory would."""
     jobs, random = cluster[name]._services.secagg_jobs, np.random.default_rng(0)
     vector = jobs.input_vector
-    vars(jobs)["input_vector"] = lambda *job: (random.integers(0, 2**32, part.size, np.uint32) for part in vector(*job))
+    vars(jobs)["input_vector"] = lambda *job: random.integers(0, 2**32, len(vector(*job)), np.uint32)
 
 
 def repair(cluster: Cluster, name: NodeName) -> None:

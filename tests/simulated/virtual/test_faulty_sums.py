@@ -129,9 +129,9 @@ async def test_contradictory_counts_are_reported_on_every_node(tmp_path):
         vector = jobs.input_vector
 
         def more_correct_than_rows(*job):
-            header, *rest = vector(*job)
-            header[-2] = 60_000  # the low word of ``Counts.right``
-            return iter([header, *rest])
+            words = vector(*job)
+            words.header[-2] = 60_000  # the low word of ``Counts.right``
+            return words
 
         vars(jobs)["input_vector"] = more_correct_than_rows
         await cluster.run_rounds(2)

@@ -10,8 +10,8 @@ from appliance.aggregation.norm_limits import (
     BATCH_NORM_SLACK,
     PARAMETER_SLACK,
     allowed_norms,
-    exceeds_limits,
     limited_sites,
+    mean_limits,
     round_up_norm,
     site_weights,
     with_min_limits,
@@ -93,6 +93,5 @@ def test_batch_norm_statistics_have_their_own_limit() -> None:
     assert limited_sites(claimed | {"a": SiteReport(100, norms=Norms(1, 1024 * BATCH_NORM_SLACK))}, DEFAULT) == []
 
 
-@pytest.mark.parametrize(("mean", "exceeds"), [(Norms(1.25), False), (Norms(1.3), True), (Norms(0, 1e-30), True)])
-def test_mean_is_bounded_by_the_weighted_mean_of_the_allowed_norms(mean: Norms, exceeds: bool) -> None:
-    assert exceeds_limits(mean, reports(2, 1, 1, rows=(100, 100, 200)), DEFAULT) is exceeds
+def test_mean_is_bounded_by_the_weighted_mean_of_the_allowed_norms() -> None:
+    assert mean_limits(reports(2, 1, 1, rows=(100, 100, 200)), DEFAULT) == Norms(pytest.approx(1.25 * 1.01), 0)

@@ -5,13 +5,13 @@ import shutil
 import pytest
 from click.testing import CliRunner
 
-from appliance.cli.check.capacity import capacity_warnings
+from appliance.cli.check.capacity import capacity_warnings, compression_hints
 from appliance.cli.main import main
 from appliance.common.errors import OperatorError
 from appliance.config.config import load
 from appliance.config.study_file import render_study
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
-from appliance.protocol.settings import Aggregation, Envelopes, Privacy, Rounds
+from appliance.protocol.settings import Aggregation, Delivery, Envelopes, Privacy, Rounds
 from appliance.protocol.study import Study
 from appliance.sdk.views.status import NetworkView
 
@@ -52,6 +52,23 @@ def test_disk_must_hold_a_round_and_should_hold_the_retained_models(node):
     assert "models.keep" in warning
     with pytest.raises(OperatorError, match=r"needs 7.5 GB, .* has 6.4 GB free"):
         list(capacity_warnings(config, SHORT, 2 * MODEL_BYTES, network(8000)))
+
+
+@pytest.mark.parametrize(
+    ("changes", "peers", "mbit", "exact_bytes", "width"),
+    [
+        ({}, 4, 100, 0, "int8"),
+        ({}, 39, 100, 0, "float16"),
+        ({}, 4, 8000, 0, None),
+        ({}, 4, 10, 0.9 * MODEL_BYTES, None),
+        ({"privacy": Privacy("sealed")}, 4, 100, 0, None),
+        ({"delivery": Delivery(compression="float16")}, 4, 100, 0, None),
+    ],
+)
+def test_compression_is_suggested_where_it_pays(node, changes, peers, mbit, exact_bytes, width):
+    study, links = Study("s", **{"privacy": Privacy("sum"), **changes}), network(mbit, ("direct",) * peers)
+    hints = list(compression_hints(load(node(1e12)), study, MODEL_BYTES, links, exact_bytes))
+    assert [f'"{width}"' in hint for hint in hints] == [True] * bool(width)
 
 
 def test_written_size_limit_applies(node):

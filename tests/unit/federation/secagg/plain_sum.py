@@ -13,7 +13,7 @@ from appliance.federation.secagg.encoding import InputEncoder, LocalResult, Vect
 from appliance.federation.secagg.ranges import agree_on_ranges
 from appliance.federation.studies.round_plan import RoundPlan
 from appliance.protocol.model_metadata import RoundKind
-from appliance.protocol.settings import Aggregation, Privacy
+from appliance.protocol.settings import Aggregation, Delivery, Privacy
 from appliance.protocol.study import InitialModel, Study
 from tests.unit.federation.secagg.sites import layout_of
 
@@ -30,11 +30,15 @@ class PlainSum:
         aggregation: Aggregation | None = None,
         statistics: bytes | None = None,
         kind: RoundKind = "train",
+        compression: str = "float32",
         **task: object,
     ) -> None:
         self.tensors = layout_of(base)
         content = serialize(base, self.tensors)
-        study = Study("s", aggregation=aggregation or Aggregation(), privacy=privacy)
+        study = Study(
+            "s", aggregation=aggregation or Aggregation(), privacy=privacy, delivery=Delivery(compression=compression)
+        )
+        self.random = np.random.default_rng(0)
         initial = InitialModel(compute_digest(content), **task)
         self.layout = VectorLayout(RoundPlan(study, initial, None, 1, kind, protocol=2), content)
         statistics = statistics or Counts.none(initial.classes, initial.metrics).encode()
@@ -49,14 +53,17 @@ class PlainSum:
         """Return the agreed ranges."""
         random = np.random.default_rng(0).bytes
         vectors = (encoder.range_vector(site, self.reports, random) for site, encoder in self.encoders.items())
-        return agree_on_ranges(bytes(32), vectors, len(self.tensors))
+        return agree_on_ranges(bytes(32), vectors, len(self.tensors), self.layout.grid)
 
     def total(self, ranges=None) -> Words:
         """Return the sum of the inputs."""
         if self.layout.plan.kind == "train":
             ranges = ranges or self.agree()
             assert all(encoder.fits(site, self.reports, ranges) for site, encoder in self.encoders.items())
-        vectors = [np.concatenate([*each.vector(site, self.reports, ranges)]) for site, each in self.encoders.items()]
+        sites, random = len(self.encoders), self.random.bytes
+        vectors = [
+            each.vector(site, self.reports, ranges, sites, random=random)[:] for site, each in self.encoders.items()
+        ]
         header = self.layout.header
         rest = np.sum([vector[header.size :] for vector in vectors], 0, np.uint32)
         return np.concatenate([header.add(vector[: header.size] for vector in vectors), rest])
