@@ -3,9 +3,9 @@
 from typing import Annotated, Literal
 
 import msgspec
-from msgspec import Meta
+from msgspec import UNSET, Meta, UnsetType
 
-from appliance.common.ids import Identifier
+from appliance.common.ids import Identifier, NodeName
 from appliance.protocol.base import ByteCount, Message, decode_with
 
 BlobKind = Literal["model", "masked", "sum", "message"]
@@ -51,12 +51,14 @@ class TransferReport(Message, frozen=True, tag="TransferReport"):
     Attributes:
         done, total: the bytes of its incoming transfers; both 0 if there are none.
         is_computing: whether it is hashing, masking, unmasking or storing a model.
+        waits_for: the peers that deliver their shards far more slowly than the others.
     """
 
     done: ByteCount
     total: ByteCount
     bytes_per_s: ByteCount
     is_computing: bool = False
+    waits_for: Annotated[tuple[NodeName, ...], Meta(max_length=1000)] | UnsetType = UNSET
 
 
 _request_decoder = msgspec.msgpack.Decoder(BlobRequest)

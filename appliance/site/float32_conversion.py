@@ -29,6 +29,8 @@ def to_float32(name: str, value: Any) -> NDArray[np.float32]:
     if kind not in "fiub" or isinstance(array, np.ma.MaskedArray):
         problem = "has masked values" if isinstance(array, np.ma.MaskedArray) else f"has dtype {array.dtype}"
         raise OperatorError(f"the tensor {name} {problem}, but sites exchange only real numbers, as float32")
+    if array.dtype == np.float32:
+        return np.ascontiguousarray(array).reshape(array.shape)
     with np.errstate(all="ignore"):
         converted = np.ascontiguousarray(array, dtype=np.float32).reshape(array.shape)
         changed = np.isinf(converted) & ~np.isinf(array) if kind == "f" else converted.astype(array.dtype) != array

@@ -9,7 +9,7 @@ from typing import Any
 import safetensors.numpy
 
 from appliance.aggregation.model_description import TensorDescription, read_description
-from appliance.aggregation.serialization import STATE_PREFIX
+from appliance.aggregation.serialization import STATE_PREFIX, serialize_arrays
 from appliance.common.errors import OperatorError
 from appliance.site.float32_conversion import from_float32, to_float32
 
@@ -36,7 +36,7 @@ def network_in(content: bytes, declared: Mapping[str, TensorDescription] = {}, *
 def encode_weights(weights: Mapping[str, Any] | bytes) -> bytes:
     if isinstance(weights, bytes):
         return weights
-    return bytes(safetensors.numpy.save({name: to_float32(name, value) for name, value in weights.items()}))
+    return serialize_arrays({name: to_float32(name, value) for name, value in weights.items()})
 
 
 def encode_metrics(metrics: Mapping[str, Any], samples: int) -> bytes:

@@ -8,6 +8,7 @@ import contextlib
 import ctypes
 import errno
 import fcntl
+import functools
 import itertools
 import os
 import shutil
@@ -111,6 +112,19 @@ def write_fully(fd: int, content: BytesLike) -> None:
         view = view[os.write(fd, view) :]
 
 
+_SYNC_FILE_RANGE_WRITE = 2
+
+
+def start_writeback(fd: int, offset: int, count: int) -> None:
+    """Start writing a range to disk, so that a later fsync has less to wait for. That fsync reports any error."""
+    _libc().sync_file_range(fd, ctypes.c_int64(offset), ctypes.c_int64(count), _SYNC_FILE_RANGE_WRITE)
+
+
+@functools.cache
+def _libc() -> ctypes.CDLL:
+    return ctypes.CDLL(None, use_errno=True)
+
+
 def require_space(directory: Path, size: int) -> None:
     """Raise DiskFullError unless ``size`` more bytes fit on a directory's disk, with room for the consensus log."""
     if not size:
@@ -185,8 +199,7 @@ def swap_directories(directory: Path, other: Path) -> None:
 
     The swap is durable after ``fsync_directory`` on the parent. Raises StateError, in which case nothing has changed.
     """
-    libc = ctypes.CDLL(None, use_errno=True)
-    if libc.renameat2(_AT_FDCWD, os.fsencode(directory), _AT_FDCWD, os.fsencode(other), _RENAME_EXCHANGE):
+    if _libc().renameat2(_AT_FDCWD, os.fsencode(directory), _AT_FDCWD, os.fsencode(other), _RENAME_EXCHANGE):
         code = ctypes.get_errno()
         if code in (errno.EINVAL, errno.ENOSYS):
             raise StateError(

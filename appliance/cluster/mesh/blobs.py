@@ -33,6 +33,8 @@ SILENCE_TIMEOUT_S = 8.0
 """A transfer fails once no byte has arrived for this long, on any connection."""
 OUTAGE_DETECTION_S = 4.0
 """With ``SILENCE_TIMEOUT_S``, this is time enough for the failure detector to report a silent peer as down."""
+RECONNECT_GRACES, SILENCE_GRACES = 2, 4
+"""The multiples of ``TransferMeter.grace_s`` that extend these two timeouts."""
 COPIES_AT_ONCE, COPIES_PER_S = 4.0, 0.1
 """Limits how often a peer can pull the same blob. An honest one needs it once, and parts of it again after a cut."""
 
@@ -139,7 +141,7 @@ class BlobReader:
         self._response: Response | None = None
         self._cipher: CipherContext | None = None
         self._unread = memoryview(b"")
-        self._heard_at = self._fails_at = -math.inf
+        self._heard_at = self._timeout_from = -math.inf
         self._retry_s = _RETRY_RANGE_S[0]
 
     @property
@@ -186,8 +188,12 @@ class BlobReader:
             await response.aclose()
 
     def _restart_timeout(self) -> None:
-        self._heard_at = self._loop.time()
-        self._fails_at = self._heard_at + SILENCE_TIMEOUT_S
+        self._heard_at = self._timeout_from = self._loop.time()
+
+    @property
+    def _fails_at(self) -> float:
+        extended_at = self._heard_at + SILENCE_GRACES * self._meter.grace_s
+        return max(self._timeout_from, extended_at) + SILENCE_TIMEOUT_S
 
     async def _read(self, limit: int) -> memoryview:
         self._restart_timeout()
@@ -203,7 +209,7 @@ class BlobReader:
                 is_final = is_missing and self._request.kind in ("model", "message")
                 now = self._loop.time()
                 if not is_missing and self._awaits is not None and self._awaits(self.peer, now - self._heard_at):
-                    self._fails_at = now + SILENCE_TIMEOUT_S
+                    self._timeout_from = now
                 if is_final or now + self._retry_s >= self._fails_at:
                     silent_s = self._fails_at - self._heard_at
                     reason = "does not have the data" if is_missing else f"sent nothing for {silent_s:.0f} s"
@@ -231,8 +237,12 @@ class BlobReader:
         """Return up to ``limit`` bytes of the current response. Raises OSError."""
         assert self._response is not None  # noqa: S101 - set by _start
         while limit and not self._unread:
-            async with asyncio.timeout_at(min(self._loop.time() + RECONNECT_AFTER_S, self._fails_at)):
+            since, timeout_s = self._loop.time(), RECONNECT_AFTER_S + RECONNECT_GRACES * self._meter.grace_s
+            async with asyncio.timeout_at(min(since + timeout_s, self._fails_at)):
                 piece = await anext(self._response, None)
+            if self._transfer is not None:
+                has_begun = self.position > self._request.start  # before, the peer may wait for others
+                self._transfer.waited_s[self.peer] += self._loop.time() - since if has_begun else 0.0
             if piece is None:
                 raise ConnectionResetError("closed by the peer")
             self._unread = memoryview(piece)

@@ -18,7 +18,7 @@ from aiohttp.client_proto import ResponseHandler
 from aiohttp.http import HttpProcessingError
 from aiohttp.payload import BytesPayload
 
-from appliance.cluster.mesh.blobs import Response
+from appliance.cluster.mesh.blobs import RECONNECT_GRACES, Response
 from appliance.cluster.mesh.dialer import TlsDialer, describe_connection_error
 from appliance.cluster.mesh.headers import MAX_SMALL_MESSAGE_BYTES
 from appliance.cluster.mesh.limits import BAN_DURATION_S
@@ -283,8 +283,8 @@ class PeerClient:
         try:
             try:
                 is_small = message.size <= MAX_SMALL_MESSAGE_BYTES
-                timeout_s = _FIRST_RESPONSE_TIMEOUT_S if is_small else PUSH_SILENCE_TIMEOUT_S
-                return await self._post(message, self._tls, timeout_s)
+                timeout_s = _FIRST_RESPONSE_TIMEOUT_S + RECONNECT_GRACES * self._meter.grace_s
+                return await self._post(message, self._tls, timeout_s if is_small else PUSH_SILENCE_TIMEOUT_S)
             except (aiohttp.ServerDisconnectedError, aiohttp.ClientOSError, TimeoutError) as error:
                 # An idle connection may have broken since its last use, so retry once on a new one. A failed connection
                 # attempt (ClientConnectorError) means that the peer is down, and is not retried.

@@ -2,7 +2,7 @@
 
 import contextlib
 import math
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Iterator
 
 from appliance.common.clock import Clock
@@ -10,6 +10,7 @@ from appliance.common.ids import Monotonic, NodeName
 
 _RATE_WINDOW_S = 10.0
 _SAMPLE_INTERVAL_S = 0.5
+_MIN_WAIT_S, _SLOW_FACTOR = 2.0, 3.0
 
 
 class Transfer:
@@ -18,12 +19,14 @@ class Transfer:
     Attributes:
         moving_s: the time from its first byte to its latest.
         is_anonymous: whether it may be an envelope on its anonymous route, of which the leader must not learn.
+        waited_s: the time spent waiting for each peer, after its first byte.
     """
 
     def __init__(self, total: int, clock: Clock, *, is_anonymous: bool) -> None:
         self.total = total
         self.done = 0
         self.moving_s = 0.0
+        self.waited_s: defaultdict[NodeName, float] = defaultdict(float)
         self._first_at: Monotonic | None = None
         self.is_anonymous = is_anonymous
         self.started_at = clock()
@@ -41,6 +44,13 @@ class Transfer:
             self._samples.popleft()
 
     @property
+    def slow_peers(self) -> tuple[NodeName, ...]:
+        """The peers that have kept this transfer waiting far longer than the fastest one has."""
+        waits = self.waited_s.values()
+        threshold_s = max(_MIN_WAIT_S, _SLOW_FACTOR * min(waits, default=0.0), max(waits, default=0.0) / _SLOW_FACTOR)
+        return tuple(sorted(peer for peer, waited_s in self.waited_s.items() if waited_s >= threshold_s))
+
+    @property
     def bytes_per_s(self) -> float:
         """The mean rate of the last ten seconds."""
         since, done = self._samples[0]
@@ -55,6 +65,8 @@ class TransferMeter:
         received_at: when bytes last arrived from each peer.
         moved_at: when bytes last moved in either direction.
         message_s: the time that the latest large message took to send or to receive.
+        grace_s: the current ``CongestionGrace``. Connections that share a saturated link starve each other for many
+            seconds, and a new one needs a handshake on the same link, so timeouts for silence grow with it.
     """
 
     def __init__(self, clock: Clock) -> None:
@@ -62,7 +74,7 @@ class TransferMeter:
         self.sent: Counter[NodeName] = Counter()
         self.received_at: dict[NodeName, Monotonic] = {}
         self.moved_at = Monotonic(-math.inf)
-        self.message_s = 0.0
+        self.message_s = self.grace_s = 0.0
         self.transfers: list[Transfer] = []
         self._clock = clock
 

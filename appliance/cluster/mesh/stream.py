@@ -37,6 +37,8 @@ class FrameKind(enum.IntEnum):
     """The first frame from each side."""
     DUPLICATE = 4
     """Reports that the sender sees two processes with the receiver's identity."""
+    MESSAGE = 5
+    """A small message of a round (``streamed_messages``)."""
 
 
 class Hello(Struct, frozen=True, array_like=True):
@@ -110,8 +112,10 @@ IDLE_TIMEOUT_S = 10.0
 MAX_AGE_S = 7200.0
 HELLO_TIMEOUT_S = 5.0
 
+_TCP_USER_TIMEOUT = 18
 _TCP_OPTIONS = (
-    (18, 1000 * ACK_TIMEOUT_S),  # TCP_USER_TIMEOUT
+    (socket.TCP_NODELAY, 1),  # asyncio leaves Nagle's algorithm on for accepted sockets, which delays a frame by an RTT
+    (_TCP_USER_TIMEOUT, 1000 * ACK_TIMEOUT_S),
     (16, 1),  # TCP_THIN_LINEAR_TIMEOUTS: retransmit a lost heartbeat every 0.2 s instead of after 0.2, 0.4, 0.8 s
     (25, 16 * 1024),  # TCP_NOTSENT_LOWAT
 )
@@ -158,6 +162,7 @@ class ConsensusStream(asyncio.Protocol):
         self.created_at = self._last_received_at = self._loop.time()
         self.handshake: asyncio.Future[BaseException | None] = self._loop.create_future()
         self._owner = owner
+        self._grace_s = 0.0
         self._reader = FrameReader()
         self._transport: asyncio.Transport | None = None
         self._keepalive_timer: asyncio.TimerHandle | None = None
@@ -174,6 +179,14 @@ class ConsensusStream(asyncio.Protocol):
         self._keepalive_timer = self._loop.call_later(KEEPALIVE_INTERVAL_S, self._on_keepalive_timer)
         if self.slot is not None:
             self.send(FrameKind.HELLO, self._owner.hello_payload(self.slot))
+
+    def set_grace(self, grace_s: float) -> None:
+        """Let data stay unacknowledged for this much longer, because transfers saturate the link."""
+        sock = None if self._transport is None else self._transport.get_extra_info("socket")
+        if sock is not None and grace_s != self._grace_s:
+            self._grace_s = grace_s
+            with contextlib.suppress(OSError):  # it has just been closed
+                sock.setsockopt(socket.IPPROTO_TCP, _TCP_USER_TIMEOUT, round(1000 * (ACK_TIMEOUT_S + grace_s)))
 
     def data_received(self, data: bytes) -> None:
         """Pass each complete frame to the owner (asyncio.Protocol)."""
@@ -205,6 +218,11 @@ class ConsensusStream(asyncio.Protocol):
         """Send a frame, or drop it if the write buffer is full."""
         if self._transport is not None and self._transport.get_write_buffer_size() <= MAX_UNSENT_BYTES:
             self._transport.write(encode_frame(kind, content))
+
+    @property
+    def is_drained(self) -> bool:
+        """Whether a frame would go to the kernel at once."""
+        return self._transport is not None and not self._transport.get_write_buffer_size()
 
     def abort(self, reason: BaseException | None = None) -> None:
         """Abort the stream immediately, and notify its owner at most once."""

@@ -41,6 +41,7 @@ class StreamManager:
         self._peers: dict[NodeName, PeerStreams] = {}
         self._closing: set[asyncio.Task[None]] = set()
         self.on_message: _MessageCallback = lambda *_: None
+        self.on_streamed: _MessageCallback = lambda *_: None
         self.on_connected: _PeerCallback = lambda _: None
         self.on_disconnected: _PeerCallback = lambda _: None
 
@@ -84,10 +85,20 @@ class StreamManager:
             else:
                 peer_streams.abort_expired(now)
 
+    def set_grace(self, grace_s: float) -> None:
+        """Tolerate this much more delay on the open streams."""
+        for peer_streams in self._peers.values():
+            for stream in peer_streams.streams:
+                stream.set_grace(grace_s)
+
     def send(self, peer: NodeName, content: bytes) -> None:
         """Send a consensus message to a peer. It may be lost, delayed or duplicated."""
         if peer in self._peers:
             self._peers[peer].send(FrameKind.CONSENSUS, content)
+
+    def try_send_message(self, peer: NodeName, content: bytes) -> bool:
+        """Send a small message of a round, and return whether a stream has taken it. It may still be lost."""
+        return peer in self._peers and self._peers[peer].try_send_message(content)
 
     def accept(self, names: Collection[str], transport: asyncio.Transport, via: NodeName = "") -> None:
         """Accept an inbound stream. Abort it if the certificate's ``names`` match no peer, or the peer is banned."""

@@ -62,6 +62,9 @@ class TransferHandlers(Handler):
         self._mesh.transfers.blobs.awaits_message = self._awaits_message
         self._mesh.transfers.offered.keep_alive()
         self.reporter.tick()
+        self._mesh.transfers.meter.grace_s = grace_s = self.reporter.congestion.seconds(self._clock())
+        self._mesh.streams.set_grace(grace_s)
+        self._consensus.set_grace(grace_s)
         self.downloader.advance()
 
     def _awaits_message(self, peer: NodeName, silent_s: float) -> bool:

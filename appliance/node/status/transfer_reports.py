@@ -5,6 +5,8 @@ Reports are unverified. They are displayed, and they extend timeouts, but never 
 
 from collections.abc import Iterable
 
+from msgspec import UNSET
+
 from appliance.cluster.mesh.meter import Transfer
 from appliance.common.ids import Monotonic, NodeName
 from appliance.common.timing import CongestionGrace
@@ -67,17 +69,21 @@ class TransferReporter(Handler):
     def _summarize(self, transfers: Iterable[Transfer]) -> TransferReport:
         long = [each for each in transfers if self._clock() >= each.started_at + REPORT_INTERVAL_S]
         done, total = sum(min(each.done, each.total) for each in long), sum(each.total for each in long)
-        return TransferReport(done, total, round(sum(each.bytes_per_s for each in long)), self._is_computing)
+        rate, slow = round(sum(each.bytes_per_s for each in long)), (peer for each in long for peer in each.slow_peers)
+        return TransferReport(done, total, rate, self._is_computing, tuple(sorted(set(slow))) or UNSET)
 
-    def views(self) -> dict[NodeName, TransferView]:
-        """Return the incoming transfers of each node that has any."""
+    def reports(self) -> dict[NodeName, TransferReport]:
+        """Return the current report of each node that has incoming transfers."""
         now, peers = self._clock(), self._mesh.peers
         max_age_s = REPORT_INTERVAL_S * (3 + len(peers) / PEERS_PER_REPORT)
         reports = {
             peer: report for peer, (report, at) in self._received.items() if peer in peers and now < at + max_age_s
         }
         reports[self._core.node] = self._summarize(self._mesh.transfers.meter.transfers)
-        return {node: _view(report) for node, report in reports.items() if report.total}
+        return {node: report for node, report in reports.items() if report.total}
+
+    def views(self) -> dict[NodeName, TransferView]:
+        return {node: _view(report) for node, report in self.reports().items()}
 
 
 def _view(report: TransferReport) -> TransferView:

@@ -56,6 +56,19 @@ def test_rounds_survive_cut_connections_and_a_silent_relay(programs):
 
 @needs_namespaces
 @pytest.mark.alone
+def test_site_with_one_megabit_is_in_every_round_and_loses_no_transfer(programs):
+    with limited_network([Link(50)] * 4 + [Link(1)]) as sites:
+        cluster = SyntheticCluster(programs, Release(), len(sites), sites)
+        cluster.start(2, "sum")
+        until(lambda: len(cluster.commits()) > 3, "two rounds of training", within_s=200)
+        assert {commit.updates for commit in cluster.commits()[1:]} == {5}
+        logs = "".join(log.read_text() for log in programs.directory.glob("node*.log"))
+        assert "sent nothing" not in logs
+        assert "retrying secure aggregation" not in logs
+
+
+@needs_namespaces
+@pytest.mark.alone
 @pytest.mark.timeout(600)
 def test_rounds_of_all_sites_finish_on_a_flapping_link_with_few_more_bytes(programs):
     """A round takes about 20 s, and the link is up for 15 s and down for 10 s."""

@@ -6,6 +6,7 @@ import shutil
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from appliance.common.errors import OperatorError
 from appliance.common.timing import CongestionGrace
@@ -235,6 +236,66 @@ async def test_status_names_a_deadline_that_fits(tmp_path, owners, models):
         assert models * MODEL_BYTES / RATE < value < 4 * models * MODEL_BYTES / RATE
         cluster.network.bytes_per_s.clear()
         await cluster.until(lambda: not any(map(advice, cluster.up.values())))
+
+
+def deadline_warning(node):
+    return node.status().studies[0].slow_round
+
+
+@pytest.mark.parametrize("deadline_s", [20.0, 40.0, 50.0])
+@on_virtual_time
+async def test_deadline_warning_names_the_slow_site_and_stays_until_its_link_is_fast(tmp_path, deadline_s):
+    """A round with the slow site needs about 52 s, and is estimated at 45 s. With 20 s it is left out."""
+    async with slow_cluster(tmp_path, deadline_s=deadline_s) as cluster:
+        await cluster.wait_for_round(2)
+        slow, observer = sorted(cluster.configs.keys() - {cluster.leader})[:2]
+        cluster.network.bytes_per_s[slow] = RATE
+        await cluster.until(lambda: (each := deadline_warning(cluster[observer])) and each.sites, within_s=150)
+        for _ in range(75):
+            await cluster.run(2.0)
+            assert deadline_warning(cluster[observer]).sites == (slow,)
+        [text] = [each.what for each in cluster[observer].status().problems if each.kind == "deadline-too-short"]
+        assert slow in text
+        cluster.network.bytes_per_s.clear()
+        await cluster.until(lambda: not any(map(deadline_warning, cluster.up.values())), within_s=100)
+
+
+@on_virtual_time
+async def test_rounds_that_fit_their_deadline_get_no_warning(tmp_path):
+    async with slow_cluster(tmp_path, deadline_s=80.0) as cluster:
+        await cluster.wait_for_round(2)
+        cluster.network.bytes_per_s[min(cluster.configs.keys() - {cluster.leader})] = RATE
+        for _ in range(75):
+            await cluster.run(2.0)
+            assert not any(map(deadline_warning, cluster.up.values()))
+        assert {model.updates for model in cluster.lineage[1:]} == {5}
+
+
+@on_virtual_time
+async def test_eight_bits_need_a_quarter_of_the_bytes_and_survive_the_leaders_death(tmp_path):
+    privacy = Privacy("sum", site_metrics="shared")
+    async with slow_cluster(tmp_path, privacy, delivery=Delivery(compression="int8")) as cluster:
+        await cluster.wait_for_round(2)
+        limit(cluster, RATE / 2)
+        await cluster.run_rounds(1, within_s=100)
+        sent = cluster.network.sent.copy()
+        await cluster.run_rounds(1, within_s=100)
+        sent = cluster.network.sent - sent
+        del sent[cluster.leader]  # it includes the announcements
+        assert 0.4 * MODEL_BYTES < max(sent.values()) < 0.5 * MODEL_BYTES
+        await until_transferring(cluster, cluster.leader)
+        cluster.kill(cluster.leader)
+        await cluster.run_rounds(1, within_s=300)
+        assert (cluster.lineage[-1].updates, cluster.lineage[-1].rolled_back_to) == (4, None)
+
+
+@on_virtual_time
+async def test_compressed_sum_is_refused_until_the_cluster_has_protocol_3(tmp_path):
+    async with slow_cluster(tmp_path, nodes=3, protocol=2) as cluster:
+        await cluster.wait_for_round(1)
+        study = replace(toy_study("narrow", exchange="sum"), delivery=Delivery(compression="int8"))
+        with pytest.raises(OperatorError, match=r"delivery\.compression"):
+            await start(cluster, cluster.leader, study)
 
 
 @on_virtual_time

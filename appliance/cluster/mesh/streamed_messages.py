@@ -1,0 +1,52 @@
+"""The messages that travel on a consensus stream instead of in an HTTP request.
+
+A request waits for the response to the one before it, so a round's dozen small messages would each cost a round trip.
+A frame has no response. Only messages qualify that their sender repeats until they have had an effect, and that are
+cheap to handle, because a stream's rate limit is higher.
+"""
+
+from appliance.common.errors import RemoteError
+from appliance.protocol.messages import (
+    MeshMessage,
+    ModelStoredAck,
+    Participation,
+    SignedStatement,
+    UpdateReady,
+    decode_mesh,
+)
+from appliance.protocol.secagg_messages import (
+    AdvertiseKeys,
+    MaskedRanges,
+    Ranges,
+    SeedShare,
+    SelfMaskSeeds,
+    SharesStored,
+)
+
+MAX_STREAMED_BYTES = 16 * 1024
+"""At 1 Mbit/s, such a frame delays one of a heartbeat's two copies by an eighth of a second."""
+
+_STREAMED_TYPES = (
+    AdvertiseKeys,
+    MaskedRanges,
+    ModelStoredAck,
+    Participation,
+    Ranges,
+    SeedShare,
+    SelfMaskSeeds,
+    SharesStored,
+    SignedStatement,
+    UpdateReady,
+)
+
+
+def is_streamed(message: MeshMessage, size: int) -> bool:
+    """Return whether a message, which is encoded in ``size`` bytes, may be sent as a frame."""
+    return size <= MAX_STREAMED_BYTES and isinstance(message, _STREAMED_TYPES)
+
+
+def decode_streamed(content: bytes) -> MeshMessage:
+    """Decode the payload of a ``MESSAGE`` frame. Raises RemoteError."""
+    if len(content) > MAX_STREAMED_BYTES or not is_streamed(message := decode_mesh(content), len(content)):
+        raise RemoteError("sent a message on a consensus stream that needs an HTTP request")
+    return message
