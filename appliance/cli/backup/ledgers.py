@@ -79,4 +79,4 @@ def reconcile(
 def _has_decided(node: NodeName, details: StudyDetails) -> bool:
     """Return whether a site has approved a study, or has refused it, perhaps after taking part."""
     site = details.view.sites.get(node)
-    return site is None or site.absence != "approval"
+    return details.study.includes(node) and (site is None or site.absence != "approval")

@@ -131,7 +131,8 @@ def export(file: Path, out: Path | None) -> None:
     "--data",
     metavar="[NAME=]SOURCE",
     multiple=True,
-    help="A dataset of this site: digits, mnist:PATH or table:FILE. Studies know it as NAME, by default its kind.",
+    help="A dataset of this site: digits, mnist:PATH, table:FILE or images:DIR. "
+    "Studies know it as NAME, by default its kind.",
 )
 @click.option(
     "--accept",

@@ -81,7 +81,12 @@ _MAX_SHOWN_VALUES = 20
 @click.option("--architecture", metavar="MODEL", help="Images: one of torchvision's classifiers.  [default: resnet18]")
 @click.option("--weights", metavar="FILE", type=FILE, help="Images: pretrained weights (safetensors) in studies.code.")
 @click.option("--freeze", is_flag=True, help="Images: train only the last layer.")
-@click.option("--size", type=int, metavar="PIXELS", help="Images: resize to this height and width.  [default: 224]")
+@click.option(
+    "--size",
+    type=int,
+    metavar="PIXELS",
+    help="Images: resize to this height and width.  [default: 224; 64 in a PyTorch template]",
+)
 @click.option("--group", metavar="REGEX", help="Images: split by the patient that this finds in the relative path.")
 @click.option("--yes", "-y", is_flag=True, help="Copy values from the data, or code, without asking.")
 @click.option("--force", is_flag=True, help="Overwrite NAME.toml. Changed code is never overwritten.")
