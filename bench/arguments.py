@@ -6,6 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import get_args
 
+from appliance.protocol.model_metadata import Encoding
 from appliance.protocol.settings import MIN_UPDATES, ExchangeName
 
 
@@ -33,6 +34,10 @@ def add_run_options(parser: argparse.ArgumentParser, *, megabytes: float, warm_u
     parser.add_argument("--mb", type=positive, default=megabytes, help=f"the model's size in MB{default}")
     parser.add_argument("--nodes", type=at_least(MIN_UPDATES), default=5, help=f"the cluster's size{default}")
     parser.add_argument("--exchange", choices=get_args(ExchangeName), default="sum", help=f"privacy.exchange{default}")
+    parser.add_argument(
+        "--compression", choices=get_args(Encoding), default="float32", help=f"delivery.compression{default}"
+    )
+    parser.add_argument("--baseline", type=Path, help="another release's p2pfl-node, in its virtual environment")
     parser.add_argument("--rounds", type=at_least(1), default=2, help=f"measured rounds{default}")
     parser.add_argument("--warm-up", type=at_least(1), default=warm_up, help=f"rounds before them{default}")
     parser.add_argument("--timeout", type=positive, default=900, help=f"the time limit of a run in seconds{default}")

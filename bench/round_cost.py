@@ -32,6 +32,8 @@ from bench import isolation
 from bench.arguments import add_run_options, at_least
 from bench.synthetic_cluster import Release, SyntheticCluster, observe_rounds, temporary_programs
 
+SMALL_ROUNDS = 40
+"""The minimum number of measured rounds below 1 MB."""
 FLOOR_CHUNK = 1 << 16
 MIN_FLOOR_PARAMETERS = 1 << 22
 """The floor of a smaller model is too short to time, so it is scaled down from this size."""
@@ -45,9 +47,15 @@ class Case:
     nodes: int
     exchange: str = "sum"
     keep: int | None = None
+    compression: str = "float32"
 
 
-SUITE = {"100": Case(100, 5), "750": Case(750, 3, keep=2)}
+SUITE = {
+    "0.1": Case(0.1, 5),
+    "100": Case(100, 5),
+    "100-int8": Case(100, 5, compression="int8"),
+    "750": Case(750, 3, keep=2),
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,27 +127,18 @@ def _read_field(pid: int, file: str, name: str) -> int:
     return int(re.findall(rf"^{name}:\s*(\d+)", Path(f"/proc/{pid}/{file}").read_text(), re.MULTILINE)[0])
 
 
-def edit_config(text: str, case: Case, *, raise_limits: bool) -> str:
-    """Return the text of a ``node.toml`` for a case. Release 0.2 needs ``raise_limits`` for a large model."""
-    if case.keep is not None:
-        text += f"\n[models]\nkeep = {case.keep}\n"
-    if raise_limits:
-        text = text.replace("[consensus]", "[consensus]\nelection_timeout_s = 10.0")
-        text += f"\n[envelopes]\nmax_message_mib = {max(64, round(1.25 * case.mb))}\n"
-    return text
-
-
-def measure(case: Case, release: Release, options: argparse.Namespace, logs: Path | None, raise_limits: bool) -> Cost:
+def measure(case: Case, release: Release, options: argparse.Namespace, logs: Path | None) -> Cost:
     """Run a cluster of one release."""
+    retention = "" if case.keep is None else f"\n[models]\nkeep = {case.keep}\n"
     with temporary_programs(logs) as programs:
         cluster = SyntheticCluster(programs, release, case.nodes)
-        cluster.start(case.mb, case.exchange, lambda text: edit_config(text, case, raise_limits=raise_limits))
+        cluster.start(case.mb, case.exchange, lambda text: text + retention, compression=case.compression)
         observed = observe_rounds(
             programs,
             cluster.commits,
             lambda: read_counters(cluster.pids),
             warm_up=options.warm_up,
-            rounds=options.rounds,
+            rounds=max(options.rounds, SMALL_ROUNDS if case.mb < 1 else 0),
             timeout_s=options.timeout,
         )
         elections = cluster.count_elections()
@@ -152,7 +151,7 @@ def measure(case: Case, release: Release, options: argparse.Namespace, logs: Pat
     return Cost(
         observed.updates,
         elections,
-        round_s=round(observed.round_s, 2),
+        round_s=round(observed.round_s, 3),
         cpu_s=round(cpu_s, 3),
         floor_s=round(floor_s, 4),
         cpu_to_floor=round(cpu_s / floor_s, 2),
@@ -167,15 +166,6 @@ def _parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser("python -m bench.round_cost", description=__doc__, formatter_class=raw)
     add_run_options(parser, megabytes=100, warm_up=2)
     parser.add_argument("--keep", type=at_least(2), help="models.keep (default: not set)")
-    parser.add_argument("--baseline", type=Path, help="another release's p2pfl-node, in its virtual environment")
-    parser.add_argument(
-        "--raise-limits",
-        nargs="*",
-        choices=("current", "baseline"),
-        default=["baseline"],
-        help="the releases that get a max_message_mib for the model and an election timeout of 10 s, "
-        "as release 0.2 needs them (default: baseline)",
-    )
     parser.add_argument(
         "--suite", action="store_true", help="run the cases of docs/reference/results.md instead of one case"
     )
@@ -187,13 +177,15 @@ def _run(options: argparse.Namespace) -> bool:
     releases = {"current": Release()}
     if options.baseline is not None:
         releases["baseline"] = Release.installed_at(options.baseline)
-    custom = Case(options.mb, options.nodes, options.exchange, options.keep)
+    custom = Case(options.mb, options.nodes, options.exchange, options.keep, options.compression)
     output, complete = {}, True
     for name, case in (SUITE if options.suite else {"custom": custom}).items():
         output[name] = asdict(case)
         for key, release in releases.items():
+            if key == "baseline" and case.compression != "float32":
+                continue
             logs = options.logs and options.logs / name / key
-            cost = measure(case, release, options, logs, key in options.raise_limits)
+            cost = measure(case, release, options, logs)
             print(f"{name}, {key}: {cost.failure or f'{cost.round_s} s per round'}", file=sys.stderr, flush=True)
             output[name][key] = asdict(cost)
             complete = complete and not cost.failure

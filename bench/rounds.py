@@ -1,13 +1,12 @@
 """Round time of five node processes, compared with training the same shards on the same cores without a cluster.
 
-    python -m bench.rounds DATA [--rounds 10] [--blocks 3] [--interval 6] [--exchange sum]
+    python -m bench.rounds DATA [--rounds 10] [--blocks 3]
 
 DATA is a directory that torchvision.datasets.MNIST(DATA, download=False) can read. Each block first runs a real cluster
-(elections, TLS, encrypted updates, fsync, commits) that opens a round every INTERVAL seconds. The key pools refill
-between rounds, as they do at the default of 60 s. With an interval of 0, rounds run back to back, and key generation
-competes with training for the shared cores. The block then trains the same five shards of 12,000 images for the same
-number of rounds in two worker processes: once with a standard PyTorch loop, once with p2pfl-node's. Alternating in this
-way spreads background load evenly. A round is timed from its opening to its proposal, on the leader's clock.
+with the privacy settings of ``study new``, whose rounds run back to back. It then trains the same five shards of 12,000
+images for the same number of rounds in two worker processes: once with a standard PyTorch loop, once with p2pfl-node's.
+Alternating in this way spreads background load evenly. A round is timed from its opening to its proposal, on the
+leader's clock.
 
 Prints JSON to stdout: medians over all rounds except each cluster's first two. The per-block ratios to plain PyTorch
 show the variance between runs.
@@ -23,8 +22,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from appliance.local.cluster import LocalCluster, find_free_base_port
-from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
-from appliance.protocol.settings import Data, Delivery, Privacy, Rounds
+from appliance.node.membership.cluster_init import ClusterPlan, create_cluster, default_privacy
+from appliance.protocol.settings import Data, Rounds
 from appliance.sdk.views.models import LineageEntry
 from bench.isolation import exit_on_sigterm, process_tree_pss_mb
 from bench.training_baseline import WorkerPool, load_shard
@@ -56,8 +55,6 @@ def main() -> None:
     parser.add_argument("data", type=Path)
     parser.add_argument("--rounds", type=int, default=10, help="at least 3")
     parser.add_argument("--blocks", type=int, default=3)
-    parser.add_argument("--interval", type=float, default=6.0)
-    parser.add_argument("--exchange", choices=("sealed", "sum"), default="sealed")
     arguments = parser.parse_args()
     exit_on_sigterm()
     measurements = Measurements()
@@ -93,10 +90,8 @@ def run_cluster(arguments: argparse.Namespace, directory: Path, measurements: Me
         nodes=NODES,
         base_port=find_free_base_port(NODES),
         data=Data(source="mnist", path=arguments.data),
-        rounds=Rounds(interval_s=arguments.interval, deadline_s=120.0),
-        # Disable the random delay before updates are sent: it is deliberate idle time, not work.
-        delivery=Delivery(window_s=0.0) if arguments.exchange == "sealed" else Delivery(),
-        privacy=Privacy(arguments.exchange),
+        rounds=Rounds(interval_s=0.0, deadline_s=120.0),
+        privacy=default_privacy(NODES),
     )
     with LocalCluster.running(create_cluster(directory, plan)) as cluster:
         lineage = wait_for_rounds(cluster, arguments.rounds)

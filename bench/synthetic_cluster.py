@@ -39,6 +39,8 @@ interval_s = 0.0
 [privacy]
 exchange = "{exchange}"
 """
+SHARED_METRICS = 'site_metrics = "shared"\n'
+"""As ``study new`` writes it."""
 
 
 class Commit(msgspec.Struct, frozen=True):
@@ -81,8 +83,17 @@ class SyntheticCluster:
         self._directory = programs.directory / "cluster"
         self._homes = [self._directory / f"node{index}" for index in range(nodes)]
 
-    def start(self, megabytes: float, exchange: str, configure: Callable[[str], str] = str, rounds: str = "") -> None:
+    def start(
+        self,
+        megabytes: float,
+        exchange: str,
+        configure: Callable[[str], str] = str,
+        rounds: str = "",
+        compression: str = "float32",
+    ) -> None:
         """Create the cluster and start it. ``configure`` edits each ``node.toml``; ``rounds`` has more study keys."""
+        study = STUDY.format(exchange=exchange, rounds=rounds) + (SHARED_METRICS if exchange == "sum" else "")
+        study += "" if compression == "float32" else f'\n[delivery]\ncompression = "{compression}"\n'
         command, path = self._release.command, self._release.python_path
         hosts = [f"--host={namespace.address}" for namespace in self._namespaces]
         self._programs.run(
@@ -97,7 +108,7 @@ class SyntheticCluster:
         for index, home in enumerate(self._homes):
             config = home / "node.toml"
             config.write_text(configure(config.read_text()))
-            (home / "study.toml").write_text(STUDY.format(exchange=exchange, rounds=rounds))
+            (home / "study.toml").write_text(study)
             self._programs.start(
                 f"site{index}",
                 *(self._release.python, "-P", "-m", "bench.synthetic_site", str(megabytes)),
@@ -196,7 +207,7 @@ def observe_rounds(
     observation: Observation[T] = Observation()
     deadline = time.monotonic() + timeout_s
     while not observation.counters or observation.span[2] < rounds:
-        time.sleep(POLL_INTERVAL_S)
+        time.sleep(max(POLL_INTERVAL_S, len(observation.commits) / 50))  # a long lineage costs the node time
         observation.commits = max(observation.commits, commits(), key=len)
         latest = len(observation.commits) - 1
         observation.failure = programs.failure()

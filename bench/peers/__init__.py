@@ -1,4 +1,4 @@
-"""Compares p2pfl-node with Flower, p2pfl and plain PyTorch on one machine and the same task.
+"""Compares p2pfl-node with Flower and plain PyTorch on one machine and the same task.
 
     python -m bench.peers DATA [--rounds 10] [--repeats 2] [--kills 1] [--only KEY ...] [--out FILE]
 
@@ -8,7 +8,7 @@ the paper's network (784-128-2096-10), five shards of 12,000 images, one local e
 p2pfl-node uses its own training loop. The others share the standard PyTorch loop in ``foreign.task``, so that only the
 framework differs.
 
-The first run installs each framework into its own virtual environment in ``.bench/``. Measurements run in isolated
+The first run installs Flower into a virtual environment in ``.bench/``. Measurements run in isolated
 namespaces (``bench.isolation``). Runs are interleaved, so that background load affects all frameworks equally. Metrics:
 
 - round time: from one global model to the next, on the aggregator's clock; the first round of each run is a warm-up;

@@ -22,7 +22,6 @@ from bench.peers.baseline import Baseline
 from bench.peers.contender import PARTICIPANTS, Framework, RunConfig
 from bench.peers.flower import Flower
 from bench.peers.flower_legacy import FlowerLegacy
-from bench.peers.gossip import Gossip
 from bench.peers.measure import measure, measure_recovery
 from bench.peers.ours import P2pflNode
 from bench.peers.table import FrameworkResults, as_json, format_table
@@ -34,7 +33,6 @@ FRAMEWORKS: tuple[Framework, ...] = (
     P2pflNode(default_privacy(PARTICIPANTS)),
     P2pflNode(Privacy("sealed")),
     FlowerLegacy(),
-    Gossip(),
     Flower(),
 )
 RECOVERY_RUN_ROUNDS = 200

@@ -58,7 +58,7 @@ class Environment:
             result = subprocess.run(
                 command,
                 check=False,
-                cwd=CACHE,  # p2pfl creates a log directory in the working directory
+                cwd=CACHE,
                 stdin=subprocess.DEVNULL,
                 capture_output=True,
                 text=True,

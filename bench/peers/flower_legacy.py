@@ -1,15 +1,13 @@
-"""Flower's API up to 1.8: one ``start_server`` and five ``start_client`` calls, each in a long-lived process."""
+"""Flower's deprecated API: one ``start_server`` and five ``start_client`` calls, each in a long-lived process."""
 
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 from bench.peers.contender import PARTICIPANTS, ModelRecord, RunConfig
-from bench.peers.environments import Environment
+from bench.peers.flower import ENVIRONMENT, VERSION
 from bench.peers.programs import Programs
 
-VERSION = "1.8.0"
-ENVIRONMENT = Environment("flower-legacy", (f"flwr=={VERSION}",), "import flwr")
 SERVER = "server"
 SERVER_STARTUP_S = 4.0
 """The delay before clients start. A client that connects too early loses seconds until its next retry."""

@@ -5,8 +5,7 @@ from typing import get_args
 
 from appliance.protocol.model_metadata import Encoding
 from appliance.protocol.settings import StrategyName
-from appliance.protocol.strategies import SERVER_OPTIMIZERS
-from bench.peers import flower, flower_legacy, gossip
+from bench.peers import flower, flower_legacy
 from bench.public_tables import MAIN, REGRESSIONS, TABLES
 from bench.results.parts import SKEWED_ROUNDS
 
@@ -47,23 +46,29 @@ PEERS = {
     "ours-sealed": 'p2pfl-node, `exchange = "sealed"`',
     "flower-legacy": flower_legacy.FlowerLegacy.title.replace("start_server", "`start_server`"),
     "flower": flower.Flower.title,
-    "p2pfl": gossip.Gossip.title,
 }
 LINKS = {
-    "base": "5 sites, 10 MB, 50 Mbit/s",
-    "large": "5 sites, 40 MB, 100 Mbit/s",
-    "ten": "10 sites, 10 MB, 20 Mbit/s",
-    "lossy": "as the first, with 3 % loss and 50 ms of delay",
-    "uneven": "as the first, with one site at 5 Mbit/s",
-    "sealed": 'as the first, with `exchange = "sealed"`',
+    ("base", "p2pfl-node"): "5 sites, 10 MB, 50 Mbit/s",
+    ("base", "p2pfl-node-int8"): "the same with 8 bits",
+    ("large", "p2pfl-node"): "5 sites, 40 MB, 100 Mbit/s",
+    ("large", "p2pfl-node-int8"): "the same with 8 bits",
+    ("ten", "p2pfl-node"): "10 sites, 10 MB, 20 Mbit/s",
+    ("lossy", "p2pfl-node"): "as the first, with 3 % loss and 50 ms of delay",
+    ("uneven", "p2pfl-node"): "5 sites, 2 MB, 50 Mbit/s, one of them at 1 Mbit/s",
+    ("sealed", "p2pfl-node"): 'as the first, with `exchange = "sealed"`',
 }
 LINK_PEERS = {
     "p2pfl-node": "p2pfl-node, secure aggregation",
+    "p2pfl-node-float16": "the same with 16 bits",
+    "p2pfl-node-int8": "the same with 8 bits",
     "flower-fedavg": f"Flower {flower.VERSION}, SuperLink, FedAvg",
     "flower-secaggplus": f"Flower {flower.VERSION}, SuperLink, SecAgg+",
     "flower-start_server": f"Flower {flower.VERSION}, `start_server`, FedAvg",
+    "flower-fast_server": "the same, with the server on its own link of 10 Gbit/s",
 }
-COSTS = {"100": "100 MB, 5 nodes", "750": "750 MB, 3 nodes, `keep = 2`"}
+QUANTIZED = {"paper": "the paper's network", "resnet": "pretrained ResNet-18", "lora": "LoRA on a pretrained MiniLM"}
+WIDTHS = ("float32", "int8")
+COSTS = {"100": "100 MB, 5 nodes", "100-int8": "the same with 8 bits", "750": "750 MB, 3 nodes, `keep = 2`"}
 
 
 def _table(headings: Iterable[str], rows: Iterable[Iterable[str]]) -> str:
@@ -78,6 +83,8 @@ BLOCKS: Mapping[str, str] = {
 |---|---|---|
 | A round of five sites with a 10 MB model at 50 Mbit/s | **{links[base p2pfl-node round_s]:.1f} s**, with secure \
 aggregation | {links[base flower-start_server round_s]:.1f} s with Flower's fastest server, without it |
+| The same with 8 bits for each parameter | **{links[base p2pfl-node-int8 round_s]:.1f} s** | \
+{links[base flower-fast_server round_s]:.1f} s with that server on a link of 10 Gbit/s, uncompressed |
 | Nine public tables: mean loss above LightGBM on the pooled rows | **{trees[nine global]:.1f} %** | \
 {trees[nine alone]:.1f} % with each site's own LightGBM |
 | Sites for which the global model is worse than their own LightGBM | **{trees[nine worse]:.0f} of \
@@ -156,21 +163,8 @@ aggregation | {links[base flower-start_server round_s]:.1f} s with Flower's fast
 |---|---|
 | training only, plain PyTorch | {rounds[plain_s]:.2f} |
 | training only, p2pfl-node's loop | {rounds[product_s]:.2f} |
-| **full round: evaluate, train, encrypt, send, aggregate, commit** | **{rounds[round_s]:.2f}** |
+| **full round: evaluate, train, mask, send, aggregate, commit** | **{rounds[round_s]:.2f}** |
 | ratio of a full round to plain PyTorch | {rounds[to_plain]:.2f} |
-""",
-    "exchanges": """
-| `privacy.exchange` | Seconds per round |
-|---|---|
-| `sealed`: the leader reads each update | {exchanges[sealed]:.2f} |
-| `sum`: secure aggregation | {exchanges[sum]:.2f} |
-| baseline: updates not encrypted | {exchanges[open]:.2f} |
-""",
-    "sums": """
-| Parameters | 5 sites | 40 sites |
-|---|---|---|
-| 392,000 | {sums[392000 5]:.2f} | {sums[392000 40]:.2f} |
-| 100 million | {sums[100000000 5]:.1f} | {sums[100000000 40]:.1f} |
 """,
     "scaling": _table(
         ("Nodes", "Seconds per round", "CPU seconds per node and round", "MB per node and round"),
@@ -210,24 +204,30 @@ aggregation | {links[base flower-start_server round_s]:.1f} s with Flower's fast
         (
             (
                 label,
-                f"{{links[{case} p2pfl-node round_s]:.1f}}",
+                f"{{links[{case} {run} round_s]:.1f}}",
                 f"{{links[{case} aggregator_bound_s]:.1f}}",
                 f"{{links[{case} all_reduce_bound_s]:.1f}}",
-                f"{{links[{case} p2pfl-node to_all_reduce]:.2f}}",
-                f"{{links[{case} p2pfl-node sites]:.0f}}",
-                f"{{links[{case} p2pfl-node elections]:.0f}}",
+                f"{{links[{case} {run} to_all_reduce]:.2f}}",
+                f"{{links[{case} {run} sites]:.0f}}",
+                f"{{links[{case} {run} elections]:.0f}}",
                 f"{{links[{case} tcp_mbit]:.1f}}",
             )
-            for case, label in LINKS.items()
+            for (case, run), label in LINKS.items()
         ),
     ),
     "link_peers": _table(
-        (LINKS["base"], "Seconds per round", "Models sent per round by the busiest site"),
+        (LINKS["base", "p2pfl-node"], "Seconds per round", "Models sent per round by the busiest site"),
         (
             (label, f"{{links[base {key} round_s]:.1f}}", f"{{links[base {key} models_sent]:.1f}}")
             for key, label in LINK_PEERS.items()
         ),
     ),
+    "small": """
+| Five sites, 100 kB | Seconds per round |
+|---|---|
+| loopback | {cost[0.1 round_s]:.2f} |
+| round-trip time of 100 ms | {links[small p2pfl-node round_s]:.2f} |
+""",
     "cost": _table(
         (
             "",
@@ -268,18 +268,6 @@ aggregation | {links[base flower-start_server round_s]:.1f} s with Flower's fast
                 *(f"{{exactness[{case} {round_}]:.0e}}" for round_ in ("first", "last")),
             )
             for case, label in EXACTNESS.items()
-        ),
-    ),
-    "encodings": _table(
-        ("Ratio to protocol 1", "Bytes that a member sends", "CPU time to mask and unmask"),
-        (
-            (
-                f"{label} parameters, {sites} sites",
-                f"{{sums[{parameters} {sites} bytes]:.4f}}",
-                f"{{sums[{parameters} {sites} time]:.2f}}",
-            )
-            for parameters, label in ((392_000, "392,000"), (100_000_000, "100 million"))
-            for sites in (5, 40)
         ),
     ),
     "faults": _table(
@@ -324,9 +312,12 @@ aggregation | {links[base flower-start_server round_s]:.1f} s with Flower's fast
             for strategy in get_args(StrategyName)
         ),
     ),
-    "digits": _table(
-        ("Strategy", "Round 40"),
-        ((f"`{strategy}`", f"{{digits[{strategy} 40]:.1f}}") for strategy in ("mean", *SERVER_OPTIMIZERS)),
+    "quantization": _table(
+        ("Test accuracy, %", "5 sites, exact", "`int8`", "20 sites, exact", "`int8`"),
+        (
+            (label, *(f"{{quantization[{model} {sites} {width}]:.1f}}" for sites in (5, 20) for width in WIDTHS))
+            for model, label in QUANTIZED.items()
+        ),
     ),
     "compression": _table(
         ("`delivery.compression`", "MB per update", "Accuracy, %"),

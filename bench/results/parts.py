@@ -1,7 +1,7 @@
 """The list of benchmarks: each one's command, and the values to extract from its output."""
 
 import statistics
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, get_args
 
@@ -75,21 +75,6 @@ def _rounds(output: Any) -> Results:
     return {name: [output[name]] for name in names} | {"to_plain": output["to_plain_by_block"]}
 
 
-def _exchanges(output: Any) -> Results:
-    return {name: [seconds] for name, seconds in output["seconds"].items()}
-
-
-def _secagg(output: Any) -> Results:
-    """Extract the CPU seconds, and the ratios to protocol 1 of the bytes sent and of the time to mask and unmask."""
-    results: Results = {}
-    for run in output:
-        key, legacy = f"{run['parameters']} {run['sites']}", run["protocol_1"]
-        results[key] = [run["all_but_adding_s"]]
-        results[f"{key} bytes"] = [run["sent_bytes"] / legacy["sent_bytes"]]
-        results[f"{key} time"] = [(run["mask_s"] + run["open_s"]) / (legacy["mask_s"] + legacy["open_s"])]
-    return results
-
-
 def _exactness(output: Any) -> Results:
     results: Results = {}
     for case, run in output.items():
@@ -146,12 +131,12 @@ def _attacks(output: Any) -> Results:
     }
 
 
-def _strategies(output: Any, rounds: Sequence[int] = SKEWED_ROUNDS) -> Results:
-    """Extract every seed's accuracy in percent after the given rounds."""
+def _strategies(output: Any) -> Results:
+    """Extract every seed's accuracy in percent after each of ``SKEWED_ROUNDS``."""
     return {
         f"{strategy} {round_}": [100 * accuracies[round_] for accuracies in seeds]
         for strategy, seeds in output["accuracy_by_round"].items()
-        for round_ in rounds
+        for round_ in SKEWED_ROUNDS
     }
 
 
@@ -222,9 +207,7 @@ BENCHMARKS: Mapping[str, Benchmark] = {
     "joining": Benchmark("python -m bench.personalization", _personalization),
     "table1": Benchmark("p2pfl-node experiment table1 --data mnist:DATA --seeds 3 --out OUT", _table_one),
     "failover": Benchmark("p2pfl-node experiment failover --data mnist:DATA --kills 20 --out OUT", _failover),
-    "rounds": Benchmark("python -m bench.rounds DATA --rounds 6 --interval 4", _rounds),
-    "exchanges": Benchmark("python -m bench.exchanges DATA --turns 4", _exchanges),
-    "sums": Benchmark("python -m bench.secagg --sites 5 40", _secagg),
+    "rounds": Benchmark("python -m bench.rounds DATA --rounds 6 --blocks 2", _rounds),
     "scaling": Benchmark("python -m bench.scaling --nodes 5 10 20 --exchanges sum --rounds 6 --out OUT", _scaling),
     "large": Benchmark("python -m bench.large_cluster --millions 10 100 --rounds 3 --out OUT", _large_cluster),
     "links": Benchmark("python -m bench.wan --suite", _links, opt_in=True),
@@ -234,10 +217,7 @@ BENCHMARKS: Mapping[str, Benchmark] = {
     "faults": Benchmark("python -m bench.faults DATA", _faults),
     "alarms": Benchmark("python -m bench.false_alarms DATA", _false_alarms),
     "strategies": Benchmark("python -m bench.strategies --data DATA --images 6000 --out OUT", _strategies),
-    "digits": Benchmark(
-        "python -m bench.strategies mean fedavgm fedadam fedyogi --rounds 40 --out OUT",
-        lambda answer: _strategies(answer, [40]),
-    ),
+    "quantization": Benchmark("python -m bench.quantization DATA", dict, opt_in=True),
     "compression": Benchmark("python -m bench.compression DATA --out OUT", _compression),
     "privacy": Benchmark("python -m bench.privacy DATA", _privacy),
     "peers": Benchmark("python -m bench.peers DATA --rounds 5 --repeats 2 --out OUT", _peers, opt_in=True),

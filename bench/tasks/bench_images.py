@@ -89,3 +89,10 @@ class ResNet(FixedOrder):
 
     def inputs(self, features):
         return (functional.pad(features[:, None] / 255, (2, 2, 2, 2)) - IMAGENET_MEAN) / IMAGENET_STD
+
+
+class FineTunedResNet(ResNet):
+    """All layers of the ResNet-18 are trained."""
+
+    def network(self):
+        return super().network().requires_grad_(True)

@@ -12,6 +12,7 @@ from bench import isolation
 from bench.arguments import add_run_options, positive
 from bench.links.network import Impairment
 from bench.peers import flower
+from bench.synthetic_cluster import Release
 from bench.wan.cases import SUITE, Case, FlowerVariant, build_links
 from bench.wan.measure import Schedule, measure_case
 
@@ -26,12 +27,13 @@ def main() -> None:
         parser.error(str(error))
     schedule, output = Schedule(options.warm_up, options.rounds, options.timeout), {}
     try:
+        baseline = options.baseline and Release.installed_at(options.baseline)
         if not isolation.is_isolated() and any(case.flower for case in cases.values()):
             flower.ENVIRONMENT.create()
         isolation.enter_namespaces("bench.wan")
         for name, case in cases.items():
             print(f"{name} (load {isolation.load_average():.1f})", file=sys.stderr, flush=True)
-            output[name] = measure_case(case, schedule, options.logs and options.logs / name)
+            output[name] = measure_case(case, schedule, options.logs and options.logs / name, baseline)
     except OperatorError as error:
         sys.exit(str(error))
     print(json.dumps(output, indent=2))
@@ -74,7 +76,8 @@ def _select_cases(options: argparse.Namespace) -> Mapping[str, Case]:
     links = build_links(options.nodes, options.mbit, options.outbound_only)
     is_impaired = options.loss or options.delay_ms
     impairment = Impairment(options.loss / 100, options.delay_ms / 1000, options.seed) if is_impaired else None
-    return {"custom": Case(options.mb, links, options.exchange, impairment, options.congestion_control, options.flower)}
+    network = impairment, options.congestion_control
+    return {"custom": Case(options.mb, links, options.exchange, *network, options.flower, [options.compression])}
 
 
 if __name__ == "__main__":

@@ -4,9 +4,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal, get_args
 
+from appliance.protocol.model_metadata import Encoding
 from bench.links.network import Impairment, Link
 
-FlowerVariant = Literal["fedavg", "secaggplus", "start_server"]
+FlowerVariant = Literal["fedavg", "secaggplus", "start_server", "fast_server"]
+"""``fast_server`` is ``start_server`` at a further site, whose link is never the bottleneck."""
+FAST_LINK = Link(10_000)
 
 
 @dataclass(frozen=True, slots=True)
@@ -16,6 +19,7 @@ class Case:
     Attributes:
         mb: the model's size in MB.
         flower: the variants of Flower that run on the same network, after p2pfl-node.
+        compressions: the values of ``delivery.compression`` with which p2pfl-node runs.
     """
 
     mb: float
@@ -24,6 +28,7 @@ class Case:
     impairment: Impairment | None = None
     congestion_control: str | None = None
     flower: Sequence[FlowerVariant] = ()
+    compressions: Sequence[str] = ("float32",)
 
     @property
     def aggregator_bound_s(self) -> float:
@@ -49,11 +54,12 @@ def build_links(nodes: int, rates: Sequence[float], outbound_only: Sequence[int]
 
 
 SUITE: Mapping[str, Case] = {
-    "base": Case(10, build_links(5, [50]), flower=get_args(FlowerVariant)),
-    "large": Case(40, build_links(5, [100])),
+    "base": Case(10, build_links(5, [50]), flower=get_args(FlowerVariant), compressions=get_args(Encoding)),
+    "large": Case(40, build_links(5, [100]), compressions=("float32", "int8")),
     "ten": Case(10, build_links(10, [20])),
     # Under loss, the congestion control decides the throughput, so this case does not leave it to the machine.
     "lossy": Case(10, build_links(5, [50]), impairment=Impairment(0.03, 0.05), congestion_control="bbr"),
-    "uneven": Case(10, build_links(5, [50, 5])),
+    "uneven": Case(2, build_links(5, [50, 1])),
+    "small": Case(0.1, build_links(5, [100]), impairment=Impairment(0.0, 0.05), congestion_control="bbr"),
     "sealed": Case(10, build_links(5, [50]), exchange="sealed"),
 }

@@ -1,4 +1,4 @@
-"""Flower on limited links, without TLS. Its server runs at one of the sites, and shares that site's link."""
+"""Flower on limited links, without TLS. Its server shares the link of a site, or has a fast one of its own."""
 
 import contextlib
 import shutil
@@ -14,7 +14,7 @@ from bench.peers import foreign
 from bench.peers.flower import CONNECTION, ENVIRONMENT, PYPROJECT, SUPERLINK_TIMEOUT_S
 from bench.peers.programs import MODELS_FILE, Programs
 from bench.synthetic_cluster import POLL_INTERVAL_S, Commit
-from bench.wan.cases import Case, FlowerVariant
+from bench.wan.cases import FAST_LINK, Case, FlowerVariant
 
 PORT = 8000
 ROUNDS = 10_000
@@ -22,18 +22,21 @@ ROUNDS = 10_000
 
 
 class FlowerDeployment:
-    """The processes of one run. The server is at the site with the fastest link that accepts connections."""
+    """The processes of one run. The server is at the site with the fastest link that accepts connections.
+
+    ``sites`` may have one more than the case, for the server alone.
+    """
 
     def __init__(self, programs: Programs, case: Case, variant: FlowerVariant, sites: Sequence[SiteNamespace]) -> None:
         self._programs = programs
         self._variant = variant
-        self._sites = sites
-        reachable = [site for site in sites if not case.links[site.index].outbound_only]
-        self._server = max(reachable, key=lambda site: case.links[site.index].mbit)
+        self._sites, links = sites[: len(case.links)], [*case.links, FAST_LINK]
+        reachable = [site for site in sites if not links[site.index].outbound_only]
+        self._server = max(reachable, key=lambda site: links[site.index].mbit)
         self._address = f"{self._server.address}:{PORT}"
         self._environment = {
             "P2PFL_BENCH_MB": str(case.mb),
-            "P2PFL_BENCH_SITES": str(len(sites)),
+            "P2PFL_BENCH_SITES": str(len(self._sites)),
             "FLWR_HOME": str(programs.directory / "home"),
             # The SuperLink starts flower-superexec and other programs by name.
             "PATH": f"{ENVIRONMENT.directory}/bin:/usr/bin:/bin",
@@ -41,7 +44,7 @@ class FlowerDeployment:
 
     def start(self) -> None:
         """Start the server and the clients. Raises OperatorError if the server does not start."""
-        if self._variant == "start_server":
+        if self._variant in ("start_server", "fast_server"):
             self._start_legacy()
         else:
             self._start_superlink()

@@ -11,7 +11,7 @@ from bench.links.network import SiteNamespace, limited_network
 from bench.links.throughput import measure_tcp_mbit
 from bench.peers.programs import Programs
 from bench.synthetic_cluster import Commit, Observation, Release, SyntheticCluster, observe_rounds, temporary_programs
-from bench.wan.cases import Case, FlowerVariant
+from bench.wan.cases import FAST_LINK, Case, FlowerVariant
 from bench.wan.flower import FlowerDeployment
 
 OURS = "p2pfl-node"
@@ -51,6 +51,10 @@ class Result:
     models_sent: list[float] | None = None
 
 
+def our_name(compression: str) -> str:
+    return OURS if compression == "float32" else f"{OURS}-{compression}"
+
+
 def summarize(case: Case, observed: Observation[list[int]]) -> Result:
     """Return the result of a run whose counters are the bytes that each site has sent."""
     if observed.failure:
@@ -68,11 +72,16 @@ def summarize(case: Case, observed: Observation[list[int]]) -> Result:
     )
 
 
-def measure_case(case: Case, schedule: Schedule, logs: Path | None) -> dict[str, Any]:
+def measure_case(case: Case, schedule: Schedule, logs: Path | None, baseline: Release | None = None) -> dict[str, Any]:
     """Return the case with its bounds, plain TCP's throughput on the slowest link, and each framework's result."""
     with _network(case) as sites:
         tcp_mbit = _measure_tcp(case, sites)
-    runs = {OURS: _report(OURS, _measure_ours(case, schedule, logs and logs / OURS))}
+    ours = {our_name(each): (Release(), each) for each in case.compressions}
+    ours |= {} if baseline is None else {"baseline": (baseline, "float32")}
+    runs = {
+        name: _report(name, _measure_ours(case, release, compression, schedule, logs and logs / name))
+        for name, (release, compression) in ours.items()
+    }
     for variant in case.flower:
         name = f"flower-{variant}"
         runs[name] = _report(name, _measure_flower(case, variant, schedule, logs and logs / name))
@@ -102,19 +111,20 @@ def _measure_tcp(case: Case, sites: Sequence[SiteNamespace]) -> float:
     return measure_tcp_mbit(sender, receiver, TCP_S if case.impairment is None else IMPAIRED_TCP_S)
 
 
-def _measure_ours(case: Case, schedule: Schedule, logs: Path | None) -> Result:
+def _measure_ours(case: Case, release: Release, compression: str, schedule: Schedule, logs: Path | None) -> Result:
     with _network(case) as sites, temporary_programs(logs) as programs:
-        cluster = SyntheticCluster(programs, Release(), len(sites), sites)
-        cluster.start(case.mb, case.exchange)
+        cluster = SyntheticCluster(programs, release, len(sites), sites)
+        cluster.start(case.mb, case.exchange, compression=compression)
         result = summarize(case, _observe(programs, cluster.commits, sites, schedule))
         return replace(result, elections=cluster.count_elections())
 
 
 def _measure_flower(case: Case, variant: FlowerVariant, schedule: Schedule, logs: Path | None) -> Result:
-    with _network(case) as sites, temporary_programs(logs) as programs:
+    links = [*case.links, FAST_LINK] if variant == "fast_server" else case.links
+    with _network(replace(case, links=links)) as sites, temporary_programs(logs) as programs:
         deployment = FlowerDeployment(programs, case, variant, sites)
         deployment.start()
-        return summarize(case, _observe(programs, deployment.commits, sites, schedule))
+        return summarize(case, _observe(programs, deployment.commits, sites[: len(case.links)], schedule))
 
 
 def _observe(

@@ -15,7 +15,7 @@ from bench.peers.measure import Recovery
 from bench.peers.table import FrameworkResults, as_json
 from bench.results import pages, store
 from bench.results.__main__ import build_command, read_output
-from bench.results.blocks import BLOCKS
+from bench.results.blocks import BLOCKS, COSTS, LINKS
 from bench.results.parts import BENCHMARKS
 from bench.results.store import Measurement, Values
 from bench.wan import cases, measure
@@ -121,23 +121,26 @@ def test_link_tables_show_every_case_and_a_dash_for_a_stalled_run() -> None:
             **dict.fromkeys(("aggregator_bound_s", "all_reduce_bound_s", "tcp_mbit"), 9.0),
             "runs": {
                 framework: dataclasses.asdict(stalled if name == "ten" else complete)
-                for framework in (measure.OURS, *(f"flower-{variant}" for variant in case.flower))
+                for framework in (
+                    *map(measure.our_name, case.compressions),
+                    *(f"flower-{each}" for each in case.flower),
+                )
             },
         }
         for name, case in cases.SUITE.items()
     }
     measured = {"links": Measurement("", "", BENCHMARKS["links"].extract(output))}
     table = BLOCKS["links"].format_map(measured)
-    assert table.count("| 4.0 | 9.0 | 9.0 | 1.50 | 4 | 0 | 9.0 |") == len(cases.SUITE) - 1
+    assert table.count("| 4.0 | 9.0 | 9.0 | 1.50 | 4 | 0 | 9.0 |") == len(LINKS) - 1
     assert "20 Mbit/s | – | 9.0 | 9.0 | – | – | 2 | 9.0 |" in table
-    assert BLOCKS["link_peers"].format_map(measured).count("| 4.0 | 1.8 |") == 4
+    assert BLOCKS["link_peers"].format_map(measured).count("| 4.0 | 1.8 |") == 7
 
 
 def test_cost_table_shows_every_case() -> None:
     cost = dataclasses.asdict(round_cost.Cost([3], 0, "", 5.0, 1.5, 0.5, 3.0, 1.6, 2.0, 200))
     figures = BENCHMARKS["cost"].extract({name: {"current": cost} for name in round_cost.SUITE})
     table = BLOCKS["cost"].format_map({"cost": Measurement("", "", figures)})
-    assert table.count("| 5.0 | 1.50 | 3.0 | 200 | 1.6 | 2.0 |") == len(round_cost.SUITE)
+    assert table.count("| 5.0 | 1.50 | 3.0 | 200 | 1.6 | 2.0 |") == len(COSTS)
 
 
 def test_single_value_is_formatted_without_range() -> None:
