@@ -71,7 +71,10 @@ class SecureSum:
         ]
         range_vectors = (encoder.range_vector("site", {}, secrets.token_bytes) for encoder in encoders)
         self._ranges = agree_on_ranges(bytes(32), range_vectors, len(self._tensors))
-        self._inputs = [each.vector("site", {}, self._ranges, len(encoders))[layout.header.size :] for each in encoders]
+        self._inputs = [
+            each.vector("site", {}, self._ranges, len(encoders), random=secrets.token_bytes)[layout.header.size :]
+            for each in encoders
+        ]
         sites = range(len(updates))
         self_mask_seeds = [secrets.token_bytes(32) for _ in sites]
         pairwise_keys = {pair: secrets.token_bytes(32) for pair in combinations(sites, 2)}

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import ssl
 from collections.abc import AsyncIterator
+from unittest import mock
 
 import msgspec
 import pytest
@@ -56,8 +57,10 @@ async def test_each_side_opens_stream_and_messages_are_sent_on_both(cluster: Loo
     async with cluster.mesh("node0") as one, cluster.mesh("node1") as other:
         recorder = StreamRecorder(other)
         await until(lambda: count_streams(one, "node1") == count_streams(other, "node0") == 2)
-        one.streams.send("node1", b"a message")
-        await until(lambda: recorder.received == 2 * [("node0", b"a message")])
+        peer = other.streams._peers["node0"]
+        with mock.patch.object(peer, "_is_second_copy", return_value=False):
+            one.streams.send("node1", b"a message")
+            await until(lambda: recorder.received == 2 * [("node0", b"a message")])
         assert one.streams.protocols == {"node1": PROTOCOL_VERSION}
         assert (one.streams.routes["node1"].text, one.streams.routes["node2"].text) == ("direct", "connection refused")
         assert recorder.events == [("connected", "node0")]

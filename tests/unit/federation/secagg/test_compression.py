@@ -1,6 +1,8 @@
 """Secure aggregation with 16 or 8 bits for each parameter."""
 
+import hashlib
 import itertools
+import struct
 from dataclasses import replace
 
 import msgspec
@@ -81,6 +83,16 @@ def test_any_changed_word_invalidates_the_sum(compression):
         changed[index] ^= np.uint32(1 << rng.integers(32))
         with pytest.raises(InvalidSumError):
             round_.decode(changed)
+
+
+@pytest.mark.parametrize("bits", WIDTHS.values())
+def test_block_has_the_words_that_the_protocol_specifies(bits):
+    values, lanes = [1, -2, 127, -128, 5], 32 // bits
+    words = [sum(q << (j * bits) for j, q in enumerate(values[i : i + lanes])) for i in range(0, 5, lanes)]
+    coefficients = struct.unpack("<5I", hashlib.shake_128(b"p2pfl-node/checksum/1").digest(20))
+    words.append(sum((a | 1) * q for a, q in zip(coefficients, values, strict=True)))
+    packed = Quantizer(bits).pack(np.array(values, float), np.random.default_rng(0))
+    assert packed.tolist() == [word % 2**32 for word in words]
 
 
 @pytest.mark.parametrize("bits", WIDTHS.values())
