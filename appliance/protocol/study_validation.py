@@ -198,12 +198,19 @@ def _compression_errors(study: Study, members: int | None) -> Iterator[str]:
     for key in ("mode", "window_s"):
         if getattr(delivery, key) != getattr(Delivery(), key):
             yield f'delivery.{key}: has no effect with privacy.exchange = "sum"; remove this key'
-    trainers = len(study.privacy.sites or ()) or members or 0
-    if (trainers := trainers - len(study.validation_sites)) > delivery.max_summed_sites:
-        yield (
-            f"delivery.compression: {delivery.compression} is too narrow for a sum of {trainers} sites, because it "
-            f'allows at most {delivery.max_summed_sites}; use "float16"'
-        )
+    sites = len(study.privacy.sites or ()) or members or 0
+    yield from filter(None, [find_width_error(study, sites - len(study.validation_sites))])
+
+
+def find_width_error(study: Study, trainers: int) -> str:
+    """Return why a study's compression does not allow this many training sites; otherwise an empty string."""
+    delivery = study.delivery
+    if study.privacy.exchange != "sum" or trainers <= delivery.max_summed_sites:
+        return ""
+    return (
+        f"delivery.compression: {delivery.compression} is too narrow for a sum of {trainers} sites, because it "
+        f'allows at most {delivery.max_summed_sites}; use "float16"'
+    )
 
 
 def _metric_errors(rounds: Rounds) -> Iterator[str]:

@@ -111,9 +111,14 @@ def capacity_warnings(
         )
     links = _Links.observe(config, network)
     transfer_s = links.transfer_s(study, model_bytes, exact_bytes)
+    includes = ""
+    if study.privacy.exchange == "sum" and study.delivery.compression != "float32":
+        # The download is then the longer part, and a site that can't finish it within a round never returns.
+        transfer_s += global_bytes / (links.bytes_per_s or SLOWEST_LINK_BYTES_PER_S)
+        includes = " if a site must download the model first"
     if transfer_s > study.rounds.deadline_s and not study.is_evaluation_only:
         yield format_warning(
-            f"{links.text}, a round with a model of {size} transfers for {format_duration(transfer_s)}, which "
-            f"exceeds rounds.deadline_s = {study.rounds.deadline_s:g}; set it to {suggested_deadline_s(transfer_s)} "
-            "plus the time of a round's training"
+            f"{links.text}, a round with a model of {size} transfers for {format_duration(transfer_s)}{includes}, "
+            f"which exceeds rounds.deadline_s = {study.rounds.deadline_s:g}; "
+            f"set it to {suggested_deadline_s(transfer_s)} plus the time of a round's training"
         )

@@ -2,6 +2,7 @@
 
 import contextlib
 import math
+import statistics
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterator
 
@@ -19,16 +20,18 @@ class Transfer:
     Attributes:
         moving_s: the time from its first byte to its latest.
         is_anonymous: whether it may be an envelope on its anonymous route, of which the leader must not learn.
+        is_download: whether it is that of a whole model, by its digest.
         waited_s: the time spent waiting for each peer, after its first byte.
     """
 
-    def __init__(self, total: int, clock: Clock, *, is_anonymous: bool) -> None:
+    def __init__(self, total: int, clock: Clock, *, is_anonymous: bool, is_download: bool) -> None:
         self.total = total
         self.done = 0
         self.moving_s = 0.0
         self.waited_s: defaultdict[NodeName, float] = defaultdict(float)
         self._first_at: Monotonic | None = None
         self.is_anonymous = is_anonymous
+        self.is_download = is_download
         self.started_at = clock()
         self._clock = clock
         self._samples = deque([(self.started_at, 0)])
@@ -45,9 +48,9 @@ class Transfer:
 
     @property
     def slow_peers(self) -> tuple[NodeName, ...]:
-        """The peers that have kept this transfer waiting far longer than the fastest one has."""
-        waits = self.waited_s.values()
-        threshold_s = max(_MIN_WAIT_S, _SLOW_FACTOR * min(waits, default=0.0), max(waits, default=0.0) / _SLOW_FACTOR)
+        """The peers that have kept this transfer waiting far longer than most have."""
+        waits = [*self.waited_s.values()] or [0.0]
+        threshold_s = max(_MIN_WAIT_S, _SLOW_FACTOR * statistics.median_low(waits), max(waits) / _SLOW_FACTOR)
         return tuple(sorted(peer for peer, waited_s in self.waited_s.items() if waited_s >= threshold_s))
 
     @property
@@ -87,9 +90,9 @@ class TransferMeter:
         self.moved_at = self._clock()
 
     @contextlib.contextmanager
-    def track(self, total: int, *, is_anonymous: bool = False) -> Iterator[Transfer]:
+    def track(self, total: int, *, is_anonymous: bool = False, is_download: bool = False) -> Iterator[Transfer]:
         """List an incoming transfer in ``transfers`` for the duration of the context."""
-        transfer = Transfer(total, self._clock, is_anonymous=is_anonymous)
+        transfer = Transfer(total, self._clock, is_anonymous=is_anonymous, is_download=is_download)
         self.transfers.append(transfer)
         try:
             yield transfer

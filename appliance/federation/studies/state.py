@@ -21,6 +21,7 @@ from appliance.protocol.metric_noise import MetricNoise, metric_noise
 from appliance.protocol.model_metadata import GlobalModel, RoundKind, WallTime
 from appliance.protocol.stored_texts import PAUSED_FOR_STUDY, is_preemption
 from appliance.protocol.study import InitialModel, Study
+from appliance.protocol.study_validation import find_width_error
 from appliance.protocol.transcript import Question
 from appliance.protocol.tree_settings import UNTRAINED_ROUNDS
 
@@ -182,6 +183,11 @@ class StudyState:
         is_named = bool(self.study.privacy.sites)
         sites = frozenset(site for site in candidates if site in members and self.approvals.get(site, is_named))
         return sites if sites and not self.study.is_trial else frozenset(members)
+
+    def find_approval_error(self, site: NodeName) -> str:
+        """Return why the study has no room for this site; otherwise an empty string."""
+        approved = filter(self.study.includes, {site, *self.approvers(self.approvals)})
+        return find_width_error(self.study, len(self.study.training_sites(approved)))
 
     def record_decision(self, site: NodeName, next_round: Round, *, approves: bool) -> None:
         self.approvals[site], progress = approves, self.progress

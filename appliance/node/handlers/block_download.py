@@ -107,7 +107,7 @@ class ModelDownload:
         size = self._sizes[source] if source else Counter(self._sizes.values()).most_common(1)[0][0]
         step = max(MIN_BLOCK_BYTES, -(-size // BLOCKS))
         blocks = [range(start, min(start + step, size)) for start in range(0, size, step)]
-        with self._models.open_incoming(size) as file, self._blobs.meter.track(size) as transfer:
+        with self._models.open_incoming(size) as file, self._blobs.meter.track(size, is_download=True) as transfer:
             assembly = _Assembly(size, file, transfer, source, blocks[::-1])
             try:
                 while assembly.written < size:

@@ -261,6 +261,32 @@ async def test_deadline_warning_names_the_slow_site_and_stays_until_its_link_is_
 
 
 @on_virtual_time
+async def test_deadline_warning_names_no_site_on_equal_links(tmp_path):
+    async with slow_cluster(tmp_path, deadline_s=45.0) as cluster:
+        await cluster.wait_for_round(2)
+        limit(cluster)
+        await cluster.until(lambda: deadline_warning(cluster["node0"]), within_s=100)
+        for _ in range(60):
+            await cluster.run(2.0)
+            assert deadline_warning(cluster["node0"]).sites == ()
+
+
+@on_virtual_time
+async def test_site_that_trains_too_long_or_fails_in_a_transfer_causes_no_deadline_warning(tmp_path):
+    async with slow_cluster(tmp_path, deadline_s=40.0) as cluster:
+        await cluster.wait_for_round(2)
+        limit(cluster, 4 * RATE)
+        straggler, victim, observer = sorted(cluster.configs.keys() - {cluster.leader})[:3]
+        cluster.observer.training_s = lambda _, name: 100.0 if name == straggler else 1.0
+        for step in range(70):
+            if step == 35:
+                await until_transferring(cluster, victim)
+                cluster.kill(victim)
+            await cluster.run(2.0)
+            assert deadline_warning(cluster[observer]) is None
+
+
+@on_virtual_time
 async def test_rounds_that_fit_their_deadline_get_no_warning(tmp_path):
     async with slow_cluster(tmp_path, deadline_s=80.0) as cluster:
         await cluster.wait_for_round(2)

@@ -126,6 +126,7 @@ def test_simulate_names_limited_site_only_for_strategy_that_is_summed(tmp_path: 
         ('name = "a"\nrounds.validation_only = ["b"]\nprivacy.exchange = "sum"', [], "rounds.validation_only: simul"),
         ('name = "a"', ["--sites", "9999"], "data.shards is 9999, but digits has only 1437"),
         ('name = "a"\n[task]\nname = "tabular"', [], "task.options: "),
+        ('name = "a"\nprivacy.exchange = "sum"\ndelivery.compression = "int8"', ["--sites", "33"], "too narrow"),
         ('name = "A"', [], "name: "),
         ('name = "a"', ["--data", "digits", "--data", "table:a.csv"], "--data can be repeated only with tables"),
         ('name = "a"\ninitial = "m"\n[rounds]\nlast = 0', [], "rounds.last is 0"),

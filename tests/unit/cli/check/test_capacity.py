@@ -71,6 +71,12 @@ def test_compression_is_suggested_where_it_pays(node, changes, peers, mbit, exac
     assert [f'"{width}"' in hint for hint in hints] == [True] * bool(width)
 
 
+def test_deadline_of_a_compressed_sum_must_allow_for_a_download_of_the_model(node):
+    study = Study("s", privacy=Privacy("sum"), delivery=Delivery(compression="int8"))
+    (warning,) = capacity_warnings(load(node(1e12)), study, MODEL_BYTES, network(10))
+    assert "set it to 1700 " in " ".join(warning.split())  # twice the sum of 240 s and 600 s
+
+
 def test_written_size_limit_applies(node):
     config = load(node(1e12, envelopes=Envelopes(max_message_mib=64)))
     with pytest.raises(OperatorError, match="max_message_mib"):

@@ -52,6 +52,17 @@ def test_site_can_change_its_approval(log: Log) -> None:
         assert log.studies.by_name["a"].approvals == {"node0": True, "node1": approves}
 
 
+def test_approval_of_one_site_too_many_for_eight_bits_is_rejected() -> None:
+    log = Log()
+    log.studies.protocol = 3
+    log.start("a", privacy=Privacy("sum"), delivery=Delivery(compression="int8"))
+    digest = log.studies.by_name["a"].digest
+    assert not any(log.submit(f"node{number}", SetApproval("a", digest, approves=True)) for number in range(32))
+    assert "delivery.compression" in log.submit("node32", SetApproval("a", digest, approves=True))
+    assert not log.submit("node1", SetApproval("a", digest, approves=False))
+    assert not log.submit("node32", SetApproval("a", digest, approves=True))
+
+
 def test_approval_with_stale_study_digest_is_rejected(log: Log) -> None:
     """The reviewed study was deleted, and a different one was started under the same name."""
     reviewed = log.studies.by_name["a"].digest
