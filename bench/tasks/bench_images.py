@@ -92,7 +92,9 @@ class ResNet(FixedOrder):
 
 
 class FineTunedResNet(ResNet):
-    """All layers of the ResNet-18 are trained."""
+    """All layers of the ResNet-18 are trained, by the built-in loop."""
+
+    fit = Images.fit
 
     def network(self):
         return super().network().requires_grad_(True)

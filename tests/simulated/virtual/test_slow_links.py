@@ -261,6 +261,22 @@ async def test_deadline_warning_names_the_slow_site_and_stays_until_its_link_is_
 
 
 @on_virtual_time
+async def test_deadline_warning_follows_the_slow_link_to_another_site(tmp_path):
+    async with slow_cluster(tmp_path, deadline_s=20.0) as cluster:
+        await cluster.wait_for_round(2)
+        first, second, observer = sorted(cluster.configs.keys() - {cluster.leader})[:3]
+
+        def named():
+            return (warning := deadline_warning(cluster[observer])) and warning.sites
+
+        cluster.network.bytes_per_s = {first: RATE}
+        await cluster.until(lambda: named() == (first,), within_s=100)
+        cluster.network.bytes_per_s = {second: RATE}
+        cluster.observer.training_s = lambda _, name: 60.0 if name == first else 1.0
+        await cluster.until(lambda: named() == (second,), within_s=150)
+
+
+@on_virtual_time
 async def test_deadline_warning_names_no_site_on_equal_links(tmp_path):
     async with slow_cluster(tmp_path, deadline_s=45.0) as cluster:
         await cluster.wait_for_round(2)
