@@ -97,4 +97,8 @@ class FineTunedResNet(ResNet):
     fit = Images.fit
 
     def network(self):
-        return super().network().requires_grad_(True)
+        network = super().network().requires_grad_(True)
+        for layer in network.modules():
+            if isinstance(layer, nn.BatchNorm2d):
+                layer.momentum = 0.5  # a small site takes only a few steps, so ImageNet's statistics would remain
+        return network

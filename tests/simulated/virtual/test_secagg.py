@@ -181,7 +181,9 @@ async def test_study_finishes_after_final_rollback_despite_missing_site(tmp_path
     """Only the same cohort may evaluate this model again, so the evaluation is skipped."""
     rounds = Rounds(last=4, quorum=5, interval_s=0.0, deadline_s=10.0)  # so the last round waits for the rollback
     async with running(tmp_path, privacy=SUM, rounds=rounds) as cluster:
-        await cluster.wait_for_round(5)
+        await cluster.wait_for_round(4)
+        with mock.patch("tests.simulated.virtual.cluster.CHECK_INTERVAL_S", 0.005):  # an evaluation takes under 0.1 s
+            await cluster.wait_for_round(5)
         leader = await cluster.wait_for_leader()
         cluster.kill(next(name for name in cluster.configs if name != leader))
         await submit_request(cluster, leader, RollBack(3))

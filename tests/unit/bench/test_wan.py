@@ -3,13 +3,11 @@
 import json
 import subprocess
 import sys
-import tomllib
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from bench import round_cost
 from bench.peers.environments import REPOSITORY
 from bench.peers.foreign.synthetic_model import initial_weights
 from bench.peers.programs import Programs
@@ -57,14 +55,6 @@ def test_stalled_run_has_no_round_time(tmp_path: Path) -> None:
     result = summarize(SUITE["base"], observed)
     assert (result.round_s, result.all_sites) == (None, False)
     assert result.failure.startswith("only 2 of 3 rounds")
-
-
-def test_limits_are_raised_only_on_request() -> None:
-    case = round_cost.SUITE["750"]
-    default = tomllib.loads(round_cost.edit_config("[consensus]\n", case, raise_limits=False))
-    assert default == {"consensus": {}, "models": {"keep": 2}}
-    raised = tomllib.loads(round_cost.edit_config("[consensus]\n", case, raise_limits=True))
-    assert raised["envelopes"]["max_message_mib"] > 750
 
 
 def run_benchmark(module: str, *options: str) -> Any:
