@@ -21,13 +21,16 @@ from appliance.protocol.capacity import (
     round_disk_bytes,
     suggested_deadline_s,
 )
+from appliance.protocol.model_metadata import Encoding
 from appliance.protocol.settings import Delivery
 from appliance.protocol.study import Study
+from appliance.protocol.study_validation import find_width_error
 from appliance.sdk.client import NodeApi
 from appliance.sdk.views.status import NetworkView
 
-MIN_SAVING_S = 20.0
-"""Compression is suggested if it saves this much time in each round."""
+_WIDTHS: tuple[Encoding, ...] = "float16", "int8"
+MIN_SAVING_S = 15.0
+"""Compression is suggested if 16 bits save this much time in each round."""
 
 
 def observed_network(config: Config) -> NetworkView | None:
@@ -70,20 +73,19 @@ def compression_hints(
     is_exact_sum = study.privacy.exchange == "sum" and study.delivery.compression == "float32"
     if not is_exact_sum or study.has_trees or study.is_evaluation_only:
         return
-    links, narrow = _Links.observe(config, network), Delivery(compression="int8")
-    sites = len(study.privacy.sites or ()) or links.sites
-    width = (
-        narrow if sites - len(study.validation_sites) <= narrow.max_summed_sites else Delivery(compression="float16")
+    links = _Links.observe(config, network)
+    half, quarter = (replace(study, delivery=Delivery(compression=each)) for each in _WIDTHS)
+    exact_s, half_s, quarter_s = (links.transfer_s(each, model_bytes, exact_bytes) for each in (study, half, quarter))
+    if exact_s - half_s < max(MIN_SAVING_S, exact_s / 5):
+        return
+    text = (
+        f"Note: {links.text}, a round transfers for {format_duration(exact_s)}. With "
+        f'delivery.compression = "float16" it would be {format_duration(half_s)}'
     )
-    before_s, after_s = (
-        links.transfer_s(each, model_bytes, exact_bytes) for each in (study, replace(study, delivery=width))
-    )
-    if before_s - after_s >= max(MIN_SAVING_S, before_s / 4):
-        text = (
-            f"Note: {links.text}, a round transfers for {format_duration(before_s)}. With "
-            f'delivery.compression = "{width.compression}", which adds rounding noise, it is {format_duration(after_s)}'
-        )
-        yield textwrap.fill(text, 79, subsequent_indent="  ")
+    trainers = (len(study.privacy.sites or ()) or links.sites) - len(study.validation_sites)
+    if not find_width_error(quarter, trainers):
+        text += f', and with "int8", which can cost accuracy, {format_duration(quarter_s)}'
+    yield textwrap.fill(text, 79, subsequent_indent="  ")
 
 
 def capacity_warnings(

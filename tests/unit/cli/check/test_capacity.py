@@ -1,5 +1,6 @@
 """``check`` compares a model's size with the size limit, the disk and the deadline."""
 
+import re
 import shutil
 
 import pytest
@@ -68,7 +69,7 @@ def test_disk_must_hold_a_round_and_should_hold_the_retained_models(node):
 def test_compression_is_suggested_where_it_pays(node, changes, peers, mbit, exact_bytes, width):
     study, links = Study("s", **{"privacy": Privacy("sum"), **changes}), network(mbit, ("direct",) * peers)
     hints = list(compression_hints(load(node(1e12)), study, MODEL_BYTES, links, exact_bytes))
-    assert [f'"{width}"' in hint for hint in hints] == [True] * bool(width)
+    assert [re.findall('"(.*?)"', hint)[-1] for hint in hints] == ([width] if width else [])
 
 
 def test_deadline_of_a_compressed_sum_must_allow_for_a_download_of_the_model(node):
