@@ -134,7 +134,7 @@ def measure(nodes: int, exchange: Exchange, rounds: int, task: TaskSettings) -> 
             task=task,
             code=networks.CODE_DIR,
             delivery=Delivery() if exchange == "sum" else Delivery(mode=exchange, window_s=0.0),
-            privacy=Privacy("sum", site_metrics="shared") if exchange == "sum" else Privacy("sealed"),
+            privacy=Privacy("sum" if exchange == "sum" else "sealed"),
         )
         with LocalCluster.running(create_cluster(Path(directory) / "cluster", plan)) as cluster:
             startup_timeout_s = STARTUP_TIMEOUT_S + STARTUP_TIMEOUT_PER_NODE_S * nodes
