@@ -162,6 +162,7 @@ class ConsensusStream(asyncio.Protocol):
         self.created_at = self._last_received_at = self._loop.time()
         self.handshake: asyncio.Future[BaseException | None] = self._loop.create_future()
         self._owner = owner
+        self._socket: socket.socket | None = None
         self._grace_s = 0.0
         self._reader = FrameReader()
         self._transport: asyncio.Transport | None = None
@@ -170,7 +171,8 @@ class ConsensusStream(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Start the stream on an authenticated connection (asyncio.Protocol)."""
         self._transport = transport  # type: ignore[assignment]  # TLS over TCP is a Transport
-        sock = transport.get_extra_info("socket")
+        # Asking later would raise, if the outer TLS connection of a relayed stream has been closed.
+        self._socket = sock = transport.get_extra_info("socket")
         for option, value in _TCP_OPTIONS if sock is not None else ():
             with contextlib.suppress(OSError):  # an older kernel
                 sock.setsockopt(socket.IPPROTO_TCP, option, value)
@@ -182,11 +184,10 @@ class ConsensusStream(asyncio.Protocol):
 
     def set_grace(self, grace_s: float) -> None:
         """Let data stay unacknowledged for this much longer, because transfers saturate the link."""
-        sock = None if self._transport is None else self._transport.get_extra_info("socket")
-        if sock is not None and grace_s != self._grace_s:
+        if self._socket is not None and grace_s != self._grace_s:
             self._grace_s = grace_s
             with contextlib.suppress(OSError):  # it has just been closed
-                sock.setsockopt(socket.IPPROTO_TCP, _TCP_USER_TIMEOUT, round(1000 * (ACK_TIMEOUT_S + grace_s)))
+                self._socket.setsockopt(socket.IPPROTO_TCP, _TCP_USER_TIMEOUT, round(1000 * (ACK_TIMEOUT_S + grace_s)))
 
     def data_received(self, data: bytes) -> None:
         """Pass each complete frame to the owner (asyncio.Protocol)."""

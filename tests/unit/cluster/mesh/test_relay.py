@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import socket
 from collections import Counter
 from collections.abc import AsyncIterator, Collection
 
@@ -76,6 +77,19 @@ async def test_connection_that_was_closed_twice_can_be_aborted(cluster: Loopback
         transport.close()
         transport.abort()
         assert transport.is_closing()
+
+
+async def test_grace_can_be_set_while_a_relayed_stream_is_closing(cluster: LoopbackCluster) -> None:
+    async with meshes(cluster, "node1", "node2") as nodes:
+        streams = nodes["node1"].streams
+        await until(lambda: streams.routes["node2"].kind == "relayed")
+        stream = streams._peers["node2"].streams[0]
+        streams.set_grace(2.0)
+        assert stream._socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == 5000
+        outer = stream._transport._ssl_protocol._transport
+        outer.close()
+        outer.close()
+        streams.set_grace(6.0)
 
 
 async def test_two_outbound_only_sites_connect_through_relay(
