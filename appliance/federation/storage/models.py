@@ -37,7 +37,7 @@ T = TypeVar("T")
 
 _DIGEST = re.compile(r"sha256:([0-9a-f]{64})")
 _SUFFIX = ".safetensors"
-_REHASH_LIMIT_BYTES = 4 * 2**20
+_REHASH_LIMIT_BYTES = 16 * 2**20
 _VERIFIED_FOR_S = 600.0
 """A round reads its files several times. An unchanged one above the size limit is not hashed again so soon."""
 

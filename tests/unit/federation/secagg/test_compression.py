@@ -119,8 +119,8 @@ def test_rounding_noise_trips_no_norm_limit(compression, sites, outlier):
 def test_member_that_ignores_its_norm_limit_is_detected(compression):
     deltas = noise(5)
     round_ = sum_of(deltas, compression, SHARED)
-    liar = sum_of([np.sign(deltas[0]) * 0.03], compression, SHARED)
-    round_.encoders["node0"] = encoder = liar.encoders["node0"]
+    byzantine = sum_of([np.sign(deltas[0]) * 0.03], compression, SHARED)
+    round_.encoders["node0"] = encoder = byzantine.encoders["node0"]
     encoder.size = replace(encoder.size, norms=round_.reports["node0"].norms)
     with pytest.raises(InvalidSumError, match="norm"):
         round_.decode(round_.total())
