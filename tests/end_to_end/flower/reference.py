@@ -43,7 +43,9 @@ class Grid:
     def send_and_receive(self, messages, *, timeout=None):
         replies = []
         with self.lock:
-            for message in map(copy.deepcopy, messages):
+            # Flower shuffles the nodes. In some orders, its mean of BatchNorm's counters is just below the integer,
+            # and the next round's ClientApp truncates it.
+            for message in sorted(map(copy.deepcopy, messages), key=lambda each: each.metadata.dst_node_id):
                 for record in message.content.array_records.values():
                     self.model = {name: array.numpy() for name, array in record.items()}
                 replies.append(self.client(message, self.contexts[message.metadata.dst_node_id]))
