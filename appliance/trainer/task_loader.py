@@ -60,6 +60,8 @@ def load(
         raise OperatorError(
             f"task.name: {settings.name} returned {type(task).__name__}, not an appliance.trainer.task.Task"
         )
+    if not hasattr(task, "name"):
+        raise OperatorError(f"task.name: {settings.name} returned a task without a name; set the attribute name")
     if len(task.class_names):
         names = escape_unprintable(", ".join(map(str, task.class_names)))[:300]
         if len(task.class_names) != task.classes:

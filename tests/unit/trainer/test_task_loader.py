@@ -75,6 +75,13 @@ def named(data, options, cache):
     task.classes, task.class_names = 2, options["names"]
     return task
 
+class Unnamed(Task):
+    network = Line.network
+
+def unnamed(data, options, cache):
+    samples = make(data, options, cache).training
+    return Unnamed(samples, samples)
+
 def none(data, options, cache):
     return 3
 
@@ -95,6 +102,7 @@ def test_plugin_task_loads_and_invalid_factories_are_rejected(tmp_path: Path, mo
     for name, message in (
         ("line_task:fails", "task.name: line_task:fails can't be created (KeyError: 'nothing')"),
         ("line_task:none", "returned int, not an appliance.trainer.task.Task"),
+        ("line_task:unnamed", "returned a task without a name"),
         ("line_task:named", "2 classes, but its class_names are: left"),
         ("line_task:number", "line_task:number can't be created (TypeError: 'int' object is not callable)"),
         ("line_task:other", "line_task:other can't be created (AttributeError: "),

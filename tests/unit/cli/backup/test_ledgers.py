@@ -70,6 +70,12 @@ def test_restored_ledger_is_unusable_until_all_earlier_studies_count_as_spent(si
     site.open(NEW)
 
 
+def test_study_of_other_sites_is_not_charged(site):
+    run("restore", site.file, site.archive)
+    others = Study("lost", rounds=Rounds(last=10), privacy=Privacy(epsilon=1.0, sites=("node1", "node2", "node3")))
+    assert site.reconcile(others) == ["old"]
+
+
 def test_limit_of_dataset_counts_entire_budgets_after_a_restore(site):
     pytest.importorskip("dp_accounting")
     assert site.allows_new_study(0.8)
