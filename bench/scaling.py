@@ -3,8 +3,8 @@
     python -m bench.scaling [--nodes 5 10 20 40] [--rounds 10] [--exchanges sum direct broadcast] [--model paper]
                             [--out FILE]
 
-``sum`` is secure aggregation, the default for new studies. ``direct`` and ``broadcast`` are the sealed exchange with
-that ``delivery.mode``.
+``sum`` is secure aggregation with shared site metrics, as in new studies. ``direct`` and ``broadcast`` are the sealed
+exchange with that ``delivery.mode``.
 
 Real node processes run back-to-back rounds in isolated namespaces (``bench.isolation``). The model is the paper's (1.57
 MB), or with ``--model tiny`` one of 31 KB (``bench.networks``), whose size is negligible. The embedded digits are split
@@ -134,7 +134,7 @@ def measure(nodes: int, exchange: Exchange, rounds: int, task: TaskSettings) -> 
             task=task,
             code=networks.CODE_DIR,
             delivery=Delivery() if exchange == "sum" else Delivery(mode=exchange, window_s=0.0),
-            privacy=Privacy("sum" if exchange == "sum" else "sealed"),
+            privacy=Privacy("sum", site_metrics="shared") if exchange == "sum" else Privacy("sealed"),
         )
         with LocalCluster.running(create_cluster(Path(directory) / "cluster", plan)) as cluster:
             startup_timeout_s = STARTUP_TIMEOUT_S + STARTUP_TIMEOUT_PER_NODE_S * nodes
