@@ -60,10 +60,15 @@ def write_atomically(
     fsync_directory(path.parent)
 
 
-def remove_durably(path: Path) -> None:
-    """Remove ``path`` if it exists, so that it stays removed after power loss. Raises StateError."""
+def remove(path: Path) -> None:
+    """Remove ``path`` if it exists. Raises StateError."""
     with state_errors("remove", path):
         path.unlink(missing_ok=True)
+
+
+def remove_durably(path: Path) -> None:
+    """Remove ``path`` if it exists, so that it stays removed after power loss. Raises StateError."""
+    remove(path)
     fsync_directory(path.parent)
 
 

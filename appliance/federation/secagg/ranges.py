@@ -20,7 +20,6 @@ Grid = tuple[int, ...]
 EXACT_GRID: Grid = tuple(range(-152, 133, 4))
 FINE_GRID: Grid = tuple(sorted({*EXACT_GRID, *range(-28, 5)}))
 """For compression, which has no bits to spare. Each level costs a word, so only the usual changes have finer steps."""
-MAX_LEVEL = len(EXACT_GRID) - 1
 WEIGHT_WORDS = 2
 
 

@@ -25,6 +25,7 @@ from appliance.system.files import (
     fsync_directory,
     prepare_directory,
     read_if_exists,
+    remove,
     remove_durably,
     replace_durably,
     require_space,
@@ -76,8 +77,11 @@ class ModelStore:
         if isinstance(self.open(digest), Absent):
             return False
         # The directory entry may not be durable yet, if a process was killed right after the rename.
-        fsync_directory(self._directory)
+        self._sync_directory()
         return True
+
+    def _sync_directory(self) -> None:
+        fsync_directory(self._directory)
 
     def _claim(self, digest: Digest) -> Path:
         with self._lock:
@@ -86,7 +90,11 @@ class ModelStore:
 
     def open_incoming(self, size: int = 0) -> IncomingFile:
         """Return a temporary file for a model that is received in chunks. ``size`` bytes must fit on the disk."""
-        return IncomingFile(self._directory, self._claim, self._on_verified, size)
+        return IncomingFile(self._directory, self._claim, self._on_stored, size)
+
+    def _on_stored(self, digest: Digest, file: FileBuffer) -> None:
+        self._sync_directory()
+        self._on_verified(digest, file)
 
     def require_space(self, size: int) -> None:
         """Raise DiskFullError unless ``size`` more bytes fit."""
@@ -164,11 +172,15 @@ class ModelStore:
 
     def delete_marked(self) -> None:
         """Delete all marked models, durably."""
+        has_deleted = False
         while True:
             with self._lock:
                 if not self._marked:
-                    return
-                remove_durably(self.path(self._marked.pop()))
+                    break
+                remove(self.path(self._marked.pop()))
+            has_deleted = True
+        if has_deleted:
+            self._sync_directory()
 
     def path(self, digest: Digest) -> Path:
         """Return the path for a digest, whether or not the file exists.
@@ -225,6 +237,13 @@ class _Record(Struct, frozen=True, forbid_unknown_fields=True):
 _record_decoder = msgspec.msgpack.Decoder(_Record)
 
 
+class _WeightStore(ModelStore):
+    """Weights count only once a record in the same directory names them. Its fsync also makes their names durable."""
+
+    def _sync_directory(self) -> None:
+        pass
+
+
 class UpdateStore:
     """Durably stores at most one pending update in its own directory, which is created if missing. Raises StateError.
 
@@ -236,7 +255,7 @@ class UpdateStore:
 
     def __init__(self, directory: Path) -> None:
         self._path = directory / "update"
-        self.weights = ModelStore(directory)
+        self.weights: ModelStore = _WeightStore(directory)
 
     def save(self, update: PendingUpdate, weights: Digest) -> None:
         """Replace the pending update, durably. Its weights must already be stored; they are not read."""
@@ -251,8 +270,7 @@ class UpdateStore:
 
     def open(self) -> tuple[PendingUpdate, FileBuffer] | Absent:
         """Like ``get``, but return the weights separately, on disk."""
-        weight_files = self._path.parent.glob(f"*{_SUFFIX}")
-        record = read_checksummed(self._path, self._MAGIC, _record_decoder.decode, related=weight_files)
+        record = self._read_record()
         if not isinstance(record, _Record):
             return record or Absent("there is no pending update")
         weights = self.weights.open(record.weights)
@@ -261,10 +279,17 @@ class UpdateStore:
             return Absent(weights.reason, damaged=True)
         return record.update, weights
 
-    def clear(self) -> None:
-        """Remove the pending update, if any, durably."""
-        remove_durably(self._path)
-        self._remove_weights()
+    def _read_record(self) -> _Record | Absent | None:
+        weight_files = self._path.parent.glob(f"*{_SUFFIX}")
+        return read_checksummed(self._path, self._MAGIC, _record_decoder.decode, related=weight_files)
+
+    def discard(self, update_id: bytes) -> None:
+        """Remove the pending update durably, unless another one has replaced it."""
+        record = self._read_record()
+        if isinstance(record, _Record) and record.update.update_id == update_id:
+            remove(self._path)
+            self._remove_weights()
+            fsync_directory(self._path.parent)
 
     def discard_weights(self, digest: Digest) -> None:
         """Delete weights that the trainer has written, unless the pending update has the same, as empty ones do."""

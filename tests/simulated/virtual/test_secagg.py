@@ -319,7 +319,9 @@ async def test_update_lost_before_masking_is_retrained(tmp_path: Path) -> None:
 
 def _lose_update(cluster: Cluster, name: NodeName) -> Absent:
     """Delete a node's pending update, as a disk fault would."""
-    cluster[name]._services.participant_jobs._updates.clear()
+    updates = cluster[name]._services.participant_jobs._updates
+    if not isinstance(pending := updates.get(), Absent):
+        updates.discard(pending.update_id)
     cluster.allow_file_loss()
     return Absent("it was damaged", damaged=True)
 

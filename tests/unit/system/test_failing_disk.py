@@ -65,6 +65,18 @@ def _save_update(directory: Path) -> None:
         store.save(PendingUpdate(bytes(16), "digits", 7, compute_digest(b"base"), 12_000, b""), incoming.commit())
 
 
+def test_discarded_update_and_deleted_models_stay_deleted(disk: FailingDisk) -> None:
+    models = ModelStore(disk.mount_point / "models")
+    _save_update(disk.mount_point / "update")
+    models.mark_for_deletion({models.put(LARGE), models.put(LARGE[1:])})
+    UpdateStore(disk.mount_point / "update").discard(bytes(16))
+    with disk.after_power_loss() as rebooted:
+        assert list((rebooted / "update").iterdir()) == []
+    models.delete_marked()
+    with disk.after_power_loss() as rebooted:
+        assert list((rebooted / "models").iterdir()) == []
+
+
 @pytest.mark.parametrize(
     ("write", "read"),
     [

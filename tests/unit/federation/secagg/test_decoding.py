@@ -13,7 +13,7 @@ from appliance.aggregation.counts import MAX_EVALUATED_SAMPLES, Counts
 from appliance.aggregation.serialization import parse_model
 from appliance.federation.secagg.decoding import InvalidSumError
 from appliance.federation.secagg.encoding import SCALE
-from appliance.federation.secagg.ranges import MAX_LEVEL
+from appliance.federation.secagg.ranges import EXACT_GRID
 from appliance.protocol.log_entries import decode_entry_payload
 from appliance.protocol.metrics import REGRESSION_MEANS
 from appliance.protocol.model_metadata import MAX_LOSS, MAX_SAMPLES, Metrics, Norms, SiteReport
@@ -25,6 +25,7 @@ from tests.unit.federation.secagg.sites import SHARED, SUM, evaluation_statistic
 
 pytestmark = pytest.mark.filterwarnings("error")
 
+MAX_LEVEL = len(EXACT_GRID) - 1
 WEIGHT, INPUTS, AGREED_WEIGHT, LEVELS, STATISTICS = 0, 2, 3, 5, 8
 """Offsets in the header of ``BASE``."""
 BASE = {"pooled": np.zeros((4, 1), np.float32), "running_var": np.ones(2, np.float32), "weight": np.ones(4, np.float32)}

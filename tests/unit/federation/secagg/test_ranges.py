@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from appliance.federation.secagg.decoding import InvalidSumError
 from appliance.federation.secagg.masking import Masks
 from appliance.federation.secagg.ranges import (
-    MAX_LEVEL,
+    EXACT_GRID,
     WEIGHT_WORDS,
     agree_on_ranges,
     bound_of,
@@ -23,6 +23,7 @@ from appliance.protocol.secagg_messages import MAX_TOTAL_WEIGHT, Ranges
 from tests.unit.federation.secagg.plain_sum import PlainSum
 from tests.unit.federation.secagg.sites import SHARED, SUM, Sites, random_weights, run_agreement, updates
 
+MAX_LEVEL = len(EXACT_GRID) - 1
 FLOAT32 = np.finfo(np.float32)
 THREE = ["node0", "node1", "node2"]
 

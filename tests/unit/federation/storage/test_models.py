@@ -117,12 +117,19 @@ def test_latest_pending_update_survives_restart(tmp_path: Path) -> None:
     assert UpdateStore(tmp_path).get() == UPDATE
 
 
-def test_no_pending_update_initially_or_after_clear(tmp_path: Path) -> None:
+def test_discarding_an_earlier_update_keeps_the_pending_one(tmp_path: Path) -> None:
+    store = UpdateStore(tmp_path)
+    save_update(store, UPDATE)
+    store.discard(b"e" * 16)
+    assert store.get() == UPDATE
+
+
+def test_no_pending_update_initially_or_after_discarding_it(tmp_path: Path) -> None:
     store = UpdateStore(tmp_path)
     assert store.get() == Absent("there is no pending update")
     save_update(store, UPDATE)
-    store.clear()
-    store.clear()
+    store.discard(UPDATE.update_id)
+    store.discard(UPDATE.update_id)
     assert store.get() == Absent("there is no pending update")
     assert list(tmp_path.iterdir()) == []
 
@@ -170,7 +177,7 @@ def test_update_from_other_version_is_quarantined_with_its_weights(tmp_path: Pat
     write_checksummed(tmp_path / "update", b"p2pfl-node kept update 3\n", b"unknown format")
     assert isinstance(store.get(), Absent)
     save_update(store, msgspec.structs.replace(UPDATE, round=8, weights=memoryview(b"others")))
-    store.clear()
+    store.discard(UPDATE.update_id)
     weights = UPDATE.weights
     assert {path.name for path in tmp_path.iterdir()} == {
         "update.unreadable",
