@@ -80,8 +80,16 @@ class Unmasker(Handler):
     def advance(self, now: Monotonic) -> None:
         """Take the next step, or send this node's shares again if that is due."""
         self._advance_unmasking(now)
-        if (masked_sum := self._core.studies.masked_sum) is not None:
+        if (masked_sum := self._core.studies.masked_sum or self._sum_without_seeds) is not None:
             self._send_unmask_shares(masked_sum, now)
+
+    @property
+    def _sum_without_seeds(self) -> MaskedSum | None:
+        """A quorum may end the round, and the leader rotate its key, before a slow node's request has arrived."""
+        committed = self._committed
+        if committed is None or committed.seeds or self._unmasking_id or self._has_unmasked(committed.sum):
+            return None
+        return committed.sum if self._core.stored.issuperset(committed.pins) else None
 
     def _advance_unmasking(self, now: Monotonic) -> None:
         """Track the committed sum, and unmask it once its seeds and files are here.

@@ -31,7 +31,6 @@ class _Assembly:
 
     size: int
     file: IncomingFile
-    transfer: Transfer
     source: NodeName | None
     blocks: list[range]
     workers: dict[NodeName, asyncio.Task[None]] = field(default_factory=dict)
@@ -46,6 +45,7 @@ class ModelDownload:
         peers: returns the peers to ask.
         sizes: the sizes that the model can have.
         on_too_large: called with the size that a peer claims, if it is too large and there is no other source.
+        is_paused: returns whether to leave the link to other transfers. The blocks received so far are kept.
     """
 
     def __init__(
@@ -57,7 +57,9 @@ class ModelDownload:
         blobs: Blobs,
         models: ModelStore,
         on_too_large: Callable[[int], None],
+        is_paused: Callable[[], bool],
     ) -> None:
+        self._is_paused = is_paused
         self._on_too_large = on_too_large
         self._digest = digest
         self._id = bytes.fromhex(digest.removeprefix("sha256:"))
@@ -107,23 +109,33 @@ class ModelDownload:
         size = self._sizes[source] if source else Counter(self._sizes.values()).most_common(1)[0][0]
         step = max(MIN_BLOCK_BYTES, -(-size // BLOCKS))
         blocks = [range(start, min(start + step, size)) for start in range(0, size, step)]
-        with self._models.open_incoming(size) as file, self._blobs.meter.track(size, is_download=True) as transfer:
-            assembly = _Assembly(size, file, transfer, source, blocks[::-1])
-            try:
-                while assembly.written < size:
-                    claims = Counter(self._sizes.values())
-                    if source is None and max(claims.values(), default=0) > claims[size]:
-                        return ()
-                    self._assign_blocks(assembly)
-                    await self._wait()
-            finally:
-                for worker in assembly.workers.values():
-                    worker.cancel()
+        with self._models.open_incoming(size) as file:
+            assembly = _Assembly(size, file, source, blocks[::-1])
+            while self._needs_blocks(assembly):
+                await (self._wait() if self._is_paused() else self._pull_until_paused(assembly))
+            if assembly.written < size:
+                return ()
             try:
                 await asyncio.to_thread(file.commit, self._digest)
             except RemoteError:
                 return assembly.contributors
         return None
+
+    def _needs_blocks(self, assembly: _Assembly) -> bool:
+        """Return False once the model is complete, or more peers claim another size."""
+        claims = Counter(self._sizes.values())
+        has_wrong_size = assembly.source is None and max(claims.values(), default=0) > claims[assembly.size]
+        return assembly.written < assembly.size and not has_wrong_size
+
+    async def _pull_until_paused(self, assembly: _Assembly) -> None:
+        with self._blobs.meter.track(assembly.size - assembly.written, is_download=True) as transfer:
+            try:
+                while self._needs_blocks(assembly) and not self._is_paused():
+                    self._assign_blocks(assembly, transfer)
+                    await self._wait()
+            finally:
+                for worker in assembly.workers.values():
+                    worker.cancel()
 
     async def _wait(self) -> None:
         """Probe new peers, and wait for a change. Raises what a task has raised."""
@@ -167,17 +179,17 @@ class ModelDownload:
         sources = [peer for peer, size in self._sizes.items() if size == assembly.size and peer not in busy]
         return [peer for peer in sources if assembly.source in (None, peer)]
 
-    def _assign_blocks(self, assembly: _Assembly) -> None:
+    def _assign_blocks(self, assembly: _Assembly, transfer: Transfer) -> None:
         for peer in self._idle_sources(assembly)[: len(assembly.blocks)]:
             self._sizes[peer] = self._sizes.pop(peer)  # to the end of the order
-            assembly.workers[peer] = self._spawn(self._pull_block(peer, assembly.blocks.pop(), assembly))
+            assembly.workers[peer] = self._spawn(self._pull_block(peer, assembly.blocks.pop(), assembly, transfer))
 
-    async def _pull_block(self, peer: NodeName, block: range, assembly: _Assembly) -> None:
+    async def _pull_block(self, peer: NodeName, block: range, assembly: _Assembly, transfer: Transfer) -> None:
         """Pull a block. After a while, leave its rest to an idle source, so that no slow one delays the end."""
         request, start = BlobRequest("model", self._id, block.start, block.stop), block.start
         yields_at = self._loop.time() + SILENCE_TIMEOUT_S
         try:
-            async with self._blobs.reader(peer, request, assembly.transfer) as reader:
+            async with self._blobs.reader(peer, request, transfer) as reader:
                 while start < block.stop and not (self._loop.time() > yields_at and self._idle_sources(assembly)):
                     async with asyncio.timeout(2 * SILENCE_TIMEOUT_S):  # a source may claim to be verifying forever
                         piece = await reader.read(min(CHUNK_BYTES, block.stop - start))
@@ -187,5 +199,6 @@ class ModelDownload:
                     start += len(piece)
         except (TransferError, TimeoutError):
             del self._sizes[peer]
-        if start < block.stop:
-            assembly.blocks.append(range(start, block.stop))
+        finally:
+            if start < block.stop:
+                assembly.blocks.append(range(start, block.stop))

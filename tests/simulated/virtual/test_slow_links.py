@@ -260,6 +260,57 @@ async def test_deadline_warning_names_the_slow_site_and_stays_until_its_link_is_
         await cluster.until(lambda: not any(map(deadline_warning, cluster.up.values())), within_s=100)
 
 
+@contextlib.asynccontextmanager
+async def slow_site_returning(folder, deadline_s, training_s):
+    """Yield the cluster and a site that has missed some rounds. It needs 28 s to download, and 12 s to exchange."""
+    rounds, delivery = Rounds(interval_s=0.0, deadline_s=deadline_s, grace_s=0.0), Delivery(compression="int8")
+    async with running(folder, task=LARGE_TOY, privacy=SUM, rounds=rounds, delivery=delivery) as cluster:
+        cluster.observer.training_s = lambda *_: training_s
+        await cluster.wait_for_round(1)
+        slow = min(cluster.configs.keys() - {cluster.leader})
+        cluster.kill(slow)
+        await cluster.run_rounds(3, within_s=200)
+        cluster.network.bytes_per_s[slow] = RATE
+        cluster.start(slow)
+        yield cluster, slow
+
+
+@on_virtual_time
+async def test_download_of_missed_models_yields_to_the_rounds_and_still_finishes(tmp_path):
+    async with slow_site_returning(tmp_path, deadline_s=57.0, training_s=8.0) as (cluster, slow):
+        missed = {model.digest for model in cluster.lineage[-3:-1]}
+        await cluster.until(lambda: cluster.lineage[-1].updates == 5, within_s=110)
+        returned = len(cluster.lineage)
+        await cluster.until(lambda: missed & cluster[slow]._core.stored, within_s=200)
+        assert len(cluster.lineage) > returned
+        assert all(model.updates == 5 and model.duration_s < 25 for model in cluster.lineage[returned:])
+
+
+@on_virtual_time
+async def test_slow_site_unmasks_the_sum_although_the_leader_has_rotated_its_key(tmp_path):
+    async with slow_cluster(
+        tmp_path, envelopes=Envelopes(key_rounds=1), delivery=Delivery(compression="int8")
+    ) as cluster:
+        await cluster.wait_for_round(1)
+        slow = min(cluster.configs.keys() - {cluster.leader})
+        cluster.network.bytes_per_s[slow] = RATE
+        await cluster.run_rounds(1, within_s=100)
+        first = len(cluster.lineage)
+        await cluster.run_rounds(3, within_s=200)
+        assert all(model.updates == 5 and model.duration_s < MODEL_BYTES / RATE for model in cluster.lineage[first:])
+
+
+@on_virtual_time
+async def test_deadline_warning_counts_a_returning_sites_download_once(tmp_path):
+    async with slow_site_returning(tmp_path, deadline_s=36.0, training_s=3.0) as (cluster, slow):
+        warnings = []
+        for _ in range(50):
+            await cluster.run(2.0)
+            warnings += filter(None, [deadline_warning(cluster[cluster.leader])])
+        assert {warning.sites for warning in warnings} == {(slow,)}
+        assert 36 < max(warning.training_s + warning.transfer_s for warning in warnings) < 50
+
+
 @on_virtual_time
 async def test_deadline_warning_follows_the_slow_link_to_another_site(tmp_path):
     async with slow_cluster(tmp_path, deadline_s=20.0) as cluster:
