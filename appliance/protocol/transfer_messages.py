@@ -45,6 +45,10 @@ class OfferStatus(Message, frozen=True, tag="OfferStatus"):
     state: Literal["receiving", "received", "failed"]
 
 
+DownloadKind = Literal["round", "background"]
+"""Whether a round needs a model, or the node only has to retain it."""
+
+
 class TransferReport(Message, frozen=True, tag="TransferReport"):
     """A node's progress, sent about once a second while it receives or processes model-sized data.
 
@@ -52,7 +56,7 @@ class TransferReport(Message, frozen=True, tag="TransferReport"):
         done, total: the bytes of its incoming transfers; both 0 if there are none.
         is_computing: whether it is hashing, masking, unmasking or storing a model.
         waits_for: the peers that deliver their shards far more slowly than the others.
-        is_download: whether it is downloading a whole model.
+        download: set if it is downloading a whole model.
     """
 
     done: ByteCount
@@ -60,7 +64,7 @@ class TransferReport(Message, frozen=True, tag="TransferReport"):
     bytes_per_s: ByteCount
     is_computing: bool = False
     waits_for: Annotated[tuple[NodeName, ...], Meta(max_length=1000)] | UnsetType = UNSET
-    is_download: bool | UnsetType = UNSET
+    download: DownloadKind | UnsetType = UNSET
 
 
 _request_decoder = msgspec.msgpack.Decoder(BlobRequest)

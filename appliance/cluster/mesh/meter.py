@@ -8,6 +8,7 @@ from collections.abc import Iterator
 
 from appliance.common.clock import Clock
 from appliance.common.ids import Monotonic, NodeName
+from appliance.protocol.transfer_messages import DownloadKind
 
 _RATE_WINDOW_S = 10.0
 _SAMPLE_INTERVAL_S = 0.5
@@ -20,18 +21,18 @@ class Transfer:
     Attributes:
         moving_s: the time from its first byte to its latest.
         is_anonymous: whether it may be an envelope on its anonymous route, of which the leader must not learn.
-        is_download: whether it is that of a whole model, by its digest.
+        download: set if it is that of a whole model, by its digest.
         waited_s: the time spent waiting for each peer, after its first byte.
     """
 
-    def __init__(self, total: int, clock: Clock, *, is_anonymous: bool, is_download: bool) -> None:
+    def __init__(self, total: int, clock: Clock, *, is_anonymous: bool) -> None:
         self.total = total
         self.done = 0
         self.moving_s = 0.0
         self.waited_s: defaultdict[NodeName, float] = defaultdict(float)
         self._first_at: Monotonic | None = None
         self.is_anonymous = is_anonymous
-        self.is_download = is_download
+        self.download: DownloadKind | None = None
         self.started_at = clock()
         self._clock = clock
         self._samples = deque([(self.started_at, 0)])
@@ -45,6 +46,10 @@ class Transfer:
             self._samples.append((now, self.done))
         while self._samples[0][0] < now - _RATE_WINDOW_S:
             self._samples.popleft()
+
+    @property
+    def age_s(self) -> float:
+        return self._clock() - self.started_at
 
     @property
     def slow_peers(self) -> tuple[NodeName, ...]:
@@ -90,9 +95,9 @@ class TransferMeter:
         self.moved_at = self._clock()
 
     @contextlib.contextmanager
-    def track(self, total: int, *, is_anonymous: bool = False, is_download: bool = False) -> Iterator[Transfer]:
+    def track(self, total: int, *, is_anonymous: bool = False) -> Iterator[Transfer]:
         """List an incoming transfer in ``transfers`` for the duration of the context."""
-        transfer = Transfer(total, self._clock, is_anonymous=is_anonymous, is_download=is_download)
+        transfer = Transfer(total, self._clock, is_anonymous=is_anonymous)
         self.transfers.append(transfer)
         try:
             yield transfer

@@ -21,6 +21,8 @@ BLOCKS = 32
 MIN_BLOCK_BYTES = 256 * 1024
 PROBE_INTERVAL_RANGE_S = 0.25, 5.0
 """The initial and the maximum interval at which a peer that lacks the model is asked again."""
+PAUSE_AFTER_S = 1.0
+"""A shorter transfer does not pause a background download, which frequent small rounds would otherwise starve."""
 
 log = logging.getLogger(__name__)
 
@@ -45,7 +47,7 @@ class ModelDownload:
         peers: returns the peers to ask.
         sizes: the sizes that the model can have.
         on_too_large: called with the size that a peer claims, if it is too large and there is no other source.
-        is_paused: returns whether to leave the link to other transfers. The blocks received so far are kept.
+        is_background: returns whether no round needs the model. Its download then pauses for other transfers.
     """
 
     def __init__(
@@ -57,9 +59,9 @@ class ModelDownload:
         blobs: Blobs,
         models: ModelStore,
         on_too_large: Callable[[int], None],
-        is_paused: Callable[[], bool],
+        is_background: Callable[[], bool],
     ) -> None:
-        self._is_paused = is_paused
+        self._is_background = is_background
         self._on_too_large = on_too_large
         self._digest = digest
         self._id = bytes.fromhex(digest.removeprefix("sha256:"))
@@ -127,10 +129,15 @@ class ModelDownload:
         has_wrong_size = assembly.source is None and max(claims.values(), default=0) > claims[assembly.size]
         return assembly.written < assembly.size and not has_wrong_size
 
+    def _is_paused(self) -> bool:
+        others = (each for each in self._blobs.meter.transfers if each.download != "background")
+        return self._is_background() and any(each.age_s >= PAUSE_AFTER_S for each in others)
+
     async def _pull_until_paused(self, assembly: _Assembly) -> None:
-        with self._blobs.meter.track(assembly.size - assembly.written, is_download=True) as transfer:
+        with self._blobs.meter.track(assembly.size - assembly.written) as transfer:
             try:
                 while self._needs_blocks(assembly) and not self._is_paused():
+                    transfer.download = "background" if self._is_background() else "round"
                     self._assign_blocks(assembly, transfer)
                     await self._wait()
             finally:

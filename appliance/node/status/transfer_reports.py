@@ -67,11 +67,11 @@ class TransferReporter(Handler):
         return self._executor.busy_s >= REPORT_INTERVAL_S
 
     def _summarize(self, transfers: Iterable[Transfer]) -> TransferReport:
-        long = [each for each in transfers if self._clock() >= each.started_at + REPORT_INTERVAL_S]
+        long = [each for each in transfers if each.age_s >= REPORT_INTERVAL_S]
         done, total = sum(min(each.done, each.total) for each in long), sum(each.total for each in long)
         rate, slow = round(sum(each.bytes_per_s for each in long)), (peer for each in long for peer in each.slow_peers)
-        is_download = any(each.is_download for each in long) or UNSET
-        return TransferReport(done, total, rate, self._is_computing, tuple(sorted(set(slow))) or UNSET, is_download)
+        download = next((each.download for each in long if each.download), None) or UNSET
+        return TransferReport(done, total, rate, self._is_computing, tuple(sorted(set(slow))) or UNSET, download)
 
     def reports(self) -> dict[NodeName, TransferReport]:
         """Return the current report of each node that has incoming transfers."""

@@ -169,7 +169,7 @@ MESSAGES: dict[str, list[Message]] = {
         Offer(ID, 200_000, {"p2pfl-type": "SnapshotReply"}),
         OfferStatus(ID, "receiving"),
         TransferReport(1000, 4000, 500, is_computing=True),
-        TransferReport(1000, 4000, 500, waits_for=("node1",), is_download=True),
+        TransferReport(1000, 4000, 500, waits_for=("node1",), download="round"),
     ],
     "blob request": [BlobRequest("masked", SECRET, 1000, 4000)],
     "shard": [ShardDigest(DIGEST, b"certificate", b"signature")],

@@ -287,6 +287,25 @@ async def test_download_of_missed_models_yields_to_the_rounds_and_still_finishes
 
 
 @on_virtual_time
+async def test_download_of_missed_models_causes_no_deadline_warning(tmp_path):
+    async with slow_site_returning(tmp_path, deadline_s=40.0, training_s=8.0) as (cluster, slow):
+        await cluster.until(lambda: [model.updates for model in cluster.lineage[-2:]] == [5, 5], within_s=200)
+        await cluster.run(2.0)
+        assert cluster[slow]._core.missing_models()
+        for _ in range(25):
+            assert not any(map(deadline_warning, cluster.up.values()))
+            await cluster.run(2.0)
+
+
+@on_virtual_time
+async def test_deadline_warning_adds_the_training_time_to_a_download(tmp_path):
+    """The download alone would fit."""
+    async with slow_site_returning(tmp_path, deadline_s=45.0, training_s=35.0) as (cluster, slow):
+        await cluster.run_rounds(2, within_s=200)
+        assert deadline_warning(cluster[cluster.leader]).sites == (slow,)
+
+
+@on_virtual_time
 async def test_slow_site_unmasks_the_sum_although_the_leader_has_rotated_its_key(tmp_path):
     async with slow_cluster(
         tmp_path, envelopes=Envelopes(key_rounds=1), delivery=Delivery(compression="int8")
@@ -309,6 +328,18 @@ async def test_deadline_warning_counts_a_returning_sites_download_once(tmp_path)
             warnings += filter(None, [deadline_warning(cluster[cluster.leader])])
         assert {warning.sites for warning in warnings} == {(slow,)}
         assert 36 < max(warning.training_s + warning.transfer_s for warning in warnings) < 50
+
+
+@on_virtual_time
+async def test_estimate_that_a_round_has_refuted_raises_no_second_warning(tmp_path):
+    """With sealed updates, the estimate assumes that the slow link is the leader's."""
+    async with slow_cluster(tmp_path, SEALED, deadline_s=200.0) as cluster:
+        await cluster.wait_for_round(1)
+        cluster.network.bytes_per_s[min(cluster.configs.keys() - {cluster.leader})] = RATE
+        await cluster.run_rounds(2, within_s=400)
+        for _ in range(30):
+            await cluster.run(5.0)
+            assert not any(map(deadline_warning, cluster.up.values()))
 
 
 @on_virtual_time
