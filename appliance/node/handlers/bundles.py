@@ -48,6 +48,7 @@ class BundleHandler(Handler):
                 blobs=self._mesh.transfers.blobs,
                 models=self._models,
                 on_too_large=lambda _: None,
+                is_background=lambda: False,
             ).run()
         except OperatorError as error:
             self._executor.report_fault("state", error)
