@@ -165,7 +165,7 @@ def test_crash_at_any_write_leaves_old_or_new_residual(
         for module, name in (
             (checksummed, "write_atomically"),
             (models, "replace_durably"),
-            (models, "remove_durably"),
+            (models, "remove"),
         ):
             patched.setattr(module, name, crashing(getattr(files, name)))
         with pytest.raises(KeyboardInterrupt):
