@@ -86,7 +86,7 @@ def _lora() -> TaskSettings:
 
 MODELS = {
     "paper": Model(functools.partial(site_data.image_task, "Images"), image_sites, 10_000, 10, 1e-3, seeds=3),
-    "resnet": Model(_resnet, image_sites, 2000, 8, 3e-3, seeds=1),
+    "resnet": Model(_resnet, image_sites, 2000, 8, 3e-3, seeds=3),
     "lora": Model(_lora, review_sites, 1600, 6, 3e-3, seeds=1),
 }
 
