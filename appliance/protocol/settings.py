@@ -305,6 +305,9 @@ FLOWER_TASK = "flower"
 """The task name of a bundle with a Flower app."""
 IMAGE_TASK = "image-classification"
 """The name of the built-in task for a directory of images."""
+BUILT_IN_TRAINING_TASKS = ("ann", "cnn", "tabular", IMAGE_TASK)
+STATISTICS_TASK = "statistics"
+"""The name of the built-in analysis. An installed training task may have the same name."""
 SourceName = Literal["digits", "mnist", "table", "images"]
 
 
@@ -332,6 +335,15 @@ class TaskSettings(Section, frozen=True):
     options: dict[str, Any] = {}
     kind: KindName | UnsetType = UNSET
     bundle: Digest | UnsetType = UNSET
+
+    @property
+    def is_built_in(self) -> bool:
+        """Whether the task runs only this package's code: no plug-in, bundle or script."""
+        if self.code or self.bundle:
+            return False
+        if self.kind == "analysis":
+            return self.name == STATISTICS_TASK
+        return self.name in BUILT_IN_TRAINING_TASKS
 
     @property
     def is_script(self) -> bool:
