@@ -1,7 +1,13 @@
-"""Which studies a dataset's privacy budget (``[data.NAME] epsilon``) excludes, whatever has been spent."""
+"""A dataset's privacy budget (``[data.NAME] epsilon``), and the studies that it excludes whatever has been spent.
+
+The budget belongs to the files. Datasets with a file in common share it, under the smallest of their limits.
+"""
 
 from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
 
+from appliance.common.file_identity import FileSet
 from appliance.common.ids import DataName
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
@@ -10,13 +16,63 @@ LIMIT_DELTA = 1e-5
 """The delta at which a dataset's budget is counted. A study's own delta is chosen by another member."""
 
 
-def find_budget_conflict(study: Study, datasets: Mapping[DataName, Data]) -> str:
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Budget:
+    """The limit that applies to a dataset.
+
+    Attributes:
+        set_by: the dataset whose ``epsilon`` it is.
+        names: the datasets that share it, including the one that it applies to.
+    """
+
+    epsilon: float
+    set_by: DataName
+    names: tuple[DataName, ...]
+
+    @property
+    def key(self) -> str:
+        return f"[data.{self.set_by}] epsilon"
+
+
+def data_paths(data: Data) -> list[Path]:
+    """Return the files and directories that a dataset reads."""
+    if data.source == "mnist" and data.path is not None:
+        return [data.path / "MNIST"]
+    return [path for path in (data.path, data.held_out) if path is not None]
+
+
+def find_budget(name: DataName, datasets: Mapping[DataName, Data], *, lists_directories: bool = True) -> Budget | None:
+    """Return a dataset's effective budget, or None if it has none. Only links that the caller can see count."""
+    limits = {each: data.epsilon for each, data in datasets.items() if data.epsilon is not None}
+    if name not in datasets or not limits:
+        return None
+
+    files = FileSet(data_paths(datasets[name]), lists_directories=lists_directories)
+    names = [name]
+    for other, data in datasets.items():
+        if other != name and files.overlaps(FileSet(data_paths(data), lists_directories=lists_directories)):
+            names.append(other)
+
+    limited = [each for each in names if each in limits]
+    if not limited:
+        return None
+    strictest = min(limited, key=lambda each: limits[each])
+    return Budget(epsilon=limits[strictest], set_by=strictest, names=tuple(names))
+
+
+def find_budget_conflict(study: Study, datasets: Mapping[DataName, Data], *, lists_directories: bool = True) -> str:
     """Return why the budget of the study's dataset excludes the study; empty if it does not."""
-    name, privacy = study.task.data, study.privacy
-    limit = datasets[name].epsilon if name in datasets else None
-    if limit is None:
+    name = study.task.data
+    budget = find_budget(name, datasets, lists_directories=lists_directories)
+    if budget is None:
         return ""
-    key = f"[data.{name}] epsilon in node.toml"
+
+    privacy = study.privacy
+    limit = budget.epsilon
+    key = f"{budget.key} in node.toml"
+    if budget.set_by != name:
+        key += ", for the same files"
+
     if not study.kind.has_model:
         return (
             f"the data {name} has a privacy budget ({key}), and the exact sums of an analysis fit no budget; refuse "
