@@ -947,6 +947,19 @@ class Audit:
         elif not signed and self.study.get("task", {}).get("kind") == "analysis":
             yield f"UNFINISHED: no result after {sums}; it continues, was stopped, or has lost a site"
 
+    def describe_epsilon(self, last: Json) -> str:
+        """Return the epsilon that the study has spent. It is unqualified only if the file shows no other code."""
+        spent = f"{last.get('epsilon', 0):g}"
+        if self.study.get("privacy", {}).get("epsilon") is None:
+            return spent
+
+        # This script runs without the package, so it repeats TaskSettings.is_built_in. A test compares them.
+        task = self.study.get("task", {})
+        has_built_in_name = task.get("name") in ("ann", "cnn", "tabular", "image-classification")
+        if has_built_in_name and not (task.get("code") or task.get("bundle") or self.study.get("initial")):
+            return spent
+        return f"{spent}, as reported by the study's code"
+
     def privacy_lines(self, last: Json) -> Iterator[str]:
         """Yield the reasons why the epsilon that the study has spent is not the guarantee of its models."""
         if self.study.get("privacy", {}).get("epsilon") is None:
@@ -1075,7 +1088,8 @@ def _report_lines(
     if last := lineage.last:
         first, at = lineage.first["version"], datetime.fromtimestamp(last["committed_at"], UTC)
         span = f"versions {first} to {last['version']}"
-        yield f"{label}{span}, the last committed {at:%Y-%m-%d %H:%M} UTC; epsilon spent: {last.get('epsilon', 0):g}"
+        spent = audit.describe_epsilon(last)
+        yield f"{label}{span}, the last committed {at:%Y-%m-%d %H:%M} UTC; epsilon spent: {spent}"
         if first:
             yield f"MISSING: versions before {first}; release 0.2 kept only the latest ones, or they are withheld"
         yield from audit.participation_lines()

@@ -1,9 +1,11 @@
-"""Builds the view of an archived study. It depends only on the archive, because the cluster may have changed since."""
+"""Builds the view of an archived study. It ignores the current members, because they may have changed since."""
 
 from datetime import datetime
 
 from appliance.federation.storage.study_archive import ArchiveItem
 from appliance.federation.studies.archival import ArchivedStudy
+from appliance.federation.studies.provenance import epsilon_note
+from appliance.federation.studies.state import Origin
 from appliance.node.status.model_views import evaluation_view, model_view
 from appliance.node.status.privacy_views import guarantee_view, spent_epsilon
 from appliance.node.status.site_participation import site_participation
@@ -16,7 +18,7 @@ def describe_cause(record: ArchivedStudy) -> str:
     return record.cause + ("" if record.by is None else f" by {record.by}")
 
 
-def archived_view(name: str, item: ArchiveItem, wall_now: datetime) -> StudyView:
+def archived_view(name: str, item: ArchiveItem, origin: Origin, wall_now: datetime) -> StudyView:
     state, lineage, analysis = item.state, item.state.lineage, item.state.progress.analysis
     has_model, cause = state.study.kind.has_model, describe_cause(item.record)
     sites = state.fixed_sites or sorted(state.approvals)
@@ -25,6 +27,7 @@ def archived_view(name: str, item: ArchiveItem, wall_now: datetime) -> StudyView
         text += "; this node lacks the best model"
     elif analysis.has_result and not item.models.has(lineage.models[-1].digest):
         text += "; this node lacks the result"
+    guarantee = guarantee_view(state, origin, lineage.last_entry) if has_model else None
     return StudyView(
         name=name,
         state="finished",
@@ -40,7 +43,8 @@ def archived_view(name: str, item: ArchiveItem, wall_now: datetime) -> StudyView
         watch=lineage.tracker.metric.name,
         better=lineage.tracker.metric.better,
         epsilon=spent_epsilon(state),
-        guarantee=guarantee_view(state, item.record.origin, lineage.last_entry) if has_model else None,
+        guarantee=guarantee,
+        epsilon_note=epsilon_note(state, origin) if guarantee else "",
         trained_rounds=state.trained_rounds if has_model else 0,
         max_rounds=state.study.rounds.last,
         is_analysis=not has_model,

@@ -19,8 +19,8 @@ from appliance.federation.rounds.core import NodeCore
 from appliance.federation.storage.models import ModelStore
 from appliance.federation.storage.study_archive import ArchiveItem
 from appliance.federation.studies.lineage import Lineage
-from appliance.federation.studies.provenance import find_origins
-from appliance.federation.studies.state import StudyState
+from appliance.federation.studies.provenance import qualified_archived_origin, qualified_origins
+from appliance.federation.studies.state import Origin, StudyState
 from appliance.federation.validation.membership import requests_needed
 from appliance.node.api.results import build_result, require_result
 from appliance.node.archive_views import archived_view
@@ -83,13 +83,13 @@ class Backend:
         Raises OperatorError if the study does not exist.
         """
         if study is not None and (item := self._find_archived(study)) is not None:
-            entries = lineage_view(item.state, item.record.origin, item.models.digests(), newest, None)
+            entries = lineage_view(item.state, self._archived_origin(item), item.models.digests(), newest, None)
             return [msgspec.structs.replace(entry, study=study) for entry in entries]
         if (state := self._get_state(study)) is None:
             return []
         name = state.study.name
         evaluation = self._services.participant_jobs.evaluations.get(name)
-        origin = find_origins(self._core.studies.by_name)[name]
+        origin = qualified_origins(self._core.studies.by_name)[name]
         return lineage_view(state, origin, self._core.stored, newest, evaluation)
 
     def _get_state(self, study: StudyName | None) -> StudyState | None:
@@ -108,6 +108,9 @@ class Backend:
     def _find_archived(self, study: str | None) -> ArchiveItem | None:
         return None if study is None else self._services.archive.find(study, self._core.studies)
 
+    def _archived_origin(self, item: ArchiveItem) -> Origin:
+        return qualified_archived_origin(item.state, item.record.origin, self._core.studies.by_name)
+
     def _model_store(self, study: StudyName | None) -> ModelStore:
         item = self._find_archived(study)
         return self._services.models if item is None else item.models
@@ -116,7 +119,8 @@ class Backend:
         """Return the details of this site's archived studies, oldest first."""
         now = self._services.wall_clock()
         return [
-            study_details(archived_view(name, item, now), item.state, {}) for name, item in self._archived().items()
+            study_details(archived_view(name, item, self._archived_origin(item), now), item.state, {})
+            for name, item in self._archived().items()
         ]
 
     async def remove_archived(self, study: str) -> None:
@@ -136,7 +140,7 @@ class Backend:
 
     def _study_view(self, study: StudyName) -> StudyView:
         if (item := self._find_archived(study)) is not None:
-            return archived_view(study, item, self._services.wall_clock())
+            return archived_view(study, item, self._archived_origin(item), self._services.wall_clock())
         return next(view for view in self._monitor.study_views() if view.name == study)
 
     def studies(self) -> list[StudyDetails]:

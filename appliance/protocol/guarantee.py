@@ -5,6 +5,9 @@ from typing import Literal
 
 from msgspec import Struct
 
+AS_REPORTED = "as reported by the study's code"
+"""Qualifies an epsilon that may depend on code other than a built-in task. Nobody can verify that it added noise."""
+
 
 class Guarantee(Struct, frozen=True, forbid_unknown_fields=True):
     """A model's differential privacy guarantee per row.
@@ -12,7 +15,8 @@ class Guarantee(Struct, frozen=True, forbid_unknown_fields=True):
     Attributes:
         kind: ``private``: ``epsilon`` and ``delta`` hold; they are None otherwise. ``none``: it was trained without
             differential privacy. ``unknown``: the cluster can't tell.
-        reason: why there is no epsilon. The text enters the replicated state.
+        reason: why there is no epsilon. The text enters the replicated state. In the operator API, a ``private``
+            guarantee may have ``AS_REPORTED`` here, which is never stored.
     """
 
     kind: Literal["private", "none", "unknown"]
@@ -35,10 +39,15 @@ class Guarantee(Struct, frozen=True, forbid_unknown_fields=True):
     def __str__(self) -> str:
         if self.epsilon is None:
             return f"{'no guarantee' if self.kind == 'none' else 'guarantee unknown'}, because {self.reason}"
-        return f"epsilon {format_epsilon(self.epsilon)} at delta {self.delta:g}"
+        return with_note(f"epsilon {format_epsilon(self.epsilon)} at delta {self.delta:g}", self.reason)
 
 
 UNTRAINED = Guarantee("private", 0.0, 0.0)
+
+
+def with_note(text: str, note: str) -> str:
+    """Append an epsilon's qualification, if it has one, to a text that states the epsilon."""
+    return f"{text}, {note}" if note else text
 
 
 def format_epsilon(epsilon: float) -> str:

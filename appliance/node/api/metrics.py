@@ -14,6 +14,7 @@ from appliance.node.api.node_interface import NodeBackend
 from appliance.node.status.cluster_health import count_quorum
 from appliance.node.status.formatting import SECONDS_PER_DAY
 from appliance.node.status.host_diagnostics import compute_clock_skew
+from appliance.protocol.guarantee import AS_REPORTED
 from appliance.sdk.views.problems import ProblemView
 from appliance.sdk.views.studies import StudyPhase, StudyView
 
@@ -52,6 +53,22 @@ class _NodeCollector(Collector):
             "consensus_datagrams_refused", "Consensus messages rejected since startup", "peer", rejected
         )
 
+    def _privacy_metrics(self) -> Iterator[Metric]:
+        status = self._status
+        epsilons = {study.name: study.epsilon for study in status.studies if study.epsilon is not None}
+        reported = {study.name: float(bool(study.epsilon_note)) for study in status.studies if study.guarantee}
+        caveat = f"; {AS_REPORTED} where p2pfl_epsilon_unverified is 1" if any(reported.values()) else ""
+        reported_help = "Whether the study's epsilons may depend on a task that is not built in"
+        yield _labelled_gauge("epsilon_unverified", reported_help, "study", reported)
+
+        spent_help = "Largest part of the study's own privacy budget spent by any site"
+        yield _labelled_gauge("study_epsilon", spent_help + caveat, "study", epsilons)
+
+        guarantees = {study.name: study.guarantee.epsilon for study in status.studies if study.guarantee}
+        bounds = {name: float("inf") if epsilon is None else epsilon for name, epsilon in guarantees.items()}
+        bound_help = "Epsilon of the study's models, including earlier studies; +Inf if there is none or it is unknown"
+        yield _labelled_gauge("model_epsilon", bound_help + caveat, "study", bounds)
+
     def _training_metrics(self) -> Iterator[Metric]:
         status, lineage = self._status, self._node.lineage(newest=1)
         missing = {site: float(status.nodes[site].state == "missing") for site in status.sites}
@@ -60,14 +77,7 @@ class _NodeCollector(Collector):
         counts = {state: float(states[state]) for state in get_args(StudyPhase)}
         study_info = {status.study: 1.0} if status.study else {}
         yield _labelled_gauge("studies", "Number of studies in each state", "state", counts)
-        epsilons = {study.name: study.epsilon for study in status.studies if study.epsilon is not None}
-        yield _labelled_gauge(
-            "study_epsilon", "Largest part of the study's own privacy budget spent by any site", "study", epsilons
-        )
-        guarantees = {study.name: study.guarantee.epsilon for study in status.studies if study.guarantee}
-        bounds = {name: float("inf") if epsilon is None else epsilon for name, epsilon in guarantees.items()}
-        bound_help = "Epsilon of the study's models, including earlier studies; +Inf if there is none or it is unknown"
-        yield _labelled_gauge("model_epsilon", bound_help, "study", bounds)
+        yield from self._privacy_metrics()
         yield _labelled_gauge("study_info", "Study that the model and evaluation metrics refer to", "study", study_info)
         yield _gauge("round", "Current round, or the next one if none is open", status.round)
         rounds = {study.name: study.study_round for study in status.studies if study.study_round}

@@ -7,6 +7,7 @@ from itertools import islice
 from appliance.common.absence_reasons import SITE_ABSENCE_TEXTS
 from appliance.common.ids import Digest
 from appliance.federation.storage.evaluations import LocalEvaluation
+from appliance.federation.studies.provenance import epsilon_note
 from appliance.federation.studies.state import Origin, StudyState
 from appliance.node.status.privacy_views import (
     guarantee_view,
@@ -81,6 +82,7 @@ def lineage_view(
             epsilon=None if guarantee is None else guarantee.epsilon or None,
             guarantee=guarantee,
             epsilon_spent=model.epsilon or None,
+            epsilon_note=epsilon_note(state, origin) if guarantee else "",
             answer=answer,
             answer_margins=answer_margins,
             sites=site_results(state, model.version),

@@ -1,15 +1,15 @@
 """What operators see of differential privacy: a model's guarantee, and the margins of its metrics."""
 
-from appliance.federation.studies.provenance import model_guarantee
+from appliance.federation.studies.provenance import qualified_guarantee
 from appliance.federation.studies.state import Origin, StudyState
-from appliance.protocol.guarantee import Guarantee, format_epsilon
+from appliance.protocol.guarantee import Guarantee, format_epsilon, with_note
 from appliance.protocol.metric_noise import Margins, with_margins
 from appliance.protocol.model_metadata import GlobalModel, Metrics
 
 
 def guarantee_view(state: StudyState, origin: Origin, entry: GlobalModel | None) -> Guarantee | None:
     """Return the guarantee up to an entry; None if the study has no privacy budget and the model no epsilon."""
-    guarantee = model_guarantee(state, origin, entry)
+    guarantee = qualified_guarantee(state, origin, entry)
     return guarantee if state.study.privacy.epsilon or guarantee.epsilon else None
 
 
@@ -20,16 +20,18 @@ def spent_epsilon(state: StudyState) -> float | None:
     return 0.0 if state.lineage.last_entry is None else state.lineage.last_entry.epsilon
 
 
-def describe_privacy(state: StudyState, guarantee: Guarantee) -> str:
+def describe_privacy(state: StudyState, guarantee: Guarantee, note: str) -> str:
     """Describe the guarantee of a study's models, and the study's own budget if that is something else."""
     study, spent = state.study, spent_epsilon(state)
     if spent is None:
         return f"the model has {guarantee}, but these metrics are exact"
     budget = f"{format_epsilon(spent)} of {study.privacy.epsilon:g}"
     if guarantee.epsilon is not None and study.initial is None:
-        return f"epsilon {budget}"
-    scope = "" if guarantee.epsilon is None else ", including earlier studies"
-    return f"{guarantee}{scope} (this study's budget: {budget} spent)"
+        return with_note(f"epsilon {budget}", note)
+    if guarantee.epsilon is None:
+        own = with_note(f"{budget} spent", note)
+        return f"{guarantee} (this study's budget: {own})"
+    return f"{guarantee}, including earlier studies (this study's budget: {budget} spent)"
 
 
 def pooled_metrics(state: StudyState | None, model: GlobalModel, metrics: Metrics) -> tuple[Metrics, Margins]:

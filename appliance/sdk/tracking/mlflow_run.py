@@ -68,6 +68,8 @@ class MlflowRun:
         tags = {"p2pfl.state": view.text}
         for entry, round_, site, values in results:
             last_commit = entry.committed_at
+            if entry.epsilon_note:
+                tags["p2pfl.epsilon_note"] = entry.epsilon_note
             if round_ is None:
                 continue
             named = {f"{site}/{_key(name)}" if site else _key(name): value for name, value in values.items()}

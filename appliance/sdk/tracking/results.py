@@ -10,11 +10,12 @@ from appliance.protocol.model_metadata import Metrics
 from appliance.sdk.views.models import LineageEntry
 
 KEY_COLUMNS = ("study", "version", "round", "site", "best", "rolled_back_to", "committed_at")
+NOTE_COLUMN = "epsilon_note"
+EPSILON_VALUES = ("epsilon", "epsilon_spent")
 _ROUND_VALUES = (
     "updates",
     "samples",
-    "epsilon",
-    "epsilon_spent",
+    *EPSILON_VALUES,
     "duration_s",
     "training_s",
     "transfer_s",
@@ -22,7 +23,7 @@ _ROUND_VALUES = (
 )
 _SITE_VALUES = ("samples", "share", "norm")
 _RATES = ("sensitivity", "specificity", "calibration_error")
-_RESERVED = {*KEY_COLUMNS, *_ROUND_VALUES, *_SITE_VALUES, "validation_samples"}
+_RESERVED = {*KEY_COLUMNS, NOTE_COLUMN, *_ROUND_VALUES, *_SITE_VALUES, "validation_samples"}
 
 
 class Result(NamedTuple):

@@ -14,7 +14,8 @@ from tensorboard.compat.proto.summary_pb2 import Summary
 from tensorboard.summary.writer.record_writer import RecordWriter
 
 from appliance.common.errors import OperatorError
-from appliance.sdk.tracking.results import Result
+from appliance.protocol.guarantee import with_note
+from appliance.sdk.tracking.results import EPSILON_VALUES, Result
 from appliance.sdk.views.studies import StudyDetails
 
 _FILE_PREFIX = "events.out.tfevents."
@@ -46,7 +47,7 @@ class TensorBoardRuns:
                 new = {name: value for name, value in values.items() if (name, round_) not in written}
                 written.update((name, round_) for name in new)
                 if new:
-                    summary = Summary(value=[Summary.Value(tag=name, simple_value=new[name]) for name in new])
+                    summary = Summary(value=[_scalar(name, new[name], entry.epsilon_note) for name in new])
                     events[run].append(Event(wall_time=entry.committed_at, step=round_, summary=summary))
             for run, batch in events.items():
                 _append(run, batch)
@@ -58,6 +59,14 @@ class TensorBoardRuns:
             events = (event for file in _files(run) for event in LegacyEventFileLoader(str(file)).Load())
             self._written[run] = {(value.tag, event.step) for event in events for value in event.summary.value}
         return self._written[run]
+
+
+def _scalar(name: str, value: float, epsilon_note: str) -> Summary.Value:
+    scalar = Summary.Value(tag=name, simple_value=value)
+    if epsilon_note and name in EPSILON_VALUES:
+        scalar.metadata.display_name = with_note(name, epsilon_note)
+        scalar.metadata.summary_description = epsilon_note
+    return scalar
 
 
 def _files(run: Path) -> list[Path]:

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from appliance.common.ids import StudyName, compute_digest
 from appliance.config.study_file import render_study
+from appliance.protocol.guarantee import AS_REPORTED
 from appliance.protocol.model_metadata import ROC_SCALE, ROC_STEPS, ClassResults, Metrics, ResidualBin
 from appliance.protocol.settings import Privacy, Rounds, TaskSettings, Training
 from appliance.protocol.study import Study
@@ -153,7 +154,7 @@ def typical() -> StudiesNode:
     evaluation = replace(loans, name="audit", rounds=Rounds(last=0, watch="auroc"))
     node.put(evaluation, [entry(0, metrics=binary(30))], only_judges=True, best=None, text="finished: it is evaluated")
     private = replace(loans, name="private", privacy=Privacy("sum", epsilon=3.0))
-    node.put(private, history(4, scenes.classification_metrics), epsilon=1.234)
+    node.put(private, history(4, scenes.classification_metrics), epsilon=1.234, epsilon_note=AS_REPORTED)
     return node
 
 

@@ -97,7 +97,7 @@ async def test_curves_count_the_study_rounds_and_reveal_a_rollback_and_its_cause
         ("queued", ["Queued behind loans", "p2pfl-node study pause loans", "No model has been"], ".chart"),
         ("silent", ["reported no metrics", "Time per round"], "#curve, #result"),
         ("audit", ["Evaluation only", "Evaluated model", "Calibration error", "ROC curve"], "#curve, #timing"),
-        ("private", ["with DP noise", "Epsilon spent 1.24 of 3", "only accuracy and loss"], "#roc"),
+        ("private", ["with DP noise", "Epsilon spent 1.24 of 3", "as reported by", "only accuracy and loss"], "#roc"),
         ("%3Cb%3E%", ["There is no study %3Cb%3E%"], ".chart"),
     ],
 )

@@ -1,13 +1,46 @@
 """A model's privacy guarantee, as whole nodes commit and show it."""
 
+import csv
+
 import pytest
 from msgspec.structs import replace
+from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
+from appliance.protocol.guarantee import AS_REPORTED
 from appliance.protocol.settings import Privacy
+from appliance.sdk.node import model_row
+from appliance.sdk.tracking.csv_table import render_csv
+from appliance.sdk.tracking.results import study_results
+from appliance.sdk.tracking.tensorboard_runs import TensorBoardRuns
 from tests.simulated.virtual.cluster import running
 from tests.simulated.virtual.loop import on_virtual_time
 from tests.simulated.virtual.test_committed_sum import commit_masked_sum
 from tests.simulated.virtual.test_faulty_sums import all_up, rounds, wait_for_end
+from tests.simulated.virtual.test_study_archive import archived, consortium, delete
+
+
+@on_virtual_time
+async def test_epsilon_of_a_plug_in_is_qualified_in_each_output_and_in_the_archive(tmp_path):
+    async with consortium(tmp_path, rounds(1), privacy=Privacy("sum", epsilon=1.0)) as cluster:
+        node = cluster["node1"]
+        [details] = node.studies()
+        lineage = node.lineage()
+        await delete(cluster)
+        await cluster.until(lambda: archived(cluster, "node1"))
+        assert archived(cluster, "node1")["toy"].guarantee.reason == AS_REPORTED
+        assert node.lineage(study="toy")[-1].guarantee.reason == AS_REPORTED
+
+    assert AS_REPORTED in details.view.text
+    assert AS_REPORTED in str(details.view.guarantee)
+    assert model_row(lineage[-1])["epsilon_note"] == AS_REPORTED
+
+    results = [*study_results(lineage, by_site=False)]
+    rows = csv.DictReader(render_csv(results, {}).splitlines())
+    assert {row["epsilon_note"] for row in rows} == {AS_REPORTED}
+
+    runs = TensorBoardRuns(tmp_path / "runs", details)
+    runs.update(details, results)
+    assert EventAccumulator(runs.location).Reload().SummaryMetadata("epsilon").summary_description == AS_REPORTED
 
 
 @pytest.mark.parametrize("exchange", ["sum", "sealed"])

@@ -28,6 +28,7 @@ from appliance.cluster.raft.messages import LogPoint, Vote
 from appliance.cluster.raft.quorum_certificates import encode_vote
 from appliance.evidence.check import RootOfTrust, VerificationError, check
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
+from appliance.protocol.guarantee import AS_REPORTED
 from appliance.protocol.model_metadata import GlobalModel
 from appliance.protocol.operator_requests import (
     Change,
@@ -37,7 +38,7 @@ from appliance.protocol.operator_requests import (
     SiteRequest,
     StartStudy,
 )
-from appliance.protocol.settings import Privacy
+from appliance.protocol.settings import BUILT_IN_TRAINING_TASKS, Privacy, TaskSettings
 from appliance.protocol.study import InitialModel, Study
 from appliance.sdk.client import NodeApi
 from tests.archives import DATA_FILTER
@@ -306,6 +307,19 @@ FORGERIES: dict[str, Callable[[EvidenceBuilder], EvidenceBuilder]] = {
 def test_rejects_signed_entries_inconsistent_with_study(log: EvidenceBuilder, reason: str) -> None:
     with pytest.raises(VerificationError, match=reason):
         FORGERIES[reason](log).verify()
+
+
+@pytest.mark.parametrize("name", [*BUILT_IN_TRAINING_TASKS, "script", "statistics"])
+@pytest.mark.parametrize("pin", [{}, {"code": "sha256:" + "0" * 64}, {"bundle": "sha256:" + "0" * 64}])
+def test_epsilon_is_unqualified_only_for_a_built_in_task(tmp_path, name, pin):
+    study = Study(name="loans", task=TaskSettings(name, **pin), privacy=Privacy(epsilon=1.0))
+    output = EvidenceBuilder(tmp_path, study=study).ready().version(epsilon=1.0).verify()
+    assert (AS_REPORTED not in output) == study.task.is_built_in
+
+
+def test_epsilon_is_qualified_if_the_study_has_an_initial_model(tmp_path):
+    study = Study(name="loans", initial="study:earlier", privacy=Privacy(epsilon=1.0))
+    assert AS_REPORTED in EvidenceBuilder(tmp_path, study=study).ready().version(epsilon=1.0).verify()
 
 
 @pytest.mark.parametrize("spent", [0.0, 8.0])

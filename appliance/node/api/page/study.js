@@ -21,17 +21,18 @@ const SHORT_DIGEST_LENGTH = 40; // as SHORT_DIGEST_DIGITS in common/ids.py
 const MAX_HEADLINE_METRICS = 5;
 
 const formatEpsilon = (epsilon) => number(Math.ceil(100 * epsilon) / 100);
+const withNote = (text, qualification) => [text, qualification].filter(Boolean).join(", ");
 
-function guaranteeFigure({ kind, epsilon, delta }, initial) {
+function guaranteeFigure({ kind, epsilon, delta, reason }, initial) {
   if (kind !== "private") return ["Privacy guarantee", capitalize(kind), "for this model"];
-  return ["Model's epsilon", formatEpsilon(epsilon), `delta ${number(delta)}${initial ? ", with earlier studies" : ""}`];
+  return ["Model's epsilon", formatEpsilon(epsilon), withNote(`delta ${number(delta)}${initial ? ", with earlier studies" : ""}`, reason)];
 }
 
 /** The metrics of the study's best model, its privacy guarantee, and the study's own budget. */
 export function resultFigures(study, points, details, limit) {
   const result = studyResult(study);
   const budget = details?.study.privacy.epsilon;
-  const epsilon = study.epsilon !== null && ["Epsilon spent", formatEpsilon(study.epsilon), budget && `of ${number(budget)}, by this study alone`];
+  const epsilon = study.epsilon !== null && ["Epsilon spent", formatEpsilon(study.epsilon), withNote(budget && `of ${number(budget)}, by this study alone`, study.epsilon_note)];
   const guarantee = study.guarantee && guaranteeFigure(study.guarantee, details?.study.initial);
   if (!result) return (guarantee || epsilon) && h("div", { id: "result" }, figures([guarantee, epsilon]));
   const round = findVersion(points, result.version)?.study_round;

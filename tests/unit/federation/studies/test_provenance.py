@@ -7,15 +7,24 @@ from msgspec.structs import replace
 
 from appliance.common.ids import compute_digest
 from appliance.federation.rounds.aggregator_state import RollbackTarget, RoundState
-from appliance.federation.studies.provenance import find_origins
+from appliance.federation.studies.provenance import qualified_archived_origin, qualified_origins
 from appliance.federation.studies.state_machine import Studies
 from appliance.node.status.model_views import lineage_view
+from appliance.protocol.guarantee import AS_REPORTED
 from appliance.protocol.messages import UpdateReady
 from appliance.protocol.operator_requests import StartStudy
 from appliance.protocol.settings import Privacy, Rounds, TaskSettings
 from appliance.protocol.study import InitialModel
 from tests.unit.federation.rounds.entries import STUDY, Log
 from tests.unit.federation.studies.test_state import SummedStudy
+
+CODE = compute_digest(b"code")
+OTHER_CODE = [
+    TaskSettings("script"),
+    TaskSettings("own:task", code=CODE),
+    TaskSettings("own:task", bundle=CODE),
+    TaskSettings("ann", code=CODE),
+]
 
 
 class History(Log):
@@ -27,6 +36,8 @@ class History(Log):
         privacy = Privacy(trusted_sites=True, epsilon=budget)
         study = replace(STUDY, name=name, initial=initial, privacy=privacy, rounds=Rounds(last=last), **changes)
         first = InitialModel(compute_digest(name.encode()))
+        if study.task.bundle:
+            first = replace(first, bundle=CODE)
         if source := self.studies.by_name.get((initial or "").removeprefix("study:")):
             digest = source.lineage.head.digest
             first = replace(first, source=digest) if self.studies.protocol >= 3 else InitialModel(digest)
@@ -48,7 +59,7 @@ class History(Log):
     def shown(self, name):
         """Return the newest model as a node shows it that has restored a snapshot."""
         studies = Studies.decode(self.studies.encode()).by_name
-        return lineage_view(studies[name], find_origins(studies)[name], (), 1, None)[0]
+        return lineage_view(studies[name], qualified_origins(studies)[name], (), 1, None)[0]
 
 
 @pytest.fixture(params=[1, 2, 3])
@@ -114,6 +125,53 @@ def test_site_without_an_epsilon_within_the_budget_makes_the_guarantee_unknown(r
 def test_custom_network_has_an_epsilon_only_from_protocol_3(log):
     log.run("a", 1.0, task=TaskSettings("own:task", code=compute_digest(b"code")))
     assert log.shown("a").epsilon == (0.5 if log.studies.protocol == 3 else None)
+
+
+@pytest.mark.parametrize("task", OTHER_CODE)
+def test_other_code_qualifies_its_epsilon_and_every_later_one_without_storing_that(task):
+    log = History()
+    log.run("a", 1.0)
+    log.run("b", 1.0, "study:a")
+    log.run("c", 1.0, "study:b", task=task)
+    log.run("d", None, "study:c", last=0)
+    log.run("e", 1.0, "study:d")
+
+    expected = ["", "", AS_REPORTED, AS_REPORTED, AS_REPORTED]
+    assert [log.shown(name).guarantee.reason for name in "abcde"] == expected
+    assert [log.shown(name).epsilon_note for name in "abcde"] == expected
+    assert log.shown("e").epsilon == 2.0
+    assert AS_REPORTED.encode() not in log.studies.encode()
+
+
+def test_qualification_survives_replacing_the_chain_with_built_in_tasks():
+    log = History()
+    log.run("a", 1.0, task=TaskSettings("script"))
+    log.run("b", 1.0, "study:a")
+    log.run("c", 1.0, "study:b")
+    for name in "ab":
+        log.set_state(name, "delete")
+        assert log.shown("c").guarantee.reason == AS_REPORTED
+
+    log.run("a", 1.0)
+    log.run("b", 1.0, "study:a")
+    assert [log.shown(name).guarantee.reason for name in "bc"] == ["", AS_REPORTED]
+
+
+@pytest.mark.parametrize(("task", "reason"), [("ann", ""), ("script", AS_REPORTED)])
+def test_archived_study_is_qualified_by_its_origin(task, reason):
+    log = History()
+    log.run("a", 1.0, task=TaskSettings(task))
+    log.run("b", 1.0, "study:a")
+    state = log.studies.by_name["b"]
+    log.set_state("b", "delete")
+
+    assert qualified_archived_origin(state, state.progress.origin, log.studies.by_name).guarantee.reason == reason
+    assert qualified_archived_origin(state, state.progress.origin, {}).guarantee.reason == AS_REPORTED
+
+
+def test_study_from_a_file_has_no_epsilon_and_qualifies_what_it_spent(log):
+    log.run("a", 1.0, "export.safetensors")
+    assert (log.shown("a").epsilon, log.shown("a").epsilon_note) == (None, AS_REPORTED)
 
 
 def test_protocol_2_records_nothing_new():

@@ -10,6 +10,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from appliance.common.absence_reasons import STUDY_REFUSED_TEXT
 from appliance.node.api.metrics import render_metrics
 from appliance.node.status.diagnostics import diagnose
+from appliance.protocol.guarantee import AS_REPORTED, Guarantee
 from appliance.protocol.model_metadata import Metrics
 from appliance.protocol.settings import Member
 from appliance.sdk.views.members import MembersView
@@ -51,7 +52,8 @@ def test_metrics_reflect_node_status(node: FakeNode, tmp_path: Path, monkeypatch
         "node2": SiteView("missing", "its disk is full"),
     }
     faults = ["certificate: it ends in 9 days", "state: a: b"]
-    loans = msgspec.structs.replace(study("loans"), epsilon=2.5)
+    guarantee = Guarantee("private", 2.5, 1e-5, AS_REPORTED)
+    loans = msgspec.structs.replace(study("loans"), epsilon=2.5, guarantee=guarantee, epsilon_note=AS_REPORTED)
     studies = [study("old", "finished"), study("older", "finished"), loans]
     machines = {"node0": node_view("node0", clock_ahead_s=0.0), "node1": node_view("node1", clock_ahead_s=-7200.0)}
     changed = {
@@ -86,6 +88,8 @@ def test_metrics_reflect_node_status(node: FakeNode, tmp_path: Path, monkeypatch
         ("p2pfl_studies", "finished"): 2,
         ("p2pfl_study_info", "loans"): 1,
         ("p2pfl_study_epsilon", "loans"): 2.5,
+        ("p2pfl_model_epsilon", "loans"): 2.5,
+        ("p2pfl_epsilon_unverified", "loans"): 1,
         ("p2pfl_site_missing", "node0"): 0,
         ("p2pfl_site_missing", "node1"): 0,
         ("p2pfl_site_missing", "node2"): 1,

@@ -9,10 +9,12 @@ from unittest import mock
 
 import pytest
 from mlflow.utils.validation import _validate_metric_name
+from msgspec.structs import replace
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from appliance.cli.study.metrics import _follow
 from appliance.common.errors import OperatorError, TrackerError
+from appliance.protocol.guarantee import AS_REPORTED
 from appliance.protocol.model_metadata import Metrics
 from appliance.protocol.study import Study
 from appliance.sdk.tracking.csv_table import render_csv
@@ -110,7 +112,7 @@ def test_follow_outlasts_mlflow_outage_and_loses_no_value(tmp_path, monkeypatch,
     def watch(_):
         with mock.patch.object(run._client, "log_batch", side_effect=OSError("<html>" + "Sign in " * 4000)):
             yield {"version": 1}
-        lineage[:] = [entry(2, 2, 2.0)]
+        lineage[:] = [replace(entry(2, 2, 2.0), epsilon_note=AS_REPORTED)]
         yield {"version": 2}
 
     api = SimpleNamespace(study=lambda _: details, lineage=lambda _: lineage)
@@ -119,6 +121,7 @@ def test_follow_outlasts_mlflow_outage_and_loses_no_value(tmp_path, monkeypatch,
     assert 0 < len(capsys.readouterr().err) < 400
     history = run._client.get_metric_history(run._run_id, "a/loss")
     assert sorted((each.step, each.value) for each in history) == [(1, 3.0), (2, 2.0)]
+    assert run._client.get_run(run._run_id).data.tags["p2pfl.epsilon_note"] == AS_REPORTED
 
 
 @pytest.mark.parametrize(("status", "body"), [(503, b"{}"), (403, b"<html>Sign in</html>")])
