@@ -16,6 +16,9 @@ from appliance.protocol.versioning import PROTOCOL_VERSION, SCHEMA_VERSION, TABU
 _WIDTH, _COMMENT_COLUMN = 80, 26
 ROUNDS, PATIENCE = 30, 5
 TREE_ROUNDS, TREE_PATIENCE = 100, 15
+_SUM_NOTE = (
+    "Secure aggregation hides an update within one sum; against a member that compares sums, only epsilon protects."
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,7 +103,7 @@ def render_analysis(name: str, task: str, target: Target) -> str:
             "\n",
             comment("Every member's node sees every total, not only the result: see study show."),
             "[privacy]\n",
-            pair("exchange", "sum", "secure aggregation: only the totals are revealed"),
+            pair("exchange", "sum", "secure aggregation: hides a site within one sum"),
             pair("trusted_sites", True, "the totals reveal each site's own sums") if is_small else "",
             comment('Each site must approve. Without sites = ["a", ...], they are all members.'),
         ]
@@ -116,11 +119,16 @@ def with_sites(text: str, sites: Sequence[str]) -> str:
         re.sub(r"(?m)^\[privacy\].*\n", lambda header: header[0] + line, text),
         f"{text}\n[privacy]\n{line}",
     )
+    return choose_edit(edits, expected, f"privacy.sites = {format_value([*sites])}")
+
+
+def choose_edit(edits: Sequence[str], expected: object, setting: str) -> str:
+    """Return the first text that parses as ``expected``. Raises OperatorError, which asks for ``setting``."""
     for edited in edits:
         with contextlib.suppress(tomllib.TOMLDecodeError):
             if tomllib.loads(edited) == expected:
                 return edited
-    raise OperatorError(f"the study file's layout can't be edited; set privacy.sites = {format_value([*sites])} in it")
+    raise OperatorError(f"the study file's layout can't be edited; set {setting} in it")
 
 
 def render_head(name: str, target: Target) -> str:
@@ -155,7 +163,7 @@ def render_privacy(target: Target, *, has_norms: bool) -> str:
                 pair("trusted_sites", True, "a round may close with one or two updates"),
             ]
         )
-    text = pair("exchange", "sum", "secure aggregation: only the sum is revealed")
+    text = pair("exchange", "sum", _SUM_NOTE)
     if target.has_protocol_2:
         text += comment(
             "All members see each site's row count, validation metrics and update norm. Without this key they don't, "

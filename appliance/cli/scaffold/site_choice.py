@@ -1,0 +1,68 @@
+"""Applies ``study new --site`` to a draft. Other sites get another seed.
+
+Two studies with the same seed start from the same model and draw the same batches. If one lacks a site, the difference
+of their first sums is that site's update.
+"""
+
+import dataclasses
+import hashlib
+import re
+import tomllib
+from collections.abc import Sequence
+from pathlib import Path
+
+from appliance.cli.scaffold.draft import Draft
+from appliance.cli.scaffold.study_text import choose_edit, pair, with_sites
+from appliance.config.study_file import parse_study
+
+_MAX_SEED = 2**31 - 1
+_COMPARED_SUMS = (
+    "a member can compare this study's sums with those of a study with other sites, and only epsilon protects against "
+    "that. Another seed does not help column sums, trees, analyses or full batches."
+)
+_FROZEN_WEIGHTS = "if the initial model depends on frozen random weights, it needs its own study's training.seed."
+
+
+def choose_sites(draft: Draft, sites: Sequence[str], out: Path) -> Draft:
+    """Return the draft of ``out`` with these sites; unchanged if none are given. Raises OperatorError."""
+    if not sites:
+        return draft
+
+    text = with_sites(draft.text, sites)
+    former_sites = tomllib.loads(draft.text).get("privacy", {}).get("sites", ())
+    if set(former_sites) == set(sites):
+        return dataclasses.replace(draft, text=text)
+
+    study = parse_study(text, out)
+    report = [*draft.report]
+    warnings = [*draft.warnings, _COMPARED_SUMS]
+    if study.kind.has_model and not study.is_evaluation_only:
+        seed = _derive_seed(study.training.seed, sites)
+        text = _with_seed(text, seed)
+        report.append(("seed", f"{seed}, so that a study with other sites has other batches"))
+        if study.initial is not None:
+            warnings.append(_FROZEN_WEIGHTS)
+
+    return dataclasses.replace(draft, text=text, report=report, warnings=warnings)
+
+
+def _derive_seed(former: int, sites: Sequence[str]) -> int:
+    # Every member reads the seed, so it need not be random. This way, the same command writes the same study.
+    digest = hashlib.sha256(" ".join([str(former), *sorted(sites)]).encode()).digest()
+    return 1 + int.from_bytes(digest) % _MAX_SEED
+
+
+def _with_seed(text: str, seed: int) -> str:
+    expected = tomllib.loads(text)
+    expected.setdefault("training", {})["seed"] = seed
+
+    line = pair("seed", seed, "change it whenever the sites change")
+    values = re.finditer(r"""\bseed["']?[ \t]*=[ \t]*([+\w]+)""", text)  # a task's options may have a seed too
+    edits = [
+        *(f"{text[: value.start(1)]}{seed}{text[value.end(1) :]}" for value in values),
+        re.sub(r"(?m)^[ \t]*\[ *training *\].*\n", lambda header: header[0] + line, text),
+        re.sub(r"(?m)^[ \t]*training *= *\{", lambda table: f"{table[0]} seed = {seed},", text),
+        f"{text}\n[training]\n{line}",
+        f"training.{line}{text}",
+    ]
+    return choose_edit(edits, expected, f"training.seed = {seed}")
