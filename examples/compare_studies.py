@@ -16,7 +16,7 @@ for name, rate in rates.items():
         "task": {"name": "ann", "data": "digits"},
         "training": {"learning_rate": rate},
         "rounds": {"last": 3, "interval_s": 0.0},
-        # Secure aggregation hides the updates. The sites share their row counts, metrics and update norms.
+        # Secure aggregation hides an update within one sum. The sites share row counts, metrics and update norms.
         "privacy": {"exchange": "sum", "site_metrics": "shared"},
     }
     if name not in started:

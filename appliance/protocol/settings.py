@@ -442,8 +442,8 @@ class Privacy(Section, frozen=True):
     """Secure aggregation and differential privacy settings.
 
     Attributes:
-        exchange: ``sealed``: the leader decrypts each update. ``sum``: secure aggregation, which reveals only the sum
-            of a round's updates (docs/concepts/privacy.md).
+        exchange: ``sealed``: the leader decrypts each update. ``sum``: secure aggregation, which hides an update
+            within one sum (docs/concepts/privacy.md).
         trusted_sites: the sites trust each other, so a round may close with one or two updates.
         colluding: with ``sum``, the number of members that may collude to recover another member's update. One of them
             may be the leader, and may equivocate.

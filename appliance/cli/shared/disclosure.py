@@ -8,6 +8,7 @@ import click
 from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
+from appliance.protocol.guarantee import AS_REPORTED
 from appliance.protocol.settings import MIN_UPDATES, Aggregation
 from appliance.protocol.study import STUDY_REF_PREFIX, Study
 from appliance.sdk.client import NodeApi
@@ -19,7 +20,7 @@ _TREE_RISKS = (
     "the histograms have the noise of one row, which is not differential privacy; a member knows its own share of it",
     "a member that knows the features of all rows can compute their labels",
     "the noise averages out in counts that rounds repeat, which can confirm a guessed category value",
-    "a round without this site reveals its approximate histograms, unless rounds.quorum is all training sites",
+    "a round or another study without this site reveals its approximate histograms",
     "a faulty site can bias the bins and new trees, or steer splits towards a person, but not change finished trees",
 )
 
@@ -78,7 +79,9 @@ def shared_data(details: StudyDetails, site: NodeName) -> Iterator[str]:
 
 
 def remaining_risks(study: Study) -> Iterator[str]:
-    """Yield what secure aggregation does not prevent; nothing for a network that does not train with it."""
+    """Yield what the study's differential privacy and secure aggregation do not prevent."""
+    if study.privacy.epsilon is not None and not study.task.is_built_in:
+        yield f"its epsilon is {AS_REPORTED}: nobody can verify the noise"
     if study.has_trees and not study.is_evaluation_only:
         yield from _TREE_RISKS
         if not study.task.options.get("classes"):
@@ -96,8 +99,10 @@ def remaining_risks(study: Study) -> Iterator[str]:
         yield f"a false row count weighs as claimed, up to {cap} rows"
     else:
         yield "a false row count weighs as claimed: aggregation.most_samples is not set"
-    update = "update" if study.privacy.epsilon is None else "noisy update"
-    yield f"a Byzantine leader can derive this site's {update}, unless rounds.quorum is all training sites"
+    if study.privacy.epsilon is None:
+        yield "against a member that compares sums, only epsilon protects this site's update, and this study has none"
+    else:
+        yield "against a member that compares sums, only epsilon protects this site's update"
     yield "after a site's refusal, a second sum on the same model can reveal its last update"
 
 
