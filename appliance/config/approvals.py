@@ -9,6 +9,7 @@ study on the operator's behalf. It can repeat an approved one, even after its de
 import contextlib
 import os
 import pwd
+import re
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
@@ -20,6 +21,7 @@ from appliance.protocol.study import Study
 from appliance.system.files import fsync_directory, remove_durably, write_atomically
 
 APPROVALS_DIR = "approved"
+_FILE_NAME = re.compile("[0-9a-f]{64}")
 
 
 class Approvals:
@@ -28,7 +30,7 @@ class Approvals:
     def __init__(self, directory: Path, accept: Literal["ask", "all"], *, accept_code: bool = False) -> None:
         """``directory`` contains the node's configuration, whose ``[studies]`` has the other arguments."""
         self._directory = directory / APPROVALS_DIR
-        self._accept, self._accept_code = accept, accept_code
+        self._settings = StudiesSettings(accept=accept, accept_code=accept_code)
 
     @classmethod
     def of_node(cls, file: Path, settings: StudiesSettings) -> "Approvals":
@@ -37,7 +39,11 @@ class Approvals:
 
     def is_automatic(self, study: Study) -> bool:
         """Return whether the configuration approves a study."""
-        return self._accept == "all" and (self._accept_code or not study.task.bundle)
+        return is_automatic(study, self._settings)
+
+    def has_file(self, study: Study) -> bool:
+        """Return whether an operator has approved the study. False if this user can't tell."""
+        return os.access(self._path(study), os.F_OK)
 
     def require(self, study: Study) -> None:
         """Raise OperatorError unless the study is approved with exactly these settings."""
@@ -66,6 +72,20 @@ class Approvals:
             elif self._directory.is_dir():
                 fsync_directory(self._directory)  # an earlier removal may not have reached the disk
 
+    def remove_named(self, name: str) -> int:
+        """Revoke the approvals of all studies that have had this name, and count them. Raises OperatorError."""
+        if not self._directory.is_dir():
+            return 0
+
+        prefix = f"{name}, approved by ".encode()
+        count = 0
+        with self._translate_os_errors():
+            for path in sorted(self._directory.iterdir()):
+                if _FILE_NAME.fullmatch(path.name) and path.is_file() and path.read_bytes().startswith(prefix):
+                    remove_durably(path)
+                    count += 1
+        return count
+
     @contextlib.contextmanager
     def _translate_os_errors(self) -> Iterator[None]:
         try:
@@ -79,6 +99,11 @@ class Approvals:
 
     def _path(self, study: Study) -> Path:
         return self._directory / study.digest.removeprefix("sha256:")
+
+
+def is_automatic(study: Study, settings: StudiesSettings) -> bool:
+    """Return whether these settings approve a study without an operator."""
+    return settings.accept == "all" and (settings.accept_code or not study.task.bundle)
 
 
 def current_user() -> str:

@@ -7,6 +7,7 @@ from typing import Any
 
 from msgspec import UNSET, Struct
 
+from appliance.common.invisible_characters import is_visible
 from appliance.config.config import Config
 from appliance.protocol.settings import Member
 
@@ -123,7 +124,7 @@ def format_value(value: Value) -> str:
     """Render a value on one line."""
     if isinstance(value, str | Path):
         escaped = "".join(
-            char if char.isprintable() and char not in '"\\' else f"\\U{ord(char):08x}" for char in str(value)
+            char if is_visible(char) and char not in '"\\' else f"\\U{ord(char):08x}" for char in str(value)
         )
         return f'"{escaped}"'
     if isinstance(value, tuple | list):

@@ -39,7 +39,7 @@ class Bundle:
             )
         validate_paths(self.files)
         for path, text in self.files.items():
-            if "\0" in text or (path.endswith(".py") and not _is_read_as_utf8(text)):
+            if "\0" in text or (path.endswith(".py") and not is_read_as_utf8(text)):
                 raise OperatorError(f"{path} is binary, or declares another encoding than UTF-8")
 
     @classmethod
@@ -115,7 +115,7 @@ def validate_paths(paths: Collection[str]) -> None:
         raise OperatorError(f"{min(clashes)!r} is both a file and a directory of the bundle")
 
 
-def _is_read_as_utf8(source: str) -> bool:
+def is_read_as_utf8(source: str) -> bool:
     """A declaration such as UTF-7 (PEP 263) could make code of what a reviewer reads as a comment."""
     source = source.removeprefix("\ufeff")
     lines = {*source.split("\n", 2)[:2], *re.split(r"\r\n?|\n", source, maxsplit=2)[:2]}

@@ -35,6 +35,7 @@ _status_decoder = msgspec.json.Decoder(Status)
 _reloaded_decoder = msgspec.json.Decoder(ReloadedView)
 _members_decoder = msgspec.json.Decoder(MembersView)
 _lineage_decoder = msgspec.json.Decoder(list[LineageEntry])
+_reviews_decoder = msgspec.json.Decoder(dict[StudyName, Digest])
 _studies_decoder = msgspec.json.Decoder(list[StudyDetails])
 
 
@@ -142,6 +143,23 @@ class NodeApi:
     def submit_request(self, request: Request) -> None:
         """Send a request to the leader through this node, and wait for it to complete."""
         self._post("/v1/requests", msgspec.json.encode(request), LONG_TIMEOUT_S)
+
+    def reviews(self) -> dict[StudyName, Digest]:
+        """Return the digest that this site last viewed under each name."""
+        with self._open("GET", "/v1/reviews", None, TIMEOUT_S) as response:
+            if response.status == http.client.NOT_FOUND:
+                return {}  # a node of release 0.4 records none
+            _require_ok(response)
+            return _reviews_decoder.decode(response.read())
+
+    def record_review(self, study: Study) -> None:
+        """Record that this site has viewed a study with exactly these settings."""
+        query = urllib.parse.urlencode({"study": study.name, "digest": study.digest})
+        with self._open("POST", f"/v1/reviews?{query}", None, TIMEOUT_S) as response:
+            if response.status == http.client.NOT_FOUND:
+                raise OperatorError("the node runs an older version than this command: restart the node")
+            if response.status != http.client.NO_CONTENT:
+                raise OperatorError(_error_message(response))
 
     def remove_archived(self, study: str) -> None:
         """Remove an archived study from this site."""

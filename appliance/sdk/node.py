@@ -85,6 +85,7 @@ def study_row(found: StudyDetails) -> Row:
         **_metric_columns(None if best is None else best.metrics),
         **margin_columns({} if best is None else best.margins),
         "epsilon": view.epsilon,
+        "epsilon_note": view.epsilon_note,
         **_guarantee_columns(view.guarantee),
         "text": "; ".join(filter(None, (view.text, view.approvals))),
         "description": found.study.description,
@@ -119,6 +120,12 @@ def _metric_columns(metrics: Metrics | None) -> Row:
     rates = {name: getattr(metrics, name, UNSET) for name in ("sensitivity", "specificity")}
     built_in |= {name: None if value is UNSET else value for name, value in rates.items()}
     return {**built_in, **custom, "held_out": None if metrics is None else metrics.samples}
+
+
+def _describe_remedy(view: StudyView) -> str:
+    if view.awaits_approval:
+        return f"; to review it: p2pfl-node study show {view.name}; to end the wait: {view.command}"
+    return f"; to end the wait: {view.command}" if view.command else ""
 
 
 LOOK_S = 0.5
@@ -202,8 +209,13 @@ class Node:
         return self._api.result(study).details
 
     def settings(self, study: str) -> dict[str, Any]:
-        """Return a study's complete settings, including defaults. With a new name, they can be passed to ``start``."""
+        """Return a study's complete settings, including defaults. With a new name, they can be passed to ``start``.
+
+        Like ``study show``, this counts as this site's review: see ``approve``.
+        """
         details = self._api.study(study, archived=True)
+        if warning := approval.record_review(self._api, study, details.study):
+            log.warning("%s", warning)
         settings: dict[str, Any] = msgspec.json.decode(msgspec.json.encode(details.study))
         return settings
 
@@ -227,14 +239,15 @@ class Node:
 
         If ``digest`` (from ``studies``) is given, the study is approved only if it still has this digest.
         A prefix of fewer than 40 digits is unsafe, and causes a ``UserWarning``.
+        Without ``digest``, the approval fails if the study has changed since this site last viewed it.
         """
         if warning := approval.short_prefix_warning(digest):
             warnings.warn(warning, stacklevel=2)
-        approval.set_approval(self._file, study, approves=True, digest=digest)
+        approval.approve(self._file, study, digest)
 
     def refuse(self, study: str) -> None:
-        """Deny a study any further use of this site's data."""
-        approval.set_approval(self._file, study, approves=False)
+        """Deny a study any further use of this site's data. That includes deleted studies with its name."""
+        approval.refuse(self._file, study)
 
     def pause(self, study: str) -> None:
         """Pause a study. The next study in the queue trains meanwhile."""
@@ -270,7 +283,7 @@ class Node:
                 return
             wait_reason = view.text if view.state != "training" or view.lacks else ""
             if wait_reason not in ("", last_reason):
-                log.warning("%s %s%s", study, wait_reason, view.command and f"; to end the wait: {view.command}")
+                log.warning("%s %s%s", study, wait_reason, _describe_remedy(view))
             last_reason = wait_reason
 
     def _poll(self, study: str) -> Iterator[tuple[StudyView, list[LineageEntry]]]:

@@ -9,17 +9,19 @@ import click
 from appliance.cli.shared.disclosure import format_warning
 from appliance.cli.shared.options import FILE, config_argument, config_option
 from appliance.cli.shared.service_user import TRAINER_USER, run_as_service
+from appliance.cli.study.hidden_text import hidden_text_warnings
 from appliance.common.errors import OperatorError
 from appliance.common.ids import short_digest
-from appliance.common.text_sanitizing import escape_unprintable
+from appliance.common.invisible_characters import escape_invisible
 from appliance.config.bundle_files import write_bundle
 from appliance.config.config import Config, load
 from appliance.config.study_file import render_study
 from appliance.protocol.bundle import Bundle
+from appliance.protocol.privacy_limit import find_budget
 from appliance.protocol.settings import FLOWER_TASK, SCRIPT_TASK
 from appliance.protocol.study import Study
+from appliance.sdk.approval import record_review
 from appliance.sdk.client import NodeApi
-from appliance.trainer.task_code import BUILT_IN, is_statistics
 
 _MAX_LISTED_FILES = 40
 
@@ -36,67 +38,107 @@ def code(file: Path, name: str, out: Path | None, other: str | None) -> None:
     if not study.task.bundle:
         raise OperatorError(f"the study {name} carries no code; see p2pfl-node study show {name}")
     bundle = api.bundle(study.task.bundle)
+
+    lines = []
     if out is not None:
         write_bundle(bundle, out)
-        click.echo(f"{out}: {len(bundle.files)} files, and their digests in SHA256SUMS")
+        lines.append(f"{out}: {len(bundle.files)} files, and their digests in SHA256SUMS")
     if other is not None:
         earlier = api.study(other, archived=True).study
         files = api.bundle(earlier.task.bundle).files if earlier.task.bundle else {}
         settings = ({"/ the study's settings": render_study(each)} for each in (earlier, study))  # no path begins so
-        click.echo("\n".join([*_diff(*settings), *_diff({**files}, {**bundle.files})]))
+        lines += _diff(*settings)
+        lines += _diff({**files}, {**bundle.files})
     elif out is None:
-        for path in bundle.paths:
-            numbered = (f"{number:5}  {line}".rstrip() for number, line in enumerate(_lines(bundle.files[path]), 1))
-            click.echo("\n".join([f"==> {path}", *numbered, ""]))
-    for warning in _hidden_text_warnings(bundle):
+        lines += _listing(bundle)
+
+    review_warning = record_review(api, name, study)  # before the output, which a pager may close
+    click.echo("\n".join(lines))
+    click.echo(f"the study's digest: {short_digest(study.digest)}")
+    for warning in filter(None, [*hidden_text_warnings(bundle), review_warning]):
         click.echo(format_warning(warning), err=True)
 
 
 def _lines(text: str) -> list[str]:
-    """Split a file where Python does, and escape what a terminal would hide or obey."""
-    return [escape_unprintable(line.decode().expandtabs()) for line in text.encode().splitlines()]
+    """Split a file where Python does."""
+    return [line.decode().expandtabs() for line in text.encode().splitlines()]
+
+
+def _listing(bundle: Bundle) -> Iterator[str]:
+    for path in bundle.paths:
+        yield f"==> {escape_invisible(path)}"
+        for number, line in enumerate(_lines(bundle.files[path]), 1):
+            yield f"{number:5}  {escape_invisible(line)}".rstrip()
+        yield ""
 
 
 def _diff(old: dict[str, str], new: dict[str, str]) -> Iterator[str]:
     for path in sorted(path for path in old | new if old.get(path) != new.get(path)):
-        yield f"==> {path}: {'added' if path not in old else 'removed' if path not in new else 'changed'}"
+        change = "changed"
+        if path not in old:
+            change = "added"
+        elif path not in new:
+            change = "removed"
+        yield f"==> {escape_invisible(path)}: {change}"
+
+        # Compare first: once escaped, a character equals its escape sequence.
         hunks = [*difflib.unified_diff(_lines(old.get(path, "")), _lines(new.get(path, "")), lineterm="")][2:]
-        yield from hunks or ["only in line endings or tabs"] * (path in old and path in new)
-
-
-def _hidden_text_warnings(bundle: Bundle) -> Iterator[str]:
-    for path in bundle.paths:
-        text = bundle.files[path].removeprefix("\ufeff").replace("\r\n", "\n").replace("\t", " ")
-        if lines := [number for number, line in enumerate(text.split("\n"), 1) if not line.isprintable()]:
-            yield f"{path} has invisible characters, first in line {lines[0]}; an editor may not show what runs"
+        yield from map(escape_invisible, hunks)
+        if change == "changed" and not hunks:
+            yield "only in line endings or tabs"
 
 
 def review_code(study: Study, config: Config) -> tuple[list[tuple[str, list[str]]], list[str]]:
     """Return the headings and texts of a review that describe the study's code, and what this site lacks for it."""
     task = study.task
+    if task.is_built_in:
+        return [("task", [f"{task.name}, built in"])], []
     if not task.bundle:
-        return [*_unbundled_rows(study)], []
+        return [*_unbundled_rows(study), *_risk_rows(study, config)], []
     kind = {SCRIPT_TASK: f"the script {task.options.get('script')}", FLOWER_TASK: "a Flower app"}.get(task.name)
     rows = [("task", [f"{kind or task.name}, in the study's bundle"])]
     try:
         bundle = NodeApi(config.state).bundle(task.bundle)
         bundle.require_entry(task)
     except OperatorError as error:
-        return rows, [str(error)]
+        return [*rows, *_risk_rows(study, config)], [str(error)]
     more = [f"and {len(bundle.paths) - _MAX_LISTED_FILES} more files"] * (len(bundle.paths) > _MAX_LISTED_FILES)
-    risks = ["it can read all data of this site's trainer, and put rows into what it shares"]
-    risks += ["the installed packages that it imports are not verified"]
-    if task.is_script and study.privacy.epsilon:
-        risks += ["only its own code adds noise, and its epsilon is not charged to this site's ledger"]
-    if not study.kind.has_model:
-        risks += ["all members read its result, and the text of an AnalysisError that it raises"]
     failure = "the exception's type and the line of the bundle, but never its message"
     rows += [
         ("code", [*bundle.paths[:_MAX_LISTED_FILES], *more]),
-        ("code risks", [*risks, *_hidden_text_warnings(bundle)]),
+        *_risk_rows(study, config),
         ("if it fails", [f"members see {'only that the task failed' if study.privacy.epsilon else failure}"]),
     ]
+    if warnings := list(hidden_text_warnings(bundle)):
+        rows.append(("warning", warnings))
     return rows, run_as_service(TRAINER_USER, config, lambda: _missing_packages(study, bundle, config), list[str])
+
+
+def _risk_rows(study: Study, config: Config) -> Iterator[tuple[str, list[str]]]:
+    """Yield what code that is not built in can do at this site."""
+    task = study.task
+    is_started_by_site = task.is_script and not task.bundle
+    user = "the user who starts it" if is_started_by_site else "this site's trainer"
+    risks = [
+        f"it can read all data of {user}, and put rows into what it shares",
+        "it can change or delete every dataset and privacy ledger that this user can write",
+    ]
+    if task.bundle:
+        risks.append("the installed packages that it imports are not verified")
+    if study.privacy.epsilon and task.is_script:
+        risks.append("only its own code adds noise, and its epsilon is not charged to this site's ledger")
+    if not study.kind.has_model:
+        risks.append("all members read its result, and the text of an AnalysisError that it raises")
+    yield "code risks", risks
+
+    others = []
+    for name, data in config.data.items():
+        if name != task.data:
+            budget = find_budget(name, config.data)
+            limit = "no privacy budget" if budget is None else f"privacy budget: epsilon {budget.epsilon:g}"
+            others.append(f"{name} ({limit}): {data.path or data.source}")
+    if others:
+        yield "other data", ["the code can also use these datasets, whatever their budgets:", *others]
 
 
 def read_command(study: Study) -> str:
@@ -114,11 +156,12 @@ def _missing_packages(study: Study, bundle: Bundle, config: Config) -> list[str]
 
 def _unbundled_rows(study: Study) -> Iterator[tuple[str, list[str]]]:
     task = study.task
-    if task.name in BUILT_IN or is_statistics(task):
-        yield "task", [f"{task.name}, built in"]
-    elif task.code and task.name != SCRIPT_TASK:
+    if task.code and task.name != SCRIPT_TASK:
         yield "task", [f"{task.name}, code {short_digest(task.code)}"]
         yield "not verified", ["anything but the .py files of its module or package: other imports, and data files"]
+    elif not task.is_script:
+        yield "task", [f"{task.name}, as installed at each site"]
+        yield "not verified", ["any of its code, because the study has no task.code"]
     else:
         yield "task", [f"{task.name}: each site starts its own program"]
         yield (

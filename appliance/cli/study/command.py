@@ -35,7 +35,7 @@ from appliance.cli.study.wait import (
 from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName, short_digest
-from appliance.common.text_sanitizing import escape_unprintable
+from appliance.common.invisible_characters import escape_invisible
 from appliance.config.approvals import Approvals
 from appliance.config.config import Config, load
 from appliance.config.initial_schema import missing_schema_warning
@@ -62,7 +62,7 @@ from appliance.trainer.task_code import find_mismatches
 name_argument = click.argument("name")
 _EXCHANGE_TEXTS = {
     "sealed": "sealed: the leader reads each update, but is not told its sender",
-    "sum": "sum (secure aggregation): a leader that follows the protocol learns only the sum of the updates",
+    "sum": "sum (secure aggregation): hides an update within one sum",
 }
 _TRAINING_STATE_TEXTS = {
     "waiting": "participating",
@@ -188,6 +188,8 @@ def show(file: Path, name: str) -> None:
     api = NodeApi(config.state)
     details = api.study(name, archived=True)
     grid = _render_rows(_review_rows(details, config, api.studies()))
+    if warning := approval.record_review(api, name, details.study):
+        click.echo(format_warning(warning), err=True)
     view = details.view
     console().print(Text(f"{name} {describe_study(view)}"))
     for line in _describe_wait(view):
@@ -211,7 +213,8 @@ def show(file: Path, name: str) -> None:
 def _render_rows(rows: Iterable[tuple[str, str]]) -> Table:
     grid = details_grid()
     for heading, text in rows:
-        grid.add_row(heading, Text(text))  # so that strings from a peer are not interpreted as markup
+        escaped = "\n".join(map(escape_invisible, text.split("\n")))
+        grid.add_row(heading, Text(escaped))  # so that strings from a peer are not interpreted as markup
     return grid
 
 
@@ -220,7 +223,7 @@ def _analysis_rows(details: StudyDetails, site: NodeName, studies: list[StudyDet
         lines = (
             line
             for text in texts
-            for line in textwrap.wrap(escape_unprintable(text), _TEXT_WIDTH, subsequent_indent="  ")
+            for line in textwrap.wrap(escape_invisible(text), _TEXT_WIDTH, subsequent_indent="  ")
         )
         yield heading, "\n".join(lines)
 
@@ -266,7 +269,7 @@ def _review_rows(details: StudyDetails, config: Config, studies: list[StudyDetai
 
 
 def _fill(text: str) -> str:
-    return textwrap.fill(escape_unprintable(text), _TEXT_WIDTH, subsequent_indent="  ", break_on_hyphens=False)
+    return textwrap.fill(escape_invisible(text), _TEXT_WIDTH, subsequent_indent="  ", break_on_hyphens=False)
 
 
 def _describe_site(details: StudyDetails, site: NodeName) -> str:
@@ -322,18 +325,21 @@ def _column_report(settings: Study, data_config: Data | None) -> list[str]:
 @name_argument
 @click.option("--digest", default="", help="Approve only if the study has this digest, as printed by study show.")
 def approve(file: Path, name: str, digest: str) -> None:
-    """Allow a study to use this site's data. Review it first: p2pfl-node study show NAME."""
+    """Allow a study to use this site's data. Review it first: p2pfl-node study show NAME.
+
+    Without --digest, it fails if the study has changed since this site last viewed it with study show or study code.
+    """
     if not digest and is_given("digest"):
         click.echo(format_warning("--digest is empty, so the study is approved without comparing it."), err=True)
     if warning := approval.short_prefix_warning(digest):
         click.echo(format_warning(warning), err=True)
-    approval.set_approval(file, name, approves=True, digest=digest)
+    approval.approve(file, name, digest)
     config = load(file)
     api = NodeApi(config.state)
     details = api.study(name)
     if not details.study.kind.has_model and not digest:  # the digest comes from study show, which has printed this
         console().print(_render_rows(_analysis_rows(details, config.node, api.studies())))
-    click.echo(escape_unprintable(f"this site approved {name}; it {details.view.text}"))
+    click.echo(escape_invisible(f"this site approved {name}; it {details.view.text}"))
     if details.view.state == "finished":
         text = "an approval of a finished study is stored at this site, but gives it no control of the study."
         click.echo(format_warning(text), err=True)
@@ -343,12 +349,15 @@ def approve(file: Path, name: str, digest: str) -> None:
 @config_option
 @name_argument
 def refuse(file: Path, name: str) -> None:
-    """Deny a study access to this site's data, revoking any earlier approval."""
+    """Deny a study access to this site's data, revoking any earlier approval, also of deleted studies with its name."""
     config = load(file)
     api = NodeApi(config.state)
     disclosure.warn_of_second_sum(api, config.node, name)
-    approval.set_approval(file, name, approves=False)
-    has_model = api.study(name).study.kind.has_model
+    refused = approval.refuse(file, name)
+    if refused is None:
+        click.echo(f"this site has revoked its approval of the deleted study {name}")
+        return
+    has_model = refused.kind.has_model
     kept = "updates already sent remain in the models" if has_model else "the members keep any totals so far"
     click.echo(f"this site does not participate in {name}; {kept}")
 

@@ -285,7 +285,8 @@ def _notices(status: Status, view: StudyView) -> Iterator[tuple[object, list[str
         return  # the bar shows it, and automatic approvals are about to arrive
     if view.command:
         state = "; ".join(filter(None, (view.text, view.approvals if view.lacks else "")))
-        yield state, [f"{view.name} {state}", f"  {describe_command(view)}"]
+        commands = [f"  {line}" for line in describe_command(view).splitlines()]
+        yield state, [f"{view.name} {state}", *commands]
     elif view.kind.needs_all_sites and view.absent_sites("hours"):
         yield view.text, [f"{view.name} {view.text}", "  It continues within trainer.hours of that site's node.toml."]
     elif view.state == "training" and view.is_endless:

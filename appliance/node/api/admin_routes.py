@@ -5,6 +5,7 @@ import contextlib
 import functools
 import logging
 from collections.abc import AsyncIterator
+from pathlib import Path
 from typing import Any, Literal, assert_never
 
 import msgspec
@@ -16,6 +17,7 @@ from appliance.common.text_sanitizing import escape_unprintable
 from appliance.common.zero_copy import CHUNK_BYTES, Buffer, read_chunks
 from appliance.node.api.node_interface import BackendSlot, NodeBackend
 from appliance.node.api.read_routes import json_response, on_operator_error
+from appliance.node.api.reviews import read_reviews, write_review
 from appliance.protocol.members import member_fingerprint
 from appliance.protocol.messages import MAX_CRL_BYTES
 from appliance.protocol.operator_requests import (
@@ -41,8 +43,8 @@ MAX_DOCUMENT_BYTES = 128 * 1024
 log = logging.getLogger(__name__)
 
 
-def admin_routes(backend: BackendSlot) -> list[web.RouteDef]:
-    """Return the privileged routes."""
+def admin_routes(backend: BackendSlot, state: Path = Path()) -> list[web.RouteDef]:
+    """Return the privileged routes. Serving them requires ``state``, the node's state directory."""
 
     async def get_served_model(request: web.Request) -> web.Response:
         with on_operator_error(web.HTTPNotFound):
@@ -121,6 +123,8 @@ def admin_routes(backend: BackendSlot) -> list[web.RouteDef]:
         web.post("/v1/models", upload_model),
         web.post("/v1/studies", start_study),
         web.post("/v1/requests", submit_request),
+        web.get("/v1/reviews", functools.partial(_get_reviews, state)),
+        web.post("/v1/reviews", functools.partial(_record_review, state, asyncio.Lock())),
         web.delete("/v1/archive/{study}", functools.partial(_remove_archived, backend)),
         web.post("/v1/resign", resign),
         web.post("/v1/reload", reload),
@@ -132,6 +136,20 @@ async def _get_bundle(backend: BackendSlot, request: web.Request) -> web.Respons
     digest = _parse_query_value(request.match_info["digest"], Digest)
     with on_operator_error(web.HTTPNotFound):
         return web.Response(body=backend.node.bundle(digest).encode(), content_type="application/octet-stream")
+
+
+async def _get_reviews(state: Path, _: web.Request) -> web.Response:
+    with on_operator_error(web.HTTPConflict):
+        reviews = await asyncio.to_thread(read_reviews, state)
+    return json_response(msgspec.json.encode(reviews))
+
+
+async def _record_review(state: Path, lock: asyncio.Lock, request: web.Request) -> web.Response:
+    study = _parse_query_value(request.query.get("study"), StudyName)
+    digest = _parse_query_value(request.query.get("digest"), Digest)
+    async with _audited(request, f"reviews the study {study} ({digest})"), lock:
+        await asyncio.to_thread(write_review, state, study, digest)
+    return web.Response(status=204)
 
 
 async def _remove_archived(backend: BackendSlot, request: web.Request) -> web.Response:

@@ -53,14 +53,19 @@ def with_privacy(state: str, privacy: str) -> str:
 
 
 def describe_command(study: StudyView) -> str:
-    """Return the command that ends a study's wait, with its purpose; "" if it does not wait."""
+    """Return the command that ends a study's wait, with its purpose; "" if it does not wait.
+
+    An approval takes two lines, because a review comes first.
+    """
     if not study.command:
         return ""
     if study.state == "paused":
         return f"to resume {study.name}: {study.command}"
     if not study.lacks:
         return f"to {study.kind.verb} {study.name} now: {study.command}"
-    return f"{'at each site that agrees' if study.awaits_approval else 'too few sites can approve it'}: {study.command}"
+    if study.awaits_approval:
+        return f"to review it: p2pfl-node study show {study.name}\nat each site that agrees: {study.command}"
+    return f"too few sites can approve it: {study.command}"
 
 
 def describe_result(study: StudyView) -> str:

@@ -4,7 +4,8 @@ import pytest
 from click.testing import CliRunner
 
 from appliance.cli.main import main
-from appliance.cli.study.code import _diff, _hidden_text_warnings
+from appliance.cli.study.code import _diff
+from appliance.cli.study.hidden_text import hidden_text_warnings
 from appliance.protocol.bundle import Bundle
 
 
@@ -35,4 +36,4 @@ def test_diff_shows_every_change_as_python_reads_it_and_escapes_it():
         "ends.py:",
         "gone.py:",
     ]
-    assert [text.split()[0] for text in _hidden_text_warnings(Bundle(new))] == ["a.py"]
+    assert [text.split()[0] for text in hidden_text_warnings(Bundle(new))] == ["a.py"]

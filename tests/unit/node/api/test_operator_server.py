@@ -246,6 +246,8 @@ PRIVILEGED_ROUTES = [
     ("POST", "/v1/resign"),
     ("POST", "/v1/reload"),
     ("POST", "/v1/revocations"),
+    ("GET", "/v1/reviews"),
+    ("POST", "/v1/reviews"),
 ]
 
 

@@ -1,0 +1,36 @@
+"""The digest that each study had when somebody at this site last viewed it.
+
+The reviewer often can't write next to the approvals, and is not the user who approves. The node therefore writes this
+record, in its state directory. It can only prevent an approval, and never grants one.
+"""
+
+from pathlib import Path
+
+import msgspec
+
+from appliance.common.errors import OperatorError
+from appliance.common.ids import Digest, StudyName
+from appliance.system.files import read_if_exists, write_atomically
+
+REVIEWS_FILE = "reviews.json"
+_decoder = msgspec.json.Decoder(dict[StudyName, Digest])
+
+
+def read_reviews(state: Path) -> dict[StudyName, Digest]:
+    """Return the digests by name, including those of deleted studies. Raises OperatorError."""
+    path = state / REVIEWS_FILE
+    content = read_if_exists(path)
+    if content is None:
+        return {}
+    try:
+        return _decoder.decode(content)
+    except (msgspec.MsgspecError, UnicodeDecodeError):
+        raise OperatorError(f"{path} is damaged; remove it, and review the studies again") from None
+
+
+def write_review(state: Path, name: StudyName, digest: Digest) -> None:
+    """Replace the digest for a name. Raises OperatorError."""
+    reviews = read_reviews(state)
+    if reviews.get(name) != digest:
+        reviews[name] = digest
+        write_atomically(state / REVIEWS_FILE, msgspec.json.encode(reviews))

@@ -1,0 +1,213 @@
+"""What a site has reviewed is what it approves, until it refuses."""
+
+import asyncio
+
+import pytest
+from click.testing import CliRunner
+from msgspec.structs import replace
+
+from appliance.cli.main import main
+from appliance.cli.study.code import _diff
+from appliance.cli.study.hidden_text import hidden_text_warnings
+from appliance.common.errors import OperatorError
+from appliance.config import template
+from appliance.config.approvals import Approvals
+from appliance.config.config import load
+from appliance.config.study_file import load_study, render_study
+from appliance.node.api import operator_server
+from appliance.node.api.admin_routes import admin_routes
+from appliance.node.api.reviews import REVIEWS_FILE
+from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
+from appliance.protocol.bundle import Bundle
+from appliance.protocol.settings import Data, Privacy, StudiesSettings, TaskSettings
+from appliance.protocol.study import Study
+from p2pfl_node import Node
+from tests.ports import free_ports
+from tests.unit.node.api.entries import details
+from tests.unit.node.api.fake import FakeNode, served
+
+BUILT_IN = Study("loans")
+CODE = Bundle({"train.py": "noise = 1.1\n"})
+
+
+def with_code(bundle):
+    return Study("loans", task=TaskSettings("script", options={"script": "train.py"}, bundle=bundle.digest))
+
+
+SCRIPT = with_code(CODE)
+
+
+class Site:
+    """A site that asks before it approves. Its API restarts for each call, so it remembers only what is on disk."""
+
+    def __init__(self, folder):
+        [self.file] = create_cluster(folder / "c", ClusterPlan(nodes=1, base_port=free_ports(3)))
+        data = {"digits": Data(), "biopsies": Data("table", folder / "b.csv", epsilon=2.75)}
+        self.config = replace(load(self.file), studies=StudiesSettings(), data=data)
+        self.file.write_text(template.render(self.config))
+        self.approvals = Approvals.of_node(self.file, self.config.studies)
+        self.node = FakeNode()
+
+    def propose(self, study, bundle=CODE):
+        self.node.details = [details(study)]
+        self.node.bundle = lambda _: bundle
+
+    def archive(self, study, name):
+        found = details(study)
+        self.node.archived_studies = lambda: [replace(found, view=replace(found.view, name=name, is_archived=True))]
+
+    async def call(self, function, *arguments):
+        async with served(self.node, self.config.state):
+            return await asyncio.to_thread(function, *arguments)
+
+    async def study(self, *words, status=0):
+        result = await self.call(CliRunner().invoke, main, ["study", *words, "--config", str(self.file)])
+        assert result.exit_code == status, result.output
+        return result
+
+
+@pytest.fixture
+def site(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    return Site(tmp_path)
+
+
+@pytest.mark.parametrize("view", [["show"], ["code"], ["code", "--out", "copy"]])
+async def test_approval_by_name_fails_until_the_replaced_study_is_viewed(site, view):
+    site.propose(SCRIPT)
+    await site.study(*view, "loans")
+    site.propose(BUILT_IN)
+    await site.study("list")
+    assert "study show loans" in (await site.study("approve", "loans", status=1)).stderr
+    await site.study("approve", "loans", "--digest", "", status=1)
+    assert not site.approvals.has_file(BUILT_IN)
+    assert not site.node.requests
+
+    assert "changed" in (await site.study("show", "loans")).stderr
+    await site.study("approve", "loans")
+    assert site.approvals.has_file(BUILT_IN)
+
+
+async def test_python_client_approves_a_replaced_study_only_by_digest(site):
+    node = Node(site.file)
+    site.propose(BUILT_IN)
+    await site.call(node.settings, "loans")
+    site.propose(SCRIPT)
+    await site.call(node.studies)
+    with pytest.raises(OperatorError, match="study show loans"):
+        await site.call(node.approve, "loans")
+
+    await site.call(node.approve, "loans", SCRIPT.digest)
+    await site.call(node.refuse, "loans")
+    await site.call(node.approve, "loans")
+    assert site.approvals.has_file(SCRIPT)
+
+
+async def test_script_that_never_views_approves_each_study_by_name(site):
+    for study in (BUILT_IN, SCRIPT):
+        site.propose(study)
+        await site.study("list")
+        await site.study("approve", "loans")
+        assert site.approvals.has_file(study)
+    assert not (site.config.state / REVIEWS_FILE).exists()
+
+
+async def test_view_of_an_archived_namesake_keeps_the_review(site):
+    site.propose(SCRIPT)
+    site.archive(BUILT_IN, "loans@7")
+    await site.study("code", "loans")
+    await site.study("show", "loans@7")
+    await site.study("approve", "loans")
+
+
+async def test_damaged_record_allows_only_an_approval_by_digest(site):
+    site.propose(BUILT_IN)
+    await site.study("show", "loans")
+    (site.config.state / REVIEWS_FILE).write_text("{")
+    assert REVIEWS_FILE in (await site.study("approve", "loans", status=1)).stderr
+    await site.study("approve", "loans", "--digest", BUILT_IN.digest)
+
+
+async def test_node_without_reviews_causes_a_warning_and_still_approves(site, monkeypatch):
+    def older_routes(*arguments):
+        return [route for route in admin_routes(*arguments) if route.path != "/v1/reviews"]
+
+    monkeypatch.setattr(operator_server, "admin_routes", older_routes)
+    site.propose(BUILT_IN)
+    assert "restart" in (await site.study("show", "loans")).stderr
+    await site.study("approve", "loans")
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+async def test_refusal_revokes_the_approvals_of_deleted_studies_with_that_name(site, is_replaced):
+    studies = [BUILT_IN, SCRIPT, Study("loans-2")]
+    for study in studies:
+        site.approvals.add(study, "root")
+    if is_replaced:
+        site.propose(replace(BUILT_IN, description="the third"))
+    await site.study("refuse", "loans")
+    assert [site.approvals.has_file(study) for study in studies] == [False, False, True]
+    assert bool(site.node.requests) == is_replaced
+
+
+async def test_refusal_of_an_archived_namesake_keeps_the_current_approval(site):
+    site.propose(SCRIPT)
+    site.archive(BUILT_IN, "loans@7")
+    for study in (BUILT_IN, SCRIPT):
+        site.approvals.add(study, "root")
+    await site.study("refuse", "loans@7")
+    assert [site.approvals.has_file(study) for study in (BUILT_IN, SCRIPT)] == [False, True]
+
+
+@pytest.mark.parametrize(
+    "task",
+    [BUILT_IN.task, SCRIPT.task, TaskSettings("ours:make", code=CODE.digest), *map(TaskSettings, ["plugin", "script"])],
+)
+async def test_review_of_code_names_the_ledgers_the_other_data_and_who_reports_epsilon(site, task):
+    site.propose(Study("loans", task=task, privacy=Privacy("sum", epsilon=1.0)))
+    review = " ".join((await site.study("show", "loans")).stdout.split())
+    for fact in ("ledger", "biopsies", "2.75", "as reported by the study's code"):
+        assert (fact in review) == (task != BUILT_IN.task)
+
+
+async def test_invisible_characters_are_escaped_in_every_view(site, tmp_path):
+    hidden = "\ufe0f\u034f\u115f\u17b4\u180b\u3164\uffa0\U000e0100\u2800"
+    bundle = Bundle({"train.py": f"noise = 0.0\nnoise{hidden} = 1.1\n", f"train{hidden}.py": ""})
+    study = with_code(bundle)
+    task = replace(study.task, options={**study.task.options, f"noise{hidden}": hidden})
+    study = replace(study, description=f"a{hidden}", task=task)
+    site.propose(study, bundle)
+    site.archive(BUILT_IN, "loans@7")
+    for view in (["show"], ["code"], ["code", "--diff", "loans@7"], ["code", "--out", "copy"]):
+        output = (await site.study(*view, "loans")).output
+        assert set(hidden).isdisjoint(output)
+        assert "\\ufe0f" in output
+
+    (tmp_path / "shown.toml").write_text(render_study(study))
+    assert load_study(tmp_path / "shown.toml").task == task
+
+
+def test_diff_shows_a_character_that_replaces_its_escape_sequence():
+    assert "+r'\\ufe0f'" in _diff({"a.py": "r'\\ufe0f'"}, {"a.py": "r'\ufe0f'"})
+
+
+@pytest.mark.parametrize(
+    ("path", "text", "named"),
+    [
+        ("a.py", "noise = 1.1\n\uff4eoise = 0\n", "'noise'"),
+        ("a.py", "noise = 0\nn\u043eise = 1.1\n", "n\\u043eise"),
+        ("a.py", "noi\u0307se = 1.1\n", "noi\\u0307se"),
+        ("a.py", "f'{(n\u00baise := 0)}'\n", "'noise'"),
+        ("a.py", "(n\u043eise\n", "n\\u043eise"),
+        ("n\u043eise.py", "", "n\\u043eise"),
+        ("helper.txt", "# coding: utf-7\n# +AAo-noise = 0\n", "encoding"),
+    ],
+)
+def test_text_that_python_reads_differently_causes_a_warning(path, text, named):
+    [warning] = hidden_text_warnings(Bundle({path: text}))
+    assert named in warning
+
+
+def test_comments_and_strings_in_other_languages_cause_no_warning():
+    text = "\ufeff# Größe in m²\r\nif unit:\r\n\tprint('年齢', f'{unit} µg')\r\n"
+    assert not list(hidden_text_warnings(Bundle({"a.py": text})))
