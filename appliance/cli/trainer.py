@@ -49,12 +49,17 @@ def trainer(files: Sequence[Path], folder: Path | None, parent: int | None) -> N
     os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")
     configs = [load(file) for file in files]
     log_setup.configure_logging(configs[0].node, configs[0].logging.level)
+    from appliance.trainer.privacy.ledger import record_ledger_paths  # noqa: PLC0415 - imports NumPy (slow)
     from appliance.trainer.process.supervisor import SupervisedProcess, Supervisor, exit_with_parent  # noqa: PLC0415 - imports PyTorch
     from appliance.trainer.process.task_process import ProcessSetup  # noqa: PLC0415 - as above
     from appliance.trainer.programs.program import SiteSettings  # noqa: PLC0415 - imports NumPy (slow)
 
     if parent is not None:
         exit_with_parent(parent)
+    for config in configs:
+        directory = folder or config.state / "trainer"
+        record_ledger_paths(directory / "privacy", config.data)
+
     setups = [
         ProcessSetup(
             Approvals.of_node(file, config.studies),

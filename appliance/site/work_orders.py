@@ -7,7 +7,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 
 from appliance.common.data_problems import DataProblem, Overlap
 from appliance.common.errors import OperatorError, PrivacyError, TrainerDiskFullError
-from appliance.common.ids import Digest, Round, StudyName
+from appliance.common.ids import DataName, Digest, Round, StudyName
 from appliance.protocol.messages import CodeFailure
 from appliance.protocol.model_metadata import Accuracy, ClassCount, Loss, MetricNames, RoundKind, SampleCount
 from appliance.protocol.settings import NonNegative
@@ -22,6 +22,41 @@ UNKNOWN_ORIGIN = "unknown"
 def start_id(study: Digest, started_at: float) -> str:
     """Return the ID of one start of a study file."""
     return f"{study.removeprefix('sha256:')}-{started_at:.6f}"
+
+
+def is_charged_to_ledger(study: Study) -> bool:
+    """Return whether the trainer accounts for a study's privacy loss. A script does that itself."""
+    return study.privacy.epsilon is not None and not study.task.is_script
+
+
+class RecordedStudy(Struct, frozen=True, kw_only=True):
+    """A study with a privacy budget, and the least that this site has contributed according to the cluster.
+
+    Attributes:
+        rounds: the number of rounds that the site has trained.
+        last_round: the latest round, counted across all studies, with its update or its statistics. It is 0 if the
+            number is unknown, and None if there is no such round.
+    """
+
+    name: StudyName
+    digest: Digest
+    data: DataName
+    epsilon: NonNegative
+    delta: NonNegative
+    rounds: int
+    last_round: Round | None
+
+    @classmethod
+    def of_study(cls, study: Study, *, rounds: int, last_round: Round | None) -> "RecordedStudy":
+        return cls(
+            name=study.name,
+            digest=study.digest,
+            data=study.task.data,
+            epsilon=study.privacy.epsilon or 0.0,
+            delta=study.privacy.delta,
+            rounds=rounds,
+            last_round=last_round,
+        )
 
 
 class WorkOrder(Struct, frozen=True):
@@ -56,6 +91,7 @@ class WorkOrder(Struct, frozen=True):
         origins: the studies from which the initial model descends, by ``start_id``, each with whether this site may
             have trained in it. ``UNKNOWN_ORIGIN`` stands for those that the node does not know.
         has_trained: whether this site may have trained in an earlier round of the study.
+        recorded_studies: what the privacy ledgers must hold, in a round of a study that is charged to one.
     """
 
     kind: WorkKind
@@ -76,6 +112,7 @@ class WorkOrder(Struct, frozen=True):
     site: str = ""
     origins: dict[str, bool] = {}
     has_trained: bool = False
+    recorded_studies: tuple[RecordedStudy, ...] | UnsetType = UNSET
 
 
 class WorkResult(Struct, frozen=True):

@@ -6,11 +6,12 @@ from pathlib import Path
 
 from appliance.common.errors import StateError
 from appliance.common.ids import DataName, Digest, NodeName, StudyName
-from appliance.protocol.privacy_limit import LIMIT_DELTA
 from appliance.sdk.views.studies import StudyDetails
+from appliance.site.work_orders import RecordedStudy, is_charged_to_ledger
 from appliance.system.files import write_atomically
-from appliance.trainer.privacy.ledger import LedgerEntry, encode_entries, read_entries
-from appliance.trainer.privacy.restore_record import UNBOUNDED_EPSILON, RestoreRecord, read_record, write_record
+from appliance.trainer.privacy.ledger_entry import LedgerEntry, encode_entries, read_entries
+from appliance.trainer.privacy.path_record import add_paths, read_paths
+from appliance.trainer.privacy.restore_record import RestoreRecord, cost_at_limit_delta, read_record, write_record
 
 MAX_CLOCK_SKEW_S = 600.0
 """A study that started this long after the restore, by its leader's clock, can't have spent anything before it."""
@@ -32,7 +33,7 @@ def merge_ledgers(restored: Path, surviving: Path, now: float) -> list[DataName]
         old, new = read_entries(restored / path.name), {}
         with contextlib.suppress(StateError):
             new = read_entries(path)
-        is_ahead = old and old != new and all(_covers(new.get(digest), entry) for digest, entry in old.items())
+        is_ahead = old and old != new and all(digest in new and new[digest].covers(old[digest]) for digest in old)
         if is_ahead and not surviving_record.is_outdated(path.stem):
             current.append(path.stem)
         write_atomically(restored / path.name, encode_entries(new if is_ahead else {**new, **old}))
@@ -41,13 +42,27 @@ def merge_ledgers(restored: Path, surviving: Path, now: float) -> list[DataName]
         for data, studies in record.exhausted.items():
             exhausted.setdefault(data, {}).update(studies)
     write_record(restored, RestoreRecord(now, current, exhausted))
+
+    paths = {}
+    with contextlib.suppress(StateError):  # as above
+        paths = read_paths(surviving)
+    add_paths(restored, paths)
     return current
 
 
-def _covers(newer: LedgerEntry | None, older: LedgerEntry) -> bool:
-    if newer is None or newer.spent.plan != older.spent.plan:
-        return False
-    return newer.spent.rounds >= older.spent.rounds and newer.spent.shares >= older.spent.shares
+def recorded_studies(node: NodeName, studies: Iterable[StudyDetails]) -> list[RecordedStudy]:
+    """Return what the ledgers must hold, as far as the operator API shows it: a site's part in training rounds."""
+    records = []
+    for details in studies:
+        if not is_charged_to_ledger(details.study):
+            continue
+        participation = details.view.participation.get(node)
+        if participation is None or not participation.present:
+            records.append(RecordedStudy.of_study(details.study, rounds=0, last_round=None))
+        else:
+            rounds = participation.present if participation.trains else 0
+            records.append(RecordedStudy.of_study(details.study, rounds=rounds, last_round=0))
+    return records
 
 
 def reconcile(
@@ -65,7 +80,7 @@ def reconcile(
         predates_restore = details.at <= (record.restored_at or 0.0) + MAX_CLOCK_SKEW_S
         may_have_spent = predates_restore and study.privacy.epsilon is not None and _has_decided(node, details)
         if may_have_spent and record.is_outdated(study.task.data):
-            epsilon = study.privacy.epsilon if study.privacy.delta <= LIMIT_DELTA else UNBOUNDED_EPSILON
+            epsilon = cost_at_limit_delta(study.privacy.epsilon or 0.0, study.privacy.delta)
             exhausted.setdefault(study.task.data, {})[details.digest] = epsilon
             charged[study.task.data, details.digest] = view.name
     for path in sorted(directory.glob("*.json")):
@@ -79,4 +94,6 @@ def reconcile(
 def _has_decided(node: NodeName, details: StudyDetails) -> bool:
     """Return whether a site has approved a study, or has refused it, perhaps after taking part."""
     site = details.view.sites.get(node)
+    if site is None and details.view.is_archived:  # its view lists all sites that have decided
+        return False
     return details.study.includes(node) and (site is None or site.absence != "approval")

@@ -75,7 +75,7 @@ def _count(state: StudyState, members: frozenset[NodeName]) -> dict[NodeName, Pa
         groups.setdefault(key, []).append(model)
         first_round = number
     for models in groups.values():
-        for site, outcome in _outcomes(state, models[0], members).items():
+        for site, outcome in round_outcomes(state, models[0], members).items():
             counts[site][outcome] += len(models)
     is_complete, recent = len(state.lineage.models) == state.lineage.next_version, _recent_rounds(state)
 
@@ -98,7 +98,7 @@ def _count(state: StudyState, members: frozenset[NodeName]) -> dict[NodeName, Pa
     return {site: view(site) for site in sorted(counts)}
 
 
-def _outcomes(state: StudyState, model: GlobalModel, members: frozenset[NodeName]) -> dict[NodeName, _Outcome]:
+def round_outcomes(state: StudyState, model: GlobalModel, members: frozenset[NodeName]) -> dict[NodeName, _Outcome]:
     """Return the outcome of one round for its sites. An entry names the absent sites, but only counts the others."""
     joined = (site for site, since in state.progress.joined.items() if since <= model.round)
     sites = {*state.initial_sites, *joined} if state.initial_sites else {*state.approvals, *model.absent}

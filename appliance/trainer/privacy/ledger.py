@@ -3,23 +3,28 @@
 Each release is recorded before it leaves the trainer, so the ledger never undercounts, even after a crash. A repeated
 query returns the cached result at no cost.
 
+A dataset's limit applies to the composition of all studies on its files, in whichever ledger they are.
+
 Studies without a privacy budget are not recorded, because their privacy loss is unbounded.
 """
 
-from collections.abc import Callable
+import contextlib
+import functools
+import logging
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Self
 
-import msgspec
-from msgspec import Struct
 from msgspec.structs import replace
 
 from appliance.common.errors import PrivacyError, StateError
-from appliance.common.ids import DataName, Digest, StudyName
+from appliance.common.file_identity import FileSet
+from appliance.common.ids import DataName, Digest, Round
 from appliance.protocol.metric_noise import SIZES_FRACTION
-from appliance.protocol.privacy_limit import LIMIT_DELTA
+from appliance.protocol.privacy_limit import LIMIT_DELTA, data_paths, find_budget
+from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
-from appliance.system.files import prepare_directory, read_if_exists, write_atomically
+from appliance.site.work_orders import RecordedStudy
+from appliance.system.files import prepare_directory, write_atomically
 from appliance.trainer.privacy.accounting import (
     PrivacyPlan,
     PrivacySpent,
@@ -27,80 +32,33 @@ from appliance.trainer.privacy.accounting import (
     compute_epsilon,
     full_budget_sigma,
 )
+from appliance.trainer.privacy.ledger_entry import NO_ROUND, LedgerEntry, encode_entries, read_entries
+from appliance.trainer.privacy.path_record import PATHS_NAME, read_paths, record_paths
 from appliance.trainer.privacy.restore_record import RECONCILE_COMMAND, RECORD_NAME, UNBOUNDED_EPSILON, read_record
 from appliance.trainer.privacy.secure_random import SecureRandom
+from appliance.trainer.privacy.shortfall import charge_shortfall
 
 _MIN_FRACTION = 1e-12
 """Smaller budget fractions are rounding errors."""
-_STABLE_SPENT_KEY = "spent since each row is dealt out for itself"
-"""The key under which ``LedgerEntry.answers`` stores ``stable_spent``. It is on disk, so never change it. A new field
-would not work, because version 0.1 rejects unknown fields, whereas it preserves all keys of ``answers``."""
 
-
-class LedgerEntry(Struct, frozen=True, forbid_unknown_fields=True):
-    """One study's entry in the ledger.
-
-    Attributes:
-        study: the study's name.
-        spent: the budget that the study has spent so far.
-        handed_in: the digest of the weights most recently submitted, so that submitting them again costs nothing.
-        answers: the cached results of noisy queries (column statistics and evaluations), by query key.
-    """
-
-    study: StudyName
-    spent: PrivacySpent
-    handed_in: Digest | None = None
-    answers: dict[str, bytes] = {}
-
-    def __post_init__(self) -> None:
-        """Reject an entry whose ``stable_spent`` can't be decoded."""
-        _ = self.stable_spent
-
-    @classmethod
-    def new(cls, study: StudyName, plan: PrivacyPlan) -> Self:
-        """Return the entry for a new study."""
-        spent = PrivacySpent(plan)
-        return cls(study, spent, answers={_STABLE_SPENT_KEY: _encode_spent(spent)})
-
-    @property
-    def stable_spent(self) -> PrivacySpent:
-        """The part of ``spent`` that was charged under a stable train/validation split.
-
-        The remainder is from version 0.1, which redrew a table's validation set whenever a row was added or removed.
-        """
-        encoded = self.answers.get(_STABLE_SPENT_KEY)
-        rounds, shares = (0, 0.0) if encoded is None else msgspec.json.decode(encoded, type=tuple[int, float])
-        return PrivacySpent(self.spent.plan, rounds, shares)
-
-    def with_charge(self, rounds: int = 0, fraction: float = 0.0) -> Self | None:
-        """Return the entry after an additional charge, or None if that exceeds the study's budget."""
-        spent, stable = self.spent.with_charge(rounds, fraction), self.stable_spent
-        if spent is None:
-            return None
-        stable = replace(stable, rounds=stable.rounds + rounds, shares=stable.shares + fraction)
-        return replace(self, spent=spent, answers={**self.answers, _STABLE_SPENT_KEY: _encode_spent(stable)})
-
-    def exhausted(self) -> Self:
-        """Return the entry after the study has spent its entire budget."""
-        rest = self.spent.exhausted().since(self.spent)
-        return self.with_charge(rest.rounds, max(rest.shares, 0.0)) or self
-
-
-def _encode_spent(stable: PrivacySpent) -> bytes:
-    return msgspec.json.encode((stable.rounds, stable.shares))
+log = logging.getLogger(__name__)
 
 
 class Ledger:
-    """The ledger of one dataset, stored as ``NAME.json``. Only one process at a time may use it."""
+    """The ledger of one dataset, stored as ``NAME.json``. Only one process at a time may use its directory."""
 
-    def __init__(self, directory: Path, data: DataName, limit: float | None) -> None:
-        """``limit`` is the maximum total epsilon over all studies, or None for no limit. Raises StateError."""
+    def __init__(self, directory: Path, data: DataName, datasets: Mapping[DataName, Data]) -> None:
+        """``datasets`` are the site's, which set the limit. Raises StateError."""
         prepare_directory(directory)
+        self._directory = directory
         self._path = directory / f"{data}.json"
         self._data = data
-        self._limit = limit
+        self._datasets = datasets
+        self._budget = find_budget(data, datasets)
         self._entries = read_entries(self._path)
         self._restore = read_record(directory)
+        self._overlapping_paths: dict[str, bool] = {}
+        record_paths(directory, data, self._entries, datasets)
 
     def get(self, study: Digest) -> LedgerEntry | None:
         """Return a study's entry."""
@@ -108,63 +66,152 @@ class Ledger:
 
     def put(self, study: Digest, entry: LedgerEntry) -> None:
         """Write an entry durably. Call this before releasing the result that it pays for. Raises StateError."""
+        if study not in self._entries:
+            record_paths(self._directory, self._data, [study], self._datasets)
+
         entries = {**self._entries, study: entry}
         write_atomically(self._path, encode_entries(entries))
         self._entries = entries
 
+    def compare_with_cluster(self, studies: Sequence[RecordedStudy]) -> None:
+        """Charge what the cluster records, and the site's ledgers lack. Raises StateError."""
+        prepare_directory(self._directory)
+        charged = charge_shortfall(self._directory, studies)
+        self._restore = read_record(self._directory)
+
+        for data, name in charged:
+            record_paths(self._directory, data, self._restore.exhausted[data], self._datasets)
+            log.warning(
+                "the privacy ledger of the data %s is behind the cluster's record, as after a reverted or lost disk: "
+                "the study %s counts with its entire budget",
+                data,
+                name,
+            )
+
     def limit_violation(self, study: Digest, entry: LedgerEntry) -> str:
         """Return an error message if this entry would exceed the dataset's epsilon limit, otherwise an empty string."""
-        if self._limit is None:
+        budget = self._budget
+        if budget is None:
             return ""
-        exhausted = self._restore.exhausted.get(self._data, {})
-        others = (
-            other.exhausted() if digest in exhausted else other
-            for digest, other in self._entries.items()
-            if digest != study
-        )
+
+        planned = {(study, entry.spent.plan): entry}
+        lost: dict[Digest, float] = {}
+        names = set()
+        for data, digest, other in self._find_studies(budget.names):
+            names.add(data)
+            if not isinstance(other, LedgerEntry):
+                lost[digest] = other
+                continue
+            account = (digest, other.spent.plan)  # it counts once, even if a ledger was copied
+            if account not in planned or other.covers(planned[account]):
+                planned[account] = other
+
         # The plans of these studies are lost, so their budgets add up (basic composition).
-        unplanned = sum(budget or 0.0 for digest, budget in exhausted.items() if digest not in self._entries)
+        unplanned = sum(lost.values())
         if unplanned >= UNBOUNDED_EPSILON:
             return (
-                f"the privacy budget of the data {self._data} counts as spent: a restore lost the account of a study "
+                f"the privacy budget of the data {self._data} counts as spent: this site lost the account of a study "
                 f"with a delta above {LIMIT_DELTA:g}; in {self._path.with_name(RECORD_NAME)}, replace 1e300 with the "
                 "most that it can have spent, such as the dataset's budget at that time"
             )
-        epsilon = _total_epsilon(*others, entry, delta=LIMIT_DELTA) + unplanned
-        if epsilon <= self._limit:
+        epsilon = _total_epsilon(*planned.values(), delta=LIMIT_DELTA) + unplanned
+        if epsilon <= budget.epsilon:
             return ""
-        return (
+
+        message = (
             f"the privacy budget of the data {self._data} is spent: continuing the study {entry.study} would "
-            f"bring it to epsilon {epsilon:.3g} at delta {LIMIT_DELTA:g}, but node.toml allows {self._limit:g} "
-            f"([data.{self._data}] epsilon)"
+            f"bring it to epsilon {epsilon:.3g} at delta {LIMIT_DELTA:g}, but node.toml allows {budget.epsilon:g} "
+            f"({budget.key})"
         )
+        if other_names := names - {self._data}:
+            message += f"; the studies on {', '.join(sorted(other_names))} count too"
+        if lost:
+            message += f"; {unplanned:g} is for studies that a restored, reverted or lost ledger lacks"
+        return message
+
+    def _find_studies(self, names: Sequence[DataName]) -> Iterator[tuple[DataName, Digest, LedgerEntry | float]]:
+        """Yield the cost of each study on these datasets, or on this one's files under a former name."""
+        paths = read_paths(self._directory)
+        for data in sorted({*names, *paths, *self._restore.exhausted}):
+            if data in names:
+                for digest, cost in self._read_costs(data).items():
+                    yield data, digest, cost
+                continue
+
+            known = paths.get(data, {})
+            counted = {digest for digest in known if any(map(self._overlaps, known[digest]))}
+            if data not in self._datasets:  # a lost study on unknown files may have used these
+                exhausted = self._restore.exhausted.get(data, {})
+                counted.update(digest for digest in exhausted if exhausted[digest] and digest not in known)
+            if counted:
+                costs = self._read_costs(data)
+                for digest in sorted(counted & costs.keys()):
+                    yield data, digest, costs[digest]
+
+    def _read_costs(self, data: DataName) -> dict[Digest, LedgerEntry | float]:
+        """Return the entry of each study of a dataset, or its entire epsilon if its plan is lost."""
+        entries = self._entries if data == self._data else read_entries(self._directory / f"{data}.json")
+        costs: dict[Digest, LedgerEntry | float] = dict(entries)
+        for digest, epsilon in self._restore.exhausted.get(data, {}).items():
+            entry = entries.get(digest)
+            # An unused account may have been opened after the loss, with another plan.
+            if epsilon is not None and (entry is None or entry.is_unused):
+                costs[digest] = epsilon
+            elif entry is not None:
+                costs[digest] = entry.exhausted()
+        return costs
+
+    @functools.cached_property
+    def _files(self) -> FileSet:
+        return FileSet(data_paths(self._datasets[self._data]))
+
+    def _overlaps(self, path: str) -> bool:
+        if path not in self._overlapping_paths:
+            self._overlapping_paths[path] = self._files.overlaps(FileSet([Path(path)]))
+        return self._overlapping_paths[path]
 
     def require_current(self, study: Study) -> None:
-        """Raise PrivacyError if a restore may have lost what a study, or any other, has spent."""
-        if self._restore.is_outdated(self._data):
-            raise PrivacyError(
-                f"the privacy ledger of the data {self._data} was restored from a backup, and may lack what was spent "
-                f"since; run {RECONCILE_COMMAND}"
-            )
+        """Raise PrivacyError if this site may have lost what a study, or any other, has spent."""
+        names = (self._data,) if self._budget is None else self._budget.names
+        for data in names:
+            if self._restore.is_outdated(data):
+                raise PrivacyError(
+                    f"the privacy ledger of the data {data} was restored from a backup, and may lack what was spent "
+                    f"since; run {RECONCILE_COMMAND}"
+                )
         if study.digest in self._restore.exhausted.get(self._data, {}):
             raise PrivacyError(
-                f"the study {study.name} counts as having spent its privacy budget here, because this site was "
-                "restored from a backup; to continue, start another study"
+                f"the study {study.name} counts as having spent its privacy budget here, because this site's ledger "
+                f"was restored, reverted or lost; leave it with p2pfl-node study refuse {study.name}, or start "
+                "another study"
             )
 
 
-def read_entries(path: Path) -> dict[Digest, LedgerEntry]:
-    """Return the entries of a ledger file, which may be missing. Raises StateError."""
-    content = read_if_exists(path)
-    try:
-        return {} if content is None else msgspec.json.decode(content, type=dict[Digest, LedgerEntry])
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        # Starting a new ledger would lose track of the budget already spent.
-        raise StateError(f"{path} is damaged ({error}); restore it from a backup: p2pfl-node restore FILE") from None
+def record_ledger_paths(directory: Path, datasets: Mapping[DataName, Data]) -> None:
+    """Record the present paths of all ledgers. Release 0.4 recorded none, and node.toml may have changed."""
+    names = {path.stem for path in directory.glob("*.json")}
+    for data in sorted({*names, *datasets}):
+        try:
+            lost = read_record(directory).exhausted.get(data, {})
+            record_paths(directory, data, [*read_entries(directory / f"{data}.json"), *lost], datasets)
+            if data not in datasets and data not in read_paths(directory):
+                log.warning(
+                    "the privacy ledger of the data %s counts for no dataset; if you have renamed that data, "
+                    "configure it under its old name too",
+                    data,
+                )
+        except StateError as error:  # it fails the studies that need this ledger, and must not stop the others
+            log.warning("%s", error)
 
 
-def encode_entries(entries: dict[Digest, LedgerEntry]) -> bytes:
-    return msgspec.json.format(msgspec.json.encode(entries))
+def copy_ledgers(source: Path, target: Path) -> None:
+    """Copy those files of a ledger directory that the caller may read, so that a dry run charges nothing."""
+    with contextlib.suppress(PermissionError):
+        for path in (*source.glob("*.json"), source / RECORD_NAME, source / PATHS_NAME):
+            with contextlib.suppress(FileNotFoundError):
+                content = path.read_bytes()
+                target.mkdir(exist_ok=True)
+                (target / path.name).write_bytes(content)
 
 
 def _total_epsilon(*entries: LedgerEntry, delta: float | None = None) -> float:
@@ -200,6 +247,7 @@ class PrivacyAccount:
         self.rng = rng
         self._ledger = ledger
         self._study = study
+        self._round: Round | None = None
         ledger.require_current(study)
         entry = ledger.get(study.digest)
         if entry is None:
@@ -212,6 +260,7 @@ class PrivacyAccount:
                 max(1, count + round(error)) for count, error in zip((train_size, validation_size), noise, strict=True)
             ]
             entry = LedgerEntry.new(study.name, calibrate_plan(study, sigma, *noisy_sizes))
+            entry = entry.with_last_round(NO_ROUND)
             if violation := ledger.limit_violation(study.digest, entry):
                 raise PrivacyError(violation)
             ledger.put(study.digest, entry)
@@ -222,6 +271,20 @@ class PrivacyAccount:
     def epsilon(self) -> float:
         """The epsilon that the study has spent here so far."""
         return _total_epsilon(self._entry)
+
+    def begin_round(self, number: Round, recorded: Sequence[RecordedStudy]) -> None:
+        """Compare the ledgers with the cluster's record, and note the round. Call this before a round's releases.
+
+        Raises PrivacyError if the study can't continue at this site, and StateError.
+        """
+        self._ledger.compare_with_cluster(recorded)
+        self._ledger.require_current(self._study)
+        # The noisy sizes were paid for before the comparison, and this round is the first to release them.
+        if self._entry.is_unused and (violation := self._ledger.limit_violation(self._study.digest, self._entry)):
+            raise PrivacyError(violation)
+
+        self._round = max(number, self._entry.last_round or 0)
+        self._save(self._entry)
 
     def check_round_budget(self) -> None:
         """Raise PrivacyError if the remaining budget does not cover another round."""
@@ -262,5 +325,7 @@ class PrivacyAccount:
         return entry
 
     def _save(self, entry: LedgerEntry) -> None:
+        if self._round is not None:
+            entry = entry.with_last_round(self._round)
         self._ledger.put(self._study.digest, entry)
         self._entry = entry

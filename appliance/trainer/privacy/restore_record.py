@@ -1,7 +1,8 @@
 """The record of a restore beside the privacy ledgers, which may lack what was spent after the backup.
 
 Until the record is reconciled with the cluster's studies, no ledger that may be outdated is used. Afterwards, each
-study that may have spent anything counts with its entire budget, and can't continue at this site.
+study that may have spent anything counts with its entire budget, and can't continue at this site. So does a study
+of which the cluster records more than its ledger (``shortfall``).
 """
 
 from pathlib import Path
@@ -11,6 +12,7 @@ from msgspec import Struct
 
 from appliance.common.errors import StateError
 from appliance.common.ids import DataName, Digest
+from appliance.protocol.privacy_limit import LIMIT_DELTA
 from appliance.system.files import read_if_exists, write_atomically
 
 RECORD_NAME = "restore.record"
@@ -36,6 +38,11 @@ class RestoreRecord(Struct, frozen=True, forbid_unknown_fields=True):
     def is_outdated(self, data: DataName) -> bool:
         """Return whether a dataset's ledger must be reconciled before it is used."""
         return self.restored_at is not None and data not in self.current
+
+
+def cost_at_limit_delta(epsilon: float, delta: float) -> float:
+    """Return the most that a study with this budget can have spent of a dataset's limit."""
+    return epsilon if delta <= LIMIT_DELTA else UNBOUNDED_EPSILON
 
 
 def read_record(directory: Path) -> RestoreRecord:

@@ -10,11 +10,12 @@ from appliance.cli.backup.ledgers import reconcile
 from appliance.common.absence_reasons import ABSENCE_TEXTS
 from appliance.common.errors import PrivacyError
 from appliance.config.config import load
-from appliance.protocol.settings import Privacy, Rounds
+from appliance.protocol.settings import Data, Privacy, Rounds
 from appliance.protocol.study import Study
 from appliance.sdk.views.studies import SiteView
 from appliance.trainer.privacy.accounting import PrivacyPlan
-from appliance.trainer.privacy.ledger import Ledger, LedgerEntry, PrivacyAccount
+from appliance.trainer.privacy.ledger import Ledger, PrivacyAccount
+from appliance.trainer.privacy.ledger_entry import LedgerEntry
 from appliance.trainer.privacy.restore_record import write_record
 from tests.unit.cli.backup.sites import create_sites, run
 
@@ -32,13 +33,14 @@ class Site:
         run("backup", self.file, self.archive)
 
     def spend(self, study, rounds):
-        Ledger(self.ledgers, "digits", None).put(study.digest, LedgerEntry.new(study.name, PLAN).with_charge(rounds))
+        Ledger(self.ledgers, "digits", {}).put(study.digest, LedgerEntry.new(study.name, PLAN).with_charge(rounds))
 
     def open(self, study):
-        return PrivacyAccount(Ledger(self.ledgers, "digits", None), study, 1000, 200)
+        return PrivacyAccount(Ledger(self.ledgers, "digits", {}), study, 1000, 200)
 
     def allows_new_study(self, limit):
-        return not Ledger(self.ledgers, "digits", limit).limit_violation(NEW.digest, LedgerEntry.new("new", PLAN))
+        ledger = Ledger(self.ledgers, "digits", {"digits": Data(epsilon=limit)})
+        return not ledger.limit_violation(NEW.digest, LedgerEntry.new("new", PLAN))
 
     def reconcile(self, lost=LOST):
         def details(study, at, reason=""):
@@ -94,7 +96,7 @@ def test_lost_study_with_large_delta_spends_the_whole_limit(site):
 def test_newer_ledger_on_the_machine_stays_in_use(site):
     site.spend(OLD, 5)
     run("restore", site.file, site.archive)
-    assert Ledger(site.ledgers, "digits", None).get(OLD.digest).spent.rounds == 5
+    assert Ledger(site.ledgers, "digits", {}).get(OLD.digest).spent.rounds == 5
     site.open(OLD)
 
 

@@ -30,6 +30,7 @@ from appliance.federation.sealed.update_compression import UpdateEncoder
 from appliance.federation.storage.evaluations import EvaluationStore
 from appliance.federation.storage.models import ModelStore, PendingUpdate, ResidualStore, UpdateStore
 from appliance.federation.storage.site_statistics import ColumnSumsStore
+from appliance.federation.storage.study_archive import StudyArchive
 from appliance.node.handlers.aggregator_jobs import AggregatorJobs
 from appliance.node.handlers.overlap_reports import OverlapStore
 from appliance.node.handlers.participant_jobs import ParticipantJobs
@@ -103,6 +104,7 @@ class Pair:
             encoder=encoder,
             column_sums=ColumnSumsStore(self.directory / "column-sums"),
             overlaps=OverlapStore(self.directory / "overlaps"),
+            archive=StudyArchive(self.directory / "archive", "node0", self.models),
             datasets={},
         )
 

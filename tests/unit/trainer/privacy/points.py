@@ -7,7 +7,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import SGD
 
-from appliance.protocol.settings import Privacy, Rounds, Training
+from appliance.protocol.settings import Data, Privacy, Rounds, Training
 from appliance.protocol.study import Study
 from appliance.trainer.privacy.ledger import PrivacyAccount
 from appliance.trainer.privacy.study_setup import open_account
@@ -44,7 +44,9 @@ def study(name: str = "points", epsilon: float | None = 8.0, last: int | None = 
 
 
 def account(directory: Path, task: Task | None = None, limit: float | None = None, **settings: Any) -> PrivacyAccount:
-    opened = open_account(directory, "points", limit, study(**settings), task or Points(points()))
+    opened = open_account(
+        directory, "points", {"points": Data(epsilon=limit)}, study(**settings), task or Points(points())
+    )
     assert opened is not None
     return opened
 

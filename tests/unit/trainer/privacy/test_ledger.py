@@ -8,9 +8,11 @@ import pytest
 
 from appliance.common.errors import PrivacyError, StateError
 from appliance.common.ids import compute_digest
+from appliance.protocol.settings import Data
 from appliance.trainer.checkpoint import TrainingState
 from appliance.trainer.privacy.accounting import PrivacyPlan, compute_epsilon
-from appliance.trainer.privacy.ledger import _STABLE_SPENT_KEY, Ledger, LedgerEntry
+from appliance.trainer.privacy.ledger import Ledger
+from appliance.trainer.privacy.ledger_entry import _STABLE_SPENT_KEY, LedgerEntry
 from appliance.trainer.trainer import Trainer, TrainingResult
 from tests.unit.trainer.privacy.points import account, study, trainer
 
@@ -96,8 +98,8 @@ def test_study_exceeding_limit_is_rejected_before_releasing_sample_count(tmp_pat
 @pytest.mark.parametrize("delta", [1e-9, 1e-5, 0.1, 0.9])
 def test_site_limit_does_not_depend_on_the_studys_delta(tmp_path, delta):
     entry = LedgerEntry.new("s", PrivacyPlan(delta, 4.0, 1000, 200, 1, 1, 1.0, 3.73)).with_charge(1)  # epsilon 1
-    assert Ledger(tmp_path, "d", 0.95).limit_violation(study().digest, entry)
-    assert not Ledger(tmp_path, "d", 1.05).limit_violation(study().digest, entry)
+    assert Ledger(tmp_path, "d", {"d": Data(epsilon=0.95)}).limit_violation(study().digest, entry)
+    assert not Ledger(tmp_path, "d", {"d": Data(epsilon=1.05)}).limit_violation(study().digest, entry)
 
 
 def test_corrupt_ledger_is_error_rather_than_empty(tmp_path: Path) -> None:

@@ -1,0 +1,56 @@
+"""Derives from the replicated state what a site's privacy ledgers must hold, for ``WorkOrder.recorded_studies``."""
+
+from collections.abc import Iterable
+
+from msgspec.structs import replace
+
+from appliance.common.ids import NodeName, Round
+from appliance.federation.studies.state import StudyState
+from appliance.federation.studies.state_machine import Studies
+from appliance.node.status.site_participation import round_outcomes, site_participation
+from appliance.site.work_orders import RecordedStudy, is_charged_to_ledger
+
+
+def find_recorded_studies(
+    studies: Studies, archived: Iterable[StudyState], site: NodeName, members: frozenset[NodeName]
+) -> tuple[RecordedStudy, ...]:
+    """Return the studies that a site's trainer accounts for, each with the least that the site has contributed."""
+    masked_sum = studies.masked_sum
+    records = []
+    for state in (*studies.by_name.values(), *archived):
+        if not is_charged_to_ledger(state.study) or not state.study.includes(site):
+            continue
+
+        record = _summarize(state, site, members)
+        if masked_sum is not None and site in masked_sum.members and state is studies.by_name.get(masked_sum.study):
+            record = replace(record, last_round=masked_sum.round)
+        records.append(record)
+    return tuple(records)
+
+
+def _summarize(state: StudyState, site: NodeName, members: frozenset[NodeName]) -> RecordedStudy:
+    if site not in state.approvals:
+        return RecordedStudy.of_study(state.study, rounds=0, last_round=None)
+
+    participation = site_participation(state, state.sites(members)).get(site)
+    rounds = 0
+    if participation is not None and participation.trains:
+        rounds = participation.present
+    return RecordedStudy.of_study(state.study, rounds=rounds, last_round=_find_last_round(state, site, members))
+
+
+def _find_last_round(state: StudyState, site: NodeName, members: frozenset[NodeName]) -> Round | None:
+    may_have_contributed = False
+    for entry in reversed(state.lineage.entries):
+        if not entry.updates or site in entry.absent:
+            continue
+        outcome = round_outcomes(state, entry, members).get(site)
+        if outcome == "present":
+            return entry.round
+        if outcome == "unknown" and entry.members > entry.updates + len(entry.absent):
+            may_have_contributed = True
+
+    # Each round lacked an anonymous update. That counts against a site, unless it could bar one that has yet to begin.
+    if may_have_contributed and state.approvals[site] and state.state != "open":
+        return 0
+    return None
