@@ -4,7 +4,7 @@ import contextlib
 import os
 import stat
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import IO, TextIO
@@ -13,8 +13,9 @@ import click
 
 from appliance.cli.backup import ledgers
 from appliance.cli.backup.archive import Manifest, open_archive
-from appliance.cli.backup.contents import site_owned_paths
+from appliance.cli.backup.contents import find_workspaces, site_owned_paths
 from appliance.cli.backup.creation import create_backup
+from appliance.cli.backup.file_access import acting_as_owner
 from appliance.cli.backup.restoration import Outcome, Restoration
 from appliance.cli.shared.model_options import TRAINER_SERVICE_DIR, check_overwrite, trainer_dir
 from appliance.cli.shared.options import FILE, config_option
@@ -22,15 +23,18 @@ from appliance.cli.shared.stdout_errors import BrokenPipeExit
 from appliance.cli.shared.wrapping import wrap
 from appliance.common.clock import wall_clock
 from appliance.common.errors import OperatorError
+from appliance.common.ids import DataName, StudyName
 from appliance.common.sizes import format_size
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.config.config import load
+from appliance.config.config import Config, load
 from appliance.node.membership.handler import RESTORED_MARKER
 from appliance.node.membership.identities import load_identities
 from appliance.protocol.versioning import SIGNED_CHANGES_VERSION
 from appliance.sdk.client import NodeApi
+from appliance.system.files import prepare_directory
 from appliance.system.secret_files import read_secret
 from appliance.trainer.privacy.restore_record import RECONCILE_COMMAND, read_record, write_record
+from appliance.trainer.privacy.shortfall import charge_shortfall
 
 _FILE_OR_PIPE = click.Path(allow_dash=True)  # a string, because Path turns ./- into -
 _trainer_option = click.option(
@@ -56,7 +60,8 @@ _PROTOCOL_1 = (
 def backup(file: Path, target: str, trainer_folder: Path | None, *, force: bool) -> None:
     """Write the configuration, keys, node state and trainer state to FILE.
 
-    The node may be running. FILE holds private keys, and is not encrypted. It holds neither the data nor task code.
+    The node may be running. FILE holds private keys, and is not encrypted. It omits the datasets and
+    studies.code, but holds whatever scripts and apps have written to their workspaces, which may include data.
     With - as FILE, the backup goes to standard output, so that you can encrypt it:
 
     \b
@@ -81,8 +86,8 @@ def backup(file: Path, target: str, trainer_folder: Path | None, *, force: bool)
         raise OperatorError("the backup is incomplete: its reader closed the pipe; correct that command") from None
     written = f"{'standard output' if is_piped else target} ({format_size(manifest.size)})"
     _say(f"Backed up {config.node} to {written}. It holds private keys: keep it secret.", err=is_piped)
-    if paths := site_owned_paths(config):
-        _say(f"Data and task code are not included: {', '.join(map(str, paths))}", err=is_piped)
+    for line in _describe_contents(config, manifest):
+        _say(line, err=is_piped)
     if manifest.protocol < SIGNED_CHANGES_VERSION:
         warnings.append("under protocol 1, a restored node can't rejoin by itself; see p2pfl-node member finalize")
     for warning in warnings:
@@ -94,7 +99,7 @@ def backup(file: Path, target: str, trainer_folder: Path | None, *, force: bool)
 @click.argument("source", metavar="[FILE]", type=_FILE_OR_PIPE, required=False)
 @click.option("--state", metavar="DIR", type=FILE, help="Confirm an unusual state directory that the backup names.")
 @_trainer_option
-@click.option("--reconcile", is_flag=True, help="Update the restored privacy ledgers, once the node has rejoined.")
+@click.option("--reconcile", is_flag=True, help="Update restored or reverted privacy ledgers from the cluster.")
 @click.option("--yes", is_flag=True, help="With --reconcile: do not ask for confirmation.")
 def restore(
     file: Path, source: str | None, state: Path | None, trainer_folder: Path | None, *, reconcile: bool, yes: bool
@@ -130,6 +135,14 @@ def _binary_stream(stream: TextIO | None, name: str) -> IO[bytes]:
     return stream.buffer
 
 
+def _describe_contents(config: Config, manifest: Manifest) -> Iterator[str]:
+    if workspaces := find_workspaces(manifest):
+        sizes = ", ".join(f"{name} ({format_size(size)})" for name, size in workspaces.items())
+        yield f"It holds the workspaces of scripts and apps, which may contain copies of your data: {sizes}"
+    if paths := site_owned_paths(config):
+        yield f"Back up these paths separately: {', '.join(map(str, paths))}"
+
+
 def _describe(manifest: Manifest, outcome: Outcome, file: Path) -> Iterator[str]:
     created = datetime.fromtimestamp(min(manifest.created_at, wall_clock().timestamp()), UTC)
     yield f"Restored {manifest.node} of the cluster {manifest.cluster} from {created:%Y-%m-%d %H:%M} UTC."
@@ -162,23 +175,65 @@ def _describe(manifest: Manifest, outcome: Outcome, file: Path) -> Iterator[str]
 def _reconcile(file: Path, trainer_folder: Path | None, *, is_confirmed: bool) -> None:
     config = load(file)
     directory = (trainer_folder or trainer_dir(config)) / "privacy"
-    if read_record(directory).restored_at is None:
-        _say(f"The privacy ledgers in {directory} need no reconciliation.")
+    with acting_as_owner(directory.parent):
+        is_restored = read_record(directory).restored_at is not None
+    if not is_restored:
+        _compare_with_cluster(config, directory)
         return
+
     api = NodeApi(config.state)
     if os.path.exists(config.state / RESTORED_MARKER) or not api.status().ready:
         raise OperatorError("the node has not rejoined yet, so it may not know all studies; see p2pfl-node status")
-    record, charged = ledgers.reconcile(directory, config.node, api.studies())
-    for data, study in charged:
-        _say(f"{data}: the study {study} counts with its entire budget, and can't continue at this site.")
+    studies = api.studies(archived=True)
+    with acting_as_owner(directory.parent):
+        record, charged = ledgers.reconcile(directory, config.node, studies)
+    _report_charged(charged)
+
     if not is_confirmed:
         _say(
             "The cluster has no record of a study that was both started and deleted after the backup. If this site "
             "took part in one, subtract its epsilon from the dataset's epsilon in node.toml, and never run it again."
         )
         click.confirm("Update the ledgers?", abort=True)
-    write_record(directory, record)
+    with acting_as_owner(directory.parent):
+        write_record(directory, record)
     _say("The privacy ledgers are reconciled. This site can take part in new studies.")
+
+
+def _compare_with_cluster(config: Config, directory: Path) -> None:
+    """Charge what a reverted or lost disk has forgotten, as the trainer does before each round."""
+    api = NodeApi(config.state)
+    studies = None
+    with contextlib.suppress(OperatorError):
+        if api.status().ready:
+            studies = ledgers.recorded_studies(config.node, api.studies(archived=True))
+    if studies is None or not directory.parent.is_dir():
+        _say(
+            f"The privacy ledgers in {directory} await no reconciliation after a restore. To compare them with the "
+            "cluster's studies, repeat this once the node is ready and its trainer has run."
+        )
+        return
+
+    with acting_as_owner(directory.parent):
+        if not directory.is_dir():  # preparing an existing one would remove a running trainer's temporary file
+            prepare_directory(directory)
+        charged = set(charge_shortfall(directory, studies))
+        exhausted = read_record(directory).exhausted
+    charged.update((each.data, each.name) for each in studies if each.digest in exhausted.get(each.data, {}))
+
+    if not charged:
+        _say(f"The privacy ledgers in {directory} need no reconciliation.")
+        return
+    _report_charged(sorted(charged))
+    _say(
+        "The privacy ledgers are reconciled. If they also lack a study that was deleted, subtract its epsilon from "
+        "the dataset's epsilon in node.toml, and never run it again."
+    )
+
+
+def _report_charged(charged: Iterable[tuple[DataName, StudyName]]) -> None:
+    for data, study in charged:
+        _say(f"{data}: the study {study} counts with its entire budget, and can't continue at this site.")
 
 
 def _say(text: str, *, err: bool = False) -> None:

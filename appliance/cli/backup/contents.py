@@ -5,6 +5,7 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
+from appliance.cli.backup.archive import Manifest
 from appliance.config.approvals import APPROVALS_DIR
 from appliance.config.cluster_file import member_file_path
 from appliance.config.config import Config, consensus_key_path
@@ -30,6 +31,16 @@ def is_backed_up(area: str, name: str) -> bool:
     if area == "trainer":
         return name in TRAINER_STATE
     return name not in (*ROUND_STATE, *_RUNTIME_STATE) and not name.startswith((ASIDE_PREFIX, "consensus.former"))
+
+
+def find_workspaces(manifest: Manifest) -> dict[str, int]:
+    """Return the size of each workspace of which a backup holds a file, by its path in the trainer's directory."""
+    sizes: dict[str, int] = {}
+    for name, item in sorted(manifest.items.items()):
+        if name.startswith("trainer/programs/") and item.sha256 is not None:
+            workspace = "/".join(name.split("/")[1:3])
+            sizes[workspace] = sizes.get(workspace, 0) + item.size
+    return sizes
 
 
 def site_owned_paths(config: Config) -> list[Path]:

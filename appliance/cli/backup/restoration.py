@@ -19,8 +19,10 @@ from pathlib import Path
 
 from appliance.cli.backup import contents
 from appliance.cli.backup.archive import CONFIG_NAME, Archive, Item
+from appliance.cli.backup.file_access import require_plain_files
 from appliance.cli.backup.ledgers import merge_ledgers
 from appliance.common.errors import OperatorError, StateError
+from appliance.common.file_identity import resolve
 from appliance.common.ids import DataName
 from appliance.config.config import Config, load
 from appliance.config.toml import parse_toml
@@ -31,6 +33,8 @@ from appliance.system.files import fsync_directory, lock_directory, require_spac
 from appliance.trainer.privacy.restore_record import RECORD_NAME
 
 _OUTSIDE_DIR = "restored-files"
+_STAGING_MARKER = ".p2pfl-node-restore"
+"""Shows that an interrupted restore has left a directory, so that the next one may remove it."""
 
 
 @dataclass
@@ -122,7 +126,9 @@ class Restoration:
     def run(self, now: float) -> Outcome:
         """Restore the files."""
         try:
+            require_plain_files(self._outcome.trainer / "privacy")
             self._run(now)
+            self._report_moved_data()
         except OperatorError:
             raise
         except OSError as error:
@@ -158,6 +164,20 @@ class Restoration:
             if new_config is not None:
                 self._install_configuration(new_config, aside)
 
+    def _report_moved_data(self) -> None:
+        """Name the data and code that were inside a replaced directory. The backup lacks them."""
+        try:
+            paths = contents.site_owned_paths(load(self._file))
+        except OperatorError:
+            return
+
+        missing = [resolve(path) for path in paths if not os.path.exists(path)]
+        for aside in self._outcome.aside:
+            target = aside.parent.resolve()
+            for path in missing:
+                if path.is_relative_to(target) and (moved := aside / path.relative_to(target)).exists():
+                    self._outcome.outside[moved] = path
+
     def _install_configuration(self, staged: Path, aside: str) -> None:
         directory, items = self._file.parent, self._manifest.items
         names = []
@@ -184,10 +204,15 @@ class Restoration:
     def _unpack(self, area: str, target: Path) -> Iterator[Path]:
         items = {name: item for name, item in self._manifest.items.items() if name.startswith(f"{area}/")}
         for leftover in target.glob(".restore.*"):
-            shutil.rmtree(leftover)
+            if not leftover.is_symlink() and (leftover / _STAGING_MARKER).is_file():
+                shutil.rmtree(leftover)
         require_space(target, sum(item.size for item in items.values()))
         with tempfile.TemporaryDirectory(prefix=".restore.", dir=target) as scratch:
-            paths = {name: Path(scratch, name.removeprefix(f"{area}/")) for name in sorted(items)}
+            Path(scratch, _STAGING_MARKER).touch()
+            staged = Path(scratch, area)
+            staged.mkdir(0o700)
+
+            paths = {name: Path(scratch, name) for name in sorted(items)}
             for name, path in paths.items():
                 if items[name].sha256 is None:
                     self._make_directory(path, name)
@@ -195,7 +220,7 @@ class Restoration:
                     self._write_file(name, path)
             for directory in (path for name, path in paths.items() if items[name].sha256 is None):
                 fsync_directory(directory)
-            yield Path(scratch)
+            yield staged
 
     def _write_file(self, name: str, path: Path) -> None:
         with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
