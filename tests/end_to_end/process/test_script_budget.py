@@ -1,10 +1,14 @@
 """A dataset's privacy budget also binds a site's own program."""
 
 import contextlib
+import json
 
 import pytest
+from click.testing import CliRunner
 from msgspec.structs import replace
 
+from appliance.cli.model.export import export
+from appliance.protocol.guarantee import AS_REPORTED
 from p2pfl_node import Node, OperatorError
 from tests.end_to_end.process.script_cluster import ScriptCluster
 
@@ -43,3 +47,9 @@ def test_script_gets_work_only_for_studies_within_the_datasets_budget(tmp_path):
         assert "work for exact" in cluster.output(0)
         assert "work for exact" not in cluster.output(2)
         assert "work for private" in cluster.output(2)
+
+        # The program has added no noise, so the model's recipients must learn whose word its epsilon is.
+        options = ["--study", "private", "--config", str(cluster["node0"].config_path), "--out", str(tmp_path / "m")]
+        CliRunner().invoke(export, ["latest", *options], catch_exceptions=False)
+        guarantee = json.loads((tmp_path / "m.json").read_text())["lineage"]["guarantee"]
+        assert (guarantee["epsilon"], guarantee["reason"]) == (0.5, AS_REPORTED)
