@@ -25,6 +25,7 @@ from appliance.common.zero_copy import Parts, join
 from appliance.protocol.model_metadata import TensorLayout
 from appliance.system.checksummed import Absent, read_checksummed, write_checksummed
 from appliance.system.files import prepare_directory, remove_durably
+from appliance.system.own_files import find_own_files
 from appliance.trainer.optimizers import LocalOptimizer
 from appliance.trainer.shared_tensors import Network
 
@@ -202,7 +203,7 @@ class CheckpointStore:
         self._path = directory / (f"{_PRIVATE_PREFIX}{private_study}" if private_study else "checkpoint")
         prepare_directory(directory)
         with contextlib.suppress(OSError):  # of studies that were deleted, or have ended without this site
-            others = set(directory.glob(f"{_PRIVATE_PREFIX}*")) - {self._path}
+            others = set(find_own_files(directory, _PRIVATE_PREFIX + "[0-9a-f]{64}")) - {self._path}
             for path in sorted(others, key=lambda path: path.stat().st_mtime)[:-MAX_PRIVATE_CHECKPOINTS]:
                 path.unlink()
 

@@ -15,6 +15,7 @@ from appliance.common.ids import DataName, compute_digest
 from appliance.protocol.settings import IMAGE_TASK, Data
 from appliance.protocol.study import Study
 from appliance.system.files import remove_durably, state_errors
+from appliance.system.own_files import find_own_files
 from appliance.trainer.shards import Examples, Shard, partition, read_shard
 
 _DIGITS = Path(__file__).parent / "digits" / "digits.safetensors"
@@ -114,7 +115,7 @@ def _load_mnist(data: Data, cache: Path) -> Shard:
     with contextlib.suppress(OSError, ValueError):  # missing or corrupt: prepare it again
         return Shard(data.shard, *read_shard(path))
     _run_prepare([(data, path)])
-    for stale in cache.glob("shard-*.safetensors"):
+    for stale in find_own_files(cache, r"shard-[0-9a-f]{32}\.safetensors"):
         if stale != path:
             remove_durably(stale)
     return Shard(data.shard, *read_shard(path))

@@ -7,9 +7,10 @@ A global model gets the layers that this site had trained when it first received
 round, a rollback and an export therefore use the layers that fit the model.
 """
 
+import contextlib
 import hashlib
 import logging
-import shutil
+import re
 from collections.abc import Collection
 from pathlib import Path
 
@@ -21,6 +22,7 @@ from appliance.common.ids import Digest, compute_digest
 from appliance.protocol.study import Study
 from appliance.system.checksummed import Absent, read_checksummed, write_checksummed
 from appliance.system.files import prepare_directory, quarantine, read_if_exists, remove_durably, write_atomically
+from appliance.system.own_files import find_own_files, remove_own_files
 
 LOCAL_LAYERS_DIR = "local-layers"
 """Relative to the trainer's state directory."""
@@ -31,6 +33,8 @@ DELETION_GRACE_S = 60.0
 
 _MAGIC = b"p2pfl-node local layers 1\n"
 _UNTRAINED = ""
+_HEX_DIGEST = "[0-9a-f]{64}"
+_LAYERS_FILE = rf"{_HEX_DIGEST}\.layers"
 
 log = logging.getLogger(__name__)
 
@@ -101,7 +105,7 @@ class LocalLayerStore:
         self._write_index(index, len(content))
 
     def _find_in_other_studies(self, model: str) -> bytes | None:
-        for directory in sorted(self._directory.parent.glob("*/")):
+        for directory in _study_directories(self._directory.parent):
             index = self._read_index(directory)
             if index.data == self._data and (content := _read_layers(directory, index.models.get(model, _UNTRAINED))):
                 return content
@@ -120,7 +124,7 @@ class LocalLayerStore:
         self._prepare()
         write_checksummed(self._directory / "index", _MAGIC, msgspec.msgpack.encode(index))
         in_use = {_hex(digest) for digest in (*index.models.values(), index.latest)}
-        for path in self._directory.glob("*.layers"):
+        for path in find_own_files(self._directory, _LAYERS_FILE):
             if path.stem not in in_use:
                 remove_durably(path)
 
@@ -144,6 +148,10 @@ def _read_layers(directory: Path, digest: str) -> bytes | None:
     return content
 
 
+def _study_directories(parent: Path) -> list[Path]:
+    return sorted(path for path in parent.glob("*/") if re.fullmatch(_HEX_DIGEST, path.name))
+
+
 def _hex(digest: str) -> str:
     return digest.removeprefix("sha256:")
 
@@ -158,9 +166,9 @@ class LocalLayerPruner:
     def prune(self, studies: Collection[Digest], now: float) -> None:
         """``studies`` are the digests of all studies that the node knows; ``now`` is monotonic."""
         known = set(map(_hex, studies))
-        deleted = [path for path in self._directory.glob("*/") if path.name not in known]
+        deleted = [path for path in _study_directories(self._directory) if path.name not in known]
         self._missing_since = {path: self._missing_since.get(path, now) for path in deleted}
         for path, since in self._missing_since.items():
-            if now >= since + DELETION_GRACE_S:
-                shutil.rmtree(path, ignore_errors=True)
-                log.info("removed the local layers of a deleted study (sha256:%s)", path.name)
+            with contextlib.suppress(OSError):  # the next call tries again
+                if now >= since + DELETION_GRACE_S and remove_own_files(path, f"index|{_LAYERS_FILE}"):
+                    log.info("removed the local layers of a deleted study (sha256:%s)", path.name)

@@ -68,7 +68,7 @@ def discard(directory: Path) -> None:
 
 def run(site: Site, work: Work) -> None:
     directory = job_directory(work)
-    for obsolete in set(shared.glob("p2pfl-*")) - {directory}:
+    for obsolete in set(shared.glob("p2pfl-" + "[0-9a-f]" * 16)) - {directory}:
         discard(obsolete)
     job_id, ending, is_declared = submit_job(work, directory), "", False
     while True:

@@ -105,6 +105,14 @@ def write_copy(bundle: Bundle, source: Path | None, out: Path, *, replaces: bool
 def _is_unchanged_copy(folder: Path) -> bool:
     with contextlib.suppress(OSError, OperatorError):
         copied = read_bundle(folder, compute_digest((folder / LISTING_FILE).read_bytes())).files
-        found = (path for path in folder.rglob("*") if not path.is_dir() and "__pycache__" not in path.parts)
-        return {path.relative_to(folder).as_posix() for path in found} <= {*copied, LISTING_FILE, SOURCE_LINK}
+        return all(_belongs_to_copy(path, folder, copied) for path in folder.rglob("*"))
     return False
+
+
+def _belongs_to_copy(path: Path, folder: Path, copied: Collection[str]) -> bool:
+    name = path.relative_to(folder).as_posix()
+    if path.is_symlink():
+        return name == SOURCE_LINK
+    if path.is_dir():
+        return path.name == "__pycache__" or any(each.startswith(f"{name}/") for each in copied)
+    return name in copied or name == LISTING_FILE or path.match("__pycache__/*.pyc")

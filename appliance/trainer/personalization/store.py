@@ -10,7 +10,7 @@ own/STUDY.learning/      that of a large model, which must survive the studies t
 own/replaced/            the files of release 0.2, until the retrained model has been compared with all versions
 """
 
-import shutil
+import contextlib
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Literal, TypeVar
@@ -29,6 +29,7 @@ from appliance.system.files import (
     state_errors,
     write_atomically,
 )
+from appliance.system.own_files import remove_own_files
 from appliance.trainer.personalization.ensemble_weights import EnsembleWeights
 
 LOCAL_MODELS_DIR = "own"
@@ -177,7 +178,8 @@ class LocalModelStore:
     def remove(self, study: StudyName) -> None:
         """Remove all files of a study."""
         self._remove_replaced(study)
-        shutil.rmtree(self.training_dir(study, is_large=True), ignore_errors=True)
+        with contextlib.suppress(OSError):
+            remove_own_files(self.training_dir(study, is_large=True), r"checkpoint|progress|best\.safetensors")
         for suffix in ("safetensors", "logits", "checks", "trying", "json"):
             remove_durably(self._path(study, suffix))
 

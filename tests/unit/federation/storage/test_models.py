@@ -91,7 +91,7 @@ def test_invalid_digest_is_never_used_as_path(tmp_path: Path, digest: str) -> No
 
 
 def test_leftover_temp_files_are_removed_on_open(tmp_path: Path) -> None:
-    (tmp_path / ".abc.safetensors.x1.tmp").write_bytes(b"half")
+    (tmp_path / ".abc.safetensors.x1y2z3_4.tmp").write_bytes(b"half")
     ModelStore(tmp_path)
     assert list(tmp_path.iterdir()) == []
 

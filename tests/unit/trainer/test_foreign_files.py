@@ -1,0 +1,64 @@
+"""Code that removes outdated files keeps those that it has not created."""
+
+import pytest
+
+from appliance.cli.scaffold.from_bundle import write_copy
+from appliance.common.errors import OperatorError
+from appliance.protocol.bundle import Bundle
+from appliance.trainer.checkpoint import MAX_PRIVATE_CHECKPOINTS, CheckpointStore
+from appliance.trainer.local_layer_store import DELETION_GRACE_S, LOCAL_LAYERS_DIR, LocalLayerPruner
+from appliance.trainer.personalization.store import LocalModelStore
+
+DIGEST = "a" * 64
+
+
+def create(folder, *names):
+    paths = [folder / name for name in names]
+    for path in paths:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.touch()
+    return paths
+
+
+def count_existing(paths):
+    return sum(path.exists() for path in paths)
+
+
+def test_checkpoint_store_evicts_only_its_checkpoints(tmp_path):
+    count = MAX_PRIVATE_CHECKPOINTS + 1
+    foreign = create(tmp_path, *(f"private-{number}.pt" for number in range(count)))
+    own = create(tmp_path, *(f"private-{number:064x}" for number in range(count)))
+    CheckpointStore(tmp_path)
+    assert (count_existing(foreign), count_existing(own)) == (count, MAX_PRIVATE_CHECKPOINTS)
+
+
+def test_pruner_removes_only_local_layers(tmp_path):
+    foreign = create(tmp_path / LOCAL_LAYERS_DIR, "copy/index", f"{DIGEST}/notes", f"{DIGEST}/index.unreadable")
+    own = create(tmp_path / LOCAL_LAYERS_DIR / DIGEST, "index", f"{DIGEST}.layers")
+    pruner = LocalLayerPruner(tmp_path)
+    pruner.prune([], 0)
+    pruner.prune([], DELETION_GRACE_S)
+    assert (count_existing(foreign), count_existing(own)) == (3, 0)
+
+
+def test_local_model_store_removes_only_its_training_state(tmp_path):
+    store = LocalModelStore(tmp_path)
+    foreign, own = create(store.training_dir("loans", is_large=True), "notes", "checkpoint")
+    store.remove("loans")
+    assert (foreign.exists(), own.exists()) == (True, False)
+
+
+@pytest.mark.parametrize(("name", "is_link"), [("data", True), (".source", False), ("__pycache__/notes", False)])
+def test_copy_of_a_bundle_is_not_replaced_if_something_was_added(tmp_path, name, is_link):
+    bundle = Bundle({"app/train.py": ""})
+    write_copy(bundle, None, tmp_path / "loans.toml", replaces=False)
+    create(tmp_path / "loans.bundle", "app/__pycache__/train.pyc")
+    write_copy(bundle, None, tmp_path / "loans.toml", replaces=True)
+
+    [added] = create(tmp_path / "loans.bundle", name)
+    if is_link:
+        added.unlink()
+        added.symlink_to(tmp_path)
+    with pytest.raises(OperatorError):
+        write_copy(bundle, None, tmp_path / "loans.toml", replaces=True)
+    assert added.exists()
