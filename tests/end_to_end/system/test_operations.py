@@ -104,8 +104,10 @@ def test_restore_recovers_cluster_from_backup(control: Control, cluster: Cluster
     kept = cluster.lineage(cluster.guests[0])[: before - 1]
     cluster.wait_version(before + 3)
     for guest in cluster.guests:
-        guest.run(f"systemctl stop p2pfl-node; rm -r {STATE}/* {PKI}/*")
+        guest.run(f"systemctl stop p2pfl-node; rm -r {STATE}/* {PKI}/*; touch /etc/p2pfl-node/notes")
     result = control.play("restore.yml", p2pfl_node_backup=str(backup))
+    for guest in cluster.guests:
+        guest.run("test -f /var/lib/p2pfl-node.before-restore.*/etc/p2pfl-node/notes")
     cluster.wait_leader()
     assert cluster.lineage(cluster.guests[0])[: len(kept)] == kept
     cluster.wait_version(len(kept) + 2)

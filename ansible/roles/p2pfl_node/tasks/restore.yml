@@ -35,13 +35,35 @@
     hidden: true
   register: p2pfl_node_present
 
-- name: Delete the existing configuration and state
-  ansible.builtin.file:
-    path: "{{ item.path }}"
-    state: absent
-  loop: "{{ p2pfl_node_present.files }}"
-  loop_control:
-    label: "{{ item.path }}"
+# They may include a site's own files, and others that are newer than the backup.
+- name: Keep the existing configuration and state
+  when: p2pfl_node_present.files | length > 0
+  block:
+    - name: Create a private directory for the existing files
+      ansible.builtin.tempfile:
+        state: directory
+        path: /var/lib
+        prefix: p2pfl-node.before-restore.
+      register: p2pfl_node_former
+
+    - name: Create its subdirectories
+      ansible.builtin.file:
+        path: "{{ p2pfl_node_former.path }}{{ item }}"
+        state: directory
+        mode: "0700"
+      loop: [/etc/p2pfl-node, /var/lib/p2pfl-node]
+
+    - name: Move the existing files
+      ansible.builtin.command:
+        argv: [mv, "{{ item.path }}", "{{ p2pfl_node_former.path }}{{ item.path }}"]
+      changed_when: true
+      loop: "{{ p2pfl_node_present.files }}"
+      loop_control:
+        label: "{{ item.path }}"
+
+    - name: Report where the existing files are
+      ansible.builtin.debug:
+        msg: "{{ p2pfl_node_former.path }} has the former files, including private keys; delete it when you no longer need them"
 
 - name: Restore configuration, keys and state
   ansible.builtin.unarchive:
