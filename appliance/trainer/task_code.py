@@ -13,10 +13,11 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from appliance.common.errors import OperatorError
-from appliance.common.ids import Digest
+from appliance.common.ids import Digest, compute_digest
 from appliance.config.bundle_files import read_bundle
 from appliance.protocol.settings import IMAGE_TASK, SCRIPT_TASK, TaskSettings
 from appliance.trainer.pinned_source import pin_sources
+from appliance.trainer.programs.module_names import describe_shadowed_modules, find_module_path
 from appliance.trainer.programs.probe import find_package_mismatches
 
 ENTRY_POINT_GROUP = "p2pfl_node.tasks"
@@ -181,7 +182,22 @@ def verify_requirements(task: TaskSettings, code_dir: Path | None) -> None:
         root, sources = _read_sources(task.name, code_dir)
         if _hash_sources(root, sources) != task.code:
             raise CodeMismatchError(f"task.code: the code of {task.name} has just changed")
+        _require_pinned_helpers(task)
         pin_sources(_top_module(task.name), sources)
+
+
+def _require_pinned_helpers(task: TaskSettings) -> None:
+    """Raise OperatorError if an installed module takes precedence over one that ``task.files`` pins."""
+    for name, digest in task.files.items():
+        module = name.removesuffix("/__init__.py").removesuffix(".py")
+        if module in (name, "__main__") or not module.isidentifier():
+            continue
+
+        path = find_module_path(module)
+        if path is not None and path.is_dir():
+            path /= "__init__.py"
+        if path is None or not path.is_file() or compute_digest(path.read_bytes()) != digest:
+            raise OperatorError(f"task.files: Python would import another module instead of {name}; rename that file")
 
 
 def _add_bundle_to_path(task: TaskSettings, folder: Path | None) -> None:
@@ -190,9 +206,5 @@ def _add_bundle_to_path(task: TaskSettings, folder: Path | None) -> None:
     read_bundle(folder, task.bundle or "").require_entry(task)
     if str(folder) not in sys.path:
         sys.path.insert(0, str(folder))
-    module, spec = _top_module(task.name), None
-    with contextlib.suppress(ImportError, ValueError):
-        spec = importlib.util.find_spec(module)
-    places = [*(spec.submodule_search_locations or [spec.origin or ""])] if spec else [""]
-    if not Path(places[0]).is_relative_to(folder):
-        raise OperatorError(f"task.name: an installed module is named {module} too; rename the bundle's")
+    if problem := describe_shadowed_modules(folder, entries=[task.name.partition(":")[0]]):
+        raise OperatorError(problem)

@@ -21,6 +21,7 @@ from appliance.trainer.flower import plan
 from appliance.trainer.flower.exchange_files import Arrays
 from appliance.trainer.flower.plan import Records
 from appliance.trainer.programs.bootstrap import fail, read_setup
+from appliance.trainer.programs.module_names import describe_shadowed_modules
 
 with contextlib.suppress(ImportError):  # the one private name, without which later releases create no message
     from flwr.supercore.task_identity import TaskIdentity
@@ -47,7 +48,11 @@ class App:
         if unknown := overrides.keys() - defaults.keys():
             fail(f"--run-config: [tool.flwr.app.config] of pyproject.toml has no key {min(unknown)}")
         self._run_config = defaults | overrides
+
         sys.path.insert(0, str(code))
+        entries = [str(each).partition(":")[0] for each in self._settings["components"].values()]
+        if problem := describe_shadowed_modules(code, entries=entries):
+            fail(problem)
 
     def context(self, node_id: int, node_config: Mapping[str, Any], state: Records | None = None) -> Any:
         return Context(
