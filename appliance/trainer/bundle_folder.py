@@ -18,9 +18,6 @@ from appliance.system.files import state_errors
 from appliance.trainer.programs.failures import Failure
 from appliance.trainer.task_code import find_file_mismatches
 
-SCRATCH_DIR = "code"
-"""Holds unpacked bundles, in the trainer's state directory. Each task process empties it when it starts."""
-
 
 def fetch_bundle(site: Site, task: TaskSettings) -> Bundle:
     """Return a task's bundle from the node, verified against the digest in the study. Raises OperatorError."""

@@ -2,10 +2,12 @@
 
 It also runs no tensor operations and does not use CUDA, because thread pools and devices that the parent has
 initialized are unusable in a forked child.
+
+This process and each task process are subreapers. An orphan therefore stays with its task process until that exits, and
+only then comes here to be killed, so the tasks of other nodes keep theirs.
 """
 
 import contextlib
-import ctypes
 import gc
 import logging
 import os
@@ -21,6 +23,9 @@ from appliance.common.timing import Backoff
 from appliance.site.client import Site
 from appliance.system.sd_notify import Notifier
 from appliance.trainer.process.task_process import ProcessSetup, SharedStatus, serve
+from appliance.trainer.programs.descendants import become_subreaper, find_descendants, kill_descendants
+from appliance.trainer.programs.descendants import exit_with_parent as exit_with_parent  # noqa: PLC0414 - re-exported
+from appliance.trainer.scratch_directory import SCRATCH_DIR, remove_abandoned
 
 HANG_TIMEOUT_S = 300.0
 """Time without a heartbeat after which a busy task process is killed. It is longer than any single step: a mini-batch,
@@ -34,9 +39,11 @@ POLL_INTERVAL_S = 2.0
 REPORT_TIMEOUT_S = 5.0
 """Timeout for reporting a failure to the node. A hung node must not block this process: systemd's watchdog would kill
 it, and the task processes of any other nodes that it serves would stall."""
-_PR_SET_PDEATHSIG = 1  # prctl(2)
 _TERMINATION_SIGNALS = {signal.SIGTERM, signal.SIGINT}
 _SIGNALS = {signal.SIGCHLD, *_TERMINATION_SIGNALS}
+
+_known_children: set[int] = set()
+"""The task processes, and what a wrapper script has started before its ``exec``. All other children are orphans."""
 
 log = logging.getLogger(__name__)
 
@@ -57,6 +64,8 @@ class Supervisor:
         signal.set_wakeup_fd(sender.fileno())
         for signum in _SIGNALS:
             signal.signal(signum, lambda *_: None)
+        become_subreaper()
+        _known_children.update(find_descendants())
         gc.freeze()  # otherwise the garbage collector would touch shared pages and trigger copy-on-write
         self._notifier.ready()
         while True:
@@ -98,9 +107,12 @@ class SupervisedProcess:
             return self._pid is not None
         exited_pid, status = os.waitpid(self._pid, os.WNOHANG)
         if exited_pid:
-            _kill_group(exited_pid)  # any remaining descendants
+            _kill_group(exited_pid)
+            _known_children.discard(exited_pid)
+            kill_descendants(exclude=_known_children)
             self._pid = None
             if stopping:
+                remove_abandoned(self._setup.directory / SCRATCH_DIR)  # otherwise the next task process does
                 return False
             if os.waitstatus_to_exitcode(status) == -signal.SIGTERM:  # no failure: the next process resumes its work
                 self._backoff.record_attempt(now)
@@ -127,9 +139,11 @@ class SupervisedProcess:
         if child:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
             self._pid = child
+            _known_children.add(child)
             return
         os.setpgid(0, 0)
         exit_with_parent(parent)
+        become_subreaper()
         serve(self._setup, self._status)
 
     def _record_heartbeats(self, now: float) -> bool:
@@ -161,13 +175,6 @@ class SupervisedProcess:
                 site.fail(reason, work_number)
         except OperatorError as error:
             log.debug("can't report the failure to the node: %s", error)
-
-
-def exit_with_parent(parent: int) -> None:
-    """Have the kernel kill this process when its parent exits for any reason."""
-    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-    if os.getppid() != parent:
-        os._exit(1)
 
 
 def _kill_group(child: int) -> None:

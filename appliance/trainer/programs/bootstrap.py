@@ -3,23 +3,19 @@
 python -m appliance.trainer.programs.bootstrap SCRIPT|MODULE [ARGUMENT...]
 """
 
-import contextlib
-import ctypes
 import json
 import os
 import runpy
-import signal
 import sys
-import time
 import traceback
 from pathlib import Path
 from typing import Any, NoReturn, TypedDict
 
+from appliance.trainer.programs.descendants import exit_with_parent, fork_under_subreaper
 from appliance.trainer.programs.failures import Failure, locate_failure
+from appliance.trainer.programs.module_names import describe_shadowed_modules
 
 SETUP_VARIABLE = "P2PFL_PROGRAM"
-_WATCH_INTERVAL_S = 0.25
-_PR_SET_PDEATHSIG = 1  # prctl(2)
 
 
 class Setup(TypedDict):
@@ -68,31 +64,25 @@ def fail(cause: BaseException | str) -> NoReturn:
     exit_now(1)
 
 
-def _end_with_trainer() -> None:
-    """Have the kernel kill this process with its parent, and a watcher kill the rest of its process group then."""
-    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-    if os.getpgrp() != (leader := os.getpid()):
-        return
-    if child := os.fork():
-        os.waitpid(child, 0)
-        return
-    if not os.fork():  # not a child of the program, which may wait for all of its own
-        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
-        with contextlib.suppress(OSError):
-            while Path(f"/proc/{leader}/stat").read_bytes().rpartition(b")")[2].split()[0] != b"Z":
-                time.sleep(_WATCH_INTERVAL_S)
-        os.killpg(leader, signal.SIGKILL)
-    os._exit(0)
+def _run_script(name: str) -> None:
+    code = Path(read_setup()["code"])
+    script = code / name
+    sys.path[:0] = dict.fromkeys([str(script.parent), str(code)])
+    if problem := describe_shadowed_modules(code, script=script):
+        fail(problem)
+    runpy.run_path(str(script), run_name="__main__")
 
 
 def main() -> None:
-    _end_with_trainer()
+    if os.getpgrp() == os.getpid():  # the first process of a program
+        fork_under_subreaper()
+    else:
+        exit_with_parent(os.getppid())
+
     del sys.argv[0]
     try:
         if sys.argv[0].endswith(".py"):
-            code = Path(read_setup()["code"])
-            sys.path[:0] = dict.fromkeys([str((code / sys.argv[0]).parent), str(code)])
-            runpy.run_path(str(code / sys.argv[0]), run_name="__main__")
+            _run_script(sys.argv[0])
         else:
             runpy.run_module(sys.argv[0], run_name="__main__")
     except BaseException as error:  # a bundle's code may raise anything

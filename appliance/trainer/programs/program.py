@@ -3,11 +3,9 @@
 import contextlib
 import json
 import os
-import shutil
 import signal
 import subprocess
 import sys
-import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 from typing import IO
@@ -24,10 +22,11 @@ from appliance.protocol.settings import FLOWER_TASK, Data, Machine, TaskSettings
 from appliance.protocol.study import Study
 from appliance.site.order_source import STUDY_VARIABLE
 from appliance.system.files import state_errors
-from appliance.trainer.bundle_folder import unpack
 from appliance.trainer.datasets import find_data
 from appliance.trainer.programs import bootstrap, probe
+from appliance.trainer.programs.descendants import KILL_ALL_SIGNAL
 from appliance.trainer.programs.failures import Failure
+from appliance.trainer.scratch_directory import ScratchDirectory
 
 PROBE_TIMEOUT_S, TERMINATION_TIMEOUT_S = 60.0, 5.0
 _CLIENT_MODULES, _FLOWER_MODULES = ("msgspec", "numpy", "safetensors"), ("flwr", "numpy")
@@ -112,33 +111,31 @@ class Program:
     """A bundle's program, in its own process group. The caller must ``close`` it. Raises OperatorError.
 
     Attributes:
-        scratch: holds the unpacked bundle and temporary files, until ``close``.
+        scratch: holds temporary files, until ``close``.
     """
 
     def __init__(self, study: Study, bundle: Bundle, site: SiteSettings, parent: Path) -> None:
         if errors := find_missing_packages(site.python, study.task, bundle).errors:
             raise OperatorError(f"this site lacks {'; '.join(errors)}")
-        self._study, self._site = study, site
+        self.study = study
+        self._site = site
         self._process: subprocess.Popen[bytes] | None = None
-        with state_errors("write", parent):
-            parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-            self.scratch = Path(tempfile.mkdtemp(prefix="program-", dir=parent)).resolve()
-            (self.scratch / "lib").mkdir()
-            for package in ("appliance", "p2pfl_node"):  # without the libraries, which are compiled for this Python
-                (self.scratch / "lib" / package).symlink_to(Path(appliance.__file__).parents[1] / package)
-        try:
-            self._code = unpack(bundle, study.task, site.code_dir, self.scratch)
-        except OperatorError:
-            self.close()
-            raise
+        self._directory = ScratchDirectory(bundle, study.task, site.code_dir, parent)
+        self._code = self._directory.code
+        self.scratch = self._directory.temporary
+
+    @property
+    def pid(self) -> int | None:
+        """The ID of the subreaper from which all of the program's processes descend, once it has started."""
+        return None if self._process is None else self._process.pid
 
     def start_training(self, workspace: Path, socket: Path, output: IO[bytes] | None = None) -> None:
         """Start the program that does the study's work."""
-        task = self._study.task
+        task = self.study.task
         if task.name == FLOWER_TASK:
             self.start(["appliance.trainer.flower.rounds"], workspace, socket, output, python=sys.executable)
         else:
-            self.start([task.options["script"], self._study.name], workspace, socket, output)
+            self.start([task.options["script"], self.study.name], workspace, socket, output)
 
     def start(
         self, arguments: list[object], workspace: Path, socket: Path, output: IO[bytes] | None, *, python: str = ""
@@ -150,7 +147,7 @@ class Program:
             "PYTHONPATH": str(self.scratch / "lib"),
             "PYTHONUNBUFFERED": "1",
             "P2PFL_SITE": str(socket.absolute()),
-            STUDY_VARIABLE: f"{self._study.name}@{self._study.digest}",
+            STUDY_VARIABLE: f"{self.study.name}@{self.study.digest}",
             bootstrap.SETUP_VARIABLE: json.dumps(setup, default=str),
             "FLWR_TELEMETRY_ENABLED": "0",
             "FLWR_DISABLE_UPDATE_CHECK": "1",
@@ -158,6 +155,8 @@ class Program:
             **({"P2PFL_DATA": str(site.data.path.absolute())} if site.data.path else {}),
             **({"CUDA_VISIBLE_DEVICES": ""} if site.machine.device == "cpu" else {}),
         }
+        self._directory.set_workspace(workspace)
+        self._link_packages()
         with state_errors("start a program in", workspace):
             workspace.mkdir(mode=0o700, parents=True, exist_ok=True)
             self._process = subprocess.Popen(  # noqa: S603 - approved code, in the operator's own Python
@@ -169,6 +168,13 @@ class Program:
                 stderr=output,
                 process_group=0,
             )
+
+    def _link_packages(self) -> None:
+        """Provide this project's packages without their libraries, which are compiled for this Python."""
+        with state_errors("write", self.scratch):
+            (self.scratch / "lib").mkdir()
+            for package in ("appliance", "p2pfl_node"):
+                (self.scratch / "lib" / package).symlink_to(Path(appliance.__file__).parents[1] / package)
 
     def wait(self, timeout_s: float | None) -> int | None:
         """Return the exit status, which is negative for a signal, or None if the program is still running."""
@@ -182,15 +188,24 @@ class Program:
             return Failure(*json.loads(bootstrap.failure_path(self.scratch).read_bytes()))
         return Failure(describe_exit(self.wait(0) or 0))
 
+    def save_output(self) -> None:
+        """Add the files that the program has written beside its own to its workspace."""
+        self._directory.save_output()
+
     def close(self) -> None:
-        """End the program with its descendants, and remove its files."""
+        """End the program with all of its descendants, save its output, and remove ``scratch``."""
         if self._process is not None:
-            for number in (signal.SIGTERM, signal.SIGKILL):
-                with contextlib.suppress(ProcessLookupError):
-                    os.killpg(self._process.pid, number)
-                self.wait(TERMINATION_TIMEOUT_S)
+            self._signal_group(self._process.pid, signal.SIGTERM)
+            self._process.send_signal(KILL_ALL_SIGNAL)
+            self.wait(TERMINATION_TIMEOUT_S)
+            self._signal_group(self._process.pid, signal.SIGKILL)  # in case the subreaper itself was killed
         self._process = None
-        shutil.rmtree(self.scratch, ignore_errors=True)
+        self._directory.close()
+
+    def _signal_group(self, group: int, signum: int) -> None:
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(group, signum)
+        self.wait(TERMINATION_TIMEOUT_S)
 
 
 def describe_exit(status: int) -> str:

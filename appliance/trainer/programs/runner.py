@@ -16,12 +16,15 @@ from appliance.config.approvals import Approvals
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.study import Study
 from appliance.site.client import Site
-from appliance.site.work_orders import FollowedStudy, ServerAppOutcome, SiteInfo, WorkOrder
-from appliance.trainer.bundle_folder import SCRATCH_DIR, fetch_bundle, report_code_failure
+from appliance.site.work_orders import FollowedStudy, ServerAppOutcome, WorkOrder
+from appliance.trainer.bundle_folder import fetch_bundle, report_code_failure
 from appliance.trainer.flower.exchange_files import STUDY_ENDED_STATUS, server_folder
+from appliance.trainer.programs.descendants import kill_descendants
 from appliance.trainer.programs.program import Program, SiteSettings
+from appliance.trainer.programs.study_state import LocalStudyState, fetch_study_state, info_decoder
+from appliance.trainer.scratch_directory import SCRATCH_DIR
+from appliance.trainer.workspace import workspace_path
 
-WORKSPACES_DIR = "programs"
 POLL_INTERVAL_S, SERVER_APP_POLL_INTERVAL_S = 0.25, 1.0
 INITIAL_MODEL_TIMEOUT_S = 540.0
 """No other study trains at this site meanwhile, and ``study start`` waits for ten minutes."""
@@ -31,7 +34,6 @@ SWITCH_GRACE_S = 2.0
 """The same if another study has work. The node may not have said yet that the program's study has finished."""
 
 # Created at import time, because msgspec crashes if two threads use a type for the first time concurrently.
-info_decoder = msgspec.json.Decoder(SiteInfo)
 followed_decoder = msgspec.json.Decoder(list[FollowedStudy])
 
 log = logging.getLogger(__name__)
@@ -54,18 +56,17 @@ class ProgramRunner:
     def __post_init__(self) -> None:
         self._retried_work: int | None = None
         self._server_apps: dict[str, tuple[Program, int]] = {}
+        self._server_apps_lock = threading.Lock()
 
     def _prepare(self, site: Site, study: Study) -> tuple[Program, Bundle]:
         self.approvals.require(study)
         settings, bundle = self.settings_for(study), fetch_bundle(site, study.task)
         return Program(study, bundle, settings, self.directory / SCRATCH_DIR), bundle
 
-    def _workspace(self, study: Study) -> Path:
-        return self.directory.absolute() / WORKSPACES_DIR / f"{study.name}-{study.digest.removeprefix('sha256:')[:12]}"
-
     def run(self, site: Site, order: WorkOrder) -> None:
         """Run a study's program until it exits or must end. The node gives it this order again."""
-        study, workspace = order.study, self._workspace(order.study)
+        study = order.study
+        workspace = workspace_path(self.directory, study)
         try:
             with site:  # closing its connection lets the program take the work
                 program, bundle = self._prepare(site, study)
@@ -81,6 +82,8 @@ class ProgramRunner:
             log.warning("study %s: %s", study.name, error)
             site.fail(str(error), order.number)
             return
+        finally:
+            self._kill_orphans()
         number = info.work if info.work_study == study.digest else None
         if status:
             log.warning("study %s: %s", study.name, failure)
@@ -92,6 +95,11 @@ class ProgramRunner:
         report_code_failure(site, number, bundle, failure)
         site.fail(str(failure), number)
 
+    def _kill_orphans(self) -> None:
+        """Kill the processes that this one has adopted because a program's subreaper was killed."""
+        with self._server_apps_lock:
+            kill_descendants(exclude=[program.pid for program, _ in self._server_apps.values() if program.pid])
+
     def _wait(self, site: Site, order: WorkOrder, program: Program) -> int | None:
         """Return the exit status, or None if the program must be ended."""
         study, unneeded_since, deadline = order.study, math.inf, system_clock() + INITIAL_MODEL_TIMEOUT_S
@@ -101,24 +109,14 @@ class ProgramRunner:
                 info = info_decoder.decode(site.ask("GET", "/v1/site"))
                 if order.kind == "first" and info.work == order.number and system_clock() > deadline:
                     raise OperatorError(f"the program has no initial model after {INITIAL_MODEL_TIMEOUT_S:g} s")
-                is_open = info.studies is None or info.studies.get(study.name) == "open"
+                state = fetch_study_state(site, self.approvals, study)
+                is_open = state is LocalStudyState.ACTIVE
                 is_needed = info.work_study == study.digest or (is_open and info.work is None)
                 unneeded_since = math.inf if is_needed else min(unneeded_since, system_clock())
-                if _is_refused(info, study) or system_clock() > unneeded_since + (
-                    SWITCH_GRACE_S if is_open else EXIT_GRACE_S
-                ):
+                grace_s = SWITCH_GRACE_S if is_open else EXIT_GRACE_S
+                if state is LocalStudyState.REFUSED or system_clock() > unneeded_since + grace_s:
                     return None
         return status
-
-    def is_revoked(self, site: Site, study: Study) -> bool:
-        """Return whether this site has withdrawn its consent. With ``accept_code``, only the node knows that."""
-        try:
-            self.approvals.require(study)
-        except OperatorError:
-            return True
-        with contextlib.suppress(NodeGoneError):
-            return _is_refused(info_decoder.decode(site.ask("GET", "/v1/site")), study)
-        return False
 
     def start_server_apps(self) -> None:
         """Start the thread that runs the ServerApp of each Flower study that this site has started."""
@@ -128,21 +126,32 @@ class ProgramRunner:
         with Site(self.socket) as site:
             while not threading.Event().wait(SERVER_APP_POLL_INTERVAL_S):
                 try:
-                    followed = {each.id: each for each in followed_decoder.decode(site.ask("GET", "/v1/server-apps"))}
-                    for key in self._server_apps.keys() - followed.keys():
-                        self._server_apps.pop(key)[0].close()
-                    for each in followed.values():
-                        if (each.rounds or each.is_finished) and (outcome := self._poll_server_app(site, each)):
-                            site.ask("POST", "/v1/server-apps", msgspec.json.encode(outcome))
+                    with self._server_apps_lock:
+                        self._poll_server_apps(site)
                 except ApplianceError as error:  # such as a node that is down, or of release 0.3
                     log.debug("can't follow the Flower studies: %s", error)
+
+    def _poll_server_apps(self, site: Site) -> None:
+        for key, (program, _) in [*self._server_apps.items()]:  # first, because the list below needs a leader
+            if fetch_study_state(site, self.approvals, program.study) is LocalStudyState.REFUSED:
+                self._server_apps.pop(key)[0].close()
+
+        followed = {each.id: each for each in followed_decoder.decode(site.ask("GET", "/v1/server-apps"))}
+        for key in self._server_apps.keys() - followed.keys():
+            self._server_apps.pop(key)[0].close()
+
+        for each in followed.values():
+            if (each.rounds or each.is_finished) and (outcome := self._poll_server_app(site, each)):
+                site.ask("POST", "/v1/server-apps", msgspec.json.encode(outcome))
 
     def _poll_server_app(self, site: Site, followed: FollowedStudy) -> ServerAppOutcome | None:
         """Keep a ServerApp running, and return its outcome once it has one."""
         program, starts = self._server_apps.get(followed.id, (None, 0))
-        status, folder = program and program.wait(0), server_folder(self._workspace(followed.study), followed.id)
+        status = program and program.wait(0)
+        folder = server_folder(workspace_path(self.directory, followed.study), followed.id)
         try:
-            self.approvals.require(followed.study)
+            if fetch_study_state(site, self.approvals, followed.study) is LocalStudyState.REFUSED:
+                raise OperatorError(f"this site has refused the study {followed.study.name}")
             if program is None or ((status or 0) < 0 and starts == 1):
                 if program is not None:
                     self._server_apps.pop(followed.id)[0].close()
@@ -156,11 +165,10 @@ class ProgramRunner:
             raise
         except (OperatorError, OSError) as error:
             return ServerAppOutcome(followed.id, "failed", str(error)[:1000])
+        if status is None:
+            return None
+
+        program.save_output()  # before the outcome, which ends ``study wait``
         if status in (0, STUDY_ENDED_STATUS):
             return ServerAppOutcome(followed.id, "stopped" if status else "agreed", str(folder))
-        return None if status is None else ServerAppOutcome(followed.id, "failed", str(program.failure()))
-
-
-def _is_refused(info: SiteInfo, study: Study) -> bool:
-    """The list may be a second old, and the node has no work for a study that is refused."""
-    return study.name in info.refused and info.work_study != study.digest
+        return ServerAppOutcome(followed.id, "failed", str(program.failure()))

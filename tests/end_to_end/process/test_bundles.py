@@ -6,13 +6,13 @@ import json
 import os
 import re
 import signal
-from pathlib import Path
 
 import numpy as np
 import pytest
 from msgspec.structs import replace
 
 from appliance.protocol.settings import Data
+from appliance.trainer.scratch_directory import SCRATCH_DIR
 from p2pfl_node import Node
 from tests.end_to_end.process.bundle_cluster import BundleCluster
 from tests.end_to_end.process.waiting import until
@@ -26,7 +26,7 @@ import numpy as np
 from p2pfl_node import Site
 from helpers.step import STEP
 
-subprocess.Popen([sys.executable, "-c", "import signal; signal.pause()  # child-of-script"])
+subprocess.Popen([sys.executable, "-c", "import signal; signal.pause()  # child-of-script"], start_new_session=True)
 site = Site()
 for work in site.work(first={"w": np.zeros(2)}):
     if work.kind == "train" and site.name == work.study["task"]["options"].get("fails"):
@@ -134,18 +134,20 @@ def test_failure_shows_the_proposer_its_type_and_line_but_only_the_site_its_mess
         assert "PatientError" not in seen
 
     # Revoking the approval ends the program that waits for the round.
-    def running(node):
+    def running(node, word):
         cwd = workspaces(cluster, "fails", node)[0].resolve()
-        return [pid for pid in cluster.processes("train.py") if os.path.realpath(f"/proc/{pid}/cwd") == str(cwd)]
+        return [pid for pid in cluster.processes(word) if os.path.realpath(f"/proc/{pid}/cwd") == str(cwd)]
 
-    assert running("node1")
+    [refused_child] = running("node1", "child-of-script")
+    [child] = running("node0", "child-of-script")
     cluster.run("study", "refuse", "fails", node="node1")
-    until(lambda: not running("node1"), "the program to end")
-    # Its children end with the task process too.
-    cwd = workspaces(cluster, "fails", "node0")[0].resolve()
-    [child] = [pid for pid in cluster.processes("child-of-script") if Path(f"/proc/{pid}/cwd").resolve() == cwd]
-    os.kill(int(Path(f"/proc/{os.getpgid(child)}/stat").read_text().split()[3]), signal.SIGKILL)
-    until(lambda: not os.path.exists(f"/proc/{child}/cwd"), "the script's child to end")
+    until(lambda: not running("node1", "train.py"), "the program to end")
+    assert not os.path.exists(f"/proc/{refused_child}")
+
+    # Its children end also if its subreaper is killed.
+    assert os.path.exists(f"/proc/{child}/cwd")
+    os.kill(os.getpgid(running("node0", "train.py")[0]), signal.SIGKILL)
+    until(lambda: not os.path.exists(f"/proc/{child}"), "the script's child to end")
     cluster.run("study", "stop", "fails")
 
     new_script(cluster, "private", step=3.0, options='fails = "node2"', privacy="epsilon = 1.0\n")
@@ -170,7 +172,8 @@ def test_task_trains_and_exports_only_where_it_is_approved(cluster):
     start_and_approve(cluster, "task")
     cluster.run("study", "wait", "task")
     export = "model", "export", "latest", "--study", "task", "--force", "--out", "model"
-    [loaded] = (cluster["node2"].config.state / "trainer" / "code").glob("*/*.pid")
+    [loaded] = (cluster["node2"].config.state / "trainer" / SCRATCH_DIR).glob("*/*/*.pid")
+    until(lambda: any((each / loaded.name).exists() for each in workspaces(cluster, "task", "node2")), "its output")
     assert os.path.exists(f"/proc/{loaded.stem}")
     cluster.run("study", "refuse", "task", node="node2")
     until(lambda: not os.path.exists(f"/proc/{loaded.stem}"), "the process with the code to end")

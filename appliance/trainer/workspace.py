@@ -1,0 +1,75 @@
+"""A study's workspace: the directory that keeps the files that its code writes at this site."""
+
+import filecmp
+import itertools
+import os
+import shutil
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+from appliance.protocol.study import Study
+from appliance.system.files import fsync_directory
+
+WORKSPACES_DIR = "programs"
+
+
+def workspace_path(trainer_dir: Path, study: Study) -> Path:
+    return trainer_dir.absolute() / WORKSPACES_DIR / f"{study.name}-{study.digest.removeprefix('sha256:')[:12]}"
+
+
+def add_file(workspace: Path, name: Path, source: Path) -> None:
+    """Add a file or a symbolic link under a relative path, unless it is there already. Raises OSError.
+
+    Nothing is overwritten: of two files with one name, the older gets a number, as in ``model.1.pt``.
+    """
+    target = _make_directories(workspace, name.parent) / name.name
+    for unused in _numbered_paths(target):
+        if not os.path.lexists(unused):
+            break
+        if _is_identical(source, unused):
+            return
+
+    if target.is_file() and target.lstat().st_mtime_ns <= source.lstat().st_mtime_ns:
+        target.rename(unused)
+        unused = target
+    _link_or_copy(source, unused)
+    fsync_directory(target.parent)
+
+
+def _numbered_paths(path: Path) -> Iterator[Path]:
+    yield path
+    for number in itertools.count(1):
+        yield path.with_name(f"{path.stem}.{number}{path.suffix}")
+
+
+def _make_directories(workspace: Path, name: Path) -> Path:
+    workspace.mkdir(mode=0o700, parents=True, exist_ok=True)
+    directory = workspace
+    for part in name.parts:
+        directory = next(filter(_can_be_directory, _numbered_paths(directory / part)))
+        directory.mkdir(exist_ok=True)
+    return directory
+
+
+def _can_be_directory(path: Path) -> bool:
+    return not path.is_symlink() and (path.is_dir() or not path.exists())
+
+
+def _is_identical(one: Path, other: Path) -> bool:
+    if one.is_symlink() or other.is_symlink():
+        return one.is_symlink() and other.is_symlink() and one.readlink() == other.readlink()
+    return one.samefile(other) or filecmp.cmp(one, other, shallow=False)
+
+
+def _link_or_copy(source: Path, target: Path) -> None:
+    try:
+        os.link(source, target, follow_symlinks=False)
+    except OSError:  # another file system, or one without hard links
+        with tempfile.TemporaryDirectory(prefix=".", dir=target.parent) as staging:
+            copy = Path(staging, target.name)
+            shutil.copy2(source, copy, follow_symlinks=False)
+            if not copy.is_symlink():
+                with copy.open("rb") as file:
+                    os.fsync(file.fileno())
+            copy.rename(target)
