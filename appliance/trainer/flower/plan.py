@@ -5,6 +5,8 @@ from pathlib import Path
 from typing import Any, TypedDict
 
 PLAN_FILE = "flower-plan.json"
+FILE_WRITES = "file-writes"
+"""The value of ``--accept`` that lets a recording change any file."""
 ALL_SITES = "all-sites"
 """The value of ``--accept`` that replaces client sampling."""
 

@@ -31,6 +31,7 @@ from appliance.trainer.flower.app import (
 )
 from appliance.trainer.flower.exchange_files import Arrays, read_json, write_arrays, write_json
 from appliance.trainer.flower.plan import (
+    FILE_WRITES,
     Message,
     config_values,
     differing_keys,
@@ -38,6 +39,7 @@ from appliance.trainer.flower.plan import (
     read_plan,
     scalar_metrics,
 )
+from appliance.trainer.flower.write_protection import ADVICE, protect_files
 from appliance.trainer.programs.bootstrap import exit_now, fail, read_setup
 from appliance.trainer.programs.failures import locate_failure
 
@@ -259,12 +261,19 @@ def main(run: str, sites: str) -> None:
     sys.addaudithook(_deny_network)
     code = Path(read_setup()["code"])
     plan = read_plan(code)
+    is_protected = FILE_WRITES not in plan["accepted"]
+    if is_protected:
+        results = Path.cwd() if run == "initial" else Path.cwd().parent
+        protect_files(Path(read_setup()["scratch"]), code, results)
+
     app = App(plan["run_config"])
     grid = RecordingGrid(app, run, int(sites), plan["accepted"])
     try:
         app.run_server(grid)
     except Exception as error:
-        if not grid.replaced_texts:
+        if is_protected and "Permission denied" in str(error):  # native code has its own exception types
+            fail(f"the ServerApp fails with {locate_failure(error, code)}. {ADVICE}")
+        if isinstance(error, PermissionError) or not grid.replaced_texts:
             raise
         cause, keys = locate_failure(error, code), " or ".join(sorted(grid.replaced_texts))
         fail(

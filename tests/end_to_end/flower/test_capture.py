@@ -1,6 +1,7 @@
 """``study new --flower`` refuses by name what a study can't reproduce, and writes nothing then."""
 
 import json
+import shutil
 import subprocess
 import tomllib
 
@@ -72,6 +73,40 @@ def test_server_momentum_is_identified_and_simulated(tmp_path):
     assert status == 0, output
     *_, first, _, second = output.split()
     assert float(second) < float(first)
+
+
+def new_from_copy(folder, last_line, *options):
+    """Draft a study of an app whose ServerApp ends with one more line."""
+    app = shutil.copytree(CASES, folder / "source", dirs_exist_ok=True)
+    with (app / "regression_server.py").open("a") as file:
+        file.write(f"    {last_line}\n")
+    return new(folder, "FedAvg", "--flower", app, *options)
+
+
+def test_app_that_saves_to_an_absolute_path_is_recorded_and_leaves_the_file_unchanged(tmp_path):
+    checkpoint = tmp_path / "checkpoint.npy"
+    checkpoint.write_bytes(b"real")
+    status, output = new_from_copy(tmp_path, f"np.save({str(checkpoint)!r}, np.ones(4))")
+    assert status == 0, output
+    assert checkpoint.read_bytes() == b"real"
+
+
+def test_app_that_deletes_a_file_is_refused_unless_that_is_accepted(tmp_path):
+    checkpoint = tmp_path / "checkpoint.npy"
+    checkpoint.touch()
+    deletion = f"import pathlib; pathlib.Path({str(checkpoint)!r}).unlink(missing_ok=True)"
+    status, output = new_from_copy(tmp_path, deletion)
+    assert (status, "--accept file-writes" in output, checkpoint.exists()) == (1, True, True), output
+
+    status, output = new_from_copy(tmp_path, deletion, "--accept", "file-writes")
+    assert (status, checkpoint.exists()) == (0, False), output
+
+
+def test_app_with_a_module_that_flower_has_imported_is_refused(tmp_path):
+    (tmp_path / "source").mkdir()
+    (tmp_path / "source" / "random.py").touch()
+    status, output = new_from_copy(tmp_path, "pass")
+    assert (status, "random.py" in output) == (1, True), output
 
 
 def test_missing_package_and_unknown_config_key_are_named(tmp_path):
