@@ -7,6 +7,7 @@
 # make test-lowest   the tests that need no PyTorch, on the newest Python 3.11 with the lowest allowed libraries; needs micromamba
 # make test-newest   the same tests on the newest Python 3.14 with the newest libraries
 # make test-wheels   checks that make demo and make test need no compiler on any supported Python and processor
+# make test-install   checks that pip, without constraints.txt, keeps an installed PyTorch or downloads one
 # make test-system-smoke   one pass through the guests: build, install, provision, kill the leader; as root
 # make test-system   the packages in five guests with systemd, dnf and firewalld; as root, a quarter of an hour or more
 # make nightly   long randomized simulations, fuzzing and mutation tests; about five hours on 2 cores
@@ -51,7 +52,7 @@ CPU_INDEX := https://download.pytorch.org/whl/cpu
 
 .DEFAULT_GOAL := help
 .PHONY: help setup setup-pythons setup-system demo docs test test-slow test-stories test-lowest test-newest test-system-smoke test-system
-.PHONY: setup-flower test-flower setup-fuzz test-gpu test-wheels nightly lint lock rpm repo clean
+.PHONY: setup-flower test-flower setup-fuzz test-gpu test-install test-wheels nightly lint lock rpm repo clean
 
 help:
 	@sed -n '1,/^$$/s/^# //p' Makefile
@@ -165,6 +166,9 @@ test-lowest: $(PYTHONS)/lowest/.ready
 
 test-newest: $(PYTHONS)/newest/.ready
 	$(test_without_torch)
+
+test-install: $(RUNTIME)
+	$(BIN)/python .ci/check_install.py
 
 # Resolves from the wheels' metadata, for RHEL 8's glibc.
 test-wheels: $(BIN)/uv

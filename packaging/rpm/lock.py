@@ -34,6 +34,8 @@ def main() -> None:
     python = parser.parse_args().python
     listed = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
     dependencies = {re.split(r"[^\w-]", each)[0]: each for each in listed}
+    # The extra only guides pip in a user's environment, so the packages don't bundle it.
+    dependencies["torch"] = dependencies["torch"].replace("[opt-einsum]", "")
     core = _lock_lines(python, (dependencies[name] for name in dependencies.keys() - TRAINER_ONLY))
     _write("core", python, core)
     build = _lock_lines(python, ["setuptools"])

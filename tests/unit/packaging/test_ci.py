@@ -17,6 +17,7 @@ TESTS = [
     "test-flower",
     "test-lowest",
     "test-newest",
+    "test-install",
     "test-system-smoke",
 ]
 STEPS = ["setup-fuzz", "docs", *TESTS]
