@@ -18,6 +18,7 @@ from appliance.federation.runtime.executor import WorkerThread
 from appliance.federation.runtime.job_dependencies import KeyPool, SiteTrainer
 from appliance.federation.runtime.service_interfaces import Mesh, Worker
 from appliance.node.api.site_server import serve_site_api
+from appliance.protocol.study import Study
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,6 +28,7 @@ class Environment:
     Attributes:
         random: generates secrets, so only tests may replace it with a predictable generator.
         variables: the environment variables with which the process started.
+        has_approval_file: whether a study has one, next to the configuration file.
     """
 
     mesh: Callable[..., Mesh] = HttpMesh
@@ -37,3 +39,4 @@ class Environment:
     wall: WallClock = wall_clock
     random: Random = field(default_factory=SystemRandom)
     variables: Mapping[str, str] = field(default_factory=os.environ.copy, repr=False)
+    has_approval_file: Callable[[Study], bool] = field(default=lambda _: False)

@@ -13,6 +13,7 @@ from typing import Any
 from appliance import __version__
 from appliance.common.clock import Clock
 from appliance.common.log_throttle import Throttle
+from appliance.config.approvals import Approvals
 from appliance.config.config import Config
 from appliance.node.api.operator_server import operator_api
 from appliance.node.full_disk import run_with_full_disk_retry
@@ -33,6 +34,7 @@ async def run(
     stop: asyncio.Event,
     *,
     load_config: Callable[[], Config] | None = None,
+    approvals: Approvals | None = None,
     journal: JournalHandler | None = None,
     trainer: Sequence[str] = (),
 ) -> None:
@@ -40,13 +42,15 @@ async def run(
 
     Args:
         load_config: reads the configuration file again, for ``p2pfl-node reload`` and SIGHUP; None without a file.
+        approvals: those next to that file.
         journal: the log handler whose entries get the node's name, role, term and round as fields.
         trainer: the trainer command to supervise; empty if the trainer is run separately.
 
     Raises:
         OperatorError: the node can't start or continue. The message gives the cause and the remedy.
     """
-    environment, notifier = Environment(), Notifier()
+    environment = Environment() if approvals is None else Environment(has_approval_file=approvals.has_file)
+    notifier = Notifier()
     if config.network.proxy is not None:
         _hide_proxy_credentials()
     bugs: list[Exception] = []

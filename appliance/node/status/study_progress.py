@@ -62,6 +62,8 @@ def base_view(
     awaits_approval = lacks > 0 and needs <= len(state.study.training_sites(willing))
     undecided = state.undecided_sites(present) if awaits_approval else ()
     named = undecided if state.study.kind.has_model else ()  # in the phrase
+    if core.node in sites and core.is_approval_inherited(state):
+        sites = {**sites, core.node: SiteView.missing("approval")}
     decided = {site: view for site, view in sites.items() if site not in named}
     command = pause_command([other.study.name for other in ahead])
     if state.state == "paused" or lacks:

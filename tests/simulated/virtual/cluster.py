@@ -18,6 +18,7 @@ import msgspec
 
 from appliance.cluster.consensus.driver import SNAPSHOT_INTERVAL_ENTRIES
 from appliance.common.ids import Monotonic, NodeName
+from appliance.config.approvals import Approvals
 from appliance.config.config import load
 from appliance.node.full_disk import run_with_full_disk_retry
 from appliance.node.injected_dependencies import Environment
@@ -199,6 +200,7 @@ class Cluster:
                 keys=functools.partial(FixedKeyPool, taken=self._keys),
                 clock=lambda: Monotonic(self.loop.time()),
                 wall=wall,
+                has_approval_file=Approvals(self.folder / "c" / process.name, "ask").has_file,
                 random=Random(process.random.getrandbits(64)),
             )
             async with running_node(process.config, environment, lambda: self.configs[process.name]) as node:
