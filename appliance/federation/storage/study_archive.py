@@ -6,7 +6,7 @@ evidence store.
 """
 
 import os
-import shutil
+import re
 from pathlib import Path
 from typing import NamedTuple
 
@@ -20,9 +20,12 @@ from appliance.federation.studies.state import StudyState
 from appliance.federation.studies.state_machine import Studies
 from appliance.system.checksummed import Absent, read_or_default, write_checksummed
 from appliance.system.files import fsync_directory, prepare_directory, state_errors, write_atomically
+from appliance.system.own_files import remove_own_files
 
 _STUDY_MAGIC = b"p2pfl-node archived study 1\n"
 _SINCE_MAGIC = b"p2pfl-node archive since 1\n"
+_KEY = re.compile(r".+@\d+")
+_OWN_FILES = r"study|[0-9a-f]{64}\.safetensors"
 _study_decoder = msgspec.msgpack.Decoder(ArchivedStudy)
 _since_decoder = msgspec.msgpack.Decoder(int)
 
@@ -44,6 +47,8 @@ class StudyArchive:
         self._since: int | None = read_or_default(None, directory / "since", _SINCE_MAGIC, _since_decoder.decode)
         self._items: dict[str, ArchiveItem] = {}
         for path in filter(Path.is_dir, sorted(directory.glob("*@*"))):
+            if not _KEY.fullmatch(path.name):
+                continue
             if self._tombstone(path.name).exists() or not any(path.glob("study*")):  # interrupted by a crash
                 self.delete_files(path.name)
             elif record := read_or_default(None, path / "study", _STUDY_MAGIC, _study_decoder.decode):
@@ -61,7 +66,7 @@ class StudyArchive:
 
     def add(self, record: ArchivedStudy) -> bool:
         """Archive a study durably and return True, unless this site asked for the change or has nothing of it."""
-        key = f"{record.saved.study.name}@{record.index}"
+        key = record.key
         if self._since is None or record.index <= self._since or record.by == self._node:
             return False
         if key in self._items or self._tombstone(key).exists():
@@ -78,6 +83,13 @@ class StudyArchive:
         write_checksummed(path / "study", _STUDY_MAGIC, msgspec.msgpack.encode(record))
         self._items[key] = ArchiveItem(key, record, state, models)
         return True
+
+    def keep_all_models(self, directory: Path) -> None:
+        """Copy every stored model into a directory, because nothing says which of them to archive."""
+        target = ModelStore(directory)
+        for digest in self._models.digests():
+            self._copy_model(digest, target)
+        fsync_directory(directory)
 
     def _select_models(self, state: StudyState) -> set[Digest]:
         """Return the best model, or else the newest. A node that was away and lacks it keeps all that it has."""
@@ -116,7 +128,7 @@ class StudyArchive:
 
     def delete_files(self, key: str) -> None:
         with state_errors("remove", self._directory / key):
-            shutil.rmtree(self._directory / key)
+            remove_own_files(self._directory / key, _OWN_FILES)
 
     def _tombstone(self, key: str) -> Path:
         return self._directory / f"{key}.removed"

@@ -5,6 +5,7 @@ from typing import Literal
 from msgspec import Struct
 
 from appliance.common.ids import NodeName
+from appliance.federation.studies.lineage import Lineage
 from appliance.federation.studies.provenance import find_origins
 from appliance.federation.studies.snapshot import StudySnapshot
 from appliance.federation.studies.state import Origin, StudyState
@@ -28,6 +29,11 @@ class ArchivedStudy(Struct, frozen=True, forbid_unknown_fields=True):
     index: int
     cause: Cause
     by: NodeName | None
+
+    @property
+    def key(self) -> str:
+        """The name of its directory in the archive."""
+        return f"{self.saved.study.name}@{self.index}"
 
 
 def copy_if_destructive(studies: Studies, payload: object) -> tuple[Studies, NodeName | None] | None:
@@ -54,11 +60,20 @@ def find_archivable(before: Studies, after: Studies, index: int, by: NodeName | 
     ]
 
 
+def _is_lost(model: GlobalModel, lineage: Lineage) -> bool:
+    """Return whether a lineage was recovered from a log that ended before a model. Thinning may hide its version."""
+    if model.version >= lineage.next_version:
+        return True
+    return any(each.version <= model.version and each.term > model.term for each in lineage.models)
+
+
 def _find_cause(old: StudyState, new: StudyState | None) -> Cause | None:
     if new is None or (new.started_by, new.started_at) != (old.started_by, old.started_at):
         return "deleted"
     if old.lineage.best is None:
         return None
     best, first_new = old.lineage.best[0], old.lineage.next_version
+    if _is_lost(best, new.lineage):
+        return "rolled back"
     targets = {each.digest for each in new.lineage.models if each.version >= first_new and each.request is not None}
     return "rolled back" if targets - {best.digest} else None

@@ -18,10 +18,26 @@ from appliance.common.errors import OperatorError, StateError
 from appliance.common.ids import Monotonic, Term
 from appliance.config.config import Config
 from appliance.federation.exchanges import create_collector, create_submitters
+from appliance.federation.rounds.actions import ArchiveStudy
 from appliance.federation.rounds.core import NodeCore
+from appliance.federation.storage.models import ModelStore
+from appliance.federation.storage.study_archive import StudyArchive
+from appliance.federation.studies.archival import ArchivedStudy
 from appliance.federation.studies.state_machine import Studies
 from appliance.node.membership.handler import RESTORED_MARKER
-from appliance.system.files import chown_like, fsync_directory, lock_directory, swap_directories, unused_path
+from appliance.system.files import (
+    chown_like,
+    fsync_directory,
+    lock_directory,
+    swap_directories,
+    unused_path,
+    write_atomically,
+)
+
+FORMER_LOG = "consensus.former"
+"""Begins the name of a directory with the log from before a recovery."""
+ARCHIVED_MARKER = "archived"
+"""A file in such a directory: nothing in it remains to be archived."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +69,8 @@ class Recovery:
                 f"{self._directory}: {error}; nothing was changed; recover from another surviving node"
             ) from None
         self._core = _build_core(config)
-        self._replay()
+        self.unarchived = [study for study in self._replay() if study.index > consensus_log.hard_state.commit]
+        """The studies whose deletion or rollback the log has, but the node had not applied when it stopped."""
         self.recoverable = RecoverableState(self._log.last_point.entry_id, self._log.membership, self._core.studies)
 
     @property
@@ -61,20 +78,30 @@ class Recovery:
         """The term of the log's last entry; after ``force_new_cluster``, the new cluster's first."""
         return self._log.last_term
 
-    def _replay(self) -> None:
-        """Apply the committed entries as a running node would, and discard the resulting actions."""
+    def _replay(self) -> list[ArchivedStudy]:
+        """Apply the committed entries as a running node would, and return the studies that it would archive."""
         restored, entries = self._log.drain_committed()
         if restored is not None:
             self._core.restore(restored.state, Monotonic(0.0))
-        self._core.on_entries_committed(entries, Monotonic(0.0))
+        actions = self._core.on_entries_committed(entries, Monotonic(0.0))
+        return [action.study for action in actions if isinstance(action, ArchiveStudy)]
+
+    def _archive(self) -> None:
+        state = self._config.state
+        archive = StudyArchive(state / "archive", self._config.node, ModelStore(state / "models"))
+        for study in self.unarchived:
+            if archive.add(study):
+                chown_like(state / "archive" / study.key, self._directory)
 
     def force_new_cluster(self) -> Path:
         """Replace the consensus state with a one-node cluster; return the old state's new path. Raises StateError."""
-        config, log, backup = self._config, self._log, unused_path(self._directory.with_name("consensus.former"))
+        config, log, backup = self._config, self._log, unused_path(self._directory.with_name(FORMER_LOG))
         record = log.membership.anchored_records.get(config.node)
         if log.membership.is_anchored and record is None:
             raise OperatorError(f"{config.node} is not a member of the cluster; recover from another surviving node")
         own = config.me.address if record is None else msgspec.structs.replace(record, accepts_shared_ca=False)
+        if self.unarchived:
+            self._archive()
         self._core.studies.on_recovery(config.node, wall_clock().timestamp())
         force_new_cluster(log, self._term, Membership({config.node: own}, {}, guarded=True))
         self._replay()
@@ -89,6 +116,9 @@ class Recovery:
             raise
         (config.state / RESTORED_MARKER).unlink(missing_ok=True)
         fsync_directory(config.state)
+        if record is not None:
+            write_atomically(backup / ARCHIVED_MARKER, b"")
+            chown_like(backup, self._directory)
         return backup
 
 
