@@ -205,7 +205,7 @@ def test_long_local_only_training_yields_to_rounds_and_needs_approval(trainer: T
     child = trainer.task_pid
     until(lambda: _is_busy(child), "local-only training continues")
     trainer.approvals.remove(study)
-    until(lambda: not _is_busy(child), "local-only training stops")
+    until(lambda: not Path(f"/proc/{child}").exists(), "the process with the code exits")
 
 
 def test_large_model_reports_that_it_waits_and_is_personalized_when_idle(trainer: TrainerProcess) -> None:
