@@ -69,6 +69,7 @@ nav:
       - Tables with differential privacy: reference/private-tables.md
       - Options of statistics: reference/analyses.md
       - Flower apps: reference/flower-apps.md
+      - Commands that run code: reference/running-code.md
       - Python API: reference/python-api.md
       - Task API: reference/task-api.md
       - Operator API: reference/operator-api.md

@@ -6,8 +6,10 @@ import click
 from rich.text import Text
 
 from appliance.aggregation.column_statistics import read_statistics
+from appliance.cli.data_job import DescribeJob
+from appliance.cli.jobs.local_site import LocalSite
+from appliance.cli.jobs.runner import run_job
 from appliance.cli.shared.options import config_option
-from appliance.cli.shared.progress import show_progress
 from appliance.cli.shared.rendering import console, table
 from appliance.cli.shared.row_counts import wrap_warning
 from appliance.common.errors import OperatorError
@@ -27,10 +29,8 @@ def data() -> None:
 @click.argument("name", required=False)
 def describe(file: Path, name: str | None) -> None:
     """Summarize the columns of this site's table NAME. No data leaves this machine."""
-    from appliance.tables.column_mapping import ColumnMapping  # noqa: PLC0415 - only this command reads tables
-    from appliance.tables.table import Table  # noqa: PLC0415 - needs PyArrow
-
-    tables = {key: item for key, item in load(file).data.items() if item.source == "table"}
+    config = load(file)
+    tables = {key: item for key, item in config.data.items() if item.source == "table"}
     if not tables:
         raise OperatorError(f'this site has no table; add one to {file}: [data.NAME], source = "table", path = ...')
     if name not in tables and (name is not None or len(tables) > 1):
@@ -39,32 +39,24 @@ def describe(file: Path, name: str | None) -> None:
             f"{'specify a table' if name is None else f'there is no table {name}'}; this site has {available}"
         )
     source = tables[name] if name else next(iter(tables.values()))
-    assert source.path is not None  # noqa: S101 - a table source always has a path
-    mapping = ColumnMapping(source)
-    with show_progress(f"reading {source.path.name}") as progress:
-        content, summaries = Table(source.path, mapping=mapping), {}
-        for index, column in enumerate(content.names):
-            progress.update("summarizing the columns", index, len(content.names))
-            summaries[column] = content.summary(column)
+    content = run_job(DescribeJob(source), LocalSite(file, config))
+
     headings = ("missing", "distinct", "min", "mean", "max")
     columns = table("column", *headings, right=headings)
-    days = []
-    for column in content.names:
-        summary, study_name = summaries[column], mapping.study_name(column)
-        days += [column] * summary.is_days
-        values = [_format_number(item) for item in (summary.minimum, summary.mean, summary.maximum) if item is not None]
-        display_name = escape_unprintable(column if study_name == column else f"{column} = {study_name}")
-        columns.add_row(Text(display_name), str(summary.missing), str(summary.distinct), *values)
-    click.echo(f"{source.path}: {content.num_rows} rows")
+    for column in content.columns:
+        display_name = column.name if column.study_name == column.name else f"{column.name} = {column.study_name}"
+        values = map(_format_number, column.statistics)
+        columns.add_row(Text(escape_unprintable(display_name)), str(column.missing), str(column.distinct), *values)
+    click.echo(f"{source.path}: {content.rows} rows")
     console().print(columns)
-    if days:
+    if days := [column.name for column in content.columns if column.is_days]:
         click.echo(f"in days (dates since 1970): {escape_unprintable(', '.join(days))}")
     if content.unreadable:
         click.echo(
             f"unsupported columns (neither text nor numeric): {escape_unprintable(', '.join(content.unreadable))}"
         )
     for warning in content.warnings:
-        click.echo(wrap_warning(warning_line(warning)))
+        click.echo(wrap_warning(warning_line(escape_unprintable(warning))))
 
 
 @data.command(short_help="Show column statistics pooled across all sites.")

@@ -6,9 +6,12 @@ import shlex
 import ssl
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 import click
 
+from appliance.cli.jobs.consent import digest_option
+from appliance.cli.jobs.local_site import LocalSite
 from appliance.cli.shared.model_options import check_overwrite
 from appliance.cli.shared.options import config_option
 from appliance.cli.shared.progress import show_progress
@@ -45,6 +48,7 @@ _TOTALS_WARNING = "They can have counts of 1, which describe single people. Do n
     type=click.Path(exists=True, file_okay=False, path_type=Path),
     help="With --recompute: the directory of the analysis's plug-in, which is then run.",
 )
+@digest_option
 def evidence(
     *,
     file: Path,
@@ -59,6 +63,7 @@ def evidence(
     totals: bool,
     recompute: bool,
     code: Path | None,
+    digest: str,
 ) -> None:
     """Export an evidence file: who approved STUDY, and which members signed each model version.
 
@@ -76,10 +81,15 @@ def evidence(
             raise click.UsageError("--recompute reads a file, so --out, --force and --totals have no effect")
         if not trust:
             raise click.UsageError("--recompute needs --trust with the cluster file, or with ca.pem and --founders")
-        _recompute(Path(study), list(trust), root, merge, code)
+        from appliance.cli.evidence_recompute import recompute_result  # noqa: PLC0415 - imports NumPy (slow)
+
+        fields = _read_verified(Path(study), list(trust), root, merge)
+        recompute_result(fields, code, LocalSite.find(file, is_required=False), digest)
         return
     if code:
         raise click.UsageError("--code needs --recompute")
+    if digest:
+        raise click.UsageError("--digest needs --recompute")
     config = load(file)
     if not founders and (allow_majority or (revoked and config.cluster.file is None)):
         raise click.UsageError("--revoked and --allow-majority need --founders")
@@ -104,18 +114,15 @@ def evidence(
         raise OperatorError(f"{path} failed verification: {error}") from None
 
 
-def _recompute(
-    path: Path, trust: list[Path], root: check.RootOfTrust, merge: tuple[Path, ...], code: Path | None
-) -> None:
-    from appliance.cli.evidence_recompute import recompute_result  # noqa: PLC0415 - imports NumPy (slow)
-
+def _read_verified(path: Path, trust: list[Path], root: check.RootOfTrust, merge: tuple[Path, ...]) -> dict[str, Any]:
+    """Print the report on a file, and return its fields."""
     try:
         lines = check.check(path, None, [], root=root if any(root) else None, trust=trust, merge=merge)
         fields = check.read_header(path)
     except check.VerificationError as error:
         raise OperatorError(f"{path} failed verification: {error}") from None
     click.echo("\n".join(lines))
-    recompute_result(fields, code)
+    return fields
 
 
 def _verify(path: Path, trust: list[Path], root: check.RootOfTrust, merge: tuple[Path, ...]) -> None:

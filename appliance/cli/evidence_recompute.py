@@ -8,17 +8,16 @@ import click
 import msgspec
 
 from appliance.analysis.result import decode_tables
-from appliance.analysis.run import begins_with, recompute
-from appliance.analysis.versions import VERSIONS
+from appliance.cli.jobs.local_site import LocalSite
+from appliance.cli.jobs.runner import run_job
+from appliance.cli.recompute_job import RecomputeJob
 from appliance.cli.shared.result_tables import print_tables
-from appliance.common.errors import OperatorError, RemoteError
+from appliance.common.errors import OperatorError
+from appliance.common.ids import compute_digest
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.bundle_files import read_bundle
 from appliance.protocol.settings import TaskSettings
-from appliance.protocol.transcript import Transcript
-from appliance.trainer import task_code
-from appliance.trainer.bundle_folder import code_folder
-from appliance.trainer.process.analysis_loader import load_analysis
+from appliance.trainer.task_code import resolve_factory
 
 
 class _Study(msgspec.Struct):
@@ -27,12 +26,13 @@ class _Study(msgspec.Struct):
     task: TaskSettings
 
 
-def recompute_result(evidence: dict[str, Any], code_dir: Path | None) -> None:
+def recompute_result(evidence: dict[str, Any], code_dir: Path | None, site: LocalSite, digest: str) -> None:
     """Print the result if it follows from the totals. Raises OperatorError otherwise.
 
     Args:
         evidence: the fields of a file that ``check`` has verified.
         code_dir: the directory in which the auditor supplies a plug-in. No other plug-in is imported.
+        site, digest: as for ``run_job``.
     """
     task = msgspec.json.decode(evidence["study"], type=_Study).task
     if "result" not in evidence:
@@ -43,19 +43,14 @@ def recompute_result(evidence: dict[str, Any], code_dir: Path | None) -> None:
         raise OperatorError("the file has no totals; ask a member to export it with --totals")
     if task.name != "statistics":
         _require_supplied(task, code_dir)
-    if task.bundle and code_dir is not None:
-        folder = code_folder(read_bundle(code_dir, task.bundle), task, code_dir)
-        code_dir = click.get_current_context().with_resource(folder)
-    # The first sum differs between the versions of statistics. Those of a plug-in only read the rows differently.
-    analyses = [
-        load_analysis(task, code_dir, version) for version in VERSIONS[: None if task.name == "statistics" else 1]
-    ]
-    try:
-        transcript = Transcript.decode(base64.b64decode(evidence["totals"]))
-        analysis = next((each for each in analyses if begins_with(each, task.options, transcript)), analyses[0])
-        result = recompute(analysis, task.options, transcript)
-    except (OperatorError, RemoteError) as error:
-        raise OperatorError(f"the result can't be recomputed: {error}; use the release that the sites ran") from None
+    job = RecomputeJob(
+        task=task,
+        study=compute_digest(evidence["study"].encode()),
+        bundle=read_bundle(code_dir, task.bundle) if task.bundle and code_dir else None,
+        code_dir=code_dir,
+        totals=base64.b64decode(evidence["totals"]),
+    )
+    result = run_job(job, site, digest=digest)
     if result != evidence["result"].encode():
         raise OperatorError("the totals give another result than the signed one; use the release that the sites ran")
     click.echo("recomputed: the totals give exactly the signed result\n")
@@ -71,7 +66,7 @@ def _require_supplied(task: TaskSettings, code_dir: Path | None) -> None:
         )
     if task.bundle:
         return  # it runs only from its own files
-    module = task_code.resolve_factory(task.name).partition(":")[0].partition(".")[0]
+    module = resolve_factory(task.name).partition(":")[0].partition(".")[0]
     sources = code_dir / f"{module}.py", code_dir / module / "__init__.py"
     if not (module.isidentifier() and any(source.is_file() for source in sources)):
         raise OperatorError(f"--code: {code_dir} has no module {escape_unprintable(module)}")

@@ -7,6 +7,7 @@ import click
 
 from appliance import __version__
 from appliance.cli.cpu_check import check_cpu
+from appliance.cli.shared.missing_modules import describe_missing_module
 from appliance.cli.shared.options import PROGRAM
 from appliance.cli.shared.stdout_errors import install_checked_stdout
 from appliance.common.errors import OperatorError
@@ -33,8 +34,6 @@ _COMMANDS = {
     "pki": "pki",
 }
 """Maps each command to its module, in the order shown by ``--help``."""
-_TRAINER_ONLY_MODULES = {"torch", "pyarrow", "dp_accounting", "scipy"}
-"""Modules that the p2pfl-node-core package does not include. Most commands don't need them."""
 
 
 class _LazyGroup(click.Group):
@@ -61,12 +60,9 @@ class _LazyGroup(click.Group):
         except OperatorError as error:
             raise click.ClickException(escape_unprintable(str(error))) from None
         except ModuleNotFoundError as import_error:
-            if import_error.name not in _TRAINER_ONLY_MODULES:
-                raise
-            raise click.ClickException(
-                f"this command needs {import_error.name}, which is not installed; install the package p2pfl-trainer, "
-                "or use a Python that has it (/etc/sysconfig/p2pfl-trainer)"
-            ) from None
+            if message := describe_missing_module(import_error):
+                raise click.ClickException(message) from None
+            raise
 
 
 @click.group(cls=_LazyGroup, context_settings={"help_option_names": ["-h", "--help"]})

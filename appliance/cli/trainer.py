@@ -10,10 +10,13 @@ import click
 
 from appliance.cli.shared import log_setup
 from appliance.common.clock import system_clock
+from appliance.common.errors import OperatorError
 from appliance.config.approvals import Approvals
 from appliance.config.config import DEFAULT_PATH, Config, load
 from appliance.protocol.study import Study
 from appliance.site.client import SOCKET
+from appliance.system.files import TRAINER_SERVICE_DIR
+from appliance.system.hidden_paths import explain_hidden_paths
 
 if TYPE_CHECKING:
     from appliance.trainer.process.analysis_session import AnalysisSession
@@ -76,6 +79,15 @@ def trainer(files: Sequence[Path], folder: Path | None, parent: int | None) -> N
 
 
 def _create_session(config: Config, folder: Path, study: Study, code_dir: Path | None) -> "Session | AnalysisSession":
+    try:
+        return _load_session(config, folder, study, code_dir)
+    except OperatorError as error:
+        if folder == TRAINER_SERVICE_DIR and "INVOCATION_ID" in os.environ:  # systemd has started it
+            error.args = (explain_hidden_paths(str(error), config.trainer_paths),)
+        raise
+
+
+def _load_session(config: Config, folder: Path, study: Study, code_dir: Path | None) -> "Session | AnalysisSession":
     from appliance.trainer.personalization.local_model import LocalModel  # noqa: PLC0415 - imports PyTorch (slow)
     from appliance.trainer.process.analysis_session import AnalysisSession  # noqa: PLC0415 - imports NumPy (slow)
     from appliance.trainer.process.study_session import Session, create_trainer  # noqa: PLC0415 - as above

@@ -9,3 +9,8 @@ def escape_unprintable(text: str) -> str:
     if text.isprintable():
         return text
     return "".join(char if char.isprintable() else char.encode("unicode_escape").decode() for char in text)
+
+
+def escape_lines(text: str) -> str:
+    """Like ``escape_unprintable``, but keep the line breaks."""
+    return "\n".join(map(escape_unprintable, text.split("\n")))

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Literal
 
 from appliance.common.errors import OperatorError
+from appliance.common.ids import Digest
 from appliance.protocol.settings import StudiesSettings
 from appliance.protocol.study import Study
 from appliance.system.files import fsync_directory, remove_durably, write_atomically
@@ -43,11 +44,15 @@ class Approvals:
 
     def has_file(self, study: Study) -> bool:
         """Return whether an operator has approved the study. False if this user can't tell."""
-        return os.access(self._path(study), os.F_OK)
+        return os.access(self._path(study.digest), os.F_OK)
+
+    def covers(self, study: Digest, *, has_bundle: bool) -> bool:
+        """Return whether the configuration or an operator has approved the study with this digest."""
+        return _accepts(self._settings, has_bundle=has_bundle) or self._path(study).is_file()
 
     def require(self, study: Study) -> None:
         """Raise OperatorError unless the study is approved with exactly these settings."""
-        if not self.is_automatic(study) and not self._path(study).is_file():
+        if not self.covers(study.digest, has_bundle=bool(study.task.bundle)):
             name = study.name
             raise OperatorError(
                 f"this site has not approved the study {name}; review it (p2pfl-node study show {name}), then "
@@ -62,13 +67,15 @@ class Approvals:
         with self._translate_os_errors():
             self._directory.mkdir(exist_ok=True)
             self._directory.chmod(0o755)  # readable by the trainer, regardless of the operator's umask
-            write_atomically(self._path(study), f"{study.name}, approved by {approved_by}, {now}\n".encode(), 0o644)
+            write_atomically(
+                self._path(study.digest), f"{study.name}, approved by {approved_by}, {now}\n".encode(), 0o644
+            )
 
     def remove(self, study: Study) -> None:
         """Revoke a study's approval, if it has one. Raises OperatorError."""
         with self._translate_os_errors():
-            if self._path(study).exists():
-                remove_durably(self._path(study))
+            if self._path(study.digest).exists():
+                remove_durably(self._path(study.digest))
             elif self._directory.is_dir():
                 fsync_directory(self._directory)  # an earlier removal may not have reached the disk
 
@@ -97,13 +104,17 @@ class Approvals:
                 f"{self._directory} can't be changed: {cause.strerror}{remedy * isinstance(cause, PermissionError)}"
             ) from None
 
-    def _path(self, study: Study) -> Path:
-        return self._directory / study.digest.removeprefix("sha256:")
+    def _path(self, study: Digest) -> Path:
+        return self._directory / study.removeprefix("sha256:")
 
 
 def is_automatic(study: Study, settings: StudiesSettings) -> bool:
     """Return whether these settings approve a study without an operator."""
-    return settings.accept == "all" and (settings.accept_code or not study.task.bundle)
+    return _accepts(settings, has_bundle=bool(study.task.bundle))
+
+
+def _accepts(settings: StudiesSettings, *, has_bundle: bool) -> bool:
+    return settings.accept == "all" and (settings.accept_code or not has_bundle)
 
 
 def current_user() -> str:

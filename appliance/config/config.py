@@ -94,6 +94,13 @@ class Config(Section, frozen=True):
         return tuple(sorted(name for name in self.cluster.members if name != self.node))
 
     @property
+    def trainer_paths(self) -> list[Path]:
+        """The data, the task code and the interpreter."""
+        paths = [path for data in self.data.values() for path in (data.path, data.held_out)]
+        paths += [self.studies.code, self.trainer.python]
+        return list(dict.fromkeys(path for path in paths if path is not None))
+
+    @property
     def max_model_bytes(self) -> int | None:
         """The operator's size limit for models and messages; None if there is none."""
         return None if self.envelopes.max_message_mib is None else self.envelopes.max_message_mib * 2**20

@@ -20,6 +20,10 @@ from appliance.common.errors import DiskFullError, StateError
 from appliance.common.sizes import RESERVED_BYTES, format_size
 from appliance.common.zero_copy import BytesLike
 
+TRAINER_SERVICE_DIR = Path("/var/lib/p2pfl-trainer")
+_TEMPORARY_NAME = f".*.{'[a-z0-9_]' * 8}.tmp"
+"""Matches only the names that ``write_atomically`` gives, because a site may keep files in the same directory."""
+
 
 def write_atomically(
     path: Path, content: bytes | Iterable[BytesLike], mode: int = 0o600, *, overwrite: bool = True, chown: bool = True
@@ -150,7 +154,7 @@ def prepare_directory(directory: Path) -> None:
         if not directory.is_dir():
             directory.mkdir(mode=0o700, parents=True)
             fsync_directory(directory.parent)
-        for leftover in directory.glob(".*.tmp"):
+        for leftover in directory.glob(_TEMPORARY_NAME):
             leftover.unlink()
 
 
@@ -180,6 +184,8 @@ _REMEDIES = {
 def state_error(verb: str, path: Path, error: OSError) -> StateError:
     """Convert an OSError to a StateError that names the operation, the path and the remedy."""
     remedy = _REMEDIES.get(error.errno or 0, f"system error: {error.strerror or error}")
+    if isinstance(error, PermissionError) and Path(path).is_relative_to(TRAINER_SERVICE_DIR):
+        remedy = "permission denied; only the user p2pfl-trainer may own it, so run commands that read it with sudo"
     error_type = DiskFullError if DiskFullError.is_cause_of(error) else StateError
     return error_type(f"can't {verb} {path}: {remedy}")
 

@@ -3,9 +3,7 @@
 import contextlib
 import os
 import re
-import secrets
-import stat
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from itertools import chain
 from pathlib import Path
 
@@ -16,7 +14,7 @@ import pyarrow.parquet
 
 from appliance.common.errors import OperatorError, StateError
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.system.files import replace_durably
+from appliance.system.output_files import replacing
 from appliance.tables.column_types import is_number, is_text, readable_text
 from appliance.tables.csv_reader import CsvFile
 from appliance.tables.excel_writer import write_workbook
@@ -62,7 +60,7 @@ def write_table(table: Table, target: Path, extra_columns: Mapping[str, pa.Array
     if suffix != ".parquet" and isinstance(file, ParquetFile | ParquetFolder):
         _refuse_periods(file)
     try:
-        with _replacing(target) as path:
+        with replacing(target) as path:
             if suffix == ".parquet":
                 _write_parquet(file, extra, path)
             elif suffix == ".xlsx":
@@ -95,26 +93,6 @@ def _suffixes(path: Path) -> tuple[str, str | None]:
     """Return the suffix that names a file's format, and its compression."""
     compression = _COMPRESSIONS.get(path.suffix.lower())
     return (Path(path.stem) if compression else path).suffix.lower(), compression
-
-
-@contextlib.contextmanager
-def _replacing(target: Path) -> Iterator[Path]:
-    """Yield a path to write to. ``target`` gets its content only once that is complete."""
-    if target.exists() and not target.is_file():  # a pipe or a device
-        yield target
-        return
-    target = target.resolve()
-    temporary = target.with_name(f".{secrets.token_hex(8)}.tmp")
-    temporary.touch(exist_ok=False)
-    try:
-        if target.exists():
-            temporary.chmod(stat.S_IMODE(target.stat().st_mode))
-        yield temporary
-        with temporary.open("rb") as file:
-            os.fsync(file.fileno())
-        replace_durably(temporary, target)
-    finally:
-        temporary.unlink(missing_ok=True)
 
 
 def _write_parquet(file: TableFile, extra: pa.Table, path: Path) -> None:

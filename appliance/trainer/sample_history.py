@@ -5,6 +5,7 @@ trained-samples/START_ID        the keys of the samples that trained in that sta
 """
 
 import logging
+import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import TypeVar
@@ -22,7 +23,7 @@ from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
 from appliance.site.work_orders import UNKNOWN_ORIGIN, WorkOrder, start_id
 from appliance.system.checksummed import read_or_default, write_checksummed
-from appliance.system.files import prepare_directory, remove_durably
+from appliance.system.files import prepare_directory, remove_durably, state_errors
 from appliance.tables.report_lines import warning_line
 from appliance.trainer.evaluation import MIN_VALIDATION_SAMPLES
 from appliance.trainer.sample_datasets import Batch, Rows, Samples, Stored
@@ -34,6 +35,7 @@ TRAINED_SAMPLES_DIR = "trained-samples"
 MAX_FILES, MAX_BYTES = 2000, 2**30
 """Beyond these, the oldest files are removed."""
 
+_FILE_NAME = re.compile(r"[0-9a-f]{64}(-[0-9.]+)?")
 _MAGIC = b"p2pfl-node trained samples 1\n"
 _CHANGED = "training rows were edited or removed since, and an edited row is not recognized"
 T = TypeVar("T")
@@ -180,7 +182,12 @@ class SampleHistory:
     def _find_records(self, origins: Mapping[str, bool]) -> tuple[list[_Record], str]:
         """Return the records of these studies, and why they may be incomplete, or ""."""
         # The names come from the node, so they may only select existing files.
-        names = {path.name for path in self._directory.glob("*-*")} & origins.keys()
+        with state_errors("read", self._directory):
+            try:
+                stored = {path.name for path in self._directory.iterdir()}
+            except FileNotFoundError:
+                stored = set()
+        names = {name for name in stored & origins.keys() if "-" in name}
         records = {name: record for name in names if (record := self._read(name, _Record))}
         lacking = {name for name, has_trained in origins.items() if has_trained} - records.keys()
         if UNKNOWN_ORIGIN in lacking:
@@ -194,8 +201,9 @@ class SampleHistory:
     def _write(self, name: str, content: Struct) -> None:
         prepare_directory(self._directory)
         write_checksummed(self._directory / name, _MAGIC, msgspec.msgpack.encode(content))
+        records = [path for path in self._directory.iterdir() if _FILE_NAME.fullmatch(path.name)]
         size = 0
-        for count, path in enumerate(sorted(self._directory.iterdir(), key=lambda each: -each.stat().st_mtime), 1):
+        for count, path in enumerate(sorted(records, key=lambda each: -each.stat().st_mtime), 1):
             size += path.stat().st_size
             if (count > MAX_FILES or size > MAX_BYTES) and path.name != name:
                 remove_durably(path)

@@ -3,34 +3,28 @@
 That may be a site's own (``P2PFL_PYTHON``), so this module imports only the libraries that the trainer needs.
 """
 
-import contextlib
-import os
-import re
-import subprocess
-import sys
 import tempfile
 from collections.abc import Iterable
 from pathlib import Path
+from typing import Any, ClassVar
 
-import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
-import appliance
 from appliance.aggregation.column_statistics import columns_to_report
+from appliance.cli.jobs.job import Caller, Code, Job
+from appliance.cli.jobs.site_python import trainer_python
 from appliance.cli.shared.model_options import trainer_dir
 from appliance.cli.shared.row_counts import no_metrics_warning, rounding_report, wrap_warning
 from appliance.cli.shared.task_errors import task_errors
-from appliance.common.errors import ApplianceError, OperatorError, StateError
+from appliance.common.errors import OperatorError, StateError
 from appliance.common.ids import compute_digest
 from appliance.config.config import Config
-from appliance.config.toml import read_config_text
 from appliance.federation.secagg.encoding import incompressible_bytes
+from appliance.protocol.bundle import Bundle
 from appliance.protocol.study import InitialModel, Study
-from appliance.site.client import INSTALLED
-from appliance.trainer.privacy.restore_record import RECORD_NAME
+from appliance.trainer.bundle_folder import code_folder
 from appliance.trainer.task_code import CodeMismatchError
-
-TRAINER_ENVIRONMENT = Path("/etc/sysconfig/p2pfl-trainer")
 
 
 class DryRun(Struct, frozen=True):
@@ -45,51 +39,58 @@ class DryRun(Struct, frozen=True):
     exact_bytes: int = 0
 
 
-class _Failure(Struct, frozen=True):
-    reason: str
-    is_code_mismatch: bool
+class DryRunJob(Job[DryRun], frozen=True):
+    """Tries a study on this site's data, without leaving files behind.
 
+    Attributes:
+        repin_hint: the remedy if the code is not the one that the study pins.
+    """
 
-def trainer_python(config: Config) -> str:
-    """Return ``P2PFL_PYTHON`` from the environment, or else as the installed trainer service has it; or ""."""
-    if "P2PFL_PYTHON" in os.environ or config.state != INSTALLED or not TRAINER_ENVIRONMENT.exists():
-        return os.environ.get("P2PFL_PYTHON", "")
-    values = re.findall(r"(?m)^\s*P2PFL_PYTHON\s*=(.*)", read_config_text(TRAINER_ENVIRONMENT))
-    return values[-1].strip().strip("\"'") if values else ""
+    result_type: ClassVar[Any] = DryRun
 
+    config: Config
+    study: Study
+    bundle: Bundle | None = None
+    initial: bytes | None = None
+    repin_hint: str = ""
 
-def dry_run(config: Config, study: Study, initial: bytes | None, python: str = "") -> DryRun:
-    """Try a study on this site's data, in another Python if one is given. Raises OperatorError."""
-    if not python:
-        return _run_training(config, study, initial) if study.kind.has_model else _run_analysis(config, study)
-    with tempfile.TemporaryDirectory(prefix="p2pfl-node.check.") as directory:
-        for package in ("appliance", "p2pfl_node"):  # without the libraries, which are compiled for this Python
-            Path(directory, package).symlink_to(Path(appliance.__file__).parents[1] / package)
-        request, response = Path(directory, "request"), Path(directory, "response")
-        request.write_bytes(msgspec.msgpack.encode((config, study, initial), enc_hook=str))
-        command, environment = [python, "-P", "-m", __name__, directory], {**os.environ, "PYTHONPATH": directory}
+    @property
+    def code(self) -> Code | None:
+        return Code.of_study(self.study)
+
+    @property
+    def needs_site_python(self) -> bool:
+        return not self.study.task.is_script  # a program is started in it, by a process with the node's libraries
+
+    @property
+    def activity(self) -> str:
+        if not self.study.kind.has_model:
+            return "loading the data, and running the analysis"
+        return f"loading the data, and training {'for one round' if self.study.task.is_script else 'on one batch'}"
+
+    def run(self, _: Caller) -> DryRun:
+        if self.bundle is not None and self.study.task.is_script:
+            from appliance.cli.check.program import dry_run_program  # noqa: PLC0415 - only programs need a site API
+
+            return dry_run_program(self.config, self.study, self.bundle, self.initial)
+
         try:
-            process = subprocess.run(command, env=environment, stderr=subprocess.PIPE, check=False)  # noqa: S603 - the operator's own Python
-        except OSError as error:
-            raise OperatorError(f"P2PFL_PYTHON: {python} can't be run ({error.strerror})") from None
-        if not response.exists():
-            last_line = process.stderr.decode(errors="replace").strip().rpartition("\n")[2]
-            raise OperatorError(f"P2PFL_PYTHON: {python} has exited with status {process.returncode}: {last_line}")
-        sys.stderr.write(process.stderr.decode(errors="replace"))
-        result, failure = msgspec.msgpack.decode(response.read_bytes(), type=tuple[DryRun, _Failure | None])
-    if failure is not None:
-        raise (CodeMismatchError if failure.is_code_mismatch else OperatorError)(failure.reason)
-    return DryRun("\n".join([*report_rows("python", [python]), result.report]), result.model, result.exact_bytes)
+            result = self._run_task()
+        except CodeMismatchError as error:
+            if not self.repin_hint:
+                raise
+            raise OperatorError(f"{error}; {self.repin_hint}") from None
 
+        if python := trainer_python(self.config):
+            return replace(result, report="\n".join([*report_rows("python", [python]), result.report]))
+        return result
 
-def _serve(directory: Path) -> None:
-    content, result, failure = (directory / "request").read_bytes(), DryRun(""), None
-    request = msgspec.msgpack.decode(content, type=tuple[Config, Study, bytes | None], dec_hook=lambda kind, x: kind(x))
-    try:
-        result = dry_run(*request)
-    except ApplianceError as error:
-        failure = _Failure(str(error), isinstance(error, CodeMismatchError))
-    (directory / "response").write_bytes(msgspec.msgpack.encode((result, failure)))
+    def _run_task(self) -> DryRun:
+        with code_folder(self.bundle, self.study.task, self.config.studies.code) as folder:
+            config = replace(self.config, studies=replace(self.config.studies, code=folder))
+            if self.study.kind.has_model:
+                return _run_training(config, self.study, self.initial)
+            return _run_analysis(config, self.study)
 
 
 def _run_analysis(config: Config, study: Study) -> DryRun:
@@ -101,6 +102,7 @@ def _run_analysis(config: Config, study: Study) -> DryRun:
 
 def _run_training(config: Config, study: Study, initial: bytes | None) -> DryRun:
     from appliance.trainer.evaluation import MIN_VALIDATION_SAMPLES  # noqa: PLC0415 - imports PyTorch (slow)
+    from appliance.trainer.privacy.ledger import copy_ledgers  # noqa: PLC0415 - imports NumPy (slow)
     from appliance.trainer.process.study_session import create_trainer  # noqa: PLC0415 - imports PyTorch (slow)
 
     code_dir = config.studies.code
@@ -109,7 +111,8 @@ def _run_training(config: Config, study: Study, initial: bytes | None) -> DryRun
         task_errors(f"the task {study.task.name} fails with this site's data", code_dir),
     ):
         try:
-            _copy_privacy_ledger(config, study, Path(cache))
+            if study.privacy.epsilon is not None:
+                copy_ledgers(trainer_dir(config) / "privacy", Path(cache, "privacy"))
             trainer = create_trainer(
                 study, config.data, config.trainer, Path(cache), code_dir, node=config.node, strict=True
             )
@@ -128,19 +131,5 @@ def _run_training(config: Config, study: Study, initial: bytes | None) -> DryRun
             raise OperatorError(str(error.for_original(f"{trainer_dir(config)}/privacy", f"{cache}/privacy"))) from None
 
 
-def _copy_privacy_ledger(config: Config, study: Study, directory: Path) -> None:
-    """Let a dry run see the budget that is spent, without charging the ledger."""
-    names = () if study.privacy.epsilon is None else (f"{study.task.data}.json", RECORD_NAME)
-    for name in (Path("privacy", each) for each in names):
-        with contextlib.suppress(FileNotFoundError, PermissionError):
-            content = (trainer_dir(config) / name).read_bytes()
-            (directory / name).parent.mkdir(exist_ok=True)
-            (directory / name).write_bytes(content)
-
-
 def report_rows(heading: str, lines: Iterable[str]) -> list[str]:
     return [f"  {'' if index else heading:12}{wrap_warning(text, ' ' * 14)}" for index, text in enumerate(lines)]
-
-
-if __name__ == "__main__":
-    _serve(Path(sys.argv[1]))

@@ -4,7 +4,8 @@ import tempfile
 from pathlib import Path
 
 from appliance.aggregation.model_description import with_weights_of
-from appliance.cli.check.dry_run import DryRun, report_rows, trainer_python
+from appliance.cli.check.dry_run import DryRun, report_rows
+from appliance.cli.jobs.site_python import trainer_python
 from appliance.common.ids import compute_digest
 from appliance.common.sizes import format_size
 from appliance.common.text_sanitizing import escape_unprintable

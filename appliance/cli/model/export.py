@@ -1,34 +1,25 @@
 """``p2pfl-node model export``: writes a committed model to a file."""
 
 import textwrap
-from collections.abc import Callable
 from pathlib import Path
-from typing import NamedTuple
 
 import click
 
+from appliance.cli.jobs.consent import digest_option
+from appliance.cli.jobs.local_site import LocalSite
+from appliance.cli.jobs.runner import require_trusted_output, run_job
 from appliance.cli.model.adapter_files import CONFIG_FILE, WEIGHTS_FILE
 from appliance.cli.model.export_formats import Export
+from appliance.cli.model.export_job import Converted, ExportJob
 from appliance.cli.shared.model_options import VERSION, check_overwrite, model_api, study_option
 from appliance.cli.shared.options import config_option
 from appliance.cli.shared.progress import show_progress
-from appliance.cli.shared.service_user import TRAINER_USER, run_as_service
 from appliance.common.errors import OperatorError
 from appliance.common.ids import StudyName, Version
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.config.approvals import Approvals
-from appliance.config.config import Config, load
-from appliance.protocol.bundle import Bundle
-from appliance.sdk.client import NodeApi
+from appliance.config.config import load
 from appliance.sdk.model_versions import describe_version
-from appliance.sdk.views.studies import StudyDetails
 from appliance.system.files import state_errors, write_atomically
-
-
-class _Converted(NamedTuple):
-    content: bytes | dict[str, bytes]
-    metadata: bytes
-    notes: list[str]
 
 
 @click.command(short_help="Export a model version to a file.")
@@ -58,6 +49,7 @@ class _Converted(NamedTuple):
 @click.option("--own", is_flag=True, help="Export the personalized model, with this site's local model or layers.")
 @click.option("--force", is_flag=True, help="Overwrite existing files.")
 @study_option
+@digest_option
 def export(
     file: Path,
     version: Version | str,
@@ -69,10 +61,12 @@ def export(
     complete: bool,
     own: bool,
     force: bool,
+    digest: str,
 ) -> None:
     """Export model VERSION (a number, best or latest) to a file, with its lineage entry as metadata.
 
-    The model is verified against its digest.
+    The model is verified against its digest. Formats that need the task's network run the study's code, and so
+    need this site's consent if that is another member's.
     """
     if complete and form != "safetensors":
         raise OperatorError("--complete applies only to --format safetensors")
@@ -88,44 +82,46 @@ def export(
     with show_progress(f"reading {description}"):
         model, details = api.model(entry), api.study(entry.study, archived=True)
     settings = details.study
-    job = Export(config, settings, entry, model, form, own, _approved_bundle(file, config, api, details))
+    conversion = Export(config=config, study=settings, entry=entry, model=model, form=form, own=own)
 
-    def convert() -> _Converted:
-        with show_progress(f"converting {description}"), job.cleanup:
-            return _Converted(*job.convert(complete=complete, adapter_config=adapter_config), job.notes)
+    if conversion.needs_task(complete=complete, adapter_config=adapter_config):
+        job = ExportJob(
+            config=config,
+            study=settings,
+            entry=entry,
+            model=model,
+            form=form,
+            own=own,
+            complete=complete,
+            adapter_config=adapter_config,
+            bundle=api.bundle(settings.task.bundle) if settings.task.bundle else None,
+        )
+        converted = run_job(job, LocalSite(file, config), digest=digest)
+    else:
+        with show_progress(f"converting {description}"):
+            content = conversion.convert(complete=complete, adapter_config=adapter_config)
+        converted = Converted(content=content, notes=conversion.notes)
 
-    # Another site's code must not run as root, beside the node's keys.
-    is_foreign = settings.task.bundle and not settings.task.is_script
-    content, metadata, notes = run_as_service(TRAINER_USER, config if is_foreign else None, convert, _Converted)
+    files = _assign_paths(converted.content, targets)
+    metadata = conversion.metadata(converted.content, converted.torch_version)
+    require_trusted_output(out)
     with show_progress(f"writing {out.name}"):
-        if isinstance(content, dict):
+        if form == "peft":
             with state_errors("create", out):
                 out.mkdir(exist_ok=True)
-        files = {out / name: each for name, each in content.items()} if isinstance(content, dict) else {out: content}
         for path, written in {**files, metadata_file: metadata + b"\n"}.items():
             write_atomically(path, written, 0o644, overwrite=force)
             if path.read_bytes() != written:
                 raise OperatorError(f"{path} differs from what was written to it; check the disk")
     click.echo(f"{out}: {description}, {form}, {sum(map(len, files.values()))} bytes; {metadata_file}: metadata")
-    for note in notes:
+    for note in converted.notes:
         click.echo(textwrap.fill(escape_unprintable(note), 80, break_on_hyphens=False), err=True)
 
 
-def _approved_bundle(file: Path, config: Config, api: NodeApi, details: StudyDetails) -> Callable[[], Bundle | None]:
-    """Read a task's bundle. The result raises OperatorError if this site may not run it: most formats don't need to."""
-    study = details.study
-    try:
-        if study.task.bundle and not study.task.is_script:
-            if config.node in details.refused_by:
-                raise OperatorError(f"this site has refused the study {study.name}")
-            Approvals.of_node(file, config.studies).require(study)
-            bundle = api.bundle(study.task.bundle)
-            return lambda: bundle
-    except OperatorError as error:
-        problem = f"this format runs the study's code, but {error}"
-
-        def refuse() -> None:
-            raise OperatorError(problem)
-
-        return refuse
-    return lambda: None
+def _assign_paths(content: bytes | dict[str, bytes], targets: list[Path]) -> dict[Path, bytes]:
+    """Return the content of each target. Raises OperatorError if the study's code has returned other files."""
+    if len(targets) == 1 and not isinstance(content, dict):
+        return {targets[0]: content}
+    if len(targets) > 1 and isinstance(content, dict) and content.keys() == {path.name for path in targets}:
+        return {path: content[path.name] for path in targets}
+    raise OperatorError("the study's code has returned other files than this format has; nothing was written")

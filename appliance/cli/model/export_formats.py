@@ -1,7 +1,6 @@
 """Converts a committed model to each format of ``model export``. Only some formats need PyTorch and the task."""
 # ruff: noqa: PLC0415 - the trainer's modules import PyTorch
 
-import contextlib
 import functools
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -23,16 +22,14 @@ from appliance.config.config import Config
 from appliance.config.exported_model import converted_metadata
 from appliance.config.initial_schema import model_schema
 from appliance.config.tabular_options import parse_options
-from appliance.protocol.bundle import Bundle
 from appliance.protocol.study import Study
 from appliance.sdk.views.models import LineageEntry
-from appliance.tables.read_mode import read_mode
-from appliance.trainer.bundle_folder import code_folder
 
 if TYPE_CHECKING:
     from appliance.trainer.local_layer_store import LocalLayerStore
     from appliance.trainer.task import Task
 
+PROGRAM_FORMATS = ("torch", "onnx")
 METADATA_FILE = "p2pfl-node.json"
 """Name of the metadata inside a .pt2 archive or an ONNX model. Every export also writes the metadata to FILE.json."""
 _LOCAL_MODEL_WARNING = (
@@ -49,9 +46,8 @@ class Export:
 
     Attributes:
         own: whether to include this site's local model or local layers.
-        bundle: returns the study's code, if it has any.
+        load_task: creates the study's task. Only an ``ExportJob`` can.
         notes: what the operator must know to use the result.
-        cleanup: removes the unpacked bundle.
     """
 
     config: Config
@@ -60,26 +56,46 @@ class Export:
     model: bytes
     form: str
     own: bool
-    bundle: Callable[[], Bundle | None] = lambda: None
+    load_task: "Callable[[], Task] | None" = None
     notes: list[str] = field(default_factory=list)
-    cleanup: contextlib.ExitStack = field(default_factory=contextlib.ExitStack)
 
-    def convert(self, *, complete: bool, adapter_config: Path | None) -> tuple[bytes | dict[str, bytes], bytes]:
-        """Return the file, or a directory's files by name, and the metadata."""
+    def needs_task(self, *, complete: bool, adapter_config: Path | None) -> bool:
+        """Return whether ``convert`` creates the task, which reads the data and may run the study's code."""
+        if self.study.task.is_script or self.form in ("committed", "lightgbm"):
+            return False
+        if self.form in PROGRAM_FORMATS:
+            return True
+        if self._is_complete:
+            return False
+        if self.form == "peft":
+            return self.own or not self._is_program_adapter(adapter_config)
+        return self.own or complete
+
+    def convert(self, *, complete: bool, adapter_config: Path | None) -> bytes | dict[str, bytes]:
+        """Return the file, or a directory's files by name."""
         if self.own and self._schema and self._schema.label and not self._schema.classes:
             raise OperatorError("a regression has no personalized model; remove --own")
-        if self.form in ("torch", "onnx"):
+        if self.form in PROGRAM_FORMATS:
             return self._program()
         if self.own and (self.form in ("committed", "lightgbm") or self._is_complete or not self._task.local_layers):
             raise OperatorError(_OWN_NEEDS_PROGRAM)
         if self.form == "lightgbm":
-            return self._lightgbm(), self._metadata(task=self.study.task)
+            return self._lightgbm()
         if self.form == "peft":
-            return self._adapter(adapter_config), self._metadata(task=self.study.task)
+            return self._adapter(adapter_config)
         content = self.model if self.form == "committed" else self._weights(complete=complete or self.own)
         if content is not self.model:
             self.notes.append("For the evidence check, export the signed bytes with --format committed.")
-        return content, self._metadata(file_digest=compute_digest(content))
+        return content
+
+    def metadata(self, content: bytes | dict[str, bytes], torch_version: str) -> bytes:
+        """Return the metadata of what ``convert`` has returned."""
+        if self.form in PROGRAM_FORMATS:
+            # Exported programs are not guaranteed to load in another version of PyTorch.
+            return self._metadata(task=self.study.task, torch=torch_version)
+        if self.form == "lightgbm" or isinstance(content, dict):
+            return self._metadata(task=self.study.task)
+        return self._metadata(file_digest=compute_digest(content))
 
     def _weights(self, *, complete: bool) -> bytes:
         """Return a file for ``load_state_dict``: the committed bytes, if they need no change."""
@@ -127,9 +143,12 @@ class Export:
             raise OperatorError(f"version {self.entry.version} has no finished tree; export a later one")
         return to_lightgbm(forest, [*self._schema.numbers, *self._schema.categories])
 
-    def _adapter(self, config_file: Path | None) -> dict[str, bytes]:
+    def _is_program_adapter(self, config_file: Path | None) -> bool:
         # Programs may also train a study that names a task, at sites without the built-in trainer.
-        if self._is_complete or config_file or CONFIG_KEY in read_metadata(self.model):
+        return self._is_complete or config_file is not None or CONFIG_KEY in read_metadata(self.model)
+
+    def _adapter(self, config_file: Path | None) -> dict[str, bytes]:
+        if self._is_program_adapter(config_file):
             return adapter_files(*program_adapter(self.model, config_file), self.study.task.options)
         task = self._task
         from appliance.trainer.export import load_network
@@ -138,7 +157,7 @@ class Export:
         network = load_network(task, self.model, self.study.training.seed, self._layer_store)
         return adapter_files(*export_adapter(task, network), self.study.task.options)
 
-    def _program(self) -> tuple[bytes, bytes]:
+    def _program(self) -> bytes:
         from appliance.trainer.export import TORCH_VERSION, export_program, load_predictor
         from appliance.trainer.export_onnx import export_onnx, require_onnx
         from appliance.trainer.personalization.ensemble import load_personalized
@@ -150,8 +169,7 @@ class Export:
                 raise OperatorError("a study's boosted trees can't be exported to ONNX; use --format lightgbm or torch")
             require_onnx()
         study, task, layers = self.study, self._task, self._layer_store
-        # Record the PyTorch version: exported programs are not guaranteed to load in another one.
-        metadata = self._metadata(task=study.task, torch=TORCH_VERSION)
+        metadata = self.metadata(b"", TORCH_VERSION)
         personalized = None
         if self.own and not layers:
             personalized = load_personalized(trainer_dir(self.config), self.entry.study, self.entry.digest, task)
@@ -159,9 +177,9 @@ class Export:
         model, files = recalibrate(self.model, self.entry.metrics), {METADATA_FILE: metadata.decode()}
         seed = study.training.seed
         if self.form == "torch":
-            return export_program(task, model, files, seed, personalized, layer_store=layers, load=load), metadata
+            return export_program(task, model, files, seed, personalized, layer_store=layers, load=load)
         predictor = load_predictor(task, model, seed, personalized, layer_store=layers, load=load)
-        return export_onnx(task, predictor, files), metadata
+        return export_onnx(task, predictor, files)
 
     @property
     def _is_complete(self) -> bool:
@@ -173,17 +191,10 @@ class Export:
 
     @functools.cached_property
     def _task(self) -> "Task":
-        settings, config = self.study.task, self.config
-        if settings.is_script:
+        if self.study.task.is_script:
             raise OperatorError("only the sites' own program has this study's network; use --format safetensors")
-        if settings.data not in config.data:
-            raise OperatorError(f"this site has no dataset {settings.data}, which is needed to create the task")
-        from appliance.trainer import task_loader
-
-        data, mode = config.data[settings.data], read_mode(self.study)
-        code = self.cleanup.enter_context(code_folder(self.bundle(), settings, config.studies.code))
-        cache = code.parent / "data" if code and settings.bundle else config.state / "data"
-        task = task_loader.load(settings, data, cache, code, mode)
+        assert self.load_task is not None, "see needs_task"  # noqa: S101 - otherwise a bug
+        task = self.load_task()
         if difference := find_schema_difference(self._schema or Schema(), task.model_schema()):
             raise OperatorError(f"this site's task no longer matches the model: {difference}")
         return task

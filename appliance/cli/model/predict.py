@@ -1,28 +1,26 @@
 """``p2pfl-node model predict``: batch prediction for a table or a directory of images."""
 
 import math
-from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
-from appliance.cli.shared.model_options import VERSION, check_overwrite, model_api, study_option, trainer_dir
+from appliance.cli.jobs.local_site import LocalSite
+from appliance.cli.jobs.runner import run_job
+from appliance.cli.model.predict_job import PredictJob
+from appliance.cli.shared.model_options import VERSION, check_overwrite, model_api, study_option
 from appliance.cli.shared.options import config_option
 from appliance.cli.shared.progress import show_progress
 from appliance.cli.shared.row_counts import wrap_warning
 from appliance.common.errors import OperatorError
 from appliance.common.ids import StudyName, Version
-from appliance.common.text_sanitizing import escape_unprintable
-from appliance.config.config import Config, load
+from appliance.common.text_sanitizing import escape_lines, escape_unprintable
+from appliance.config.config import load
 from appliance.protocol.settings import IMAGE_TASK
+from appliance.protocol.study import Study
 from appliance.sdk.model_versions import describe_version
 from appliance.sdk.views.models import LineageEntry
-from appliance.tables.read_mode import read_mode
-from appliance.tables.report_lines import WarningLine, warning_line
-
-if TYPE_CHECKING:  # imports PyTorch (slow)
-    from appliance.trainer.personalization.ensemble import PersonalizedModel
+from appliance.tables.report_lines import warning_line
 
 _MIN_COVERAGE, _MAX_COVERAGE = 0.75, 0.85
 
@@ -65,71 +63,56 @@ def predict(
     if threshold is not None and math.isnan(threshold):
         raise click.BadParameter("nan is not a probability.", param_hint="--threshold")
     check_overwrite(out, force=force)
-    lines: list[str] = []
-    with show_progress("loading PyTorch") as progress:
-        from appliance.tables.table_writer import check_target  # noqa: PLC0415 - needs PyArrow
-        from appliance.trainer.sample_history import SampleHistory  # noqa: PLC0415 - imports PyTorch (slow)
-        from appliance.trainer.tabular.calibration import recalibrate  # noqa: PLC0415 - imports PyTorch (slow)
-        from appliance.trainer.tabular.predict import predict as predict_table  # noqa: PLC0415 - imports PyTorch (slow)
+    from appliance.tables.table_writer import check_target  # noqa: PLC0415 - needs PyArrow
 
-        check_target(table, out)
-        config = load(file)
-        api = model_api(config, study)
-        entry = api.lineage_entry(version, study)
-        progress.update(f"reading {describe_version(version, entry)}", 1, 3)
-        details = api.study(entry.study, archived=True)
-        settings = details.study
-        task = settings.task
-        if task.name not in {"tabular", IMAGE_TASK}:
-            raise OperatorError(
-                f"the study {entry.study} does not use tabular data or the built-in task for images; export its model "
-                "instead"
-            )
-        personalized, model_description = (
-            _load_personalized_model(config, entry) if "classes" in task.options and not common else (None, "")
+    check_target(table, out)
+    config = load(file)
+    api = model_api(config, study)
+    entry = api.lineage_entry(version, study)
+    details = api.study(entry.study, archived=True)
+    if details.study.task.name not in {"tabular", IMAGE_TASK} or not details.study.task.is_built_in:
+        raise OperatorError(
+            f"the study {entry.study} does not use tabular data or the built-in task for images; export its model "
+            "instead"
         )
-        is_calibrated = settings.has_trees or (task.options.get("calibrate") and settings.privacy.epsilon is None)
-        if "classes" not in task.options and not is_calibrated:
-            text = "the interval may be far from 80 %: its calibration needs task.options.calibrate, and no epsilon"
-            lines.append(warning_line(text))
-        elif (coverage := entry.metrics.own.get("share in range") if entry.metrics else None) is not None and (
-            coverage > _MAX_COVERAGE or (settings.has_trees and coverage < _MIN_COVERAGE)  # a network's is widened
-        ):
-            lines.append(warning_line(f"the interval covers {100 * coverage:.0f} % of the validation rows, not 80 %"))
-        content = recalibrate(api.model(entry), entry.metrics)
-        progress.update(f"predicting the rows of {table.name}", 2, 3)
-        if task.name == IMAGE_TASK:
-            from appliance.trainer.images.predict import predict_images  # noqa: PLC0415 - imports PyTorch (slow)
+    description = describe_version(version, entry)
+    with show_progress(f"reading {description}"):
+        model = api.model(entry)
 
-            write = partial(predict_images, settings, code_dir=config.studies.code)
-        else:
-            write = partial(predict_table, task.options, mode=read_mode(settings, strict=True))
-        data = config.data.get(task.data)
-        history = SampleHistory(trainer_dir(config), settings)
-        rows, summary = write(
-            content,
-            table,
-            out,
-            data,
-            personalized=personalized,
-            threshold=threshold,
-            report=lines.append,
-            find_trained=partial(history.find_trained, details.at, table),
-        )
-    click.echo(f"{out}: {rows} rows{f', by {describe_version(version, entry)}' if isinstance(version, str) else ''}")
-    for name, value in summary.items():
+    job = PredictJob(
+        config=config,
+        study=details.study,
+        started_at=details.at,
+        entry=entry,
+        model=model,
+        source=table,
+        target=out,
+        threshold=threshold,
+        is_personalized=not common,
+    )
+    result = run_job(job, LocalSite(file, config))
+
+    click.echo(f"{out}: {result.rows} rows{f', by {description}' if isinstance(version, str) else ''}")
+    for name, value in result.summary.items():
         click.echo(f"{value:8.15g} {escape_unprintable(name)}")
-    for line in lines:
-        click.echo(wrap_warning(line), err=isinstance(line, WarningLine))
-    if model_description:
-        click.echo(f"predicted by {model_description}")
+    if warning := _interval_warning(details.study, entry):
+        click.echo(wrap_warning(warning_line(warning)), err=True)
+    for line in result.lines:
+        click.echo(escape_lines(line.text), err=line.is_warning)
+    if result.predictor:
+        click.echo(f"predicted by {escape_unprintable(result.predictor)}")
 
 
-def _load_personalized_model(config: Config, entry: LineageEntry) -> tuple["PersonalizedModel | None", str]:
-    """Return this site's personalized model for a global model, if any, and a description of the model in use."""
-    from appliance.trainer.personalization.ensemble import load_personalized  # noqa: PLC0415 - imports PyTorch (slow)
+def _interval_warning(study: Study, entry: LineageEntry) -> str:
+    """Return a warning if a regression's prediction interval may not cover 80 %; otherwise an empty string."""
+    options = study.task.options
+    is_calibrated = study.has_trees or (options.get("calibrate") and study.privacy.epsilon is None)
+    if "classes" not in options and not is_calibrated:
+        return "the interval may be far from 80 %: its calibration needs task.options.calibrate, and no epsilon"
 
-    try:
-        return load_personalized(trainer_dir(config), entry.study, entry.digest), "the global and the local model"
-    except OperatorError as error:
-        return None, f"the global model only: {error}"
+    coverage = entry.metrics.own.get("share in range") if entry.metrics else None
+    if coverage is None:
+        return ""
+    if coverage > _MAX_COVERAGE or (study.has_trees and coverage < _MIN_COVERAGE):  # a network's is widened
+        return f"the interval covers {100 * coverage:.0f} % of the validation rows, not 80 %"
+    return ""

@@ -11,6 +11,7 @@ from pathlib import Path
 import numpy as np
 
 from appliance.analysis.statistics.option_parsing import MAX_VALUES
+from appliance.cli.jobs.job import Ask, Caller
 from appliance.cli.scaffold.columns import (
     MAX_LISTED_VALUES,
     MIN_VALUE_ROWS,
@@ -21,10 +22,11 @@ from appliance.cli.scaffold.columns import (
     value_counts,
 )
 from appliance.cli.scaffold.draft import Draft, short_path
+from appliance.cli.scaffold.draft_job import DraftJob
 from appliance.cli.scaffold.from_code import render_plugin
 from appliance.cli.scaffold.from_table import format_columns, group_column
 from appliance.cli.scaffold.label import find_positive, infer_label
-from appliance.cli.scaffold.questions import ask, ask_categories, ask_event, find_event, find_value
+from appliance.cli.scaffold.questions import ask_categories, ask_event, find_event, find_value
 from appliance.cli.scaffold.study_text import Target, comment, pair, render_analysis
 from appliance.common.errors import OperatorError
 from appliance.config.template import Value, format_value
@@ -49,13 +51,11 @@ class AnalysisChoices:
         event: the label's value that is the event.
         references: each as ``COLUMN=VALUE``.
         as_categories, as_numbers: columns of numbers, by how to model them.
-        asks: whether to ask for what is ambiguous, instead of failing.
     """
 
     label: str | None = None
     classes: Sequence[str] = ()
     is_regression: bool | None = None
-    asks: bool = False
     time: str | None = None
     terms: Sequence[str] = ()
     event: str | None = None
@@ -64,10 +64,33 @@ class AnalysisChoices:
     as_numbers: Sequence[str] = ()
 
 
+class StatisticsDraftJob(DraftJob, frozen=True):
+    """``asks``: whether to ask for what is ambiguous, instead of failing."""
+
+    choices: AnalysisChoices
+    asks: bool
+
+    def run(self, caller: Caller) -> Draft:
+        ask = caller.ask if self.asks else None
+        return draft_statistics(self.name, self.datasets[0], self.choices, self.target, ask)
+
+
+class PluginDraftJob(DraftJob, frozen=True):
+    code_dir: Path
+
+    def template_files(self) -> dict[Path, str]:
+        file, source, _ = render_plugin(self.name, "analysis", self.code_dir)
+        return {file: source}
+
+    def run(self, _: Caller) -> Draft:
+        return draft_plugin(self.name, self.datasets[0], self.code_dir, self.target)
+
+
 class _Columns:
     """Infers the columns of a table for an analysis, in which a category must list all of its values."""
 
-    def __init__(self, data: Data, target: Target) -> None:
+    def __init__(self, data: Data, target: Target, ask: Ask | None = None) -> None:
+        self._ask = ask
         assert data.path is not None  # noqa: S101 - a table source always has a path
         self.table = Table(data.path, mapping=ColumnMapping(data).with_rules(is_legacy=not target.has_protocol_3))
         self.report = [("table", f"{short_path(data.path)}, {self.table.num_rows} rows")]
@@ -126,9 +149,7 @@ class _Columns:
         # Without a regression, no estimate depends on it, and a rare value is not copied without need.
         common = {name for name, counts in few.items() if min(counts.values()) >= MIN_VALUE_ROWS}
         clear = {name for name in common if len(few[name]) == len(_BINARY) or not choices.label}
-        categories |= clear.union(
-            ask_categories([x for x in few if x not in clear and choices.label], asks=choices.asks)
-        )
+        categories |= clear.union(ask_categories([x for x in few if x not in clear and choices.label], self._ask))
         for name in sorted(categories):
             if len(counts := value_counts(self.table, self.table.file_name(name))) > MAX_VALUES:
                 raise OperatorError(f"--category: {name} has over {MAX_VALUES} values")
@@ -163,8 +184,8 @@ class _Columns:
         for column in (each for each in terms if each.values and (choices.label or each.name in given)):
             positive = find_positive(column.values) if len(column.values) == len(_BINARY) else None
             first = given.get(column.name) or next(value for value in column.values if value != positive)
-            if choices.asks and choices.terms and positive is None and column.name not in given:
-                first = ask(f"Which value of {column.name} is the reference?", column.values, first)
+            if self._ask and choices.terms and positive is None and column.name not in given:
+                first = self._ask(f"Which value of {column.name} is the reference?", column.values, first)
             known[column.name] = dataclasses.replace(column, values=sorted(column.values, key=lambda x: x != first))
         if choices.label and (texts := [f"{x.name}={x.values[0]}" for x in known.values() if x.values]):
             self.report.append(("reference", f"{', '.join(texts)} (to change one: --reference COLUMN=VALUE)"))
@@ -182,7 +203,7 @@ class _Columns:
                 event, is_certain = find_event(name, values, has_time=bool(choices.time))
                 if event and not is_certain:
                     self.warnings.append(f"check that {name} = {event} is the event, and does not mean censored.")
-            event = event or ask_event(name, values, asks=choices.asks)
+            event = event or ask_event(name, values, self._ask)
             values = sorted(values, key=lambda each: each == event)
             self.report.append(("event", f"{name} = {event} (to reverse it: --event {values[0]})"))
             return Column(name, Kind.CATEGORY, len(_BINARY), values=values)
@@ -192,8 +213,8 @@ class _Columns:
             raise OperatorError(f"--event: {name} is a number; if its values are classes, add --classification")
         if choices.time and not label.classes:
             raise OperatorError(f"the event {name} must have two values, such as 0 for censored and 1 for an event")
-        if label.classes and (choices.time or self.table.summary(file_name).minimum is None) and choices.asks:
-            return self._merged_event(name, values, ask_event(name, values, asks=True))
+        if label.classes and (choices.time or self.table.summary(file_name).minimum is None) and self._ask:
+            return self._merged_event(name, values, ask_event(name, values, self._ask))
         if label.classes:
             raise OperatorError(
                 f"{name} has {len(values)} classes, not two values; name the event with --event VALUE"
@@ -242,9 +263,9 @@ def _is_usable(column: Column) -> bool:
     return column.kind == Kind.NUMBER or (column.kind == Kind.CATEGORY and len(column.values) == column.distinct)
 
 
-def draft_statistics(name: str, data: Data, choices: AnalysisChoices, target: Target) -> Draft:
+def draft_statistics(name: str, data: Data, choices: AnalysisChoices, target: Target, ask: Ask | None = None) -> Draft:
     """Draft a summary table, and a regression or a survival analysis if there is a label. Raises OperatorError."""
-    columns = _Columns(data, target)
+    columns = _Columns(data, target, ask)
     outcome = columns.outcome(choices.label, choices) if choices.label else None
     time, grid = columns.time_grid(choices.time) if choices.time else (None, {})
     terms = [*map(columns.term, choices.terms)]
@@ -347,9 +368,7 @@ def draft_plugin(name: str, data: Data, code_dir: Path, target: Target) -> Draft
     column = next((each for each in map(columns.infer, numbers) if each.kind != Kind.IDENTIFIER), None)
     if column is None:
         raise OperatorError(f"{data.path} has no numeric column, which the template needs")
-    file, source, task = render_plugin(name, "analysis", code_dir)
+    file, _, task = render_plugin(name, "analysis", code_dir)
     task += f"\n[task.options]\n{pair('column', column.name, 'your own settings, passed to analysis')}"
     columns.report.append(("code", f"{short_path(file)}: it computes the mean of {format_value(column.name)}"))
-    draft = columns.draft(render_analysis(name, task, target))
-    draft.code[file] = source
-    return draft
+    return columns.draft(render_analysis(name, task, target))

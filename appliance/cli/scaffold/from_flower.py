@@ -3,33 +3,30 @@
 import contextlib
 import json
 import re
-import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from appliance.cli.check.dry_run import trainer_python
+from appliance.cli.jobs.local_site import LocalSite
+from appliance.cli.jobs.runner import run_job
 from appliance.cli.scaffold.draft import Draft
+from appliance.cli.scaffold.flower_job import RecordingJob
 from appliance.cli.scaffold.from_bundle import with_bundle
 from appliance.cli.scaffold.study_text import Target, comment, pair, render_head, render_privacy
-from appliance.cli.shared.progress import show_progress
-from appliance.cli.shared.service_user import TRAINER_USER, run_as_service
 from appliance.common.errors import OperatorError
+from appliance.common.ids import Digest, compute_digest
 from appliance.config.bundle_files import collect_files
-from appliance.config.config import Config
 from appliance.node.api.reported_metrics import MAX_CUSTOM_METRICS
-from appliance.protocol.bundle import Bundle
-from appliance.protocol.settings import FLOWER_TASK, MIN_UPDATES, Data, Machine, TaskSettings
+from appliance.protocol.bundle import LISTING_FILE, Bundle
+from appliance.protocol.settings import FLOWER_TASK, MIN_UPDATES, TaskSettings
 from appliance.protocol.study import Study
 from appliance.trainer.flower.capture import (
     Recording,
     common_messages,
     identify_aggregation,
-    require_supported_strategy,
 )
-from appliance.trainer.flower.plan import ALL_SITES, PLAN_FILE, Plan, metric_items, scalar_metrics
-from appliance.trainer.programs.program import Program, SiteSettings
+from appliance.trainer.flower.plan import ALL_SITES, FILE_WRITES, PLAN_FILE, Plan, metric_items, scalar_metrics
 
 _ERROR_METRIC = re.compile(r"err|r?mse|mae|mape|perplexity|distance", re.IGNORECASE)
 _PROPORTION = re.compile(r"(.* )?(acc|accuracy|f1|auroc|average precision)( epoch)?", re.IGNORECASE)
@@ -45,16 +42,22 @@ class FlowerChoices:
     python: Path | None
 
 
-def draft_from_flower(out: Path, folder: Path, choices: FlowerChoices, config: Config | None, target: Target) -> Draft:
+def draft_from_flower(out: Path, folder: Path, choices: FlowerChoices, site: LocalSite, target: Target) -> Draft:
     """Raises OperatorError if a study can't reproduce the app."""
     if not (folder / "pyproject.toml").is_file():
         raise OperatorError(f"--flower: {folder} has no pyproject.toml, so it is not a Flower app")
     files, omitted = collect_files(folder, choices.include, out)
     bundle = Bundle(files | {PLAN_FILE: json.dumps({"run_config": choices.run_config, "accepted": choices.accepted})})
     study = Study(out.stem, task=TaskSettings(FLOWER_TASK, target.data, bundle=bundle.digest))
-    site = SiteSettings.of_node(config, study) if config else SiteSettings(Data(shards=target.members), Machine())
-    site = site.with_python(choices.python or site.machine.python or (trainer_python(config) if config else None))
-    runs = run_as_service(TRAINER_USER, config, lambda: _record(study, bundle, site, target.members), list[Any])
+    job = RecordingJob(
+        config=site.config,
+        study=study,
+        bundle=bundle,
+        sites=target.members,
+        python=choices.python,
+        source_digest=_source_digest(folder, files),
+    )
+    runs = run_job(job, site)
     weight_key, rate, momentum = identify_aggregation(runs)
     rounds = common_messages(runs, target.members, choices.accepted)
     replies = [each["records"] for kind, each in runs[0]["real"].items() if kind.startswith("evaluate")]
@@ -83,26 +86,13 @@ def draft_from_flower(out: Path, folder: Path, choices: FlowerChoices, config: C
     return with_bundle(draft, files | {PLAN_FILE: _format_plan(plan)}, folder, omitted)
 
 
-def _record(study: Study, bundle: Bundle, site: SiteSettings, sites: int) -> list[Any]:
-    """Each run has its own process, because a ServerApp may keep its strategy in a module."""
-    runs = []
-    with tempfile.TemporaryDirectory(prefix="p2pfl-node.flower.") as name, show_progress("") as progress:
-        scratch = Path(name)
-        for number, run in enumerate(("falling", "rising")):
-            progress.update("running the ServerApp against synthetic replies", number, 2)
-            with (
-                contextlib.closing(Program(study, bundle, site, scratch)) as program,
-                open(scratch / "log", "wb") as log,
-            ):
-                program.start(["appliance.trainer.flower.recording", run, sites], scratch / run, scratch / "none", log)
-                if program.wait(None) or not (scratch / f"{run}.json").exists():
-                    with contextlib.suppress(FileNotFoundError):  # such a strategy may fail on synthetic replies
-                        require_supported_strategy(json.loads((scratch / "strategies.json").read_bytes()))
-                    failure = program.failure()
-                    raise OperatorError(f"the app fails at this site: {failure}" if failure.exception else failure.text)
-            runs.append(json.loads((scratch / f"{run}.json").read_bytes()))
-            require_supported_strategy(runs[-1]["strategies"])
-    return runs
+def _source_digest(folder: Path, files: Mapping[str, str]) -> Digest:
+    """Return the digest of the bundle from which the app was written, or else that of its files."""
+    with contextlib.suppress(OSError):
+        return compute_digest((folder / LISTING_FILE).read_bytes())
+    with contextlib.suppress(OSError, UnicodeDecodeError):
+        files = {**files, PLAN_FILE: (folder / PLAN_FILE).read_bytes().decode()}
+    return Bundle(files).digest
 
 
 def _name_metrics(values: Mapping[str, float]) -> dict[str, str]:
@@ -128,7 +118,7 @@ def _differences(plan: Plan, run: Recording, dropped: Sequence[str]) -> Iterator
     replied = {key for real in run["real"].values() for _, key in metric_items(real["records"])}
     if texts := [key for key in plan["accepted"] if key in replied]:
         yield f"the ServerApp reads only this site's {', '.join(texts)}; check that {PLAN_FILE} reveals nothing of it"
-    if frozen := [key for key in plan["accepted"] if key not in (ALL_SITES, *texts)]:
+    if frozen := [key for key in plan["accepted"] if key not in (ALL_SITES, FILE_WRITES, *texts)]:
         yield f"all sites get the recorded values of {', '.join(frozen)}"
     if any("evaluate" in each for each in plan["rounds"]):
         yield "all sites evaluate, and the study shows the weighted means of their metrics"

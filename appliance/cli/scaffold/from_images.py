@@ -12,7 +12,9 @@ from safetensors import SafetensorError, safe_open
 
 from appliance.aggregation.model_description import DESCRIPTION_KEY
 from appliance.aggregation.model_schema import SCHEMA_KEY
+from appliance.cli.jobs.job import Caller, Inputs
 from appliance.cli.scaffold.draft import Draft, short_path
+from appliance.cli.scaffold.draft_job import DraftJob
 from appliance.cli.scaffold.from_code import render_plugin
 from appliance.cli.scaffold.label import order_classes
 from appliance.cli.scaffold.study_text import Target, pair, render
@@ -41,6 +43,27 @@ class ImageChoices:
     group: str | None = None
     freeze: bool = False
     has_code: bool = False
+
+
+class ImageDraftJob(DraftJob, frozen=True):
+    choices: ImageChoices
+    code_dir: Path | None
+
+    @property
+    def inputs(self) -> Inputs:
+        images = Inputs.of_data(self.datasets)
+        if self.choices.weights is None:
+            return images
+        return Inputs(paths=(*images.paths, self.choices.weights))
+
+    def template_files(self) -> dict[Path, str]:
+        if not self.choices.has_code:
+            return {}
+        file, source, _ = render_plugin(self.name, "pytorch_images", self.code_dir or Path())
+        return {file: source}
+
+    def run(self, _: Caller) -> Draft:
+        return draft_from_images(self.name, self.datasets, self.choices, self.code_dir, self.target)
 
 
 def draft_from_images(
@@ -83,10 +106,8 @@ def draft_from_images(
             pair("group", choices.group or "patient[0-9]+", group, is_active=choices.group is not None),
         ]
     )
-    code: dict[Path, str] = {}
     if choices.has_code:
-        file, source, task = render_plugin(name, "pytorch_images", code_dir or Path())
-        code[file] = source
+        file, _, task = render_plugin(name, "pytorch_images", code_dir or Path())
         report.append(("code", f"{short_path(file)}: a small CNN; replace network with your own"))
     else:
         task, options = pair("name", IMAGE_TASK), options + _render_model(choices, code_dir)
@@ -96,7 +117,7 @@ def draft_from_images(
     rate = 0.0003 if choices.weights and not choices.freeze else 0.001
     epochs = min(_MAX_EPOCHS, math.ceil(_MIN_IMAGES_PER_ROUND / largest))
     text = render(name, task + options, Training(rate, epochs, batch_size=32), "loss", target)
-    return Draft(text, report, warnings, {} if choices.classes else {"classes": classes}, code)
+    return Draft(text, report, warnings, {} if choices.classes else {"classes": classes})
 
 
 def _is_export(weights: Path) -> bool:

@@ -11,9 +11,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from appliance.aggregation.column_statistics import MAX_COLUMNS
+from appliance.cli.jobs.job import Caller
 from appliance.cli.scaffold.all_sites import infer_columns
 from appliance.cli.scaffold.columns import FEATURE_KINDS, MIN_VALUE_ROWS, Column, Kind, is_person_key
 from appliance.cli.scaffold.draft import Draft, short_path
+from appliance.cli.scaffold.draft_job import DraftJob
 from appliance.cli.scaffold.label import Label, infer_label
 from appliance.cli.scaffold.leakage import leaks_label
 from appliance.cli.scaffold.study_text import Target, comment, pair, render
@@ -61,6 +63,13 @@ class TableChoices:
     is_regression: bool | None = None
     hash_categories: bool = False
     has_trees: bool = False
+
+
+class TableDraftJob(DraftJob, frozen=True):
+    choices: TableChoices
+
+    def run(self, _: Caller) -> Draft:
+        return draft_from_table(self.name, self.datasets[0], self.choices, self.target, self.datasets[1:])
 
 
 def draft_from_table(

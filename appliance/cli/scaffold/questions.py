@@ -4,8 +4,7 @@ import re
 import shlex
 from collections.abc import Sequence
 
-import click
-
+from appliance.cli.jobs.job import Ask
 from appliance.cli.scaffold.columns import name_words
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
@@ -45,16 +44,10 @@ def find_value(values: Sequence[str], given: str, flag: str) -> str:
     return values[keys.index(found)]
 
 
-def ask(question: str, answers: Sequence[str], default: str | None = None) -> str:
-    shown = [*map(escape_unprintable, answers)]
-    default = default and escape_unprintable(default)
-    return answers[shown.index(click.prompt(escape_unprintable(question), default, type=click.Choice(shown), err=True))]
-
-
-def ask_event(name: str, values: Sequence[str], *, asks: bool) -> str:
-    """Raises OperatorError unless ``asks``."""
-    if asks:
-        return ask(f"Which value of {name} is the event?", values)
+def ask_event(name: str, values: Sequence[str], ask: Ask | None) -> str:
+    """Raises OperatorError without ``ask``."""
+    if ask is not None:
+        return ask(f"Which value of {name} is the event?", values, None)
     options = " or ".join(f"--event {shlex.quote(value)}" for value in values)
     raise OperatorError(
         escape_unprintable(
@@ -63,9 +56,11 @@ def ask_event(name: str, values: Sequence[str], *, asks: bool) -> str:
     )
 
 
-def ask_categories(names: Sequence[str], *, asks: bool) -> list[str]:
-    """Return those columns of a few whole numbers that are categories. Raises OperatorError unless ``asks``."""
-    if names and not asks:
+def ask_categories(names: Sequence[str], ask: Ask | None) -> list[str]:
+    """Return those columns of a few whole numbers that are categories. Raises OperatorError without ``ask``."""
+    if not names:
+        return []
+    if ask is None:
         first = shlex.quote(names[0])
         raise OperatorError(
             escape_unprintable(
@@ -74,5 +69,7 @@ def ask_categories(names: Sequence[str], *, asks: bool) -> list[str]:
             )
         )
     return [
-        name for name in names if ask(f"{name} has a few whole numbers. It is a", ("category", "number")) == "category"
+        name
+        for name in names
+        if ask(f"{name} has a few whole numbers. It is a", ("category", "number"), None) == "category"
     ]

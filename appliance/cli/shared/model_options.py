@@ -1,5 +1,6 @@
 """Options and helpers that the ``model`` commands share."""
 
+import os
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +12,7 @@ from appliance.config.config import Config
 from appliance.sdk.client import NodeApi
 from appliance.sdk.model_versions import VERSION_ALIASES, require_training
 from appliance.site.client import INSTALLED
+from appliance.system.files import TRAINER_SERVICE_DIR
 
 
 class _VersionType(click.IntRange):
@@ -27,7 +29,6 @@ class _VersionType(click.IntRange):
 
 VERSION = _VersionType(min=0, max=2**62 - 1)
 study_option = click.option("--study", help="Study name.  [default: the most recently trained study]")
-TRAINER_SERVICE_DIR = Path("/var/lib/p2pfl-trainer")
 
 
 def model_api(config: Config, study: StudyName | None) -> NodeApi:
@@ -43,6 +44,11 @@ def trainer_dir(config: Config) -> Path:
     """Return the trainer's state directory. The installed trainer service has a separate one."""
     default = config.state / "trainer"
     return TRAINER_SERVICE_DIR if config.state == INSTALLED and not default.exists() else default
+
+
+def can_read_trainer_dir(config: Config) -> bool:
+    directory = trainer_dir(config)
+    return os.access(directory, os.R_OK | os.X_OK) or not os.path.exists(directory)
 
 
 def check_overwrite(*paths: Path, force: bool) -> None:

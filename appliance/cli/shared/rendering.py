@@ -9,7 +9,7 @@ from rich.segment import Segment
 from rich.table import Column, Table
 from rich.text import Text
 
-from appliance.common.text_sanitizing import escape_unprintable
+from appliance.common.text_sanitizing import escape_lines
 
 _UNLIMITED_WIDTH = 1_000_000
 
@@ -18,13 +18,9 @@ class _SanitizingConsole(Console):
     """A console that escapes control characters, because text may come from another site or from a file."""
 
     def render(self, renderable: RenderableType, options: ConsoleOptions | None = None) -> Iterable[Segment]:
-        if isinstance(renderable, Text) and (sanitized := _sanitize_lines(renderable.plain)) != renderable.plain:
+        if isinstance(renderable, Text) and (sanitized := escape_lines(renderable.plain)) != renderable.plain:
             renderable = Text(sanitized, renderable.style, overflow=renderable.overflow, end=renderable.end)
         return super().render(renderable, options)
-
-
-def _sanitize_lines(text: str) -> str:
-    return "\n".join(map(escape_unprintable, text.split("\n")))
 
 
 def console() -> Console:

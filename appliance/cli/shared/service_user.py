@@ -1,9 +1,8 @@
-"""Runs part of a command as the user of an installed service."""
+"""The users of the installed services. ``appliance.cli.jobs`` acts as the trainer's, and this module as the node's."""
 
 import os
 import pwd
 from collections.abc import Callable
-from typing import TypeVar
 
 import msgspec
 
@@ -14,22 +13,25 @@ from appliance.site.client import INSTALLED
 NODE_USER, TRAINER_USER = "p2pfl-node", "p2pfl-trainer"
 """System users of the installed services. The node has the keys and network access; the trainer reads the data."""
 
-T = TypeVar("T")
 
-
-def run_as_service(name: str, config: Config | None, func: Callable[[], T], result_type: type[T]) -> T:
-    """Run ``func`` as the service's user if called as root on an installed node: root could read more files.
-
-    That takes a child process, since ``func`` may run plug-in code. Raises OperatorError.
-    """
-    if config is None or config.state != INSTALLED or os.geteuid() != 0:
-        return func()
+def find_service_user(name: str) -> pwd.struct_passwd:
+    """Raises OperatorError."""
     try:
-        user = pwd.getpwnam(name)
+        return pwd.getpwnam(name)
     except KeyError:
         raise OperatorError(
             f"this machine has no user {name}; install the packages, or run this as the node's user instead of root"
         ) from None
+
+
+def run_as_node(config: Config, func: Callable[[], str]) -> str:
+    """Run ``func`` as the node's user if called as root on an installed node: root could read more files.
+
+    Raises OperatorError.
+    """
+    if config.state != INSTALLED or os.geteuid() != 0:
+        return func()
+    user = find_service_user(NODE_USER)
     read_fd, write_fd = os.pipe()
     pid = os.fork()
     if pid == 0:
@@ -37,7 +39,7 @@ def run_as_service(name: str, config: Config | None, func: Callable[[], T], resu
         try:
             with os.fdopen(write_fd, "wb") as output:
                 try:
-                    os.initgroups(name, user.pw_gid)
+                    os.initgroups(NODE_USER, user.pw_gid)
                     os.setgid(user.pw_gid)
                     os.setuid(user.pw_uid)
                     output.write(msgspec.msgpack.encode(func()))
@@ -54,4 +56,4 @@ def run_as_service(name: str, config: Config | None, func: Callable[[], T], resu
     _, status = os.waitpid(pid, 0)
     if status or not content:
         raise OperatorError(content.decode(errors="replace") or "the command's process exited without output")
-    return msgspec.msgpack.decode(content, type=result_type)
+    return msgspec.msgpack.decode(content, type=str)

@@ -3,12 +3,12 @@
 import difflib
 from collections.abc import Iterator
 from pathlib import Path
+from typing import NamedTuple
 
 import click
 
 from appliance.cli.shared.disclosure import format_warning
 from appliance.cli.shared.options import FILE, config_argument, config_option
-from appliance.cli.shared.service_user import TRAINER_USER, run_as_service
 from appliance.cli.study.hidden_text import hidden_text_warnings
 from appliance.common.errors import OperatorError
 from appliance.common.ids import short_digest
@@ -88,20 +88,27 @@ def _diff(old: dict[str, str], new: dict[str, str]) -> Iterator[str]:
             yield "only in line endings or tabs"
 
 
-def review_code(study: Study, config: Config) -> tuple[list[tuple[str, list[str]]], list[str]]:
-    """Return the headings and texts of a review that describe the study's code, and what this site lacks for it."""
+class CodeReview(NamedTuple):
+    """The headings and texts of a review that describe a study's code, and its bundle or why that is missing."""
+
+    rows: list[tuple[str, list[str]]]
+    bundle: Bundle | None = None
+    error: str = ""
+
+
+def review_code(study: Study, config: Config) -> CodeReview:
     task = study.task
     if task.is_built_in:
-        return [("task", [f"{task.name}, built in"])], []
+        return CodeReview([("task", [f"{task.name}, built in"])])
     if not task.bundle:
-        return [*_unbundled_rows(study), *_risk_rows(study, config)], []
+        return CodeReview([*_unbundled_rows(study), *_risk_rows(study, config)])
     kind = {SCRIPT_TASK: f"the script {task.options.get('script')}", FLOWER_TASK: "a Flower app"}.get(task.name)
     rows = [("task", [f"{kind or task.name}, in the study's bundle"])]
     try:
         bundle = NodeApi(config.state).bundle(task.bundle)
         bundle.require_entry(task)
     except OperatorError as error:
-        return [*rows, *_risk_rows(study, config)], [str(error)]
+        return CodeReview([*rows, *_risk_rows(study, config)], error=str(error))
     more = [f"and {len(bundle.paths) - _MAX_LISTED_FILES} more files"] * (len(bundle.paths) > _MAX_LISTED_FILES)
     failure = "the exception's type and the line of the bundle, but never its message"
     rows += [
@@ -111,7 +118,7 @@ def review_code(study: Study, config: Config) -> tuple[list[tuple[str, list[str]
     ]
     if warnings := list(hidden_text_warnings(bundle)):
         rows.append(("warning", warnings))
-    return rows, run_as_service(TRAINER_USER, config, lambda: _missing_packages(study, bundle, config), list[str])
+    return CodeReview(rows, bundle=bundle)
 
 
 def _risk_rows(study: Study, config: Config) -> Iterator[tuple[str, list[str]]]:
@@ -143,15 +150,6 @@ def _risk_rows(study: Study, config: Config) -> Iterator[tuple[str, list[str]]]:
 
 def read_command(study: Study) -> str:
     return f"to read its code:\n  p2pfl-node study code {study.name}{config_argument()}\n"
-
-
-def _missing_packages(study: Study, bundle: Bundle, config: Config) -> list[str]:
-    from appliance.cli.check.dry_run import trainer_python  # noqa: PLC0415 - imports NumPy (slow)
-    from appliance.trainer.programs.program import find_missing_packages  # noqa: PLC0415 - as above
-
-    python = (study.task.is_script and config.trainer.python) or trainer_python(config)
-    missing = find_missing_packages(str(python), study.task, bundle)
-    return [*missing.errors, *missing.warnings]
 
 
 def _unbundled_rows(study: Study) -> Iterator[tuple[str, list[str]]]:

@@ -7,13 +7,13 @@ from typing import Any
 
 import click
 
+from appliance.cli.jobs.local_site import LocalSite
 from appliance.cli.scaffold.draft import Draft
 from appliance.cli.scaffold.from_bundle import bundle_draft, draft_from_entry, inherit_bundle
 from appliance.cli.scaffold.from_code import draft_from_task, draft_from_template
 from appliance.cli.scaffold.study_text import Target
 from appliance.cli.shared.bundles import parse_flower_config, python_option
 from appliance.cli.shared.options import FILE
-from appliance.config.config import Config
 
 _OPTIONS = (
     click.option(
@@ -59,7 +59,7 @@ class CodeOptions:
     def draft(
         self,
         out: Path,
-        config: Config | None,
+        site: LocalSite,
         target: Target,
         *,
         template: str | None,
@@ -72,8 +72,8 @@ class CodeOptions:
 
             run_config = parse_flower_config("--run-config", self.run_config)
             choices = FlowerChoices(self.include, run_config, self.accept, self.python)
-            return draft_from_flower(out, self.flower, choices, config, target)
-        code_dir = config.studies.code if config else None
+            return draft_from_flower(out, self.flower, choices, site, target)
+        code_dir = site.config.studies.code if site.config else None
         if template is not None:
             folder = self.bundle or (template != "script" and code_dir) or Path()
             return draft_from_template(out.stem, template, folder, target, classes)

@@ -1,7 +1,6 @@
 """``p2pfl-node study``: starts, approves, inspects and controls studies."""
 
 import functools
-import importlib
 import textwrap
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
@@ -13,6 +12,8 @@ from rich.table import Table
 from rich.text import Text
 
 from appliance.cli.check.start import find_origin
+from appliance.cli.jobs.local_site import LocalSite
+from appliance.cli.jobs.runner import run_job
 from appliance.cli.shared import disclosure
 from appliance.cli.shared.analysis_disclosure import disclosure_sections
 from appliance.cli.shared.bundles import find_local_bundle
@@ -24,6 +25,7 @@ from appliance.cli.study.code import code, read_command, review_code
 from appliance.cli.study.metrics import metrics
 from appliance.cli.study.new import new
 from appliance.cli.study.result import result
+from appliance.cli.study.review_job import Readiness, ReviewJob
 from appliance.cli.study.wait import (
     await_automatic_approvals,
     explain_interrupt,
@@ -51,13 +53,11 @@ from appliance.protocol.bundle import Bundle
 from appliance.protocol.metrics import MetricSpec
 from appliance.protocol.operator_requests import SetStudyState
 from appliance.protocol.privacy_limit import find_budget_conflict
-from appliance.protocol.settings import MIN_UPDATES, Data
+from appliance.protocol.settings import MIN_UPDATES
 from appliance.protocol.study import Study
 from appliance.sdk import approval
 from appliance.sdk.client import NodeApi
 from appliance.sdk.views.studies import StudyDetails, StudyView
-from appliance.tables.read_mode import read_mode
-from appliance.trainer.task_code import find_mismatches
 
 name_argument = click.argument("name")
 _EXCHANGE_TEXTS = {
@@ -187,7 +187,7 @@ def show(file: Path, name: str) -> None:
     config = load(file)
     api = NodeApi(config.state)
     details = api.study(name, archived=True)
-    grid = _render_rows(_review_rows(details, config, api.studies()))
+    grid = _render_rows(_review_rows(details, file, config, api.studies()))
     if warning := approval.record_review(api, name, details.study):
         click.echo(format_warning(warning), err=True)
     view = details.view
@@ -238,7 +238,9 @@ def _summary_rows(details: StudyDetails) -> Iterator[tuple[str, str]]:
         yield "best model", f"version {best.version}, {format_study_metric(details.view)}"
 
 
-def _review_rows(details: StudyDetails, config: Config, studies: list[StudyDetails]) -> Iterator[tuple[str, str]]:
+def _review_rows(
+    details: StudyDetails, file: Path, config: Config, studies: list[StudyDetails]
+) -> Iterator[tuple[str, str]]:
     """Yield (heading, text) rows with everything an operator should know before approving a study."""
     task = details.study.task
     yield from _summary_rows(details)
@@ -247,13 +249,16 @@ def _review_rows(details: StudyDetails, config: Config, studies: list[StudyDetai
         "data",
         f"{task.data}{'' if data_config is None else f', at this site: {data_config.path or data_config.source}'}",
     )
-    for index, line in enumerate(_column_report(details.study, data_config)):
+    code_review = review_code(details.study, config)
+    readiness = _find_readiness(ReviewJob(config=config, study=details.study, bundle=code_review.bundle), file)
+    for index, line in enumerate(readiness.columns):
         yield "" if index else "columns", line
-    code_rows, missing_packages = review_code(details.study, config)
-    for heading, texts in code_rows:
+    for heading, texts in code_review.rows:
         yield heading, "\n".join(map(_fill, texts))
     yield from (_training_rows if details.study.kind.has_model else _analysis_rows)(details, config.node, studies)
-    unmet = [*find_mismatches(task, config.studies.code), *map(_fill, missing_packages)]
+    unmet = [*readiness.mismatches, *map(_fill, readiness.missing_packages)]
+    if code_review.error:
+        unmet.append(_fill(code_review.error))
     if conflict := find_budget_conflict(details.study, config.data):
         unmet.append(conflict)
     if data_config is None:
@@ -310,14 +315,11 @@ def _training_rows(details: StudyDetails, site: NodeName, studies: list[StudyDet
         yield "warning", repetition
 
 
-def _column_report(settings: Study, data_config: Data | None) -> list[str]:
-    """Report how this site's columns match the task's schema; empty if no trainer is installed to read the table."""
+def _find_readiness(job: ReviewJob, file: Path) -> Readiness:
     try:
-        schema_check = importlib.import_module("appliance.trainer.tabular.schema_check")
-    except ModuleNotFoundError:
-        return []
-    report: list[str] = schema_check.match_report(settings.task, data_config, read_mode(settings, strict=True))
-    return report
+        return run_job(job, LocalSite(file, job.config))
+    except OperatorError as error:  # the rest of the review does not depend on the trainer
+        return Readiness(mismatches=[_fill(f"unknown: {error}")])
 
 
 @study.command()

@@ -13,10 +13,14 @@ import msgspec
 from click.core import ParameterSource
 
 from appliance.cli.check.start import StartCheck
+from appliance.cli.jobs.local_site import LocalSite
+from appliance.cli.jobs.runner import require_trusted_output, run_job
 from appliance.cli.scaffold.draft import Draft
+from appliance.cli.scaffold.draft_job import DraftJob
 from appliance.cli.scaffold.from_bundle import write_copy
 from appliance.cli.scaffold.from_code import TEMPLATES, draft_from_study
-from appliance.cli.scaffold.study_text import Target, with_sites
+from appliance.cli.scaffold.site_choice import choose_sites
+from appliance.cli.scaffold.study_text import Target
 from appliance.cli.shared.disclosure import format_warning
 from appliance.cli.shared.options import FILE, config_argument, config_option, is_given, program_command
 from appliance.cli.shared.wrapping import wrap
@@ -118,7 +122,7 @@ def new(
     For images, the classes are the subdirectories of this site's directory, and of the others that init got.
 
     With --site, only those members take part, and the quorum and the approvals follow from them. All members still
-    store every model.
+    store every model. Other sites get another training.seed.
 
     With --bundle or --flower, the study carries the .py, .toml and .yaml files of DIR, of which NAME.bundle gets a
     copy. --flower runs the app at this site, to record what its ServerApp sends.
@@ -143,54 +147,72 @@ def new(
     out = _output_path(name, source, force=force)
     code_dir = code.bundle or (config.studies.code if config else None)
     target_for = partial(_target, _observe_cluster(config, sites), sites)
+    site = LocalSite(file, config)
     if source is not None:
         draft = draft_from_study(name, source, code_dir or source.absolute().parent)
     elif images is not None:
-        from appliance.cli.scaffold.from_images import ImageChoices, draft_from_images  # noqa: PLC0415 - needs Pillow
+        from appliance.cli.scaffold.from_images import ImageChoices, ImageDraftJob  # noqa: PLC0415 - needs Pillow
 
         dataset, own = images
         others = _other_data(own, datasets[1:], _local_data(config, file, dataset, own, sites))
         wanted = ImageChoices(classes, has_code=template is not None, **options)
-        draft = draft_from_images(
-            name, [own, *others], wanted, code_dir if config or code.bundle else Path(), target_for(dataset)
-        )
+        folder = code_dir if config or code.bundle else Path()
+        draft = _draft(ImageDraftJob(name, [own, *others], target_for(dataset), choices=wanted, code_dir=folder), site)
     elif template in _ANALYSIS_TEMPLATES:
-        from appliance.cli.scaffold import analysis_from_table as analysis  # noqa: PLC0415 - needs PyArrow
+        from appliance.cli.scaffold.analysis_from_table import AnalysisChoices, PluginDraftJob, StatisticsDraftJob  # noqa: PLC0415 - needs PyArrow
 
         dataset, table = _with_sheet(*_find_table(config, name, data), sheet)
         if template == "statistics":
-            chosen = analysis.AnalysisChoices(label, classes, is_regression, asks, **statistics)
-            draft = analysis.draft_statistics(name, table, chosen, target_for(dataset))
+            chosen = AnalysisChoices(label, classes, is_regression, **statistics)
+            draft = _draft(StatisticsDraftJob(name, [table], target_for(dataset), choices=chosen, asks=asks), site)
         else:
-            draft = analysis.draft_plugin(name, table, code_dir or Path(), target_for(dataset))
+            draft = _draft(PluginDraftJob(name, [table], target_for(dataset), code_dir=code_dir or Path()), site)
     elif label is not None:
-        from appliance.cli.scaffold.from_table import TableChoices, draft_from_table  # noqa: PLC0415 - needs PyArrow
+        from appliance.cli.scaffold.from_table import TableChoices, TableDraftJob  # noqa: PLC0415 - needs PyArrow
 
         dataset, table = _with_sheet(*_find_table(config, name, data), sheet)
         choices = TableChoices(label, classes, is_regression, hash_categories, has_trees=model == "trees")
         others = _other_data(table, datasets[1:], _local_data(config, file, dataset, table, sites))
-        draft = draft_from_table(name, table, choices, target_for(dataset), others)
+        draft = _draft(TableDraftJob(name, [table, *others], target_for(dataset), choices=choices), site)
     else:
         target = target_for(_find_dataset(config, name, data, task))
-        draft = code.draft(out, config, target, template=template, task=str(task), classes=classes)
+        draft = code.draft(out, site, target, template=template, task=str(task), classes=classes)
     draft = code.attach(draft, out, source)
-    text = with_sites(draft.text, sites) if sites else draft.text
-    study = parse_valid_study(text, out)
+    draft = choose_sites(draft, sites, out)
+    _review_and_write(draft, out, site, has_images=images is not None, has_others=bool(others), asks=asks)
+
+
+def _review_and_write(
+    draft: Draft, out: Path, site: LocalSite, *, has_images: bool, has_others: bool, asks: bool
+) -> None:
+    study = parse_valid_study(draft.text, out)
     _require_no_other_code(draft.code)
-    _print_report(draft, [*draft.warnings, *_setup_warnings(study, config, file)])
-    _confirm_copy(out, draft.copied, *_copy_origin(study, images, others), asks=asks)
-    _write_draft(draft, study, text, out, asks=asks)
-    _print_next_steps(study, out, config)
+    _print_report(draft, [*draft.warnings, *_setup_warnings(study, site.config, site.file)])
+    _confirm_copy(out, draft.copied, *_copy_origin(study, has_images=has_images, has_others=has_others), asks=asks)
+    _write_draft(draft, study, out, asks=asks)
+    _print_next_steps(study, out, site.config)
 
 
-def _write_draft(draft: Draft, study: Study, text: str, out: Path, *, asks: bool) -> None:
+def _draft(job: DraftJob, site: LocalSite) -> Draft:
+    """Run a job, and take only texts from its result."""
+    result = run_job(job, site)
+    return Draft(
+        text=result.text,
+        report=result.report,
+        warnings=result.warnings,
+        copied=result.copied,
+        code=job.template_files(),
+    )
+
+
+def _write_draft(draft: Draft, study: Study, out: Path, *, asks: bool) -> None:
     if draft.bundle is not None:
         draft.bundle.require_entry(study.task)
         if asks and not click.confirm("Put these files into the study?", err=True):
             raise OperatorError("nothing was written; move the files that must stay at this site out of the directory")
         folder = write_copy(draft.bundle, draft.source, out, replaces=is_given("force") or out.exists())
         click.echo(f"Copied them to {folder}, which study start sends.")
-    for path, content in {**draft.code, out: text}.items():
+    for path, content in {**draft.code, out: draft.text}.items():
         _write(path, content)
 
 
@@ -406,12 +428,12 @@ def _print_report(draft: Draft, warnings: list[str]) -> None:
         click.echo(format_warning(escape_unprintable(warning)), err=True)
 
 
-def _copy_origin(study: Study, images: object, others: Sequence[Data]) -> tuple[str, str]:
+def _copy_origin(study: Study, *, has_images: bool, has_others: bool) -> tuple[str, str]:
     """Return where the copied values come from, and how to copy none."""
-    if images:
+    if has_images:
         return "the directories above", "name the classes with --class"
     remedy = "use --hash-categories and --class" if study.kind.has_model else "choose other columns with --term"
-    return "the tables above" if others else "this site's table", remedy
+    return "the tables above" if has_others else "this site's table", remedy
 
 
 def _confirm_copy(out: Path, copied: Mapping[str, list[str]], origin: str, remedy: str, *, asks: bool) -> None:
@@ -428,6 +450,7 @@ def _confirm_copy(out: Path, copied: Mapping[str, list[str]], origin: str, remed
 
 
 def _write(path: Path, text: str) -> None:
+    require_trusted_output(path)
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(text.encode())

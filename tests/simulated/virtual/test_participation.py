@@ -55,7 +55,12 @@ def shown(cluster: Cluster, name: str = "toy") -> tuple[str, str]:
     with out.capture() as capture:
         out.print(status_command.render(node.status()))
     details = next(each for each in node.studies() if each.study.name == name)
-    rows = " ".join(text for _, text in _review_rows(details, cluster.configs["node0"], node.studies()))
+    rows = " ".join(
+        text
+        for _, text in _review_rows(
+            details, cluster.state_dirs["node0"].with_name("node.toml"), cluster.configs["node0"], node.studies()
+        )
+    )
     return " ".join(capture.get().split()), " ".join(rows.split())
 
 

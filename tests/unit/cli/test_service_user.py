@@ -4,12 +4,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from appliance.cli.shared.service_user import run_as_service
+from appliance.cli.shared.service_user import run_as_node
 from appliance.common.errors import OperatorError
 from appliance.site.client import INSTALLED
 
 
 def test_missing_service_user_is_named_and_nothing_runs_as_root(monkeypatch):
+    monkeypatch.setattr("appliance.cli.shared.service_user.NODE_USER", "p2pfl-no-such-user")
     monkeypatch.setattr("os.geteuid", lambda: 0)
     with pytest.raises(OperatorError, match="p2pfl-no-such-user"):
-        run_as_service("p2pfl-no-such-user", SimpleNamespace(state=INSTALLED), pytest.fail, str)
+        run_as_node(SimpleNamespace(state=INSTALLED), pytest.fail)

@@ -6,7 +6,7 @@ import sys
 import pytest
 from msgspec.structs import replace
 
-from appliance.cli.check import dry_run
+from appliance.cli.jobs import site_python
 from appliance.config import template
 from appliance.config.config import load
 from appliance.protocol.settings import Privacy, TaskSettings
@@ -18,6 +18,8 @@ pytestmark = pytest.mark.slow
 ANALYSES = {"numbers": ["a"], "analyses": [{"method": "summary"}]}
 OWN_PYTHON = f"""#!{sys.executable}
 import runpy, sys
+sys.executable = __file__
+print('Welcome to the cluster', end='', flush=True)
 sys.modules.update(dict.fromkeys(["aiohttp", "cryptography", "rich", *%r]))
 module, sys.argv = sys.argv[3], sys.argv[3:]
 runpy.run_module(module, run_name="__main__")
@@ -75,8 +77,8 @@ def test_error_in_trainers_python_keeps_its_remedy(file, tmp_path, monkeypatch):
 )
 def test_installed_node_has_python_of_trainer_service(file, tmp_path, monkeypatch, text, expected):
     monkeypatch.delenv("P2PFL_PYTHON", raising=False)
-    monkeypatch.setattr(dry_run, "TRAINER_ENVIRONMENT", tmp_path / "sysconfig")
+    monkeypatch.setattr(site_python, "TRAINER_ENVIRONMENT", tmp_path / "sysconfig")
     if text is not None:
         (tmp_path / "sysconfig").write_text(text)
-    assert dry_run.trainer_python(replace(load(file), state=INSTALLED)) == expected
-    assert not dry_run.trainer_python(load(file))
+    assert site_python.trainer_python(replace(load(file), state=INSTALLED)) == expected
+    assert not site_python.trainer_python(load(file))

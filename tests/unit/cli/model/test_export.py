@@ -19,6 +19,7 @@ from appliance.aggregation.serialization import network_arrays, read_metadata, s
 from appliance.cli.check.start import find_origin
 from appliance.cli.scaffold.from_code import render_plugin
 from appliance.common.ids import compute_digest
+from appliance.config.approvals import Approvals
 from appliance.config.config import load
 from appliance.config.study_file import read_initial_model
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
@@ -108,6 +109,7 @@ class Site:
         self.model, self.study = serialize_arrays(arrays | state, read_metadata(model)), Study("digits", task=settings)
         self.node.entries = [replace(entry(1, 0.9), digest=compute_digest(self.model), base=compute_digest(b"base"))]
         self.node.bytes, self.node.details = {compute_digest(self.model): self.model}, [details(self.study)]
+        Approvals.of_node(self.file, self.config.studies).add(self.study, "root")
 
     async def invoke(self, *options):
         return await _invoke(self.file.parent, self.node, "export", 1, "--out", self.out, "--force", *options)

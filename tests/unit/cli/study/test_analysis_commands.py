@@ -10,6 +10,7 @@ from appliance.analysis.statistics.disclosure import describe_totals
 from appliance.analysis.statistics.option_parsing import parse_options
 from appliance.cli.scaffold.analysis_from_table import AnalysisChoices, draft_statistics
 from appliance.cli.scaffold.study_text import Target
+from appliance.cli.shared.prompts import prompt_choice
 from appliance.cli.study import wait as study_wait
 from appliance.common.errors import OperatorError
 from appliance.config.study_file import load_study, parse_study
@@ -119,8 +120,11 @@ def test_analyst_says_whether_codes_are_categories_and_which_is_the_reference(mo
     assert (options.categories["race"], options.analyses[0].by) == ([3, 1, 2], "sex")
     answers = iter(["category", "2", "3"])
     monkeypatch.setattr("click.prompt", lambda *_, **__: next(answers))
-    choices = AnalysisChoices("y", asks=True, terms=["sex", "race"])
-    assert "race = [3, 1, 2]" in draft_statistics("s", Data("table", Path("t.csv")), choices, Target("table")).text
+    choices = AnalysisChoices("y", terms=["sex", "race"])
+    assert (
+        "race = [3, 1, 2]"
+        in draft_statistics("s", Data("table", Path("t.csv")), choices, Target("table"), prompt_choice).text
+    )
 
 
 def test_genotypes_and_grades_are_listed_as_they_are_written():

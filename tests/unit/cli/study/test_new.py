@@ -337,6 +337,7 @@ def test_copy_of_a_study_gets_the_given_sites(privacy):
     assert run("study", "new", "copy", "--from", "old.toml", "--site", "x", "--site", "y", "--site", "z").exit_code == 0
     study = load_study(Path("copy.toml"))
     assert (study.privacy.sites, study.rounds.last) == (("x", "y", "z"), 3)
+    assert study.training.seed != 0
 
 
 def test_sites_must_be_members_and_decide_the_exchange():

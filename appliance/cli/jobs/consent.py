@@ -1,0 +1,121 @@
+"""Decides whether a command may run a study's code at this site."""
+
+import contextlib
+import sys
+
+import click
+
+from appliance.cli.jobs.job import Code
+from appliance.cli.jobs.local_site import LocalSite
+from appliance.cli.shared.disclosure import format_warning
+from appliance.cli.shared.options import config_argument
+from appliance.common.errors import OperatorError
+from appliance.common.ids import SHORT_DIGEST_DIGITS, short_digest
+from appliance.config.approvals import Approvals
+from appliance.config.code_origins import CodeOrigin, read_origins
+from appliance.protocol.settings import StudiesSettings
+from appliance.sdk.client import NodeApi
+
+digest_option = click.option(
+    "--digest",
+    default="",
+    help="Run the unapproved code of another member once, if its study has this digest, as printed by study show.",
+)
+
+
+class ConsentError(OperatorError):
+    """This site has not agreed to run the code."""
+
+
+def require_consent(code: Code, site: LocalSite, digest: str) -> None:
+    """Raise ConsentError unless the code is this site's own, or approved, or the user agrees to this one run.
+
+    Code is recognized by its digest, so a renamed or edited copy of a study file needs the same consent.
+    """
+    origins = [origin for origin in _find_origins(site) if origin.code == code.digest]
+    same_study = [origin for origin in origins if origin.study == code.study]
+    if same_study and same_study[0].is_refused and same_study[0].is_listed:
+        name = same_study[0].name
+        raise ConsentError(
+            f"this command runs the code of the study {name}, which this site has refused; to reverse that, review "
+            f"it (p2pfl-node study show {name}{config_argument()}) and approve it"
+        )
+
+    origins = same_study or origins
+    if not origins:
+        if code.is_from_node:
+            raise ConsentError("the node no longer lists this study; see p2pfl-node study list")
+        return  # a draft
+    if any(_is_allowed(origin, code, site) for origin in origins):
+        return
+
+    if digest:
+        _require_digest(origins, digest)
+    elif not _confirm(origins[-1]):
+        raise ConsentError(_describe_missing_consent(origins[-1]))
+
+
+def _find_origins(site: LocalSite) -> list[CodeOrigin]:
+    """Return the studies with code that the node has recorded, updated by what it reports if it is running."""
+    origins = {origin.study: origin for origin in read_origins(site.state)}
+    if site.config is None:
+        return list(origins.values())
+
+    node = site.config.node
+    api = NodeApi(site.state)
+    with contextlib.suppress(OperatorError):
+        listed = {details.view.name for details in api.studies()}
+        for details in api.studies(archived=True):
+            origin = CodeOrigin.of_study(
+                details.study,
+                by=details.by,
+                is_own=details.by == node,
+                is_refused=node in details.refused_by,
+                is_listed=details.view.name in listed,
+            )
+            if origin is not None:
+                origins[origin.study] = origin
+    return list(origins.values())
+
+
+def _is_allowed(origin: CodeOrigin, code: Code, site: LocalSite) -> bool:
+    # A compromised node could call any bundle that it supplies this site's own.
+    if origin.is_own and not code.is_from_node:
+        return True
+    if origin.is_refused:
+        return False
+    settings = StudiesSettings() if site.config is None else site.config.studies
+    return Approvals.of_node(site.file, settings).covers(origin.study, has_bundle=origin.has_bundle)
+
+
+def _require_digest(origins: list[CodeOrigin], digest: str) -> None:
+    digits = digest.removeprefix("sha256:")
+    if len(digits) < SHORT_DIGEST_DIGITS:
+        raise ConsentError(f"--digest needs at least the {SHORT_DIGEST_DIGITS} digits that study show prints")
+    if not any(origin.study.startswith(f"sha256:{digits}") for origin in origins):
+        raise ConsentError(f"the study {origins[-1].name} has another digest than {digest}: review it again")
+
+
+def _confirm(origin: CodeOrigin) -> bool:
+    if sys.stdin is None or not sys.stdin.isatty():
+        return False
+    click.echo(format_warning(f"{_describe(origin)}. It can read and change all data of the trainer."), err=True)
+    click.echo(f"The study's digest is {short_digest(origin.study)}.", err=True)
+    return click.confirm("Have you reviewed it, and do you want to run it once?", err=True)
+
+
+def _describe(origin: CodeOrigin) -> str:
+    decision = "has refused" if origin.is_refused else "has not approved"
+    return f"this command runs the code of {origin.by}'s study {origin.name}, which this site {decision}"
+
+
+def _describe_missing_consent(origin: CodeOrigin) -> str:
+    if not origin.is_listed:
+        return (
+            f"{_describe(origin)}; that study is deleted, so review your copy of the code, and then add "
+            f"--digest {short_digest(origin.study)}"
+        )
+    return (
+        f"{_describe(origin)}; review it (p2pfl-node study show {origin.name}{config_argument()}), and then approve "
+        "it, or add --digest with its digest to run it once"
+    )

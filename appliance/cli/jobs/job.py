@@ -1,0 +1,115 @@
+"""The part of a command that is the trainer's work, and what it may ask of the command."""
+
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import AbstractContextManager
+from pathlib import Path
+from typing import Any, ClassVar, Generic, Protocol, TypeVar
+
+from msgspec import Struct
+
+from appliance.common.ids import Digest
+from appliance.protocol.settings import Data, TaskSettings
+from appliance.protocol.study import Study
+
+Result = TypeVar("Result")
+Ask = Callable[[str, Sequence[str], str | None], str]
+"""Asks the user a question, with the possible answers and their default."""
+
+
+class Caller(Protocol):
+    """The command that runs a job. It may be another process, of another user."""
+
+    def progress(self, text: str, done: float = 0, total: float | None = None) -> None:
+        """Update the progress bar."""
+
+    def ask(self, question: str, answers: Sequence[str], default: str | None) -> str:
+        """Return the answer that the user chooses."""
+
+    def writing(self, target: Path) -> AbstractContextManager[Path]:
+        """Yield the path to which the job writes ``target``, which must be its ``output``."""
+
+
+class Code(Struct, frozen=True):
+    """The code that a job runs.
+
+    Attributes:
+        digest: the value of ``task.bundle`` or ``task.code``.
+        study: the digest of the study for which it runs, if that is known.
+        is_from_node: whether the node has supplied the files, rather than the user or the site.
+    """
+
+    digest: Digest
+    study: Digest | None = None
+    is_from_node: bool = False
+
+    @classmethod
+    def of_study(cls, study: Study, *, is_from_node: bool = False) -> "Code | None":
+        """Return None if the study pins no code. The trainer then loads only a built-in task."""
+        digest = study.task.bundle or study.task.code
+        if not digest:
+            return None
+        return cls(digest=digest, study=study.digest, is_from_node=is_from_node)
+
+
+class Inputs(Struct, frozen=True):
+    """The paths that a user has given to a command. A job can read them even if the trainer service can't.
+
+    Attributes:
+        paths: files, and directories of data.
+        code_dir: a directory of modules.
+        python: an interpreter.
+    """
+
+    paths: tuple[Path, ...] = ()
+    code_dir: Path | None = None
+    python: Path | None = None
+
+    @classmethod
+    def of_data(cls, datasets: Iterable[Data]) -> "Inputs":
+        return cls(paths=tuple(path for data in datasets for path in (data.path, data.held_out) if path))
+
+    @classmethod
+    def of_task(cls, task: TaskSettings, code_dir: Path | None) -> "Inputs":
+        """Return what a task needs from the directory of ``--code``."""
+        if code_dir is None:
+            return cls()
+        names = [Path(name) for name in task.files]
+        pinned_files = tuple(code_dir / name for name in names if not name.is_absolute() and ".." not in name.parts)
+        return cls(paths=pinned_files, code_dir=code_dir if task.code else None)
+
+
+class Job(Struct, Generic[Result], frozen=True):
+    """A request that ``run_job`` executes. Its fields and its result must be encodable with msgspec.
+
+    A study's code can forge the result. A command therefore escapes its text, and takes no path from it.
+    """
+
+    result_type: ClassVar[Any]
+
+    def run(self, caller: Caller, /) -> Result:
+        """Do the work. Raises OperatorError."""
+        raise NotImplementedError
+
+    @property
+    def code(self) -> Code | None:
+        """The code that it runs, or None if it runs only the product's own. Each job must say which."""
+        raise NotImplementedError
+
+    @property
+    def activity(self) -> str:
+        """The first text of the progress bar; empty for no bar."""
+        return ""
+
+    @property
+    def inputs(self) -> Inputs:
+        return Inputs()
+
+    @property
+    def output(self) -> Path | None:
+        """The one file that it writes, through ``Caller.writing``."""
+        return None
+
+    @property
+    def needs_site_python(self) -> bool:
+        """Whether it runs in ``P2PFL_PYTHON``, if that is set. That interpreter has only the trainer's libraries."""
+        return False

@@ -1,0 +1,44 @@
+"""The node on whose behalf a command runs a job."""
+
+import os
+from dataclasses import dataclass
+from pathlib import Path
+
+from appliance.cli.jobs import transient_unit
+from appliance.common.errors import OperatorError
+from appliance.config.config import DEFAULT_PATH, Config, load
+from appliance.site.client import INSTALLED
+
+
+@dataclass(frozen=True, slots=True)
+class LocalSite:
+    """A node's configuration, and its file. ``config`` is None for a command that runs without one."""
+
+    file: Path
+    config: Config | None
+
+    @classmethod
+    def find(cls, file: Path, *, is_required: bool) -> "LocalSite":
+        """Load the configuration for a command that also works without a node."""
+        try:
+            return cls(file, load(file))
+        except OperatorError:
+            if is_required:
+                raise
+            return cls(file, None)
+
+    @property
+    def state(self) -> Path:
+        return INSTALLED if self.config is None else self.config.state
+
+    @property
+    def is_installed(self) -> bool:
+        """Whether the node and the trainer are services with their own users."""
+        has_packages = transient_unit.PACKAGED_UNIT.exists()
+        if self.config is None:
+            return has_packages
+        return self.config.state == INSTALLED or (has_packages and self.file.resolve() == DEFAULT_PATH)
+
+    @property
+    def drops_root(self) -> bool:
+        return self.is_installed and os.geteuid() == 0

@@ -1,0 +1,28 @@
+"""Keeps root from following a symbolic link that a study's code has left in the trainer's directories."""
+
+import os
+import pwd
+from pathlib import Path
+
+from appliance.common.errors import OperatorError
+
+_MAX_LINKS = 40
+
+
+def resolve_trusted(path: Path, user: pwd.struct_passwd) -> Path:
+    """Return a path without links. Raises OperatorError if the trainer's user owns one of them."""
+    remaining = list(path.absolute().parts)
+    resolved = Path("/")
+    links = 0
+    while remaining:
+        part = Path(os.path.normpath(resolved / remaining.pop(0)))
+        if not part.is_symlink():
+            resolved = part
+            continue
+        if part.lstat().st_uid == user.pw_uid:
+            raise OperatorError(f"{part} is a link of the user {user.pw_name}, which root does not follow")
+        links += 1
+        if links > _MAX_LINKS:
+            raise OperatorError(f"{path}: too many levels of symbolic links")
+        remaining[:0] = part.readlink().parts
+    return resolved

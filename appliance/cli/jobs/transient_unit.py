@@ -1,0 +1,228 @@
+"""Starts a worker as a transient copy of the trainer's systemd unit, with the site's drop-ins.
+
+The copy is a unit file below /run. ``systemd-run`` would reject the settings that an older systemd ignores in a file,
+and would not expand their specifiers.
+"""
+
+import contextlib
+import functools
+import os
+import pwd
+import secrets
+import shutil
+import signal
+import socket
+import subprocess
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+from appliance.cli.jobs.connection import Connection
+from appliance.cli.jobs.input_mounts import InputMounts, Mount
+from appliance.cli.jobs.job import Inputs
+from appliance.common.errors import OperatorError
+from appliance.site.client import INSTALLED, SOCKET
+from appliance.system.files import TRAINER_SERVICE_DIR, state_errors
+from appliance.system.hidden_paths import HOME_DIRECTORIES
+
+PACKAGED_UNIT = Path("/usr/lib/systemd/system/p2pfl-trainer.service")
+_RUNTIME_UNITS = Path("/run/systemd/system")
+_TIMEOUT_S = 60.0
+_EXIT_TIMEOUT_S = 5.0
+_OVERRIDES = """
+[Unit]
+Description=p2pfl-node, for a command that acts as the trainer
+
+[Service]
+Type=simple
+NotifyAccess=none
+WatchdogSec=0
+Restart=no
+KillMode=control-group
+TimeoutStopSec=5
+RuntimeDirectoryPreserve=yes
+ExecCondition=
+ExecStartPre=
+ExecStart=
+ExecStartPost=
+ExecStop=
+ExecStopPost=
+ExecStart=/usr/libexec/p2pfl-trainer {option}
+EnvironmentFile=-{sockets}/environment
+StandardInput=file:{sockets}/messages
+StandardOutput=file:{sockets}/messages
+StandardError=file:{sockets}/log
+# A job takes no work from the node, and spends no privacy budget.
+InaccessiblePaths=-{site_api}
+ReadOnlyPaths=-{ledgers}
+# In case the command is killed.
+ExecStopPost=-+/bin/rm -rf {sockets} {copies} {unit_file}
+"""
+
+
+def is_available() -> bool:
+    """Return whether the packages are installed, and systemd runs."""
+    return PACKAGED_UNIT.exists() and _RUNTIME_UNITS.is_dir()
+
+
+@contextlib.contextmanager
+def unit_worker(user: pwd.struct_passwd, inputs: Inputs, *, needs_site_python: bool) -> Iterator[Connection]:
+    """Start a worker, and afterwards end all of its processes. Only root can. Raises OperatorError."""
+    name = f"p2pfl-job-{secrets.token_hex(6)}"
+    unit_file = _RUNTIME_UNITS / f"{name}.service"
+    sockets = Path("/run", name)
+    copies = Path("/var/cache", name)  # /run is in memory
+    overrides = _OVERRIDES.format(
+        option="--site-job" if needs_site_python else "--job",
+        sockets=sockets,
+        copies=copies,
+        unit_file=unit_file,
+        site_api=(INSTALLED / SOCKET).parent,
+        ledgers=TRAINER_SERVICE_DIR / "privacy",
+    )
+
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(_exit_on_signals())
+        stack.enter_context(_private_directory(sockets))
+        mounts: list[Mount] = []
+        directory = None
+        if inputs != Inputs():
+            stack.enter_context(_private_directory(copies))
+            directory = Path.cwd()
+            mounts = InputMounts(user, copies).provide(inputs, directory)
+
+        with state_errors("write", unit_file):
+            message_server = stack.enter_context(_listen(sockets / "messages"))
+            log_server = stack.enter_context(_listen(sockets / "log"))
+            if "P2PFL_PYTHON" in os.environ:
+                (sockets / "environment").write_text(f"P2PFL_PYTHON={os.environ['P2PFL_PYTHON']}\n")
+            stack.callback(unit_file.unlink, missing_ok=True)
+            unit_file.touch(mode=0o600)  # a drop-in may hold a password
+            unit_file.write_text(_trainer_settings() + overrides + _mount_settings(mounts, directory))
+
+        streams = stack.enter_context(contextlib.ExitStack())  # closed once no process can block a reader
+        stack.callback(_stop, unit_file.name)
+        _systemctl("start", unit_file.name)
+        messages = streams.enter_context(_accept(message_server, unit_file.name))
+        log = streams.enter_context(_accept(log_server, unit_file.name))
+        yield Connection(
+            writer=messages.makefile("wb"),
+            reader=streams.enter_context(messages.makefile("rb")),
+            log=streams.enter_context(log.makefile("rb")),
+            directory=directory,
+            describe_exit=functools.partial(_describe_exit, unit_file.name),
+        )
+
+
+def _trainer_settings() -> str:
+    """Return the ``[Service]`` sections of the trainer's unit and its drop-ins."""
+    properties = _show(PACKAGED_UNIT.name, "LoadState", "FragmentPath", "DropInPaths")
+    # A site that runs its own programs may have masked the unit.
+    fragment = properties["FragmentPath"] if properties["LoadState"] == "loaded" else str(PACKAGED_UNIT)
+    drop_ins = filter(os.path.exists, properties["DropInPaths"].split())
+
+    lines = []
+    for file in (fragment, *drop_ins):
+        section = ""
+        for line in Path(file).read_text(errors="replace").splitlines():
+            if line.lstrip().startswith("["):
+                section = line.strip()
+            if section == "[Service]":
+                lines.append(line)
+    return "\n".join([*lines, ""])
+
+
+def _mount_settings(mounts: list[Mount], directory: Path | None) -> str:
+    lines = [f"BindReadOnlyPaths={_quote(mount.source)}:{_quote(mount.target)}\n" for mount in mounts]
+    paths = [mount.target for mount in mounts]
+    if directory is not None:
+        paths.append(directory)
+    if any(path.is_relative_to(home) for path in paths for home in HOME_DIRECTORIES):
+        lines.append("ProtectHome=tmpfs\n")  # as empty as with "yes", but it allows mounts
+    return "".join(lines)
+
+
+def _quote(path: Path) -> str:
+    text = str(path)
+    if not text.isprintable():
+        raise OperatorError(f"{path}: systemd can't mount a path with such characters; rename it")
+    for character in ("\\", '"'):
+        text = text.replace(character, f"\\{character}")
+    return '"' + text.replace("%", "%%") + '"'
+
+
+@contextlib.contextmanager
+def _exit_on_signals() -> Iterator[None]:
+    """Turn SIGTERM and SIGHUP into an exception, so that the unit is stopped."""
+
+    def exit_now(number: int, _: object) -> None:
+        raise SystemExit(128 + number)
+
+    with contextlib.ExitStack() as stack:
+        for number in (signal.SIGTERM, signal.SIGHUP):
+            if signal.getsignal(number) is signal.SIG_DFL:  # nohup ignores SIGHUP
+                signal.signal(number, exit_now)
+                stack.callback(signal.signal, number, signal.SIG_DFL)
+        yield
+
+
+@contextlib.contextmanager
+def _private_directory(path: Path) -> Iterator[None]:
+    with state_errors("create", path):
+        path.mkdir(mode=0o700)
+    try:
+        yield
+    finally:
+        shutil.rmtree(path, ignore_errors=True)
+
+
+def _listen(path: Path) -> socket.socket:
+    server = socket.create_server(str(path), family=socket.AF_UNIX)
+    server.settimeout(_TIMEOUT_S)
+    return server
+
+
+def _accept(server: socket.socket, unit: str) -> socket.socket:
+    try:
+        return server.accept()[0]
+    except TimeoutError:
+        raise OperatorError(_describe_exit(unit)) from None
+
+
+def _describe_exit(unit: str) -> str:
+    deadline = time.monotonic() + _EXIT_TIMEOUT_S
+    while _show(unit, "MainPID")["MainPID"] != "0" and time.monotonic() < deadline:
+        time.sleep(0.1)
+
+    properties = _show(unit, "Result", "ExecMainStatus")
+    result = properties["Result"]
+    status = int(properties["ExecMainStatus"])
+    if result in ("signal", "oom-kill") and status == signal.SIGKILL:
+        return "the trainer's process was killed, perhaps for lack of memory; raise MemoryMax of p2pfl-trainer"
+    cause = signal.strsignal(status) if result in ("signal", "core-dump") else f"exit status {status}"
+    return f"the trainer's process has ended without a result ({cause}); see journalctl -u {unit}"
+
+
+def _stop(unit: str) -> None:
+    for verb in ("stop", "reset-failed"):
+        with contextlib.suppress(OperatorError):  # systemd unloads a unit that has ended
+            _systemctl(verb, unit)
+
+
+def _show(unit: str, *names: str) -> dict[str, str]:
+    properties = dict.fromkeys(names, "")
+    for line in _systemctl("show", f"--property={','.join(names)}", unit).splitlines():
+        name, _, value = line.partition("=")
+        properties[name] = value
+    return properties
+
+
+def _systemctl(*arguments: str) -> str:
+    command = ["/bin/systemctl", *arguments]
+    try:
+        return subprocess.run(command, capture_output=True, text=True, timeout=_TIMEOUT_S, check=True).stdout  # noqa: S603 - fixed arguments
+    except subprocess.CalledProcessError as error:
+        reason = " ".join(error.stderr.split())
+    except (OSError, subprocess.TimeoutExpired) as error:
+        reason = str(error)
+    raise OperatorError(f"systemd can't run this command as the trainer: {reason}")

@@ -1,0 +1,52 @@
+"""The part of ``p2pfl-node evidence --recompute`` that runs the analysis."""
+
+from pathlib import Path
+from typing import Any, ClassVar
+
+from appliance.analysis.run import begins_with, recompute
+from appliance.analysis.versions import VERSIONS
+from appliance.cli.jobs.job import Caller, Code, Inputs, Job
+from appliance.common.errors import OperatorError, RemoteError
+from appliance.common.ids import Digest
+from appliance.protocol.bundle import Bundle
+from appliance.protocol.settings import TaskSettings
+from appliance.protocol.transcript import Transcript
+from appliance.trainer.bundle_folder import code_folder
+from appliance.trainer.process.analysis_loader import load_analysis
+
+
+class RecomputeJob(Job[bytes], frozen=True):
+    """Returns the encoded tables that follow from the totals. ``study`` is the study's digest."""
+
+    result_type: ClassVar[Any] = bytes
+
+    task: TaskSettings
+    study: Digest
+    bundle: Bundle | None
+    code_dir: Path | None
+    totals: bytes
+
+    @property
+    def code(self) -> Code | None:
+        digest = self.task.bundle or self.task.code
+        return Code(digest=digest, study=self.study) if digest else None
+
+    @property
+    def inputs(self) -> Inputs:
+        return Inputs.of_task(self.task, self.code_dir)
+
+    def run(self, _: Caller) -> bytes:
+        task = self.task
+        # The first sum differs between the versions of statistics. Those of a plug-in only read the rows differently.
+        versions = VERSIONS if task.name == "statistics" else VERSIONS[:1]
+
+        with code_folder(self.bundle, task, self.code_dir) as code_dir:
+            analyses = [load_analysis(task, code_dir, version) for version in versions]
+            try:
+                transcript = Transcript.decode(self.totals)
+                matching = (each for each in analyses if begins_with(each, task.options, transcript))
+                return recompute(next(matching, analyses[0]), task.options, transcript)
+            except (OperatorError, RemoteError) as error:
+                raise OperatorError(
+                    f"the result can't be recomputed: {error}; use the release that the sites ran"
+                ) from None
