@@ -13,11 +13,11 @@ import click
 
 from appliance.cli.backup import ledgers
 from appliance.cli.backup.archive import Manifest, open_archive
-from appliance.cli.backup.contents import find_workspaces, site_owned_paths
+from appliance.cli.backup.contents import find_workspaces
 from appliance.cli.backup.creation import create_backup
 from appliance.cli.backup.file_access import acting_as_owner
 from appliance.cli.backup.restoration import Outcome, Restoration
-from appliance.cli.shared.model_options import TRAINER_SERVICE_DIR, check_overwrite, trainer_dir
+from appliance.cli.shared.model_options import check_overwrite, trainer_dir
 from appliance.cli.shared.options import FILE, config_option
 from appliance.cli.shared.stdout_errors import BrokenPipeExit
 from appliance.cli.shared.wrapping import wrap
@@ -31,7 +31,7 @@ from appliance.node.membership.handler import RESTORED_MARKER
 from appliance.node.membership.identities import load_identities
 from appliance.protocol.versioning import SIGNED_CHANGES_VERSION
 from appliance.sdk.client import NodeApi
-from appliance.system.files import prepare_directory
+from appliance.system.files import TRAINER_SERVICE_DIR, prepare_directory
 from appliance.system.secret_files import read_secret
 from appliance.trainer.privacy.restore_record import RECONCILE_COMMAND, read_record, write_record
 from appliance.trainer.privacy.shortfall import charge_shortfall
@@ -139,7 +139,7 @@ def _describe_contents(config: Config, manifest: Manifest) -> Iterator[str]:
     if workspaces := find_workspaces(manifest):
         sizes = ", ".join(f"{name} ({format_size(size)})" for name, size in workspaces.items())
         yield f"It holds the workspaces of scripts and apps, which may contain copies of your data: {sizes}"
-    if paths := site_owned_paths(config):
+    if paths := config.trainer_paths:
         yield f"Back up these paths separately: {', '.join(map(str, paths))}"
 
 
@@ -203,15 +203,19 @@ def _reconcile(file: Path, trainer_folder: Path | None, *, is_confirmed: bool) -
 def _compare_with_cluster(config: Config, directory: Path) -> None:
     """Charge what a reverted or lost disk has forgotten, as the trainer does before each round."""
     api = NodeApi(config.state)
-    studies = None
-    with contextlib.suppress(OperatorError):
-        if api.status().ready:
-            studies = ledgers.recorded_studies(config.node, api.studies(archived=True))
-    if studies is None or not directory.parent.is_dir():
-        _say(
-            f"The privacy ledgers in {directory} await no reconciliation after a restore. To compare them with the "
-            "cluster's studies, repeat this once the node is ready and its trainer has run."
-        )
+    try:
+        if not api.status().ready:
+            raise OperatorError("the node has no leader; see p2pfl-node status")
+        studies = ledgers.recorded_studies(config.node, api.studies(archived=True))
+    except OperatorError as error:
+        _say(f"The privacy ledgers in {directory} have no restore to reconcile.")
+        _say(f"Warning: they were not compared with the cluster's studies: {error}", err=True)
+        return
+
+    if not directory.parent.is_dir():  # only the trainer creates it, with the right owner
+        _say(f"{directory.parent} does not exist. If the trainer has its state elsewhere, use --trainer-folder.")
+        if lost := sorted({each.name for each in studies if each.last_round is not None}):
+            _say(f"Otherwise the trainer will count these studies with their entire budgets: {', '.join(lost)}")
         return
 
     with acting_as_owner(directory.parent):

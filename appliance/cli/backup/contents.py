@@ -43,19 +43,13 @@ def find_workspaces(manifest: Manifest) -> dict[str, int]:
     return sizes
 
 
-def site_owned_paths(config: Config) -> list[Path]:
-    """Return the data, the task code and the interpreter, which a backup leaves out."""
-    paths = (*(path for data in config.data.values() for path in (data.path, data.held_out)), config.studies.code)
-    return list(dict.fromkeys(path for path in (*paths, config.trainer.python) if path is not None))
-
-
 def configuration_files(config: Config, directory: Path) -> list[Path]:
     """Return the files that node.toml names or implies, and the approvals. ``directory`` is that of node.toml."""
     paths = [*_paths_in(config), *_paths_in(config.own_identity), *sorted((directory / APPROVALS_DIR).glob("[!.]*"))]
     if (file := config.cluster.file) is not None:
         paths += [member_file_path(file.parent, config.node), consensus_key_path(file.parent)]
         paths += sorted(file.parent.glob(f"{file.name}.former*"))  # evidence from before a recovery needs them
-    excluded = {config.state, *site_owned_paths(config)}
+    excluded = {config.state, *config.trainer_paths}
     return [path for path in dict.fromkeys(paths) if path not in excluded]
 
 

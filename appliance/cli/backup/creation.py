@@ -17,7 +17,7 @@ import msgspec
 
 from appliance import __version__
 from appliance.cli.backup.archive import CONFIG_NAME, FORMAT, ArchiveWriter, Manifest, is_allowed_name
-from appliance.cli.backup.contents import authority_digests, configuration_files, is_backed_up, site_owned_paths
+from appliance.cli.backup.contents import authority_digests, configuration_files, is_backed_up
 from appliance.cluster.consensus.wal import ConsensusLog
 from appliance.cluster.raft.membership import decode_membership
 from appliance.common.errors import OperatorError, StateError
@@ -63,7 +63,7 @@ def create_backup(
             zipfile.ZipFile(output, "w") as archive,
         ):
             writer = ArchiveWriter(archive)
-            collector = _Collector(writer, [file.parent, trainer, *site_owned_paths(config)])
+            collector = _Collector(writer, [file.parent, trainer, *config.trainer_paths])
             protocol = max(collector.add_state(config.state, scratch), config.cluster.founding_protocol)
             collector.add_trainer(trainer)
             collector.add_configuration(config, file)

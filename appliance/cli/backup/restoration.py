@@ -167,7 +167,7 @@ class Restoration:
     def _report_moved_data(self) -> None:
         """Name the data and code that were inside a replaced directory. The backup lacks them."""
         try:
-            paths = contents.site_owned_paths(load(self._file))
+            paths = load(self._file).trainer_paths
         except OperatorError:
             return
 

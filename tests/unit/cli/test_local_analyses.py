@@ -62,13 +62,13 @@ def _own_modules(monkeypatch):
 def check(tmp_path):
     """Return a function that checks a study's text at a site with some of the rows."""
 
-    def check(study, rows=90, settings=""):
+    def check(study, rows=90, settings="", sections=""):
         tables = [("--data", write_table(tmp_path / f"{n}.csv", VALUES[:rows] + n)) for n in range(3)]
         (tmp_path / "correlation.py").write_bytes((EXAMPLES / "correlation.py").read_bytes())
         made = run("init", tmp_path / "c", "--task-folder", tmp_path, *(part for each in tables for part in each))
         assert made.exit_code == 0, made.output
         config = tmp_path / "c" / "node0" / "node.toml"
-        config.write_text(config.read_text().replace("[data.table]\n", f"[data.table]\n{settings}\n"))
+        config.write_text(config.read_text().replace("[data.table]\n", f"[data.table]\n{settings}\n") + sections)
         (tmp_path / "study.toml").write_text(study)
         return run("check", "--config", config, tmp_path / "study.toml")
 
@@ -105,6 +105,12 @@ def test_check_fails_on_unusable_data(check, study, settings, cause):
     result = check(study, settings=settings)
     assert result.exit_code == 1
     assert cause in " ".join(result.output.split())
+
+
+def test_check_applies_the_budget_of_another_name_for_the_data(check, tmp_path):
+    result = check(STATISTICS, sections=f'\n[data.limited]\nsource = "table"\npath = "{tmp_path}/0.csv"\nepsilon = 1.0')
+    assert result.exit_code == 1
+    assert "[data.limited]" in result.output
 
 
 def test_check_at_a_site_outside_the_analysis_reads_no_data(check):
