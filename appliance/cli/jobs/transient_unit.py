@@ -9,7 +9,6 @@ import functools
 import os
 import pwd
 import secrets
-import shutil
 import signal
 import socket
 import subprocess
@@ -55,8 +54,15 @@ StandardError=file:{sockets}/log
 # A job takes no work from the node, and spends no privacy budget.
 InaccessiblePaths=-{site_api}
 ReadOnlyPaths=-{ledgers}
-# In case the command is killed.
-ExecStopPost=-+/bin/rm -rf {sockets} {copies} {unit_file}
+"""
+_CLEANUP = """
+trap '' HUP INT TERM
+read -r nothing
+unit=$1
+shift
+systemctl stop "$unit"
+systemctl reset-failed "$unit"
+rm -rf -- "$@"
 """
 
 
@@ -75,33 +81,29 @@ def unit_worker(user: pwd.struct_passwd, inputs: Inputs, *, needs_site_python: b
     overrides = _OVERRIDES.format(
         option="--site-job" if needs_site_python else "--job",
         sockets=sockets,
-        copies=copies,
-        unit_file=unit_file,
         site_api=(INSTALLED / SOCKET).parent,
         ledgers=TRAINER_SERVICE_DIR / "privacy",
     )
 
-    with contextlib.ExitStack() as stack:
-        stack.enter_context(_exit_on_signals())
-        stack.enter_context(_private_directory(sockets))
+    # The streams are closed last, when no process can block the thread that reads the log.
+    with contextlib.ExitStack() as streams, _cleanup_process(unit_file.name, unit_file, sockets, copies):
         mounts: list[Mount] = []
         directory = None
         if inputs != Inputs():
-            stack.enter_context(_private_directory(copies))
+            with state_errors("create", copies):
+                copies.mkdir(mode=0o700)
             directory = Path.cwd()
             mounts = InputMounts(user, copies).provide(inputs, directory)
 
         with state_errors("write", unit_file):
-            message_server = stack.enter_context(_listen(sockets / "messages"))
-            log_server = stack.enter_context(_listen(sockets / "log"))
+            sockets.mkdir(mode=0o700)
+            message_server = streams.enter_context(_listen(sockets / "messages"))
+            log_server = streams.enter_context(_listen(sockets / "log"))
             if "P2PFL_PYTHON" in os.environ:
                 (sockets / "environment").write_text(f"P2PFL_PYTHON={os.environ['P2PFL_PYTHON']}\n")
-            stack.callback(unit_file.unlink, missing_ok=True)
-            unit_file.touch(mode=0o600)  # a drop-in may hold a password
             unit_file.write_text(_trainer_settings() + overrides + _mount_settings(mounts, directory))
+            unit_file.chmod(0o644)  # otherwise systemd logs a warning
 
-        streams = stack.enter_context(contextlib.ExitStack())  # closed once no process can block a reader
-        stack.callback(_stop, unit_file.name)
         _systemctl("start", unit_file.name)
         messages = streams.enter_context(_accept(message_server, unit_file.name))
         log = streams.enter_context(_accept(log_server, unit_file.name))
@@ -151,29 +153,16 @@ def _quote(path: Path) -> str:
     return '"' + text.replace("%", "%%") + '"'
 
 
-@contextlib.contextmanager
-def _exit_on_signals() -> Iterator[None]:
-    """Turn SIGTERM and SIGHUP into an exception, so that the unit is stopped."""
-
-    def exit_now(number: int, _: object) -> None:
-        raise SystemExit(128 + number)
-
-    with contextlib.ExitStack() as stack:
-        for number in (signal.SIGTERM, signal.SIGHUP):
-            if signal.getsignal(number) is signal.SIG_DFL:  # nohup ignores SIGHUP
-                signal.signal(number, exit_now)
-                stack.callback(signal.signal, number, signal.SIG_DFL)
-        yield
-
-
-@contextlib.contextmanager
-def _private_directory(path: Path) -> Iterator[None]:
-    with state_errors("create", path):
-        path.mkdir(mode=0o700)
-    try:
-        yield
-    finally:
-        shutil.rmtree(path, ignore_errors=True)
+def _cleanup_process(unit: str, *paths: Path) -> subprocess.Popen[bytes]:
+    """Start a process that stops the unit and removes the paths when its input ends, even if the command is killed."""
+    return subprocess.Popen(  # noqa: S603 - a fixed script
+        ["/bin/sh", "-c", _CLEANUP, "cleanup", unit, *paths],
+        env={"PATH": os.defpath},
+        stdin=subprocess.PIPE,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,  # systemd may have unloaded the unit already
+        start_new_session=True,
+    )
 
 
 def _listen(path: Path) -> socket.socket:
@@ -201,12 +190,6 @@ def _describe_exit(unit: str) -> str:
         return "the trainer's process was killed, perhaps for lack of memory; raise MemoryMax of p2pfl-trainer"
     cause = signal.strsignal(status) if result in ("signal", "core-dump") else f"exit status {status}"
     return f"the trainer's process has ended without a result ({cause}); see journalctl -u {unit}"
-
-
-def _stop(unit: str) -> None:
-    for verb in ("stop", "reset-failed"):
-        with contextlib.suppress(OperatorError):  # systemd unloads a unit that has ended
-            _systemctl(verb, unit)
 
 
 def _show(unit: str, *names: str) -> dict[str, str]:

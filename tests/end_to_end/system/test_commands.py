@@ -183,7 +183,7 @@ def test_another_members_plugin_runs_only_with_consent_and_as_the_trainer(machin
     machine.draft("theirs", 'name = "theirs:make"', user="peer")
     machine.run("p2pfl-node study start theirs.toml --wait", "peer")
     machine.run("cp /home/peer/theirs.toml .")
-    digest = re.search(r"--digest (\S+)|digest +(\S+)", machine.run("p2pfl-node study show theirs"))[0].split()[1]
+    digest = re.search(r"# (sha256:\w+)", machine.run("p2pfl-node study show theirs"))[1]
     commands = [
         "p2pfl-node check theirs.toml",
         "p2pfl-node simulate theirs.toml --code /opt/tasks --sites 3",
