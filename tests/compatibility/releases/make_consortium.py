@@ -3,17 +3,21 @@
 Run ``python -m tests.compatibility.releases.make_consortium DIRECTORY`` in the release.
 
 DIRECTORY/consortium.tar.xz has four members with their own trust anchors, site metrics, a split by patient,
-personalized models, an analysis, a running study and a backup. Two members got SIGKILL. The keys are for tests only,
-and the rows are synthetic.
+personalized models, an analysis, the studies of ``GENERATED``, a running study with a compressed sum, and a backup.
+Two members got SIGKILL. The keys are for tests only, and the data is synthetic.
 """
 
+import contextlib
 import csv
 import json
 import random
+import re
 import shutil
 import sys
 import tarfile
 from pathlib import Path
+
+from PIL import Image
 
 from appliance.config.cluster_file import read_cluster_file
 from appliance.evidence import check
@@ -21,6 +25,9 @@ from appliance.node.membership.member_config import edit_document
 from tests.compatibility.releases.make_stored import TIMEOUT_S, strip_owner
 from tests.compatibility.releases.stored import MEMBERS, PORT, Consortium
 from tests.end_to_end.process.waiting import until
+
+FIRST_PORT = PORT + 140
+"""Each release needs 40 ports of its own, because they are committed and the tests run in parallel."""
 
 TRAINING = """privacy = { exchange = "sum", site_metrics = "shared" }
 aggregation = { most_drop = 1.0 }
@@ -50,6 +57,20 @@ analyses = [
   { method = "cox", time = "days", event = "died", terms = ["age", "arm"] },
 ]
 """
+GENERATED = {
+    "trees": "--data visits --label died --model trees --site node0 --site node1 --site node2",
+    "images": "--data scans --architecture shufflenet_v2_x0_5 --size 32",
+    "bundled": "--data visits --bundle src --task train.py",
+    "private": "--data visits --label died",
+    "archived": "--data visits --label died",
+}
+"""The options of ``study new`` for each study."""
+SCRIPT = """import numpy as np
+from p2pfl_node import Site
+
+for work in Site().work(first={"w": np.zeros(4, np.float32)}):
+    work.submit({"w": np.asarray(work.weights["w"]) + 0.1}, samples=100, metrics={"loss": 1.0})
+"""
 
 
 def record(home: Path) -> None:
@@ -59,9 +80,11 @@ def record(home: Path) -> None:
     with cluster.running(home / "log") as processes:
         _start(cluster, "risk", f"rounds = {{ last = 3, interval_s = 0.5 }}\n{TRAINING}")
         _start(cluster, "paper", ANALYSIS)
-        _wait(lambda: all(each["view"]["state"] == "finished" for each in cluster.studies().values()), "both finish")
+        _wait(lambda: _are_finished(cluster), "both finish")
         _wait(lambda: cluster.lineage("risk")[2]["answer"], "version 2 is personalized")
-        _start(cluster, "running", f"rounds = {{ interval_s = 3.0 }}\n{TRAINING}")
+        _run_generated(cluster)
+        compressed = 'delivery = { compression = "int8" }'
+        _start(cluster, "running", f"rounds = {{ interval_s = 3.0 }}\n{compressed}\n{TRAINING}")
         _wait(lambda: len(cluster.lineage("running")) > 2, "the study trains")
         cluster.export(folder / "exported")
         shutil.copy(check.__file__, folder / "exported")
@@ -69,8 +92,14 @@ def record(home: Path) -> None:
         (folder / "expected.json").write_text(json.dumps(cluster.contents(), indent=1))
         for process in processes[:2]:
             process.kill()
-    with tarfile.open(home / "consortium.tar.xz", "w:xz") as tar:
-        tar.add(folder, ".", filter=lambda each: None if each.name.endswith((".png", ".svg")) else strip_owner(each))
+    with tarfile.open(home / "consortium.tar.xz", "w:xz", preset=9) as tar:
+        tar.add(folder, ".", filter=_without_plots)
+
+
+def _without_plots(entry: tarfile.TarInfo) -> tarfile.TarInfo | None:
+    if re.fullmatch(r"\./exported/.*\.(png|svg|pdf)", entry.name):
+        return None
+    return strip_owner(entry)
 
 
 def _found(cluster: Consortium) -> None:
@@ -78,15 +107,17 @@ def _found(cluster: Consortium) -> None:
     for number, node in enumerate(MEMBERS):
         (folder / node).mkdir(parents=True)
         _write_visits(folder / node / "visits.csv", rng)
-        address = "--host", "127.0.0.1", "--mesh-port", str(PORT + 100 + 10 * number)
+        _write_scans(folder / node / "scans", rng)
+        address = "--host", "127.0.0.1", "--mesh-port", str(FIRST_PORT + 10 * number)
         cluster.call("member", "create", node, *address, "--ca", folder / f"{node}-ca", node=node)
     cluster.call("member", "found", "kept", *folder.glob("*/*.member.json"), "--out", cluster.file)
     options = "--fingerprint", read_cluster_file(cluster.file).fingerprint, "--accept", "all"
     for number, node in enumerate(MEMBERS):
         file = folder / node / "node.toml"
-        data = f"visits=table:{file.with_name('visits.csv')}"
-        cluster.call("member", "join", cluster.file, *options, "--data", data, node=node)
-        values = {("operator", "port"): PORT + 102 + 10 * number, ("consensus", "election_timeout_s"): 5.0}
+        visits = f"visits=table:{file.with_name('visits.csv')}"
+        scans = f"scans=images:{file.with_name('scans')}"
+        cluster.call("member", "join", cluster.file, *options, "--data", visits, "--data", scans, node=node)
+        values = {("operator", "port"): FIRST_PORT + 2 + 10 * number, ("consensus", "election_timeout_s"): 5.0}
         file.write_text(edit_document(file.read_text().replace(f"{file.parent}/", ""), values, file))
 
 
@@ -94,6 +125,37 @@ def _start(cluster: Consortium, name: str, text: str) -> None:
     file = cluster.folder / f"{name}.toml"
     file.write_text(f'name = "{name}"\n{text}')
     _wait(lambda: cluster.run("study", "start", file).returncode == 0, f"{name} is started")
+
+
+def _run_generated(cluster: Consortium) -> None:
+    (cluster.folder / "src").mkdir()
+    (cluster.folder / "src/train.py").write_text(SCRIPT)
+    for name in GENERATED:
+        cluster.call("study", "start", _generate(cluster, name))
+    for node in MEMBERS:
+        cluster.call("study", "approve", "bundled", node=node)
+    _wait(lambda: _are_finished(cluster), "the generated studies finish")
+
+    # The other members archive it.
+    cluster.call("study", "delete", "archived", "--yes", node="node0")
+
+
+def _generate(cluster: Consortium, name: str) -> Path:
+    with contextlib.chdir(cluster.folder):
+        cluster.call("study", "new", name, *GENERATED[name].split(), "--yes")
+
+    file = cluster.folder / f"{name}.toml"
+    last = 8 if name == "trees" else 1
+    text = re.sub(r"(?m)^last = \d+", f"last = {last}", file.read_text())
+    if name == "private":
+        text = re.sub(r"(?m)^watch.*", "", text)
+        text = re.sub(r"(?m)^site_metrics.*", "epsilon = 8.0", text)
+    file.write_text(text)
+    return file
+
+
+def _are_finished(cluster: Consortium) -> bool:
+    return all(each["view"]["state"] == "finished" for each in cluster.studies().values())
 
 
 def _wait(condition, description: str) -> None:
@@ -109,6 +171,14 @@ def _write_visits(path: Path, rng: random.Random) -> None:
             age, dose = rng.randint(30, 90), round(rng.expovariate(0.1), 1)
             died = "yes" if rng.gauss(age, 10) > 65 else "no"
             table.writerow([row // 2, age, dose, rng.choice("ab"), rng.randint(1, 900), died])
+
+
+def _write_scans(folder: Path, rng: random.Random) -> None:
+    for label, darkest in (("dark", 0), ("light", 128)):
+        (folder / label).mkdir(parents=True)
+        for index in range(30):
+            pixels = bytes(darkest + rng.randrange(128) for _ in range(64))
+            Image.frombytes("L", (8, 8), pixels).save(folder / label / f"{index}.png")
 
 
 if __name__ == "__main__":

@@ -110,6 +110,18 @@ class Consortium(Cluster):
         self.call("study", "result", "paper", "--out", out / "paper")
         self.call("evidence", "paper", "--totals", "--out", out / "paper-evidence.json")
         self.call("evidence", "risk", "--out", out / "risk-evidence.json")
+        if (self.folder / "trees.toml").exists():
+            self._export_generated(out)
+
+    def _export_generated(self, out: Path) -> None:
+        """Export from the studies that are recorded from 0.4 on."""
+        for study, data in (("trees", "visits.csv"), ("private", "visits.csv"), ("images", "scans")):
+            predict = "model", "predict", "best", self.folder / "node1" / data, "--study", study
+            self.call(*predict, "--common", "--out", out / f"{study}.csv")
+        self.call("model", "export", "best", "--study", "archived", "--out", out / "archived.safetensors")
+        self.call("study", "code", "bundled", "--out", out / "code")
+        for study in ("trees", "private", "bundled", "archived"):
+            self.call("evidence", study, "--out", out / f"{study}-evidence.json")
 
 
 def _command(*args: str | Path) -> list[str]:

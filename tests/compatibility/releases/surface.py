@@ -8,6 +8,7 @@ import importlib
 import inspect
 import json
 import re
+import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -43,6 +44,15 @@ INPUTS = {
     "POST /v1/work/*/judged": "appliance.site.work_orders:ValidationMetrics",
     "query of POST /v1/work/*/failure": "appliance.node.api.site_server:_FailureQuery",
     "PUT /v1/studies/*/gain": "appliance.protocol.model_metadata:Gain",
+    "options of images": "appliance.config.image_options:ImageOptions",
+    "PUT /v1/work/*/metrics": "appliance.node.api.site_server:MetricsReport",
+    "PUT /v1/work/*/data-problem": "appliance.node.api.site_server:_DataProblemReport",
+    "PUT /v1/work/*/code-failure": "appliance.node.api.site_server:CodeFailure",
+    "PUT /v1/work/*/overlap": "appliance.node.api.site_server:_OverlapReport",
+    "PUT /v1/work/*/device": "appliance.node.api.site_server:_DeviceReport",
+    "PUT /v1/queued-job": "appliance.node.api.site_server:JobDeclaration",
+    "PUT /v1/studies/*/residuals": "appliance.node.api.site_server:Residuals",
+    "POST /v1/server-apps": "appliance.site.work_orders:ServerAppOutcome",
 }
 """Inputs that users write."""
 RESPONSES = {
@@ -58,6 +68,8 @@ RESPONSES = {
     "GET /v1/spare-time": "appliance.site.work_orders:IdlePolicy",
     "POST /v1/work/*/progress": "appliance.node.api.site_server:ProgressResponse",
     "PUT /v1/work/*/metrics": "appliance.node.api.site_server:MetricsResponse",
+    "GET /v1/site": "appliance.site.work_orders:SiteInfo",
+    "GET /v1/server-apps []": "appliance.site.work_orders:FollowedStudy",
 }
 ROWS = {
     "Node.models": ("appliance.sdk.node:model_row", "GET /v1/lineage []"),
@@ -104,6 +116,11 @@ FORMATS = {
     "member file": "appliance.config.cluster_file:MemberFile",
     "cluster file": "appliance.config.cluster_file:ClusterFile",
     "backup manifest": "appliance.cli.backup.archive:Manifest",
+    "model description": "appliance.aggregation.model_description:Description",
+    "queued job": "appliance.node.api.programs:QueuedJob",
+    "residual bins": "appliance.federation.storage.residuals:BinsByModel",
+    "trainer/trained-samples": "appliance.trainer.sample_history:_Record",
+    "trainer/trained-samples: origins": "appliance.trainer.sample_history:_Origins",
 }
 """Wire and on-disk formats."""
 PYTHON = {
@@ -358,7 +375,9 @@ def files() -> dict[str, list[str]]:
 
     problem_kinds = {problem.kind for topic in TOPICS.values() for problem in list_problems(topic)}
     variables = "ansible/roles/p2pfl_node/meta/argument_specs.yml"
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     return {
+        "extras": sorted(project["optional-dependencies"].keys() - {"docs", "fuzz", "test"}),
         "ansible playbooks": sorted(path.name for path in ROOT.glob("ansible/*.yml")),
         "ansible variables": lines(r"^ {6}(p2pfl_node_\w+):", variables),
         "ansible entry points": lines(r"^  (\w+):$", variables),

@@ -13,6 +13,7 @@ from tests.compatibility.releases.test_surface import RELEASES, Surface
 
 INCOMPATIBLE_RELEASES = {"b76272b"}
 """Releases whose nodes can't communicate with later ones."""
+RELEASE_PROTOCOLS = {"b8d34436": 1, "3bb6e68d": 2, "f85c0870": 3}
 OPERATOR_INPUTS = (("given", "study file"), ("given", "POST /v1/requests"))
 NODE_FORMATS = tuple(
     ("formats", name)
@@ -57,18 +58,18 @@ def current_surface() -> Surface:
     return surface()
 
 
-def test_protocol_version_is_incremented_for_each_release() -> None:
-    assert len({release.stem for release in RELEASES} - INCOMPATIBLE_RELEASES) + 1 == PROTOCOL_VERSION, (
-        "increment PROTOCOL_VERSION after each release"
-    )
+def test_protocol_version_covers_all_features_and_skips_none() -> None:
+    assert max(FEATURE_VERSIONS.values()) <= PROTOCOL_VERSION, "increment PROTOCOL_VERSION for the new feature"
+    assert PROTOCOL_VERSION - max(RELEASE_PROTOCOLS.values()) in (0, 1), "a release adds at most one version"
 
 
-def test_every_new_field_and_value_is_declared(current_surface: Surface) -> None:
+def test_every_new_field_and_value_is_declared_with_a_later_protocol(current_surface: Surface) -> None:
     for release in RELEASES:
-        if release.stem not in INCOMPATIBLE_RELEASES:
-            assert not undeclared(json.loads(release.read_text()), current_surface, FEATURE_VERSIONS), (
-                f"{release.stem} can't read this"
-            )
+        if release.stem in INCOMPATIBLE_RELEASES:
+            continue
+        later = [name for name, version in FEATURE_VERSIONS.items() if version > RELEASE_PROTOCOLS[release.stem]]
+        before = json.loads(release.read_text())
+        assert not undeclared(before, current_surface, later), f"{release.stem} can't read this"
 
 
 @pytest.mark.parametrize(

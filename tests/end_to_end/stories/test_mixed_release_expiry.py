@@ -1,4 +1,4 @@
-"""An expired leader is replaced in a cluster that has nodes of release 0.3 and of this checkout."""
+"""An expired leader is replaced in a cluster that has nodes of the last release and of this checkout."""
 
 from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta

@@ -1,6 +1,8 @@
-"""Nodes of release 0.3 and of this checkout train together, and are upgraded one by one without losing a round."""
+"""Nodes of release 0.4 and of this checkout train together, and are upgraded one by one without losing a round."""
 
+import contextlib
 import random
+import re
 from collections.abc import Callable, Iterator
 from itertools import pairwise
 from pathlib import Path
@@ -10,6 +12,7 @@ import pytest
 
 from appliance import __version__
 from appliance.sdk.client import NodeApi
+from tests.compatibility.releases.make_consortium import SCRIPT
 from tests.compatibility.releases.released import ROOT, has_code, unpack_code
 from tests.end_to_end.process.waiting import until
 from tests.end_to_end.stories.release_nodes import (
@@ -24,8 +27,8 @@ from tests.end_to_end.stories.release_nodes import (
 )
 from tests.ports import free_ports
 
-RELEASE = "3bb6e68d"
-OLD, NEW = "0.3.0", __version__
+RELEASE = "f85c0870"
+OLD, NEW = "0.4.0", __version__
 SIZE = 4
 FINALIZE = "member finalize"
 # Avoid rollbacks caused by random variation, and elections caused by load.
@@ -47,7 +50,7 @@ T = TypeVar("T")
 
 
 class MixedCluster:
-    """Four nodes created by ``init`` of release 0.3. Each runs a trainer of its own version."""
+    """Four nodes created by ``init`` of release 0.4. Each runs a trainer of its own version."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -141,6 +144,17 @@ def asks_to_finalize(node: Node) -> bool:
     return FINALIZE in " ".join(node.run("status").stdout.split())
 
 
+def generate_bundled_study(cluster: MixedCluster, author: Node) -> str:
+    """Return the text of a study that carries a script, and runs one round at all sites."""
+    (cluster.folder / "src").mkdir()
+    (cluster.folder / "src/train.py").write_text(SCRIPT)
+    with contextlib.chdir(cluster.folder):
+        author.check_output("study", "new", "bundled", "--data=loans", "--bundle=src", "--task=train.py", "--yes")
+
+    text = (cluster.folder / "bundled.toml").read_text()
+    return re.sub(r"(?m)^last = \d+", f"last = 1\nquorum = {SIZE}", text)
+
+
 def run_to_end(cluster: MixedCluster, name: str, text: str, starter: Node) -> None:
     file = cluster.folder / f"{name}.toml"
     file.write_text(text.replace('name = "loans"', f'name = "{name}"'))
@@ -155,45 +169,33 @@ def run_to_end(cluster: MixedCluster, name: str, text: str, starter: Node) -> No
 
 @pytest.mark.timeout(600)
 @pytest.mark.skipif(not has_code(RELEASE), reason=f"needs the repository's history back to {RELEASE}")
-def test_rolling_upgrade_from_0_3_loses_no_round_and_is_reversible_until_finalized(cluster: MixedCluster) -> None:
+def test_rolling_upgrade_from_0_4_loses_no_round_and_is_reversible(cluster: MixedCluster) -> None:
     node0, node1, node2, node3 = cluster.nodes
     in_parallel(cluster.nodes, lambda node: node.start(OLD if node in (node0, node1) else NEW, with_trainer=True))
     cluster.wait(cluster.leader, "old and new nodes agree on a leader")
     run_to_end(cluster, "private", PRIVATE_STUDY, node3)
     run_to_end(cluster, "summary", ANALYSIS, node0)
+    run_to_end(cluster, "bundled", generate_bundled_study(cluster, node0), node0)
     start_study(cluster.study, [node3, node2, node1, node0])
     cluster.rotate_leadership()
+    before = cluster.train()
 
     cluster.restart(node0, NEW)
-    refused = node3.run(*FINALIZE.split())
-    assert refused.returncode == 1
-    assert "node1" in refused.stderr, "it names the member that has not signed"
     cluster.restart(node1, NEW)
-    cluster.wait(lambda: asks_to_finalize(node2), "status asks for the finalization")
 
-    # Neither the failed attempt nor a cluster of only new nodes has stored anything that 0.3 can't read.
+    # Both releases have the same protocol. Scripts that finalize every upgrade still succeed.
+    assert not asks_to_finalize(node2)
+    node2.check_output(*FINALIZE.split())
+    assert cluster.protocols() == {3}
+
+    # A cluster of only new nodes has stored nothing that 0.4 can't read.
     cluster.restart(node3, OLD)
     cluster.restart(node3, NEW)
-    assert cluster.protocols() == {2}
-
-    before = cluster.train()
-    node2.check_output(*FINALIZE.split())
-    cluster.wait(lambda: cluster.protocols() == {3}, "all nodes apply the new rules")
-    assert not asks_to_finalize(node2)
-    node0.check_output(*FINALIZE.split())  # a second call succeeds too
-    cluster.train()
     assert cluster.train()["samples"] == before["samples"]
 
     # A node that was down may lack signatures, so one complete file is enough.
     reports = (node.run("evidence", "loans", "--out", node.folder / "evidence.json") for node in (node2, node1, node0))
     assert any(result.returncode == 0 and "UNSIGNED" not in result.stdout for result in reports)
 
-    node3.stop()
-    node3.start(OLD)
-    cluster.wait(
-        lambda: "path-release" in {each["kind"] for each in node0.get("/v1/status")["problems"]}, "0.3 is rejected"
-    )
-    assert node3.leader is None
-    cluster.restart(node3, NEW)
     in_parallel(cluster.nodes, Node.stop)
     assert not list(cluster.folder.rglob("*.unreadable*"))

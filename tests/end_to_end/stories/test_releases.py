@@ -114,12 +114,12 @@ def test_consortium_stored_by_release_loads_and_its_backup_restores(archive: Pat
         check_lineage(study["lineage"], contents[name]["lineage"])
     for before, after in zip(expected["risk"]["lineage"], contents["risk"]["lineage"], strict=True):
         assert all(result.items() <= after["sites"][site].items() for site, result in before["sites"].items())
-    for file in (exported / "risk.safetensors", *exported.glob("paper/*.csv")):
+    for file in (*exported.glob("*.safetensors"), *exported.glob("paper/*.csv"), *exported.glob("code/*")):
         assert (again / file.relative_to(exported)).read_bytes() == file.read_bytes(), file.name
-    for name in ("risk.csv", "risk.own.csv"):
-        check_predictions(exported / name, again / name)
-    for name in ("risk-evidence.json", "paper-evidence.json"):
-        check_with_both_scripts(exported / name, again / name, cluster.file)
+    for file in exported.glob("*.csv"):
+        check_predictions(file, again / file.name)
+    for file in exported.glob("*-evidence.json"):
+        check_with_both_scripts(file, again / file.name, cluster.file)
     cluster.call("evidence", "--recompute", exported / "paper-evidence.json", "--trust", cluster.file)
     assert not list(tmp_path.rglob("*.unreadable*")), "all stored files must be readable"
 
@@ -127,6 +127,8 @@ def test_consortium_stored_by_release_loads_and_its_backup_restores(archive: Pat
 def check_lineage(stored: list[dict[str, Any]], models: list[dict[str, Any]]) -> None:
     for before, after in zip(stored, models[: len(stored)], strict=True):
         assert {key: after[key] for key in UNCHANGED} == {key: before[key] for key in UNCHANGED}
+        if before.get("epsilon") is not None:
+            assert after["epsilon"] == pytest.approx(before["epsilon"])
         # A model may have been evaluated since, and later releases may report more metrics.
         assert (before["metrics"] or {}).items() <= (after["metrics"] or {}).items()
 

@@ -99,6 +99,6 @@ def test_new_machine_does_not_treat_unreachable_cluster_as_new(tmp_path: Path) -
     assert not list(tmp_path.glob("*/written.toml"))
 
 
-@pytest.mark.parametrize(("release", "expected"), [("0.2.0", "- - -"), ("0.3.0", "2 2 2")])
+@pytest.mark.parametrize(("release", "expected"), [("0.2.0", "- - -"), ("0.3.0", "2 2 2"), ("0.4.0", "3 3 3")])
 def test_cluster_created_with_earlier_release_gets_its_protocol(tmp_path: Path, release: str, expected: str) -> None:
     assert play(tmp_path, "empty empty empty", "all", release=release) == expected

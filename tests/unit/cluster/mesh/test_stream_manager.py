@@ -86,6 +86,14 @@ async def test_member_removed_while_dialling_is_handled_cleanly(cluster: Loopbac
             await mesh.streams.dial("node1", stream.ConsensusStream(dialled, slot=0))
 
 
+async def test_rejects_peer_below_committed_protocol_version(cluster: LoopbackCluster, node: HttpMesh) -> None:
+    recorder = StreamRecorder(node)
+    node.streams.committed_protocol = PROTOCOL_VERSION + 1
+    async with cluster.mesh("node1"):
+        await until(lambda: node.streams.routes["node1"].cause == "release")
+    assert recorder.events == []
+
+
 async def test_accepts_peer_with_newer_protocol_version(
     cluster: LoopbackCluster, node: HttpMesh, connections: list[RawConnection]
 ) -> None:
