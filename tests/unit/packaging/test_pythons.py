@@ -23,4 +23,4 @@ def test_documented_gpu_pip_command_covers_trainer_imports() -> None:
     source = "\n".join(file.read_text() for file in (ROOT / "appliance/trainer").rglob("*.py"))
     imported = {name.replace("_", "-") for name in re.findall(r"^ *(?:import|from) (\w+)", source, re.MULTILINE)}
     bundled = {each.partition("==")[0] for part in ("core", "trainer") for each in _versions(f"{part}-3.11.lock")}
-    assert {"torch"} <= imported & bundled <= set(line.split())
+    assert {"torch"} <= imported & bundled <= set(re.findall(r"[\w-]+", line))
