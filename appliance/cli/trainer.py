@@ -17,6 +17,7 @@ from appliance.protocol.study import Study
 from appliance.site.client import SOCKET
 from appliance.system.files import TRAINER_SERVICE_DIR
 from appliance.system.hidden_paths import explain_hidden_paths
+from appliance.trainer.programs.descendants import exit_with_parent
 
 if TYPE_CHECKING:
     from appliance.trainer.process.analysis_session import AnalysisSession
@@ -53,7 +54,7 @@ def trainer(files: Sequence[Path], folder: Path | None, parent: int | None) -> N
     configs = [load(file) for file in files]
     log_setup.configure_logging(configs[0].node, configs[0].logging.level)
     from appliance.trainer.privacy.ledger import record_ledger_paths  # noqa: PLC0415 - imports NumPy (slow)
-    from appliance.trainer.process.supervisor import SupervisedProcess, Supervisor, exit_with_parent  # noqa: PLC0415 - imports PyTorch
+    from appliance.trainer.process.supervisor import SupervisedProcess, Supervisor  # noqa: PLC0415 - imports PyTorch
     from appliance.trainer.process.task_process import ProcessSetup  # noqa: PLC0415 - as above
     from appliance.trainer.programs.program import SiteSettings  # noqa: PLC0415 - imports NumPy (slow)
 

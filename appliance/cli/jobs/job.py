@@ -113,3 +113,8 @@ class Job(Struct, Generic[Result], frozen=True):
     def needs_site_python(self) -> bool:
         """Whether it runs in ``P2PFL_PYTHON``, if that is set. That interpreter has only the trainer's libraries."""
         return False
+
+    @property
+    def is_read_only(self) -> bool:
+        """Whether the sandbox lets it write only temporary files and caches."""
+        return False

@@ -60,7 +60,7 @@ def _start_worker(job: Job[Any], site: LocalSite) -> AbstractContextManager[Conn
     """The result yields None if the job runs in this process."""
     if site.drops_root and transient_unit.is_available():
         user = find_service_user(TRAINER_USER)
-        return transient_unit.unit_worker(user, job.inputs, needs_site_python=job.needs_site_python)
+        return transient_unit.unit_worker(job, user)
 
     python = trainer_python(site.config) if job.needs_site_python else ""
     # Without systemd, there is no sandbox into which root's files could be mounted.

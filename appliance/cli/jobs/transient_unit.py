@@ -15,10 +15,11 @@ import subprocess
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 from appliance.cli.jobs.connection import Connection
 from appliance.cli.jobs.input_mounts import InputMounts, Mount
-from appliance.cli.jobs.job import Inputs
+from appliance.cli.jobs.job import Inputs, Job
 from appliance.common.errors import OperatorError
 from appliance.site.client import INSTALLED, SOCKET
 from appliance.system.files import TRAINER_SERVICE_DIR, state_errors
@@ -55,6 +56,11 @@ StandardError=file:{sockets}/log
 InaccessiblePaths=-{site_api}
 ReadOnlyPaths=-{ledgers}
 """
+_READ_ONLY = f"""
+StateDirectory=
+ReadWritePaths=
+ReadWritePaths=-{TRAINER_SERVICE_DIR}/.cache
+"""
 _CLEANUP = """
 trap '' HUP INT TERM
 read -r nothing
@@ -72,28 +78,30 @@ def is_available() -> bool:
 
 
 @contextlib.contextmanager
-def unit_worker(user: pwd.struct_passwd, inputs: Inputs, *, needs_site_python: bool) -> Iterator[Connection]:
+def unit_worker(job: Job[Any], user: pwd.struct_passwd) -> Iterator[Connection]:
     """Start a worker, and afterwards end all of its processes. Only root can. Raises OperatorError."""
     name = f"p2pfl-job-{secrets.token_hex(6)}"
     unit_file = _RUNTIME_UNITS / f"{name}.service"
     sockets = Path("/run", name)
     copies = Path("/var/cache", name)  # /run is in memory
     overrides = _OVERRIDES.format(
-        option="--site-job" if needs_site_python else "--job",
+        option="--site-job" if job.needs_site_python else "--job",
         sockets=sockets,
         site_api=(INSTALLED / SOCKET).parent,
         ledgers=TRAINER_SERVICE_DIR / "privacy",
     )
+    if job.is_read_only:
+        overrides += _READ_ONLY
 
     # The streams are closed last, when no process can block the thread that reads the log.
     with contextlib.ExitStack() as streams, _cleanup_process(unit_file.name, unit_file, sockets, copies):
         mounts: list[Mount] = []
         directory = None
-        if inputs != Inputs():
+        if job.inputs != Inputs():
             with state_errors("create", copies):
                 copies.mkdir(mode=0o700)
             directory = Path.cwd()
-            mounts = InputMounts(user, copies).provide(inputs, directory)
+            mounts = InputMounts(user, copies).provide(job.inputs, directory)
 
         with state_errors("write", unit_file):
             sockets.mkdir(mode=0o700)

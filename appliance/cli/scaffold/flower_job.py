@@ -38,6 +38,7 @@ class RecordingJob(Job[list[Any]], frozen=True):
     sites: int
     python: Path | None
     source_digest: Digest
+    may_write: bool
 
     @property
     def code(self) -> Code:
@@ -50,6 +51,10 @@ class RecordingJob(Job[list[Any]], frozen=True):
     @property
     def inputs(self) -> Inputs:
         return Inputs(python=self.python)
+
+    @property
+    def is_read_only(self) -> bool:
+        return not self.may_write  # this also stops native code on a kernel without Landlock
 
     def run(self, caller: Caller) -> list[Any]:
         if self.config is None:

@@ -56,6 +56,7 @@ def draft_from_flower(out: Path, folder: Path, choices: FlowerChoices, site: Loc
         sites=target.members,
         python=choices.python,
         source_digest=_source_digest(folder, files),
+        may_write=FILE_WRITES in choices.accepted,
     )
     runs = run_job(job, site)
     weight_key, rate, momentum = identify_aggregation(runs)

@@ -271,7 +271,8 @@ def main(run: str, sites: str) -> None:
     try:
         app.run_server(grid)
     except Exception as error:
-        if is_protected and "Permission denied" in str(error):  # native code has its own exception types
+        is_denied = "Permission denied" in str(error) or "Read-only file system" in str(error)
+        if is_protected and is_denied:  # native code has its own exception types
             fail(f"the ServerApp fails with {locate_failure(error, code)}. {ADVICE}")
         if isinstance(error, PermissionError) or not grid.replaced_texts:
             raise

@@ -23,8 +23,12 @@ from appliance.common.timing import Backoff
 from appliance.site.client import Site
 from appliance.system.sd_notify import Notifier
 from appliance.trainer.process.task_process import ProcessSetup, SharedStatus, serve
-from appliance.trainer.programs.descendants import become_subreaper, find_descendants, kill_descendants
-from appliance.trainer.programs.descendants import exit_with_parent as exit_with_parent  # noqa: PLC0414 - re-exported
+from appliance.trainer.programs.descendants import (
+    become_subreaper,
+    exit_with_parent,
+    find_descendants,
+    kill_descendants,
+)
 from appliance.trainer.scratch_directory import SCRATCH_DIR, remove_abandoned
 
 HANG_TIMEOUT_S = 300.0
