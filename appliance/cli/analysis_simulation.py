@@ -5,7 +5,6 @@ from pathlib import Path
 import click
 
 from appliance.cli.analysis_simulation_job import AnalysisOutcome, AnalysisSimulationJob
-from appliance.cli.jobs.runner import require_trusted_output
 from appliance.cli.shared.result_files import write_result
 from appliance.cli.shared.result_tables import print_tables
 from appliance.cli.shared.row_counts import wrap_warning
@@ -27,7 +26,6 @@ def print_analysis(job: AnalysisSimulationJob, outcome: AnalysisOutcome, folder:
     click.echo(f"{study.name} on {len(result.sites)} simulated sites ({origin}), in {sums}\n")
     print_tables(result.tables, result.sites)
     if folder is not None:
-        require_trusted_output(folder)
         write_result(result, folder)
     if outcome.error:
         raise OperatorError(f"the analysis {study.task.name} fails: {outcome.error}")

@@ -38,7 +38,7 @@ class AnalysisSimulationJob(Job[AnalysisOutcome], frozen=True):
 
     @property
     def code(self) -> Code | None:
-        return Code.of_study(self.study)
+        return Code.of_study(self.study, self.bundle)
 
     @property
     def activity(self) -> str:

@@ -52,7 +52,7 @@ class SimulationJob(Job[SimulationResult], frozen=True):
 
     @property
     def code(self) -> Code | None:
-        return Code.of_study(self.study)
+        return Code.of_study(self.study, self.bundle)
 
     @property
     def activity(self) -> str:

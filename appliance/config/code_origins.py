@@ -11,7 +11,8 @@ import msgspec
 from msgspec import Struct
 
 from appliance.common.errors import StateError
-from appliance.common.ids import Digest, NodeName, StudyName
+from appliance.common.ids import Digest, NodeName, StudyName, compute_digest
+from appliance.protocol.bundle import Bundle
 from appliance.protocol.study import Study
 from appliance.system.files import read_if_exists, write_atomically
 
@@ -28,6 +29,7 @@ class CodeOrigin(Struct, frozen=True):
         code: its ``task.bundle`` or ``task.code``.
         is_own, is_refused: whether this site has started it, and whether it has refused it.
         is_listed: whether the cluster still has it.
+        sources: the ``sources_digest`` of its bundle, once the node has that.
     """
 
     study: Digest
@@ -38,6 +40,7 @@ class CodeOrigin(Struct, frozen=True):
     is_own: bool
     is_refused: bool
     is_listed: bool
+    sources: Digest | None = None
 
     @classmethod
     def of_study(
@@ -60,6 +63,12 @@ class CodeOrigin(Struct, frozen=True):
 
 
 _decoder = msgspec.json.Decoder(list[CodeOrigin])
+
+
+def sources_digest(bundle: Bundle) -> Digest:
+    """Return a digest of the Python files' content, which stays the same if other files are added or left out."""
+    sources = sorted(text for path, text in bundle.files.items() if path.endswith(".py"))
+    return compute_digest(msgspec.json.encode(sources))
 
 
 class CorruptOriginsError(StateError):

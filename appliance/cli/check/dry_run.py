@@ -56,7 +56,7 @@ class DryRunJob(Job[DryRun], frozen=True):
 
     @property
     def code(self) -> Code | None:
-        return Code.of_study(self.study)
+        return Code.of_study(self.study, self.bundle)
 
     @property
     def needs_site_python(self) -> bool:

@@ -1,9 +1,11 @@
 """Decides whether a command may run a study's code at this site."""
 
 import contextlib
+import os
 import sys
 
 import click
+from msgspec.structs import replace
 
 from appliance.cli.jobs.job import Code
 from appliance.cli.jobs.local_site import LocalSite
@@ -12,9 +14,10 @@ from appliance.cli.shared.options import config_argument
 from appliance.common.errors import OperatorError
 from appliance.common.ids import SHORT_DIGEST_DIGITS, short_digest
 from appliance.config.approvals import Approvals
-from appliance.config.code_origins import CodeOrigin, read_origins
+from appliance.config.code_origins import ORIGINS_FILE, CodeOrigin, read_origins
 from appliance.protocol.settings import StudiesSettings
 from appliance.sdk.client import NodeApi
+from appliance.site.client import SOCKET
 
 digest_option = click.option(
     "--digest",
@@ -27,12 +30,14 @@ class ConsentError(OperatorError):
     """This site has not agreed to run the code."""
 
 
-def require_consent(code: Code, site: LocalSite, digest: str) -> None:
+def require_consent(code: Code, site: LocalSite, digest: str) -> bool:
     """Raise ConsentError unless the code is this site's own, or approved, or the user agrees to this one run.
 
     Code is recognized by its digest, so a renamed or edited copy of a study file needs the same consent.
+
+    Returns whether it is another member's.
     """
-    origins = [origin for origin in _find_origins(site) if origin.code == code.digest]
+    origins = [origin for origin in _find_origins(site) if _has_code(origin, code)]
     same_study = [origin for origin in origins if origin.study == code.study]
     if same_study and same_study[0].is_refused and same_study[0].is_listed:
         name = same_study[0].name
@@ -45,19 +50,28 @@ def require_consent(code: Code, site: LocalSite, digest: str) -> None:
     if not origins:
         if code.is_from_node:
             raise ConsentError("the node no longer lists this study; see p2pfl-node study list")
-        return  # a draft
+        return False  # a draft
     if any(_is_allowed(origin, code, site) for origin in origins):
-        return
+        return not any(origin.is_own for origin in origins)
 
     if digest:
         _require_digest(origins, digest)
     elif not _confirm(origins[-1]):
         raise ConsentError(_describe_missing_consent(origins[-1]))
+    return True
+
+
+def _has_code(origin: CodeOrigin, code: Code) -> bool:
+    return origin.code == code.digest or (code.sources is not None and origin.sources == code.sources)
 
 
 def _find_origins(site: LocalSite) -> list[CodeOrigin]:
     """Return the studies with code that the node has recorded, updated by what it reports if it is running."""
-    origins = {origin.study: origin for origin in read_origins(site.state)}
+    directory = site.state
+    shared = (site.state / SOCKET).parent
+    if not os.path.exists(directory / ORIGINS_FILE) and os.path.exists(shared / ORIGINS_FILE):
+        directory = shared  # in the trainer's container
+    origins = {origin.study: origin for origin in read_origins(directory)}
     if site.config is None:
         return list(origins.values())
 
@@ -74,7 +88,8 @@ def _find_origins(site: LocalSite) -> list[CodeOrigin]:
                 is_listed=details.view.name in listed,
             )
             if origin is not None:
-                origins[origin.study] = origin
+                recorded = origins.get(origin.study, origin)
+                origins[origin.study] = replace(origin, sources=recorded.sources)
     return list(origins.values())
 
 

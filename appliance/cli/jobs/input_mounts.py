@@ -5,6 +5,7 @@ therefore sees nothing else of that directory, and no permission changes.
 """
 
 import contextlib
+import itertools
 import os
 import pwd
 import shutil
@@ -22,9 +23,10 @@ from appliance.cli.shared.disclosure import format_warning
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.site.client import INSTALLED
-from appliance.system.files import require_space, state_errors
-from appliance.system.hidden_paths import HIDDEN_DIRECTORIES, KEY_DIRECTORIES
+from appliance.system.files import require_space
+from appliance.system.hidden_paths import HIDDEN_DIRECTORIES, KEY_DIRECTORIES, TEMPORARY_DIRECTORIES
 
+MAX_NEIGHBOURS = 200
 _SELINUX_LABEL = b"system_u:object_r:p2pfl_trainer_data_t:s0"
 
 
@@ -34,32 +36,81 @@ class Mount(NamedTuple):
 
 
 class InputMounts:
-    """Prepares the mounts of one job. Raises OperatorError."""
+    """Prepares the mounts of one job. Raises OperatorError and OSError."""
 
-    def __init__(self, user: pwd.struct_passwd, copies: Path) -> None:
+    def __init__(self, user: pwd.struct_passwd, copies: Path, *, hides_homes: bool) -> None:
         """``copies`` is an empty directory that only root can enter."""
         self._user = user
         self._copies = copies
-        self._mounts: set[Mount] = set()
+        self._hidden = HIDDEN_DIRECTORIES if hides_homes else TEMPORARY_DIRECTORIES
+        self._mounts: dict[Path, Path] = {}
+        """The sources, by target."""
 
-    def provide(self, inputs: Inputs, working_dir: Path) -> list[Mount]:
+    def provide(self, inputs: Inputs, working_dir: Path, *, with_neighbours: bool) -> list[Mount]:
+        """``with_neighbours``: also provide the public files beside the inputs, and in the working directory."""
         with contextlib.suppress(OSError):  # without SELinux, or without the policy module
             os.setxattr(self._copies, "security.selinux", _SELINUX_LABEL)
 
-        with state_errors("copy the command's files to", self._copies):
-            if (place := self._replace(working_dir)) is not None:
-                self._make_directory(self._copy_of(place))
-            for path in filter(os.path.exists, inputs.paths):  # the job reports a missing one
-                self._provide_path(path, is_code=False)
-            if inputs.code_dir is not None and inputs.code_dir.is_dir():
-                self._provide_path(inputs.code_dir, is_code=True)
-            if inputs.python is not None:
-                self._provide_python(inputs.python)
-        return sorted(self._mounts, key=lambda mount: mount.target)
+        existing = [path for path in inputs.paths if os.path.exists(path)]  # the job reports a missing one
+        for path in existing:
+            if not (path.is_file() or path.is_dir()) or path.is_relative_to("/dev/fd") or path == Path("/dev/stdin"):
+                raise OperatorError(f"{path} is not a regular file; save its content in one")
+        paths = [self._normalize(path) for path in existing]
+
+        self._provide_empty(working_dir)
+        for path in paths:
+            self._provide_path(path, is_code=False)
+        if inputs.code_dir is not None and inputs.code_dir.is_dir():
+            self._provide_path(self._normalize(inputs.code_dir), is_code=True)
+        if inputs.python is not None:
+            self._provide_python(self._normalize(inputs.python))
+        if with_neighbours:
+            for directory in {working_dir, *(path.parent for path in paths)}:
+                self._provide_public_entries(directory)
+        return [Mount(source=self._mounts[target], target=target) for target in sorted(self._mounts)]
+
+    def _normalize(self, path: Path) -> Path:
+        """Return an absolute path without "..", and provide the directories that the given one passes through."""
+        for part in (path.absolute(), *path.absolute().parents):
+            if part.name != "..":
+                continue
+            passed = Path(os.path.normpath(part.parent))
+            if passed.is_symlink():
+                raise OperatorError(f"{path} has .. after a link; give it as {path.resolve()}")
+            self._provide_empty(passed)
+        return Path(os.path.abspath(path))
+
+    def _provide_empty(self, directory: Path) -> None:
+        if (place := self._replace(directory)) is not None:
+            self._make_directory(self._copy_of(place))
+
+    def _provide_public_entries(self, directory: Path) -> None:
+        if directory not in self._hidden and self._replace(directory) is None:
+            return
+
+        entries = (path for path in sorted(directory.iterdir()) if self._is_public(path))
+        for path in itertools.islice(entries, MAX_NEIGHBOURS):
+            place = self._replace(path)
+            if place is not None and not self._copy_of(place).exists():
+                self._mount_original(path, place)
+
+    def _is_public(self, path: Path) -> bool:
+        if path.name.startswith(".") or not path.name.isprintable() or not (path.is_file() or path.is_dir()):
+            return False
+        return path.lstat().st_uid != self._user.pw_uid and bool(path.stat().st_mode & stat.S_IROTH)
+
+    def _mount_original(self, path: Path, place: Path) -> None:
+        """Provide a path without a copy, so that its own permissions apply."""
+        mount_point = self._copy_of(place)
+        if path.is_dir():
+            self._make_directory(mount_point)
+        else:
+            self._make_directory(mount_point.parent)
+            mount_point.touch()
+        self._mounts[place] = resolve_trusted(path, self._user)
 
     def _provide_path(self, path: Path, *, is_code: bool) -> None:
-        path = Path(os.path.abspath(path))
-        if path in HIDDEN_DIRECTORIES:
+        if path in self._hidden:
             for child in _children(path, is_code=is_code):
                 self._provide_path(child, is_code=is_code)
             return
@@ -67,7 +118,7 @@ class InputMounts:
         place = self._replace(path)
         if place is None and not self._can_read_all(path):
             place = path.resolve()
-            self._mounts.add(Mount(source=self._copy_of(place), target=place))
+            self._mounts[place] = self._copy_of(place)
         if place is not None:
             self._copy(path, self._copy_of(place), is_code=is_code)
 
@@ -76,10 +127,12 @@ class InputMounts:
         for prefix in {python.parent.parent, python.resolve().parent.parent}:
             if not any(prefix.glob("lib*/python3*")):
                 continue
-            if (place := self._replace(prefix)) is not None:
-                self._make_directory(self._copy_of(place))
-                self._mounts.discard(Mount(source=self._copy_of(place), target=place))
-                self._mounts.add(Mount(source=resolve_trusted(prefix, self._user), target=place))
+            place = self._replace(prefix)
+            if place is None:
+                continue
+            if not prefix.stat().st_mode & stat.S_IXOTH:
+                raise OperatorError(f"--python: the trainer's user can't read it; run chmod -R a+rX {prefix}")
+            self._mount_original(prefix, place)
 
     def _replace(self, path: Path) -> Path | None:
         """Mount a copy over the first part of a path that the trainer can't reach.
@@ -87,14 +140,14 @@ class InputMounts:
         Returns the path without the links before that part, or None if the trainer can reach all of it.
         """
         for part in (*reversed(path.parents), path):
-            is_hidden = part.parent in HIDDEN_DIRECTORIES
+            is_hidden = part.parent in self._hidden
             if part.is_symlink() and not is_hidden:
                 target = part.parent / part.readlink() / path.relative_to(part)
                 return self._replace(Path(os.path.normpath(target)))
-            if part in HIDDEN_DIRECTORIES:
+            if part in self._hidden:
                 continue
             if is_hidden or (part.is_dir() and self._as_trainer("test", "-x", part).returncode):
-                self._mounts.add(Mount(source=self._copy_of(part), target=part))
+                self._mounts.setdefault(part, self._copy_of(part))
                 return path
         return None
 
@@ -103,7 +156,7 @@ class InputMounts:
         if found.returncode or found.stdout:
             return False
         targets = (each.resolve() for each in path.rglob("*") if each.is_symlink())
-        return not any(target.is_relative_to(hidden) for target in targets for hidden in HIDDEN_DIRECTORIES)
+        return not any(target.is_relative_to(hidden) for target in targets for hidden in self._hidden)
 
     def _as_trainer(self, *command: str | Path) -> subprocess.CompletedProcess[bytes]:
         """Let the kernel decide about permissions, which include ACLs."""

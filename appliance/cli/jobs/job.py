@@ -8,6 +8,8 @@ from typing import Any, ClassVar, Generic, Protocol, TypeVar
 from msgspec import Struct
 
 from appliance.common.ids import Digest
+from appliance.config.code_origins import sources_digest
+from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import Data, TaskSettings
 from appliance.protocol.study import Study
 
@@ -35,20 +37,23 @@ class Code(Struct, frozen=True):
     Attributes:
         digest: the value of ``task.bundle`` or ``task.code``.
         study: the digest of the study for which it runs, if that is known.
+        sources: the ``sources_digest`` of its bundle.
         is_from_node: whether the node has supplied the files, rather than the user or the site.
     """
 
     digest: Digest
     study: Digest | None = None
+    sources: Digest | None = None
     is_from_node: bool = False
 
     @classmethod
-    def of_study(cls, study: Study, *, is_from_node: bool = False) -> "Code | None":
+    def of_study(cls, study: Study, bundle: Bundle | None, *, is_from_node: bool = False) -> "Code | None":
         """Return None if the study pins no code. The trainer then loads only a built-in task."""
         digest = study.task.bundle or study.task.code
         if not digest:
             return None
-        return cls(digest=digest, study=study.digest, is_from_node=is_from_node)
+        sources = None if bundle is None else sources_digest(bundle)
+        return cls(digest=digest, study=study.digest, sources=sources, is_from_node=is_from_node)
 
 
 class Inputs(Struct, frozen=True):

@@ -27,6 +27,12 @@ class LocalSite:
                 raise
             return cls(file, None)
 
+    def find_other_installed(self) -> "LocalSite | None":
+        """Return this machine's installed node, if it has one and this is another node."""
+        if self.is_installed or not transient_unit.PACKAGED_UNIT.exists():
+            return None
+        return LocalSite.find(DEFAULT_PATH, is_required=False)
+
     @property
     def state(self) -> Path:
         return INSTALLED if self.config is None else self.config.state

@@ -1,13 +1,13 @@
 """The one way in which a command runs a study's code, or reads the trainer's files."""
 
 import contextlib
-import os
-import pwd
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any
+
+from msgspec.structs import replace
 
 from appliance.cli.jobs import transient_unit
 from appliance.cli.jobs.child_process import child_worker
@@ -16,13 +16,15 @@ from appliance.cli.jobs.consent import require_consent
 from appliance.cli.jobs.job import Job, Result
 from appliance.cli.jobs.local_site import LocalSite
 from appliance.cli.jobs.site_python import trainer_python
-from appliance.cli.jobs.trainer_links import resolve_trusted
+from appliance.cli.jobs.trainer_links import require_trusted_output
 from appliance.cli.shared.progress import ProgressReporter, show_progress
 from appliance.cli.shared.prompts import prompt_choice
 from appliance.cli.shared.service_user import TRAINER_USER, find_service_user
 from appliance.common.errors import OperatorError
 from appliance.system.hidden_paths import explain_hidden_paths
 from appliance.system.output_files import replacing
+
+_ACCESS_ERRORS = ("No such file", "Permission denied", "Read-only file system")
 
 
 def run_job(job: Job[Result], site: LocalSite, *, digest: str = "") -> Result:
@@ -34,11 +36,17 @@ def run_job(job: Job[Result], site: LocalSite, *, digest: str = "") -> Result:
     Args:
         digest: the value of ``--digest``, by which the user consents to this one run.
     """
+    is_own_code = False
     if job.code is not None:
-        require_consent(job.code, site, digest)
+        is_own_code = not require_consent(job.code, site, digest)
+        # Another configuration, such as a tutorial's, does not make the code of the installed node's members a draft.
+        installed = site.find_other_installed()
+        if installed is not None and require_consent(replace(job.code, is_from_node=False), installed, digest):
+            site = installed
+            is_own_code = False
 
     try:
-        with _start_worker(job, site) as worker, _progress_bar(job.activity) as bar:
+        with _start_worker(job, site, is_own_code=is_own_code) as worker, _progress_bar(job.activity) as bar:
             caller = _Terminal(bar)
             if worker is None:
                 return job.run(caller)
@@ -49,18 +57,11 @@ def run_job(job: Job[Result], site: LocalSite, *, digest: str = "") -> Result:
         raise
 
 
-def require_trusted_output(path: Path) -> None:
-    """Raise OperatorError if root would write through a link that a study's code may have made."""
-    if os.geteuid() == 0:
-        with contextlib.suppress(KeyError):  # the packages are not installed
-            resolve_trusted(path, pwd.getpwnam(TRAINER_USER))
-
-
-def _start_worker(job: Job[Any], site: LocalSite) -> AbstractContextManager[Connection | None]:
+def _start_worker(job: Job[Any], site: LocalSite, *, is_own_code: bool) -> AbstractContextManager[Connection | None]:
     """The result yields None if the job runs in this process."""
     if site.drops_root and transient_unit.is_available():
         user = find_service_user(TRAINER_USER)
-        return transient_unit.unit_worker(job, user)
+        return transient_unit.unit_worker(job, user, is_own_code=is_own_code)
 
     python = trainer_python(site.config) if job.needs_site_python else ""
     # Without systemd, there is no sandbox into which root's files could be mounted.
@@ -91,14 +92,16 @@ def _open_output(target: Path | None) -> Iterator[IO[bytes] | None]:
 
 
 def _add_remedy(message: str, job: Job[Any], site: LocalSite) -> str:
-    if site.config is None or not site.is_installed:
-        return message
-    if site.drops_root:
-        paths = [path for path in site.config.trainer_paths if path not in job.inputs.paths]
-        return explain_hidden_paths(message, paths) if transient_unit.is_available() else message
-    if "Permission denied" in message:
+    if site.is_installed and not site.drops_root and "Permission denied" in message:
         return f"{message}; to read the trainer's files, run this command with sudo"
-    return message
+    if not (site.drops_root and transient_unit.is_available()):
+        return message
+
+    configured = [] if site.config is None else site.config.trainer_paths
+    explained = explain_hidden_paths(message, [path for path in configured if path not in job.inputs.paths])
+    if explained == message and job.code is not None and any(text in message for text in _ACCESS_ERRORS):
+        return f"{message}; the code runs as {TRAINER_USER}, in its sandbox (docs/reference/running-code.md)"
+    return explained
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,9 +1,11 @@
 """Keeps root from following a symbolic link that a study's code has left in the trainer's directories."""
 
+import contextlib
 import os
 import pwd
 from pathlib import Path
 
+from appliance.cli.shared.service_user import TRAINER_USER
 from appliance.common.errors import OperatorError
 
 _MAX_LINKS = 40
@@ -26,3 +28,10 @@ def resolve_trusted(path: Path, user: pwd.struct_passwd) -> Path:
             raise OperatorError(f"{path}: too many levels of symbolic links")
         remaining[:0] = part.readlink().parts
     return resolved
+
+
+def require_trusted_output(path: Path) -> None:
+    """Raise OperatorError if root would write through a link that a study's code may have made."""
+    if os.geteuid() == 0:
+        with contextlib.suppress(KeyError):  # the packages are not installed
+            resolve_trusted(path, pwd.getpwnam(TRAINER_USER))

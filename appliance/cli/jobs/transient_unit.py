@@ -23,7 +23,6 @@ from appliance.cli.jobs.job import Inputs, Job
 from appliance.common.errors import OperatorError
 from appliance.site.client import INSTALLED, SOCKET
 from appliance.system.files import TRAINER_SERVICE_DIR, state_errors
-from appliance.system.hidden_paths import HOME_DIRECTORIES
 
 PACKAGED_UNIT = Path("/usr/lib/systemd/system/p2pfl-trainer.service")
 _RUNTIME_UNITS = Path("/run/systemd/system")
@@ -52,6 +51,8 @@ EnvironmentFile=-{sockets}/environment
 StandardInput=file:{sockets}/messages
 StandardOutput=file:{sockets}/messages
 StandardError=file:{sockets}/log
+# What a killed process leaves there would stay in memory for as long as the trainer runs.
+TemporaryFileSystem=/dev/shm:mode=1777
 # A job takes no work from the node, and spends no privacy budget.
 InaccessiblePaths=-{site_api}
 ReadOnlyPaths=-{ledgers}
@@ -78,7 +79,7 @@ def is_available() -> bool:
 
 
 @contextlib.contextmanager
-def unit_worker(job: Job[Any], user: pwd.struct_passwd) -> Iterator[Connection]:
+def unit_worker(job: Job[Any], user: pwd.struct_passwd, *, is_own_code: bool) -> Iterator[Connection]:
     """Start a worker, and afterwards end all of its processes. Only root can. Raises OperatorError."""
     name = f"p2pfl-job-{secrets.token_hex(6)}"
     unit_file = _RUNTIME_UNITS / f"{name}.service"
@@ -95,13 +96,16 @@ def unit_worker(job: Job[Any], user: pwd.struct_passwd) -> Iterator[Connection]:
 
     # The streams are closed last, when no process can block the thread that reads the log.
     with contextlib.ExitStack() as streams, _cleanup_process(unit_file.name, unit_file, sockets, copies):
-        mounts: list[Mount] = []
         directory = None
         if job.inputs != Inputs():
-            with state_errors("create", copies):
+            directory = _working_directory()
+            hides_homes = _hides_homes()
+            mounts = InputMounts(user, copies, hides_homes=hides_homes)
+            with state_errors("copy the command's files to", copies):
                 copies.mkdir(mode=0o700)
-            directory = Path.cwd()
-            mounts = InputMounts(user, copies).provide(job.inputs, directory)
+                overrides += _mount_settings(mounts.provide(job.inputs, directory, with_neighbours=is_own_code))
+            if hides_homes:
+                overrides += "ProtectHome=tmpfs\n"  # as empty as with "yes", but it allows mounts
 
         with state_errors("write", unit_file):
             sockets.mkdir(mode=0o700)
@@ -109,7 +113,7 @@ def unit_worker(job: Job[Any], user: pwd.struct_passwd) -> Iterator[Connection]:
             log_server = streams.enter_context(_listen(sockets / "log"))
             if "P2PFL_PYTHON" in os.environ:
                 (sockets / "environment").write_text(f"P2PFL_PYTHON={os.environ['P2PFL_PYTHON']}\n")
-            unit_file.write_text(_trainer_settings() + overrides + _mount_settings(mounts, directory))
+            unit_file.write_text(_trainer_settings() + overrides)
             unit_file.chmod(0o644)  # otherwise systemd logs a warning
 
         _systemctl("start", unit_file.name)
@@ -142,14 +146,20 @@ def _trainer_settings() -> str:
     return "\n".join([*lines, ""])
 
 
-def _mount_settings(mounts: list[Mount], directory: Path | None) -> str:
-    lines = [f"BindReadOnlyPaths={_quote(mount.source)}:{_quote(mount.target)}\n" for mount in mounts]
-    paths = [mount.target for mount in mounts]
-    if directory is not None:
-        paths.append(directory)
-    if any(path.is_relative_to(home) for path in paths for home in HOME_DIRECTORIES):
-        lines.append("ProtectHome=tmpfs\n")  # as empty as with "yes", but it allows mounts
-    return "".join(lines)
+def _hides_homes() -> bool:
+    properties = _show(PACKAGED_UNIT.name, "LoadState", "ProtectHome")
+    return properties["LoadState"] != "loaded" or properties["ProtectHome"] in ("yes", "tmpfs")
+
+
+def _working_directory() -> Path:
+    try:
+        return Path.cwd()
+    except FileNotFoundError:
+        return Path("/")
+
+
+def _mount_settings(mounts: list[Mount]) -> str:
+    return "".join(f"BindReadOnlyPaths={_quote(mount.source)}:{_quote(mount.target)}\n" for mount in mounts)
 
 
 def _quote(path: Path) -> str:

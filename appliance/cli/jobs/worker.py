@@ -20,7 +20,7 @@ from appliance.cli.jobs import messages
 from appliance.cli.shared.missing_modules import describe_missing_module
 from appliance.common.errors import ApplianceError, OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.trainer.programs.descendants import become_subreaper, kill_descendants
+from appliance.trainer.programs.descendants import fork_under_subreaper
 
 
 class _RemoteCaller:
@@ -53,7 +53,7 @@ class _RemoteCaller:
 
 
 def main() -> NoReturn:
-    become_subreaper()
+    fork_under_subreaper()
     reader, writer = _take_standard_streams()
     signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background job ignores it
     threading.Thread(target=_interrupt_on_hangup, args=(reader,), name="hangup", daemon=True).start()
@@ -63,7 +63,6 @@ def main() -> NoReturn:
         writer.flush()
         replies = _run(reader, writer)
         sys.stdout.flush()
-        kill_descendants()
         for reply in replies:
             messages.send(writer, reply)
     os._exit(0)  # a task may have left threads running

@@ -7,7 +7,8 @@ import click
 
 from appliance.cli.jobs.consent import digest_option
 from appliance.cli.jobs.local_site import LocalSite
-from appliance.cli.jobs.runner import require_trusted_output, run_job
+from appliance.cli.jobs.runner import run_job
+from appliance.cli.jobs.trainer_links import require_trusted_output
 from appliance.cli.model.adapter_files import CONFIG_FILE, WEIGHTS_FILE
 from appliance.cli.model.export_formats import Export
 from appliance.cli.model.export_job import Converted, ExportJob

@@ -47,7 +47,7 @@ class ExportJob(Job[Converted], frozen=True):
 
     @property
     def code(self) -> Code | None:
-        return Code.of_study(self.study, is_from_node=self.bundle is not None)
+        return Code.of_study(self.study, self.bundle, is_from_node=self.bundle is not None)
 
     @property
     def needs_site_python(self) -> bool:

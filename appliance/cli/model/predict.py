@@ -79,6 +79,9 @@ def predict(
     with show_progress(f"reading {description}"):
         model = api.model(entry)
 
+    site = LocalSite(file, config)
+    if site.drops_root and table.is_relative_to("/dev") and table.is_file():
+        table = table.resolve()  # the job has another /dev/stdin
     job = PredictJob(
         config=config,
         study=details.study,
@@ -90,7 +93,7 @@ def predict(
         threshold=threshold,
         is_personalized=not common,
     )
-    result = run_job(job, LocalSite(file, config))
+    result = run_job(job, site)
 
     click.echo(f"{out}: {result.rows} rows{f', by {description}' if isinstance(version, str) else ''}")
     for name, value in result.summary.items():

@@ -9,7 +9,6 @@ from typing import Any, ClassVar
 from appliance.cli.jobs.job import Caller, Code, Inputs, Job
 from appliance.cli.jobs.site_python import trainer_python
 from appliance.common.errors import OperatorError
-from appliance.common.ids import Digest
 from appliance.config.config import Config
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import Data, Machine
@@ -27,7 +26,7 @@ class RecordingJob(Job[list[Any]], frozen=True):
 
     Attributes:
         python: the value of ``--python``.
-        source_digest: identifies the app if it was written from a study's bundle, whose plan ``bundle`` lacks.
+        may_write: whether the app may change the site's files.
     """
 
     result_type: ClassVar[Any] = list[dict[str, Any]]
@@ -37,12 +36,11 @@ class RecordingJob(Job[list[Any]], frozen=True):
     bundle: Bundle
     sites: int
     python: Path | None
-    source_digest: Digest
     may_write: bool
 
     @property
-    def code(self) -> Code:
-        return Code(self.source_digest)
+    def code(self) -> Code | None:
+        return Code.of_study(self.study, self.bundle)
 
     @property
     def activity(self) -> str:

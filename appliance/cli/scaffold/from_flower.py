@@ -1,6 +1,5 @@
 """Drafts a study from an unchanged Flower app, by recording its ServerApp at this site."""
 
-import contextlib
 import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -15,10 +14,9 @@ from appliance.cli.scaffold.flower_job import RecordingJob
 from appliance.cli.scaffold.from_bundle import with_bundle
 from appliance.cli.scaffold.study_text import Target, comment, pair, render_head, render_privacy
 from appliance.common.errors import OperatorError
-from appliance.common.ids import Digest, compute_digest
 from appliance.config.bundle_files import collect_files
 from appliance.node.api.reported_metrics import MAX_CUSTOM_METRICS
-from appliance.protocol.bundle import LISTING_FILE, Bundle
+from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import FLOWER_TASK, MIN_UPDATES, TaskSettings
 from appliance.protocol.study import Study
 from appliance.trainer.flower.capture import (
@@ -40,6 +38,7 @@ class FlowerChoices:
     run_config: dict[str, Any]
     accepted: Sequence[str]
     python: Path | None
+    digest: str = ""
 
 
 def draft_from_flower(out: Path, folder: Path, choices: FlowerChoices, site: LocalSite, target: Target) -> Draft:
@@ -55,10 +54,9 @@ def draft_from_flower(out: Path, folder: Path, choices: FlowerChoices, site: Loc
         bundle=bundle,
         sites=target.members,
         python=choices.python,
-        source_digest=_source_digest(folder, files),
         may_write=FILE_WRITES in choices.accepted,
     )
-    runs = run_job(job, site)
+    runs = run_job(job, site, digest=choices.digest)
     weight_key, rate, momentum = identify_aggregation(runs)
     rounds = common_messages(runs, target.members, choices.accepted)
     replies = [each["records"] for kind, each in runs[0]["real"].items() if kind.startswith("evaluate")]
@@ -85,15 +83,6 @@ def draft_from_flower(out: Path, folder: Path, choices: FlowerChoices, site: Loc
     ]
     draft = Draft(_render(out.stem, plan, runs[0]["min_sites"], target), report)
     return with_bundle(draft, files | {PLAN_FILE: _format_plan(plan)}, folder, omitted)
-
-
-def _source_digest(folder: Path, files: Mapping[str, str]) -> Digest:
-    """Return the digest of the bundle from which the app was written, or else that of its files."""
-    with contextlib.suppress(OSError):
-        return compute_digest((folder / LISTING_FILE).read_bytes())
-    with contextlib.suppress(OSError, UnicodeDecodeError):
-        files = {**files, PLAN_FILE: (folder / PLAN_FILE).read_bytes().decode()}
-    return Bundle(files).digest
 
 
 def _name_metrics(values: Mapping[str, float]) -> dict[str, str]:

@@ -12,6 +12,7 @@ import msgspec
 from appliance.analysis.display.tables import DisplayTable, display_table
 from appliance.analysis.result import Cell, ResultTable
 from appliance.analysis.result_view import ResultView
+from appliance.cli.jobs.trainer_links import require_trusted_output
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 
@@ -42,6 +43,8 @@ def write_result(result: ResultView, folder: Path) -> None:
             contents |= {each.name + suffix: content for suffix, content in plots.items()}
             if not has_all_glyphs:
                 notes.append(f"the plot's font lacks some characters; use {each.name}.svg, which has them as text")
+    for name in contents:
+        require_trusted_output(folder / name)
     try:
         folder.mkdir(parents=True, exist_ok=True)
         for name, content in contents.items():

@@ -7,6 +7,7 @@ from typing import Any
 
 import click
 
+from appliance.cli.jobs.consent import digest_option
 from appliance.cli.jobs.local_site import LocalSite
 from appliance.cli.scaffold.draft import Draft
 from appliance.cli.scaffold.from_bundle import bundle_draft, draft_from_entry, inherit_bundle
@@ -24,6 +25,7 @@ _OPTIONS = (
     click.option("--run-config", metavar="'KEY=VALUE ...'", multiple=True, help="Flower: override the app's config."),
     click.option("--accept", metavar="KEY", multiple=True, help="Flower: accept a difference that a refusal names."),
     python_option("Flower: the app's interpreter.  [default: trainer.python]"),
+    digest_option,
 )
 
 
@@ -43,13 +45,14 @@ class CodeOptions:
     run_config: tuple[str, ...]
     accept: tuple[str, ...]
     python: Path | None
+    digest: str
 
     @classmethod
     def take(cls, options: dict[str, Any], *, has_code: bool) -> "CodeOptions":
         """Remove them from a command's arguments. ``has_code``: whether its other options name any code."""
         self = cls(**{name: options.pop(name) for name in cls.__dataclass_fields__})
-        if self.flower is None and (self.run_config or self.accept or self.python):
-            raise click.UsageError("--run-config, --accept and --python need --flower")
+        if self.flower is None and (self.run_config or self.accept or self.python or self.digest):
+            raise click.UsageError("--run-config, --accept, --python and --digest need --flower")
         if self.include and not (self.bundle or self.flower):
             raise click.UsageError("--include needs --bundle or --flower")
         if self.bundle and not has_code:
@@ -71,7 +74,7 @@ class CodeOptions:
             from appliance.cli.scaffold.from_flower import FlowerChoices, draft_from_flower  # noqa: PLC0415 - imports NumPy (slow)
 
             run_config = parse_flower_config("--run-config", self.run_config)
-            choices = FlowerChoices(self.include, run_config, self.accept, self.python)
+            choices = FlowerChoices(self.include, run_config, self.accept, self.python, self.digest)
             return draft_from_flower(out, self.flower, choices, site, target)
         code_dir = site.config.studies.code if site.config else None
         if template is not None:

@@ -14,7 +14,8 @@ from click.core import ParameterSource
 
 from appliance.cli.check.start import StartCheck
 from appliance.cli.jobs.local_site import LocalSite
-from appliance.cli.jobs.runner import require_trusted_output, run_job
+from appliance.cli.jobs.runner import run_job
+from appliance.cli.jobs.trainer_links import require_trusted_output
 from appliance.cli.scaffold.draft import Draft
 from appliance.cli.scaffold.draft_job import DraftJob
 from appliance.cli.scaffold.from_bundle import write_copy

@@ -197,6 +197,11 @@ def test_another_members_plugin_runs_only_with_consent_and_as_the_trainer(machin
         assert machine.take_probe() == SANDBOX
         assert "probe \\x1b" in output
 
+    machine.run("p2pfl-node init trial --nodes 1")
+    commands.append(f"{commands[1]} --config trial/node0/node.toml")
+    machine.run(f"{commands[-1]} --digest {digest}")
+    assert machine.take_probe() == SANDBOX
+
     machine.run("p2pfl-node study refuse theirs")
     for command in commands:
         machine.fail(command)
@@ -209,6 +214,10 @@ def test_another_members_plugin_runs_only_with_consent_and_as_the_trainer(machin
 def test_approved_bundle_cannot_choose_the_files_that_root_writes(machine):
     machine.draft("files", 'name = "main:make"', code=CHOOSES_FILES + TASK, user="peer")
     machine.run("p2pfl-node study start files.toml --wait", "peer")
+    machine.run("p2pfl-node study code files --out review; cp /home/peer/files.toml review")
+    machine.run("p2pfl-node study new copy --from review/files.toml --bundle review")
+    assert "--digest" in machine.fail("p2pfl-node check copy.toml")
+
     machine.run("p2pfl-node study approve files")
     assert "other files" in machine.fail("p2pfl-node model export latest --study files --format peft --out adapter")
     machine.run("test ! -e /root/planted; test ! -e adapter")
@@ -238,7 +247,8 @@ def test_study_is_drafted_from_roots_private_table(machine, directory):
 
 
 def test_own_drafts_are_simulated_with_roots_private_files(machine):
-    machine.write("code/helper.py", PROBE)
+    machine.write("code/helper.py", PROBE + "open('vocabulary.txt').close()")
+    machine.run("install -m 0644 /dev/null vocabulary.txt")
     machine.write("code/mine.py", "import helper\n" + TASK)
     machine.write("code/draft.toml", STUDY.format(name="draft", data="digits", task='name = "mine:make"'))
     machine.run("install -m 0644 code/mine.py /opt/tasks; p2pfl-node study new mine --from code/draft.toml")
@@ -248,7 +258,8 @@ def test_own_drafts_are_simulated_with_roots_private_files(machine):
     machine.run(f"cp {DATA} a.csv; cp {DATA} /tmp/b.csv")
     for name, options in (("trees", "--label repaid --model trees"), ("counts", "--template statistics")):
         machine.run(f"p2pfl-node study new {name} {options} --data loans")
-    machine.run("p2pfl-node simulate trees.toml --data table:a.csv --data table:/tmp/b.csv --rounds 4")
+    machine.run("p2pfl-node simulate trees.toml --data table:code/../a.csv --data table:/tmp/b.csv --rounds 4")
+    assert not machine.run(f"find /dev/shm -user {TRAINER}")
     assert "income" in machine.run("p2pfl-node simulate counts.toml --data table:a.csv --sites 3")
     assert "600 rows" in machine.run("p2pfl-node data describe loans")
 

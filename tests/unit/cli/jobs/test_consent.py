@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from appliance.config.approvals import Approvals
 from appliance.config.bundle_files import write_bundle
-from appliance.config.code_origins import ORIGINS_FILE, CodeOrigin, write_origins
+from appliance.config.code_origins import ORIGINS_FILE, CodeOrigin, sources_digest, write_origins
 from appliance.config.config import load
 from appliance.config.study_file import render_study
 from appliance.protocol.bundle import Bundle
@@ -47,9 +47,9 @@ class Site:
         Path("theirs.toml").write_text(render_study(self.study))
         self.node.details = [replace(details(self.study), view=self.node.details[0].view, by=by, **changes)]
 
-    def record(self, study, *, is_listed=True):
+    def record(self, study, *, is_listed=True, sources=None):
         origin = CodeOrigin.of_study(study, by="node1", is_own=False, is_refused=False, is_listed=is_listed)
-        write_origins(self.state, [origin])
+        write_origins(self.state, [replace(origin, sources=sources)])
 
     def runs_without_node(self, *arguments):
         Path("ran").unlink(missing_ok=True)
@@ -112,8 +112,17 @@ def test_corrupt_record_is_no_consent(site):
 
 
 def test_app_that_was_written_for_a_review_is_not_recorded(site):
-    bundle = Bundle({"pyproject.toml": "", "app.py": CODE})
-    site.record(Study("app", task=TaskSettings("flower", "table", bundle=bundle.digest)))
+    bundle = Bundle({"pyproject.toml": "", "app.py": CODE, "left-out.json": ""})
+    site.record(
+        Study("app", task=TaskSettings("flower", "table", bundle=bundle.digest)), sources=sources_digest(bundle)
+    )
     write_bundle(bundle, Path("review"))
     site.runs_without_node("study", "new", "mine", "--flower", "review")
     assert "study show app" in site.result.stderr
+
+
+def test_trainers_container_finds_the_record_beside_the_socket(site):
+    site.record(site.study)
+    (site.state / "site").mkdir()
+    (site.state / ORIGINS_FILE).rename(site.state / "site" / ORIGINS_FILE)
+    assert not site.runs_without_node(*COMMANDS["check"])
