@@ -7,6 +7,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+from msgspec import UNSET
+
 from appliance.common.file_identity import FileSet
 from appliance.common.ids import DataName
 from appliance.protocol.settings import Data
@@ -36,9 +38,17 @@ class Budget:
 
 def data_paths(data: Data) -> list[Path]:
     """Return the files and directories that a dataset reads."""
+    paths = [path for path in (data.path, data.held_out) if path is not None]
     if data.source == "mnist" and data.path is not None:
-        return [data.path / "MNIST"]
-    return [path for path in (data.path, data.held_out) if path is not None]
+        paths = [data.path / "MNIST"]
+
+    if data.node_config is not UNSET:
+        for value in data.node_config.values():
+            text = str(value).removeprefix("file://")
+            # A relative path starts in the program's own directory, and a lone slash is a separator.
+            if text.startswith("/") and text.strip("/") and "\0" not in text:
+                paths.append(Path(text))
+    return paths
 
 
 def find_budget(name: DataName, datasets: Mapping[DataName, Data], *, lists_directories: bool = True) -> Budget | None:
@@ -58,6 +68,23 @@ def find_budget(name: DataName, datasets: Mapping[DataName, Data], *, lists_dire
         return None
     strictest = min(limited, key=lambda each: limits[each])
     return Budget(epsilon=limits[strictest], set_by=strictest, names=tuple(names))
+
+
+def describe_exemption(study: Study, datasets: Mapping[DataName, Data], *, lists_directories: bool = True) -> str:
+    """Return the warning for a study that only another name's budget excludes; empty for any other study.
+
+    Releases up to 0.4 ran such a study, so it may continue. The caller must check that its approval is that old.
+    """
+    name = study.task.data
+    budget = find_budget(name, datasets, lists_directories=lists_directories)
+    if budget is None or find_budget_conflict(study, {name: datasets[name]}, lists_directories=False):
+        return ""
+    if not find_budget_conflict(study, datasets, lists_directories=lists_directories):
+        return ""
+    return (
+        f"the study {study.name} was approved before release 0.5; if it has begun here, it continues outside the "
+        f"privacy budget of its files ({budget.key}); to leave it, run p2pfl-node study refuse {study.name}"
+    )
 
 
 def find_budget_conflict(study: Study, datasets: Mapping[DataName, Data], *, lists_directories: bool = True) -> str:

@@ -9,7 +9,6 @@ Studies without a privacy budget are not recorded, because their privacy loss is
 """
 
 import contextlib
-import functools
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -17,10 +16,9 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from appliance.common.errors import PrivacyError, StateError
-from appliance.common.file_identity import FileSet
 from appliance.common.ids import DataName, Digest, Round
 from appliance.protocol.metric_noise import SIZES_FRACTION
-from appliance.protocol.privacy_limit import LIMIT_DELTA, data_paths, find_budget
+from appliance.protocol.privacy_limit import LIMIT_DELTA, find_budget
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
 from appliance.site.work_orders import RecordedStudy
@@ -33,7 +31,14 @@ from appliance.trainer.privacy.accounting import (
     full_budget_sigma,
 )
 from appliance.trainer.privacy.ledger_entry import NO_ROUND, LedgerEntry, encode_entries, read_entries
-from appliance.trainer.privacy.path_record import PATHS_NAME, read_paths, record_paths
+from appliance.trainer.privacy.path_record import (
+    PATHS_NAME,
+    PathRecord,
+    find_studies_on,
+    read_paths,
+    record_inherited_studies,
+    record_paths,
+)
 from appliance.trainer.privacy.restore_record import RECONCILE_COMMAND, RECORD_NAME, UNBOUNDED_EPSILON, read_record
 from appliance.trainer.privacy.secure_random import SecureRandom
 from appliance.trainer.privacy.shortfall import charge_shortfall
@@ -57,7 +62,8 @@ class Ledger:
         self._budget = find_budget(data, datasets)
         self._entries = read_entries(self._path)
         self._restore = read_record(directory)
-        self._overlapping_paths: dict[str, bool] = {}
+        self._paths: PathRecord = {}
+        self._studies_on_files: set[Digest] = set()
         record_paths(directory, data, self._entries, datasets)
 
     def get(self, study: Digest) -> LedgerEntry | None:
@@ -68,6 +74,7 @@ class Ledger:
         """Write an entry durably. Call this before releasing the result that it pays for. Raises StateError."""
         if study not in self._entries:
             record_paths(self._directory, self._data, [study], self._datasets)
+            record_inherited_studies(self._directory, self._datasets)
 
         entries = {**self._entries, study: entry}
         write_atomically(self._path, encode_entries(entries))
@@ -81,6 +88,7 @@ class Ledger:
 
         for data, name in charged:
             record_paths(self._directory, data, self._restore.exhausted[data], self._datasets)
+            record_inherited_studies(self._directory, self._datasets)
             log.warning(
                 "the privacy ledger of the data %s is behind the cluster's record, as after a reverted or lost disk: "
                 "the study %s counts with its entire budget",
@@ -125,6 +133,8 @@ class Ledger:
         )
         if other_names := names - {self._data}:
             message += f"; the studies on {', '.join(sorted(other_names))} count too"
+        if names - set(budget.names):
+            message += f" (if a path in node.toml was a mistake, correct {self._path.with_name(PATHS_NAME)})"
         if lost:
             message += f"; {unplanned:g} is for studies that a restored, reverted or lost ledger lacks"
         return message
@@ -132,6 +142,11 @@ class Ledger:
     def _find_studies(self, names: Sequence[DataName]) -> Iterator[tuple[DataName, Digest, LedgerEntry | float]]:
         """Yield the cost of each study on these datasets, or on this one's files under a former name."""
         paths = read_paths(self._directory)
+        if paths != self._paths:  # comparing directories is slow
+            self._studies_on_files = find_studies_on(self._datasets[self._data], paths)
+            self._paths = paths
+        inherited = self._studies_on_files.union(paths.get(self._data, {}))
+
         for data in sorted({*names, *paths, *self._restore.exhausted}):
             if data in names:
                 for digest, cost in self._read_costs(data).items():
@@ -139,7 +154,7 @@ class Ledger:
                 continue
 
             known = paths.get(data, {})
-            counted = {digest for digest in known if any(map(self._overlaps, known[digest]))}
+            counted = inherited.intersection(known)
             if data not in self._datasets:  # a lost study on unknown files may have used these
                 exhausted = self._restore.exhausted.get(data, {})
                 counted.update(digest for digest in exhausted if exhausted[digest] and digest not in known)
@@ -152,6 +167,11 @@ class Ledger:
         """Return the entry of each study of a dataset, or its entire epsilon if its plan is lost."""
         entries = self._entries if data == self._data else read_entries(self._directory / f"{data}.json")
         costs: dict[Digest, LedgerEntry | float] = dict(entries)
+        for studies in self._restore.exhausted.values():  # the ledger may have been renamed since the charge
+            for digest in studies.keys() & entries.keys():
+                if studies[digest] is None:
+                    costs[digest] = entries[digest].exhausted()
+
         for digest, epsilon in self._restore.exhausted.get(data, {}).items():
             entry = entries.get(digest)
             # An unused account may have been opened after the loss, with another plan.
@@ -160,15 +180,6 @@ class Ledger:
             elif entry is not None:
                 costs[digest] = entry.exhausted()
         return costs
-
-    @functools.cached_property
-    def _files(self) -> FileSet:
-        return FileSet(data_paths(self._datasets[self._data]))
-
-    def _overlaps(self, path: str) -> bool:
-        if path not in self._overlapping_paths:
-            self._overlapping_paths[path] = self._files.overlaps(FileSet([Path(path)]))
-        return self._overlapping_paths[path]
 
     def require_current(self, study: Study) -> None:
         """Raise PrivacyError if this site may have lost what a study, or any other, has spent."""
@@ -202,6 +213,11 @@ def record_ledger_paths(directory: Path, datasets: Mapping[DataName, Data]) -> N
                 )
         except StateError as error:  # it fails the studies that need this ledger, and must not stop the others
             log.warning("%s", error)
+
+    try:
+        record_inherited_studies(directory, datasets)
+    except StateError as error:  # as above
+        log.warning("%s", error)
 
 
 def copy_ledgers(source: Path, target: Path) -> None:

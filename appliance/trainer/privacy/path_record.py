@@ -1,6 +1,7 @@
 """The record of the files on which each study has spent budget, so that it still counts after a dataset is renamed."""
 
 import contextlib
+import functools
 import json
 from collections.abc import Iterable, Mapping
 from pathlib import Path
@@ -8,7 +9,7 @@ from pathlib import Path
 import msgspec
 
 from appliance.common.errors import StateError
-from appliance.common.file_identity import resolve
+from appliance.common.file_identity import FileSet, resolve
 from appliance.common.ids import DataName, Digest
 from appliance.protocol.privacy_limit import data_paths
 from appliance.protocol.settings import Data
@@ -17,7 +18,10 @@ from appliance.system.files import read_if_exists, write_atomically
 PATHS_NAME = "paths.record"
 
 PathRecord = dict[DataName, dict[Digest, list[str]]]
-"""For each study of a dataset, all paths that the dataset has had since the study began."""
+"""For each study of a dataset, all paths that the dataset has had since the study began.
+
+A dataset also lists the studies that used its files under another name, with the paths to which it has moved since.
+"""
 
 
 def read_paths(directory: Path) -> PathRecord:
@@ -42,7 +46,7 @@ def add_paths(directory: Path, additions: PathRecord) -> None:
     for data, studies in additions.items():
         for digest, paths in studies.items():
             known = record.get(data, {}).get(digest, [])
-            if not set(paths) <= set(known):
+            if digest not in record.get(data, {}) or not set(paths) <= set(known):
                 record.setdefault(data, {})[digest] = sorted({*known, *paths})
                 has_changed = True
 
@@ -60,7 +64,37 @@ def record_paths(directory: Path, data: DataName, studies: Iterable[Digest], dat
         paths.append(str(path.absolute()))
         paths.append(str(resolve(path)))
         paths.extend(_find_other_paths(path, datasets))
-    add_paths(directory, {data: dict.fromkeys(studies, paths)})
+    if paths:
+        add_paths(directory, {data: dict.fromkeys(studies, paths)})
+
+
+def find_studies_on(data: Data, record: PathRecord) -> set[Digest]:
+    """Return the studies that are recorded for any of a dataset's present files."""
+    files = FileSet(data_paths(data))
+
+    @functools.cache
+    def overlaps(path: str) -> bool:
+        return files.overlaps(FileSet([Path(path)]))
+
+    found: set[Digest] = set()
+    for studies in record.values():
+        found.update(digest for digest, paths in studies.items() if any(map(overlaps, paths)))
+    return found
+
+
+def record_inherited_studies(directory: Path, datasets: Mapping[DataName, Data]) -> None:
+    """Record the studies on each dataset's files under its name, so that they follow it. Raises StateError."""
+    record = read_paths(directory)
+    if not record:
+        return
+
+    for name, data in datasets.items():
+        present = find_studies_on(data, record)
+        # No paths yet: a directory would pass a study of one of its files on to all the others.
+        add_paths(directory, {name: {digest: [] for digest in sorted(present)}})
+
+        moved = record.get(name, {}).keys() - present
+        record_paths(directory, name, sorted(moved), datasets)
 
 
 def _find_other_paths(path: Path, datasets: Mapping[DataName, Data]) -> Iterable[str]:

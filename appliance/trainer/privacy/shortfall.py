@@ -59,8 +59,9 @@ def _is_short(study: RecordedStudy, ledgers: _Ledgers) -> bool:
     if study.last_round is None:
         return False
 
-    # If the ledger is missing, an operator may have renamed it with its dataset.
-    candidates = [ledgers[study.data]] if study.data in ledgers else list(ledgers.values())
+    # If the entry is missing, an operator may have renamed its ledger with the dataset.
+    own = ledgers.get(study.data, {})
+    candidates = [own] if study.digest in own else list(ledgers.values())
     for entries in candidates:
         entry = entries.get(study.digest)
         if entry is None or entry.spent.rounds < study.rounds:

@@ -71,3 +71,13 @@ def test_budget_covers_a_validation_file_but_no_dataset_that_reads_other_files()
 def test_second_name_excludes_the_same_studies_and_names_the_key(study):
     datasets = {"limited": Data("table", Path("a.csv"), epsilon=1), "alias": Data("table", Path("soft.csv"))}
     assert "[data.limited]" in find_budget_conflict(study, datasets, lists_directories=False)
+
+
+@pytest.mark.parametrize(
+    ("value", "is_shared"),
+    [("{}/soft.csv", True), ("file://{}/a.csv", True), ("{}/b.csv", False), ("/", False), ("/\0", False)],
+)
+def test_paths_in_node_config_share_the_budget(tmp_path, value, is_shared):
+    app = Data(node_config={"rows": value.format(tmp_path), "partition-id": 0})
+    datasets = {"limited": Data("table", Path("a.csv"), epsilon=1), "app": app}
+    assert (find_budget("app", datasets) is not None) == is_shared

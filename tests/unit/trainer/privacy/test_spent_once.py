@@ -11,6 +11,7 @@ from appliance.site.work_orders import RecordedStudy
 from appliance.trainer.privacy.accounting import PrivacyPlan
 from appliance.trainer.privacy.ledger import Ledger, PrivacyAccount, copy_ledgers, record_ledger_paths
 from appliance.trainer.privacy.ledger_entry import NO_ROUND, LedgerEntry
+from appliance.trainer.privacy.restore_record import RestoreRecord, write_record
 from appliance.trainer.privacy.shortfall import charge_shortfall
 
 PLAN = PrivacyPlan(1e-5, 4.0, 1000, 200, rounds=2, steps=1, rate=1.0, noise=5.3)
@@ -113,3 +114,46 @@ def test_account_opened_before_the_comparison_releases_nothing_beyond_the_limit(
     ledger.put(B.digest, OPENED.with_last_round(NO_ROUND))
     with pytest.raises(PrivacyError, match=r"\[data.rows\]"):
         PrivacyAccount(ledger, B, 1000, 200).begin_round(8, [TRAINED])
+
+
+def test_inherited_study_follows_the_dataset_through_moves_and_renames(ledgers, table):
+    Ledger(ledgers, "rows", {"rows": table()}).put(A.digest, WHOLE)
+    for name, file in (("new", "rows.csv"), ("new", "moved.csv"), ("third", "moved.csv"), ("third", "last.csv")):
+        datasets = {name: table(file)}
+        record_ledger_paths(ledgers, datasets)
+        assert not has_room(ledgers, name, **datasets)
+
+
+def test_study_under_a_removed_name_counts_for_a_new_export(ledgers, table):
+    Ledger(ledgers, "rows", {"rows": table(), "main": table()}).put(A.digest, WHOLE)
+    assert not has_room(ledgers, "main", main=table("export.csv"))
+
+
+def test_directory_does_not_pass_a_study_on_to_its_other_files(ledgers, table, tmp_path):
+    datasets = {"rows": table(), "other": table("other.csv"), "both": Data(path=tmp_path)}
+    Ledger(ledgers, "rows", datasets).put(A.digest, WHOLE)
+    record_ledger_paths(ledgers, datasets)
+    assert has_room(ledgers, "other", **datasets)
+
+
+def test_charge_through_a_wrong_path_names_the_record(ledgers, table):
+    Ledger(ledgers, "rows", {"rows": table()}).put(A.digest, WHOLE)
+    record_ledger_paths(ledgers, {"rows": table("other.csv")})
+    ledger = Ledger(ledgers, "other", {"rows": table(), "other": table("other.csv")})
+    assert str(ledgers / "paths.record") in ledger.limit_violation(B.digest, WHOLE)
+
+
+def test_renamed_ledger_keeps_its_exhausted_studies(ledgers, table):
+    Ledger(ledgers, "rows", {"rows": table()}).put(A.digest, OPENED.with_last_round(7))
+    write_record(ledgers, RestoreRecord(exhausted={"rows": {A.digest: None}}))
+    (ledgers / "rows.json").rename(ledgers / "new.json")
+    assert not has_room(ledgers, "new", new=table())
+
+
+def test_renamed_ledger_is_current_until_its_study_opens_a_second_account(ledgers):
+    Ledger(ledgers, "new", {}).put(A.digest, WHOLE.with_last_round(7))
+    Ledger(ledgers, "rows", {}).put(B.digest, OPENED.with_last_round(NO_ROUND))
+    assert not charge_shortfall(ledgers, [TRAINED])
+
+    Ledger(ledgers, "rows", {}).put(A.digest, OPENED.with_last_round(NO_ROUND))
+    assert charge_shortfall(ledgers, [TRAINED])
