@@ -7,12 +7,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
+from msgspec.structs import replace
 
 from appliance.cli.shared import log_setup
 from appliance.common.clock import system_clock
 from appliance.common.errors import OperatorError
 from appliance.config.approvals import Approvals
 from appliance.config.config import DEFAULT_PATH, Config, load
+from appliance.protocol.privacy_limit import describe_exemption
 from appliance.protocol.study import Study
 from appliance.site.client import SOCKET
 from appliance.system.files import TRAINER_SERVICE_DIR
@@ -22,6 +24,7 @@ from appliance.trainer.programs.descendants import exit_with_parent
 if TYPE_CHECKING:
     from appliance.trainer.process.analysis_session import AnalysisSession
     from appliance.trainer.process.study_session import Session
+    from appliance.trainer.programs.program import SiteSettings
 
 NICENESS = 5
 """Lowers the trainer's CPU priority, so that training and importing PyTorch don't delay the node's heartbeats."""
@@ -56,7 +59,6 @@ def trainer(files: Sequence[Path], folder: Path | None, parent: int | None) -> N
     from appliance.trainer.privacy.ledger import record_ledger_paths  # noqa: PLC0415 - imports NumPy (slow)
     from appliance.trainer.process.supervisor import SupervisedProcess, Supervisor  # noqa: PLC0415 - imports PyTorch
     from appliance.trainer.process.task_process import ProcessSetup  # noqa: PLC0415 - as above
-    from appliance.trainer.programs.program import SiteSettings  # noqa: PLC0415 - imports NumPy (slow)
 
     if parent is not None:
         exit_with_parent(parent)
@@ -67,21 +69,37 @@ def trainer(files: Sequence[Path], folder: Path | None, parent: int | None) -> N
     setups = [
         ProcessSetup(
             Approvals.of_node(file, config.studies),
-            functools.partial(_create_session, config, folder or config.state / "trainer"),
+            functools.partial(_create_session, file, config, folder or config.state / "trainer"),
             config.state / SOCKET,
             folder or config.state / "trainer",
             personalization=config.trainer.personalization,
             code_dir=config.studies.code,
-            program_settings=functools.partial(SiteSettings.of_node, config),
+            program_settings=functools.partial(_program_settings, file, config),
         )
         for file, config in zip(files, configs, strict=True)
     ]
     Supervisor([SupervisedProcess(setup) for setup in setups]).run()
 
 
-def _create_session(config: Config, folder: Path, study: Study, code_dir: Path | None) -> "Session | AnalysisSession":
+def _config_for(file: Path, config: Config, study: Study) -> Config:
+    """Return the configuration without the other datasets, if the study is exempt from their privacy budgets."""
+    approvals = Approvals.of_node(file, config.studies)
+    if approvals.predates_shared_budgets(study) and describe_exemption(study, config.data):
+        return replace(config, data={study.task.data: config.data[study.task.data]})
+    return config
+
+
+def _program_settings(file: Path, config: Config, study: Study) -> "SiteSettings":
+    from appliance.trainer.programs.program import SiteSettings  # noqa: PLC0415 - imports NumPy (slow)
+
+    return SiteSettings.of_node(_config_for(file, config, study), study)
+
+
+def _create_session(
+    file: Path, config: Config, folder: Path, study: Study, code_dir: Path | None
+) -> "Session | AnalysisSession":
     try:
-        return _load_session(config, folder, study, code_dir)
+        return _load_session(_config_for(file, config, study), folder, study, code_dir)
     except OperatorError as error:
         if folder == TRAINER_SERVICE_DIR and "INVOCATION_ID" in os.environ:  # systemd has started it
             error.args = (explain_hidden_paths(str(error), config.trainer_paths),)

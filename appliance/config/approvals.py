@@ -1,6 +1,7 @@
 """A site's study approvals, stored as files that the operator can write but the node cannot.
 
-    approved/<64 hex digits>      named by the study's digest; contains its name, the approver and the time
+    approved/<64 hex digits>          named by the study's digest; contains its name, the approver and the time
+    approved/<64 hex digits>.refused  excludes the study from automatic approval
 
 The directory is next to the node's configuration, which is read-only for the services. A node therefore can't approve a
 study on the operator's behalf. It can repeat an approved one, even after its deletion, for as long as the file exists.
@@ -22,6 +23,8 @@ from appliance.protocol.study import Study
 from appliance.system.files import fsync_directory, remove_durably, write_atomically
 
 APPROVALS_DIR = "approved"
+_FORMAT_SUFFIX = ", format 2"
+"""Ends the approvals that were given since the names of a file share its privacy budget (release 0.5)."""
 _FILE_NAME = re.compile("[0-9a-f]{64}")
 
 
@@ -46,9 +49,23 @@ class Approvals:
         """Return whether an operator has approved the study. False if this user can't tell."""
         return os.access(self._path(study.digest), os.F_OK)
 
+    def is_refused(self, study: Digest) -> bool:
+        """Return whether an operator has refused the study with this digest. False if this user can't tell."""
+        return os.access(self._refusal_path(study), os.F_OK)
+
+    def predates_shared_budgets(self, study: Study) -> bool:
+        """Return whether an operator approved the study with release 0.4 or earlier."""
+        try:
+            content = self._path(study.digest).read_bytes()
+        except OSError:
+            return False
+        return content.endswith(b"+00:00\n")
+
     def covers(self, study: Digest, *, has_bundle: bool) -> bool:
         """Return whether the configuration or an operator has approved the study with this digest."""
-        return _accepts(self._settings, has_bundle=has_bundle) or self._path(study).is_file()
+        if _accepts(self._settings, has_bundle=has_bundle) and not self.is_refused(study):
+            return True
+        return self._path(study).is_file()
 
     def require(self, study: Study) -> None:
         """Raise OperatorError unless the study is approved with exactly these settings."""
@@ -60,16 +77,19 @@ class Approvals:
             )
 
     def add(self, study: Study, approved_by: str) -> None:
-        """Approve a study. Writes nothing if the configuration approves it. Raises OperatorError."""
-        if self.is_automatic(study):
-            return
-        now = datetime.now(UTC).isoformat(timespec="seconds")
-        with self._translate_os_errors():
-            self._directory.mkdir(exist_ok=True)
-            self._directory.chmod(0o755)  # readable by the trainer, regardless of the operator's umask
-            write_atomically(
-                self._path(study.digest), f"{study.name}, approved by {approved_by}, {now}\n".encode(), 0o644
-            )
+        """Approve a study, ending its refusal. An automatic approval needs no file. Raises OperatorError."""
+        if self.is_refused(study.digest):
+            with self._translate_os_errors():
+                remove_durably(self._refusal_path(study.digest))
+
+        if not self.is_automatic(study):
+            suffix = "" if self.predates_shared_budgets(study) else _FORMAT_SUFFIX
+            self._write(self._path(study.digest), f"{study.name}, approved by {approved_by}", suffix)
+
+    def add_refusal(self, study: Study, refused_by: str) -> None:
+        """Exclude a study from automatic approval until ``add``. Raises OperatorError."""
+        if not self.is_refused(study.digest):
+            self._write(self._refusal_path(study.digest), f"{study.name}, refused by {refused_by}")
 
     def remove(self, study: Study) -> None:
         """Revoke a study's approval, if it has one. Raises OperatorError."""
@@ -93,6 +113,13 @@ class Approvals:
                     count += 1
         return count
 
+    def _write(self, path: Path, decision: str, suffix: str = "") -> None:
+        now = datetime.now(UTC).isoformat(timespec="seconds")
+        with self._translate_os_errors():
+            self._directory.mkdir(exist_ok=True)
+            self._directory.chmod(0o755)  # readable by the trainer, regardless of the operator's umask
+            write_atomically(path, f"{decision}, {now}{suffix}\n".encode(), 0o644)
+
     @contextlib.contextmanager
     def _translate_os_errors(self) -> Iterator[None]:
         try:
@@ -106,6 +133,9 @@ class Approvals:
 
     def _path(self, study: Digest) -> Path:
         return self._directory / study.removeprefix("sha256:")
+
+    def _refusal_path(self, study: Digest) -> Path:
+        return self._path(study).with_suffix(".refused")
 
 
 def is_automatic(study: Study, settings: StudiesSettings) -> bool:

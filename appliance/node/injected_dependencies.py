@@ -14,6 +14,7 @@ from appliance.cluster.crypto.envelope import key_pool
 from appliance.cluster.crypto.envelope.keys import Suite
 from appliance.cluster.mesh.mesh import HttpMesh
 from appliance.common.clock import Clock, WallClock, system_clock, wall_clock
+from appliance.common.ids import Digest
 from appliance.federation.runtime.executor import WorkerThread
 from appliance.federation.runtime.job_dependencies import KeyPool, SiteTrainer
 from appliance.federation.runtime.service_interfaces import Mesh, Worker
@@ -28,7 +29,9 @@ class Environment:
     Attributes:
         random: generates secrets, so only tests may replace it with a predictable generator.
         variables: the environment variables with which the process started.
+        has_earlier_approval: whether an operator approved a study with release 0.4 or earlier.
         has_approval_file: whether a study has one, next to the configuration file.
+        is_refused: whether a refusal of the study with this digest is recorded there.
     """
 
     mesh: Callable[..., Mesh] = HttpMesh
@@ -39,4 +42,6 @@ class Environment:
     wall: WallClock = wall_clock
     random: Random = field(default_factory=SystemRandom)
     variables: Mapping[str, str] = field(default_factory=os.environ.copy, repr=False)
+    has_earlier_approval: Callable[[Study], bool] = field(default=lambda _: False)
     has_approval_file: Callable[[Study], bool] = field(default=lambda _: False)
+    is_refused: Callable[[Digest], bool] = field(default=lambda _: False)

@@ -49,7 +49,13 @@ async def run(
     Raises:
         OperatorError: the node can't start or continue. The message gives the cause and the remedy.
     """
-    environment = Environment() if approvals is None else Environment(has_approval_file=approvals.has_file)
+    environment = Environment()
+    if approvals is not None:
+        environment = Environment(
+            has_approval_file=approvals.has_file,
+            has_earlier_approval=approvals.predates_shared_budgets,
+            is_refused=approvals.is_refused,
+        )
     notifier = Notifier()
     if config.network.proxy is not None:
         _hide_proxy_credentials()

@@ -19,7 +19,7 @@ from appliance.sdk.model_versions import default_study, resolve_alias
 from appliance.sdk.views.members import MembersView
 from appliance.sdk.views.models import LineageEntry
 from appliance.sdk.views.status import ReloadedView, Status
-from appliance.sdk.views.studies import StudyDetails
+from appliance.sdk.views.studies import Review, StudyDetails
 from appliance.system.socket_auth import SOCKET_NAME, permission_hint
 from appliance.system.unix_sockets import UnixConnection
 
@@ -35,7 +35,7 @@ _status_decoder = msgspec.json.Decoder(Status)
 _reloaded_decoder = msgspec.json.Decoder(ReloadedView)
 _members_decoder = msgspec.json.Decoder(MembersView)
 _lineage_decoder = msgspec.json.Decoder(list[LineageEntry])
-_reviews_decoder = msgspec.json.Decoder(dict[StudyName, Digest])
+_reviews_decoder = msgspec.json.Decoder(dict[StudyName, Review])
 _studies_decoder = msgspec.json.Decoder(list[StudyDetails])
 
 
@@ -144,17 +144,21 @@ class NodeApi:
         """Send a request to the leader through this node, and wait for it to complete."""
         self._post("/v1/requests", msgspec.json.encode(request), LONG_TIMEOUT_S)
 
-    def reviews(self) -> dict[StudyName, Digest]:
-        """Return the digest that this site last viewed under each name."""
+    def reviews(self) -> dict[StudyName, Review]:
+        """Return what this site last viewed under each name."""
         with self._open("GET", "/v1/reviews", None, TIMEOUT_S) as response:
             if response.status == http.client.NOT_FOUND:
                 return {}  # a node of release 0.4 records none
             _require_ok(response)
             return _reviews_decoder.decode(response.read())
 
-    def record_review(self, study: Study) -> None:
-        """Record that this site has viewed a study with exactly these settings."""
-        query = urllib.parse.urlencode({"study": study.name, "digest": study.digest})
+    def record_review(self, details: StudyDetails) -> None:
+        """Record that this site has viewed a study with exactly these settings and this initial model."""
+        fields = {"study": details.study.name, "digest": details.study.digest}
+        if details.initial_model is not None:
+            fields["initial_model"] = details.initial_model
+
+        query = urllib.parse.urlencode(fields)
         with self._open("POST", f"/v1/reviews?{query}", None, TIMEOUT_S) as response:
             if response.status == http.client.NOT_FOUND:
                 raise OperatorError("the node runs an older version than this command: restart the node")

@@ -214,7 +214,7 @@ class Node:
         Like ``study show``, this counts as this site's review: see ``approve``.
         """
         details = self._api.study(study, archived=True)
-        if warning := approval.record_review(self._api, study, details.study):
+        if warning := approval.record_review(self._api, study, details):
             log.warning("%s", warning)
         settings: dict[str, Any] = msgspec.json.decode(msgspec.json.encode(details.study))
         return settings
@@ -247,7 +247,9 @@ class Node:
 
     def refuse(self, study: str) -> None:
         """Deny a study any further use of this site's data. That includes deleted studies with its name."""
-        approval.refuse(self._file, study)
+        refusal = approval.refuse(self._file, study)
+        if refusal.warning:
+            warnings.warn(refusal.warning, stacklevel=2)
 
     def pause(self, study: str) -> None:
         """Pause a study. The next study in the queue trains meanwhile."""

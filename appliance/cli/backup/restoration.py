@@ -21,6 +21,7 @@ from appliance.cli.backup import contents
 from appliance.cli.backup.archive import CONFIG_NAME, Archive, Item
 from appliance.cli.backup.file_access import require_plain_files
 from appliance.cli.backup.ledgers import merge_ledgers
+from appliance.cli.backup.review_records import merge_review_records
 from appliance.common.errors import OperatorError, StateError
 from appliance.common.file_identity import resolve
 from appliance.common.ids import DataName
@@ -154,6 +155,8 @@ class Restoration:
                     ledgers.mkdir(0o700)
                     _chown_like(ledgers, trainer)
             outcome.current_ledgers = merge_ledgers(new_trainer / "privacy", trainer / "privacy", now)
+            for record in merge_review_records(new_state, state):
+                _chown_like(record, state)
 
             write_atomically(state / RESTORED_MARKER, b"")
             ledger_files = sorted(os.listdir(new_trainer / "privacy"), key=lambda name: name != RECORD_NAME)

@@ -20,8 +20,9 @@ from appliance.protocol.bundle import Bundle
 from appliance.protocol.privacy_limit import find_budget
 from appliance.protocol.settings import FLOWER_TASK, SCRIPT_TASK
 from appliance.protocol.study import Study
-from appliance.sdk.approval import record_review
+from appliance.sdk.approval import has_changed, record_review
 from appliance.sdk.client import NodeApi
+from appliance.sdk.views.studies import StudyDetails
 
 _MAX_LISTED_FILES = 40
 
@@ -34,17 +35,22 @@ _MAX_LISTED_FILES = 40
 def code(file: Path, name: str, out: Path | None, other: str | None) -> None:
     """Print the files of a study's bundle, with invisible characters escaped. None of the code runs."""
     api = NodeApi(load(file).state)
-    study = api.study(name, archived=True).study
+    details = api.study(name, archived=True)
+    study = details.study
     if not study.task.bundle:
+        # That there is no code is a review too, but it shows too little to replace an earlier one.
+        if not has_changed(api, details) and (warning := record_review(api, name, details)):
+            click.echo(format_warning(warning), err=True)
         raise OperatorError(f"the study {name} carries no code; see p2pfl-node study show {name}")
     bundle = api.bundle(study.task.bundle)
+
+    earlier = None if other is None else _comparison_base(api, other, details)
 
     lines = []
     if out is not None:
         write_bundle(bundle, out)
         lines.append(f"{out}: {len(bundle.files)} files, and their digests in SHA256SUMS")
-    if other is not None:
-        earlier = api.study(other, archived=True).study
+    if earlier is not None:
         files = api.bundle(earlier.task.bundle).files if earlier.task.bundle else {}
         settings = ({"/ the study's settings": render_study(each)} for each in (earlier, study))  # no path begins so
         lines += _diff(*settings)
@@ -52,11 +58,28 @@ def code(file: Path, name: str, out: Path | None, other: str | None) -> None:
     elif out is None:
         lines += _listing(bundle)
 
-    review_warning = record_review(api, name, study)  # before the output, which a pager may close
+    review_warning = record_review(api, name, details)  # before the output, which a pager may close
     click.echo("\n".join(lines))
     click.echo(f"the study's digest: {short_digest(study.digest)}")
     for warning in filter(None, [*hidden_text_warnings(bundle), review_warning]):
         click.echo(format_warning(warning), err=True)
+
+
+def _comparison_base(api: NodeApi, name: str, compared: StudyDetails) -> Study:
+    """Return the study that ``--diff`` names. Raises OperatorError if this site has viewed another in its place."""
+    base = api.study(name, archived=True)
+    review = api.reviews().get(base.study.name)
+    if review is not None and review.digest == base.study.digest:
+        return base.study
+
+    remedy = f"Read all of the code: p2pfl-node study code {compared.view.name}{config_argument()}"
+    # Viewing a study replaces the review of an archived one with its name.
+    if review is not None and review.digest != compared.study.digest:
+        raise OperatorError(f"the study {name} is not the one that this site last viewed under that name. {remedy}")
+
+    warning = f"this site has no record of viewing {name}, and the comparison omits what both studies share. {remedy}"
+    click.echo(format_warning(warning), err=True)
+    return base.study
 
 
 def _lines(text: str) -> list[str]:

@@ -52,7 +52,7 @@ from appliance.node.status.formatting import (
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.metrics import MetricSpec
 from appliance.protocol.operator_requests import SetStudyState
-from appliance.protocol.privacy_limit import find_budget_conflict
+from appliance.protocol.privacy_limit import describe_exemption, find_budget_conflict
 from appliance.protocol.settings import MIN_UPDATES
 from appliance.protocol.study import Study
 from appliance.sdk import approval
@@ -188,7 +188,7 @@ def show(file: Path, name: str) -> None:
     api = NodeApi(config.state)
     details = api.study(name, archived=True)
     grid = _render_rows(_review_rows(details, file, config, api.studies()))
-    if warning := approval.record_review(api, name, details.study):
+    if warning := approval.record_review(api, name, details):
         click.echo(format_warning(warning), err=True)
     view = details.view
     console().print(Text(f"{name} {describe_study(view)}"))
@@ -259,7 +259,10 @@ def _review_rows(
     unmet = [*readiness.mismatches, *map(_fill, readiness.missing_packages)]
     if code_review.error:
         unmet.append(_fill(code_review.error))
-    if conflict := find_budget_conflict(details.study, config.data):
+    exemption = describe_exemption(details.study, config.data)
+    if exemption and Approvals.of_node(file, config.studies).predates_shared_budgets(details.study):
+        yield "warning", _fill(exemption)
+    elif conflict := find_budget_conflict(details.study, config.data):
         unmet.append(conflict)
     if data_config is None:
         unmet.append(f"the dataset {task.data}: configure it in node.toml under [data.{task.data}]")
@@ -355,11 +358,13 @@ def refuse(file: Path, name: str) -> None:
     config = load(file)
     api = NodeApi(config.state)
     disclosure.warn_of_second_sum(api, config.node, name)
-    refused = approval.refuse(file, name)
-    if refused is None:
+    refusal = approval.refuse(file, name)
+    if refusal.warning:
+        click.echo(format_warning(refusal.warning), err=True)
+    if refusal.study is None:
         click.echo(f"this site has revoked its approval of the deleted study {name}")
         return
-    has_model = refused.kind.has_model
+    has_model = refusal.study.kind.has_model
     kept = "updates already sent remain in the models" if has_model else "the members keep any totals so far"
     click.echo(f"this site does not participate in {name}; {kept}")
 

@@ -35,6 +35,7 @@ from appliance.protocol.operator_requests import (
 )
 from appliance.protocol.study import Study
 from appliance.sdk.model_versions import VERSION_ALIASES, VersionAlias, default_study, resolve_alias
+from appliance.sdk.views.studies import Review
 from appliance.system.socket_auth import peer_user
 
 MAX_DOCUMENT_BYTES = 128 * 1024
@@ -147,8 +148,12 @@ async def _get_reviews(state: Path, _: web.Request) -> web.Response:
 async def _record_review(state: Path, lock: asyncio.Lock, request: web.Request) -> web.Response:
     study = _parse_query_value(request.query.get("study"), StudyName)
     digest = _parse_query_value(request.query.get("digest"), Digest)
+    initial_model = None
+    if "initial_model" in request.query:
+        initial_model = _parse_query_value(request.query["initial_model"], Digest)
+
     async with _audited(request, f"reviews the study {study} ({digest})"), lock:
-        await asyncio.to_thread(write_review, state, study, digest)
+        await asyncio.to_thread(write_review, state, study, Review(digest=digest, initial_model=initial_model))
     return web.Response(status=204)
 
 

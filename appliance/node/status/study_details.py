@@ -25,6 +25,7 @@ def study_details(view: StudyView, state: StudyState, residuals: BinsByModel) ->
         classes=_class_names(state.study),
         residuals=_residuals_view(state.lineage, residuals) if residuals else None,
         fingerprint=state.initial.task,
+        initial_model=state.initial.digest,
         refused_by=sorted(site for site, approves in state.approvals.items() if not approves),
     )
 

@@ -35,6 +35,7 @@ def requests(tmp_path, monkeypatch):
     write_table({})
     make_cluster()
     serve(monkeypatch, REVIEWED)
+    monkeypatch.setattr(NodeApi, "reviews", lambda _: {})
     submitted = []
     monkeypatch.setattr(NodeApi, "submit_request", lambda _, request: submitted.append(request))
     return submitted

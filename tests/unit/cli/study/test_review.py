@@ -11,7 +11,7 @@ from appliance.cli.study.code import _diff
 from appliance.cli.study.hidden_text import hidden_text_warnings
 from appliance.common.errors import OperatorError
 from appliance.config import template
-from appliance.config.approvals import Approvals
+from appliance.config.approvals import APPROVALS_DIR, Approvals
 from appliance.config.config import load
 from appliance.config.study_file import load_study, render_study
 from appliance.node.api import operator_server
@@ -48,6 +48,11 @@ class Site:
         self.approvals = Approvals.of_node(self.file, self.config.studies)
         self.node = FakeNode()
 
+    def accept_all(self):
+        self.config = replace(self.config, studies=StudiesSettings(accept="all"))
+        self.file.write_text(template.render(self.config))
+        self.approvals = Approvals.of_node(self.file, self.config.studies)
+
     def propose(self, study, bundle=CODE):
         self.node.details = [details(study)]
         self.node.bundle = lambda _: bundle
@@ -80,12 +85,76 @@ async def test_approval_by_name_fails_until_the_replaced_study_is_viewed(site, v
     await site.study("list")
     assert "study show loans" in (await site.study("approve", "loans", status=1)).stderr
     await site.study("approve", "loans", "--digest", "", status=1)
+    await site.study("approve", "loans", "--digest", "sha256:", status=1)
     assert not site.approvals.has_file(BUILT_IN)
     assert not site.node.requests
 
     assert "changed" in (await site.study("show", "loans")).stderr
     await site.study("approve", "loans")
     assert site.approvals.has_file(BUILT_IN)
+
+
+async def test_diff_with_a_replaced_study_fails_and_records_nothing(site):
+    site.propose(SCRIPT)
+    await site.study("code", "loans")
+    record = (site.config.state / REVIEWS_FILE).read_bytes()
+
+    bundle = Bundle({"train.py": "noise = 0\n"})
+    site.propose(with_code(bundle), bundle)
+    site.node.details.append(details(replace(with_code(bundle), name="next")))
+    for name in ("next", "loans"):
+        await site.study("code", name, "--diff", "loans", status=1)
+    assert (site.config.state / REVIEWS_FILE).read_bytes() == record
+
+    await site.study("code", "loans")
+    assert not (await site.study("code", "next", "--diff", "loans")).stderr
+
+
+async def test_seeing_that_a_study_has_no_code_is_a_review(site):
+    site.propose(BUILT_IN)
+    await site.study("code", "loans", status=1)
+    site.propose(SCRIPT)
+    await site.study("approve", "loans", status=1)
+
+
+async def test_approval_by_name_fails_if_the_initial_weights_have_changed(site):
+    site.node.details = [replace(details(BUILT_IN), initial_model="sha256:" + "1" * 64)]
+    await site.study("show", "loans")
+    site.node.details = [replace(details(BUILT_IN), initial_model="sha256:" + "2" * 64)]
+    await site.study("approve", "loans", status=1)
+    await site.study("show", "loans")
+    await site.study("approve", "loans")
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+async def test_refusal_overrides_accept_all_until_an_approval(site, is_deleted):
+    site.accept_all()
+    if is_deleted:
+        site.archive(BUILT_IN, "loans")
+    else:
+        site.propose(BUILT_IN)
+    await site.study("refuse", "loans")
+    assert not site.approvals.covers(BUILT_IN.digest, has_bundle=False)
+
+    site.propose(BUILT_IN)
+    await site.study("approve", "loans")
+    site.approvals.require(BUILT_IN)
+
+
+async def test_refusal_that_cannot_be_stored_reaches_the_cluster_with_a_warning(site):
+    site.accept_all()
+    site.propose(BUILT_IN)
+    (site.file.parent / APPROVALS_DIR).touch()  # unlike permissions, this also stops root
+    assert "automatically" in (await site.study("refuse", "loans")).stderr
+    assert [request.approves for request in site.node.requests] == [False]
+
+
+def test_refusal_revokes_the_approval_while_the_node_is_down(site):
+    site.approvals.add(BUILT_IN, "root")
+    result = CliRunner().invoke(main, ["study", "refuse", "loans", "--config", str(site.file)])
+    assert result.exit_code == 1
+    assert "revoked" in result.stderr
+    assert not site.approvals.has_file(BUILT_IN)
 
 
 async def test_python_client_approves_a_replaced_study_only_by_digest(site):

@@ -137,6 +137,15 @@ def test_auto_approver_does_not_override_operator_refusal() -> None:
     assert approver.poll(log.studies, NOW) == []
 
 
+def test_auto_approver_skips_a_refusal_that_only_the_site_has_recorded() -> None:
+    log = Log()
+    log.start("a")
+    log.start("b")
+    refused = log.studies.by_name["a"].digest
+    [request] = AutoApprover("node1").poll(log.studies, NOW, lambda digest: digest == refused)
+    assert request.change.study == "b"
+
+
 def test_prefetcher_rotates_through_initial_models_of_queued_studies() -> None:
     log, prefetcher, scheduler = Log(), ModelPrefetcher(TransferActivity()), StudyScheduler(MEMBERS)
     for name in ("now", "next", "later"):
