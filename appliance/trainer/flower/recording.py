@@ -39,7 +39,7 @@ from appliance.trainer.flower.plan import (
     read_plan,
     scalar_metrics,
 )
-from appliance.trainer.flower.write_protection import ADVICE, protect_files
+from appliance.trainer.flower.write_protection import ADVICE, may_be_denied_write, protect_files
 from appliance.trainer.programs.bootstrap import exit_now, fail, read_setup
 from appliance.trainer.programs.failures import locate_failure
 
@@ -264,23 +264,22 @@ def main(run: str, sites: str) -> None:
     is_protected = FILE_WRITES not in plan["accepted"]
     if is_protected:
         results = Path.cwd() if run == "initial" else Path.cwd().parent
-        protect_files(Path(read_setup()["scratch"]), code, results)
+        has_intercepted_writes = protect_files(Path(read_setup()["scratch"]), code, results)
 
     app = App(plan["run_config"])
     grid = RecordingGrid(app, run, int(sites), plan["accepted"])
     try:
         app.run_server(grid)
     except Exception as error:
-        is_denied = "Permission denied" in str(error) or "Read-only file system" in str(error)
-        if is_protected and is_denied:  # native code has its own exception types
-            fail(f"the ServerApp fails with {locate_failure(error, code)}. {ADVICE}")
-        if isinstance(error, PermissionError) or not grid.replaced_texts:
+        remedies = []
+        if is_protected and ADVICE not in str(error) and (has_intercepted_writes() or may_be_denied_write(error)):
+            remedies.append(ADVICE)
+        if grid.replaced_texts and not isinstance(error, PermissionError):
+            keys = " or ".join(sorted(grid.replaced_texts))
+            remedies.insert(0, f"If it parses their text {keys}, and only logs it, add --accept with that key")
+        if not remedies:
             raise
-        cause, keys = locate_failure(error, code), " or ".join(sorted(grid.replaced_texts))
-        fail(
-            f"the ServerApp fails on synthetic replies, with {cause}. If it parses their text {keys}, and only logs "
-            "it, add --accept with that key"
-        )
+        fail(f"the ServerApp fails on synthetic replies, with {locate_failure(error, code)}. {'. '.join(remedies)}")
     if not grid.round:
         fail(NO_TRAINING.format(sites))
     grid.save()

@@ -9,7 +9,7 @@ import functools
 import os
 import sys
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -25,24 +25,39 @@ _SYSTEM_DIRECTORIES = (Path("/dev"), Path("/proc"))
 """Shared memory and GPU drivers need them."""
 _WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
 _ENTRY_EVENTS = {
+    "os.chmod": ((0, 2),),
+    "os.chown": ((0, 3),),
     "os.link": ((0, 2), (1, 3)),
     "os.remove": ((0, 1),),
     "os.rename": ((0, 2), (1, 3)),
     "os.rmdir": ((0, 1),),
     "os.symlink": ((1, 2),),
+    "os.utime": ((0, 3),),
 }
 """The audit events that change directory entries, with the positions of each path and of its ``dir_fd``."""
 
 
-def protect_files(scratch: Path, *others: Path) -> None:
-    """Let this process change files only in these directories, for the rest of its life."""
+def protect_files(scratch: Path, *others: Path) -> Callable[[], bool]:
+    """Let this process change files only in these directories, for the rest of its life.
+
+    Returns a function that tells whether a write has been redirected, or denied in Python.
+    """
     temporary = Path(tempfile.mkdtemp(dir=scratch)).resolve()
     _set_temporary_directory(temporary)
     writable = [path.resolve() for path in (scratch, *others, *_SYSTEM_DIRECTORIES, *_prepare_caches(temporary))]
 
     landlock.restrict_writes(writable)
-    sys.addaudithook(functools.partial(_deny_writes, writable))
-    WriteRedirection(writable, temporary / "copies").install()
+    denied: set[Path] = set()
+    sys.addaudithook(functools.partial(_deny_writes, writable, denied))
+    redirection = WriteRedirection(writable, temporary / "copies")
+    redirection.install()
+    return lambda: bool(denied) or redirection.has_copies
+
+
+def may_be_denied_write(error: Exception) -> bool:
+    """Return whether Landlock may have caused an error. Native code has its own exception types."""
+    text = f"{type(error)} {error}"
+    return any(sign in text for sign in ("Permission denied", "Read-only file system", "sqlite", "CalledProcessError"))
 
 
 def _set_temporary_directory(directory: Path) -> None:
@@ -67,15 +82,19 @@ def _prepare_caches(temporary: Path) -> list[Path]:
     return []
 
 
-def _deny_writes(writable: Sequence[Path], event: str, arguments: tuple[Any, ...]) -> None:
+def _deny_writes(writable: Sequence[Path], denied: set[Path], event: str, arguments: tuple[Any, ...]) -> None:
     for path in _changed_paths(event, arguments):
         if not any(map(path.is_relative_to, writable)):
+            if "__pycache__" not in path.parts:  # imports work without it
+                denied.add(path)
             raise PermissionError(errno.EACCES, f"{path} is read-only. {ADVICE}")
 
 
 def _changed_paths(event: str, arguments: tuple[Any, ...]) -> list[Path]:
     if event in _ENTRY_EVENTS:
         return [_resolve_entry(arguments[path], arguments[dir_fd]) for path, dir_fd in _ENTRY_EVENTS[event]]
+    if event in ("os.setxattr", "os.removexattr"):
+        return [_resolve_entry(arguments[0], -1)]
 
     is_write = event == "os.truncate" or (event == "open" and arguments[2] & _WRITE_FLAGS)
     if is_write and not isinstance(arguments[0], int):
@@ -85,6 +104,9 @@ def _changed_paths(event: str, arguments: tuple[Any, ...]) -> list[Path]:
 
 def _resolve_entry(name: Any, dir_fd: int) -> Path:
     """Return an absolute path, without following a link at its end."""
+    if isinstance(name, int):
+        return Path(f"/proc/self/fd/{name}").resolve()
+
     path = Path(os.fsdecode(name))
     if dir_fd >= 0:
         path = Path(f"/proc/self/fd/{dir_fd}", path)

@@ -1,17 +1,21 @@
 """Redirects the functions with which apps usually save files to temporary copies (copy-on-write)."""
 
 import builtins
+import contextlib
 import functools
+import importlib
 import inspect
 import io
 import os
 import shutil
 import sys
-from collections.abc import Callable, Sequence
+import threading
+from collections.abc import Callable, Iterator, Sequence
 from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path
 from types import ModuleType
 from typing import Any
+from urllib.parse import quote, unquote, urlsplit
 
 _NATIVE_WRITERS = {
     "torch.serialization": ("save", "f"),
@@ -19,6 +23,22 @@ _NATIVE_WRITERS = {
     "safetensors.torch": ("save_file", "filename"),
 }
 """By module: a function that writes without Python's ``open``, and its parameter with the path."""
+_METADATA_READERS = ("access", "getxattr", "listxattr", "lstat", "stat")
+_METADATA_WRITERS = ("chmod", "chown", "removexattr", "setxattr", "utime")
+
+
+class _DirectoryEntries(contextlib.ExitStack):
+    """An iterator that is also a context manager, like the result of ``os.scandir``."""
+
+    def __init__(self, entries: Iterator[Any]) -> None:
+        super().__init__()
+        self._entries = entries
+
+    def __iter__(self) -> Iterator[Any]:
+        return self
+
+    def __next__(self) -> Any:
+        return next(self._entries)
 
 
 class WriteRedirection:
@@ -30,6 +50,14 @@ class WriteRedirection:
         self._real_open = io.open
         self._real_mkdir = os.mkdir
         self._real_replace = os.replace
+        self._real_access = os.access
+        self._real_listdir = os.listdir
+        self._real_scandir = os.scandir
+        self._thread = threading.local()
+
+    @property
+    def has_copies(self) -> bool:
+        return self._exists(self._copies)
 
     def install(self) -> None:
         """Replace the functions. Call this before the app's libraries are imported."""
@@ -39,23 +67,80 @@ class WriteRedirection:
             (os, "mkdir", self._mkdir),
             (os, "rename", self._replace),
             (os, "replace", self._replace),
+            (os, "listdir", self._listdir),
+            (os, "scandir", self._scandir),
         )
         for module, name, function in replacements:
             setattr(module, name, function)
+
+        for name in _METADATA_READERS:
+            self._redirect_os_function(name, self._for_reading)
+        for name in _METADATA_WRITERS:
+            self._redirect_os_function(name, self._for_metadata)
+        for name in ("remove", "rmdir", "unlink"):
+            self._redirect_os_function(name, self._for_removal)
+
+        with contextlib.suppress(ImportError):  # Python can be built without SQLite
+            for module in map(importlib.import_module, ("sqlite3", "sqlite3.dbapi2")):
+                vars(module)["connect"] = functools.partial(self._connect, module.connect)
         sys.meta_path.insert(0, self)
+
+    def _redirect_os_function(self, name: str, locate: Callable[[Any], Any]) -> None:
+        function = getattr(os, name)
+
+        def call(path: Any, *arguments: Any, **options: Any) -> Any:
+            follows_links = options.get("follow_symlinks", name != "lstat")
+            if options.get("dir_fd") is None and (follows_links or not _is_link(path)):
+                path = locate(path)
+            return function(path, *arguments, **options)
+
+        redirected = staticmethod(functools.wraps(function)(call))  # like a built-in, it binds to no instance
+        setattr(os, name, redirected)
+        for functions in (os.supports_dir_fd, os.supports_effective_ids, os.supports_fd, os.supports_follow_symlinks):
+            if function in functions:
+                functions.add(redirected)
+
+    def _exists(self, path: Any) -> bool:
+        """Return whether a path exists without the redirection."""
+        return self._real_access(path, os.F_OK) or _is_link(path)
 
     def _copy_path(self, file: Any) -> Path | None:
         """Return None for a descriptor, a file object or a writable path."""
         if not isinstance(file, str | bytes | os.PathLike):
             return None
-        path = Path(os.path.realpath(os.fsdecode(file)))
+        if getattr(self._thread, "is_resolving", False):  # realpath calls os.lstat
+            return None
+
+        self._thread.is_resolving = True
+        try:
+            path = Path(os.path.realpath(os.fsdecode(file)))
+        finally:
+            self._thread.is_resolving = False
+
         if any(map(path.is_relative_to, self._writable)):
             return None
         return self._copies / path.relative_to("/")
 
+    def _existing_copy(self, file: Any) -> str | bytes | None:
+        copy = self._copy_path(file) if self.has_copies else None
+        if copy is None or not self._exists(copy):
+            return None
+        return bytes(copy) if isinstance(file, bytes) else str(copy)
+
     def _for_reading(self, file: Any) -> Any:
+        copy = self._existing_copy(file)
+        if copy is None or (os.path.isdir(copy) and self._exists(file)):
+            return file
+        return copy
+
+    def _for_removal(self, file: Any) -> Any:
+        return file if self._exists(file) else self._for_reading(file)
+
+    def _for_metadata(self, file: Any) -> Any:
         copy = self._copy_path(file)
-        return str(copy) if copy is not None and copy.is_file() else file
+        if copy is not None and os.path.isdir(file):
+            copy.mkdir(parents=True, exist_ok=True)
+        return self._for_writing(file, keeps_content=True)
 
     def _for_writing(self, file: Any, *, keeps_content: bool = False) -> Any:
         copy = self._copy_path(file)
@@ -78,13 +163,45 @@ class WriteRedirection:
 
     def _mkdir(self, path: Any, mode: int = 0o777, *, dir_fd: int | None = None) -> None:
         copy = self._copy_path(path)
-        if copy is None or dir_fd is not None or os.path.lexists(path):
+        if copy is None or dir_fd is not None or self._exists(path):
             self._real_mkdir(path, mode, dir_fd=dir_fd)
         else:
             copy.mkdir(parents=True, exist_ok=True)
 
     def _replace(self, src: Any, dst: Any, **options: Any) -> None:
         self._real_replace(self._for_writing(src, keeps_content=True), self._for_writing(dst), **options)
+
+    def _listdir(self, path: Any = None) -> list[Any]:
+        if self._existing_copy(path) is None:
+            return self._real_listdir(path)
+        return [entry.name for entry in self._scandir(path)]
+
+    def _scandir(self, path: Any = None) -> Iterator[Any]:
+        copy: Any = self._existing_copy(path)
+        if copy is None:
+            return self._real_scandir(path)
+
+        entries = {entry.name: entry for entry in self._real_scandir(copy)}
+        if self._exists(path):
+            entries.update({entry.name: entry for entry in self._real_scandir(path)})
+        return _DirectoryEntries(iter(entries.values()))
+
+    def _connect(self, connect: Callable[..., Any], database: Any, *arguments: Any, **options: Any) -> Any:
+        """Open a copy of a SQLite database. In WAL mode, even a reader writes files beside it."""
+        path = os.fsdecode(database)
+        uri = urlsplit(path) if path.startswith("file:") else None
+        if uri is not None:
+            path = unquote(uri.path)
+
+        copy = self._copy_path(path)
+        if copy is None or path in ("", ":memory:"):
+            return connect(database, *arguments, **options)
+
+        if not copy.exists():
+            for suffix in ("", "-wal", "-journal"):
+                self._for_writing(os.path.realpath(path) + suffix, keeps_content=True)
+        location = str(copy) if uri is None else f"file:{quote(str(copy))}?{uri.query}"
+        return connect(location, *arguments, **options)
 
     def find_spec(self, name: str, path: Sequence[str] | None, _: object = None, /) -> ModuleSpec | None:
         """As an import hook: redirect a native writer as soon as its module has run."""
@@ -111,3 +228,12 @@ class WriteRedirection:
             return write(*call.args, **call.kwargs)
 
         return redirected
+
+
+def _is_link(path: Any) -> bool:
+    """Like ``os.path.islink``, which would call the redirected ``os.lstat``."""
+    try:
+        os.readlink(path)
+    except OSError:
+        return False
+    return True

@@ -1,5 +1,7 @@
 """The recording of a Flower app leaves the site's files unchanged."""
 
+import contextlib
+import sqlite3
 import subprocess
 import sys
 
@@ -19,9 +21,23 @@ real = site / "model.npy"
 os.symlink(real, "link")
 if sys.argv[2] == "False":
     landlock.abi_version = lambda: 0
-write_protection.protect_files(pathlib.Path.cwd())
+has_intercepted_writes = write_protection.protect_files(pathlib.Path.cwd())
 """
 SAVES = """
+assert not has_intercepted_writes()
+np.save("own.npy", [1])
+os.makedirs(site / "best")
+os.makedirs(site / "best", exist_ok=True)
+assert os.listdir(site / "best") == []
+shutil.copy("own.npy", site / "best")
+shutil.copy2(site / "best/own.npy", site / "copy.npy")
+assert os.path.getsize(site / "copy.npy") == os.path.getsize("own.npy")
+assert sorted(os.listdir(site)) == ["best", "copy.npy", "model.npy"]
+os.remove(site / "copy.npy")
+assert not os.path.exists(site / "copy.npy")
+shutil.copystat("own.npy", real)
+os.chown("link", os.getuid(), -1)
+assert has_intercepted_writes()
 with real.open("a") as file:
     file.write(" and more")
 assert real.read_text() == "real and more"
@@ -53,10 +69,12 @@ def run(folder, code, *, with_landlock):
     site.mkdir()
     (site / "model.npy").write_text("real")
     (folder / "work").mkdir()
+    changed_at = (site / "model.npy").stat().st_ctime_ns
 
     command = [sys.executable, "-c", PROLOGUE + code, site, str(with_landlock)]
     done = subprocess.run(command, cwd=folder / "work", capture_output=True, text=True, check=False)
     assert {path.name: path.read_bytes() for path in site.iterdir()} == {"model.npy": b"real"}
+    assert (site / "model.npy").stat().st_ctime_ns == changed_at
     return done
 
 
@@ -69,6 +87,7 @@ def test_usual_saves_go_to_copies_without_landlock(tmp_path):
     "code",
     [
         "real.unlink()",
+        "os.fchmod(os.open(real, os.O_RDONLY), 0o777)",
         "shutil.rmtree(site)",
         "os.truncate(real, 0)",
         "os.open('link', os.O_RDWR)",
@@ -85,3 +104,17 @@ def test_child_process_writes_only_in_the_working_directory_with_landlock(tmp_pa
     done = run(tmp_path, SAVES + code, with_landlock=True)
     assert done.returncode == 0, done.stderr
     assert (tmp_path / "work" / "own").read_text() == "noise\n"
+
+
+def test_sqlite_database_in_wal_mode_is_readable_and_stays_unchanged(tmp_path):
+    code = """
+import sqlite3
+sqlite3.connect(site.parent / "rows.db").executescript("insert into t values (2)")
+reader = sqlite3.connect(f"file:{site.parent}/rows.db?mode=ro", uri=True)
+assert reader.execute("select * from t").fetchall() == [(1,), (2,)]
+"""
+    with contextlib.closing(sqlite3.connect(tmp_path / "rows.db")) as database:
+        database.executescript("pragma journal_mode=wal; create table t(a); insert into t values (1)")
+        done = run(tmp_path, code, with_landlock=True)
+        assert done.returncode == 0, done.stderr
+        assert database.execute("select * from t").fetchall() == [(1,)]
