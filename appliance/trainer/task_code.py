@@ -17,7 +17,12 @@ from appliance.common.ids import Digest, compute_digest
 from appliance.config.bundle_files import read_bundle
 from appliance.protocol.settings import IMAGE_TASK, SCRIPT_TASK, TaskSettings
 from appliance.trainer.pinned_source import pin_sources
-from appliance.trainer.programs.module_names import describe_shadowed_modules, find_module_path
+from appliance.trainer.programs.module_names import (
+    describe_shadowed_modules,
+    find_imports,
+    find_module_path,
+    is_shadowed,
+)
 from appliance.trainer.programs.probe import find_package_mismatches
 
 ENTRY_POINT_GROUP = "p2pfl_node.tasks"
@@ -182,15 +187,27 @@ def verify_requirements(task: TaskSettings, code_dir: Path | None) -> None:
         root, sources = _read_sources(task.name, code_dir)
         if _hash_sources(root, sources) != task.code:
             raise CodeMismatchError(f"task.code: the code of {task.name} has just changed")
-        _require_pinned_helpers(task)
+        if code_dir is not None:
+            helpers = [code_dir / name for name in task.files if name.endswith(".py")]
+            imports = find_imports([*sources, *helpers])
+            _require_pinned_helpers(task, imports)
+            if root.is_relative_to(code_dir.absolute()):  # an installed task expects installed modules
+                _require_unshadowed_helpers(code_dir, imports)
         pin_sources(_top_module(task.name), sources)
 
 
-def _require_pinned_helpers(task: TaskSettings) -> None:
+def _require_unshadowed_helpers(code_dir: Path, imports: set[str]) -> None:
+    for path in sorted(code_dir.iterdir()):
+        if os.access(path, os.R_OK) and is_shadowed(path, code_dir, imports):
+            raise OperatorError(f"task.code: Python would import another module instead of {path}; rename that file")
+
+
+def _require_pinned_helpers(task: TaskSettings, imports: set[str]) -> None:
     """Raise OperatorError if an installed module takes precedence over one that ``task.files`` pins."""
+    imported = {module.partition(".")[0] for module in imports}
     for name, digest in task.files.items():
         module = name.removesuffix("/__init__.py").removesuffix(".py")
-        if module in (name, "__main__") or not module.isidentifier():
+        if module in (name, "__main__") or module not in imported:
             continue
 
         path = find_module_path(module)

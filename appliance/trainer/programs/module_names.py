@@ -3,12 +3,12 @@
 import ast
 import contextlib
 import importlib.util
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
 
 
 def describe_shadowed_modules(code: Path, *, script: Path | None = None, entries: Collection[str] = ()) -> str:
-    """Return an error message if another module takes precedence over one of the bundle; otherwise "".
+    """Return an error message if another module takes precedence over one that the bundle imports, or "".
 
     Args:
         code: the bundle's directory, which must be on ``sys.path``.
@@ -20,11 +20,13 @@ def describe_shadowed_modules(code: Path, *, script: Path | None = None, entries
         paths.update(script.parent.iterdir())
         paths.discard(script)
 
-    shadowed = [str(path.relative_to(code)) for path in sorted(paths) if _is_shadowed(path, code, entries)]
+    imports = {*entries, *find_imports(code.rglob("*.py"))}
+    shadowed = [str(path.relative_to(code)) for path in sorted(paths) if is_shadowed(path, code, imports)]
+    shadowed += [str(path.relative_to(code)) for path in _hidden_by_packages(code, imports) if path != script]
     if not shadowed:
         return ""
     return (
-        f"task.bundle: Python would import an installed module instead of the bundle's {', '.join(shadowed)}; "
+        f"task.bundle: Python would import another module instead of the bundle's {', '.join(shadowed)}; "
         "rename the bundle's, and run p2pfl-node study new again"
     )
 
@@ -45,8 +47,12 @@ def find_module_path(name: str) -> Path | None:
     return None
 
 
-def _is_shadowed(path: Path, code: Path, entries: Collection[str]) -> bool:
+def is_shadowed(path: Path, code: Path, imports: Collection[str]) -> bool:
+    """Return whether one of the imports names this file or directory, but gives a module from outside ``code``."""
     name = path.name.removesuffix(".py")
+    if not any(module.partition(".")[0] == name for module in imports):
+        return False
+
     is_regular = path.suffix == ".py" or (path / "__init__.py").is_file()
     if not name or "." in name or name == "__main__" or not (is_regular or path.is_dir()):
         return False
@@ -59,16 +65,41 @@ def _is_shadowed(path: Path, code: Path, entries: Collection[str]) -> bool:
 
     # A directory such as test/ or datasets/ is a namespace package only if the code imports from it.
     members = {(name, file.relative_to(path).parts[0].removesuffix(".py")) for file in path.rglob("*.py")}
-    if not members:
-        return False
-    return any(tuple(module.split(".")[:2]) in members for module in (*entries, *_imported_names(code)))
+    return any(tuple(module.split(".")[:2]) in members for module in imports)
 
 
-def _imported_names(code: Path) -> Iterator[str]:
-    for file in code.rglob("*.py"):
+def _hidden_by_packages(code: Path, imports: Collection[str]) -> Iterator[Path]:
+    names = {part for module in imports for part in module.split(".")}
+    for file in sorted(code.rglob("*.py")):
+        if file.stem in names and (file.with_suffix("") / "__init__.py").is_file():
+            yield file
+
+
+def find_imports(files: Iterable[Path]) -> set[str]:
+    """Return the dotted names that the files may import. Relative ones start with a dot."""
+    imports: set[str] = set()
+    strings: set[str] = set()
+    identifiers: set[str] = set()
+    for node in _syntax_nodes(files):
+        if isinstance(node, ast.Import):
+            imports.update(alias.name for alias in node.names)
+        elif isinstance(node, ast.ImportFrom):
+            prefix = "." * node.level + (node.module or "")
+            imports.update(f"{prefix}.{alias.name}" for alias in node.names)
+        elif isinstance(node, ast.Constant) and isinstance(node.value, str):
+            strings.add(node.value.partition(":")[0])
+        elif isinstance(node, ast.Name):
+            identifiers.add(node.id)
+        elif isinstance(node, ast.Attribute):
+            identifiers.add(node.attr)
+
+    identifiers.update(part for module in imports for part in module.split("."))
+    if identifiers.isdisjoint({"__import__", "importlib", "pkgutil", "runpy"}):
+        return imports
+    return imports | strings
+
+
+def _syntax_nodes(files: Iterable[Path]) -> Iterator[ast.AST]:
+    for file in files:
         with contextlib.suppress(OSError, SyntaxError, ValueError, RecursionError, MemoryError):
-            for node in ast.walk(ast.parse(file.read_bytes())):
-                if isinstance(node, ast.Import):
-                    yield from (alias.name for alias in node.names)
-                elif isinstance(node, ast.ImportFrom) and not node.level:
-                    yield from (f"{node.module}.{alias.name}" for alias in node.names)
+            yield from ast.walk(ast.parse(file.read_bytes()))

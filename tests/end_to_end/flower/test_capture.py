@@ -105,7 +105,7 @@ def test_app_that_deletes_a_file_is_refused_unless_that_is_accepted(tmp_path):
 def test_app_with_a_module_that_flower_has_imported_is_refused(tmp_path):
     (tmp_path / "source").mkdir()
     (tmp_path / "source" / "random.py").touch()
-    status, output = new_from_copy(tmp_path, "pass")
+    status, output = new_from_copy(tmp_path, "import random")
     assert (status, "random.py" in output) == (1, True), output
 
 

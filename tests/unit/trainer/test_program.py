@@ -56,7 +56,7 @@ def test_program_leaves_its_output_and_no_process_however_it_ends(tmp_path, monk
     [("json.py", "json.py"), ("app/time.py", "app/time.py"), ("types/__init__.py", "types"), ("os/path.py", "os")],
 )
 def test_script_does_not_start_if_another_module_would_replace_its_helper(tmp_path, helper, named):
-    files = {"app/train.py": "from os import path\nopen('ran', 'w')", helper: ""}
+    files = {"app/train.py": "import json, time, types, os.path\nopen('ran', 'w')", helper: ""}
     with running(tmp_path, files, "app/train.py") as program:
         assert program.wait(30) == 1
         assert f" {named};" in program.failure().text
