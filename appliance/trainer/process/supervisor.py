@@ -22,7 +22,7 @@ from appliance.common.ids import Monotonic
 from appliance.common.timing import Backoff
 from appliance.site.client import Site
 from appliance.system.sd_notify import Notifier
-from appliance.trainer.process.task_process import ProcessSetup, SharedStatus, serve
+from appliance.trainer.process.task_process import REVOCATION_GRACE_S, ProcessSetup, SharedStatus, serve
 from appliance.trainer.programs.descendants import (
     become_subreaper,
     exit_with_parent,
@@ -100,6 +100,8 @@ class SupervisedProcess:
         self._pid: int | None = None
         self._kill_at = self._last_heartbeat_at = 0.0
         self._heartbeats = -1
+        self._last_approved_at = 0.0
+        self._is_revoked = False
         self._terminated_at: float | None = None
         self._backoff = Backoff(initial_s=1.0, max_s=60.0)
 
@@ -122,7 +124,8 @@ class SupervisedProcess:
                 self._backoff.record_attempt(now)
                 log.info("the task process was terminated; restarting it in %g s", self._backoff.next_at - now)
                 return False
-            if status or self._status.current_work is not None:
+            has_failed = status or self._status.current_work is not None
+            if has_failed and not self._is_revoked:
                 self._report_exit(status, now)
                 return False
             self._start(now)  # a clean exit, to switch to another study
@@ -132,10 +135,13 @@ class SupervisedProcess:
             os.kill(self._pid, signal.SIGTERM)
             self._terminated_at, self._kill_at = now, now + SHUTDOWN_TIMEOUT_S
         self._kill_if_hung(self._pid, now)
+        self._kill_if_revoked(self._pid, now)
         return True
 
     def _start(self, now: float) -> None:
         self._status.clear()
+        self._last_approved_at = now
+        self._is_revoked = False
         self._heartbeats, self._last_heartbeat_at, self._kill_at = -1, now, float("inf")
         parent = os.getpid()
         signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)  # until the child has handlers of its own
@@ -165,6 +171,15 @@ class SupervisedProcess:
             self._status.exit_reason = f"the task hangs: it has not finished a mini-batch for {HANG_TIMEOUT_S:g} s"
             self._kill_at = now
         if now >= self._kill_at:
+            _kill_group(pid)
+
+    def _kill_if_revoked(self, pid: int, now: float) -> None:
+        """The task process can't end itself while its code holds the GIL."""
+        if not self._status.is_revoked(self._setup.approvals):
+            self._last_approved_at = now
+        elif now - self._last_approved_at > REVOCATION_GRACE_S + POLL_INTERVAL_S:
+            log.warning("killing the task process, because its study is no longer approved")
+            self._is_revoked = True
             _kill_group(pid)
 
     def _report_exit(self, status: int, now: Monotonic) -> None:

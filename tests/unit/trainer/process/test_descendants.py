@@ -76,3 +76,13 @@ def test_killed_task_leaves_its_output_and_the_sites_code_but_no_process(sites):
     until((workspace_path(site.directory, study) / "imported").exists, "the output is in the workspace")
     assert not daemon.exists()
     assert (site.directory / "code" / "our_task.py").exists()
+
+
+def test_refusal_ends_a_task_whose_threads_can_not_run(sites):
+    site = sites[1]
+    study, daemon, task_process = start(site, "blocked_task", is_bundle=True)
+    os.kill(task_process, signal.SIGSTOP)  # as if its code held the GIL
+
+    site.approvals.remove(study)
+    until(lambda: not daemon.exists(), "the refused study's daemon ends", within_s=40)
+    assert not Path("/proc", str(task_process)).exists()
