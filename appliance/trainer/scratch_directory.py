@@ -21,7 +21,7 @@ from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import TaskSettings
 from appliance.system.files import state_errors, write_fully
 from appliance.trainer.bundle_folder import unpack
-from appliance.trainer.workspace import add_file
+from appliance.trainer.workspace import add_file, add_link, make_directories
 
 SCRATCH_DIR = "unpacked-bundles"
 """Holds the scratch directories, in the trainer's state directory."""
@@ -112,7 +112,10 @@ def _save_output(scratch: Path, manifest: _Manifest) -> bool:
     count = 0
     try:
         for name, path in _find_output(scratch, manifest):
-            add_file(workspace, name, path)
+            if path.is_symlink():
+                add_link(workspace, name, _save_link_target(path, scratch / manifest.code, workspace))
+            else:
+                add_file(workspace, name, path)
             count += 1
     except OSError as error:
         log.warning("can't save the code's output in %s, so it stays in %s: %s", workspace, scratch, error)
@@ -121,6 +124,21 @@ def _save_output(scratch: Path, manifest: _Manifest) -> bool:
     if count:
         log.info("the files that the code wrote beside its own (%d) are in %s", count, workspace)
     return True
+
+
+def _save_link_target(link: Path, code: Path, workspace: Path) -> Path:
+    """Return a path of a link's target that outlasts the scratch directory."""
+    target = Path(os.path.realpath(link))
+    root = code if target.is_relative_to(code) else code.parent
+    if not target.is_relative_to(root):
+        return target
+
+    name = target.relative_to(root)
+    if target.is_file():
+        return add_file(workspace, name, target)
+    if target.is_dir():
+        return make_directories(workspace, name)
+    return workspace / name
 
 
 def _find_output(scratch: Path, manifest: _Manifest) -> Iterator[tuple[Path, Path]]:

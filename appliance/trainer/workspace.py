@@ -12,29 +12,62 @@ from appliance.protocol.study import Study
 from appliance.system.files import fsync_directory
 
 WORKSPACES_DIR = "programs"
+SAVED_OUTPUT_FILE = ".p2pfl-node-saved"
+"""Identifies the files that ``add_file`` has added to a workspace. All others are the program's own."""
 
 
 def workspace_path(trainer_dir: Path, study: Study) -> Path:
     return trainer_dir.absolute() / WORKSPACES_DIR / f"{study.name}-{study.digest.removeprefix('sha256:')[:12]}"
 
 
-def add_file(workspace: Path, name: Path, source: Path) -> None:
+def add_file(workspace: Path, name: Path, source: Path) -> Path:
     """Add a file or a symbolic link under a relative path, unless it is there already. Raises OSError.
 
-    Nothing is overwritten: of two files with one name, the older gets a number, as in ``model.1.pt``.
+    Nothing is overwritten: of two files with one name, the older gets a number, as in ``model.1.pt``. A file that the
+    program wrote in the workspace always keeps its name. Returns the path of the added file.
     """
-    target = _make_directories(workspace, name.parent) / name.name
+    target = make_directories(workspace, name.parent) / name.name
     for unused in _numbered_paths(target):
         if not os.path.lexists(unused):
             break
         if _is_identical(source, unused):
-            return
+            if _identity(source) == _identity(unused):  # a hard link, which the code may have changed since
+                _record_as_saved(workspace, unused)
+            return unused
 
-    if target.is_file() and target.lstat().st_mtime_ns <= source.lstat().st_mtime_ns:
+    if _is_saved(workspace, target) and target.lstat().st_mtime_ns <= source.lstat().st_mtime_ns:
         target.rename(unused)
         unused = target
     _link_or_copy(source, unused)
+    _record_as_saved(workspace, unused)
     fsync_directory(target.parent)
+    return unused
+
+
+def add_link(workspace: Path, name: Path, target: Path) -> None:
+    """Like ``add_file``, for a new symbolic link. It is relative if its target is in the workspace."""
+    directory = make_directories(workspace, name.parent)
+    with tempfile.TemporaryDirectory(prefix=".", dir=directory) as staging:
+        link = Path(staging, name.name)
+        link.symlink_to(os.path.relpath(target, directory) if target.is_relative_to(workspace) else target)
+        add_file(workspace, name, link)
+
+
+def _identity(path: Path) -> bytes:
+    status = path.lstat()
+    return f"{status.st_ino}:{status.st_size}:{status.st_mtime_ns}".encode()
+
+
+def _is_saved(workspace: Path, path: Path) -> bool:
+    try:
+        return _identity(path) in (workspace / SAVED_OUTPUT_FILE).read_bytes().split()
+    except FileNotFoundError:
+        return False
+
+
+def _record_as_saved(workspace: Path, path: Path) -> None:
+    with (workspace / SAVED_OUTPUT_FILE).open("ab") as file:
+        file.write(_identity(path) + b"\n")
 
 
 def _numbered_paths(path: Path) -> Iterator[Path]:
@@ -43,7 +76,8 @@ def _numbered_paths(path: Path) -> Iterator[Path]:
         yield path.with_name(f"{path.stem}.{number}{path.suffix}")
 
 
-def _make_directories(workspace: Path, name: Path) -> Path:
+def make_directories(workspace: Path, name: Path) -> Path:
+    """Create and return a directory of the workspace. It gets a number if a file has its name."""
     workspace.mkdir(mode=0o700, parents=True, exist_ok=True)
     directory = workspace
     for part in name.parts:

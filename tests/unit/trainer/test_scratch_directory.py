@@ -9,6 +9,7 @@ from appliance.common.ids import compute_digest
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import TaskSettings
 from appliance.trainer.scratch_directory import ScratchDirectory, remove_abandoned
+from appliance.trainer.workspace import SAVED_OUTPUT_FILE
 
 BUNDLE = Bundle({"mine.py": "", "conf/settings.toml": "rate = 1"})
 
@@ -28,7 +29,8 @@ def write(folder, files):
 
 
 def read(folder):
-    return {str(path.relative_to(folder)): path.read_text() for path in folder.rglob("*") if path.is_file()}
+    files = [path for path in folder.rglob("*") if path.is_file() and path.name != SAVED_OUTPUT_FILE]
+    return {str(path.relative_to(folder)): path.read_text() for path in files}
 
 
 @pytest.mark.parametrize("has_hard_links", [True, False])
@@ -50,8 +52,8 @@ def test_close_saves_only_new_and_changed_files(tmp_path, monkeypatch, has_hard_
 
 
 def test_close_overwrites_nothing_in_the_workspace(tmp_path):
-    write(tmp_path / "workspace", {"model.pt": "first", "out": "a file", "log/1": "in a directory"})
-    for text in ("second", "third"):
+    write(tmp_path / "workspace", {"out": "a file", "log/1": "in a directory"})
+    for text in ("first", "second", "third"):
         scratch = start(tmp_path)
         write(scratch.code, {"model.pt": text, "out/rows": "rows", "log": "log"})
         scratch.close()
@@ -86,3 +88,17 @@ def test_remove_abandoned_keeps_foreign_directories_and_those_in_use(tmp_path):
     remove_abandoned(tmp_path / "scratch")
     assert read(tmp_path / "scratch") == before
     scratch.close()
+
+
+def test_programs_own_file_keeps_its_name_and_saved_links_keep_their_targets(tmp_path):
+    write(tmp_path / "workspace", {"model.pt": "checkpoint"})
+    scratch = start(tmp_path)
+    write(scratch.code, {"model.pt": "export", "../runs/log": "log"})
+    (scratch.code / "best.pt").symlink_to(scratch.code / "model.pt")
+    (scratch.code / "latest").symlink_to("../runs")
+    scratch.save_output()
+    scratch.close()
+
+    expected = {"model.pt": "checkpoint", "model.1.pt": "export", "best.pt": "export", "runs/log": "log"}
+    assert read(tmp_path / "workspace") == expected
+    assert (tmp_path / "workspace/latest/log").read_text() == "log"
