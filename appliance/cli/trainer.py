@@ -14,7 +14,7 @@ from appliance.common.clock import system_clock
 from appliance.common.errors import OperatorError
 from appliance.config.approvals import Approvals
 from appliance.config.config import DEFAULT_PATH, Config, load
-from appliance.protocol.privacy_limit import describe_exemption
+from appliance.config.privacy_limit import describe_exemption
 from appliance.protocol.study import Study
 from appliance.site.client import SOCKET
 from appliance.system.files import TRAINER_SERVICE_DIR

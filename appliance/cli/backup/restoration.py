@@ -23,13 +23,13 @@ from appliance.cli.backup.file_access import require_plain_files
 from appliance.cli.backup.ledgers import merge_ledgers
 from appliance.cli.backup.review_records import merge_review_records
 from appliance.common.errors import OperatorError, StateError
-from appliance.common.file_identity import resolve
 from appliance.common.ids import DataName
 from appliance.config.config import Config, load
 from appliance.config.toml import parse_toml
 from appliance.node.membership.handler import RESTORED_MARKER
 from appliance.node.membership.identities import load_identities
 from appliance.site.client import INSTALLED
+from appliance.system.file_identity import resolve
 from appliance.system.files import fsync_directory, lock_directory, require_space, unused_path, write_atomically
 from appliance.trainer.privacy.restore_record import RECORD_NAME
 

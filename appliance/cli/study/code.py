@@ -15,9 +15,9 @@ from appliance.common.ids import short_digest
 from appliance.common.invisible_characters import escape_invisible
 from appliance.config.bundle_files import write_bundle
 from appliance.config.config import Config, load
+from appliance.config.privacy_limit import find_budget
 from appliance.config.study_file import render_study
 from appliance.protocol.bundle import Bundle
-from appliance.protocol.privacy_limit import find_budget
 from appliance.protocol.settings import FLOWER_TASK, SCRIPT_TASK
 from appliance.protocol.study import Study
 from appliance.sdk.approval import has_changed, record_review

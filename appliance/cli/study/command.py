@@ -41,6 +41,7 @@ from appliance.common.invisible_characters import escape_invisible
 from appliance.config.approvals import Approvals
 from appliance.config.config import Config, load
 from appliance.config.initial_schema import missing_schema_warning
+from appliance.config.privacy_limit import describe_exemption, find_budget_conflict
 from appliance.config.study_file import load_study, load_study_with_warning, read_initial_model, render_study
 from appliance.node.status.formatting import (
     describe_command,
@@ -52,7 +53,6 @@ from appliance.node.status.formatting import (
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.metrics import MetricSpec
 from appliance.protocol.operator_requests import SetStudyState
-from appliance.protocol.privacy_limit import describe_exemption, find_budget_conflict
 from appliance.protocol.settings import MIN_UPDATES
 from appliance.protocol.study import Study
 from appliance.sdk import approval

@@ -9,10 +9,10 @@ from pathlib import Path
 import msgspec
 
 from appliance.common.errors import StateError
-from appliance.common.file_identity import FileSet, resolve
 from appliance.common.ids import DataName, Digest
-from appliance.protocol.privacy_limit import data_paths
+from appliance.config.privacy_limit import data_paths
 from appliance.protocol.settings import Data
+from appliance.system.file_identity import FileSet, resolve
 from appliance.system.files import read_if_exists, write_atomically
 
 PATHS_NAME = "paths.record"

@@ -14,7 +14,7 @@ from appliance.analysis.run import Run
 from appliance.analysis.versions import VERSION, analysis_fingerprint, find_version
 from appliance.common.errors import OperatorError
 from appliance.common.ids import DataName, NodeName
-from appliance.protocol.privacy_limit import find_budget_conflict
+from appliance.config.privacy_limit import find_budget_conflict
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
 from appliance.protocol.transcript import Transcript

@@ -16,8 +16,8 @@ from msgspec import UNSET, Struct
 import appliance
 from appliance.common.errors import OperatorError
 from appliance.config.config import Config
+from appliance.config.privacy_limit import find_budget_conflict
 from appliance.protocol.bundle import Bundle
-from appliance.protocol.privacy_limit import find_budget_conflict
 from appliance.protocol.settings import FLOWER_TASK, Data, Machine, TaskSettings
 from appliance.protocol.study import Study
 from appliance.site.order_source import STUDY_VARIABLE

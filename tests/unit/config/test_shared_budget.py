@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from appliance.protocol.privacy_limit import find_budget, find_budget_conflict
+from appliance.config.privacy_limit import find_budget, find_budget_conflict
 from appliance.protocol.settings import Data, Privacy, TaskSettings
 from appliance.protocol.study import Study
 

@@ -9,10 +9,10 @@ from pathlib import Path
 
 from msgspec import UNSET
 
-from appliance.common.file_identity import FileSet
 from appliance.common.ids import DataName
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
+from appliance.system.file_identity import FileSet
 
 LIMIT_DELTA = 1e-5
 """The delta at which a dataset's budget is counted. A study's own delta is chosen by another member."""
